@@ -106,6 +106,6 @@ def test_nothing_is_left_of_a_watch_that_was_closed(octopii_cluster: Callable[..
         put(running.url, "a", b"1")
         events = Events(running.url, "a")
         assert events.next()["event"] == "put"
+        assert node.status["subscriptions"] == 1
         events.close()
-        subscriptions = node._thread.driver.replica.subscriptions
-        asyncio.run(until(lambda: not subscriptions.by_client, "the watch has ended"))
+        asyncio.run(until(lambda: node.status["subscriptions"] == 0, "the watch has ended"))

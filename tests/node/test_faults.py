@@ -4,7 +4,6 @@ import asyncio
 import concurrent.futures
 import logging
 import threading
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -12,9 +11,12 @@ import pytest
 
 from octopii import BlockingNode, Client, Config, NoLeader, NotApplied, OctopiiNode, OutcomeUnknown, ShuttingDown
 from octopii.machines import KvStateMachine
-from octopii.node.driver import NodeDriver
+from octopii.node.aio import KernelSync
+from octopii.node.workers import ApplyThread, SyncThreads
+from octopii.replica.applier import Applier
 from octopii.wire.entries import Compact
 from tests.node.cluster import TIMEOUT, Cluster, until
+from tests.node.internals import node_driver
 from tests.node.test_calls import Gate
 
 
@@ -26,38 +28,15 @@ def _boom(*_arguments: Any, **_named: Any) -> Any:
     raise Broken("the dynamo is on fire")
 
 
-def _break_tick(engine: NodeDriver) -> None:
-    engine.replica.tick = _boom  # type: ignore[method-assign]
-
-
-def _break_job_results(engine: NodeDriver) -> None:
-    engine.replica.on_job_done = _boom  # type: ignore[method-assign]
-
-
-def _break_polling(engine: NodeDriver) -> None:
-    engine.replica.poll = _boom  # type: ignore[method-assign]
-
-
-def _break_applier(engine: NodeDriver) -> None:
-    engine._apply._applier.run = _boom  # type: ignore[method-assign]
-
-
-def _break_requests(engine: NodeDriver) -> None:
-    engine.replica.request = _boom  # type: ignore[method-assign]
-
-
-def _break_syncs(engine: NodeDriver) -> None:
-    engine.replica.on_sync_done = _boom  # type: ignore[method-assign]
-
-
-BREAKS: dict[str, Callable[[NodeDriver], None]] = {
-    "a tick": _break_tick,
-    "a job's result": _break_job_results,
-    "a turn": _break_polling,
-    "the apply thread": _break_applier,
-    "a client's request": _break_requests,
-    "a finished sync": _break_syncs,
+BREAKS = {
+    "a tick": "tick",
+    "a job's result": "on_job_done",
+    "a turn": "poll",
+    "the apply thread": "run",
+    "a client's request": "request",
+    "a finished sync": "on_sync_done",
 }
+"""The method of the replica, or of the applier, that fails."""
 
 NEED_APPLY = ("a job's result", "the apply thread")
 """What breaks only once the apply thread goes on; by then the call that it was busy with may have its answer."""
@@ -66,7 +45,7 @@ NEED_APPLY = ("a job's result", "the apply thread")
 @pytest.mark.parametrize("where", BREAKS)
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
 def test_a_fault_of_the_node_s_own_ends_it_with_a_clear_error(
-    tmp_path: Path, where: str, caplog: pytest.LogCaptureFixture
+    tmp_path: Path, where: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The node logs the error once. Calls in the log have an unknown outcome, and later ones were not applied.
 
@@ -83,8 +62,8 @@ def test_a_fault_of_the_node_s_own_ends_it_with_a_clear_error(
         held = asyncio.create_task(node.propose(b"hold", timeout=TIMEOUT))
         await until(state_machine.entered.is_set, "apply has the command")
         loop = asyncio.get_running_loop()
-        engine = node._thread.driver
-        engine._from_thread(lambda: BREAKS[where](engine))
+        part = Applier if where == "the apply thread" else node_driver(node).replica
+        monkeypatch.setattr(part, BREAKS[where], _boom)
         if where in NEED_APPLY:
             state_machine.gate.set()
         began = loop.time()
@@ -110,6 +89,7 @@ def test_a_fault_of_the_node_s_own_ends_it_with_a_clear_error(
         assert loop.time() - began < TIMEOUT / 2
         state_machine.gate.set()
         await node.shutdown()
+        monkeypatch.undo()
         state_machine = Gate()
         state_machine.gate.set()
         async with OctopiiNode(cluster.config(1), state_machine) as again:
@@ -122,7 +102,7 @@ def test_a_fault_of_the_node_s_own_ends_it_with_a_clear_error(
     assert "node 1: has failed: Broken: the dynamo is on fire" in said[0]
 
 
-def test_plain_threads_are_told_as_well(tmp_path: Path) -> None:
+def test_plain_threads_are_told_as_well(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A blocking call in a thread fails when the node stops, not at its timeout."""
     state_machine = Gate()
     with BlockingNode(Cluster(tmp_path, 1).config(1), state_machine) as node:
@@ -130,8 +110,7 @@ def test_plain_threads_are_told_as_well(tmp_path: Path) -> None:
         with concurrent.futures.ThreadPoolExecutor() as pool:
             held = pool.submit(node.propose, b"hold", timeout=100.0)
             assert state_machine.entered.wait(TIMEOUT)
-            engine = node._thread.driver
-            engine._from_thread(lambda: _break_tick(engine))
+            monkeypatch.setattr(node_driver(node).replica, "tick", _boom)
             try:
                 with pytest.raises(OutcomeUnknown, match="dynamo"):
                     held.result(TIMEOUT)
@@ -139,7 +118,7 @@ def test_plain_threads_are_told_as_well(tmp_path: Path) -> None:
                 state_machine.gate.set()
 
 
-def test_no_sync_begins_once_a_node_is_stopping(tmp_path: Path) -> None:
+def test_no_sync_begins_once_a_node_is_stopping(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a sync could still run when the log is closed."""
 
     async def play() -> None:
@@ -147,31 +126,29 @@ def test_no_sync_begins_once_a_node_is_stopping(tmp_path: Path) -> None:
         node = OctopiiNode(cluster.config(1), Gate())
         await node.start()
         assert await node.propose(b"x", timeout=TIMEOUT) == b"1"
-        engine = node._thread.driver
-        submit, stop_applying = engine._sync_threads.submit, engine._apply.stop
-        syncs: list[bool] = []
+        driver, stop_applying = node_driver(node), ApplyThread.stop
+        loop = node._thread.run_on_driver(lambda _driver: asyncio.get_running_loop())
+        syncs: list[object] = []
         late = threading.Event()
 
-        def count(*arguments: Any) -> None:
-            syncs.append(engine._driver.is_stopped)
-            submit(*arguments)
-
         def one_more_turn() -> None:
-            assert engine.replica.leadership.is_leader
-            engine.replica.proposals.propose_system(Compact())
-            engine.turn()
+            assert driver.replica.leadership.is_leader
+            driver.replica.proposals.propose_system(Compact())
+            driver.turn()
             late.set()
 
-        def stop() -> None:
-            engine._from_thread(one_more_turn)
+        def stop(thread: ApplyThread) -> None:
+            for runner in (KernelSync, SyncThreads):
+                monkeypatch.setattr(runner, "submit", lambda *arguments: syncs.append(arguments))
+            loop.call_soon_threadsafe(one_more_turn)
             assert late.wait(TIMEOUT)
-            stop_applying()
+            stop_applying(thread)
 
-        engine._sync_threads.submit = count  # type: ignore[method-assign,assignment]
-        engine._apply.stop = stop  # type: ignore[method-assign]
+        monkeypatch.setattr(ApplyThread, "stop", stop)
         await node.shutdown()
+        monkeypatch.undo()
         assert late.is_set()
-        assert True not in syncs
+        assert not syncs
         async with OctopiiNode(cluster.config(1), Gate()) as again:
             assert await again.query(b"", timeout=TIMEOUT) == b"1"
 

@@ -14,12 +14,12 @@ import pytest
 
 from octopii import Client, OctopiiNode
 from octopii.node import memory, server
-from octopii.node.server import Server
 from octopii.replica import applier
 from octopii.wire.frames import FrameType, Preface, encode_frame, encode_preface
 from octopii.wire.handshake import ConnectionKind, Hello, encode_hello
 from octopii.wire.requests import Consistency, Query, StatusRequest, encode_request
 from tests.node.cluster import TIMEOUT, Cluster, until
+from tests.node.internals import accepted_connections
 
 PREFACE = encode_preface(Preface())
 HELLO = encode_frame(FrameType.HELLO, encode_hello(Hello(kind=ConnectionKind.CLIENT)))
@@ -73,11 +73,6 @@ REQUESTS = 4000
 """Queries of a client that reads no answers; together half a gigabyte of them."""
 
 
-def _server(node: OctopiiNode) -> Server:
-    """Return the part of a node that accepts connections."""
-    return node._thread.driver.transport._server
-
-
 def _memory_bytes() -> int:
     """Return the private memory of this process, according to the kernel."""
     fields = Path("/proc/self/statm").read_text().split()
@@ -112,7 +107,7 @@ def test_silent_connections_are_closed_and_bounded(tmp_path: Path, caplog: pytes
         await wave()
         await wave()
         assert _memory_bytes() - before < 8 << 20
-        assert len(_server(node)._handshaking) + len(_server(node)._admitted) == 0
+        assert [node.status["connections"][kind] for kind in ("handshakes", "clients", "nodes")] == [0, 0, 0]
         await cluster.stop()
 
     with caplog.at_level(logging.WARNING, "octopii"):
@@ -132,14 +127,14 @@ def test_clients_beyond_the_limit_are_refused(tmp_path: Path) -> None:
             writer.write(PREFACE + HELLO)
             assert await asyncio.wait_for(reader.read(1), TIMEOUT)
             held.append((reader, writer))
-        await until(lambda: len(_server(node)._admitted) == 10, "ten are let in")
+        await until(lambda: node.status["connections"]["clients"] == 10, "ten are let in")
         reader, writer = await asyncio.open_connection(host, int(port))
         writer.write(PREFACE + HELLO)
         assert b"has 10 clients, its maximum; try another node" in await asyncio.wait_for(reader.read(), TIMEOUT)
         writer.close()
         assert node.status["connections"]["refused"] == 1
         held[0][1].close()
-        await until(lambda: len(_server(node)._admitted) == 9, "one has left")
+        await until(lambda: node.status["connections"]["clients"] == 9, "one has left")
         async with Client(node.address) as client:
             assert await client.query(b"GET alive", timeout=TIMEOUT) == b"yes"
         for _, writer in held:
@@ -175,7 +170,7 @@ def test_clients_share_a_limit_for_incomplete_requests(tmp_path: Path, monkeypat
         large, first = await _connect(node, header, bytes(700_000))
 
         def buffered() -> int:
-            return sum(each.partial_bytes for each in _server(node).connections)
+            return sum(each.partial_bytes for each in accepted_connections(node))
 
         await until(lambda: buffered() > 700_000, "the first part has arrived")
         writers = [first, *[(await _connect(node, header, bytes(300_000)))[1] for _ in range(2)]]
@@ -227,8 +222,8 @@ def test_a_client_that_never_reads_is_disconnected(tmp_path: Path, monkeypatch: 
         ask = Query(request_id=1, consistency=Consistency.STALE, commands=[b"GET large"] * 20, timeout_ns=10**9)
         _, writer = await _connect(node, encode_frame(FrameType.REQUEST, encode_request(ask)))
         writer.transport.pause_reading()  # type: ignore[attr-defined]
-        await until(lambda: any(each.unsent_bytes for each in _server(node).connections), "results wait")
-        await until(lambda: not _server(node).connections, "the client is disconnected")
+        await until(lambda: any(each.unsent_bytes for each in accepted_connections(node)), "results wait")
+        await until(lambda: not accepted_connections(node), "the client is disconnected")
         writer.close()
         await cluster.stop()
 
@@ -284,15 +279,15 @@ def test_a_client_that_takes_no_results_is_not_read_from(tmp_path: Path) -> None
             writer.write(
                 encode_frame(FrameType.REQUEST, encode_request(msgspec.structs.replace(ask, request_id=number)))
             )
-        await until(lambda: any(one.unsent_bytes for one in _server(node)._admitted), "answers wait")
+        await until(lambda: any(one.unsent_bytes for one in accepted_connections(node)), "answers wait")
         await node.query(b"GET alive")
-        [connection] = _server(node)._admitted
+        [connection] = accepted_connections(node)
         assert connection.unsent_bytes < 64 << 20
         assert await node.query(b"GET alive", timeout=TIMEOUT) == b"yes"
         writer.transport.abort()
         with contextlib.suppress(ConnectionError):
             await writer.wait_closed()
-        await until(lambda: not _server(node)._admitted, "the connection is gone")
+        await until(lambda: not accepted_connections(node), "the connection is gone")
         await cluster.stop()
 
     asyncio.run(play())

@@ -63,7 +63,7 @@ def test_a_client_knows_when_it_has_lost_its_lease(octopii_cluster: StartCluster
         cluster.resume()
         with pytest.raises(LeaseEnded, match=r"no node has confirmed the lease for 1.8 s"):
             lease.check()
-        wait_until(lambda: not cluster.nodes[1]._thread.driver._apply._applier.store.leases)
+        wait_until(lambda: cluster.nodes[1].status["store"]["leases"] == 0)
         with pytest.raises(LeaseEnded, match=r"the lease .* of key 'a' has ended"):
             cluster.client.kv.put("a", "", lease=lease)
 

@@ -42,8 +42,7 @@ def test_one_at_a_time_in_the_order_of_asking(octopii_cluster: StartCluster) -> 
         for number in range(5):
             threads.append(threading.Thread(target=work, args=(number,)))
             threads[-1].start()
-            store = cluster.leader._thread.driver._apply._applier.store
-            while len(store._queues["\0lock\0report"]) < number + 2:
+            while cluster.leader.status["store"]["keys"] < number + 2:  # each place in the queue is a key
                 time.sleep(0.001)
         tokens.append(lock.token)
     for thread in threads:
@@ -83,7 +82,7 @@ def test_the_default_ttl_fits_every_cluster(octopii_cluster: StartCluster) -> No
     """If 15 s are below the minimum of the cluster, the minimum is used. A ttl that the user has chosen is refused."""
     client = octopii_cluster(CounterStateMachine, nodes=1, election_timeout=2.0).client
     with client.lock("a") as lock:
-        assert lock._ttl == 20.0
+        assert lock.ttl == 20.0
     with pytest.raises(TtlTooShort):
         client.lock("a", ttl=15).acquire()
 
@@ -323,7 +322,7 @@ def test_a_callback_does_not_replace_the_cancellation(octopii_cluster: StartClus
 def test_an_instance_that_stops_is_succeeded_at_once(octopii_cluster: StartCluster, is_embedded: bool) -> None:
     """Jobs that are cancelled right before their client is closed leave the election, whether they lead or wait."""
     cluster = octopii_cluster(CounterStateMachine, nodes=3 if is_embedded else 1)
-    store = cluster.leader._thread.driver._apply._applier.store
+    leader = cluster.leader
 
     async def main() -> None:
         caller = cluster.nodes[3].for_asyncio() if is_embedded else cluster.async_client()
@@ -334,7 +333,7 @@ def test_an_instance_that_stops_is_succeeded_at_once(octopii_cluster: StartClust
             await asyncio.Event().wait()
 
         jobs = [asyncio.create_task(caller.election("jobs", ttl=300).run(work)) for _ in range(2)]
-        await until(lambda: leads.is_set() and len(store) == 2, "one leads, and one waits")
+        await until(lambda: leads.is_set() and leader.status["store"]["keys"] == 2, "one leads, and one waits")
         for job in jobs:
             job.cancel()
         await (caller.close() if isinstance(caller, Client) else caller.shutdown())

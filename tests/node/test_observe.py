@@ -49,7 +49,7 @@ def test_an_observer_survives_the_loss_of_the_leader(octopii_cluster: CreateClus
 
     asyncio.run(main())
     for node in cluster.nodes.values():
-        assert not node._thread.run_on_driver(lambda driver: driver.replica.subscriptions.by_client)
+        assert node.status["subscriptions"] == 0
 
 
 def test_threads_and_embedded_nodes_observe(octopii_cluster: CreateCluster) -> None:
@@ -60,8 +60,9 @@ def test_threads_and_embedded_nodes_observe(octopii_cluster: CreateCluster) -> N
         before = next(results)
         cluster.client.propose("SET a " + "x" * (len(before) + 1))
         assert next(results) != before
+        assert cluster.leader.status["subscriptions"] == 1
         results.close()
-    assert not cluster.leader._thread.run_on_driver(lambda driver: driver.replica.subscriptions.by_client)
+    assert cluster.leader.status["subscriptions"] == 0
 
 
 def test_an_error_of_the_query_is_raised(octopii_cluster: CreateCluster) -> None:

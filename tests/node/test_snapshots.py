@@ -9,6 +9,7 @@ import pytest
 from octopii import ConfigError, OctopiiNode
 from octopii.config import MIB
 from octopii.machines import KvStateMachine
+from octopii.node.peers import PeerConnection
 from octopii.wire.handshake import ConnectionKind
 from octopii.wire.peers import NodeMessage
 from octopii.wire.requests import SnapshotChunk
@@ -95,26 +96,25 @@ def test_a_large_snapshot_is_sent_like_a_small_one(tmp_path: Path) -> None:
     asyncio.run(_catch_up(tmp_path, 200 * MIB))
 
 
-def test_a_transfer_that_breaks_goes_on_where_it_was(tmp_path: Path) -> None:
+def test_a_transfer_that_breaks_goes_on_where_it_was(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Although the connection breaks again and again, the follower gets the whole snapshot."""
+    send, cuts, chunks = PeerConnection.send, 0, 0
+
+    def send_and_cut(peer: PeerConnection, kind: ConnectionKind, messages: list[NodeMessage]) -> None:
+        nonlocal cuts, chunks
+        send(peer, kind, messages)
+        if sent := sum(isinstance(message, SnapshotChunk) for message in messages):
+            chunks += sent
+            if chunks >= 20 and cuts < 5:
+                peer._connections[ConnectionKind.DATA].abort()
+                chunks = 0
+                cuts += 1
 
     async def play() -> None:
         settings = FEW_IN_THE_LOG | {"snapshot_chunk_bytes": 16 << 10, "snapshot_window_bytes": 32 << 10}
         async with running(tmp_path, **settings) as cluster:
-            leader, late = await _leave_behind(cluster, 2 * MIB)
-            peers = leader._thread.driver.transport.peer_connections
-            send, cuts, chunks = peers.send, 0, 0
-
-            def send_and_cut(peer: int, outputs: list[NodeMessage]) -> None:
-                nonlocal cuts, chunks
-                send(peer, outputs)
-                chunks += sum(isinstance(output, SnapshotChunk) for output in outputs)
-                if chunks >= 20 and cuts < 5:
-                    peers._connections[late]._connections[ConnectionKind.DATA].abort()
-                    chunks = 0
-                    cuts += 1
-
-            leader._thread.driver._driver._send = send_and_cut
+            _, late = await _leave_behind(cluster, 2 * MIB)
+            monkeypatch.setattr(PeerConnection, "send", send_and_cut)
             await cluster.start(late)
             back = cluster.nodes[late]
             await until(lambda: back.status["snapshot"]["bytes"] >= 2 * MIB, "the snapshot is there", 60.0)

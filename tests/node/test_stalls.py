@@ -13,6 +13,7 @@ from octopii.client.limits import ClientLimits
 from octopii.machines import KvStateMachine
 from octopii.wire.peers import NodeMessage
 from tests.node.cluster import TIMEOUT, Cluster, running, term_of, until
+from tests.node.internals import node_driver
 
 ELECTION_TIMEOUT = 1.0
 HEARTBEAT = 0.1
@@ -58,7 +59,7 @@ class Heartbeats:
     """Observes the messages of the leader on a follower, and records the longest silence."""
 
     def __init__(self, node: OctopiiNode) -> None:
-        engine = node._thread.driver
+        engine = node_driver(node)
         self._said: Callable[[int, list[NodeMessage]], None] = engine.transport.on_peer_messages
         self._last = time.monotonic()
         self.longest = 0.0

@@ -19,6 +19,7 @@ from octopii.wire.access import ClientRole
 from tests.attacks.target import running_target
 from tests.node.certificates import NOW, Certificates
 from tests.node.cluster import TIMEOUT, Cluster, running, until
+from tests.node.internals import accepted_connections, node_driver
 
 
 async def _tls_cluster(directory: Path, certificates: Certificates) -> Cluster:
@@ -111,9 +112,8 @@ def test_an_open_connection_ends_with_its_certificate(
                 assert await other.query(b"GET ready", timeout=TIMEOUT) == b"yes"
                 if reason == "revoked":
                     certificates.revoke("client-other")
-                connected = cluster.nodes[1]._thread.driver.transport._server
                 await until(
-                    lambda: [each.principal for each in connected.connections] == ["client-test"],
+                    lambda: [each.principal for each in accepted_connections(cluster.nodes[1])] == ["client-test"],
                     "the other client is disconnected",
                 )
                 with pytest.raises(BadCertificate):
@@ -132,21 +132,21 @@ def test_changed_certificates_are_used_without_a_restart(tmp_path: Path, monkeyp
         certificates = Certificates(tmp_path / "certs")
         async with running(tmp_path, 1, **certificates.node(1)) as cluster:
             address, done = cluster.addresses[1], asyncio.Event()
-            transport = cluster.nodes[1]._thread.driver.transport
+            node = cluster.nodes[1]
             settings = certificates.client()
             async with Client(address, **settings) as client:
                 calls = asyncio.ensure_future(_keep_calling(client, done))
-                await until(lambda: len(transport._server.connections) == 1, "the client is connected")
-                before = {each.certificate.serial for each in transport._server.connections if each.certificate}
+                await until(lambda: node.status["connections"]["clients"] == 1, "the client is connected")
+                before = {each.certificate.serial for each in accepted_connections(node) if each.certificate}
                 certificates.issue("node-1", days=20)
                 certificates.issue("client-test", role=ClientRole.WRITE)
                 await until(lambda: "certificate" in cluster.nodes[1].status["warnings"], "the node has read its files")
                 assert "expires in 20 days" in cluster.nodes[1].status["warnings"]["certificate"]
-                transport.close_where(lambda _hello: True)  # the client connects again
+                node_driver(node).transport.close_where(lambda _hello: True)  # the client connects again
                 await until(
                     lambda: any(
                         each.certificate is not None and each.certificate.serial not in before
-                        for each in transport._server.connections
+                        for each in accepted_connections(node)
                     ),
                     "the client uses its new certificate",
                 )

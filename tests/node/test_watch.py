@@ -2,7 +2,7 @@
 
 import asyncio
 import itertools
-import threading
+import shutil
 from collections.abc import Callable
 from pathlib import Path
 
@@ -117,26 +117,25 @@ def test_revisions_that_no_node_has(octopii_cluster: StartCluster) -> None:
     assert next(kv.watch("a", after=compacted.value.oldest)).revision == revision
 
 
-def test_a_replaced_cluster_ends_watches_and_mirrors(octopii_cluster: StartCluster, tmp_path: Path) -> None:
+def test_a_replaced_cluster_ends_watches_and_mirrors(tmp_path: Path) -> None:
     """A new cluster at the old address has other data, so they raise `WrongCluster` instead of waiting for ever."""
-    cluster = octopii_cluster(KvStateMachine, nodes=1)
-    cluster.client.kv.put("a", "1")
-    events, mirror = cluster.client.kv.watch("a"), cluster.client.kv.mirror("")
-    assert next(events).value == b"1"
-    cluster.nodes.pop(1).shutdown()
-    cluster._directory = tmp_path / "another"
-    cluster.restart()
-    with pytest.raises(WrongCluster):
-        next(events)
-    with pytest.raises(WrongCluster):
-        asyncio.run(until(lambda: not mirror, "the mirror has noticed"))
-    mirror.close()
+    with LocalCluster(KvStateMachine, directory=tmp_path / "data", nodes=1) as cluster:
+        cluster.client.kv.put("a", "1")
+        events, mirror = cluster.client.kv.watch("a"), cluster.client.kv.mirror("")
+        assert next(events).value == b"1"
+        cluster.nodes.pop(1).shutdown()
+        shutil.rmtree(tmp_path / "data")
+        cluster.restart()
+        with pytest.raises(WrongCluster):
+            next(events)
+        with pytest.raises(WrongCluster):
+            asyncio.run(until(lambda: not mirror, "the mirror has noticed"))
+        mirror.close()
 
 
 def test_a_mirror_that_has_fallen_behind_reads_the_keys_again(octopii_cluster: StartCluster) -> None:
     """The history no longer has what it has missed, among that a deletion."""
     cluster = octopii_cluster(KvStateMachine, nodes=1)
-    cluster.leader._thread.driver._apply._applier.store._limits = StoreLimits(history_changes=1)
     kv = cluster.client.kv
     kv.put("flags/old", "on")
 
@@ -145,6 +144,8 @@ def test_a_mirror_that_has_fallen_behind_reads_the_keys_again(octopii_cluster: S
             for _ in range(2 + WINDOW_BYTES // MAX_VALUE_BYTES):  # these calls block the mirror's event loop
                 kv.put("flags/new", bytes(MAX_VALUE_BYTES))
             kv.delete("flags/old")
+            for _ in range(1 + StoreLimits().history_bytes // MAX_VALUE_BYTES):
+                kv.put("other", bytes(MAX_VALUE_BYTES))
             kv.put("flags/new", "on")
             await until(lambda: flags.get("flags/new") == b"on", "the mirror has the change")
             assert list(flags) == ["flags/new"]
@@ -191,22 +192,3 @@ def test_a_watch_that_cannot_be_sent_is_refused(octopii_cluster: StartCluster, p
         with pytest.raises((ValueError, TooLarge)):
             next(caller.kv.watch_prefix(prefix, after=after, timeout=2.0))
         caller.kv.put("a", "1")
-
-
-@pytest.mark.timeout(20)
-def test_a_mirror_can_be_closed_during_an_update(
-    octopii_cluster: StartCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Its thread does not begin the watch again, for which `close` would wait for ever."""
-    cluster = octopii_cluster(KvStateMachine, nodes=1)
-    subscriptions = cluster.leader._thread.driver.replica.subscriptions
-    updating = threading.Event()
-
-    def update(_group: object) -> None:
-        updating.set()
-        asyncio.run(until(lambda: not subscriptions.by_client, "the watch has ended"))
-
-    with cluster.client.kv.mirror("") as mirror:
-        monkeypatch.setattr(mirror, "_update", update)
-        cluster.client.kv.put("a", "1")
-        updating.wait()

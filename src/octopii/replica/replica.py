@@ -194,7 +194,7 @@ class Replica:
             self.status: Final = StatusReporter(
                 node, self.peers, self.replicated_clock, writer, self.pipeline, self.snapshotter, self.bootstrap,
                 self.quarantine, self.divergence, self.resync, self.upgrades, self.cluster_upgrades, self.proposals,
-                self.queries, self.catch_up, self.measurements, sender,
+                self.queries, self.catch_up, self.measurements, sender, self.subscriptions,
             )  # fmt: skip
         except BaseException:
             directory.log.close()

@@ -25,6 +25,7 @@ from octopii.replica.quarantine import Quarantine
 from octopii.replica.reads import QueryQueue
 from octopii.replica.replicated_clock import ReplicatedClock
 from octopii.replica.snapshot_transfer import SnapshotSender
+from octopii.replica.subscriptions import Subscriptions
 from octopii.replica.upgrades import UpgradeCoordinator
 from octopii.replica.writer import ReadyWriter
 from octopii.version import __version__
@@ -67,6 +68,7 @@ class StatusReporter(msgspec.Struct):
     catch_up: CatchUp
     measurements: PeerMeasurementTable
     snapshot_sender: SnapshotSender
+    subscriptions: Subscriptions
     connections: Callable[[], dict[str, int]] = dict
     """Counts the node's connections. The driver sets it, because it has them."""
     certificate_warning: Callable[[], str] = str
@@ -292,6 +294,7 @@ class StatusReporter(msgspec.Struct):
             "members": {str(node_id): self._member(node_id) for node_id in sorted(members.by_id)},
             "removed": sorted(members.removed),
             "sessions": pipeline.sessions,
+            "subscriptions": sum(map(len, self.subscriptions.by_client.values())),
             "store": {
                 "keys": pipeline.store_usage.keys,
                 "bytes": pipeline.store_usage.size_bytes,
