@@ -1,5 +1,6 @@
 """Finds what catches a mutant: its own tests, and the simulator."""
 
+import logging
 import signal
 import time
 from collections.abc import Callable, Iterator
@@ -121,6 +122,8 @@ SUITES: dict[str, tuple[list[Mutant], Callable[[Mutant], str | None]]] = {
 
 def judge(suite: str, name: str, seeds: int) -> Row:
     """Run all checks with one mutant."""
+    # Without a handler, the nodes' warnings go to stderr. They cannot be disabled, because some checks read them.
+    logging.getLogger("octopii").addHandler(logging.NullHandler())
     mutants, test_of = SUITES[suite]
     (mutant,) = (one for one in mutants if one.name == name)
     began = time.perf_counter()
