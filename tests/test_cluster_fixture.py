@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
-from octopii import CallTimeout, NotApplied
+from octopii import CallTimeout, NotApplied, TooLarge
 from octopii.machines import KvStateMachine
 from octopii.testing.cluster import LocalCluster
 
@@ -46,6 +46,9 @@ def test_settings_and_size_can_be_chosen(octopii_cluster: StartCluster) -> None:
     one, other = (octopii_cluster(KvStateMachine, nodes=1, max_command_bytes=size) for size in (100, 200))
     assert [list(cluster.nodes) for cluster in (one, other)] == [[1], [1]]
     assert one.addresses != other.addresses
-    assert [cluster.leader._thread.config.max_command_bytes for cluster in (one, other)] == [100, 200]
+    for cluster, size in ((one, 100), (other, 200)):
+        assert cluster.leader.propose(b"SET b ".ljust(size, b"x")) == b"OK"
+        with pytest.raises(TooLarge):
+            cluster.leader.propose(b"SET b ".ljust(size + 1, b"x"))
     one.client.propose(b"SET a 1")
     assert other.client.query(b"GET a") != b"1"

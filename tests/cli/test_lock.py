@@ -12,10 +12,7 @@ from typer.testing import CliRunner
 
 from octopii import BlockingClient
 from octopii.cli.app import app
-from octopii.client.calls import blocking
-from octopii.client.store_calls import StoreCalls
 from octopii.machines import KvStateMachine
-from octopii.store.messages import GetHolders, decode_holders, queue_name
 from octopii.testing.cluster import LocalCluster
 from tests.cli.processes import OCTOPII, Servers, octopii, one_line
 
@@ -93,16 +90,18 @@ def test_a_program_runs_under_a_lock(servers: Servers, tmp_path: Path) -> None:
     assert tokens[0] < tokens[1]
 
 
-def test_signals_reach_the_program_and_the_queue(servers: Servers, tmp_path: Path) -> None:
+def test_signals_reach_the_program_and_the_queue(tmp_path: Path, request: pytest.FixtureRequest) -> None:
     """A program handles SIGTERM itself. A command that waits leaves the queue, so that the next one need not wait."""
+    servers = Servers(tmp_path, size=1)  # without the keys of other tests
+    request.addfinalizer(servers.close)
+    servers.start()
     script = f"trap 'exit 9' TERM; touch {tmp_path}/runs; while true; do sleep 0.05; done"
     holder = subprocess.Popen(lock(servers, "other", "--", "sh", "-c", script), stdin=subprocess.DEVNULL)
     while not (tmp_path / "runs").exists():
         time.sleep(0.01)
     waiting = subprocess.Popen(lock(servers, "other", "--ttl", 300, "--", "true"), stdin=subprocess.DEVNULL)
     with BlockingClient(servers.cluster) as client:
-        queue = GetHolders(queue_name("lock", "other"), limit=2)
-        while len(decode_holders(blocking(StoreCalls._query)(StoreCalls(client), queue, "linearizable", None))) < 2:
+        while client.node_status()["store"]["keys"] < 2:  # each place in the queue is a key
             time.sleep(0.01)
     waiting.send_signal(signal.SIGTERM)
     assert waiting.wait(30) == 128 + signal.SIGTERM

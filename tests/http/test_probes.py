@@ -1,5 +1,6 @@
 """What load balancers and people learn about a node: `/livez`, `/readyz` and `/v1/status`."""
 
+import asyncio
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -11,6 +12,7 @@ from octopii.http.application import missing_to_serve
 from octopii.machines import KvStateMachine
 from octopii.testing.cluster import FAST_SETTINGS, LocalCluster
 from tests.http.requests import problem, request, wait_until_ready
+from tests.node.cluster import until
 
 StartCluster = Callable[..., LocalCluster]
 
@@ -28,8 +30,8 @@ def new_node(tmp_path: Path) -> Iterator[BlockingNode]:
 def test_a_node_of_a_healthy_cluster_is_live_and_ready(octopii_cluster: StartCluster) -> None:
     """Both probes succeed on every node, and `/v1/status` has the same content as the node's own status."""
     cluster = octopii_cluster(KvStateMachine)
+    asyncio.run(until(lambda: all(node.status["caught_up"] for node in cluster.nodes.values()), "all have caught up"))
     for node in cluster.nodes.values():
-        cluster._wait(lambda node=node: node.status["caught_up"], "the node has not caught up")  # type: ignore[misc]
         with HttpServer(node) as server:
             assert request(server.url, "/livez").status == 200
             wait_until_ready(server.url)

@@ -115,9 +115,10 @@ def test_one_replica_that_differs_is_found_named_and_halted(fault: str, on_leade
     """It stops serving and leading, and the status of every member names it. The others continue."""
     cluster = Cluster(1, digest_interval=0.5)
     node = cluster.wait_for_leader() if on_leader else cluster.followers[0]
+    clock = node.applier.state_machine.clock
     faulty = node.applier.state_machine = Faulty(cluster.ledger, FAULTS[fault])
     node.applier._apply_command = faulty.apply
-    faulty.use_clock(node.applier._driver._clock)
+    faulty.use_clock(clock)
     client = cluster.client()
     client.propose(cluster.name())
     cluster.world.run_until(lambda: is_named(cluster, node.id), what="it is named")

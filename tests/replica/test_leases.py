@@ -2,6 +2,7 @@
 
 import pytest
 
+from octopii.client.endpoints import Connect
 from octopii.errors import LeaseEnded
 from octopii.replica import status
 from octopii.replica.proposals import MINIMUM_TTL_ELECTIONS
@@ -9,7 +10,7 @@ from octopii.sim.client import LIMITS, STICKY_LIMITS, ClientCall, SimulatedClien
 from octopii.sim.filesystem import survive_none
 from octopii.store import store as store_module
 from octopii.store.messages import FIRST_CLIENT_LEASE, EndLeases, GetPrefix, KeyChange, NewLease, Write, encode
-from octopii.store.store import Changes
+from octopii.store.store import Changes, Compacted
 from octopii.wire.entries import ExpireLeases
 from octopii.wire.keep_alive import KeepAlive
 from octopii.wire.requests import Done
@@ -46,17 +47,20 @@ class Holder:
 
     def cut_off(self) -> None:
         """Let nothing through between the program and the cluster."""
-        self.client._connect = lambda _address: None  # type: ignore[method-assign, assignment]
+        protocol, poll = self.client.protocol, self.client.protocol.poll
+        protocol.poll = lambda now: [one for one in poll(now) if not isinstance(one, Connect)]  # type: ignore[method-assign]
         self.client.break_connections()
 
     def exists(self) -> bool:
         """Whether the leader has the key."""
-        return self.key in self.cluster.wait_for_leader().applier.store._items
+        return self.key in self.cluster.wait_for_leader().applier.store.read_prefix(self.key).items
 
     def was_deleted(self, node: Node) -> bool:
         """Whether a node has applied the end of the lease."""
         store = node.applier.store
-        found = store.changes(self.key, store._compacted)
+        found = store.changes(self.key, 0)
+        if isinstance(found, Compacted):
+            found = store.changes(self.key, found.oldest)
         assert isinstance(found, Changes)
         return any(change.value is None for change in found.changes)
 

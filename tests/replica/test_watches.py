@@ -189,12 +189,13 @@ def test_every_watch_is_a_run_without_gaps(seed: int) -> None:
     """Random puts, watches, acknowledgements and ends, with jobs that take their time."""
     rng, history = random.Random(seed), History()
     live: dict[str, tuple[WatchSubscription, int]] = {}
-    all_changes: list[Change] = []
+    written: list[str] = []  # the key of each revision, from 1
     for step in range(300):
         choice = rng.random()
         if choice < 0.4:
             keys = rng.sample(["a", "a/b", "b", "b/c", "\0l"], rng.randint(1, 3))
             history.put(*keys, value=bytes(rng.choice((0, 10, WINDOW_BYTES // 3))))
+            written += keys
         elif choice < 0.5:
             after = rng.randint(0, history.store.revision)
             key, is_prefix = rng.choice((("", True), ("a", True), ("a", False), ("b/", True)))
@@ -214,15 +215,13 @@ def test_every_watch_is_a_run_without_gaps(seed: int) -> None:
             if watch.acknowledge(1 << 30):
                 history.part.on_room(watch)
         history.settle()
-    for transaction in history.store._history:
-        all_changes += transaction.changes
     for client, (watch, after) in live.items():
         target = watch.target
         expected = [
-            change.revision
-            for change in all_changes
-            if change.revision > after
-            and (change.key.startswith(target.key) if target.is_prefix else change.key == target.key)
-            and (target.key or change.key[0] != "\0")
+            revision
+            for revision, key in enumerate(written, 1)
+            if revision > after
+            and (key.startswith(target.key) if target.is_prefix else key == target.key)
+            and (target.key or key[0] != "\0")
         ]
         assert history.revisions(client) == expected, client

@@ -27,12 +27,13 @@ class Transfers(Workload):
 
 
 class Forgetful(CounterStateMachine):
-    """Its snapshot omits a counter."""
+    """A restore resets one of its counters."""
 
     def restore(self, data: memoryview) -> None:
         """Restore all counters except one."""
         super().restore(data)
-        self._counters.pop(b"name-1", None)
+        if value := int(self.query(b"GET name-1")):
+            self.apply(b"INC name-1 %d" % -value)
 
 
 class Fickle(StateMachine):

@@ -16,7 +16,9 @@ from collections.abc import Callable
 from types import CodeType, FrameType
 from typing import Any, Final
 
-from octopii import fork
+import pytest
+
+from octopii.walrus import Log
 
 ERRORS: Final = (KeyboardInterrupt, SystemExit, TimeoutError)
 
@@ -102,8 +104,6 @@ class Interrupter:
 
 def _fork_with_logs() -> int:
     """Fork, and let the child use the logs of the parent. They have to be in memory."""
-    objects = dict(fork._OBJECTS)
-    fork._OBJECTS.clear()
-    process = os.fork()
-    fork._OBJECTS.update(objects)
-    return process
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Log, "leave_to_parent", lambda _log: None)
+        return os.fork()

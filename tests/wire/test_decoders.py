@@ -8,6 +8,7 @@ import importlib
 import inspect
 import pkgutil
 import random
+import struct
 import tracemalloc
 from collections.abc import Callable
 from typing import Any
@@ -119,10 +120,10 @@ CASES: dict[str, Case] = {
     ),
     "replica.entry_record": (
         lambda data: storage.decode_entry_record(1, data),
-        [storage._ENTRY.pack(3, 0) + b"data", storage._ENTRY.pack(3, 1)],
+        [struct.pack("<QB", 3, 0) + b"data", struct.pack("<QB", 3, 1)],
         MalformedMessage,
     ),
-    "replica.hard_state": (storage.decode_hard_state, [storage._HARD_STATE.pack(4, 2)], MalformedMessage),
+    "replica.hard_state": (storage.decode_hard_state, [struct.pack("<QQ", 4, 2)], MalformedMessage),
     "replica.saved_snapshot": (
         read_head,
         [snapshot_transfer.encode_header(snapshots.encode_manifest(MANIFEST))],
@@ -264,5 +265,5 @@ def test_wrong_values_in_a_valid_structure_end_in_the_error_that_is_named(name: 
 
 
 def test_a_hard_state_survives() -> None:
-    """The store can read the hard state that it wrote."""
-    assert storage.decode_hard_state(storage._HARD_STATE.pack(4, 2)) == HardState(term=4, vote=2)
+    """The store reads a hard state in the format on disk: term and vote, 8 bytes each."""
+    assert storage.decode_hard_state(struct.pack("<QQ", 4, 2)) == HardState(term=4, vote=2)
