@@ -14,7 +14,7 @@ from octopii import BlockingClient
 
 today = date.today().isoformat()
 
-with BlockingClient(os.environ["OCTOPII_CLUSTER"]) as client, client.lock("report") as lock:
+with BlockingClient() as client, client.lock("report") as lock:
     if client.kv.get(f"report/{today}") is None:
         with Path(os.environ.get("REPORT", "report.txt")).open("a") as file:
             file.write(f"the report of {today}, written with token {lock.token}\n")

@@ -15,7 +15,7 @@ import tempfile
 import time
 from collections.abc import Callable
 
-from octopii import BlockingClient, CommandError, Config, OctopiiRuntime
+from octopii import BlockingClient, CommandError, Config, OctopiiRuntime, QueueEmpty
 from octopii.machines import TaskQueueStateMachine
 
 addresses = {1: "127.0.0.1:5071", 2: "127.0.0.1:5072", 3: "127.0.0.1:5073"}
@@ -29,7 +29,7 @@ def work(name: str, seconds: float) -> None:
         while True:
             try:
                 task = json.loads(client.propose(f"CLAIM\t{name}\t{lease_seconds}"))
-            except CommandError:  # no tasks available
+            except QueueEmpty:
                 for pending in client.observe("PENDING"):  # the cluster tells when there is one
                     if pending != b"0":
                         break

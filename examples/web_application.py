@@ -54,7 +54,7 @@ async def run_on_schedule(client: Client) -> None:
 @asynccontextmanager
 async def lifespan(_app: FastAPI) -> AsyncIterator[None]:
     """Take part in the election for as long as the worker runs."""
-    async with Client(os.environ["OCTOPII_CLUSTER"]) as client:
+    async with Client() as client:
         job = asyncio.create_task(client.election("invoices").run(lambda: run_on_schedule(client)))
         yield
         job.cancel()

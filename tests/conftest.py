@@ -21,6 +21,10 @@ hypothesis.settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "fixed"))
 sys.dont_write_bytecode = False
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 
+# No test may call the cluster that a contributor's shell names.
+for _name in ("OCTOPII_CLUSTER", "OCTOPII_TLS_CA", "OCTOPII_TLS_CERT", "OCTOPII_TLS_KEY"):
+    os.environ.pop(_name, None)
+
 # A shell that starts the suite in the background has it ignore SIGINT, and so would the programs that tests interrupt.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)

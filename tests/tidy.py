@@ -77,7 +77,7 @@ WORLD_EXCEPTIONS: dict[str, frozenset[str]] = {
     # The client's protocol, session and endpoints are as pure as the replica; these are the shell around them.
     "src/octopii/client/batcher.py": frozenset({"asyncio", "concurrent", "threading"}),
     "src/octopii/client/mirror.py": frozenset({"asyncio", "threading"}),
-    "src/octopii/client/client.py": frozenset({"asyncio", "concurrent", "secrets", "ssl", "threading", "uvloop"}),
+    "src/octopii/client/client.py": frozenset({"asyncio", "concurrent", "os", "secrets", "ssl", "threading", "uvloop"}),
     "src/octopii/client/elections.py": frozenset({"asyncio", "threading"}),
     "src/octopii/client/leases.py": frozenset({"secrets"}),  # ids that nobody else draws
     "src/octopii/client/locks.py": frozenset({"asyncio", "os", "socket"}),  # cancels the body; says who holds a lock

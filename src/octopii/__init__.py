@@ -47,6 +47,7 @@ from octopii.errors import (
     Overloaded,
     PermissionDenied,
     QueryNotSupported,
+    QueueEmpty,
     RefusedError,
     Rejected,
     RemovedNode,
@@ -70,7 +71,7 @@ if TYPE_CHECKING:
     from octopii.client.leases import BlockingLease, Lease
     from octopii.client.limits import ClientLimits, ConnectionSettings
     from octopii.client.locks import BlockingLock, Lock
-    from octopii.client.mirror import BlockingMirror, Mirror
+    from octopii.client.mirror import BlockingMirror, Mirror, StartingMirror
     from octopii.client.operations import add_learner, promote_learner, remove_node
     from octopii.config import Config
     from octopii.durability import FsyncSchedule, Milliseconds, NoFsync, SyncEach
@@ -145,6 +146,7 @@ __all__ = [
     "Overloaded",
     "PermissionDenied",
     "QueryNotSupported",
+    "QueueEmpty",
     "RefusedError",
     "Rejected",
     "RemovedNode",
@@ -152,6 +154,7 @@ __all__ = [
     "SessionExpired",
     "ShuttingDown",
     "SnapshotPart",
+    "StartingMirror",
     "StateMachine",
     "StoreFull",
     "SyncEach",
@@ -189,6 +192,7 @@ _MODULES = {
     "octopii.client.mirror": (
         "BlockingMirror",
         "Mirror",
+        "StartingMirror",
     ),
     "octopii.client.locks": (
         "BlockingLock",

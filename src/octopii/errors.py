@@ -160,6 +160,14 @@ class CommandError(Rejected):
         return error
 
 
+class QueueEmpty(CommandError):
+    """The task queue has no task for CLAIM. Observe PENDING to learn when it has one."""
+
+    # Clients recognise the error by this text. With an `encoded_error`, the result would count more bytes in its
+    # session than on a node of 1.0.0, and the replicas of a cluster could differ during an upgrade.
+    TEXT = "no tasks available"
+
+
 class ApplyFailed(Rejected):
     """The state machine raised something other than `CommandError`; `exception` is the name of that exception's type.
 

@@ -5,6 +5,7 @@ import math
 from typing import Any
 
 from octopii.client.calls import Operation
+from octopii.client.mirror import MirroredValues
 from octopii.client.subscriptions import PendingWatch
 from octopii.client.watch import watch_groups
 from octopii.errors import RevisionCompacted
@@ -92,3 +93,12 @@ def test_a_watch_reads_again_if_the_history_ends_before_it_has_begun() -> None:
     )
     assert cluster.groups(1) == [WatchedChanges(60, [put(55, "a")])]
     assert cluster.began == [10, 60]
+
+
+def test_a_mirror_never_goes_back() -> None:
+    """Its watch may deliver changes, or all items, that `catch_up` has passed already."""
+    mirror = MirroredValues("")
+    mirror._update(WatchedChanges(2, [Change(1, "a", b"old"), Change(2, "a", b"new")]))
+    for is_complete in (False, True):
+        mirror._update(WatchedChanges(1, [Change(1, "a", b"old")]), is_complete=is_complete)
+        assert (mirror.revision, dict(mirror)) == (2, {"a": b"new"})

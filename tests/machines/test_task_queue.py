@@ -1,14 +1,16 @@
 """The task queue."""
 
 import json
+from collections.abc import Callable
 from typing import Any
 
 import pytest
 
-from octopii.errors import CommandError
+from octopii.errors import CommandError, QueueEmpty
 from octopii.machines import TaskQueueStateMachine
 from octopii.machines.task_queue import KEEP_FINISHED_SECONDS, Task
 from octopii.snapshot_format import write_blocks
+from octopii.testing.cluster import LocalCluster
 from tests.machines.specimens import written
 
 
@@ -249,3 +251,14 @@ def test_finished_tasks_go_after_a_day() -> None:
     assert status(state_machine, 3)["status"] == "Assigned"
     assert status(state_machine, 4)["status"] == "Pending"
     assert state_machine.apply(b"SUBMIT\tnew") == b"5"
+
+
+def test_an_empty_queue_has_an_error_of_its_own(octopii_cluster: Callable[..., LocalCluster]) -> None:
+    """Callers can tell it from a wrong CLAIM. Its text is that of 1.0.0, because replicas compare it."""
+    cluster = octopii_cluster(TaskQueueStateMachine, nodes=1)
+    for caller in (cluster.client, cluster.leader):
+        with pytest.raises(QueueEmpty, match=r"^no tasks available$"):
+            caller.propose("CLAIM\tworker")
+        with pytest.raises(CommandError) as wrong:
+            caller.propose("CLAIM\tworker\tsoon")
+        assert not isinstance(wrong.value, QueueEmpty)

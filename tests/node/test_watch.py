@@ -4,11 +4,12 @@ import asyncio
 import itertools
 import shutil
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
-from octopii import FutureRevision, RevisionCompacted, ShuttingDown, TooLarge, WrongCluster
+from octopii import FutureRevision, NotApplied, OutcomeUnknown, RevisionCompacted, ShuttingDown, TooLarge, WrongCluster
 from octopii.machines import KvStateMachine
 from octopii.store.messages import MAX_VALUE_BYTES, Change
 from octopii.store.store import StoreLimits
@@ -192,3 +193,72 @@ def test_a_watch_that_cannot_be_sent_is_refused(octopii_cluster: StartCluster, p
         with pytest.raises((ValueError, TooLarge)):
             next(caller.kv.watch_prefix(prefix, after=after, timeout=2.0))
         caller.kv.put("a", "1")
+
+
+def test_a_mirror_starts_in_a_block_or_in_a_task(octopii_cluster: StartCluster) -> None:
+    """`async with` needs no `await`, and closes the mirror. A task can run the call, and can be cancelled."""
+    cluster = octopii_cluster(KvStateMachine, nodes=1)
+
+    async def main() -> None:
+        async with cluster.async_client() as client:
+            async with client.kv.mirror("flags/") as flags:
+                await flags.catch_up()
+                await flags.catch_up(await client.kv.put("flags/a", "on"))
+                assert dict(flags) == {"flags/a": b"on"}
+            with pytest.raises(ShuttingDown):
+                await flags.catch_up(0)
+            async with await asyncio.create_task(client.kv.mirror("flags/")) as flags:
+                assert dict(flags) == {"flags/a": b"on"}
+            task = asyncio.create_task(client.kv.mirror(""))
+            task.cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await task
+
+    asyncio.run(main())
+
+
+def test_a_mirror_catches_up_with_any_write(octopii_cluster: StartCluster) -> None:
+    """Threads read their own puts and deletions. A revision may be that of another key, but not one of the future."""
+    cluster = octopii_cluster(KvStateMachine, nodes=3)
+    kv = cluster.client.kv
+
+    def write(key: str) -> None:
+        for _ in range(10):
+            flags.catch_up(kv.put(key, "on"))
+            assert key in flags
+            kv.delete(key)
+            flags.catch_up()
+            assert key not in flags
+
+    follower = next(node for node in cluster.nodes.values() if node is not cluster.leader)
+    with follower.kv.mirror("flags/") as flags, ThreadPoolExecutor(3) as pool:
+        list(pool.map(write, ["flags/a", "flags/b", "flags/c"]))
+        flags.catch_up(revision := kv.put("other", "1"))
+        assert (flags.revision, dict(flags)) == (revision, {})
+        with pytest.raises(FutureRevision):
+            flags.catch_up(revision + 1)
+        with pytest.raises(ValueError, match="not True"):
+            flags.catch_up(kv.delete("other"))
+
+
+def test_a_quiet_mirror_catches_up_beyond_the_history(octopii_cluster: StartCluster) -> None:
+    """Only other keys have changed, and more often than the store remembers."""
+    kv = octopii_cluster(KvStateMachine, nodes=1).client.kv
+    kv.put("flags/a", "on")
+    with kv.mirror("flags/") as flags:
+        for _ in range(2 + StoreLimits().history_bytes // MAX_VALUE_BYTES):
+            revision = kv.put("other", bytes(MAX_VALUE_BYTES))
+        flags.catch_up()
+        assert (flags.revision, dict(flags)) == (revision, {"flags/a": b"on"})
+
+
+def test_a_mirror_cannot_catch_up_without_its_cluster(octopii_cluster: StartCluster) -> None:
+    """The call ends with its timeout, and the mirror keeps its values. A revision that it has needs no cluster."""
+    cluster = octopii_cluster(KvStateMachine, nodes=1)
+    revision = cluster.client.kv.put("a", "1")
+    with cluster.client.kv.mirror("") as mirror:
+        cluster.kill_leader()
+        with pytest.raises((NotApplied, OutcomeUnknown)):
+            mirror.catch_up(timeout=0.05)
+        mirror.catch_up(revision)
+        assert dict(mirror) == {"a": b"1"}

@@ -9,6 +9,7 @@ import asyncio
 import concurrent.futures
 import logging
 import math
+import os
 import random
 import secrets
 import ssl
@@ -51,6 +52,9 @@ logger: Final = logging.getLogger("octopii.client")
 
 T = TypeVar("T")
 
+DEFAULT_CLUSTER = "127.0.0.1:5001"
+"""Where a node on this host listens by default."""
+
 DEFAULT_TIMEOUT = 10.0
 """Default timeout of a call, in seconds."""
 
@@ -70,8 +74,12 @@ class ClientSettings(msgspec.Struct, frozen=True):
     limits: ClientLimits
 
 
-def _addresses(given: Sequence[str] | str) -> list[str]:
-    """Return the addresses as a list; raises `ConfigError` if one is invalid."""
+def _addresses(given: Sequence[str] | str | None) -> list[str]:
+    """Return the addresses as a list, for None those of the environment; raises `ConfigError` if one is invalid."""
+    source = "addresses"
+    if given is None:
+        source = "OCTOPII_CLUSTER"
+        given = os.environ.get(source) or DEFAULT_CLUSTER
     if not isinstance(given, Iterable) or isinstance(given, bytes | bytearray):
         text = f'addresses has to be "host:port", or several of these (a list, or separated by commas), not {given!r}'
         raise ConfigError(text, field="addresses")
@@ -84,7 +92,7 @@ def _addresses(given: Sequence[str] | str) -> list[str]:
                 raise ValueError(f'an address has to be "host:port", not {address!r}')
             parse_address(address)
         except ValueError as error:
-            raise ConfigError(f"addresses: {error}", field="addresses") from None
+            raise ConfigError(f"{source}: {error}", field="addresses") from None
     return addresses
 
 
@@ -328,7 +336,7 @@ class ClientBase:
 
     def __init__(
         self,
-        addresses: Sequence[str] | str,
+        addresses: Sequence[str] | str | None = None,
         *,
         tls_ca_file: str | None = None,
         tls_certificate_file: str | None = None,
@@ -341,11 +349,19 @@ class ClientBase:
         `addresses` is the "host:port" of one or more nodes, as a list or a string separated by commas. `timeout` is the
         default timeout of a call, in seconds. TLS needs all three files, which
         the client reads again when they have changed.
+
+        Without `addresses`, the client finds its cluster as the command line does: in OCTOPII_CLUSTER, or else at
+        127.0.0.1:5001. Only then, OCTOPII_TLS_CA, OCTOPII_TLS_CERT and OCTOPII_TLS_KEY name the files not given here.
         """
         checked = _addresses(addresses)
+        if addresses is None:  # other addresses may be those of another cluster, with other certificates or none
+            tls_ca_file = tls_ca_file or os.environ.get("OCTOPII_TLS_CA")
+            tls_certificate_file = tls_certificate_file or os.environ.get("OCTOPII_TLS_CERT")
+            tls_key_file = tls_key_file or os.environ.get("OCTOPII_TLS_KEY")
         files = [file for file in (tls_ca_file, tls_certificate_file, tls_key_file) if file]
         if files and len(files) < 3:
-            raise ConfigError("TLS needs all three files: CA, certificate and key", field="tls_ca_file")
+            variables = " (OCTOPII_TLS_CA, OCTOPII_TLS_CERT, OCTOPII_TLS_KEY)" if addresses is None else ""
+            raise ConfigError(f"TLS needs all three files: CA, certificate and key{variables}", field="tls_ca_file")
         tls = TlsContext(ssl.PROTOCOL_TLS_CLIENT, TlsFiles(*files)) if files else None
         if isinstance(timeout, bool) or not isinstance(timeout, int | float) or not 0 < timeout < math.inf:
             raise ConfigError(f"timeout has to be a number of seconds above 0, not {timeout!r}", field="timeout")

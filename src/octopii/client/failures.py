@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 
 from octopii.client.session import PendingBatch
-from octopii.errors import ApplyFailed, CommandError, ConnectionLost, OctopiiError, QueryNotSupported
+from octopii.errors import ApplyFailed, CommandError, ConnectionLost, OctopiiError, QueryNotSupported, QueueEmpty
 from octopii.wire.entries import ApplyFailedResult, CommandErrorResult, CommandResult, DeclaredErrorResult
 from octopii.wire.requests import FailureKind
 
@@ -36,7 +36,7 @@ def unwrap_result(result: CommandResult) -> bytes | CommandError | ApplyFailed |
     if isinstance(result, bytes):
         return result
     if isinstance(result, CommandErrorResult):
-        return CommandError(result.text)
+        return QueueEmpty(result.text) if result.text == QueueEmpty.TEXT else CommandError(result.text)
     if isinstance(result, DeclaredErrorResult):
         refusal = CommandError(result.text)
         refusal.encoded_error = (result.name, result.arguments)

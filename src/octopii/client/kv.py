@@ -10,11 +10,12 @@ without `await`.
 """
 
 from collections.abc import AsyncGenerator, Iterator, Mapping
+from functools import partial
 from typing import Final
 
 from octopii.client.calls import Calls, blocking, blocking_generator
 from octopii.client.leases import BlockingLease, Lease, LeaseHandle, check_ttl
-from octopii.client.mirror import BlockingMirror, Mirror
+from octopii.client.mirror import BlockingMirror, Mirror, StartingMirror
 from octopii.client.store_calls import StoreCalls
 from octopii.client.subscriptions import PendingWatch
 from octopii.client.watch import watch_changes, watch_groups
@@ -284,12 +285,19 @@ class KeyValueStore(KeyReads):
         _check_prefix(prefix)
         return watch_changes(self._watch(prefix, after, timeout, is_prefix=True)[1])
 
-    async def mirror(self, prefix: str, *, timeout: float | None = None) -> Mirror:
-        """Return the values of all keys that begin with `prefix`, as a mapping in memory that follows all changes."""
-        _check_prefix(prefix)
-        mirror = Mirror(prefix)
-        await mirror._start(lambda: self._watch(prefix, None, timeout, is_prefix=True))
-        return mirror
+    def mirror(self, prefix: str, *, timeout: float | None = None) -> StartingMirror:
+        """Return the values of all keys that begin with `prefix`, as a mapping in memory that follows all changes.
+
+        Use `async with kv.mirror(prefix) as mirror`, or `mirror = await kv.mirror(prefix)` and close it yourself.
+        """
+
+        async def start() -> Mirror:
+            _check_prefix(prefix)
+            mirror = Mirror(prefix)
+            await mirror._start(self, partial(self._watch, prefix, is_prefix=True), timeout)
+            return mirror
+
+        return StartingMirror(start())
 
     def transaction(self, *, timeout: float | None = None) -> Transaction:
         """Return a transaction: `async with kv.transaction() as tx`. `timeout` is that of each of its calls."""
@@ -310,7 +318,7 @@ class BlockingKeyValueStore(KeyReads):
         """Return the values of all keys that begin with `prefix`, as a mapping in memory that follows all changes."""
         _check_prefix(prefix)
         mirror = BlockingMirror(prefix)
-        mirror._start(self._calls, lambda: self._watch(prefix, None, timeout, is_prefix=True))
+        mirror._start(self, partial(self._watch, prefix, is_prefix=True), timeout)
         return mirror
 
     def transaction(self, *, timeout: float | None = None) -> BlockingTransaction:

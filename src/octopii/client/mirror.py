@@ -3,11 +3,24 @@
 import asyncio
 import contextlib
 import threading
-from collections.abc import AsyncGenerator, Callable, Generator, ItemsView, Iterator, KeysView, Mapping, ValuesView
+from collections.abc import (
+    AsyncGenerator,
+    Callable,
+    Coroutine,
+    Generator,
+    ItemsView,
+    Iterator,
+    KeysView,
+    Mapping,
+    ValuesView,
+)
+from typing import Any, Final
 
-from octopii.client.calls import Calls, blocking, blocking_iterator, unsubscribe
+from octopii.client.calls import blocking, blocking_iterator, unsubscribe
+from octopii.client.store_calls import StoreCalls
 from octopii.client.subscriptions import PendingWatch
 from octopii.errors import (
+    FutureRevision,
     NoCluster,
     NoLeader,
     OctopiiError,
@@ -17,10 +30,10 @@ from octopii.errors import (
     ShuttingDown,
 )
 from octopii.fork import leave_at_fork
-from octopii.store.messages import WatchedChanges
+from octopii.store.messages import CheckReads, WatchedChanges, decode_written
 
-BeginWatch = Callable[[], tuple[PendingWatch, AsyncGenerator[WatchedChanges, None]]]
-"""Returns a new watch, and its groups of changes. The first group has the present items."""
+BeginWatch = Callable[[int | None, float | None], tuple[PendingWatch, AsyncGenerator[WatchedChanges, None]]]
+"""Takes `after` and `timeout` of `kv.watch_prefix`; returns a new watch, and its groups of changes."""
 
 
 class MirroredValues(Mapping[str, bytes]):
@@ -35,6 +48,7 @@ class MirroredValues(Mapping[str, bytes]):
         self._prefix = prefix
         self._values: dict[str, bytes] = {}
         self._error: OctopiiError | None = None
+        self._lock = threading.Lock()  # for updates, which `catch_up` makes on the threads of its callers
         self.revision: int = 0
         """The revision of the store that the values belong to."""
         leave_at_fork(self)
@@ -43,11 +57,12 @@ class MirroredValues(Mapping[str, bytes]):
         """Refuse reads in a forked process, where nothing keeps the values current."""
         self._error = OpenedBeforeFork("the mirror was created before this process was forked; create another one here")
 
-    async def _updates(self, begin: BeginWatch) -> AsyncGenerator[None, None]:
+    async def _updates(self, store: StoreCalls, begin: BeginWatch, timeout: float | None) -> AsyncGenerator[None, None]:
         """Follow the keys, and yield after each update. Read them again if the changes are no longer kept."""
+        self._store, self._begin = store, begin
         has_values = False
         while True:
-            self._watch, groups = begin()
+            self._watch, groups = begin(None, timeout)
             if self._error is not None:  # closed by another thread, which may have seen only the watch before
                 return
             try:
@@ -63,14 +78,26 @@ class MirroredValues(Mapping[str, bytes]):
                     raise
 
     def _update(self, group: WatchedChanges, *, is_complete: bool = False) -> None:
-        """Replace the dict, so that nobody sees half of a group, and iteration works during an update."""
-        values = {} if is_complete else dict(self._values)
-        for change in group.changes:
-            if change.value is None:
-                values.pop(change.key, None)
-            else:
-                values[change.key] = change.value
-        self._values, self.revision = values, group.revision
+        """Replace the dict, so that nobody sees half of a group, and iteration works during an update.
+
+        Groups of the watch and of `catch_up` overlap. A group has all changes up to its revision, so repeating some of
+        them does no harm, unless the values are newer than the whole group.
+        """
+        with self._lock:
+            if group.revision < self.revision:
+                return
+            values = {} if is_complete else dict(self._values)
+            for change in group.changes:
+                if change.value is None:
+                    values.pop(change.key, None)
+                else:
+                    values[change.key] = change.value
+            self._values, self.revision = values, group.revision
+
+    async def _fetch(self, after: int | None, timeout: float | None) -> None:
+        """Apply the first group of a new watch, which arrives even if nothing has changed."""
+        async with contextlib.aclosing(self._begin(after, timeout)[1]) as groups:
+            self._update(await anext(groups), is_complete=after is None)
 
     def _current(self) -> dict[str, bytes]:
         if self._error is not None:
@@ -104,11 +131,34 @@ class MirroredValues(Mapping[str, bytes]):
 
 
 class Mirror(MirroredValues):
-    """A mirror for asyncio: `await kv.mirror(prefix)`. `close` ends it; so does the end of the client or node."""
+    """A mirror for asyncio: `async with kv.mirror(prefix)`. `close` ends it; so does the end of the client or node."""
 
-    async def _start(self, begin: BeginWatch) -> None:
+    async def catch_up(self, revision: int | None = None, *, timeout: float | None = None) -> None:
+        """Wait until the mirror has reached a revision of the store, such as the one that `put` has returned.
+
+        Without a revision, wait until it has every change that was acknowledged before this call. `timeout` is that of
+        each call to the cluster. Raises `FutureRevision` for a revision that the cluster has not reached.
+        """
+        if revision is not None and (type(revision) is not int or revision < 0):
+            raise ValueError(f"revision has to be a revision of the store, or None, not {revision!r}")
+        self._current()
+        if revision is not None and revision <= self.revision:
+            return
+        newest = decode_written(await self._store._query(CheckReads([], []), "linearizable", timeout)).revision
+        if revision is None:
+            revision = newest
+        elif revision > newest:
+            raise FutureRevision(f"the store is at revision {newest}, and has not reached {revision}", newest=newest)
+        # Waiting for the mirror's own watch could take for ever: it yields nothing for revisions of other keys.
+        while self.revision < revision:
+            try:
+                await self._fetch(self.revision, timeout)
+            except RevisionCompacted:
+                await self._fetch(None, timeout)
+
+    async def _start(self, store: StoreCalls, begin: BeginWatch, timeout: float | None) -> None:
         """Wait for the present values, and follow the changes in the background."""
-        self._following = self._updates(begin)
+        self._following = self._updates(store, begin, timeout)
         await anext(self._following)
         self._task = asyncio.create_task(self._follow())
 
@@ -135,13 +185,43 @@ class Mirror(MirroredValues):
         await self.close()
 
 
+class StartingMirror(Coroutine[Any, Any, Mirror]):
+    """What `kv.mirror` returns for asyncio: a coroutine that returns the `Mirror`, and also works with `async with`."""
+
+    def __init__(self, start: Coroutine[Any, Any, Mirror]) -> None:
+        self._start = start
+
+    def __await__(self) -> Generator[Any, None, Mirror]:
+        return self._start.__await__()
+
+    def send(self, value: Any, /) -> Any:
+        """Continue the coroutine, for a task."""
+        return self._start.send(value)
+
+    def throw(self, *error: Any) -> Any:
+        """Raise an exception in the coroutine, for a task."""
+        return self._start.throw(*error)
+
+    def close(self) -> None:
+        """Discard the coroutine."""
+        self._start.close()
+
+    async def __aenter__(self) -> Mirror:
+        self._mirror = await self._start
+        return self._mirror
+
+    async def __aexit__(self, *_error: object) -> None:
+        await self._mirror.close()
+
+
 class BlockingMirror(MirroredValues):
     """A mirror for plain threads: `kv.mirror(prefix)`. It has a thread of its own until `close`."""
 
-    def _start(self, calls: Calls, begin: BeginWatch) -> None:
+    catch_up: Final = blocking(Mirror.catch_up)
+
+    def _start(self, store: StoreCalls, begin: BeginWatch, timeout: float | None) -> None:
         """Wait for the present values, and follow the changes in the background."""
-        self._calls = calls
-        updates = blocking_iterator(self._updates(begin))
+        updates = blocking_iterator(self._updates(store, begin, timeout))
         next(updates)
         self._thread = threading.Thread(target=self._follow, args=(updates,), name="octopii-mirror", daemon=True)
         self._thread.start()
@@ -159,7 +239,7 @@ class BlockingMirror(MirroredValues):
         watch = self._watch
         watch.is_cancelled = True
         with contextlib.suppress(OctopiiError):  # the client or node was closed before
-            blocking(unsubscribe)(self._calls, watch)
+            blocking(unsubscribe)(self._store._calls, watch)
         self._thread.join()
 
     def __enter__(self) -> "BlockingMirror":

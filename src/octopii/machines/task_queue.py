@@ -18,9 +18,11 @@ work is done at least once. Commands that name a worker are rejected if the task
 that was too slow therefore gets an error, and changes nothing.
 
 A task is {"id", "payload", "status", "assigned_to", "created_at", "completed_at"}, with dates in whole UTC seconds.
-Leases and retention count `clock.monotonic()` instead, so that no adjusted clock ends them. `CommandError` rejects
-CLAIM on an empty queue, a command for an unknown task, and a command that the task's status does not allow. Compaction
-fails tasks whose last attempt has expired, and drops tasks that were completed or failed more than 24 hours ago.
+Leases and retention count `clock.monotonic()` instead, so that no adjusted clock ends them. Compaction fails tasks
+whose last attempt has expired, and drops tasks that were completed or failed more than 24 hours ago.
+
+`CommandError` rejects a command for an unknown task, and a command that the task's status does not allow. Its subclass
+`QueueEmpty` rejects CLAIM on an empty queue.
 """
 
 import heapq
@@ -29,7 +31,7 @@ from typing import Literal
 
 import msgspec
 
-from octopii.errors import CommandError
+from octopii.errors import CommandError, QueueEmpty
 from octopii.machines.parsing import decode_text, parse_integer, unknown_command
 from octopii.snapshot_format import copy_references, read_blocks, split_ranges, write_blocks
 from octopii.state_machine import StateMachine
@@ -196,7 +198,7 @@ class TaskQueueStateMachine(StateMachine):
         until = self._lease_end(lease)
         self._requeue_expired()
         if not self._pending:
-            raise CommandError("no tasks available")
+            raise QueueEmpty(QueueEmpty.TEXT)
         task = self._tasks[heapq.heappop(self._pending)[1]]
         task = msgspec.structs.replace(
             task, status="Assigned", assigned_to=worker, attempts=task.attempts + 1, lease_until=until

@@ -594,7 +594,7 @@ class AsyncConnection(TransactionRunner):
 
 
 def connect(
-    cluster: str | Sequence[str] | BlockingClient | BlockingNode,
+    cluster: str | Sequence[str] | BlockingClient | BlockingNode | None = None,
     *,
     autocommit: bool = False,
     foreign_keys: bool = False,
@@ -607,7 +607,7 @@ def connect(
     With `autocommit`, each statement is a transaction of its own, unless it stands between BEGIN and COMMIT.
     `foreign_keys` enforces them, as `PRAGMA foreign_keys=ON` does. `timeout` is that of each call, in seconds.
     `client_settings` are those of `BlockingClient`, such as its TLS files. Raises `ConfigError` for wrong settings; the
-    first statement connects.
+    first statement connects. Without `cluster`, the environment names it, as for `BlockingClient()`.
     """
     calls = (
         cluster if isinstance(cluster, BlockingClient | BlockingNode) else BlockingClient(cluster, **client_settings)
@@ -619,7 +619,7 @@ def connect(
 
 
 def connect_async(
-    cluster: str | Sequence[str] | Client | OctopiiNode,
+    cluster: str | Sequence[str] | Client | OctopiiNode | None = None,
     *,
     autocommit: bool = False,
     foreign_keys: bool = False,
