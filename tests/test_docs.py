@@ -11,32 +11,18 @@ import pytest
 import octopii.errors
 import octopii.sim
 import octopii.walrus
+from tests.documents import BLOCKS, DOCUMENTS, ROOT, blocks
 from tests.node.cluster import free_addresses
 
-ROOT = Path(__file__).resolve().parent.parent
-DOCUMENTS = [ROOT / "README.md", ROOT / "ARCHITECTURE.md", ROOT / "CONTRIBUTING.md", *sorted(ROOT.glob("docs/**/*.md"))]
-
-_BLOCK = re.compile(r"^```python\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 _LINK = re.compile(r"\]\(([^)#]+?)(?:#[^)]*)?\)")
 
-
-def _first_simulation() -> str:
-    return str(_BLOCK.findall((ROOT / "docs/simulation.md").read_text(encoding="utf-8"))[0])
-
-
-def python_blocks() -> list[tuple[str, str]]:
-    """Return each Python block with its document and line."""
-    found = []
-    for document in DOCUMENTS:
-        text = document.read_text(encoding="utf-8")
-        for match in _BLOCK.finditer(text):
-            line = text.count("\n", 0, match.start()) + 1
-            if match[1] != _first_simulation():  # which has a test of its own
-                found.append((f"{document.relative_to(ROOT)}:{line}", match[1]))
-    return found
+_FIRST_SIMULATION = blocks("docs/simulation.md", "python")[0]  # has a test of its own
+PROGRAMS = {
+    str(block): block.text for block in BLOCKS if block.language == "python" and block.text != _FIRST_SIMULATION
+}
 
 
-@pytest.mark.parametrize(("code"), [code for _, code in python_blocks()], ids=[place for place, _ in python_blocks()])
+@pytest.mark.parametrize("code", PROGRAMS.values(), ids=list(PROGRAMS))
 def test_the_code_in_the_documents_runs(code: str, tmp_path: Path) -> None:
     """Each Python block is a whole program or test that ends without an error or a warning."""
     fixed = set(re.findall(r"127\.0\.0\.1:\d{4}\b", code))  # another test may use the same port at the same time
@@ -58,7 +44,7 @@ def test_the_code_in_the_documents_runs(code: str, tmp_path: Path) -> None:
 def test_the_story_in_the_page_on_simulation_is_such_as_its_program_tells(tmp_path: Path) -> None:
     """The program prints the same lines in the same order, except for numbers and names, and nothing else."""
     page = (ROOT / "docs/simulation.md").read_text(encoding="utf-8")
-    (tmp_path / "program.py").write_text(_first_simulation(), encoding="utf-8")
+    (tmp_path / "program.py").write_text(_FIRST_SIMULATION, encoding="utf-8")
     ran = subprocess.run(
         [sys.executable, "-W", "error", "program.py"],
         cwd=tmp_path,

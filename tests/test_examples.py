@@ -18,8 +18,8 @@ import pytest
 from octopii.machines import KvStateMachine
 from octopii.testing.cluster import LocalCluster
 from tests.cli.processes import OCTOPII, TIMEOUT_SECONDS, Server, octopii
+from tests.documents import ROOT, blocks
 
-ROOT = Path(__file__).resolve().parent.parent
 PROGRAMS = [path for path in sorted((ROOT / "examples").glob("*.py")) if "__main__" in path.read_text()]
 SHOWN = {
     "audit_log": "logged 120 events\nstopped the leader\n"
@@ -38,12 +38,6 @@ SHOWN = {
     "blocking": "b'OK'\nb'green'\n",
     "deferred_work": "sending mail 1: we received your order\nsending mail 2: your order has been shipped\nleft: 0\n",
 }
-
-
-def blocks(document: str, language: str) -> list[str]:
-    """The document's code blocks in one language."""
-    text = (ROOT / document).read_text(encoding="utf-8")
-    return re.findall(rf"^```{language}\n(.*?)^```$", text, re.DOTALL | re.MULTILINE)
 
 
 def serve_commands(document: str) -> list[list[str]]:

@@ -164,7 +164,8 @@ def test_the_settings_file_is_one(tmp_path: Path) -> None:
 
 def test_three_nodes_are_deployed_with_tls(deployment: Deployment) -> None:
     """`status` shows three nodes. Without a certificate, or with one from another authority, it is refused."""
-    nodes = json.loads(deployment.run("status", "--json"))["nodes"]
+    status = block_with("export ").splitlines()[-1].removeprefix("octopii ").split()
+    nodes = json.loads(deployment.run(*status, "--json"))["nodes"]
     assert [node["id"] for node in nodes] == [1, 2, 3]
     assert all("error" not in node for node in nodes)
     cluster = deployment.environment["OCTOPII_CLUSTER"]
@@ -342,7 +343,10 @@ def test_a_command_that_stops_a_replica_can_be_skipped(tmp_path: Path) -> None:
         (index,) = re.findall(r"at entry (\d+)", node["warnings"]["apply"])
     finally:
         server.close()
-    server = Server([*arguments, "--skip-entry", index], tmp_path / "node.log", cwd=tmp_path)
+    (tmp_path / "node.toml").write_text(f'bind_addr = "{address}"\ndata_dir = "node"\n')
+    (recipe,) = blocks("A command stops every replica", "sh")
+    recipe = recipe.replace("/etc/octopii/", "").replace("inventory:Inventory", "greedy:Greedy").replace("81237", index)
+    server = Server(shlex.split(recipe.removeprefix("octopii serve")), tmp_path / "node.log", cwd=tmp_path)
     try:
         server.start()
         assert invoke("query", "--cluster", address, "GET colour").stdout == b"green"

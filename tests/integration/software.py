@@ -11,7 +11,13 @@ import sys
 
 import pytest
 
-PACKAGES = {"prometheus": "prometheus", "promtool": "prometheus", "chromium": "chromium"}
+PACKAGES = {
+    "prometheus": "prometheus",
+    "promtool": "prometheus",
+    "chromium": "chromium",
+    "curl": "curl",
+    "pgrep": "procps",
+}
 """Debian package of each program."""
 
 

@@ -16,6 +16,7 @@ import yaml  # type: ignore[import-untyped]
 
 from octopii import BlockingClient
 from tests.cli.processes import Server, octopii
+from tests.documents import blocks
 from tests.http.requests import request
 from tests.integration.cluster import serving
 from tests.integration.software import require
@@ -130,3 +131,19 @@ def test_prometheus_scrapes_every_node(tmp_path: Path) -> None:
             eventually(lambda: alerts_of(server) == healthy, "all alerts are evaluated, and none is active")
             cluster.servers[1].end(signal.SIGKILL)
             eventually(lambda: alerts_of(server)["OctopiiNodeDown"] == "pending", "the killed node is noticed")
+
+
+def test_prometheus_reads_what_the_page_on_http_shows(tmp_path: Path) -> None:
+    """It scrapes a cluster with the page's configuration, and the page's expression gives a latency."""
+    [settings], [expression] = blocks("docs/http.md", "yaml"), blocks("docs/http.md", "text")
+    with serving(tmp_path) as (cluster, urls), BlockingClient(cluster.cluster) as client:
+        for node_id, url in urls.items():
+            settings = settings.replace(f"10.0.0.{node_id}:8001", url.removeprefix("http://"))
+        (tmp_path / "page.yml").write_text(settings + "global: {scrape_interval: 1s}\n", encoding="utf-8")
+
+        def has_latency() -> bool:
+            client.propose(b"SET a b")
+            return (value_of(server, expression) or 0) > 0
+
+        with prometheus(tmp_path, tmp_path / "page.yml") as server:
+            eventually(has_latency, "the expression has a value")

@@ -1,0 +1,136 @@
+"""Every fenced block of every Markdown page has a test, or a reason why it cannot run.
+
+python        `tests/test_docs.py` runs it as a program
+sh            `tests/integration/test_shell_blocks.py` runs it, except for `NOT_RUN` in `tests/documents.py`
+{directive}   `make docs` runs it
+mermaid       only the reader's browser draws it; a test below checks its names
+all others    need a row in `TESTED_BY`
+"""
+
+import re
+import shlex
+import subprocess
+import sys
+import tomllib
+
+import pytest
+
+from tests.chaos.__main__ import arguments as chaos_arguments
+from tests.documents import BLOCKS, NOT_RUN, ROOT, Block, blocks, can_run, parse_blocks, runs_in_a_shell
+
+TESTED_BY = {
+    "ARCHITECTURE.md": {
+        "(5) cli": "test_the_picture_of_the_layers_has_every_package",
+        "src/octopii/": "test_the_walk_through_the_tree_passes_every_part",
+    },
+    "README.md": {
+        "client.election": "test_the_readme_s_three_processes_serve_its_client",
+        "from inventory import": "test_the_readme_s_three_processes_serve_its_client",
+    },
+    "docs/coordination.md": {"def lifespan": "test_the_parts_of_web_applications_work"},
+    "docs/http.md": {
+        "scrape_configs": "test_prometheus_reads_what_the_page_on_http_shows",
+        "histogram_quantile": "test_prometheus_reads_what_the_page_on_http_shows",
+    },
+    "docs/operations.md": {
+        "certs init": "test_three_nodes_are_deployed_with_tls",
+        "[peers]": "test_the_settings_file_is_one",
+        "export OCTOPII_CLUSTER": "test_three_nodes_are_deployed_with_tls",
+        "INFO node 1": "test_the_log_output_on_the_page_has_the_words_of_the_code",
+        "sed -i": "test_planned_work_goes_by_the_recipes",
+        "certs renew": "test_planned_work_goes_by_the_recipes",
+        "snapshot create": "test_planned_work_goes_by_the_recipes",
+        "member replace": "test_a_node_is_replaced",
+        "member add": "test_a_node_is_added_and_another_one_leaves",
+        "member leave": "test_a_node_is_added_and_another_one_leaves",
+        "snapshot save": "test_a_backup_is_restored",
+        "old-node-3": "test_a_backup_is_restored",
+        "snapshot export": "test_a_new_cluster_continues_with_the_data_of_the_last_node",
+        "--skip-entry": "test_a_command_that_stops_a_replica_can_be_skipped",
+    },
+    "docs/shapes.md": {"# flags.py": "test_the_parts_of_web_applications_work"},
+    "docs/simulation.md": {
+        "seed 0, profile": "test_the_story_in_the_page_on_simulation_is_such_as_its_program_tells",
+        "def test_the_shop": "test_the_test_of_the_shop_passes",
+    },
+    "docs/tutorial.md": {
+        "import pytest": "test_the_tutorial_can_be_typed",
+        "seats belong to bob": "test_the_tutorial_can_be_typed",
+    },
+}
+"""For each page: words that only one of its blocks has, and the test that reads this block."""
+
+COMMANDS = [command for block in BLOCKS for command in block.commands]
+
+
+def is_covered(block: Block) -> bool:
+    """Whether a test takes care of this block."""
+    return (
+        block.language in ("python", "mermaid", "{eval-rst}", "{include}", "{toctree}")
+        or block.page == "docs/reference.md"  # generated; `tests/test_reference.py` compares all of it
+        or runs_in_a_shell(block)
+        or (block.language == "sh" and not any(map(can_run, block.commands)))
+        or any(words in block.text for words in TESTED_BY.get(block.page, ()))
+    )
+
+
+def test_every_block_has_a_test() -> None:
+    """No block is left out."""
+    missing = [str(block) for block in BLOCKS if not is_covered(block)]
+    assert missing == [], "mark these blocks as python or sh, or write a test for each and add it to TESTED_BY"
+
+
+@pytest.mark.parametrize("text", ["```\nls\n```", "```sh\nls\n```", "~~~toml\na = 1\n~~~", "- a\n  ```py\n  1\n  ```"])
+def test_a_block_without_a_test_is_noticed(text: str) -> None:
+    """Its fence and its place do not matter."""
+    (block,) = parse_blocks("docs/operations.md", text)
+    assert not is_covered(block)
+
+
+def test_the_tables_name_what_exists() -> None:
+    """Each row of `TESTED_BY` has exactly one block and a test, and each row of `NOT_RUN` has a command."""
+    tests = "".join(path.read_text(encoding="utf-8") for path in ROOT.glob("tests/**/test_*.py"))
+    for page, rows in TESTED_BY.items():
+        for words, test in rows.items():
+            assert sum(block.page == page and words in block.text for block in BLOCKS) == 1, (page, words)
+            assert f"\ndef {test}(" in tests, test
+    assert [start for start in NOT_RUN if not any(re.match(start, command) for command in COMMANDS)] == []
+
+
+def test_commands_that_cannot_run_are_valid(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The shell can parse them, and their targets, options, extras and units exist."""
+    extras = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]["optional-dependencies"]
+    for command in sorted({command for command in COMMANDS if not can_run(command)}):
+        subprocess.run(["sh", "-n", "-c", command], check=True)
+        program, *words = shlex.split(command)
+        if program == "make":
+            assert f"\n{words[0]}:" in (ROOT / "Makefile").read_text(encoding="utf-8"), command
+            if words[0] == "chaos":
+                monkeypatch.setattr(sys, "argv", ["chaos", *shlex.split("".join(words[1:]).removeprefix("ARGS="))])
+                chaos_arguments()
+        elif program == "systemctl":
+            assert (ROOT / f"deploy/{words[-1]}.service").exists(), command
+        elif program.endswith("pip"):
+            assert set(re.findall(r"[\[,](\w+)", command)) <= set(extras), command
+
+
+def test_diagrams_declare_their_participants() -> None:
+    """Mermaid would silently draw a further participant for a wrong name."""
+    for block in BLOCKS:
+        if block.language == "mermaid":
+            used = {name for arrow in re.findall(r"(\w+)->>(\w+):", block.text) for name in arrow}
+            assert used == set(re.findall(r"participant (\w+)", block.text)), str(block)
+
+
+def test_the_picture_of_the_layers_has_every_package() -> None:
+    """No package below src/octopii is missing."""
+    packages = {path.parent.name for path in ROOT.glob("src/octopii/*/__init__.py")}
+    assert packages <= set(blocks("ARCHITECTURE.md", "")[0].split())
+
+
+def test_the_log_output_on_the_page_has_the_words_of_the_code() -> None:
+    """The words between the numbers of each line are in the code of the replica."""
+    code = "".join(path.read_text(encoding="utf-8") for path in ROOT.glob("src/octopii/replica/*.py"))
+    (output,) = blocks("docs/operations.md", "text")
+    parts = [part.strip() for line in output.splitlines() for part in re.split(r"[\d.:;]+", line.split(": ", 1)[1])]
+    assert [part for part in parts if part not in code] == []
