@@ -3,6 +3,7 @@
 import re
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
 from types import ModuleType
 
@@ -101,7 +102,25 @@ def test_the_walk_through_the_tree_names_only_what_is_there() -> None:
 
 
 def test_the_walk_through_the_tree_passes_every_part() -> None:
-    """The tree in ARCHITECTURE.md has every package below src/octopii."""
+    """The tree in ARCHITECTURE.md has every package and module below src/octopii."""
     text = (ROOT / "ARCHITECTURE.md").read_text(encoding="utf-8")
     parts = {path.parent.name for path in (ROOT / "src" / "octopii").glob("*/__init__.py")}
     assert {part for part in parts if f"\n  {part}/ " not in text} == set()
+    modules = {path.name for path in ROOT.glob("src/octopii/**/*.py")} - {"__init__.py"}
+    assert modules - set(text.split()) == set()
+
+
+def test_every_dependency_is_explained() -> None:
+    """ARCHITECTURE.md names each package in pyproject.toml, and plugins of pytest by their short names."""
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
+    groups = [project["dependencies"], *project["optional-dependencies"].values()]
+    names = {re.split(r"[^\w-]", each)[0].removeprefix("pytest-") for group in groups for each in group}
+    text = (ROOT / "ARCHITECTURE.md").read_text(encoding="utf-8").partition("## Dependencies")[2]
+    assert {name for name in names if f"`{name}`" not in text} == set()
+
+
+def test_the_release_has_one_version_and_date() -> None:
+    """The package, the newest release in CHANGELOG.md and CITATION.cff agree."""
+    version, date = re.findall(r"\n## \[(.+)\] - (.+)", (ROOT / "CHANGELOG.md").read_text(encoding="utf-8"))[0]
+    assert version == octopii.__version__
+    assert f"\nversion: {version}\ndate-released: {date}\n" in (ROOT / "CITATION.cff").read_text(encoding="utf-8")
