@@ -193,8 +193,9 @@ class AsyncOperations:
         `VersionNotActive`, and what `propose` and `query` raise. Set timeout and consistency with
         `method.options(...)`.
         """
-        kind = call_kind(method)
-        return typed_result(method, await self._begin_one(kind, method.encode(*args, **kwargs), method.timeout))
+        is_plain = type(method) is Method and method.since == 1 and not method.is_query
+        kind = None if is_plain else call_kind(method)
+        return typed_result(method, await self._begin_one(kind, method.encode_call(args, kwargs), method.timeout))
 
     @overload
     def observe(self, query: Method[P, T], /, *args: P.args, **kwargs: P.kwargs) -> AsyncGenerator[T, None]: ...

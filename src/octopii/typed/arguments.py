@@ -86,6 +86,10 @@ MAX_ARGUMENTS_BYTES = 64 << 10
 MAX_NAME_CHARACTERS = 200
 """Maximum length of the name of a declared error."""
 
+_EXACT_TYPES = (int, float, str, bytes, bool, type(None))
+"""Types whose values have only one encoding, and need no check."""
+
+# Sets and dicts are sorted, because the order of a set differs between processes.
 _encoder = msgspec.msgpack.Encoder(order="deterministic")
 _decode_list = msgspec.msgpack.Decoder(list[Any]).decode
 
@@ -143,7 +147,7 @@ def error_codecs(owner: str, kinds: object) -> dict[str, ErrorCodec]:
     return codecs
 
 
-# --- arguments -------------------------------------------------------------------------------------------------------
+# --- arguments and results -------------------------------------------------------------------------------------------
 
 
 class ArgumentsCodec:
@@ -179,6 +183,12 @@ class ArgumentsCodec:
         for name, hint in types.items():
             require_plain(hint, f"{self._name}(): {name} cannot be encoded")
         return types
+
+    @cached_property
+    def exact_types(self) -> list[type] | None:
+        """The types of positional arguments that can be encoded without a check; None if there are no such types."""
+        types = list(self.types.values())
+        return types if not self.has_keywords and all(hint in _EXACT_TYPES for hint in types) else None
 
     def encode(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
         """Return the array, with all defaults filled in. Raises `TypeError` for arguments that do not match."""
@@ -237,6 +247,38 @@ class ArgumentsCodec:
             else:
                 fields.append((name, hint, _default(default)))
         return msgspec.defstruct(f"{self._name.replace('.', '_')}_arguments", fields, array_like=True, gc=False)
+
+
+class ResultCodec:
+    """The encoding of one function's results. Its first use raises `TypeError` for a type that cannot be encoded."""
+
+    def __init__(self, function: Callable[..., Any], *, name: str) -> None:
+        self._function = function
+        self._name = name
+
+    @cached_property
+    def _type(self) -> Any:
+        label = f"{self._function.__name__}()"
+        hint = resolve_annotations(self._function, label)["return"]
+        require_plain(hint, f"{label}: the return type cannot be encoded")
+        return hint
+
+    @property
+    def exact_type(self) -> type | None:
+        """The type of results that can be encoded without a check, or None."""
+        return self._type if self._type in _EXACT_TYPES else None
+
+    @cached_property
+    def decode(self) -> Callable[[bytes], Any]:
+        """The function that decodes a result. It raises `msgspec.DecodeError`."""
+        return msgspec.msgpack.Decoder(self._type).decode
+
+    def encode(self, result: Any) -> bytes:
+        """Encode a result as the declared type: for a float, 0 becomes 0.0 on every replica. Raises `TypeError`."""
+        try:
+            return _encoder.encode(self.decode(_encoder.encode(result)))
+        except msgspec.DecodeError as error:
+            raise TypeError(f"{self._name}() returned {shown(result)}, which is not its return type: {error}") from None
 
 
 def _default(value: Any) -> Any:

@@ -32,7 +32,7 @@ class StateIsReadOnly(RuntimeError):
 class ChangeTracker:
     """The values that the running command works with. Each state machine has one tracker."""
 
-    __slots__ = ("_touched", "_working", "is_running", "is_writable", "snapshot_count")
+    __slots__ = ("_working", "is_running", "is_writable", "snapshot_count", "touched")
 
     def __init__(self) -> None:
         self.snapshot_count: int = 0
@@ -41,7 +41,8 @@ class ChangeTracker:
         """Whether a command is running."""
         self.is_writable: bool = True
         """Whether the state may be changed. In a cluster only commands may, otherwise everything except queries."""
-        self._touched: list[tuple[Callable[[Any, Any, Any], None], Any, DeclaredType, Any, bytes | None, Any]] = []
+        self.touched: list[tuple[Callable[[Any, Any, Any], None], Any, DeclaredType, Any, bytes | None, Any]] = []
+        """The working copies that `canonicalize` has to replace."""
         self._working: dict[int, Any] = {}
 
     def require_command(self) -> None:
@@ -61,7 +62,7 @@ class ChangeTracker:
         canonical = declared_type.convert(value)
         if not declared_type.is_mutable or canonical is None:
             return canonical
-        self._touched.append((put, key, declared_type, value, None, canonical))
+        self.touched.append((put, key, declared_type, value, None, canonical))
         self._working[id(value)] = value
         return value
 
@@ -79,22 +80,22 @@ class ChangeTracker:
             return value
         payload = encode(value)
         working = declared_type.decode(payload)
-        self._touched.append((put, key, declared_type, working, payload, value))
+        self.touched.append((put, key, declared_type, working, payload, value))
         self._working[id(working)] = working
         return working
 
     def forget(self) -> None:
         """Drop all working copies, because the whole state is replaced."""
-        self._touched, self._working = [], {}
+        self.touched, self._working = [], {}
 
     def canonicalize(self) -> None:
         """Replace all working copies of the command with canonical values.
 
         Raises `TypeError` if a value no longer matches its type. That value is reset to its last canonical one.
         """
-        if not self._touched:
+        if not self.touched:
             return
-        touched, self._touched, self._working = self._touched, [], {}
+        touched, self.touched, self._working = self.touched, [], {}
         refused: Exception | None = None
         for put, key, declared_type, working, payload, canonical in touched:
             try:
@@ -228,10 +229,12 @@ class TrackedDict(_Viewed, dict[Any, Any]):
 
     def __setitem__(self, key: Any, value: Any) -> None:
         declared_type, tracker = self._declared_type, self._tracker
-        item, key = declared_type.item, declared_type.key.convert(key)
+        item = declared_type.item
+        if type(key) is not declared_type.key.unchecked:
+            key = declared_type.key.convert(key)
         if item.is_mutable or not tracker.is_writable:
             value = tracker.store(self._put, key, item, value)
-        else:
+        elif type(value) is not item.unchecked:
             value = item.convert(value)
         self._replace(key, value)
 

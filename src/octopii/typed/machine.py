@@ -158,7 +158,8 @@ class TypedStateMachine(StateMachine, metaclass=_Checked):
         tracker.is_running = tracker.is_writable = True
         try:
             result = function(argument)
-            tracker.canonicalize()
+            if tracker.touched:
+                tracker.canonicalize()
             return result
         except (MemoryError, OSError):
             raise  # this replica stops, so its state no longer matters

@@ -1,6 +1,5 @@
 """`@command` and `@query`, and the encoding of calls and results."""
 
-import copy
 import functools
 import inspect
 from collections.abc import Callable, Mapping
@@ -9,14 +8,7 @@ from typing import Any, ClassVar, Concatenate, Generic, Literal, ParamSpec, Prot
 import msgspec
 
 from octopii.errors import CommandError
-from octopii.typed.arguments import (
-    ArgumentsCodec,
-    ErrorCodec,
-    require_plain,
-    resolve_annotations,
-    resolve_signature,
-    shown,
-)
+from octopii.typed.arguments import ArgumentsCodec, ErrorCodec, ResultCodec, resolve_signature
 
 
 class MethodOwner(Protocol):
@@ -37,11 +29,7 @@ ConsistencyName = Literal["linearizable", "lease", "stale"]
 MAX_NAME_CHARACTERS = 200
 """Maximum length of a stable name, which every log entry contains."""
 
-_encoder = msgspec.msgpack.Encoder()
-# Sets and dicts in a result are sorted, because the order of a set differs between processes.
-_encode_result = msgspec.msgpack.Encoder(order="deterministic").encode
-_EXACT = frozenset({int, float, str, bytes, bool, type(None)})
-"""Types whose values have only one encoding."""
+_encode = msgspec.msgpack.Encoder().encode
 
 
 class Method(Generic[P, R]):
@@ -69,10 +57,11 @@ class Method(Generic[P, R]):
             raise TypeError(f"{label}(): since must be an integer of at least 1, not {since!r}")
         if inspect.iscoroutinefunction(function):
             raise TypeError(f"{label}(): a state machine's methods cannot be async")
-        self._arguments = ArgumentsCodec(function, name=function.__qualname__.rpartition("<locals>.")[2])
+        qualified = function.__qualname__.rpartition("<locals>.")[2]
+        self._arguments = ArgumentsCodec(function, name=qualified)
         if resolve_signature(function).return_annotation is inspect.Signature.empty:
             raise TypeError(f"{label}(): needs a return annotation (None if it returns nothing)")
-        self._decode_result: Callable[[bytes], R] | None = None
+        self._result = ResultCodec(function, name=qualified)
 
     def __repr__(self) -> str:
         return f"<{'query' if self.is_query else 'command'} {self.signature}>"
@@ -93,9 +82,15 @@ class Method(Generic[P, R]):
             return functools.partial(instance._call_locally, self)
         if owner is self.owner:
             return self
-        inherited = copy.copy(self)  # `owner` decides which declared errors it may raise
+        inherited = self._copy()  # `owner` decides which declared errors it may raise
         inherited.owner = owner
         return inherited
+
+    def _copy(self) -> "Method[P, R]":
+        """Return a copy that shares the codecs. Callers may make one for each call."""
+        copied = object.__new__(type(self))
+        vars(copied).update(vars(self))
+        return copied
 
     @property
     def signature(self) -> str:
@@ -114,17 +109,26 @@ class Method(Generic[P, R]):
         """
         if consistency != "linearizable" and not self.is_query:
             raise ValueError(f"{self.name} is a command; only queries have a consistency")
-        chosen = copy.copy(self)
+        chosen = self._copy()
         chosen.consistency, chosen.timeout = consistency, timeout
         return chosen
 
     def encode(self, *args: P.args, **kwargs: P.kwargs) -> bytes:
         """Return the bytes of a call for `propose` or `query`. Raises `TypeError` for arguments that do not match."""
+        return self.encode_call(args, kwargs)
+
+    def encode_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
+        """Do the same as `encode`, for a caller that has collected the arguments already."""
+        if not kwargs and [*map(type, args)] == self._arguments.exact_types:
+            try:
+                return _encode((self.name, args))
+            except OverflowError:
+                pass  # reported below
         try:
             arguments = self._arguments.encode(args, kwargs)
         except TypeError as error:
             raise TypeError(f"{error}{self._options_hint(kwargs)}") from None
-        return _encoder.encode((self.name, msgspec.Raw(arguments)))
+        return _encode((self.name, msgspec.Raw(arguments)))
 
     def _options_hint(self, kwargs: Mapping[str, object]) -> str:
         """Return a hint if the arguments contain names that belong to `options`."""
@@ -142,7 +146,8 @@ class Method(Generic[P, R]):
 
     def decode(self, result: bytes) -> R:
         """Return the typed result. Raises `msgspec.DecodeError` for invalid bytes."""
-        return (self._decode_result or self._prepare())(result)
+        value: R = self._result.decode(result)
+        return value
 
     def decode_error(self, error: CommandError) -> CommandError:
         """Return the declared exception that `error` carries, or `error` itself if there is none."""
@@ -167,7 +172,8 @@ class Method(Generic[P, R]):
         """
         # One closure: looking up these values for each command would cost more than many commands.
         decode, has_keywords = self._arguments.decoder, self._arguments.has_keywords
-        function, encode, with_keywords = self.function, self._encoder(), self._arguments.with_keywords
+        function, with_keywords = self.function, self._arguments.with_keywords
+        encode, exact_type = self._result.encode, self._result.exact_type
         astuple = msgspec.structs.astuple
         # The text is part of the replicated results. It must not contain text of a library, which can differ between
         # versions.
@@ -181,32 +187,10 @@ class Method(Generic[P, R]):
             if has_keywords:
                 args, kwargs = with_keywords(values)
                 return encode(function(state_machine, *args, **kwargs))
-            return encode(function(state_machine, *values))
+            result = function(state_machine, *values)
+            return _encode(result) if type(result) is exact_type else encode(result)
 
         return run
-
-    def _encoder(self) -> Callable[[Any], bytes]:
-        """Return a function that encodes results as the declared type. For a float, 0 becomes 0.0 on every replica."""
-        decode, label = self._decode_result or self._prepare(), self.function.__qualname__.rpartition("<locals>.")[2]
-        declared = resolve_annotations(self.function, label)["return"]
-
-        def encode(result: Any) -> bytes:
-            payload = _encode_result(result)
-            if type(result) is declared and declared in _EXACT:
-                return payload
-            try:
-                return _encode_result(decode(payload))
-            except msgspec.DecodeError as error:
-                raise TypeError(f"{label}() returned {shown(result)}, which is not its return type: {error}") from None
-
-        return encode
-
-    def _prepare(self) -> Callable[[bytes], R]:
-        label = self.function.__name__
-        hint = resolve_annotations(self.function, f"{label}()")["return"]
-        require_plain(hint, f"{label}(): the return type cannot be encoded")
-        self._decode_result = decode = msgspec.msgpack.Decoder(hint).decode
-        return decode
 
 
 @overload

@@ -46,6 +46,8 @@ class DeclaredType:
         self.is_mutable: bool = not all(map(_is_immutable, types))
         self.decode: Callable[[bytes | msgspec.Raw], Any] = msgspec.msgpack.Decoder(stored).decode
         self.convert: Callable[[Any], Any] = _QUICK_CONVERSIONS.get(hint, _by_codec)(self)
+        self.unchecked: type | None = hint if hint in (bytes, float, bool) else None
+        """`convert` returns every value of exactly this type as it is."""
 
     @property
     def child(self) -> "DeclaredType | None":
