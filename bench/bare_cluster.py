@@ -7,7 +7,8 @@ sessions and no error handling, so this is not an example to follow.
 
     python -m bench.bare_cluster [--no-sync] [--in-flight 1,16,64,256,1024]      also starts the two followers
 
-It prints one JSON object for each number of commands in flight: rate (per second), p50 and p99 (in seconds).
+It prints one JSON object for each number of commands in flight: rate (per second); p50, p99 and the leader's processor
+time per command (in seconds).
 """
 
 import argparse
@@ -35,8 +36,7 @@ from bench import measure
 COMMANDS_IN_ALL = 200_000  # at most, for one number of clients
 COMMANDS_EACH = 3000  # at most, for one client
 
-_LOG_BYTES = 1 << 28
-_FILL_BYTES = 1 << 16
+_LOG_BYTES = 1 << 25
 _FOLLOWER_LIFE_SECONDS = 300
 _RECORD_HEADER = struct.Struct("<QQ")
 _FRAME_LENGTH = struct.Struct("<I")
@@ -54,8 +54,8 @@ class Log:
         self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT)
         os.posix_fallocate(self._descriptor, 0, _LOG_BYTES)
         self._map, self._at, self._durable = mmap.mmap(self._descriptor, _LOG_BYTES), 0, durable
-        for start in range(0, _LOG_BYTES, _FILL_BYTES):
-            self._map[start : start + _FILL_BYTES] = bytes(_FILL_BYTES)
+        for start in range(0, _LOG_BYTES, mmap.PAGESIZE):  # Linux may sync the pages of a larger write as a unit
+            os.pwrite(self._descriptor, bytes(mmap.PAGESIZE), start)
         os.fsync(self._descriptor)
         self._thread = ThreadPoolExecutor(1)
 
@@ -136,7 +136,7 @@ class Follower:
                 number, commands = _decode_batch(raw)
                 for command in commands:
                     self._table.apply(command)
-                leader.send(_encode(number))
+            leader.send(_encode(number))
         self._task = None
 
 
@@ -225,12 +225,12 @@ async def lead(ports: Sequence[int], directory: str, *, durable: bool, in_flight
 
     for clients in in_flight:
         total, latencies = min(COMMANDS_IN_ALL, COMMANDS_EACH * clients), list[float]()
-        start = time.perf_counter()
+        start, processor_start = time.perf_counter(), time.process_time()
         await asyncio.gather(*(client(total // clients, latencies) for _ in range(clients)))
-        took = time.perf_counter() - start
+        rate, cpu = len(latencies) / (time.perf_counter() - start), (time.process_time() - processor_start) / total
         latencies.sort()
         p50, p99 = (latencies[int(len(latencies) * quantile)] for quantile in (0.5, 0.99))
-        print(json.dumps({"in_flight": clients, "rate": len(latencies) / took, "p50": p50, "p99": p99}), flush=True)
+        print(json.dumps({"in_flight": clients, "rate": rate, "p50": p50, "p99": p99, "cpu": cpu}), flush=True)
 
 
 def free_ports(count: int) -> list[int]:

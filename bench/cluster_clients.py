@@ -17,8 +17,8 @@ from bench.peers import etcd
 IN_FLIGHT = 256
 PROCESSES = 2
 
-_FULL = 40_000
-_FULL_ETCD = 10_000
+_FULL = 200_000
+_FULL_ETCD = 25_000
 
 
 def rows(effort: Effort) -> Iterator[Row]:

@@ -55,6 +55,12 @@ async def many_sets(call: Callable[[bytes], Awaitable[bytes]], *, in_flight: int
             await call(b"SET key%d %s" % (number % 1000, value))
             latencies.append(time.perf_counter() - start)
 
+    return await _run_clients(client, latencies, in_flight=in_flight, count=count)
+
+
+async def _run_clients(
+    client: Callable[[int], Awaitable[None]], latencies: list[float], *, in_flight: int, count: int
+) -> Result:
     start, processor_start = time.perf_counter(), time.process_time()
     await asyncio.gather(*(client(count // in_flight) for _ in range(in_flight)))
     took, busy = time.perf_counter() - start, time.process_time() - processor_start
@@ -115,8 +121,15 @@ class Measured:
 
     async def call(self, in_flight: int, count: int) -> Result:
         """The same for `TypedKv`."""
-        call = self._node.call
-        return await many_sets(lambda text: call(TypedKv.set, text[4:10], text[10:]), in_flight=in_flight, count=count)
+        call, value, latencies = self._node.call, b"v" * 92, list[float]()
+
+        async def client(calls: int) -> None:
+            for number in range(calls):
+                start = time.perf_counter()
+                await call(TypedKv.set, b"key%d" % (number % 1000), value)
+                latencies.append(time.perf_counter() - start)
+
+        return await _run_clients(client, latencies, in_flight=in_flight, count=count)
 
     async def query(self, in_flight: int, count: int, consistency: ConsistencyName = "linearizable") -> Result:
         """The rate alone, by the loop of the bare handoff's clients."""
