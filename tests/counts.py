@@ -19,6 +19,8 @@ import msgspec
 
 from octopii import Client, Config, NoFsync, OctopiiNode, SyncEach
 from octopii.machines import KvStateMachine
+from octopii.replica.apply_pipeline import GROUP_SECONDS
+from octopii.replica.deferred_appends import DEFER_SECONDS
 from octopii.walrus import Log, Walrus
 from tests.stepping import Process, Scheduler, SteppedLoop
 
@@ -55,11 +57,13 @@ class Measured(msgspec.Struct, frozen=True):
 class SteppedCluster:
     """A leader with two followers, and a program that calls them; all in this thread."""
 
-    def __init__(self, scheduler: Scheduler, directory: Path) -> None:
+    def __init__(self, scheduler: Scheduler, directory: Path, **settings: Any) -> None:
         self.scheduler = scheduler
         self.processes = {node_id: Process(rank=node_id) for node_id in (1, 2, 3)}
         self._loops = {node_id: SteppedLoop(scheduler, process) for node_id, process in self.processes.items()}
-        self.nodes = {node_id: OctopiiNode(_config(node_id, directory), KvStateMachine()) for node_id in (1, 2, 3)}
+        self.nodes = {
+            node_id: OctopiiNode(_config(node_id, directory, settings), KvStateMachine()) for node_id in (1, 2, 3)
+        }
         self._running = [self._loops[node_id].create_task(node._thread._main()) for node_id, node in self.nodes.items()]
         # The program around the leader has an event loop of its own, in the same process.
         self.program = SteppedLoop(scheduler, self.processes[1])
@@ -88,7 +92,7 @@ class SteppedCluster:
         self.scheduler.finish(self._running)
 
 
-def _config(node_id: int, directory: Path) -> Config:
+def _config(node_id: int, directory: Path, settings: dict[str, Any]) -> Config:
     addresses = {other: f"127.0.0.1:{7000 + other}" for other in (1, 2, 3)}
     return Config(
         node_id=node_id,
@@ -98,6 +102,7 @@ def _config(node_id: int, directory: Path) -> Config:
         is_initial_leader=node_id == 1,
         disk_low_water_bytes=0,
         disk_reserve_bytes=64 << 10,
+        **settings,
     )
 
 
@@ -140,12 +145,18 @@ def measure_cluster(directory: Path) -> Iterator[tuple[str, Measured]]:
 
             return _measure(process, cluster.log_bytes, run, at_once)
 
+        def propose_and_pause() -> None:
+            cluster.call(program, leader.propose(command))
+            scheduler.advance(DEFER_SECONDS * 1.2)
+
+        yield "propose, then a pause", _measure(process, cluster.log_bytes, propose_and_pause)
+        # No time passes between these calls, so the third node is spare and gets nothing.
         yield "propose", measure(lambda: leader.propose(command))
         yield "propose, 256 in flight", measure(lambda: leader.propose(command), IN_FLIGHT)
         process = cluster.processes[2]
         yield "propose, in a follower", measure(lambda: leader.propose(command))
         process = cluster.processes[1]
-        scheduler.advance(0.01)  # the followers apply the last entries
+        scheduler.advance(2 * GROUP_SECONDS)  # the followers apply the last entries
         yield "query, linearizable", measure(lambda: leader.query(query))
         yield "query, lease", measure(lambda: leader.query(query, consistency="lease"))
         yield "query, stale", measure(lambda: leader.query(query, consistency="stale"))

@@ -12,7 +12,7 @@ from octopii.wire.requests import Consistency, Failure, FailureKind, Request
 def test_a_refused_call_is_repeated_although_its_timer_fires_early() -> None:
     """The end of its delay stays the next wake-up until the call was sent again, not its deadline."""
     sent: list[Request] = []
-    client = LocalClient(Config(), rng=random.Random(1), request=sent.append)
+    client = LocalClient(Config(), rng=random.Random(1), request=sent.append, report_jobs=lambda: None)
     client.push((Consistency.LINEARIZABLE, 10.0, ThreadSink(), b"GET key", Future()))
     client.begin(0.0)
     client.advance(0.0)

@@ -106,11 +106,16 @@ def test_committed_entries_go_to_the_apply_thread() -> None:
 
 
 def test_entries_that_nobody_waits_for_are_applied_in_groups() -> None:
-    """The first goes at once, and those that follow closely share a job. No query overtakes them."""
+    """The first waits for no other, and those that follow closely share a job. No query overtakes them."""
     parts = Parts()
     entries = [Entry(term=1, index=index, kind=EntryKind.NORMAL, data=b"x") for index in (2, 3, 4)]
-    for entry in entries:
+    parts.pipeline.dispatch(entries[:1], may_defer=True, now=10.0)
+    completed = [parts.outbox.is_group_complete]
+    parts.outbox.release_entries()
+    for entry in entries[1:]:
         parts.pipeline.dispatch([entry], may_defer=True, now=10.0)
+        completed.append(parts.outbox.is_group_complete)
+    assert completed == [True, False, False]
     assert parts.outbox.take(None).jobs == [ApplyJob(entries[:1], {})]
     assert parts.outbox.next_wake == 10.0 + GROUP_SECONDS
     parts.outbox.job(query := QueryJob(1, [b"GET x"], False))

@@ -1,7 +1,7 @@
 """Groups single commands that arrive together into batches; each caller gets its own result.
 
-Throughput depends on the work per command. So a command is one tuple on its way to the node's thread, one list element
-in the call, and one list element in the reply. Waiting commands of the same kind with the same timeout and sink become
+Throughput depends on the work per command. So a command is five list elements on its way to the node's thread, one
+in the call, and one in the reply. Waiting commands of the same kind with the same timeout and sink become
 one call of `ClientProtocol`, up to the limits of a batch.
 """
 
@@ -42,30 +42,40 @@ Command: TypeAlias = tuple[CallKind, float, ResultSink, bytes, object]
 A plain tuple, because one is created per command and nothing is cheaper to create.
 """
 
+_FIELDS: Final = 5
+_KINDS, _TIMEOUTS, _SINKS, _COMMANDS, _WAITERS = (slice(field, None, _FIELDS) for field in range(_FIELDS))
+
 OnResult = Callable[[int, Callable[[object], None]], None]
 """Registers a callback for the result of a call: `expect(call_id, callback)`."""
 
 
 class Batcher:
-    """Turns waiting commands into calls. Call `push` from any thread, and everything else from one thread."""
+    """Turns waiting commands into calls. `push` is for any thread; other methods say so if they are."""
 
     def __init__(self, *, max_batch_commands: int, max_batch_bytes: int, max_pending: int) -> None:
-        self.inbox: Final[deque[Command]] = deque()
+        self.inbox: Final[list[Any]] = []
+        """The fields of the waiting commands, in one row. A slice gives one field of all of them, without a loop."""
+        self._taking = threading.Lock()
         self._max_batch_commands = max_batch_commands
         self._max_batch_bytes = max_batch_bytes
         self._max_pending = max_pending
         self._pending = 0
+        self._unanswered: dict[int, _Batch] = {}  # by call id; the thread that removes a batch answers its callers
         # Halves of batches that were too large, with their deadlines.
         self.split_batches: Final[deque[tuple[_Batch, CallKind, float]]] = deque()
-        self.push: Final = self.inbox.append
+        self.push: Final[Callable[[Command], None]] = self.inbox.extend
+
+    def _take(self, count: int) -> list[Any]:
+        """Remove up to `count` commands from the inbox, and return their fields."""
+        with self._taking:
+            taken = self.inbox[: max(0, count) * _FIELDS]
+            del self.inbox[: len(taken)]
+        return taken
 
     def fail_all(self, error: OctopiiError) -> None:
         """Fail all waiting commands. May be called from any thread."""
-        while self.inbox:
-            try:
-                _, _, sink, _, waiter = self.inbox.popleft()
-            except IndexError:  # another thread took the last one
-                return
+        taken = self._take(len(self.inbox))
+        for sink, waiter in zip(taken[_SINKS], taken[_WAITERS], strict=True):
             deliver_results(sink, [waiter], error)
         while self.split_batches:
             try:
@@ -79,27 +89,30 @@ class Batcher:
         """Whether commands are waiting and the limit on pending commands allows a call."""
         return bool(self.split_batches) or (bool(self.inbox) and self._pending < self._max_pending)
 
+    def fits(self, count: int, size: int) -> bool:
+        """Whether at most `count` commands are waiting, with at most `size` bytes."""
+        return len(self.inbox) <= count * _FIELDS and sum(map(len, self.inbox[_COMMANDS])) <= size
+
     def start(self, protocol: ClientProtocol, now: float, expect: OnResult) -> None:
         """Start calls for the waiting commands, up to the limit on pending commands."""
         while self.split_batches:
             batch, kind, deadline = self.split_batches.popleft()
             self._begin(protocol, batch, kind, deadline, expect)
         inbox = self.inbox
-        while inbox and self._pending < self._max_pending:
-            if len(inbox) == 1:
-                kind, timeout, sink, command, waiter = inbox.popleft()
+        while inbox and (taken := self._take(min(self._max_batch_commands, self._max_pending - self._pending))):
+            if len(taken) == _FIELDS:
+                kind, timeout, sink, command, waiter = taken
                 self._begin(protocol, _Batch(sink, [command], (waiter,)), kind, now + timeout, expect)
                 continue
-            count = min(len(inbox), self._max_batch_commands, self._max_pending - self._pending)
-            taken = [inbox.popleft() for _ in range(count)]
-            kinds, timeouts, sinks, commands, waiters = zip(*taken, strict=True)
+            kinds, timeouts, sinks = taken[_KINDS], taken[_TIMEOUTS], taken[_SINKS]
+            commands, waiters = taken[_COMMANDS], taken[_WAITERS]
             start = 0
             for end in self._batch_boundaries(kinds, timeouts, sinks, commands):
-                batch = _Batch(sinks[start], list(commands[start:end]), waiters[start:end])
+                batch = _Batch(sinks[start], commands[start:end], waiters[start:end])
                 try:
                     self._begin(protocol, batch, kinds[start], now + timeouts[start], expect)
                 except BaseException:
-                    inbox.extendleft(reversed(taken[end:]))  # one bad command must not block the commands behind it
+                    inbox[:0] = taken[end * _FIELDS :]  # one bad command must not block the commands behind it
                     raise
                 start = end
 
@@ -151,15 +164,26 @@ class Batcher:
             raise
         count = len(batch.waiters)
         self._pending += count
+        self._unanswered[call_id] = batch
 
         def finished(result: object) -> None:
             self._pending -= count
+            if self._unanswered.pop(call_id, None) is None:
+                return
             if isinstance(result, TooLarge) and count > 1:
                 self._split_batch(batch, kind, deadline, result)
             else:
                 deliver_results(batch.sink, batch.waiters, result)
 
         expect(call_id, finished)
+
+    def answer_early(self, call_id: int, results: Sequence[object]) -> bool:
+        """Give the callers their results before the call ends; returns False if none waits. From any thread."""
+        batch = self._unanswered.get(call_id)
+        if batch is None or len(results) != len(batch.waiters) or self._unanswered.pop(call_id, None) is None:
+            return False
+        batch.sink.set_results(batch.waiters, results)
+        return True
 
     def _split_batch(self, batch: "_Batch", kind: CallKind, deadline: float, refusal: TooLarge) -> None:
         """Retry a refused batch in halves, so that only a command that is too large by itself fails.
@@ -212,8 +236,10 @@ def check_command_size(command: bytes, limit: int) -> None:
 def set_results(futures: Sequence[Any], results: Sequence[object]) -> None:
     """Set the results of futures of the current event loop; skip the futures that were cancelled."""
     for future, result in zip(futures, results, strict=True):
-        if not future.done():
+        try:
             future.set_result(result)
+        except asyncio.InvalidStateError:
+            pass
 
 
 def set_errors(futures: Sequence[Any], errors: Sequence[BaseException]) -> None:
@@ -242,7 +268,7 @@ class EventLoopSink:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = weakref.ref(loop)
-        self._callbacks: list[Callable[[], None]] = []
+        self._callbacks: deque[Callable[[], None]] = deque()
         self._due = False
 
     @classmethod
@@ -257,11 +283,11 @@ class EventLoopSink:
             return sink
 
     def set_results(self, waiters: Sequence[object], results: Sequence[object]) -> None:
-        """Resolve the futures on their loop soon. Called on the node's thread."""
+        """Resolve the futures on their loop soon."""
         self._soon(partial(set_results, waiters, results))
 
     def set_errors(self, waiters: Sequence[object], errors: Sequence[BaseException]) -> None:
-        """Fail the futures on their loop soon. Called on the node's thread."""
+        """Fail the futures on their loop soon."""
         self._soon(partial(set_errors, waiters, errors))
 
     def _soon(self, callback: Callable[[], None]) -> None:
@@ -279,22 +305,21 @@ class EventLoopSink:
 
     def _flush(self) -> None:
         self._due = False
-        settlements, self._callbacks = self._callbacks, []
-        for callback in settlements:
-            callback()
+        while self._callbacks:
+            self._callbacks.popleft()()
 
 
 class ThreadSink:
     """Passes results to the futures of plain threads."""
 
     def set_results(self, waiters: Sequence[object], results: Sequence[object]) -> None:
-        """Resolve the futures. Called on the node's thread."""
+        """Resolve the futures."""
         for future, result in zip(cast("Sequence[_ThreadFuture]", waiters), results, strict=True):
             if future.set_running_or_notify_cancel():
                 future.set_result(result)
 
     def set_errors(self, waiters: Sequence[object], errors: Sequence[BaseException]) -> None:
-        """Fail the futures. Called on the node's thread."""
+        """Fail the futures."""
         for future, error in zip(cast("Sequence[_ThreadFuture]", waiters), errors, strict=True):
             if future.set_running_or_notify_cancel():
                 future.set_exception(error)

@@ -159,6 +159,7 @@ class ClientDriver:
         )
         self._turn_due = False
         self._timer: asyncio.TimerHandle | None = None
+        self._wake_at = math.inf  # of that timer
         self._is_closing = False
         self._unfinished: set[int] = set()  # calls that `close` waits for
         self._all_finished = asyncio.Event()
@@ -187,7 +188,8 @@ class ClientDriver:
     def push(self, command: Command) -> None:
         """Queue a single command. Commands queued before the next turn of the event loop are sent together."""
         self._batcher.push(command)
-        self._wake()
+        if not self._turn_due:
+            self._wake()
 
     def cancel(self, call_id: int | None) -> None:
         """Drop a call whose caller has stopped waiting. None stands for one that could not be started."""
@@ -212,15 +214,15 @@ class ClientDriver:
             logger.warning("no node is reachable; calls wait until they time out: %s", format_reasons(unreachable))
         if self._batcher.waiting:
             self._wake()
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
         wake = self.protocol.next_wake(now)
-        if wake is not None:
+        if wake is not None and wake < self._wake_at:  # a timer that fires too early costs less than a new one
+            if self._timer is not None:
+                self._timer.cancel()
+            self._wake_at = wake
             self._timer = self.loop.call_later(max(MIN_TIMER_SECONDS, wake - now), self._tick)
 
     def _tick(self) -> None:
-        self._timer = None
+        self._timer, self._wake_at = None, math.inf
         self.protocol.tick(boot_time())
         self._turn()
 
@@ -411,9 +413,13 @@ class Client(ClientBase, AsyncOperations):
             raise RuntimeError("the client belongs to another event loop: create one in each, or use a BlockingClient")
 
     def _begin_one(self, kind: CallKind, command: bytes, timeout: float | None) -> "asyncio.Future[CommandResult]":
-        driver = self._started()
-        future: asyncio.Future[CommandResult] = asyncio.get_running_loop().create_future()
-        driver.push((kind, self._seconds(timeout), _SAME_LOOP_SINK, command, future))
+        # What `_started` and `_seconds` do is repeated here, to save function calls for each command.
+        driver, loop = self._driver, asyncio.get_running_loop()
+        if driver is None or driver.loop is not loop or self._closed or self._is_inherited:
+            driver = self._started()
+        future: asyncio.Future[CommandResult] = loop.create_future()
+        seconds = self._settings.timeout if timeout is None else check_timeout(timeout)
+        driver.push((kind, seconds, _SAME_LOOP_SINK, command, future))
         return future
 
     async def _run(self, operation: Operation[T], timeout: float | None) -> T:

@@ -413,7 +413,7 @@ class InflightRequests:
             elif pending.address == current and self.endpoints.is_trying_others:
                 self.unsent[pending] = None
             else:
-                self._send(pending, now)
+                self._sends.setdefault(current, []).append(self.begin_try(pending, now))
         return refused
 
     def cancel(self, pending: PendingSend) -> None:
@@ -445,7 +445,8 @@ class InflightRequests:
             self.unsubscribe(pending)
             self.submit(pending)
 
-    def _send(self, pending: PendingSend, now: float) -> None:
+    def begin_try(self, pending: PendingSend, now: float) -> Request:
+        """Count a request as sent to the node in use, and return it."""
         address = self.endpoints.current
         assert address is not None
         pending.request_id = self.new_request_id()
@@ -454,7 +455,7 @@ class InflightRequests:
         self._outstanding[pending.request_id] = pending
         if self._silence_timeout != math.inf and pending.is_idempotent:  # others, such as a snapshot, may take any time
             self._silent_since.setdefault(address, now)
-        self._sends.setdefault(address, []).append(pending.request())
+        return pending.request()
 
     def send_without_reply(self, request: Request) -> None:
         """Send a request to the node in use, and ignore the reply."""

@@ -372,6 +372,12 @@ class ClientProtocol:
         """Number of calls in progress."""
         return len(self._calls)
 
+    def only_call_of(self, session_id: int, base_sequence: int) -> int | None:
+        """Return the id of the call that is alone in this batch, or None. May be called from any thread."""
+        session = self._session
+        batch = session.open_batches.get(base_sequence) if session is not None and session.id == session_id else None
+        return batch.calls[0].id if batch is not None and len(batch.calls) == 1 else None
+
     @property
     def connected_to(self) -> str | None:
         """Address of the node in use, or None."""
@@ -419,6 +425,24 @@ class ClientProtocol:
         actions += self._failed
         self._failed = []
         return actions
+
+    def poll_single(self, now: float) -> Request | None:
+        """A short `poll` for a driver without network: return the request, if sending one is all there is to do.
+
+        Otherwise, it changes nothing and returns None.
+        """
+        session, inflight = self._session, self._inflight
+        has_other_work = self._results or self._failed or len(self._waiting) + len(inflight.unsent) != 1
+        if has_other_work or not inflight.endpoints.ready(now):
+            return None
+        if inflight.unsent:
+            return inflight.begin_try(inflight.unsent.popitem()[0], now)
+        call = self._waiting[0]
+        if session is None or now - session.last_used > session.ttl / 2:
+            return None
+        if not session.has_room(len(call.commands), call.size):
+            return None
+        return inflight.begin_try(session.create_batch([self._waiting.pop()]), now)
 
     def _batch_waiting(self, now: float) -> None:
         """Group waiting calls into batches as far as the window allows, or open a session first."""

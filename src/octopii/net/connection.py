@@ -11,7 +11,7 @@ import os
 import socket
 import ssl
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Protocol, cast
 
 from aiohappyeyeballs import start_connection
@@ -254,12 +254,12 @@ class Connection(asyncio.Protocol):
         else:
             self._transport.write(data)
 
-    def write_parts(self, parts: Iterable[bytes | bytearray | memoryview]) -> None:
+    def write_parts(self, parts: list[bytes | bytearray | memoryview]) -> None:
         """Send several buffers in order, without a copy."""
         if self._queued:
             self._flush(everything=True)
         if self._transport is not None and not self._transport.is_closing():
-            self._transport.writelines(list(parts))
+            self._transport.writelines(parts)
 
     def pause_reading(self) -> None:
         """Stop reading from the peer."""

@@ -4,6 +4,10 @@ Work happens in *turns* (`ReplicaDriver.turn`), with one write per connection an
 schedules a turn: a message, a request, a finished sync or job, a call from another thread. All events before the turn
 runs share it. Messages of peers, syncs and jobs get their turn at once, because calls usually wait for them.
 
+A caller in this process gets its result from the apply thread, before the replica knows of it. So the replica is told
+of finished jobs before it gets any request, which may depend on them. The exception is the single commands of this
+process: they are sent first, and the bookkeeping for those before them is done while the disks work.
+
 Ticks follow a clock that also runs while the host is suspended. If a tick is late because this process was stopped, the
 driver first reads the sockets and then counts a single tick. Otherwise a node would start an election because of its
 own pause.
@@ -11,11 +15,13 @@ own pause.
 
 import asyncio
 import contextlib
+import math
 import os
 import platform
 import random
 import secrets
 import time
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
@@ -30,10 +36,11 @@ from octopii.node.scratch import ScratchDirectory
 from octopii.node.transport import Transport
 from octopii.node.watchdog import Watchdog
 from octopii.node.workers import ApplyThread, SyncThreads
-from octopii.replica.actions import FailureCause, Job, JobResult, Origin
+from octopii.replica.actions import ApplyResult, FailureCause, Job, JobResult, Origin
 from octopii.replica.applier import Applier
 from octopii.replica.availability import ApplyStall
 from octopii.replica.data_directory import DataDirectory
+from octopii.replica.deferred_appends import DEFER_SECONDS
 from octopii.replica.driver import ReplicaDriver
 from octopii.replica.identity import ID_BYTES
 from octopii.replica.node_logger import NodeLogger
@@ -54,7 +61,7 @@ SLOW_SYNC_SECONDS = 0.5
 
 
 class NodeDriver:
-    """See the module's docstring. Call everything but `wake_from_thread` on the event loop's thread."""
+    """See the module's docstring. Call all public methods but `wake_from_thread` on the event loop's thread."""
 
     def __init__(
         self,
@@ -68,13 +75,7 @@ class NodeDriver:
         self.config = config
         self._loop = asyncio.get_running_loop()
         rng, now = random.Random(secrets.randbits(128)), boot_time()
-        NodeLogger(config.node_id, boot_time).info(  # before the log is opened, which may take long
-            "starts: octopii %s, Python %s, address %s, data directory %s",
-            __version__,
-            platform.python_version(),
-            config.bind_addr,
-            os.path.abspath(config.effective_data_dir),
-        )
+        _log_start(config)  # before the log is opened, which may take long
         applier = Applier(
             state_machine, timer=time.perf_counter, skip_entries=skip_entries, slow_seconds=config.slow_apply_threshold
         )
@@ -89,7 +90,10 @@ class NodeDriver:
         self._logger = self.replica.node.logger
         principal = f"node-{config.node_id}"
         self.local_client: Final = LocalClient(
-            config, rng=rng, request=partial(self.replica.request, LOCAL, principal=principal)
+            config,
+            rng=rng,
+            request=partial(self.replica.request, LOCAL, principal=principal),
+            report_jobs=self._report_jobs,
         )
         try:
             self.transport: Final = Transport(config, self.replica, rng=rng, call_replica=self._call_replica)
@@ -105,7 +109,7 @@ class NodeDriver:
             applier,
             self.replica.snapshots,
             name=f"octopii-{config.node_id}",
-            on_results=partial(self._from_thread, self._jobs_done),
+            on_result=self._on_job_result,
             on_error=partial(self._from_thread, self.fail),
         )
         self._sync_threads = sync_threads
@@ -129,7 +133,9 @@ class NodeDriver:
         self._watched_since = now
         self._max_job_seconds = max(MIN_STALL_SECONDS, 2 * config.election_timeout)
         self._wake_timer: asyncio.TimerHandle | None = None
-        self._wake_at = 0.0
+        self._wake_at = math.inf  # of that timer
+        self._job_results: deque[tuple[JobResult, float]] = deque()  # each with the time at which the job ended
+        self._are_results_due = False
         self._sync_began = 0.0
         self._change: asyncio.Event | None = None  # set when something may have changed; None if nobody waits
         self.failure: BaseException | None = None
@@ -249,11 +255,13 @@ class NodeDriver:
             now = boot_time()
             self.replica.clock.now = now
             local, driver = self.local_client, self._driver
-            if was_due and local.has_new:
-                local.begin(now)
-                local.advance(now)
+            if was_due:
+                self._begin_calls(now)
+            if self._job_results:
+                self._report_jobs()
             driver.turn()
-            if local.is_wake_stale or driver.next_wake is not None:
+            # A timer that fires in a moment is early enough for the deadlines of calls.
+            if (local.is_wake_stale and self._wake_at > now + DEFER_SECONDS) or driver.next_wake < self._wake_at:
                 self._schedule_wake(now)
             leadership = self.replica.leadership
             if (leadership.leader, leadership.leader_address) != self.transport.announced_leader:
@@ -265,6 +273,23 @@ class NodeDriver:
         finally:
             self._in_turn = False
 
+    def _begin_calls(self, now: float) -> None:
+        """Start the queued calls. Those that were answered count as pending until the replica knows of it."""
+        local, config = self.local_client, self.config
+        calls, size = self.replica.proposals.pending
+        if local.begin_commands(
+            now, max_count=config.max_pending_calls // 2 - calls, max_bytes=config.max_pending_bytes // 2 - size
+        ):
+            if self._job_results:
+                self._driver.turn()
+            return
+        if self._job_results:
+            self._report_jobs()
+            self._driver.turn()
+        if local.has_new:
+            local.begin(now)
+            local.advance(now)
+
     def _call_replica(self, function: Callable[..., None], *events: tuple[Any, ...], at_once: bool = False) -> None:
         """Pass events of a connection to the replica: call `function` with the arguments of each.
 
@@ -273,6 +298,8 @@ class NodeDriver:
         """
         try:
             self.replica.clock.now = boot_time()
+            if self._job_results:
+                self._report_jobs()
             for arguments in events:
                 function(*arguments)
             if self.replica.peers.admission_changed:  # before anything else is read from an earlier process of a node
@@ -312,16 +339,13 @@ class NodeDriver:
         self._sync_threads.submit(ticket, partial(self._from_thread, self._sync_done))
 
     def _schedule_wake(self, now: float) -> None:
-        """Set a timer for work that no event triggers: deadlines and delays of calls, and commit broadcasts.
+        """Set a timer for work that no event triggers: deadlines and delays of calls, and deferred work.
 
         A timer that fires too early is kept: it finds nothing to do and is set again. That costs less than setting a
         timer in each turn.
         """
-        wake = self.local_client.next_wake()
-        replica_wake = self._driver.next_wake
-        if replica_wake is not None and (wake is None or replica_wake < wake):
-            wake = replica_wake
-        if wake is None or (self._wake_timer is not None and self._wake_at <= wake):
+        wake = min(self._driver.next_wake, self.local_client.next_wake() or math.inf)
+        if self._wake_at <= wake:
             return
         if self._wake_timer is not None:
             self._wake_timer.cancel()
@@ -329,7 +353,7 @@ class NodeDriver:
         self._wake_timer = self._loop.call_later(max(MIN_TIMER_SECONDS, wake - now), self._wake_due)
 
     def _wake_due(self) -> None:
-        self._wake_timer = None
+        self._wake_timer, self._wake_at = None, math.inf
         now = boot_time()
         self.local_client.tick(now)
         self.local_client.advance(now)
@@ -355,6 +379,8 @@ class NodeDriver:
         self._tick_timer = self._loop.call_later(self._next_tick - now, self._tick_due)
         if self.failure is None:
             try:
+                self.replica.clock.now = now
+                self._report_jobs()
                 self.replica.tick(now, time.time_ns())
             except BaseException as error:  # noqa: BLE001
                 self._on_internal_error(error)
@@ -389,14 +415,45 @@ class NodeDriver:
             return
         self.turn()
 
-    def _jobs_done(self, results: list[JobResult]) -> None:
-        if self.failure is not None:
+    def _on_job_result(self, result: JobResult) -> None:
+        """Pass on the result of a job. Called on the thread that ran it."""
+        now = boot_time()
+        self._job_results.append((result, now))  # first: a caller that has its answer may ask for the status
+        if type(result) is ApplyResult and self._answer_callers(result) and self._wake_at <= now + DEFER_SECONDS:
+            return  # the next call brings a turn, or else the timer
+        if not self._are_results_due:
+            self._are_results_due = True
+            self._from_thread(self._jobs_done)
+
+    def _answer_callers(self, result: ApplyResult) -> bool:
+        """Answer the commands of this process. Returns whether nobody else waits for these entries."""
+        local, replica = self.local_client, self.replica
+        if replica.availability.failure is not None:
+            return False  # for example, this state has diverged
+        is_alone = local.has_one_call and not replica.subscriptions.by_client and not result.opened
+        return [*map(local.answer, result.results)] == [True] and is_alone
+
+    def _jobs_done(self) -> None:
+        self._are_results_due = False
+        if not self._job_results:
             return
         self.replica.clock.now = boot_time()
         try:
-            for result in results:
-                self.replica.on_job_done(result)
+            self._report_jobs()
         except BaseException as error:  # noqa: BLE001
             self._on_internal_error(error)
-            return
         self.turn()
+
+    def _report_jobs(self) -> None:
+        while self._job_results and self.failure is None:
+            self.replica.on_job_done(*self._job_results.popleft())
+
+
+def _log_start(config: Config) -> None:
+    NodeLogger(config.node_id, boot_time).info(
+        "starts: octopii %s, Python %s, address %s, data directory %s",
+        __version__,
+        platform.python_version(),
+        config.bind_addr,
+        os.path.abspath(config.effective_data_dir),
+    )

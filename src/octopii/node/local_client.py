@@ -2,6 +2,9 @@
 
 The calls use a `ClientProtocol` with one session, as a remote client's do, but its only connection is a function call.
 All calls that arrive while the node is busy are handled in the next turn.
+
+The apply thread gives commands their results itself (`answer`), which saves a change of threads. The reply of the
+replica follows as for any other call, and only ends the call in the protocol.
 """
 
 import math
@@ -17,6 +20,7 @@ from octopii.client.limits import ConnectionSettings
 from octopii.client.protocol import ClientLimits, ClientProtocol, FailedCall, FinishedCalls
 from octopii.config import Config
 from octopii.errors import NotApplied, OctopiiError
+from octopii.replica.actions import BatchResult
 from octopii.wire.requests import Failure, Reply, Request
 
 LOCAL = "this node"
@@ -31,9 +35,13 @@ class SubmittedOperation(msgspec.Struct, frozen=True, gc=False):
 
 
 class LocalClient:
-    """See the module's docstring. Call `push` and `submit` from any thread, and the rest on the node's thread."""
+    """See the module's docstring."""
 
-    def __init__(self, config: Config, *, rng: random.Random, request: Callable[[Request], None]) -> None:
+    def __init__(
+        self, config: Config, *, rng: random.Random, request: Callable[[Request], None], report_jobs: Callable[[], None]
+    ) -> None:
+        """`request` passes a request to the replica. `report_jobs` tells it what the apply thread has done."""
+        self._report_jobs = report_jobs
         self._node_id = config.node_id
         self._request = request
         limits = _limits(config)
@@ -78,6 +86,18 @@ class LocalClient:
 
         self.submit(SubmittedOperation(drop, lambda _error: None))
 
+    def answer(self, applied: BatchResult) -> bool:
+        """Give single commands of this process their results; returns False for any other batch."""
+        call_id = self._protocol.only_call_of(applied.session, applied.base_sequence)
+        if call_id is None or applied.results is None:
+            return False
+        return self._batcher.answer_early(call_id, applied.results)
+
+    @property
+    def has_one_call(self) -> bool:
+        """Whether one call is in progress, and none waits for its end."""
+        return self._protocol.pending == 1 and not self._batcher.inbox
+
     # --- on the node's thread -----------------------------------------------------------------------------------
 
     @property
@@ -86,9 +106,26 @@ class LocalClient:
         batcher = self._batcher
         return bool(self._inbox or ((batcher.inbox or batcher.split_batches) and batcher.waiting))
 
+    def begin_commands(self, now: float, *, max_count: int, max_bytes: int) -> bool:
+        """Do `begin` and `advance` in fewer steps if only single commands are queued, within these limits.
+
+        Returns False, and does nothing, otherwise.
+        """
+        if self._inbox or not self._batcher.inbox or not self._batcher.fits(max_count, max_bytes):
+            return False
+        self._batcher.start(self._protocol, now, self._resolve.__setitem__)
+        request = self._protocol.poll_single(now)
+        if request is None:
+            self.advance(now)
+        else:
+            self.is_wake_stale = True
+            self._request(request)
+        return True
+
     def begin(self, now: float) -> None:
         """Start the queued calls."""
         while self._inbox:
+            self._report_jobs()  # the caller may have got an answer a moment ago
             submitted = self._inbox.popleft()
             try:
                 call_id = submitted.start(self._protocol, now)

@@ -253,40 +253,42 @@ class NodeThread:
         self._submit(operation, timeout, partial(set_result, self._thread_sink, future))
         return operation.convert(self._wait(future, timeout))
 
-    def begin_one(self, kind: CallKind, command: bytes, timeout: float | None) -> "asyncio.Future[CommandResult]":
-        """Start one command for a coroutine on any event loop."""
-        loop = asyncio.get_running_loop()
-        last, sink = self._last_caller
-        if last is None or last() is not loop:
-            sink = EventLoopSink.for_loop(loop)
-            self._last_caller = (weakref.ref(loop), sink)
-        future: asyncio.Future[CommandResult] = loop.create_future()
-        self._push(kind, command, timeout, future, sink)
-        return future
-
-    def run_one_blocking(self, kind: CallKind, command: bytes, timeout: float | None) -> CommandResult:
-        """Run one command for a plain thread."""
-        future: concurrent.futures.Future[CommandResult] = concurrent.futures.Future()
-        self._push(kind, command, timeout, future, self._thread_sink)
-        return self._wait(future, timeout)
-
-    def _wait(self, future: "concurrent.futures.Future[T]", timeout: float | None) -> T:
-        where = f"node {self.config.node_id}"
-        return wait_for_result(future, self._seconds(timeout), grace=SHUTDOWN_SECONDS, where=where)
-
-    def _push(self, kind: CallKind, command: bytes, timeout: float | None, waiter: object, sink: ResultSink) -> None:
-        # These checks repeat those of the functions below, to save function calls per command; the gain is measurable.
+    def begin_one(
+        self, kind: CallKind, command: bytes, timeout: float | None, future: Any = None
+    ) -> "asyncio.Future[CommandResult]":
+        """Start one command for a coroutine on any event loop, or for a plain thread that waits for `future`."""
+        # This repeats the checks of other functions, to save function calls per command; the gain is measurable.
         driver = self._accepting_driver
         if driver is None or driver.failure is not None:
             driver = self.driver  # raises the reason
         if len(command) > self._max_command_bytes:
             check_command_size(command, self._max_command_bytes)
+        if future is None:
+            loop = asyncio.get_running_loop()
+            last, sink = self._last_caller
+            if last is None or last() is not loop:
+                sink = EventLoopSink.for_loop(loop)
+                self._last_caller = (weakref.ref(loop), sink)
+            future = loop.create_future()
+        else:
+            sink = self._thread_sink
         local = driver.local_client
-        local.push((kind, self._call_timeout if timeout is None else check_timeout(timeout), sink, command, waiter))
+        local.push((kind, self._call_timeout if timeout is None else check_timeout(timeout), sink, command, future))
         if local.stop_error is not None:
             local.fail_pushed()
         if not driver.turn_due:
             driver.wake_from_thread()
+        return future  # type: ignore[no-any-return]
+
+    def run_one_blocking(self, kind: CallKind, command: bytes, timeout: float | None) -> CommandResult:
+        """Run one command for a plain thread."""
+        future: concurrent.futures.Future[CommandResult] = concurrent.futures.Future()
+        self.begin_one(kind, command, timeout, future)
+        return self._wait(future, timeout)
+
+    def _wait(self, future: "concurrent.futures.Future[T]", timeout: float | None) -> T:
+        where = f"node {self.config.node_id}"
+        return wait_for_result(future, self._seconds(timeout), grace=SHUTDOWN_SECONDS, where=where)
 
     def _cancel(self, started: list[int]) -> None:
         with suppress(ShuttingDown):

@@ -1,7 +1,4 @@
-"""The threads beside a node's event loop: one applies commands, others run `fdatasync`.
-
-Both take work from a queue and return results to the event loop in batches, with one wake-up per batch.
-"""
+"""The threads beside a node's event loop: one applies commands, others run `fdatasync`."""
 
 import logging
 import queue
@@ -13,7 +10,7 @@ from typing import Final
 
 from octopii.errors import ShuttingDown
 from octopii.node.watchdog import describe_stack
-from octopii.replica.actions import ApplyJob, CapturedSnapshot, Job, JobResult, SnapshotFailed, SnapshotWritten
+from octopii.replica.actions import CapturedSnapshot, Job, JobResult, SnapshotFailed, SnapshotWritten
 from octopii.replica.applier import Applier
 from octopii.replica.snapshots import SnapshotStore
 from octopii.walrus import SyncTicket
@@ -26,9 +23,6 @@ READ_BACK_RUN_SECONDS = 0.001
 READ_BACK_PAUSE_SECONDS = 0.0005
 """Length of a pause, in seconds."""
 
-Deliver = Callable[[Callable[[], None]], None]
-"""Runs a function on the node's event loop, from any thread."""
-
 
 class ApplyThread:
     """Runs the jobs of an `Applier`, in order, on its own thread."""
@@ -39,12 +33,12 @@ class ApplyThread:
         snapshots: SnapshotStore,
         *,
         name: str,
-        on_results: Callable[[list[JobResult]], None],
+        on_result: Callable[[JobResult], None],
         on_error: Callable[[BaseException], None],
     ) -> None:
         self._applier = applier
         self._snapshots = snapshots
-        self._on_results = on_results
+        self._on_result = on_result
         self._on_error = on_error
         self._queue: queue.SimpleQueue[list[Job] | None] = queue.SimpleQueue()
         self._stopping = threading.Event()
@@ -74,7 +68,6 @@ class ApplyThread:
     def _run(self) -> None:
         try:
             while (jobs := self._queue.get()) is not None:
-                results: list[JobResult] = []
                 for job in jobs:
                     self.job = job
                     result = self._applier.run(job)
@@ -82,13 +75,7 @@ class ApplyThread:
                     if isinstance(result, CapturedSnapshot):
                         self._write(result)
                     else:
-                        results.append(result)
-                    # Deliver in between, so that the first results do not wait for the last job.
-                    if isinstance(job, ApplyJob) and len(results) > 1:
-                        self._on_results(results)
-                        results = []
-                if results:
-                    self._on_results(results)
+                        self._on_result(result)
         except BaseException as error:
             logger.exception("the thread %s has died", self._thread.name)
             self._on_error(error)
@@ -108,7 +95,7 @@ class ApplyThread:
                 result = self._snapshots.read_back(view, written or self._snapshots.write_payload(view), self._pause)
             except BaseException as error:  # noqa: BLE001  (the user's generator may raise anything)
                 result = SnapshotFailed(f"{type(error).__name__}: {error}")
-            self._on_results([result])
+            self._on_result(result)
 
         self._background.submit(finish)
 

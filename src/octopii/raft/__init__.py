@@ -92,7 +92,8 @@ member a snapshot even if the log still has the entries it needs. `status` retur
 A leader numbers its rounds of heartbeats (`heartbeat_round`); it still led when `confirmed_round` began.
 
 Commit index: a leader announces each new one at once, in an append without entries. With `defer_empty_appends`, it only
-notes the member in `deferred_appends`, until it sends entries there or the caller calls `send_deferred`.
+notes the member in `deferred_appends`, until it sends entries there or the caller calls `send_deferred`. After
+`defer_spare_members`, the members that a commit did not need wait there for their entries, too.
 
 Lost disks: the end of a log (term, index) never moves back, except for a snapshot, unless the disk lost synced data. A
 caller that detects this, by comparing with an earlier `log_on_disk`, calls `restrict_voting` on the node itself and

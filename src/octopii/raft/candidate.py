@@ -109,6 +109,23 @@ def handle_vote_request(state: RaftState, message: Message) -> None:
                 log_term=state.log.term(committed),
             )
         )
+        if asks_only and _should_campaign_instead(state, message):
+            campaign(state, pre_vote=True)
+
+
+def _should_campaign_instead(state: RaftState, message: Message) -> bool:
+    """Return whether this node has lost its leader too, and has the longer log.
+
+    A spare member lacks the last entries of a leader that has failed, and cannot win. Without this rule, its election
+    timeout would be wasted, and the cluster would wait for the next one to end.
+    """
+    return (
+        state.config.defer_empty_appends
+        and state.leader != 0  # so it happens once for each lost leader
+        and not state.hears_leader
+        and not state.log.is_up_to_date(message.index, message.log_term)
+        and may_campaign(state)
+    )
 
 
 def learn_commit(state: RaftState, message: Message) -> None:

@@ -44,12 +44,23 @@ def start_leading(state: RaftState) -> None:
 def broadcast_append(state: RaftState) -> None:
     """Send every other member the entries it lacks."""
     for node_id in state.progress:
-        if node_id != state.id:
+        if node_id != state.id and node_id not in state.spare_members:
             maybe_send_append(state, node_id, send_if_empty=True)
+
+
+def send_deferred_append(state: RaftState, to: int) -> None:
+    """Send a member what was deferred: its entries as far as the window allows, or only the commit index."""
+    state.deferred_appends.remove(to)
+    state.spare_members.discard(to)
+    maybe_send_append(state, to, send_if_empty=True, may_defer=False)
+    while maybe_send_append(state, to, send_if_empty=False):
+        pass
 
 
 def maybe_send_append(state: RaftState, to: int, *, send_if_empty: bool, may_defer: bool = True) -> bool:
     """Send a member its next entries, or a snapshot if they were compacted; return False if nothing was sent."""
+    if to in state.spare_members:
+        return False
     progress, log = state.progress[to], state.log
     previous, last = progress.next - 1, log.last_index
     if progress.paused or progress.state is SNAPSHOTTING or (previous >= last and not send_if_empty):
@@ -151,8 +162,9 @@ def maybe_commit(state: RaftState) -> bool:
     if index <= state.log.committed or not state.log.matches(index, state.term):
         return False
     state.log.commit_to(index)
-    for read in state.reads.take_postponed():  # they have waited for the first commit of this term
-        handle_read(state, read)
+    if state.reads.postponed:  # they have waited for the first commit of this term
+        for read in state.reads.take_postponed():
+            handle_read(state, read)
     return True
 
 
@@ -301,6 +313,8 @@ def handle_read(state: RaftState, read: PendingRead) -> None:
     if not committed_in_term(state):
         state.reads.postpone(read)
         return
+    if read.node_id in state.spare_members:  # it has to apply the entries up to the read index
+        send_deferred_append(state, read.node_id)
     # Take the index before the round starts. Every entry committed before the read arrived is then covered. An entry
     # committed during the round may be missing, which is correct, because the read overlaps with it in time.
     read = PendingRead(read.node_id, read.context, state.log.committed)
@@ -335,6 +349,7 @@ def start_transfer(state: RaftState, transferee: int) -> None:
         return
     state.transferee = transferee
     state.election_elapsed = 0
+    state.spare_members.discard(transferee)
     if progress.match == state.log.last_index:
         send_timeout_now(state, transferee)
     else:

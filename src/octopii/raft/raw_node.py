@@ -1,7 +1,7 @@
 """`RawNode`, the interface of the core: messages and ticks in, `Ready`s out. See the package's docstring."""
 
 from collections import deque
-from collections.abc import Iterable, Set
+from collections.abc import Container, Iterable, Set
 
 import msgspec
 
@@ -13,11 +13,11 @@ from octopii.raft.leader import (
     handle_read,
     lease_holds,
     maybe_commit,
-    maybe_send_append,
     on_membership_change,
     on_peer_unreachable,
     on_snapshot_reported,
     reset_match,
+    send_deferred_append,
     start_transfer,
     tick_leader,
 )
@@ -40,7 +40,7 @@ from octopii.raft.messages import (
     SoftState,
     encode_membership_change,
 )
-from octopii.raft.progress import ProgressState
+from octopii.raft.progress import REPLICATE, ProgressState
 from octopii.raft.read_index import PendingRead
 from octopii.raft.state import RaftConfig, RaftState
 from octopii.raft.step import accepts_from_non_member, on_vote_result, step
@@ -436,12 +436,26 @@ class RawNode:
         """Send a member the newest snapshot even if the log has its entries; return False if not possible now."""
         return self._state.role is LEADER and force_snapshot(self._state, node_id)
 
-    def send_deferred(self, members: Iterable[int]) -> None:
-        """Send these members the append without entries that was deferred, if any, with the newest commit index."""
+    def defer_spare_members(self, *, except_for: Container[int] = ()) -> None:
+        """Defer all appends to the members that the last commit did not need, until `send_deferred`.
+
+        Does nothing while there are such members, so the others are always a quorum. A member that is catching up is
+        left alone.
+        """
         state = self._state
-        for node_id in sorted(state.deferred_appends.intersection(members)):
-            state.deferred_appends.remove(node_id)
-            maybe_send_append(state, node_id, send_if_empty=True, may_defer=False)
+        if state.spare_members or state.role is not LEADER or state.transferee:
+            return
+        log = state.log
+        for node_id, progress in state.progress.items():
+            is_spare = progress.state is REPLICATE and progress.match < log.committed and progress.next > log.last_index
+            if is_spare and node_id != state.id and node_id not in except_for:
+                state.spare_members.add(node_id)
+                state.deferred_appends.add(node_id)
+
+    def send_deferred(self, members: Iterable[int]) -> None:
+        """Send these members the appends that were deferred, if any, with the newest commit index."""
+        for node_id in sorted(self._state.deferred_appends.intersection(members)):
+            send_deferred_append(self._state, node_id)
 
     # --- output -------------------------------------------------------------------------------------------------
 

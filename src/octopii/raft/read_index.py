@@ -28,7 +28,7 @@ class ReadQueue:
         self.round: int = 0
         self.confirmed_round: int = 0
         self.acked: dict[int, int] = {}
-        self._held: list[PendingRead] = []  # before the first commit of the term
+        self.postponed: list[PendingRead] = []  # before the first commit of the term
         self._gathering: list[PendingRead] = []  # for the next round
         self._in_flight: list[tuple[int, list[PendingRead]]] = []
 
@@ -36,26 +36,26 @@ class ReadQueue:
         """Drop all reads on a new role or term; callers retry. Round numbers continue, so old responses stay old."""
         self.confirmed_round = self.round
         self.acked = {}
-        self._held, self._gathering, self._in_flight, self._pending = [], [], [], 0
+        self.postponed, self._gathering, self._in_flight, self._pending = [], [], [], 0
 
     def forget(self, node_id: int) -> None:
         """Drop the reads of one member."""
-        self._held = [read for read in self._held if read.node_id != node_id]
+        self.postponed = [read for read in self.postponed if read.node_id != node_id]
         self._gathering = [read for read in self._gathering if read.node_id != node_id]
         self._in_flight = [
             (number, [read for read in reads if read.node_id != node_id]) for number, reads in self._in_flight
         ]
-        self._pending = sum(map(len, [self._held, self._gathering, *(reads for _, reads in self._in_flight)]))
+        self._pending = sum(map(len, [self.postponed, self._gathering, *(reads for _, reads in self._in_flight)]))
 
     def postpone(self, read: PendingRead) -> None:
         """Keep a read until the first commit of the term."""
         if self._pending < self._max_pending:
             self._pending += 1
-            self._held.append(read)
+            self.postponed.append(read)
 
     def take_postponed(self) -> list[PendingRead]:
         """Return the reads that waited for the first commit of the term."""
-        held, self._held = self._held, []
+        held, self.postponed = self.postponed, []
         self._pending -= len(held)
         return held
 

@@ -141,6 +141,7 @@ class RaftState:
         self.round_sent_at: dict[int, float] = {}
         self.confirmed_reads: list[PendingRead] = []
         self.deferred_appends: Final[set[int]] = set()  # members; see `RaftConfig.defer_empty_appends`
+        self.spare_members: Final[set[int]] = set()  # those of them that get no entries either
         self.messages: list[Message] = []
         self.messages_after_persist: list[Message] = []
         self.set_conf(conf_state)
@@ -246,6 +247,7 @@ class RaftState:
         self.uncommitted_bytes = 0
         self.reads.reset()
         self.deferred_appends.clear()
+        self.spare_members.clear()
         last = self.log.last_index
         for node_id in self.progress:
             progress = self._new_progress()

@@ -378,6 +378,8 @@ class ActionQueue:
         self._deferred_entries: list[Entry] = []
         self.next_wake: float | None = None
         """When `release_entries` has to be called, in monotonic seconds; None if no entries are deferred."""
+        self.is_group_complete: bool = False
+        """Whether the deferred entries wait only for the end of a running sync."""
 
     def send(self, peer: int, message: NodeMessage) -> None:
         """Queue a message for a peer. The order per peer is kept."""
@@ -396,15 +398,18 @@ class ActionQueue:
             self.release_entries()
         self._actions.jobs.append(job)
 
-    def defer_entries(self, entries: list[Entry], *, until: float) -> None:
+    def defer_entries(self, entries: list[Entry], *, until: float, completes_group: bool) -> None:
         """Have entries without membership changes applied later, in one job with others, but before any other job."""
         self._deferred_entries += entries
-        self.next_wake = until
+        if self.next_wake is None:
+            self.next_wake = until
+        if completes_group:
+            self.is_group_complete = True
 
     def release_entries(self) -> None:
         """Queue the job for the deferred entries."""
         self._actions.jobs.append(ApplyJob(self._deferred_entries, {}))
-        self._deferred_entries, self.next_wake = [], None
+        self._deferred_entries, self.next_wake, self.is_group_complete = [], None, False
 
     @property
     def has_messages(self) -> bool:

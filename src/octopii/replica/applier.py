@@ -26,7 +26,8 @@ import msgspec
 import xxhash
 
 from octopii.errors import CommandError, ConfigError, FutureRevision, QueryNotSupported, RevisionCompacted
-from octopii.raft import ConfState, Entry, EntryKind
+from octopii.raft import ConfState, Entry
+from octopii.raft.messages import MEMBERSHIP
 from octopii.replica.actions import (
     AppliedMembershipChange,
     ApplyJob,
@@ -216,7 +217,7 @@ class Applier:
 
     def _apply_entry(self, entry: Entry, job: ApplyJob) -> None:
         report, changes = self._report, job.changes
-        if entry.kind == EntryKind.MEMBERSHIP:
+        if entry.kind == MEMBERSHIP:
             self._apply_membership(changes[entry.index])
         elif entry.data:
             payload = job.payloads.get(entry.index) or codec.decode_entry(entry.data)

@@ -13,7 +13,8 @@ from collections import deque
 import msgspec
 
 from octopii.config import Config
-from octopii.raft import ConfState, Entry, EntryKind, MembershipChange, apply_change
+from octopii.raft import ConfState, Entry, MembershipChange, apply_change
+from octopii.raft.messages import MEMBERSHIP
 from octopii.replica.actions import (
     ActionQueue,
     AppliedMembershipChange,
@@ -37,13 +38,16 @@ MAX_REPLAY_BYTES = 64 << 20
 They are dispatched all at once.
 """
 
-GROUP_SECONDS = 0.005
-"""Small entries that nobody waits for on this node wake the apply thread at most once in this time. Any other job,
-such as a query, releases them first."""
+GROUP_SECONDS = 0.02
+"""Maximum delay of entries that nobody waits for on this node. Any other job, such as a query, releases them first.
+
+Small ones are applied in groups, with one wake-up of the apply thread. A group waits for the end of a running sync:
+otherwise the apply thread would hold the interpreter lock when the acknowledgement is due.
+"""
+
 
 MAX_GROUPED_BYTES = 1024
-"""Larger entries are applied at once: the wake-up is a small part of their cost, and a long job delays the next
-acknowledgement."""
+"""Larger entries wait for no others: the wake-up is a small part of their cost."""
 
 
 class ProposedEntry(msgspec.Struct, frozen=True):
@@ -119,7 +123,7 @@ class ApplyPipeline:
         applied: dict[int, AppliedMembershipChange] = {}
         for_core: list[MembershipChange] = []
         for entry in entries:
-            if entry.kind == EntryKind.MEMBERSHIP or entry.index == 1:
+            if entry.kind == MEMBERSHIP or entry.index == 1:
                 change, _ = membership_change(entry)
                 self._conf_state = apply_change(self._conf_state, change)
                 applied[entry.index] = AppliedMembershipChange(self._conf_state, decode_members(change.context))
@@ -131,12 +135,13 @@ class ApplyPipeline:
             size += len(entry.data)
         self.dispatched_bytes += size
         self.dispatched_index = entries[-1].index
-        if may_defer and not applied and size <= MAX_GROUPED_BYTES:
-            if now < self._group_ends:
-                self._outbox.defer_entries(entries, until=self._group_ends)
-                return for_core
-            self._group_ends = now + GROUP_SECONDS
-        self._outbox.job(ApplyJob(entries, applied, payloads))
+        if may_defer and not applied:
+            is_last = size > MAX_GROUPED_BYTES or now >= self._group_ends
+            if is_last:
+                self._group_ends = now + GROUP_SECONDS
+            self._outbox.defer_entries(entries, until=now + GROUP_SECONDS, completes_group=is_last)
+        else:
+            self._outbox.job(ApplyJob(entries, applied, payloads))
         return for_core
 
     def can_rewind_to(self, manifest: SnapshotManifest) -> bool:

@@ -18,9 +18,12 @@ from octopii.walrus.filesystem import FileSystem
 TOPIC_PREFIX = "group-1"
 """Begins the names of all topics. The number is that of the Raft group; there is only one today."""
 
-LOG_BLOCK_BYTES = 64 << 10
-LOG_SEGMENT_BLOCKS = 1024
-"""Geometry of a node's log: blocks of 64 KiB, segments of up to 64 MiB."""
+LOG_BLOCK_BYTES = 256 << 10
+LOG_SEGMENT_BLOCKS = 256
+"""Geometry of a node's log: blocks of 256 KiB, segments of up to 64 MiB. An existing log keeps its own.
+
+Each new block adds the pages of both tables to two syncs, so smaller blocks slow down a busy node.
+"""
 
 LOG_MAX_ENTRY_BYTES = 513 << 20
 """Maximum bytes of one entry in the Raft log.

@@ -1,5 +1,6 @@
 """Runs a replica: the order of one turn, and of an orderly stop. A node and the simulator use the same driver."""
 
+import math
 from collections.abc import Awaitable, Callable
 
 from octopii.replica.actions import Job, Origin
@@ -37,8 +38,8 @@ class ReplicaDriver:
         self._start_sync = start_sync
         self._close_where = close_where
         self._was_empty = replica.identity.is_empty
-        self.next_wake: float | None = None
-        """When the next turn is due without an event, or None."""
+        self.next_wake: float = math.inf
+        """When the next turn is due without an event; infinite if none is."""
         self.is_syncing: bool = False
         self.is_stopped: bool = False
         """Whether the replica gets no more events, and no more turns: a turn could start another sync."""
@@ -61,10 +62,10 @@ class ReplicaDriver:
                 more = True
             if replica.peers.admission_changed:
                 self.close_unwanted()
-        wake = replica.commit_broadcast.next_wake
-        for other in replica.subscriptions.next_wake, replica.outbox.next_wake:
-            if other is not None and (wake is None or other < wake):
-                wake = other
+        wake = math.inf
+        for due in replica.deferred_appends.next_wake, replica.subscriptions.next_wake, replica.outbox.next_wake:
+            if due is not None and due < wake:
+                wake = due
         self.next_wake = wake
 
     def on_sync_done(self, ticket: SyncTicket) -> None:

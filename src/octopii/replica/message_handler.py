@@ -1,6 +1,6 @@
 """Decides which Raft messages of other nodes reach the Raft core. The handshake has verified who sent them."""
 
-from octopii.raft import Message, MessageType
+from octopii.raft.messages import HEARTBEAT, HEARTBEAT_RESPONSE, SNAPSHOT, Message
 from octopii.replica.bootstrap import ClusterBootstrap
 from octopii.replica.local_node import LocalNode
 from octopii.replica.peers import Peers
@@ -23,23 +23,24 @@ class RaftMessageHandler:
 
     def handle(self, peer: int, message: Message) -> None:
         """Handle one message. Raises `MalformedMessage` for one that no correct node sends."""
-        if message.sender != peer or message.to != self._node.leadership.node_id:
+        node = self._node
+        if message.sender != peer or message.to != node.leadership.node_id:
             return
-        if message.type is MessageType.SNAPSHOT:
+        if message.type is SNAPSHOT:
             return  # the core gets this message when the snapshot itself has arrived; it begins with an offer
-        if self._node.availability.exclusion is not None and not self._node.availability.was_removed:
+        if node.availability.exclusion is not None and not node.availability.was_removed:
             return
-        if self._node.leadership.has_no_cluster:
+        if node.leadership.has_no_cluster:
             if not self._bootstrap.join(peer, message.type):
                 return
-        elif self._peers.cluster_id(peer) != self._node.directory.identity.identity.cluster_id:
+        elif self._peers.cluster_id(peer) != node.directory.identity.identity.cluster_id:
             return  # another cluster, or none yet; its next status will tell
-        if message.entries and (self._node.directory.disk_space.is_critical or self._writer.is_disk_full):
+        if message.entries and (node.directory.disk_space.is_critical or self._writer.is_disk_full):
             return  # they would pile up in memory
-        raft = self._node.raft
-        if message.term > self._node.leadership.term + MAX_NEWER_TERMS:
+        raft = node.raft
+        if message.term > node.leadership.term + MAX_NEWER_TERMS:
             raise self._impossible_term(peer, message.term)
-        if message.type is MessageType.HEARTBEAT and message.commit > raft.last_index and message.term >= raft.term:
+        if message.type is HEARTBEAT and message.commit > raft.last_index and message.term >= raft.term:
             raise MalformedMessage(
                 f"node {peer} claims that entry {message.commit} is committed; the log of this node ends at "
                 f"{raft.last_index}"
@@ -62,4 +63,4 @@ class RaftMessageHandler:
         """
         if self._node.leadership.is_leader and peer in self._node.raft.peers():
             own, term = self._node.leadership.node_id, self._node.raft.term
-            self._node.raft.step(Message(type=MessageType.HEARTBEAT_RESPONSE, sender=peer, to=own, term=term, index=0))
+            self._node.raft.step(Message(type=HEARTBEAT_RESPONSE, sender=peer, to=own, term=term, index=0))

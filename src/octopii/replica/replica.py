@@ -21,7 +21,7 @@ the actions that `poll` returns:
         queue actions.jobs for the apply thread
         start actions.sync
         poll again at once if actions.more is set
-        poll again at the `next_wake` of `commit_broadcast`, `subscriptions` and `outbox`, unless an event comes earlier
+        poll again at the `next_wake` of `deferred_appends`, `subscriptions` and `outbox`, unless an event comes earlier
 
 If the result of a job is a `CapturedSnapshot`, the driver first writes it with `snapshots.write`, and passes the result
 of that to `on_job_done`.
@@ -73,8 +73,8 @@ from octopii.replica.apply_pipeline import ApplyPipeline
 from octopii.replica.availability import Availability, Leadership
 from octopii.replica.bootstrap import ClusterBootstrap
 from octopii.replica.catch_up import CatchUp
-from octopii.replica.commit_broadcast import CommitBroadcast
 from octopii.replica.data_directory import DataDirectory
+from octopii.replica.deferred_appends import DeferredAppends
 from octopii.replica.divergence import DivergenceDetector, Resync
 from octopii.replica.leadership import ElectionLogger, LeadershipTransfer, PeerHealthTable
 from octopii.replica.leases import LeaseTimers
@@ -150,7 +150,7 @@ class Replica:
             self.peers: Final = Peers(node, incarnation=incarnation)
 
             # Commands and queries
-            self.commit_broadcast: Final = CommitBroadcast(self.raft)
+            self.deferred_appends: Final = DeferredAppends(self.raft)
             self.writer: Final = ReadyWriter(node, on_snapshot_durable=self._on_snapshot_durable)
             self.health: Final = PeerHealthTable(node)
             self.replicated_clock: Final = ReplicatedClock(node)
@@ -309,7 +309,7 @@ class Replica:
         elif isinstance(message, _FROM_MEMBERS) and not self._is_member(peer):
             return
         elif isinstance(message, requests.ForwardedProposals):
-            self.commit_broadcast.on_forwarded_calls(peer, self.clock.now)
+            self.deferred_appends.on_forwarded_calls(peer, self.clock.now)
             self.proposals.handle_forwarded(peer, message)
         elif isinstance(message, requests.ForwardRefused):
             self.proposals.handle_forward_refused(peer, message)
@@ -404,10 +404,10 @@ class Replica:
 
     # --- the apply thread and the disk --------------------------------------------------------------------------------
 
-    def on_job_done(self, result: JobResult) -> None:
-        """Handle the result of a job of the apply thread."""
+    def on_job_done(self, result: JobResult, ended_at: float | None = None) -> None:
+        """Handle the result of a job of the apply thread. The statistics use `ended_at` if the job ended earlier."""
         if isinstance(result, ApplyResult):
-            self._on_applied(result)
+            self._on_applied(result, self.clock.now if ended_at is None else ended_at)
         elif isinstance(result, QueryResult):
             self.pipeline.log_errors(result.errors)
             self.queries.on_result(result)
@@ -426,12 +426,12 @@ class Replica:
         elif isinstance(result, SnapshotFailed):
             self.snapshotter.on_failed(result)
 
-    def _on_applied(self, result: ApplyResult) -> None:
-        self.statistics.on_applied(result.index, result.commands, self.clock.now)
+    def _on_applied(self, result: ApplyResult, ended_at: float) -> None:
+        self.statistics.on_applied(result.index, result.commands, ended_at)
         is_first = not self.pipeline.applied_index
         self.pipeline.on_applied(result)
         self.replicated_clock.continue_from(result.time)
-        self.proposals.on_applied(result)
+        self.proposals.on_applied(result, ended_at)
         if result.active_version > self.upgrades.active_version:
             self.upgrades.on_activated(result.active_version)
         if result.cluster_version > self.cluster_upgrades.active_version:
@@ -499,8 +499,8 @@ class Replica:
             self.subscriptions.request_read_index()
         ticket, persisted = None, None
         while persisted != writer.persisted_count:  # writes that need no sync count at once, and may commit entries
-            if raft.deferred_appends or self.commit_broadcast.next_wake is not None:
-                self.commit_broadcast.send_due(self.clock.now)
+            if raft.deferred_appends or self.deferred_appends.next_wake is not None:
+                self.deferred_appends.send_due(self.clock.now)
             while raft.has_ready():
                 self._handle_ready(raft.ready())
             if writer.unwritten and not writer.is_disk_full:
@@ -516,7 +516,9 @@ class Replica:
             self.subscriptions.run_due()
         if self.leases.waiting:
             self.leases.answer_confirmed()
-        if outbox.next_wake is not None and outbox.next_wake <= self.clock.now:
+        if outbox.next_wake is not None and (
+            outbox.next_wake <= self.clock.now or (outbox.is_group_complete and writer.running_sync is None)
+        ):
             outbox.release_entries()
         return outbox.take(ticket)
 
@@ -543,7 +545,10 @@ class Replica:
         if ready.committed_entries:
             now = self.clock.now
             self.statistics.on_committed(ready.committed_entries[-1].index, now)
-            is_awaited = self.leadership.is_leader or self.subscriptions.by_client or any(self.proposals.pending)
+            is_leader = self.leadership.is_leader
+            if is_leader:
+                self.deferred_appends.on_committed(now)
+            is_awaited = is_leader or self.subscriptions.by_client or any(self.proposals.pending)
             for change in self.pipeline.dispatch(ready.committed_entries, may_defer=not is_awaited, now=now):
                 self.raft.apply_membership(change)
         for read in ready.read_states:

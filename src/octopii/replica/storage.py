@@ -24,6 +24,7 @@ from typing import TypeVar
 
 from octopii.errors import CorruptLogError
 from octopii.raft import Compacted, ConfState, Entry, EntryKind, HardState, Snapshot, Unavailable
+from octopii.raft.messages import MEMBERSHIP
 from octopii.raft.storage import limit_bytes
 from octopii.walrus import Entry as Record
 from octopii.walrus import Log
@@ -111,7 +112,7 @@ class LogStore:
                     self._decoded([record])
                 term, kind = _ENTRY.unpack_from(record.data)
                 self._note_term(record.offset, term)
-                if kind == EntryKind.MEMBERSHIP or record.offset == 1:
+                if kind == MEMBERSHIP or record.offset == 1:
                     self.memberships += self._decoded([record])
             index = records[-1].offset + 1
 
@@ -179,7 +180,7 @@ class LogStore:
 
     def membership_changes(self, after: int) -> list[int]:
         """Indexes of the membership entries after `after`."""
-        return [entry.index for entry in self.memberships if entry.index > after and entry.kind is EntryKind.MEMBERSHIP]
+        return [entry.index for entry in self.memberships if entry.index > after and entry.kind is MEMBERSHIP]
 
     def snapshot(self) -> Snapshot:
         """Metadata of the newest snapshot."""
@@ -203,7 +204,7 @@ class LogStore:
         for entry in entries:
             self._note_term(entry.index, entry.term)
             self._cache_bytes += len(entry.data)
-            if entry.kind == EntryKind.MEMBERSHIP or entry.index == 1:
+            if entry.kind == MEMBERSHIP or entry.index == 1:
                 self.memberships.append(entry)
         self._cache += entries
         if self._cache_bytes > self._cache_limit:

@@ -195,7 +195,7 @@ class ReadyWriter:
         if now - sync.began >= self._longest_sync[0] or now - self._longest_sync[1] > RECENT_SECONDS:
             self._longest_sync = (now - sync.began, now)
         self.running_sync = None
-        self._node.statistics.sync.observe(self._node.clock.now - sync.began)
+        self._node.statistics.sync.observe(now - sync.began)
         self._node.directory.log.finish_sync(ticket)
         self._on_synced(sync.number, sync.recorded)
 

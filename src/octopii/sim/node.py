@@ -380,7 +380,7 @@ class SimulatedNode:
         self.crash_after_messages = 0
         self._apply = ApplyThread(self)
         self.syncs = SyncThread(self)
-        self._wake_at: float | None = None
+        self._wake_at = math.inf
         self._backlog = []
         self._missed_tick = False
 
@@ -442,7 +442,7 @@ class SimulatedNode:
 
         self.run(turn)
         wake = self.driver.next_wake
-        if self.up and wake is not None and (self._wake_at is None or wake < self._wake_at):
+        if self.up and wake < self._wake_at:
             self._wake_at = wake
             self.later(self.delay_until(wake), self._wake)
 
@@ -504,7 +504,7 @@ class SimulatedNode:
         return False
 
     def _wake(self) -> None:
-        self._wake_at = None
+        self._wake_at = math.inf
         self.enter(_nothing)
 
     def fail(self, error: BaseException) -> None:

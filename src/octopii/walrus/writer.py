@@ -523,7 +523,7 @@ class Writer:
             handle = unpack_handle(packed)
             if topic.synced_seq < seq:
                 waiting.append((topic, packed, seq))
-            elif handle.segment in live and packed in topic.chain.handles[-_MAX_SEALS:]:
+            elif handle.segment in live and packed in reversed(topic.chain.handles[-_MAX_SEALS:]):
                 self._change_slot(handle, mark_at=0, mark_seq=topic.synced_seq, mark_offset=0)
         self.unsealed_blocks = waiting[-_MAX_SEALS:]
 

@@ -174,6 +174,12 @@ class FrameDecoder:
             raise self._broken
         buffer = self._buffer
         if not buffer:
+            if len(data) >= HEADER_BYTES and maximum:  # usually the data is exactly one frame
+                length, frame_type, checksum = _HEADER.unpack_from(data)
+                if len(data) - HEADER_BYTES == length <= self.max_frame_bytes:
+                    payload = memoryview(data)[HEADER_BYTES:]
+                    if _checksum(payload, length | frame_type << 32) == checksum:
+                        return [(frame_type, payload)]
             return self._cut(data, maximum)
         buffer += data
         if len(buffer) < self._needed:

@@ -41,6 +41,7 @@ NodeMessage: TypeAlias = Message | PeerMessage | SnapshotChunk
 MAX_MESSAGES_PER_FRAME = 1024
 """Maximum Raft messages in one frame."""
 
+_RAFT = FrameType.RAFT  # a global name is several times faster to read
 _MAX_NUMBER = 2**63 - 1
 _POSITION = struct.Struct("<Q")
 _encoder = msgspec.msgpack.Encoder()
@@ -68,18 +69,18 @@ def encode_peer_frames(outputs: Iterable[NodeMessage]) -> list[Buffer]:
         if isinstance(output, Message):
             raft.append(output)
             if output.entries or len(raft) == MAX_MESSAGES_PER_FRAME:
-                buffers.append(encode_frame(FrameType.RAFT, _encoder.encode(raft)))
+                buffers.append(encode_frame(_RAFT, _encoder.encode(raft)))
                 raft = []
             continue
         if raft:
-            buffers.append(encode_frame(FrameType.RAFT, _encoder.encode(raft)))
+            buffers.append(encode_frame(_RAFT, _encoder.encode(raft)))
             raft = []
         if isinstance(output, SnapshotChunk):
             buffers += encode_frame_parts(FrameType.SNAPSHOT_CHUNK, _POSITION.pack(output.position), output.data)
         else:
             buffers.append(encode_frame(FrameType.PEER, encode_peer_message(output)))
     if raft:
-        buffers.append(encode_frame(FrameType.RAFT, _encoder.encode(raft)))
+        buffers.append(encode_frame(_RAFT, _encoder.encode(raft)))
     return buffers
 
 
@@ -89,7 +90,7 @@ def decode_peer_frame(frame_type: int, payload: memoryview, *, sender: int, to: 
     Raises `MalformedMessage`, and `UnexpectedMessage` for a frame type that nodes do not send, or a Raft message with
     another sender or receiver. The data of a chunk is a view of the payload.
     """
-    if frame_type == FrameType.RAFT:
+    if frame_type == _RAFT:
         return [*decode_raft_messages(payload, sender=sender, to=to)]
     if frame_type == FrameType.PEER:
         return [decode_peer_message(payload)]
@@ -119,8 +120,13 @@ def decode_raft_messages(payload: Buffer, *, sender: int, to: int) -> list[Messa
             raise UnexpectedMessage(
                 f"a raft message from {message.sender} to {message.to} on the connection from {sender} to {to}"
             )
-        numbers = (message.term, message.log_term, message.index, message.commit, message.reject_hint)
-        if min(numbers) < 0 or max(numbers) > _MAX_NUMBER:
+        # The bits of all numbers together are out of range if one of the numbers is.
+        if (
+            not 0
+            <= message.term | message.log_term | message.index | message.commit | message.reject_hint
+            <= _MAX_NUMBER
+        ):
+            numbers = (message.term, message.log_term, message.index, message.commit, message.reject_hint)
             raise MalformedMessage(f"raft message: {message.type.name} with numbers {numbers}")
         if message.entries:
             _check_entries(message)
