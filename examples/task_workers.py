@@ -15,7 +15,7 @@ import tempfile
 import time
 from collections.abc import Callable
 
-from octopii import BlockingClient, CommandError, Config, OctopiiRuntime, QueueEmpty
+from octopii import BlockingClient, CommandError, Config, NotApplied, OctopiiRuntime, OutcomeUnknown, QueueEmpty
 from octopii.machines import TaskQueueStateMachine
 
 addresses = {1: "127.0.0.1:5071", 2: "127.0.0.1:5072", 3: "127.0.0.1:5073"}
@@ -28,16 +28,25 @@ def work(name: str, seconds: float) -> None:
     with BlockingClient(list(addresses.values())) as client:
         while True:
             try:
-                task = json.loads(client.propose(f"CLAIM\t{name}\t{lease_seconds}"))
-            except QueueEmpty:
-                for pending in client.observe("PENDING"):  # the cluster tells when there is one
-                    if pending != b"0":
-                        break
-                continue
-            time.sleep(seconds)  # the work itself
-            # With the worker's name, COMPLETE is rejected if another worker has claimed the task meanwhile.
-            with contextlib.suppress(CommandError):
-                client.propose(f"COMPLETE\t{task['id']}\t{name}")
+                work_once(client, name, seconds)
+            except (NotApplied, OutcomeUnknown) as error:  # a task that was claimed returns when its lease expires
+                print(f"{name} tries again: {error}", file=sys.stderr)
+                time.sleep(1)
+
+
+def work_once(client: BlockingClient, name: str, seconds: float) -> None:
+    """Do one task, or wait until there is one."""
+    try:
+        task = json.loads(client.propose(f"CLAIM\t{name}\t{lease_seconds}"))
+    except QueueEmpty:
+        for pending in client.observe("PENDING"):  # the cluster tells when there is one
+            if pending != b"0":
+                break
+        return
+    time.sleep(seconds)  # the work itself
+    # With the worker's name, COMPLETE is rejected if another worker has claimed the task meanwhile.
+    with contextlib.suppress(CommandError):
+        client.propose(f"COMPLETE\t{task['id']}\t{name}")
 
 
 def worker(name: str, seconds: float) -> "subprocess.Popen[bytes]":

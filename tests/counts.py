@@ -139,20 +139,20 @@ def measure_cluster(directory: Path) -> Iterator[tuple[str, Measured]]:
     with scheduler.installed(), contextlib.closing(SteppedCluster(scheduler, directory)) as cluster:
         leader, process, program = cluster.nodes[1], cluster.processes[1], cluster.program
 
-        def measure(call: Callable[[], Awaitable[object]], at_once: int = 1) -> Measured:
-            def run() -> None:
-                cluster.call(program, *(call() for _ in range(at_once)))
+        def measure(call: Callable[[], Awaitable[object]]) -> Measured:
+            return _measure(process, cluster.log_bytes, lambda: cluster.call(program, call()))
 
-            return _measure(process, cluster.log_bytes, run, at_once)
-
-        def propose_and_pause() -> None:
-            cluster.call(program, leader.propose(command))
+        def propose_and_pause(in_a_row: int = 1, at_once: int = 1) -> None:
+            for _ in range(in_a_row):
+                cluster.call(program, *(leader.propose(command) for _ in range(at_once)))
             scheduler.advance(DEFER_SECONDS * 1.2)
 
         yield "propose, then a pause", _measure(process, cluster.log_bytes, propose_and_pause)
-        # No time passes between these calls, so the third node is spare and gets nothing.
+        yield "propose 8 times, then a pause", _measure(process, cluster.log_bytes, partial(propose_and_pause, 8), 8)
+        many = partial(propose_and_pause, at_once=IN_FLIGHT)
+        yield "propose, 256 in flight", _measure(process, cluster.log_bytes, many, IN_FLIGHT)
+        # From here on, no time passes between calls, so the third node is spare and gets nothing.
         yield "propose", measure(lambda: leader.propose(command))
-        yield "propose, 256 in flight", measure(lambda: leader.propose(command), IN_FLIGHT)
         process = cluster.processes[2]
         yield "propose, in a follower", measure(lambda: leader.propose(command))
         process = cluster.processes[1]

@@ -297,6 +297,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, repr_omit_defaults=True)
 
 def parse_address(text: str) -> tuple[str, int]:
     """Split "host:port" (IPv6 in brackets) into host and port; raises `ValueError`."""
+    if "://" in text:
+        raise ValueError(f'an address has to be "host:port", without {text.partition("://")[0]}://, not {text!r}')
     host, colon, digits = text.rpartition(":")
     if not colon or not digits.isascii() or not digits.isdigit() or int(digits) > 65_535:
         raise ValueError(f'an address has to be "host:port" with a port up to 65535, not {text!r}')

@@ -166,6 +166,10 @@ class QueueEmpty(CommandError):
     # Clients recognise the error by this text. With an `encoded_error`, the result would count more bytes in its
     # session than on a node of 1.0.0, and the replicas of a cluster could differ during an upgrade.
     TEXT = "no tasks available"
+    """The text of every instance. Any `CommandError` with this text reaches its caller as a `QueueEmpty`."""
+
+    def __str__(self) -> str:
+        return self.TEXT
 
 
 class ApplyFailed(Rejected):

@@ -99,6 +99,6 @@ def test_a_mirror_never_goes_back() -> None:
     """Its watch may deliver changes, or all items, that `catch_up` has passed already."""
     mirror = MirroredValues("")
     mirror._update(WatchedChanges(2, [Change(1, "a", b"old"), Change(2, "a", b"new")]))
-    for is_complete in (False, True):
-        mirror._update(WatchedChanges(1, [Change(1, "a", b"old")]), is_complete=is_complete)
+    for replaces_all in (False, True):
+        mirror._update(WatchedChanges(1, [Change(1, "a", b"old")]), replaces_all=replaces_all)
         assert (mirror.revision, dict(mirror)) == (2, {"a": b"new"})

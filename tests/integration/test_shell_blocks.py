@@ -63,7 +63,7 @@ def script_line(command: str) -> str:
     return re.sub(r"--seeds \d+", "--seeds 2", command).replace("/usr/local/bin/backup", "echo backup") + "; echo"
 
 
-def script_of(page: str) -> str:
+def script_from_page(page: str) -> str:
     """Return the commands of a page as a script, with free ports."""
     lines = [PRELUDE]
     for command in (each for block in BLOCKS if block.page == page for each in block.commands if can_run(each)):
@@ -80,9 +80,9 @@ def script_of(page: str) -> str:
 @pytest.mark.parametrize("page", sorted({block.page for block in BLOCKS if runs_in_a_shell(block)}))
 def test_the_commands_of_a_page_can_be_typed(page: str, tmp_path: Path) -> None:
     """Each of them succeeds, and prints what the page says."""
-    for name, text in {**FILES, "page.sh": script_of(page)}.items():
+    for name, text in {**FILES, "page.sh": script_from_page(page)}.items():
         (tmp_path / name).write_text(text, encoding="utf-8")
-    environment = {**os.environ, "PATH": f"{OCTOPII.parent}:{os.environ['PATH']}", "PYTHONPATH": str(tmp_path)}
+    environment = {**os.environ, "PATH": f"{OCTOPII.parent}:{os.environ['PATH']}"}
     with (
         (tmp_path / "output").open("wb") as output,
         subprocess.Popen(

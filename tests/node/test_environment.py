@@ -6,9 +6,9 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+from sqlalchemy import NullPool, create_engine
 
 from octopii import BlockingClient, BlockingNode, Client, Config, ConfigError, sql
-from octopii.machines import KvStateMachine
 from octopii.testing.cluster import LocalCluster
 from tests.cli.processes import invoke
 
@@ -16,7 +16,7 @@ from tests.cli.processes import invoke
 def test_the_environment_names_the_cluster(
     octopii_cluster: Callable[..., LocalCluster], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Both clients and both connections for SQL reach it."""
+    """Both clients, both connections for SQL and SQLAlchemy reach it."""
     monkeypatch.setenv("OCTOPII_CLUSTER", octopii_cluster(sql.SqliteStateMachine, nodes=1).addresses[1])
 
     async def write() -> None:
@@ -28,6 +28,8 @@ def test_the_environment_names_the_cluster(
     with BlockingClient() as client, closing(sql.connect()) as db:
         assert client.kv.delete("a")
         assert db.execute("SELECT * FROM job").fetchall() == [(7,)]
+    with create_engine("sqlite+octopii://", poolclass=NullPool).connect() as connection:
+        assert connection.exec_driver_sql("SELECT * FROM job").scalar() == 7
 
 
 def test_the_environment_names_the_certificates(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -43,7 +45,7 @@ def test_the_environment_names_the_certificates(tmp_path: Path, monkeypatch: pyt
         tls_certificate_file="certs/node-1.pem",
         tls_key_file="certs/node-1.key",
     )
-    with BlockingNode(config, KvStateMachine()) as node:
+    with BlockingNode(config) as node:
         monkeypatch.setenv("OCTOPII_CLUSTER", node.address)
         for name, file in {"CA": "ca.pem", "CERT": "client-web.pem", "KEY": "client-web.key"}.items():
             monkeypatch.setenv(f"OCTOPII_TLS_{name}", f"certs/{file}")
@@ -54,14 +56,22 @@ def test_the_environment_names_the_certificates(tmp_path: Path, monkeypatch: pyt
             assert client.query("GET a") == b"1"
 
 
-def test_the_default_is_that_of_a_node() -> None:
-    """Without the variable, a client calls the address that a node listens on by default."""
-    assert Config().bind_addr in repr(Client())
+def test_a_client_guesses_no_address() -> None:
+    """A setting that was forgotten must not lead to another cluster."""
+    with pytest.raises(ConfigError, match="set OCTOPII_CLUSTER"):
+        Client()
+
+
+def test_a_url_is_no_address() -> None:
+    """The error says what to leave out."""
+    with pytest.raises(ConfigError, match="without http://"):
+        Client("http://127.0.0.1:5001")
 
 
 @pytest.mark.parametrize("name", ["OCTOPII_CLUSTER", "OCTOPII_TLS_CA"])
 def test_a_wrong_variable_is_named(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """It does not matter to a client with addresses."""
+    monkeypatch.setenv("OCTOPII_CLUSTER", "127.0.0.1:2")
     monkeypatch.setenv(name, "wrong")
     with pytest.raises(ConfigError, match=name):
         Client()

@@ -66,6 +66,7 @@ def test_a_fault_of_the_node_s_own_ends_it_with_a_clear_error(
         monkeypatch.setattr(part, BREAKS[where], _boom)
         if where in NEED_APPLY:
             state_machine.gate.set()
+            await until(lambda: node.failure is not None, "the node has failed")  # or the next call may succeed, too
         began = loop.time()
         if where == "a client's request":
             async with Client(node.address) as client:

@@ -2,10 +2,12 @@
 
 import asyncio
 import enum
+import sqlite3
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from typing import Any
 
 import pytest
 
@@ -268,3 +270,13 @@ def test_transactions_count_once_when_leaders_are_killed(octopii_cluster: StartC
     expected = [(sum(future.result() for future in futures[row::rows]),) for row in range(rows)]
     for node in cluster.nodes.values():
         assert sql.connect(node, timeout=60).execute("SELECT runs FROM job ORDER BY id").fetchall() == expected
+
+
+def test_a_row_factory_converts_rows(db: sql.Connection) -> None:
+    """It is `sqlite3.Row` or a function, as in `sqlite3`."""
+    statement = 'SELECT 1 AS id, 2 AS "a ""b"""'
+    db.row_factory = sqlite3.Row
+    (row,) = list[Any](db.execute(statement))
+    assert dict(row) == {"id": 1, 'a "b"': 2}
+    db.row_factory = lambda cursor, values: (cursor.description[0][0], sum(values))
+    assert db.execute(statement).fetchall() == [("id", 3)]

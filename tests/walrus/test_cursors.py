@@ -136,3 +136,9 @@ def test_a_truncation_forgets_what_was_processed() -> None:
     entry = Log("log", vfs=disk.after_crash(survive_all)).read_next("t", checkpoint=False)
     assert entry is not None
     assert entry.offset == 5
+
+
+def test_the_name_of_a_cursor_is_not_taken_for_checkpoint(tmp_path: Path) -> None:
+    """Two consumers would share the default cursor, and each would miss entries."""
+    with Log(tmp_path) as log, pytest.raises(TypeError, match="cursor='billing'"):
+        log.read_next("orders", "billing")  # type: ignore[arg-type]

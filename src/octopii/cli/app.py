@@ -80,8 +80,8 @@ app: Final = typer.Typer(
     Try it, with the key-value store that is included:
       octopii serve --initial-leader
     and in another terminal:
-      octopii propose "SET color blue"
-      octopii query "GET color"
+      octopii kv put color blue
+      octopii kv get color
     """,
     no_args_is_help=True,
     add_completion=False,

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Annotated, Any, NoReturn, TypeVar, cast
 import typer
 
 from octopii.cli.exit_codes import EXIT_INTERRUPTED, exit_code_for
-from octopii.client.client import DEFAULT_CLUSTER, BlockingClient
+from octopii.client.client import BlockingClient
 from octopii.client.limits import ClientLimits, ConnectionSettings
 from octopii.errors import (
     BadCertificate,
@@ -97,6 +97,9 @@ def table_console() -> "Console":
 # --- the cluster that a command talks to ------------------------------------------------------------------------------
 
 JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON instead of text.")]
+
+DEFAULT_CLUSTER = "127.0.0.1:5001"
+"""Default of --cluster: where a node on this host listens by default."""
 
 DEFAULT_TIMEOUT = 10.0
 """Default of --timeout, in seconds."""

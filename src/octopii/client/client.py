@@ -52,9 +52,6 @@ logger: Final = logging.getLogger("octopii.client")
 
 T = TypeVar("T")
 
-DEFAULT_CLUSTER = "127.0.0.1:5001"
-"""Where a node on this host listens by default."""
-
 DEFAULT_TIMEOUT = 10.0
 """Default timeout of a call, in seconds."""
 
@@ -79,7 +76,9 @@ def _addresses(given: Sequence[str] | str | None) -> list[str]:
     source = "addresses"
     if given is None:
         source = "OCTOPII_CLUSTER"
-        given = os.environ.get(source) or DEFAULT_CLUSTER
+        given = os.environ.get(source)
+        if not given:  # no default: a setting that was forgotten must not lead to another cluster
+            raise ConfigError('a client needs addresses: pass "host:port", or set OCTOPII_CLUSTER', field="addresses")
     if not isinstance(given, Iterable) or isinstance(given, bytes | bytearray):
         text = f'addresses has to be "host:port", or several of these (a list, or separated by commas), not {given!r}'
         raise ConfigError(text, field="addresses")
@@ -352,8 +351,8 @@ class ClientBase:
         default timeout of a call, in seconds. TLS needs all three files, which
         the client reads again when they have changed.
 
-        Without `addresses`, the client finds its cluster as the command line does: in OCTOPII_CLUSTER, or else at
-        127.0.0.1:5001. Only then, OCTOPII_TLS_CA, OCTOPII_TLS_CERT and OCTOPII_TLS_KEY name the files not given here.
+        Without `addresses`, the client finds its cluster in OCTOPII_CLUSTER, as the command line does.
+        Only then, OCTOPII_TLS_CA, OCTOPII_TLS_CERT and OCTOPII_TLS_KEY name the files not given here.
         """
         checked = _addresses(addresses)
         if addresses is None:  # other addresses may be those of another cluster, with other certificates or none

@@ -293,8 +293,8 @@ class KeyValueStore(KeyReads):
 
         async def start() -> Mirror:
             _check_prefix(prefix)
-            mirror = Mirror(prefix)
-            await mirror._start(self, partial(self._watch, prefix, is_prefix=True), timeout)
+            mirror = Mirror(prefix, self, partial(self._watch, prefix, is_prefix=True))
+            await mirror._start(timeout)
             return mirror
 
         return StartingMirror(start())
@@ -317,8 +317,8 @@ class BlockingKeyValueStore(KeyReads):
     def mirror(self, prefix: str, *, timeout: float | None = None) -> BlockingMirror:
         """Return the values of all keys that begin with `prefix`, as a mapping in memory that follows all changes."""
         _check_prefix(prefix)
-        mirror = BlockingMirror(prefix)
-        mirror._start(self, partial(self._watch, prefix, is_prefix=True), timeout)
+        mirror = BlockingMirror(prefix, self, partial(self._watch, prefix, is_prefix=True))
+        mirror._start(timeout)
         return mirror
 
     def transaction(self, *, timeout: float | None = None) -> BlockingTransaction:

@@ -150,6 +150,8 @@ class LockHandle(StoreCalls):
             callback()
 
     def _held_lease(self) -> LeaseHandle:
+        if self._lease is None and self._kind == "election":
+            raise RuntimeError(f"this instance does not lead {self.name!r}: ask inside the function that run() calls")
         if self._lease is None:
             raise RuntimeError(f"{self._kind} {self.name!r} is not held: use it in a with block, or call acquire()")
         return self._lease

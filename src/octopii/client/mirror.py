@@ -57,27 +57,7 @@ class MirroredValues(Mapping[str, bytes]):
         """Refuse reads in a forked process, where nothing keeps the values current."""
         self._error = OpenedBeforeFork("the mirror was created before this process was forked; create another one here")
 
-    async def _updates(self, store: StoreCalls, begin: BeginWatch, timeout: float | None) -> AsyncGenerator[None, None]:
-        """Follow the keys, and yield after each update. Read them again if the changes are no longer kept."""
-        self._store, self._begin = store, begin
-        has_values = False
-        while True:
-            self._watch, groups = begin(None, timeout)
-            if self._error is not None:  # closed by another thread, which may have seen only the watch before
-                return
-            try:
-                async with contextlib.aclosing(groups):
-                    self._update(await anext(groups), is_complete=True)
-                    has_values = True
-                    yield
-                    async for group in groups:
-                        self._update(group)
-                        yield
-            except (RevisionCompacted, NoLeader, OutcomeUnknown) as error:
-                if not has_values or isinstance(error, NoCluster):
-                    raise
-
-    def _update(self, group: WatchedChanges, *, is_complete: bool = False) -> None:
+    def _update(self, group: WatchedChanges, *, replaces_all: bool = False) -> None:
         """Replace the dict, so that nobody sees half of a group, and iteration works during an update.
 
         Groups of the watch and of `catch_up` overlap. A group has all changes up to its revision, so repeating some of
@@ -86,18 +66,13 @@ class MirroredValues(Mapping[str, bytes]):
         with self._lock:
             if group.revision < self.revision:
                 return
-            values = {} if is_complete else dict(self._values)
+            values = {} if replaces_all else dict(self._values)
             for change in group.changes:
                 if change.value is None:
                     values.pop(change.key, None)
                 else:
                     values[change.key] = change.value
             self._values, self.revision = values, group.revision
-
-    async def _fetch(self, after: int | None, timeout: float | None) -> None:
-        """Apply the first group of a new watch, which arrives even if nothing has changed."""
-        async with contextlib.aclosing(self._begin(after, timeout)[1]) as groups:
-            self._update(await anext(groups), is_complete=after is None)
 
     def _current(self) -> dict[str, bytes]:
         if self._error is not None:
@@ -130,7 +105,40 @@ class MirroredValues(Mapping[str, bytes]):
         return f"<{type(self).__name__} of {self._prefix!r}, {len(self._values)} values, {state}>"
 
 
-class Mirror(MirroredValues):
+class MirrorBase(MirroredValues):
+    """The common part of `Mirror` and `BlockingMirror`: how the values come from the cluster."""
+
+    def __init__(self, prefix: str, store: StoreCalls, begin: BeginWatch) -> None:
+        super().__init__(prefix)
+        self._store = store
+        self._begin = begin
+
+    async def _updates(self, timeout: float | None) -> AsyncGenerator[None, None]:
+        """Follow the keys, and yield after each update. Read them again if the changes are no longer kept."""
+        has_values = False
+        while True:
+            self._watch, groups = self._begin(None, timeout)
+            if self._error is not None:  # closed by another thread, which may have seen only the watch before
+                return
+            try:
+                async with contextlib.aclosing(groups):
+                    self._update(await anext(groups), replaces_all=True)
+                    has_values = True
+                    yield
+                    async for group in groups:
+                        self._update(group)
+                        yield
+            except (RevisionCompacted, NoLeader, OutcomeUnknown) as error:
+                if not has_values or isinstance(error, NoCluster):
+                    raise
+
+    async def _fetch(self, after: int | None, timeout: float | None) -> None:
+        """Apply the first group of a new watch, which arrives even if nothing has changed."""
+        async with contextlib.aclosing(self._begin(after, timeout)[1]) as groups:
+            self._update(await anext(groups), replaces_all=after is None)
+
+
+class Mirror(MirrorBase):
     """A mirror for asyncio: `async with kv.mirror(prefix)`. `close` ends it; so does the end of the client or node."""
 
     async def catch_up(self, revision: int | None = None, *, timeout: float | None = None) -> None:
@@ -155,10 +163,11 @@ class Mirror(MirroredValues):
                 await self._fetch(self.revision, timeout)
             except RevisionCompacted:
                 await self._fetch(None, timeout)
+            self._current()  # raises if the mirror was closed meanwhile
 
-    async def _start(self, store: StoreCalls, begin: BeginWatch, timeout: float | None) -> None:
+    async def _start(self, timeout: float | None) -> None:
         """Wait for the present values, and follow the changes in the background."""
-        self._following = self._updates(store, begin, timeout)
+        self._following = self._updates(timeout)
         await anext(self._following)
         self._task = asyncio.create_task(self._follow())
 
@@ -214,14 +223,14 @@ class StartingMirror(Coroutine[Any, Any, Mirror]):
         await self._mirror.close()
 
 
-class BlockingMirror(MirroredValues):
+class BlockingMirror(MirrorBase):
     """A mirror for plain threads: `kv.mirror(prefix)`. It has a thread of its own until `close`."""
 
     catch_up: Final = blocking(Mirror.catch_up)
 
-    def _start(self, store: StoreCalls, begin: BeginWatch, timeout: float | None) -> None:
+    def _start(self, timeout: float | None) -> None:
         """Wait for the present values, and follow the changes in the background."""
-        updates = blocking_iterator(self._updates(store, begin, timeout))
+        updates = blocking_iterator(self._updates(timeout))
         next(updates)
         self._thread = threading.Thread(target=self._follow, args=(updates,), name="octopii-mirror", daemon=True)
         self._thread.start()

@@ -198,7 +198,7 @@ class TaskQueueStateMachine(StateMachine):
         until = self._lease_end(lease)
         self._requeue_expired()
         if not self._pending:
-            raise QueueEmpty(QueueEmpty.TEXT)
+            raise QueueEmpty()
         task = self._tasks[heapq.heappop(self._pending)[1]]
         task = msgspec.structs.replace(
             task, status="Assigned", assigned_to=worker, attempts=task.attempts + 1, lease_until=until

@@ -15,7 +15,8 @@ The rules are written once, as coroutines of `TransactionRunner`. On a blocking 
 import re
 import secrets
 import sqlite3
-from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import closing
 from types import TracebackType
 from typing import Any, Final, Self, TypeAlias
 
@@ -66,6 +67,8 @@ _FOREIGN_KEYS: Final = re.compile(r"pragma foreign_keys(?: [=(] '?(?:(on|1|true|
 
 _READS: Final = frozenset({"select", "values", "with", "explain", "pragma"})
 _INSERTS: Final = frozenset({"insert", "replace", "with"})
+
+RowFactory = Callable[[Any, Any], Any]
 
 
 class SerializationFailure(sqlite3.OperationalError):
@@ -129,6 +132,8 @@ class TransactionRunner:
         self._closes_client = closes
         self._transaction: _OpenTransaction | None = None
         self._is_closed = False
+        self.row_factory: RowFactory | None = None
+        """Converts the rows of new cursors: `sqlite3.Row`, or a function of the cursor and a tuple."""
 
     @property
     def in_transaction(self) -> bool:
@@ -317,10 +322,19 @@ def _encode_value(value: object, place: object) -> int | float | str | bytes | N
 # --- cursors ----------------------------------------------------------------------------------------------------------
 
 
+def _sqlite_cursor(columns: list[str]) -> sqlite3.Cursor:
+    """Return a cursor with these column names, because `sqlite3.Row` accepts none of ours."""
+    quoted = (name.replace('"', '""') for name in columns)
+    with closing(sqlite3.connect(":memory:")) as db:
+        return db.execute("SELECT " + ", ".join(f'0 AS "{name}"' for name in quoted) + " LIMIT 0")
+
+
 class CursorState:
     """The result of the last statement of a cursor."""
 
-    def __init__(self) -> None:
+    def __init__(self, row_factory: RowFactory | None) -> None:
+        self.row_factory: RowFactory | None = row_factory
+        """That of the connection, unless you set another one before `execute`."""
         self.arraysize: int = 1
         self.description: tuple[DescriptionItem, ...] | None = None
         """Name and declared type of each column; None if the statement returns no rows."""
@@ -356,6 +370,10 @@ class CursorState:
         if result.columns is not None and len(parameters) == 1:
             self.description = tuple((name, kind, None, None, None, None, None) for name, kind in result.columns)
             self._rows = iter(result.rows)
+            if (factory := self.row_factory) is not None:
+                is_row = isinstance(factory, type) and issubclass(factory, sqlite3.Row)
+                cursor = _sqlite_cursor([name for name, _ in result.columns]) if is_row else self
+                self._rows = (factory(cursor, row) for row in result.rows)
         self.rowcount = result.row_count
         if result.row_count >= 0 and first_word(sql) in _INSERTS:
             self._row_id = result.last_row_id
@@ -390,7 +408,7 @@ class Cursor(CursorState):
     """Runs statements and returns their rows, which are in memory after `execute`."""
 
     def __init__(self, connection: "Connection") -> None:
-        super().__init__()
+        super().__init__(connection.row_factory)
         self.connection: Connection = connection
 
     def execute(self, sql: str, parameters: Values = (), /) -> Self:
@@ -438,7 +456,7 @@ class AsyncCursor(CursorState):
     """The same for asyncio."""
 
     def __init__(self, connection: "AsyncConnection") -> None:
-        super().__init__()
+        super().__init__(connection.row_factory)
         self.connection: AsyncConnection = connection
 
     async def execute(self, sql: str, parameters: Values = (), /) -> Self:

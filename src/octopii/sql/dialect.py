@@ -8,6 +8,7 @@ Everything else is what SQLAlchemy does for SQLite. `Session.commit` may raise `
 failure": repeat the whole transaction then.
 """
 
+import os
 from types import ModuleType
 from typing import Any
 
@@ -37,12 +38,12 @@ class OctopiiDialect(SQLiteDialect_pysqlite):
         """Return the arguments of `octopii.sql.connect`. Raises `ArgumentError` without an address."""
         host = f"[{url.host}]" if ":" in (url.host or "") else url.host
         addresses = f"{host}:{url.port or 5001}" if host else url.database
-        if not addresses:
-            raise exc.ArgumentError(f"{url} names no node: use sqlite+octopii://HOST:PORT")
+        if not addresses and not os.environ.get("OCTOPII_CLUSTER"):
+            raise exc.ArgumentError(f"{url} names no node: use sqlite+octopii://HOST:PORT, or set OCTOPII_CLUSTER")
         options: dict[str, Any] = dict(url.query)
         for name, kind in (("timeout", float), ("foreign_keys", bool), ("autocommit", bool)):
             util.coerce_kw_type(options, name, kind)
-        return [addresses], options
+        return [addresses or None], options
 
     def on_connect(self) -> None:  # type: ignore[override]
         """Define no functions: all members would need the same ones."""

@@ -548,13 +548,15 @@ class Log(ExclusiveCalls):
 
     def read_next(self, topic: str, checkpoint: bool = True, *, cursor: str = "default") -> Entry | None:
         """Return the entry at the cursor, or None at the end. With `checkpoint`, also move the cursor past it."""
-        entries = self._read_cursor(topic, 0, checkpoint, cursor)
+        entries = self.batch_read_for_topic(topic, 0, checkpoint, cursor=cursor)
         return entries[0] if entries else None
 
     def batch_read_for_topic(
         self, topic: str, max_bytes: int, checkpoint: bool = True, *, cursor: str = "default"
     ) -> list[Entry]:
         """Return entries from the cursor on, up to `max_bytes` but at least one if there is any."""
+        if not isinstance(checkpoint, int):
+            raise TypeError(f"checkpoint has to be True or False; to name a cursor, write cursor={checkpoint!r}")
         return self._read_cursor(topic, max_bytes, checkpoint, cursor)
 
     @exclusive
