@@ -9,6 +9,7 @@ import pytest
 from sqlalchemy import NullPool, create_engine
 
 from octopii import BlockingClient, BlockingNode, Client, Config, ConfigError, sql
+from octopii.machines import KvStateMachine
 from octopii.testing.cluster import LocalCluster
 from tests.cli.processes import invoke
 
@@ -45,7 +46,7 @@ def test_the_environment_names_the_certificates(tmp_path: Path, monkeypatch: pyt
         tls_certificate_file="certs/node-1.pem",
         tls_key_file="certs/node-1.key",
     )
-    with BlockingNode(config) as node:
+    with BlockingNode(config, KvStateMachine()) as node:
         monkeypatch.setenv("OCTOPII_CLUSTER", node.address)
         for name, file in {"CA": "ca.pem", "CERT": "client-web.pem", "KEY": "client-web.key"}.items():
             monkeypatch.setenv(f"OCTOPII_TLS_{name}", f"certs/{file}")

@@ -13,7 +13,6 @@ from octopii.client.locks import wait_for_cancelled_tasks
 from octopii.client.operations import AsyncOperations, BlockingOperations
 from octopii.config import Config
 from octopii.errors import ConfigError, ShuttingDown
-from octopii.machines.kv import KvStateMachine
 from octopii.node.thread import NodeThread
 from octopii.node.workers import SyncThreads
 from octopii.raft import ConfState
@@ -30,21 +29,17 @@ class NodeBase:
     def __init__(
         self,
         config: Config,
-        state_machine: StateMachine | None = None,
+        state_machine: StateMachine,
         *,
         skip_entries: frozenset[int] = frozenset(),
         renamed_from: str = "",
     ) -> None:
-        """`state_machine`: keys, locks and elections need none. The default is a `KvStateMachine`.
-
-        `skip_entries`: log entries whose commands fail instead of being applied; see docs/operations.md.
+        """`skip_entries`: log entries whose commands fail instead of being applied; see docs/operations.md.
 
         `renamed_from`: name that the state machine's class had when the data directory was written.
 
         Raises `TypeError` if `state_machine` is not an instance of `StateMachine`, or has `async def` methods.
         """
-        if state_machine is None:
-            state_machine = KvStateMachine()
         self._thread = NodeThread(config, state_machine, skip_entries=skip_entries, renamed_from=renamed_from)
 
     def __repr__(self) -> str:
@@ -204,7 +199,7 @@ class OctopiiRuntime:
     def node(
         self,
         config: Config,
-        state_machine: StateMachine | None = None,
+        state_machine: StateMachine,
         *,
         skip_entries: frozenset[int] = frozenset(),
         renamed_from: str = "",
