@@ -37,7 +37,8 @@ from tests.raft.harness_checks import Checker, Violation
 SECONDS_PER_TICK = 0.1
 ELECTION_TICKS = 10
 MAX_LINK_MESSAGES = 64
-MAX_ROUNDS = 300
+# Without pre-votes, a node that cannot win may campaign first many times in a row, each time with a longer timeout.
+MAX_ROUNDS = 1000
 # One entry a message and one message under way is two rounds an entry: enough for the longest log of a schedule.
 MAX_QUIET_ROUNDS = 3000
 NO_LIMIT = 1 << 40
@@ -511,6 +512,7 @@ class Cluster:
             for peer in self.live():
                 before = self.outline(peer)
                 peer.tick()
+                peer.raw.send_deferred(self.peers)
                 self.after(peer, before)
         state = "; ".join(f"{peer.id}: {text.outline(peer)}" for peer in self.live())
         raise Violation("recovery", f"no agreement {MAX_ROUNDS} ticks after everything healed: {state}")
@@ -557,7 +559,7 @@ def found_cluster(cluster: Cluster, words: list[str]) -> None:
     cluster.seed = int(options.pop("seed", 0))
     cluster.lockstep = bool(int(options.pop("lockstep", 0)))
     cluster.settings = {name: int(value) for name, value in options.items()}
-    for flag in ("pre_vote", "check_quorum"):
+    for flag in ("pre_vote", "check_quorum", "defer_empty_appends"):
         if flag in cluster.settings:
             cluster.settings[flag] = bool(cluster.settings[flag])
     founders = ConfState(voters=voters, learners=learners)

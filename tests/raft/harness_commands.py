@@ -8,6 +8,7 @@
     propose N TEXT [TEXT ...]          several texts are one batch
     member N +4 learner:5 -2 [explicit|implicit] · leave-joint N
     read N CONTEXT · lease N|all · transfer N TO · unreachable N PEER · snapshot-sent N PEER ok|failed
+    spare N · send-deferred N          defer the entries of spare members; send all that is deferred
     hold N|all STAGE... · release N|all STAGE...      stages: ready, persist, apply
     ready N · persist N · apply N      one held-back step
     turn N|all                         all that is held back, once through
@@ -190,6 +191,16 @@ def _lease(cluster: Cluster, words: list[str]) -> None:
 @command("transfer")
 def _transfer(cluster: Cluster, words: list[str]) -> None:
     call(cluster, words[0], lambda peer: peer.raw.transfer_leader(int(words[1])))
+
+
+@command("spare")
+def _spare(cluster: Cluster, words: list[str]) -> None:
+    call(cluster, words[0], lambda peer: peer.raw.defer_spare_members())
+
+
+@command("send-deferred")
+def _send_deferred(cluster: Cluster, words: list[str]) -> None:
+    call(cluster, words[0], lambda peer: peer.raw.send_deferred(cluster.peers))
 
 
 @command("unreachable")

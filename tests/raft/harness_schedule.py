@@ -132,6 +132,7 @@ class Schedule:
         self.cluster = Cluster()
         self.lines: list[str] = []
         self.lockstep = False
+        self.defers = seed % 3 == 2  # as the core of a replica does
         self.counter = 0
         self.moods = self._temper()
         self.odds: dict[str, float] = {}
@@ -158,6 +159,8 @@ class Schedule:
                 line = self._draw()
                 if line is not None:
                     self._act(line)
+                if self.defers:
+                    self._defer()
             self._act("recover")
         except Exception as error:  # noqa: BLE001 - whatever the core raises is the finding
             return Failure(*describe(error), lines=self.lines)
@@ -166,6 +169,14 @@ class Schedule:
     def _act(self, line: str) -> None:
         self.lines.append(line)
         execute(self.cluster, line)
+
+    def _defer(self) -> None:
+        """Let leaders make members spare whenever one lags, and send what they have deferred a few commands later."""
+        for peer in self.cluster.live():
+            if peer.raw.deferred_appends and self.random.random() < 0.15:
+                self._act(f"send-deferred {peer.id}")
+            elif peer.role is Role.LEADER and min(peer.match().values()) < peer.commit:
+                self._act(f"spare {peer.id}")
 
     def _founding(self) -> str:
         draw = self.random
@@ -183,6 +194,7 @@ class Schedule:
             "founded": draw.choice([0, 0, 5]),
             "pre_vote": int(draw.random() < 0.6),
             "check_quorum": int(self.lockstep or draw.random() < 0.6),
+            "defer_empty_appends": int(self.defers),
             "lockstep": int(self.lockstep),
             "max_message_bytes": draw.choice([1, 100, 1 << 20]),
             "max_inflight_messages": draw.choice([1, 2, 256]),

@@ -5,12 +5,14 @@ import os
 import random
 import subprocess
 import sys
+from collections.abc import Iterable
 
 import msgspec
 import pytest
 
 from octopii.errors import ConfigError
 from octopii.machines import CounterStateMachine, RegistryStateMachine
+from octopii.raft import RawNode
 from octopii.sim import PROFILES, RunReport, Simulation, SimulationFailed, Workload, shrink
 from octopii.sim.faults import KINDS
 from octopii.sim.plan import create_plan
@@ -251,3 +253,17 @@ def test_a_failure_shrinks_to_what_it_needs() -> None:
     with pytest.raises(SimulationFailed) as again:
         simulation.replay(smallest.plan).run()
     assert str(again.value) == str(smallest)
+
+
+def test_bursts_reach_spare_members(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Leaders often defer entries in this profile. In the others, commits rarely follow each other quickly enough."""
+    send_deferred, behind = RawNode.send_deferred, list[int]()
+
+    def count_and_send(raft: RawNode, members: Iterable[int]) -> None:
+        peers = raft.status().peers
+        behind.extend(peer for peer in members if peer in raft.deferred_appends and peers[peer].next < raft.last_index)
+        send_deferred(raft, members)
+
+    monkeypatch.setattr(RawNode, "send_deferred", count_and_send)
+    Simulation(seed=0, profile="bursts", members=3, seconds=SECONDS).run()
+    assert len(behind) >= 5

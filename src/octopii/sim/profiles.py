@@ -80,6 +80,8 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
     """Whether no fault of this profile is a reason for an election."""
     local_clients: bool = False
     """Whether each node has an additional client that knows only this node, like a program on the same host."""
+    has_bursts: bool = False
+    """Whether disks are fast, and each fault comes at the end of a burst of commands."""
     restart_delay: tuple[float, float] = (0.05, 2.5)
     """Seconds (minimum, maximum) until a stopped node is restarted."""
     corrupts_tail: bool = False
@@ -170,6 +172,15 @@ PROFILES: dict[str, Profile] = {
         | {"crash": 6.0, "cut link": 6.0, "isolated leader": 6.0, "wiped node": 2.0}
         | MAINTENANCE,
         loss=0.03,
+    ),
+    "bursts": Profile(
+        summary="faults during bursts of commands, while the members that the quorum does not need lack entries",
+        rates={"leader crash": 20.0, "isolated leader": 10.0, "crash": 10.0, "cut link": 10.0, "stalled disk": 6.0}
+        | {"snapshot": 10.0, "snapshot sent": 6.0, "restart": 6.0, "member left running": 4.0}
+        | _scaled(MEMBERS, 2.0),
+        loss=0.02,
+        delay=0.0,
+        has_bursts=True,
     ),
     "upgrade": Profile(
         summary="rolling restarts, including an upgrade of the state machine",

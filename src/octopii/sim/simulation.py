@@ -36,7 +36,7 @@ from octopii.sim.plan import Fault, Plan, create_plan
 from octopii.sim.profiles import CLOCKS, MAINTENANCE, WALL_CLOCKS
 from octopii.sim.programs import Programs
 from octopii.sim.watchers import Watchers
-from octopii.sim.workload import TIMEOUTS, Workload, WorkloadClient
+from octopii.sim.workload import BURST_SECONDS, TIMEOUTS, Workload, WorkloadClient
 from octopii.sim.workloads import KvWorkload, NextKvStateMachine, default_workload
 from octopii.state_machine import as_bytes
 from octopii.store.store import Store
@@ -356,6 +356,8 @@ class SimulationRun:
         conditions.reorder, conditions.breaks = (plan.reorder, plan.breaks) if faulty else (0.0, 0.0)
         conditions.delay = (0.0002, plan.delay if faulty else 0.002)
         conditions.link = plan.slow.link if plan.slow is not None else None
+        if plan.profile.has_bursts:
+            conditions.sync_time = conditions.job_time = (0.00005, 0.0005)
 
     def _run_faults(self, number: int, seconds: float) -> None:
         world = self.world
@@ -364,6 +366,8 @@ class SimulationRun:
         for fault in self.plan.faults:
             if fault.round == number:
                 world.at(fault.at, lambda fault=fault: self._begin(fault, ends))  # type: ignore[misc]
+                if self.plan.profile.has_bursts and fault.at >= BURST_SECONDS:
+                    world.at(fault.at - BURST_SECONDS, lambda: self.workload_clients[0].burst(BURST_SECONDS))
         while world.now < end:
             world.run(min(0.1, end - world.now))
             for node in list(self.cluster.nodes.values()):

@@ -19,6 +19,10 @@ from octopii.wire.requests import Consistency
 TIMEOUTS = (0.5, 2.0, 5.0)
 """Timeouts of calls, in seconds. The short ones expire whenever the leader is lost."""
 
+BURST_SECONDS = 0.012
+BURST_PAUSE_SECONDS = 0.0007
+"""Length of a burst, and the time between its commands. A leader defers the entries of spare members twice in it."""
+
 MAX_OPEN_CALLS = 8
 """Maximum number of open calls of one client. At the limit it waits."""
 
@@ -106,6 +110,14 @@ class WorkloadClient:
         if self._open < MAX_OPEN_CALLS:
             self.call(timeout=rng.choice(self._timeouts))
         self._world.at(rng.expovariate(1 / self._pause), lambda: self._next(round_number))
+
+    def burst(self, seconds: float) -> None:
+        """Propose commands in quick succession for this time."""
+        if seconds <= 0:
+            return
+        if self._open < MAX_OPEN_CALLS:
+            self.propose(timeout=self._rng.choice(self._timeouts))
+        self._world.at(BURST_PAUSE_SECONDS, lambda: self.burst(seconds - BURST_PAUSE_SECONDS))
 
     def call(self, *, timeout: float) -> None:
         """Make one call that the workload chooses."""
