@@ -105,6 +105,8 @@ class Server:
         """Kill the process if it is running."""
         if self.process is not None and self.process.poll() is None:
             self.end(signal.SIGKILL)
+        elif self.process is not None and self.process.stdout is not None:
+            self.process.stdout.close()
 
 
 class Servers:

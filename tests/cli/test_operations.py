@@ -7,6 +7,7 @@ import re
 import shlex
 import shutil
 import subprocess
+import time
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path
@@ -128,9 +129,10 @@ class Deployment:
     def control(self, host: int, action: str) -> None:
         """Do what `systemctl` does with the unit in `deploy/`."""
         if action in ("stop", "restart"):
-            server = self.servers.pop(host)
+            server = self.servers[host]
             if server.process is not None and server.process.poll() is None:
-                assert server.end() == 0
+                assert server.end() == 0, server.log
+            self.servers.pop(host).close()
         if action in ("start", "restart"):
             options = self.directory / f"options-{host}"
             extra = options.read_text().partition("=")[2].split() if options.exists() else []
@@ -184,8 +186,9 @@ def test_planned_work_goes_by_the_recipes(deployment: Deployment) -> None:
     deployment.follow("Renew a certificate")
     deployment.follow("Full disk")
     deployment.follow("Move a host")
-    members = json.loads(deployment.run("member", "list", "--json"))
-    assert members[2]["address"] == deployment.addresses[4]
+    deadline = time.monotonic() + TIMEOUT_SECONDS  # node 3 listens, but it may not have reached a leader yet
+    while json.loads(deployment.run("member", "list", "--json"))[2]["address"] != deployment.addresses[4]:
+        assert time.monotonic() < deadline, deployment.servers[3].log
     assert deployment.run("query", "GET colour") == b"green"
     assert deployment.run("propose", "SET colour blue") == b"OK"
 

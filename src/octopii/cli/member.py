@@ -25,6 +25,7 @@ STOP_TIMEOUT = 60.0
 """Default timeout of `member leave`, in seconds."""
 
 _LOOK_AGAIN_SECONDS = 0.2
+_APPLY_SECONDS = 2.0  # no longer, so that the commands also work while a state machine stands still
 _CALL_SECONDS = 10.0  # for one call; a lost one is repeated
 
 member: Final = typer.Typer(
@@ -171,8 +172,11 @@ def member_leave(
 
 def _members(client: BlockingClient) -> dict[int, Any]:
     """Return the address and the role of each member, by id."""
-    client.read_index()  # makes the node catch up, so that the list is not stale
-    return {int(node_id): info for node_id, info in client.node_status()["members"].items()}
+    index = client.read_index()  # the list is stale until the node has applied this entry
+    deadline = time.monotonic() + _APPLY_SECONDS
+    while (status := client.node_status())["applied_index"] < index and time.monotonic() < deadline:
+        time.sleep(_LOOK_AGAIN_SECONDS)
+    return {int(node_id): info for node_id, info in status["members"].items()}
 
 
 def _require_member(members: dict[int, Any], node_id: int) -> None:

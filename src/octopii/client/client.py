@@ -58,6 +58,9 @@ DEFAULT_TIMEOUT = 10.0
 DIAL_SECONDS = 5.0
 """Timeout of connecting to a node, in seconds."""
 
+OVERDUE_TIMER_SECONDS = 0.1
+"""A timer that is later than this is set again. Doing so at once could postpone it in each turn of a busy client."""
+
 CLOSE_SECONDS = 1.0
 """Seconds that `close` waits for the end of leases, and again for data that is still being sent."""
 
@@ -109,7 +112,8 @@ class _RemoteNode:
         return client_handshake(self._driver.cluster_id, uses_tls=uses_tls, certificate_name=certificate)
 
     def on_opened(self, connection: Connection) -> None:
-        """Do nothing: requests wait for the end of the handshake."""
+        """Note that the connection has to be closed. Requests wait for the end of the handshake."""
+        self._driver.opened.add(self)
 
     def on_admitted(self, connection: Connection, peer: Hello) -> None:
         """Handle the end of the handshake."""
@@ -135,6 +139,7 @@ class _RemoteNode:
     def on_closed(self, connection: Connection, error: BaseException | None) -> None:
         """Handle the end of the connection."""
         self.closed_event.set()
+        self._driver.opened.discard(self)
         self._driver.disconnected(self, error)
 
 
@@ -159,6 +164,8 @@ class ClientDriver:
         self._turn_due = False
         self._timer: asyncio.TimerHandle | None = None
         self._wake_at = math.inf  # of that timer
+        self.opened: Final[set[_RemoteNode]] = set()
+        """The nodes with a connection, also one that is being closed: with TLS, that takes a round trip."""
         self._is_closing = False
         self._unfinished: set[int] = set()  # calls that `close` waits for
         self._all_finished = asyncio.Event()
@@ -214,10 +221,11 @@ class ClientDriver:
         if self._batcher.waiting:
             self._wake()
         wake = self.protocol.next_wake(now)
-        if wake is not None and wake < self._wake_at:  # a timer that fires too early costs less than a new one
+        # A timer that fires too early costs less than a new one. An overdue one may have slept with the host.
+        if wake is not None and (max(wake, now) < self._wake_at or self._wake_at < now - OVERDUE_TIMER_SECONDS):
             if self._timer is not None:
                 self._timer.cancel()
-            self._wake_at = wake
+            self._wake_at = max(wake, now)
             self._timer = self.loop.call_later(max(MIN_TIMER_SECONDS, wake - now), self._tick)
 
     def _tick(self) -> None:
@@ -305,10 +313,12 @@ class ClientDriver:
                     await self._all_finished.wait()
         unregister(self._session_to_close)
         self.protocol.close()
-        nodes = list(self._nodes.values())
         self._turn()
         for task in list(self._tasks):
             task.cancel()
+        if self._tasks:
+            await asyncio.wait(self._tasks)  # a dial may still open its connection
+        nodes = list(self.opened)
         for node in nodes:
             node.connection.close()
         leaving = [self.loop.create_task(node.closed_event.wait()) for node in nodes]
@@ -316,6 +326,8 @@ class ClientDriver:
             _, late = await asyncio.wait(leaving, timeout=CLOSE_SECONDS)
             for waiting in late:
                 waiting.cancel()
+        for node in list(self.opened):
+            node.connection.abort()
         if self._timer is not None:
             self._timer.cancel()
         self.closed.set()
