@@ -205,3 +205,82 @@ def test_the_timeout_of_a_spare_member_elects_the_other_one(busy: Voters, silent
         busy.nodes[3].tick(0.0)
     busy.run()
     assert voter.leader == leader
+
+
+def test_a_removed_node_does_not_campaign_for_a_spare_member(busy: Voters) -> None:
+    """It knows of its removal from a handshake, and is still a voter in its own log. As leader it serves nobody."""
+    del busy.nodes[1]
+    for _ in range(10):
+        busy.nodes[2].tick(0.0, campaigns=False)
+    for _ in range(19):
+        busy.nodes[3].tick(0.0)
+    busy.run()
+    assert busy.nodes[2].term == 1
+
+
+def test_a_node_that_lost_entries_does_not_campaign_for_a_spare_member(busy: Voters) -> None:
+    """Its log is the longer one, but it lacks an entry that may be committed."""
+    del busy.nodes[1]
+    busy.nodes[2].restrict_voting(term=1, log_term=1, log_index=8)
+    for _ in range(10):
+        busy.nodes[2].tick(0.0)
+    for _ in range(19):
+        busy.nodes[3].tick(0.0)
+    busy.run()
+    assert busy.nodes[2].term == 1
+
+
+def test_a_spare_member_needs_no_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It gets its entries before the leader trims them."""
+    monkeypatch.setattr("octopii.sim.node.VIEW_TIME", (0.0, 0.0001))
+    cluster = Cluster(1, log_keep_entries=0, snapshot_every_entries=7)
+    conditions = cluster.world.conditions
+    conditions.delay = conditions.sync_time = conditions.job_time = (0.00005, 0.0001)
+    client = cluster.client(at=cluster.wait_for_leader().id)
+    cluster.world.run(1.0)
+    before = [node.replica.statistics.snapshots.installed for node in cluster.followers]
+    for _ in range(100):
+        cluster.write(client)
+    cluster.settle()
+    assert cluster.wait_for_leader().replica.store.first_index() > 50
+    assert [node.replica.statistics.snapshots.installed for node in cluster.followers] == before
+
+
+@pytest.mark.parametrize("sync_ends", [True, False])
+def test_a_follower_acknowledges_before_it_applies(sync_ends: bool) -> None:
+    """An append brings an entry and commits the one before. That one waits for the sync, but not for a stalled one."""
+    cluster = Cluster(1, heartbeat_interval=2.0, election_timeout=20.0)
+    world, leader, follower = cluster.world, cluster.wait_for_leader(), cluster.followers[0]
+    cluster.followers[1].stop()
+    world.conditions.delay = world.conditions.job_time = (0.0001, 0.0001)
+    client = cluster.client(at=leader.id)
+    cluster.write(client)
+    world.run(0.1)
+    cluster.write(client)
+    index = leader.replica.raft.committed
+    follower.stall_disk(True)
+    client.propose(cluster.name())
+    world.run(GROUP_SECONDS / 4)
+    assert (follower.replica.raft.committed, follower.applier.index) == (index, index - 1)
+    follower.stall_disk(not sync_ends)
+    world.run(GROUP_SECONDS / 4 if sync_ends else GROUP_SECONDS)
+    assert follower.applier.index == index
+
+
+def test_a_leader_that_is_elected_again_has_no_spare_members(busy: Voters) -> None:
+    """No timer would end their wait."""
+    busy.leader.transfer_leader(2)
+    busy.run()
+    busy.nodes[2].transfer_leader(1)
+    busy.run(1.0)
+    assert (busy.leader.leader, busy.nodes[3].last_index) == (1, busy.leader.last_index)
+
+
+def test_a_group_may_need_several_appends(busy: Voters) -> None:
+    """None of them waits for the acknowledgement of another."""
+    for _ in range(3):
+        busy.leader.propose(bytes(700_000))
+        busy.run()
+    del busy.nodes[3]
+    busy.run(DEFER_SECONDS)
+    assert sum(busy.appends_to_third) == busy.leader.last_index

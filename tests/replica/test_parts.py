@@ -112,8 +112,8 @@ def test_entries_that_nobody_waits_for_are_applied_in_groups() -> None:
     parts.pipeline.dispatch(entries[:1], may_defer=True, now=10.0)
     completed = [parts.outbox.is_group_complete]
     parts.outbox.release_entries()
-    for entry in entries[1:]:
-        parts.pipeline.dispatch([entry], may_defer=True, now=10.0)
+    for entry, now in zip(entries[1:], (10.0, 10.001)):
+        parts.pipeline.dispatch([entry], may_defer=True, now=now)
         completed.append(parts.outbox.is_group_complete)
     assert completed == [True, False, False]
     assert parts.outbox.take(None).jobs == [ApplyJob(entries[:1], {})]

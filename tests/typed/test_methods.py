@@ -298,3 +298,39 @@ def test_arguments_are_bound_as_python_binds_them() -> None:
         Adder.add.encode(1, 2, 3)  # type: ignore[call-arg]
     with pytest.raises(TypeError, match="'a'"):
         Adder.add.encode(a=1, b=2, c=3)  # type: ignore[call-arg]
+
+
+def test_copies_of_a_method_share_its_codecs(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each use of an inherited method, or of `options`, makes a copy. Only the first one resolves the annotations."""
+
+    class Base(TypedStateMachine):
+        @command
+        def first(self, numbers: list[int]) -> int:
+            return numbers[0]
+
+    class Derived(Base):
+        """Inherits the method."""
+
+    encoded = Derived.first.encode([1])
+    assert Derived.first.decode(b"\x01") == 1
+    monkeypatch.delattr("octopii.typed.arguments.resolve_annotations")
+    for method in Derived.first, Base.first.options(timeout=1.0):
+        assert (method.encode([1]), method.decode(b"\x01")) == (encoded, 1)
+
+
+@pytest.mark.parametrize("hint", [int, float, str, bytes, bool, None])
+def test_plain_arguments_are_encoded_like_all_others(hint: Any) -> None:
+    """Positional arguments of exactly their type take a short path, with the same bytes and the same errors."""
+
+    def echo(_self: Any, value: Any) -> None: ...
+
+    def outcome(*args: Any, **kwargs: Any) -> bytes | str:
+        try:
+            return method.encode(*args, **kwargs)
+        except (TypeError, ValueError) as error:
+            return repr(error)
+
+    echo.__annotations__["value"] = hint
+    method = command(echo)
+    for value in 0, -(2**63), 2**64 - 1, 2**64, -0.0, float("nan"), "é", "\ud800", b"", bytearray(1), True, None:
+        assert outcome(value) == outcome(value=value)

@@ -238,3 +238,9 @@ def test_a_refusal_in_the_greeting_carries_its_text() -> None:
     """A node that refuses at once says why."""
     with pytest.raises(PrefaceRefused, match="too many connections"):
         common_version(Preface(status=PrefaceStatus.REFUSED, text="too many connections"))
+
+
+def test_a_frame_that_arrives_alone_has_the_same_limit() -> None:
+    """Data that is exactly one frame takes a short path."""
+    with pytest.raises(FrameTooLarge):
+        FrameDecoder(max_frame_bytes=100).feed(encode_frame(1, bytes(101)))

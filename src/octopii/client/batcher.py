@@ -8,6 +8,7 @@ one call of `ClientProtocol`, up to the limits of a batch.
 import asyncio
 import concurrent.futures
 import copy
+import sys
 import threading
 import weakref
 from collections import deque
@@ -89,17 +90,24 @@ class Batcher:
         """Whether commands are waiting and the limit on pending commands allows a call."""
         return bool(self.split_batches) or (bool(self.inbox) and self._pending < self._max_pending)
 
-    def fits(self, count: int, size: int) -> bool:
-        """Whether at most `count` commands are waiting, with at most `size` bytes."""
-        return len(self.inbox) <= count * _FIELDS and sum(map(len, self.inbox[_COMMANDS])) <= size
+    @property
+    def count(self) -> int:
+        """Number of commands in the inbox."""
+        return len(self.inbox) // _FIELDS
 
-    def start(self, protocol: ClientProtocol, now: float, expect: OnResult) -> None:
-        """Start calls for the waiting commands, up to the limit on pending commands."""
+    def count_within(self, max_count: int, max_bytes: int) -> int:
+        """Return `count`, or 0 if these commands exceed a limit."""
+        count = len(self.inbox) // _FIELDS
+        return count if count <= max_count and sum(map(len, self.inbox[_COMMANDS])) <= max_bytes else 0
+
+    def start(self, protocol: ClientProtocol, now: float, expect: OnResult, count: int = sys.maxsize) -> None:
+        """Start calls for the first `count` waiting commands, up to the limit on pending commands."""
         while self.split_batches:
             batch, kind, deadline = self.split_batches.popleft()
             self._begin(protocol, batch, kind, deadline, expect)
         inbox = self.inbox
-        while inbox and (taken := self._take(min(self._max_batch_commands, self._max_pending - self._pending))):
+        while inbox and (taken := self._take(min(count, self._max_batch_commands, self._max_pending - self._pending))):
+            count -= len(taken) // _FIELDS
             if len(taken) == _FIELDS:
                 kind, timeout, sink, command, waiter = taken
                 self._begin(protocol, _Batch(sink, [command], (waiter,)), kind, now + timeout, expect)

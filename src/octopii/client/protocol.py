@@ -156,7 +156,7 @@ class ClientProtocol:
             addresses, rng=rng, settings=self._limits.connection, try_timeout=self._limits.request_timeout
         )
         self._calls: dict[int, PendingCall] = {}
-        self._calls_bytes = 0
+        self.pending_bytes: int = 0
         self._next_call = 1
         self._first_deadline = math.inf
         self._waiting: deque[PendingCall] = deque()  # proposals without sequence numbers
@@ -276,12 +276,12 @@ class ClientProtocol:
             raise ShuttingDown(self._closed)
         if is_limited and len(self._calls) >= limits.max_pending_calls:
             raise Overloaded(f"{len(self._calls)} calls are in progress", limit="max_pending_calls")
-        if self._calls and self._calls_bytes + size > limits.max_pending_bytes:
-            raise Overloaded(f"calls with {self._calls_bytes} bytes are in progress", limit="max_pending_bytes")
+        if self._calls and self.pending_bytes + size > limits.max_pending_bytes:
+            raise Overloaded(f"calls with {self.pending_bytes} bytes are in progress", limit="max_pending_bytes")
         call = PendingCall(self._next_call, deadline, commands, size)
         self._next_call += 1
         self._calls[call.id] = call
-        self._calls_bytes += size
+        self.pending_bytes += size
         if deadline < self._first_deadline:
             self._first_deadline = deadline
         return call
@@ -527,7 +527,7 @@ class ClientProtocol:
 
     def _resolve(self, call: PendingCall, result: CallResult) -> None:
         if self._calls.pop(call.id, None) is not None:
-            self._calls_bytes -= call.size
+            self.pending_bytes -= call.size
             if call.id in self._leases.rounds:
                 self._leases.on_answer(call.id)
             else:
@@ -660,7 +660,7 @@ class ClientProtocol:
     def _forget(self, call: PendingCall) -> None:
         """Remove a call. A request without remaining callers is not resent."""
         del self._calls[call.id]
-        self._calls_bytes -= call.size
+        self.pending_bytes -= call.size
         pending = call.pending_send
         if isinstance(pending, PendingSubscription):
             pending.waiter = None  # the subscription goes on: its user may ask for the next result

@@ -93,7 +93,7 @@ class NodeDriver:
             config,
             rng=rng,
             request=partial(self.replica.request, LOCAL, principal=principal),
-            report_jobs=self._report_jobs,
+            end_answered=self._end_answered,
         )
         try:
             self.transport: Final = Transport(config, self.replica, rng=rng, call_replica=self._call_replica)
@@ -277,18 +277,18 @@ class NodeDriver:
         """Start the queued calls. Those that were answered count as pending until the replica knows of it."""
         local, config = self.local_client, self.config
         calls, size = self.replica.proposals.pending
-        if local.begin_commands(
-            now, max_count=config.max_pending_calls // 2 - calls, max_bytes=config.max_pending_bytes // 2 - size
-        ):
+        max_bytes = min(config.max_pending_bytes, config.session_window_bytes)
+        if local.begin_commands(now, max_count=config.max_pending_calls // 2 - calls, max_bytes=max_bytes // 2 - size):
             if self._job_results:
                 self._driver.turn()
-            return
-        if self._job_results:
-            self._report_jobs()
-            self._driver.turn()
-        if local.has_new:
+        elif local.has_new:
             local.begin(now)
             local.advance(now)
+
+    def _end_answered(self) -> None:
+        self._report_jobs()
+        if self.replica.outbox.has_replies:  # also if a tick or a message has reported the jobs
+            self._driver.turn()
 
     def _call_replica(self, function: Callable[..., None], *events: tuple[Any, ...], at_once: bool = False) -> None:
         """Pass events of a connection to the replica: call `function` with the arguments of each.

@@ -21,10 +21,14 @@ from octopii.client.protocol import ClientLimits, ClientProtocol, FailedCall, Fi
 from octopii.config import Config
 from octopii.errors import NotApplied, OctopiiError
 from octopii.replica.actions import BatchResult
+from octopii.replica.sessions import results_size
 from octopii.wire.requests import Failure, Reply, Request
 
 LOCAL = "this node"
 """The protocol's address of this node, and the replica's name for the origin of these calls."""
+
+MAX_EARLY_RESULT_BYTES = 1 << 20
+"""Larger results wait for the replica's reply, so that the next call acknowledges them. They may fill the session."""
 
 
 class SubmittedOperation(msgspec.Struct, frozen=True, gc=False):
@@ -38,10 +42,15 @@ class LocalClient:
     """See the module's docstring."""
 
     def __init__(
-        self, config: Config, *, rng: random.Random, request: Callable[[Request], None], report_jobs: Callable[[], None]
+        self,
+        config: Config,
+        *,
+        rng: random.Random,
+        request: Callable[[Request], None],
+        end_answered: Callable[[], None],
     ) -> None:
-        """`request` passes a request to the replica. `report_jobs` tells it what the apply thread has done."""
-        self._report_jobs = report_jobs
+        """`request` passes a request to the replica. `end_answered` has it reply to what `answer` has answered."""
+        self._end_answered = end_answered
         self._node_id = config.node_id
         self._request = request
         limits = _limits(config)
@@ -89,7 +98,7 @@ class LocalClient:
     def answer(self, applied: BatchResult) -> bool:
         """Give single commands of this process their results; returns False for any other batch."""
         call_id = self._protocol.only_call_of(applied.session, applied.base_sequence)
-        if call_id is None or applied.results is None:
+        if call_id is None or applied.results is None or results_size(applied.results) > MAX_EARLY_RESULT_BYTES:
             return False
         return self._batcher.answer_early(call_id, applied.results)
 
@@ -109,12 +118,16 @@ class LocalClient:
     def begin_commands(self, now: float, *, max_count: int, max_bytes: int) -> bool:
         """Do `begin` and `advance` in fewer steps if only single commands are queued, within these limits.
 
-        Returns False, and does nothing, otherwise.
+        The calls in progress count towards them. Returns False, and does nothing, otherwise.
         """
-        if self._inbox or not self._batcher.inbox or not self._batcher.fits(max_count, max_bytes):
+        if not self._batcher.inbox:
             return False
-        self._batcher.start(self._protocol, now, self._resolve.__setitem__)
-        request = self._protocol.poll_single(now)
+        protocol = self._protocol
+        count = self._batcher.count_within(max_count - len(self._resolve), max_bytes - protocol.pending_bytes)
+        if not count or self._inbox:
+            return False
+        self._batcher.start(protocol, now, self._resolve.__setitem__, count)
+        request = protocol.poll_single(now)
         if request is None:
             self.advance(now)
         else:
@@ -124,8 +137,12 @@ class LocalClient:
 
     def begin(self, now: float) -> None:
         """Start the queued calls."""
-        while self._inbox:
-            self._report_jobs()  # the caller may have got an answer a moment ago
+        # Count first. A call that arrives later may follow an answer that the replica does not know of yet, and need
+        # its room or its effect. That call brings another turn.
+        commands, operations = self._batcher.count, len(self._inbox)
+        self._end_answered()
+        while operations and self._inbox:
+            operations -= 1
             submitted = self._inbox.popleft()
             try:
                 call_id = submitted.start(self._protocol, now)
@@ -134,7 +151,7 @@ class LocalClient:
                 continue
             if call_id is not None:
                 self._resolve[call_id] = submitted.resolve
-        self._batcher.start(self._protocol, now, self._resolve.__setitem__)
+        self._batcher.start(self._protocol, now, self._resolve.__setitem__, commands)
 
     def advance(self, now: float) -> bool:
         """Pass requests to the replica and results to their callers; returns whether there were requests."""

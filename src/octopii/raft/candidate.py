@@ -124,6 +124,7 @@ def _should_campaign_instead(state: RaftState, message: Message) -> bool:
         and state.leader != 0  # so it happens once for each lost leader
         and not state.hears_leader
         and not state.log.is_up_to_date(message.index, message.log_term)
+        and state.campaigns
         and may_campaign(state)
     )
 

@@ -274,7 +274,7 @@ class RawNode:
         run: the node votes and acknowledges as long as others need it, and its promise to a leader has to expire.
         """
         state = self._state
-        state.now = now
+        state.now, state.campaigns = now, campaigns
         state.ticks_since_leader += 1
         state.election_elapsed += 1
         if state.role is LEADER:

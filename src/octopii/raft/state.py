@@ -133,6 +133,7 @@ class RaftState:
         )
         self.ticks_since_leader: int = 0 if was_restarted and not is_alone else config.election_ticks
         self.randomized_timeout: int = 0
+        self.campaigns: bool = True  # as of the last tick; see `RawNode.tick`
         self.failed_elections: int = 0  # including the current one; 0 while a quorum answers the leader
         self.vote_ticks: int = 0  # how long the votes for this leader took
         self.now: float = 0.0

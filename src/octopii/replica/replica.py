@@ -475,6 +475,7 @@ class Replica:
     def _on_snapshot_durable(self, manifest: SnapshotManifest, offset: int) -> None:
         """A snapshot's manifest is on disk: trim the log that it covers, and delete the snapshot before it."""
         keep = min(manifest.index, self.pipeline.applied_index) - self.config.log_keep_entries
+        self.raft.send_deferred(self.raft.deferred_appends)  # or a spare member may need the snapshot
         sending = self.snapshot_sender.lowest_index
         self.store.compact(min(keep, sending if sending is not None else keep) + 1)
         self.snapshots.prune(manifest, offset, self.snapshot_sender.files_in_use)
