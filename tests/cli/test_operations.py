@@ -6,11 +6,15 @@ import os
 import re
 import shlex
 import shutil
+import socket
 import subprocess
+import tempfile
 import time
 import tomllib
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -109,6 +113,9 @@ class Deployment:
         for line in "".join(blocks(section, "sh")).splitlines():
             if line.startswith("# On host "):
                 host = int(line.removeprefix("# On host ").split(",")[0])
+            elif line in ("systemctl start octopii", "systemctl restart octopii"):
+                with self.waiting_until_ready(host):
+                    self.control(host, line.split()[1])
             elif line.startswith("systemctl "):
                 self.control(host, line.split()[1])
             else:
@@ -137,6 +144,18 @@ class Deployment:
             options = self.directory / f"options-{host}"
             extra = options.read_text().partition("=")[2].split() if options.exists() else []
             self.start(host, *extra)
+
+    @contextmanager
+    def waiting_until_ready(self, host: int) -> Iterator[None]:
+        """Wait for the notification of the node that the block starts, as `systemctl` does."""
+        with tempfile.TemporaryDirectory() as short, socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listener:
+            listener.bind(f"{short}/notify")
+            listener.settimeout(TIMEOUT_SECONDS)
+            with mock.patch.dict(os.environ, NOTIFY_SOCKET=listener.getsockname()):
+                yield
+            deadline = time.monotonic() + TIMEOUT_SECONDS
+            while b"READY=1" not in listener.recv(4096):
+                assert time.monotonic() < deadline, self.servers[host].log
 
     def close(self) -> None:
         """Kill all processes."""

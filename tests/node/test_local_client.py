@@ -24,7 +24,7 @@ from octopii.wire.requests import (
 def test_a_refused_call_is_repeated_although_its_timer_fires_early() -> None:
     """The end of its delay stays the next wake-up until the call was sent again, not its deadline."""
     sent: list[Request] = []
-    client = LocalClient(Config(), rng=random.Random(1), request=sent.append, end_answered=lambda: None)
+    client = LocalClient(Config(), rng=random.Random(1), request=sent.append, end_delivered=lambda: None)
     client.push((Consistency.LINEARIZABLE, 10.0, ThreadSink(), b"GET key", Future()))
     client.begin(0.0)
     client.advance(0.0)
@@ -45,14 +45,14 @@ class Caller:
         self.sent: list[Request] = []
         self.during_turn: Callable[[], object] = lambda: None
         self.client = LocalClient(
-            Config(), rng=random.Random(1), request=self.sent.append, end_answered=self._end_answered
+            Config(), rng=random.Random(1), request=self.sent.append, end_delivered=self._end_delivered
         )
         self.first = self.push()
         self.client.begin(0.0)
         self.client.advance(0.0)
         self.reply(OpenSessionReply(self.sent[-1].request_id, 7, 10**10))
 
-    def _end_answered(self) -> None:
+    def _end_delivered(self) -> None:
         self.during_turn()
 
     def push(self) -> "Future[bytes]":
@@ -74,7 +74,7 @@ def test_a_caller_gets_its_own_result_once() -> None:
         BatchResult(session=session, base_sequence=0, verdict=BatchVerdict.NEW, results=[b"%d" % session])
         for session in (8, 7, 7)
     ]
-    assert [*map(caller.client.answer, applied)] == [False, True, False]
+    assert [*map(caller.client.deliver, applied)] == [False, True, False]
     caller.reply(ProposeReply(caller.sent[-1].request_id, [b"7"]))
     assert caller.first.result(0) == b"7"
 

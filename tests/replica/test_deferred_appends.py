@@ -15,7 +15,7 @@ class Leader:
 
     def __init__(self) -> None:
         self._storage = MemoryStorage(ConfState(voters=[1], learners=[2, 3]))
-        config = RaftConfig(id=1, election_ticks=10, heartbeat_ticks=1, rng=random.Random(1), defer_empty_appends=True)
+        config = RaftConfig(id=1, election_ticks=10, heartbeat_ticks=1, rng=random.Random(1), defer_appends=True)
         self.raft = RawNode(config, self._storage)
         self.deferred = DeferredAppends(self.raft)
         self.raft.campaign()
@@ -27,7 +27,7 @@ class Leader:
         """Propose an entry, send it and commit it."""
         before = self.raft.committed
         self.raft.propose(b"x")
-        assert not self.raft.deferred_appends
+        assert not self.raft.deferred_members
         assert self._take_appends() == [(2, before), (3, before)]
 
     def sent_at(self, now: float) -> list[tuple[int, int]]:
@@ -99,9 +99,7 @@ class Voters:
         self._storages = {node: MemoryStorage(ConfState(voters=[1, 2, 3])) for node in (1, 2, 3)}
         self.nodes = {
             node: RawNode(
-                RaftConfig(
-                    id=node, election_ticks=10, heartbeat_ticks=1, rng=random.Random(node), defer_empty_appends=True
-                ),
+                RaftConfig(id=node, election_ticks=10, heartbeat_ticks=1, rng=random.Random(node), defer_appends=True),
                 storage,
             )
             for node, storage in self._storages.items()

@@ -61,7 +61,7 @@ class Batcher:
         self._max_batch_bytes = max_batch_bytes
         self._max_pending = max_pending
         self._pending = 0
-        self._unanswered: dict[int, _Batch] = {}  # by call id; the thread that removes a batch answers its callers
+        self._undelivered: dict[int, _Batch] = {}  # by call id; the thread that removes a batch delivers its results
         # Halves of batches that were too large, with their deadlines.
         self.split_batches: Final[deque[tuple[_Batch, CallKind, float]]] = deque()
         self.push: Final[Callable[[Command], None]] = self.inbox.extend
@@ -172,11 +172,11 @@ class Batcher:
             raise
         count = len(batch.waiters)
         self._pending += count
-        self._unanswered[call_id] = batch
+        self._undelivered[call_id] = batch
 
         def finished(result: object) -> None:
             self._pending -= count
-            if self._unanswered.pop(call_id, None) is None:
+            if self._undelivered.pop(call_id, None) is None:
                 return
             if isinstance(result, TooLarge) and count > 1:
                 self._split_batch(batch, kind, deadline, result)
@@ -185,10 +185,10 @@ class Batcher:
 
         expect(call_id, finished)
 
-    def answer_early(self, call_id: int, results: Sequence[object]) -> bool:
+    def deliver_early(self, call_id: int, results: Sequence[object]) -> bool:
         """Give the callers their results before the call ends; returns False if none waits. From any thread."""
-        batch = self._unanswered.get(call_id)
-        if batch is None or len(results) != len(batch.waiters) or self._unanswered.pop(call_id, None) is None:
+        batch = self._undelivered.get(call_id)
+        if batch is None or len(results) != len(batch.waiters) or self._undelivered.pop(call_id, None) is None:
             return False
         batch.sink.set_results(batch.waiters, results)
         return True

@@ -372,7 +372,7 @@ class ClientProtocol:
         """Number of calls in progress."""
         return len(self._calls)
 
-    def only_call_of(self, session_id: int, base_sequence: int) -> int | None:
+    def sole_call_id(self, session_id: int, base_sequence: int) -> int | None:
         """Return the id of the call that is alone in this batch, or None. May be called from any thread."""
         session = self._session
         batch = session.open_batches.get(base_sequence) if session is not None and session.id == session_id else None

@@ -93,7 +93,7 @@ class NodeDriver:
             config,
             rng=rng,
             request=partial(self.replica.request, LOCAL, principal=principal),
-            end_answered=self._end_answered,
+            end_delivered=self._end_delivered,
         )
         try:
             self.transport: Final = Transport(config, self.replica, rng=rng, call_replica=self._call_replica)
@@ -274,7 +274,7 @@ class NodeDriver:
             self._in_turn = False
 
     def _begin_calls(self, now: float) -> None:
-        """Start the queued calls. Those that were answered count as pending until the replica knows of it."""
+        """Start the queued calls. Those with early results count as pending until the replica knows of it."""
         local, config = self.local_client, self.config
         calls, size = self.replica.proposals.pending
         max_bytes = min(config.max_pending_bytes, config.session_window_bytes)
@@ -285,7 +285,7 @@ class NodeDriver:
             local.begin(now)
             local.advance(now)
 
-    def _end_answered(self) -> None:
+    def _end_delivered(self) -> None:
         self._report_jobs()
         if self.replica.outbox.has_replies:  # also if a tick or a message has reported the jobs
             self._driver.turn()
@@ -418,20 +418,21 @@ class NodeDriver:
     def _on_job_result(self, result: JobResult) -> None:
         """Pass on the result of a job. Called on the thread that ran it."""
         now = boot_time()
-        self._job_results.append((result, now))  # first: a caller that has its answer may ask for the status
-        if type(result) is ApplyResult and self._answer_callers(result) and self._wake_at <= now + DEFER_SECONDS:
+        self._job_results.append((result, now))  # first: a caller that has its result may ask for the status
+        if type(result) is ApplyResult and self._deliver_results(result) and self._wake_at <= now + DEFER_SECONDS:
             return  # the next call brings a turn, or else the timer
         if not self._are_results_due:
             self._are_results_due = True
             self._from_thread(self._jobs_done)
 
-    def _answer_callers(self, result: ApplyResult) -> bool:
-        """Answer the commands of this process. Returns whether nobody else waits for these entries."""
+    def _deliver_results(self, result: ApplyResult) -> bool:
+        """Give the callers in this process their results. Returns whether nobody else waits for these entries."""
         local, replica = self.local_client, self.replica
         if replica.availability.failure is not None:
             return False  # for example, this state has diverged
         is_alone = local.has_one_call and not replica.subscriptions.by_client and not result.opened
-        return [*map(local.answer, result.results)] == [True] and is_alone
+        delivered = sum(map(local.deliver, result.results))
+        return is_alone and delivered == len(result.results) == 1
 
     def _jobs_done(self) -> None:
         self._are_results_due = False

@@ -3,7 +3,7 @@
 The calls use a `ClientProtocol` with one session, as a remote client's do, but its only connection is a function call.
 All calls that arrive while the node is busy are handled in the next turn.
 
-The apply thread gives commands their results itself (`answer`), which saves a change of threads. The reply of the
+The apply thread gives commands their results itself (`deliver`), which saves a change of threads. The reply of the
 replica follows as for any other call, and only ends the call in the protocol.
 """
 
@@ -39,7 +39,7 @@ class SubmittedOperation(msgspec.Struct, frozen=True, gc=False):
 
 
 class LocalClient:
-    """See the module's docstring."""
+    """See the module's docstring. `push` and the first group of methods are for any thread, the rest for the node's."""
 
     def __init__(
         self,
@@ -47,10 +47,10 @@ class LocalClient:
         *,
         rng: random.Random,
         request: Callable[[Request], None],
-        end_answered: Callable[[], None],
+        end_delivered: Callable[[], None],
     ) -> None:
-        """`request` passes a request to the replica. `end_answered` has it reply to what `answer` has answered."""
-        self._end_answered = end_answered
+        """`request` passes a request to the replica. `end_delivered` has it reply to the calls of `deliver`."""
+        self._end_delivered = end_delivered
         self._node_id = config.node_id
         self._request = request
         limits = _limits(config)
@@ -95,12 +95,12 @@ class LocalClient:
 
         self.submit(SubmittedOperation(drop, lambda _error: None))
 
-    def answer(self, applied: BatchResult) -> bool:
+    def deliver(self, applied: BatchResult) -> bool:
         """Give single commands of this process their results; returns False for any other batch."""
-        call_id = self._protocol.only_call_of(applied.session, applied.base_sequence)
+        call_id = self._protocol.sole_call_id(applied.session, applied.base_sequence)
         if call_id is None or applied.results is None or results_size(applied.results) > MAX_EARLY_RESULT_BYTES:
             return False
-        return self._batcher.answer_early(call_id, applied.results)
+        return self._batcher.deliver_early(call_id, applied.results)
 
     @property
     def has_one_call(self) -> bool:
@@ -137,10 +137,10 @@ class LocalClient:
 
     def begin(self, now: float) -> None:
         """Start the queued calls."""
-        # Count first. A call that arrives later may follow an answer that the replica does not know of yet, and need
+        # Count first. A call that arrives later may follow a result that the replica does not know of yet, and need
         # its room or its effect. That call brings another turn.
         commands, operations = self._batcher.count, len(self._inbox)
-        self._end_answered()
+        self._end_delivered()
         while operations and self._inbox:
             operations -= 1
             submitted = self._inbox.popleft()

@@ -253,10 +253,8 @@ class NodeThread:
         self._submit(operation, timeout, partial(set_result, self._thread_sink, future))
         return operation.convert(self._wait(future, timeout))
 
-    def begin_one(
-        self, kind: CallKind, command: bytes, timeout: float | None, future: Any = None
-    ) -> "asyncio.Future[CommandResult]":
-        """Start one command for a coroutine on any event loop, or for a plain thread that waits for `future`."""
+    def begin_one(self, kind: CallKind, command: bytes, timeout: float | None, future: Any = None) -> Any:
+        """Start one command, and return its future: a new one of the running event loop, or that of a plain thread."""
         # This repeats the checks of other functions, to save function calls per command; the gain is measurable.
         driver = self._accepting_driver
         if driver is None or driver.failure is not None:
@@ -278,7 +276,7 @@ class NodeThread:
             local.fail_pushed()
         if not driver.turn_due:
             driver.wake_from_thread()
-        return future  # type: ignore[no-any-return]
+        return future
 
     def run_one_blocking(self, kind: CallKind, command: bytes, timeout: float | None) -> CommandResult:
         """Run one command for a plain thread."""

@@ -117,10 +117,12 @@ def _should_campaign_instead(state: RaftState, message: Message) -> bool:
     """Return whether this node has lost its leader too, and has the longer log.
 
     A spare member lacks the last entries of a leader that has failed, and cannot win. Without this rule, its election
-    timeout would be wasted, and the cluster would wait for the next one to end.
+    timeout would be wasted, and the cluster would wait for the next one to end. With more than three voters, several
+    would campaign at once and split the votes.
     """
     return (
-        state.config.defer_empty_appends
+        state.config.defer_appends
+        and len(state.conf.voters) <= 3
         and state.leader != 0  # so it happens once for each lost leader
         and not state.hears_leader
         and not state.log.is_up_to_date(message.index, message.log_term)

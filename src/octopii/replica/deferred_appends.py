@@ -52,11 +52,11 @@ class DeferredAppends:
         """Send the appends that a follower waits for, or that were deferred long enough."""
         raft = self._raft
         if self.next_wake is not None and now >= self.next_wake:
-            raft.send_deferred(raft.deferred_appends)
+            raft.send_deferred(raft.deferred_members)
         elif self._eager_until:
             self._eager_until = {peer: until for peer, until in self._eager_until.items() if until >= now}
             raft.send_deferred(self._eager_until)
-        if not raft.deferred_appends:
+        if not raft.deferred_members:
             self.next_wake = None
         elif self.next_wake is None:
             self.next_wake = now + DEFER_SECONDS

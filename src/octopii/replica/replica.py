@@ -475,7 +475,7 @@ class Replica:
     def _on_snapshot_durable(self, manifest: SnapshotManifest, offset: int) -> None:
         """A snapshot's manifest is on disk: trim the log that it covers, and delete the snapshot before it."""
         keep = min(manifest.index, self.pipeline.applied_index) - self.config.log_keep_entries
-        self.raft.send_deferred(self.raft.deferred_appends)  # or a spare member may need the snapshot
+        self.raft.send_deferred(self.raft.deferred_members)  # or a spare member may need the snapshot
         sending = self.snapshot_sender.lowest_index
         self.store.compact(min(keep, sending if sending is not None else keep) + 1)
         self.snapshots.prune(manifest, offset, self.snapshot_sender.files_in_use)
@@ -500,7 +500,7 @@ class Replica:
             self.subscriptions.request_read_index()
         ticket, persisted = None, None
         while persisted != writer.persisted_count:  # writes that need no sync count at once, and may commit entries
-            if raft.deferred_appends or self.deferred_appends.next_wake is not None:
+            if raft.deferred_members or self.deferred_appends.next_wake is not None:
                 self.deferred_appends.send_due(self.clock.now)
             while raft.has_ready():
                 self._handle_ready(raft.ready())
