@@ -35,11 +35,12 @@ def rows(effort: Effort) -> Iterator[Row]:
     with contextlib.ExitStack() as stack:
         contestants = _contestants(stack, effort)
         for number in range(effort.rounds + 1):
-            for name, contestant in contestants.items():
-                for in_flight in IN_FLIGHT:
-                    result = contestant(in_flight)
-                    if number > 0:  # the first round warms up
-                        results[name][in_flight].append(result)
+            for in_flight in IN_FLIGHT:
+                # The speed of a shared host drifts, so Octopii runs right between its two references.
+                order = sorted(contestants, key=lambda name: name != hashicorp_raft.NAME)
+                measured = {name: contestants[name](in_flight) for name in order}
+                for name in contestants if number > 0 else ():  # the first round warms up
+                    results[name][in_flight].append(measured[name])
     peer = hashicorp_raft.NAME
     missing = [name for name in (peer, etcd.NAME) if name not in results]
     note = f"Without {' and '.join(missing)}: Go is missing, or cannot build the program." if missing else ""

@@ -173,7 +173,7 @@ class Schedule:
     def _defer(self) -> None:
         """Let leaders make members spare whenever one lags, and send what they have deferred a few commands later."""
         for peer in self.cluster.live():
-            if peer.raw.deferred_members and self.random.random() < 0.15:
+            if peer.raw.deferred_appends and self.random.random() < 0.15:
                 self._act(f"send-deferred {peer.id}")
             elif peer.role is Role.LEADER and min(peer.match().values()) < peer.commit:
                 self._act(f"spare {peer.id}")
@@ -194,7 +194,7 @@ class Schedule:
             "founded": draw.choice([0, 0, 5]),
             "pre_vote": int(draw.random() < 0.6),
             "check_quorum": int(self.lockstep or draw.random() < 0.6),
-            "defer_appends": int(self.defers),
+            "defer_empty_appends": int(self.defers),
             "lockstep": int(self.lockstep),
             "max_message_bytes": draw.choice([1, 100, 1 << 20]),
             "max_inflight_messages": draw.choice([1, 2, 256]),

@@ -6,7 +6,7 @@ import pytest
 
 from octopii.raft import ConfState, MemoryStorage, Message, MessageType, RaftConfig, RawNode
 from octopii.replica.apply_pipeline import GROUP_SECONDS
-from octopii.replica.deferred_appends import DEFER_SECONDS, EAGER_SECONDS, QUICK_COMMIT_SECONDS, DeferredAppends
+from octopii.replica.deferred_appends import DEFER_SECONDS, EAGER_SECONDS, QUICK_COMMIT_SECONDS, AppendScheduler
 from tests.replica.clusters import Cluster
 
 
@@ -15,9 +15,9 @@ class Leader:
 
     def __init__(self) -> None:
         self._storage = MemoryStorage(ConfState(voters=[1], learners=[2, 3]))
-        config = RaftConfig(id=1, election_ticks=10, heartbeat_ticks=1, rng=random.Random(1), defer_appends=True)
+        config = RaftConfig(id=1, election_ticks=10, heartbeat_ticks=1, rng=random.Random(1), defer_empty_appends=True)
         self.raft = RawNode(config, self._storage)
-        self.deferred = DeferredAppends(self.raft)
+        self.deferred = AppendScheduler(self.raft)
         self.raft.campaign()
         self._take_appends()
         for peer in (2, 3):
@@ -27,7 +27,7 @@ class Leader:
         """Propose an entry, send it and commit it."""
         before = self.raft.committed
         self.raft.propose(b"x")
-        assert not self.raft.deferred_members
+        assert not self.raft.deferred_appends
         assert self._take_appends() == [(2, before), (3, before)]
 
     def sent_at(self, now: float) -> list[tuple[int, int]]:
@@ -99,13 +99,15 @@ class Voters:
         self._storages = {node: MemoryStorage(ConfState(voters=[1, 2, 3])) for node in (1, 2, 3)}
         self.nodes = {
             node: RawNode(
-                RaftConfig(id=node, election_ticks=10, heartbeat_ticks=1, rng=random.Random(node), defer_appends=True),
+                RaftConfig(
+                    id=node, election_ticks=10, heartbeat_ticks=1, rng=random.Random(node), defer_empty_appends=True
+                ),
                 storage,
             )
             for node, storage in self._storages.items()
         }
         self.leader, self.now = self.nodes[1], 0.0
-        self.deferred = DeferredAppends(self.leader)
+        self.deferred = AppendScheduler(self.leader)
         self.appends_to_third: list[int] = []
         """The number of entries in each append to node 3."""
         self.leader.campaign()

@@ -261,7 +261,7 @@ def test_bursts_reach_spare_members(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def count_and_send(raft: RawNode, members: Iterable[int]) -> None:
         peers = raft.status().peers
-        behind.extend(peer for peer in members if peer in raft.deferred_members and peers[peer].next < raft.last_index)
+        behind.extend(peer for peer in members if peer in raft.deferred_appends and peers[peer].next < raft.last_index)
         send_deferred(raft, members)
 
     monkeypatch.setattr(RawNode, "send_deferred", count_and_send)

@@ -91,8 +91,8 @@ member a snapshot even if the log still has the entries it needs. `status` retur
 `is_voter`, `last_index` and `seconds_since_leader` describe this node, and `accepts_leader` says whom it would follow.
 A leader numbers its rounds of heartbeats (`heartbeat_round`); it still led when `confirmed_round` began.
 
-Commit index: a leader announces each new one at once, in an append without entries. With `defer_appends`, it only
-notes the member in `deferred_members`, until it sends entries there or the caller calls `send_deferred`. After
+Commit index: a leader announces each new one at once, in an append without entries. With `defer_empty_appends`, it only
+notes the member in `deferred_appends`, until it sends entries there or the caller calls `send_deferred`. After
 `defer_spare_members`, the members that a commit did not need wait there for their entries, too.
 
 Lost disks: the end of a log (term, index) never moves back, except for a snapshot, unless the disk lost synced data. A

@@ -121,7 +121,7 @@ def _should_campaign_instead(state: RaftState, message: Message) -> bool:
     would campaign at once and split the votes.
     """
     return (
-        state.config.defer_appends
+        state.config.defer_empty_appends
         and len(state.conf.voters) <= 3
         and state.leader != 0  # so it happens once for each lost leader
         and not state.hears_leader

@@ -50,7 +50,7 @@ def broadcast_append(state: RaftState) -> None:
 
 def send_deferred_append(state: RaftState, to: int) -> None:
     """Send a member what was deferred: its entries as far as the window allows, or only the commit index."""
-    state.deferred_members.remove(to)
+    state.deferred_appends.remove(to)
     state.spare_members.discard(to)
     maybe_send_append(state, to, send_if_empty=True, may_defer=False)
     while maybe_send_append(state, to, send_if_empty=False):
@@ -65,8 +65,8 @@ def maybe_send_append(state: RaftState, to: int, *, send_if_empty: bool, may_def
     previous, last = progress.next - 1, log.last_index
     if progress.paused or progress.state is SNAPSHOTTING or (previous >= last and not send_if_empty):
         return False
-    if previous >= last and may_defer and state.config.defer_appends and progress.state is REPLICATE:
-        state.deferred_members.add(to)
+    if previous >= last and may_defer and state.config.defer_empty_appends and progress.state is REPLICATE:
+        state.deferred_appends.add(to)
         return False
     try:
         previous_term = log.term(previous)
@@ -92,7 +92,7 @@ def maybe_send_append(state: RaftState, to: int, *, send_if_empty: bool, may_def
         )
     )
     progress.sent(len(entries), data_bytes(entries))
-    state.deferred_members.discard(to)
+    state.deferred_appends.discard(to)
     if progress.state is PROBE and previous < last:
         progress.paused = progress.probe_sent = True  # also if the next entry was too large for the probe
     progress.sent_commit = log.committed

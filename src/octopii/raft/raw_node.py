@@ -142,7 +142,7 @@ class RawNode:
     def restart(self) -> None:
         """Forget everything, and start again from the storage, like a new process."""
         self._state = RaftState(self._config, self._storage)
-        self.deferred_members: Set[int] = self._state.deferred_members
+        self.deferred_appends: Set[int] = self._state.deferred_appends
         """The members that wait for `send_deferred`."""
         self._number = 0
         self._own_votes: deque[tuple[int, int]] = deque()  # (Ready number, term) of own votes not on disk yet
@@ -357,11 +357,11 @@ class RawNode:
         Call this for each membership entry, in order, before `on_applied`.
         """
         state = self._state
-        self.send_deferred(state.deferred_members)  # a member that is removed has to learn that this is committed
+        self.send_deferred(state.deferred_appends)  # a member that is removed has to learn that this is committed
         state.set_conf(apply_change(state.conf, change))
         if state.role is LEADER:
             on_membership_change(state)
-            self.send_deferred(state.deferred_members)  # the new quorum may have committed more
+            self.send_deferred(state.deferred_appends)  # the new quorum may have committed more
         elif not state.promotable and state.role is not FOLLOWER:
             state.become_follower(state.term, 0)
         return state.conf
@@ -450,11 +450,11 @@ class RawNode:
             is_spare = progress.state is REPLICATE and progress.match < log.committed and progress.next > log.last_index
             if is_spare and node_id != state.id and node_id not in except_for:
                 state.spare_members.add(node_id)
-                state.deferred_members.add(node_id)
+                state.deferred_appends.add(node_id)
 
     def send_deferred(self, members: Iterable[int]) -> None:
         """Send these members the appends that were deferred, if any, with the newest commit index."""
-        for node_id in sorted(self._state.deferred_members.intersection(members)):
+        for node_id in sorted(self._state.deferred_appends.intersection(members)):
             send_deferred_append(self._state, node_id)
 
     # --- output -------------------------------------------------------------------------------------------------

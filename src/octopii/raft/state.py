@@ -61,7 +61,7 @@ class RaftConfig(msgspec.Struct, frozen=True, kw_only=True):
     requests (thesis, sections 4.2.3 and 6.2)."""
     lease_reads: bool = True
     """Voters promise each leader they hear not to help elect another one for `election_ticks`. Needs `check_quorum`."""
-    defer_appends: bool = False
+    defer_empty_appends: bool = False
     """Leave it to the caller when a member that was sent all entries gets an append without any; see
     `RawNode.send_deferred`. Under load, the next entries carry the commit index anyway. Set it on all members if
     leaders call `RawNode.defer_spare_members`: a voter then campaigns in place of one that lacks entries."""
@@ -142,7 +142,7 @@ class RaftState:
         self.lease_released: bool = False
         self.round_sent_at: dict[int, float] = {}
         self.confirmed_reads: list[PendingRead] = []
-        self.deferred_members: Final[set[int]] = set()  # members; see `RaftConfig.defer_appends`
+        self.deferred_appends: Final[set[int]] = set()  # members; see `RaftConfig.defer_empty_appends`
         self.spare_members: Final[set[int]] = set()  # those of them that get no entries either
         self.messages: list[Message] = []
         self.messages_after_persist: list[Message] = []
@@ -248,7 +248,7 @@ class RaftState:
         self.pending_conf_index = 0
         self.uncommitted_bytes = 0
         self.reads.reset()
-        self.deferred_members.clear()
+        self.deferred_appends.clear()
         self.spare_members.clear()
         last = self.log.last_index
         for node_id in self.progress:

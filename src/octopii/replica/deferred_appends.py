@@ -26,7 +26,7 @@ EAGER_SECONDS = 1.0
 """Seconds after its last forwarded commands during which nothing is deferred for a follower."""
 
 
-class DeferredAppends:
+class AppendScheduler:
     """Decides which appends a leader defers, and when it sends them. Times are monotonic seconds."""
 
     def __init__(self, raft: RawNode) -> None:
@@ -52,11 +52,11 @@ class DeferredAppends:
         """Send the appends that a follower waits for, or that were deferred long enough."""
         raft = self._raft
         if self.next_wake is not None and now >= self.next_wake:
-            raft.send_deferred(raft.deferred_members)
+            raft.send_deferred(raft.deferred_appends)
         elif self._eager_until:
             self._eager_until = {peer: until for peer, until in self._eager_until.items() if until >= now}
             raft.send_deferred(self._eager_until)
-        if not raft.deferred_members:
+        if not raft.deferred_appends:
             self.next_wake = None
         elif self.next_wake is None:
             self.next_wake = now + DEFER_SECONDS

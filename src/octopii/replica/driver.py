@@ -63,7 +63,7 @@ class ReplicaDriver:
             if replica.peers.admission_changed:
                 self.close_unwanted()
         wake = math.inf
-        for due in replica.deferred_appends.next_wake, replica.subscriptions.next_wake, replica.outbox.next_wake:
+        for due in replica.append_scheduler.next_wake, replica.subscriptions.next_wake, replica.outbox.next_wake:
             if due is not None and due < wake:
                 wake = due
         self.next_wake = wake

@@ -21,7 +21,7 @@ the actions that `poll` returns:
         queue actions.jobs for the apply thread
         start actions.sync
         poll again at once if actions.more is set
-        poll again at the `next_wake` of `deferred_appends`, `subscriptions` and `outbox`, unless an event comes earlier
+        poll again at the `next_wake` of `append_scheduler`, `subscriptions` and `outbox`, unless an event comes earlier
 
 If the result of a job is a `CapturedSnapshot`, the driver first writes it with `snapshots.write`, and passes the result
 of that to `on_job_done`.
@@ -74,7 +74,7 @@ from octopii.replica.availability import Availability, Leadership
 from octopii.replica.bootstrap import ClusterBootstrap
 from octopii.replica.catch_up import CatchUp
 from octopii.replica.data_directory import DataDirectory
-from octopii.replica.deferred_appends import DeferredAppends
+from octopii.replica.deferred_appends import AppendScheduler
 from octopii.replica.divergence import DivergenceDetector, Resync
 from octopii.replica.leadership import ElectionLogger, LeadershipTransfer, PeerHealthTable
 from octopii.replica.leases import LeaseTimers
@@ -150,7 +150,7 @@ class Replica:
             self.peers: Final = Peers(node, incarnation=incarnation)
 
             # Commands and queries
-            self.deferred_appends: Final = DeferredAppends(self.raft)
+            self.append_scheduler: Final = AppendScheduler(self.raft)
             self.writer: Final = ReadyWriter(node, on_snapshot_durable=self._on_snapshot_durable)
             self.health: Final = PeerHealthTable(node)
             self.replicated_clock: Final = ReplicatedClock(node)
@@ -309,7 +309,7 @@ class Replica:
         elif isinstance(message, _FROM_MEMBERS) and not self._is_member(peer):
             return
         elif isinstance(message, requests.ForwardedProposals):
-            self.deferred_appends.on_forwarded_calls(peer, self.clock.now)
+            self.append_scheduler.on_forwarded_calls(peer, self.clock.now)
             self.proposals.handle_forwarded(peer, message)
         elif isinstance(message, requests.ForwardRefused):
             self.proposals.handle_forward_refused(peer, message)
@@ -475,7 +475,7 @@ class Replica:
     def _on_snapshot_durable(self, manifest: SnapshotManifest, offset: int) -> None:
         """A snapshot's manifest is on disk: trim the log that it covers, and delete the snapshot before it."""
         keep = min(manifest.index, self.pipeline.applied_index) - self.config.log_keep_entries
-        self.raft.send_deferred(self.raft.deferred_members)  # or a spare member may need the snapshot
+        self.raft.send_deferred(self.raft.deferred_appends)  # or a spare member may need the snapshot
         sending = self.snapshot_sender.lowest_index
         self.store.compact(min(keep, sending if sending is not None else keep) + 1)
         self.snapshots.prune(manifest, offset, self.snapshot_sender.files_in_use)
@@ -500,8 +500,8 @@ class Replica:
             self.subscriptions.request_read_index()
         ticket, persisted = None, None
         while persisted != writer.persisted_count:  # writes that need no sync count at once, and may commit entries
-            if raft.deferred_members or self.deferred_appends.next_wake is not None:
-                self.deferred_appends.send_due(self.clock.now)
+            if raft.deferred_appends or self.append_scheduler.next_wake is not None:
+                self.append_scheduler.send_due(self.clock.now)
             while raft.has_ready():
                 self._handle_ready(raft.ready())
             if writer.unwritten and not writer.is_disk_full:
@@ -548,7 +548,7 @@ class Replica:
             self.statistics.on_committed(ready.committed_entries[-1].index, now)
             is_leader = self.leadership.is_leader
             if is_leader:
-                self.deferred_appends.on_committed(now)
+                self.append_scheduler.on_committed(now)
             is_awaited = is_leader or self.subscriptions.by_client or any(self.proposals.pending)
             for change in self.pipeline.dispatch(ready.committed_entries, may_defer=not is_awaited, now=now):
                 self.raft.apply_membership(change)
