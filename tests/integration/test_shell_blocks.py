@@ -35,6 +35,7 @@ BEFORE = {
     "octopii kv put": "octopii serve --initial-leader",
     "octopii lock": "octopii serve --initial-leader --bind 10.0.0.1:7001",
     "octopii certs issue client-web": "octopii certs init",
+    "octopii serve --node-id 1 --bind 127.0.0.1:7201": "cp ../theatre.py .",
     "curl -N": "octopii kv put config/colour green",
 }
 """What a page takes for granted before the command that begins with these words."""

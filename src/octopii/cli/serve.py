@@ -10,7 +10,6 @@ import gc
 import json
 import logging
 import os
-import queue
 import secrets
 import signal
 import socket
@@ -18,6 +17,7 @@ import sys
 import threading
 import time
 from pathlib import Path
+from types import FrameType
 from typing import Annotated, Any, Literal, NoReturn
 
 import typer
@@ -223,12 +223,19 @@ def _run(node: BlockingNode, config: Config, http: str | None, logger: NodeLogge
 
 
 def _run_node(node: BlockingNode, config: Config, status_page: str, logger: NodeLogger) -> None:
-    # A handler must take no lock that the code it interrupts may hold. `Event.set` does, and this queue does not.
-    received = queue.SimpleQueue[int]()
+    running = threading.Lock()  # no `Event`: its `set` waits for a lock that the interrupted `wait` may hold
+    running.acquire()
+    received: list[int] = []
+
+    def on_signal(number: int, _frame: FrameType | None) -> None:
+        received.append(number)  # logging here could wait for a lock that the interrupted code holds
+        with contextlib.suppress(RuntimeError):  # a second signal
+            running.release()
+
     raise_descriptor_limit()
     limit_retained_memory()
     for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, lambda number, _frame: received.put(number))
+        signal.signal(number, on_signal)
     if config.uses_tls:  # tools send it after they have renewed a certificate; the node notices that by itself
         signal.signal(signal.SIGHUP, lambda _number, _frame: None)
     try:
@@ -240,7 +247,7 @@ def _run_node(node: BlockingNode, config: Config, status_page: str, logger: Node
     gc.freeze()
     print(f"node {config.node_id} listens on {node.address}{status_page}", flush=True)
     notifier = ServiceNotifier(os.environ)
-    while (stop_signal := _next_signal(received)) is None:
+    while not running.acquire(timeout=_WATCH_SECONDS):
         if node.failure is not None:
             failure = node.failure
             _shut_down(node, config)
@@ -256,17 +263,9 @@ def _run_node(node: BlockingNode, config: Config, status_page: str, logger: Node
             _shut_down(node, config)
             fail(f"node {config.node_id} cannot join the cluster: {status['refused']}", EXIT_REFUSED)
         notifier.report(status)
-    logger.info("received %s and stops", stop_signal.name)
+    logger.info("received %s and stops", signal.Signals(received[0]).name)
     notifier.stopping()
     _shut_down(node, config)
-
-
-def _next_signal(received: queue.SimpleQueue[int]) -> signal.Signals | None:
-    """Wait a moment for a signal."""
-    try:
-        return signal.Signals(received.get(timeout=_WATCH_SECONDS))
-    except queue.Empty:
-        return None
 
 
 def _shut_down(node: BlockingNode, config: Config) -> None:
