@@ -287,6 +287,7 @@ class EndpointSelector:
             if address in self._configured:
                 self._dialled_in_vain.add(address)
         if self.current == address:
+            self._dialled_in_vain.clear()  # those may have failed long ago
             self.current = None
             self._untried_count = 0
         if self.is_trying_others and self._connecting is None:
