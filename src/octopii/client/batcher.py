@@ -75,7 +75,7 @@ class Batcher:
 
     def fail_all(self, error: OctopiiError) -> None:
         """Fail all waiting commands. May be called from any thread."""
-        taken = self._take(len(self.inbox))
+        taken = self._take(self.count)
         for sink, waiter in zip(taken[_SINKS], taken[_WAITERS], strict=True):
             deliver_results(sink, [waiter], error)
         while self.split_batches:

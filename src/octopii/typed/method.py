@@ -186,8 +186,9 @@ class Method(Generic[P, R]):
                 raise CommandError(refusal) from error
             if has_keywords:
                 args, kwargs = with_keywords(values)
-                return encode(function(state_machine, *args, **kwargs))
-            result = function(state_machine, *values)
+                result = function(state_machine, *args, **kwargs)
+            else:
+                result = function(state_machine, *values)
             return _encode(result) if type(result) is exact_type else encode(result)
 
         return run

@@ -121,11 +121,8 @@ def decode_raft_messages(payload: Buffer, *, sender: int, to: int) -> list[Messa
                 f"a raft message from {message.sender} to {message.to} on the connection from {sender} to {to}"
             )
         # The bits of all numbers together are out of range if one of the numbers is.
-        if (
-            not 0
-            <= message.term | message.log_term | message.index | message.commit | message.reject_hint
-            <= _MAX_NUMBER
-        ):
+        bits = message.term | message.log_term | message.index | message.commit | message.reject_hint
+        if not 0 <= bits <= _MAX_NUMBER:
             numbers = (message.term, message.log_term, message.index, message.commit, message.reject_hint)
             raise MalformedMessage(f"raft message: {message.type.name} with numbers {numbers}")
         if message.entries:
