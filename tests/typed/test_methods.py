@@ -27,7 +27,7 @@ class Plain(CommandError):
 
 
 class Strange(CommandError):
-    def __init__(self, thing, /, *, more: int = 1) -> None:  # type: ignore[no-untyped-def]  # noqa: ANN001
+    def __init__(self, thing, /, *, more: int = 1) -> None:  # type: ignore[no-untyped-def]
         super().__init__("strange")
         self.thing = thing
 
