@@ -32,7 +32,7 @@ MAY_IMPORT: dict[str, frozenset[str]] = {
     "fork": frozenset(),
     "durability": frozenset({"errors"}),
     "config": frozenset({"errors", "durability"}),
-    "state_machine": frozenset({"errors"}),
+    "state_machine": frozenset({"errors", "version"}),
     "snapshot_format": frozenset({"errors", "state_machine"}),
     "typed": frozenset({"errors", "state_machine", "snapshot_format"}),
     "machines": _GROUND,

@@ -33,6 +33,7 @@ import msgspec
 import xxhash
 
 from octopii.errors import QueryNotSupported
+from octopii.version import CLUSTER_VERSION
 
 MAX_SNAPSHOT_CHUNK_BYTES = 1 << 20
 """Maximum size of a snapshot chunk, in bytes. One C call over it holds the interpreter lock for well under 1 ms."""
@@ -76,16 +77,20 @@ class Clock:
     __slots__ = (
         "_active_version",
         "_cluster_id",
+        "_cluster_version",
         "_create_scratch_dir",
+        "_fields",
         "_follows_log",
         "_index",
         "_monotonic",
+        "_on_warning",
         "_position",
         "_random",
         "_seeded_at",
         "_term",
         "_time",
         "_was_read",
+        "_writes",
     )
 
     def __init__(self) -> None:
@@ -101,6 +106,12 @@ class Clock:
         self._was_read = False
         self._random: random.Random | None = None
         self._seeded_at = (-1, -1)
+        self._cluster_version = CLUSTER_VERSION  # the one that is active at `index`
+        self._on_warning: Callable[[str], None] | None = None
+        # The fields whose writes this program reports, each as "<name>/<fingerprint of its type>".
+        self._fields: set[str] = set()
+        # By field, commands add up hash(state after) - hash(state before). None while writes are not compared.
+        self._writes: dict[str, int] | None = None
 
     def __repr__(self) -> str:
         kind = "replicated" if self._follows_log else "manual"
@@ -171,6 +182,11 @@ class Clock:
             self._monotonic,
             self._active_version,
         )
+
+    def _warn(self, text: str) -> None:
+        """Let the node log a warning, each text once. Does nothing outside a cluster."""
+        if self._on_warning is not None:
+            self._on_warning(text)
 
     def _rng(self) -> random.Random:
         """Return the generator for the command being applied, seeded on the command's first use."""
@@ -393,11 +409,14 @@ class ClockDriver:
 
     __slots__ = ("_clock", "_state_machine")
 
-    def __init__(self, state_machine: StateMachine, *, cluster_id: bytes = b"") -> None:
+    def __init__(
+        self, state_machine: StateMachine, *, cluster_id: bytes = b"", on_warning: Callable[[str], None] | None = None
+    ) -> None:
         self._state_machine = state_machine
         self._clock = state_machine.clock
         self._clock._follows_log = True
         self._clock._cluster_id = cluster_id
+        self._clock._on_warning = on_warning
         state_machine.use_clock(self._clock)  # shows state machines inside it, too, that a replica runs them
 
     def enter_entry(self, index: int, term: int, time: float = 0.0, monotonic: float = 0.0) -> None:
@@ -430,6 +449,10 @@ class ClockDriver:
     def set_active_version(self, version: int) -> None:
         """Set the version of the commands that applies from now on."""
         self._clock._active_version = version
+
+    def set_cluster_version(self, version: int) -> None:
+        """Set the cluster version that applies from now on."""
+        self._clock._cluster_version = version
 
     def set_cluster_id(self, cluster_id: bytes) -> None:
         """Set the cluster's id, known since log entry 1 was applied. It is part of the random seed."""

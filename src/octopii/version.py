@@ -2,7 +2,7 @@
 
 __version__ = "1.0.0"
 
-CLUSTER_VERSION = 1
+CLUSTER_VERSION = 2
 """The newest cluster version that this release supports.
 
 Raise it with any item of an entry, part of a snapshot or command of the built-in store that the previous release could

@@ -12,7 +12,12 @@ import pytest
 from octopii.machines import KvStateMachine
 from octopii.replica.actions import WakeupJob, WakeupResult
 from octopii.replica.applier import Applier
-from octopii.replica.state_machine_errors import MAX_KINDS, MAX_TRACE_CHARACTERS, StateMachineErrorLog, is_local_error
+from octopii.replica.state_machine_errors import (
+    MAX_KINDS,
+    MAX_TRACE_CHARACTERS,
+    StateMachineErrorLog,
+    is_local_error,
+)
 from octopii.wire.requests import CompactRequest
 from tests.replica.clusters import Cluster
 

@@ -27,7 +27,7 @@ class StateMachineError(msgspec.Struct, frozen=True):
     """An exception to log: the `count`-th of its group. `text` begins with the type's name.
 
     `trace` is the traceback, only set for the first one. `index` is the log entry that was being applied, or the last
-    applied one for a query.
+    applied one for a query. Without a `method`, `text` is a warning of the state machine.
     """
 
     method: str

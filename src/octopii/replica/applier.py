@@ -147,7 +147,9 @@ class Applier:
             raise ConfigError(
                 f"{name}.command_version has to be a whole number from 1 on, not {found!r}", field="state_machine"
             )
-        self._driver = ClockDriver(state_machine)
+        self._errors = StateMachineErrorLog()
+        self._driver = ClockDriver(state_machine, on_warning=self._errors.warn)
+        self._driver.set_cluster_version(self.store.version)
         self._driver.set_active_version(self.active_version)
         self.store.use_clock(state_machine.clock)
         self._timer = timer
@@ -156,7 +158,6 @@ class Applier:
         self._failure: LocalFailure | None = None
         self._report = _ApplyReport()
         self._compares = False  # whether to compute digests at the end of the current entry
-        self._errors = StateMachineErrorLog()
 
     def run(self, job: Job) -> JobResult:
         """Run one job. Exceptions of the user's code are part of the result."""
@@ -336,6 +337,7 @@ class Applier:
                 self._failure = _cluster_version_failure(entry.index, item.version, self.store)
             else:
                 self.store.version = max(self.store.version, item.version)
+                self._driver.set_cluster_version(self.store.version)
         elif isinstance(item, codec.ActivateVersion):
             self._activate(entry.index, item.version)
         elif isinstance(item, codec.CompareDigests):
@@ -530,6 +532,7 @@ class Applier:
         self.index, self.term, self.time = manifest.index, manifest.term, manifest.time
         self.active_version, self.results_digest = manifest.active_version, manifest.results_digest
         self._driver.set_active_version(self.active_version)
+        self._driver.set_cluster_version(store.version)
         self._driver.set_cluster_id(self.members.cluster_id)
         time, monotonic = self.time.utc / 1e9, self.time.monotonic / 1e9
         self._driver.restore(index=self.index, term=self.term, time=time, monotonic=monotonic)

@@ -190,7 +190,9 @@ class ApplyPipeline:
         """Log the state machine's exceptions. Otherwise only the callers would know about them."""
         for each in errors:
             what = f"{each.method}() raised {each.text} (entry {each.index})"
-            if each.trace:
+            if not each.method:
+                self._logger.warning("%s", each.text, kind=each.text)
+            elif each.trace:
                 self._logger.error("%s\n%s", what, each.trace, kind=f"trace {each.method} {each.text}")
             else:
                 self._logger.error("%s, %s times so far", what, f"{each.count:,}", kind=f"{each.method} {each.text}")

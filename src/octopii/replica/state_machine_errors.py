@@ -48,6 +48,9 @@ def exception_text(error: BaseException) -> str:
 MAX_KINDS: Final = 100
 """Maximum groups of exceptions. All further ones share one group, so that memory and log output stay bounded."""
 
+MAX_WARNINGS: Final = 50
+"""Maximum distinct warnings of a state machine that are logged, for the same reason."""
+
 MAX_TRACE_CHARACTERS: Final = 8_000
 """Maximum characters of a logged traceback. Of a longer one, the end is kept, where the exception is."""
 
@@ -61,6 +64,14 @@ class StateMachineErrorLog:
     def __init__(self) -> None:
         self._counts: dict[_Key, int] = {}
         self._due: list[StateMachineError] = []
+        self._warned: set[str] = set()
+
+    def warn(self, text: str) -> None:
+        """Log a warning of the state machine, unless it was logged before."""
+        text = truncate_text(text)
+        if text not in self._warned and len(self._warned) < MAX_WARNINGS:
+            self._warned.add(text)
+            self._due.append(StateMachineError("", 0, text, 1, ""))
 
     def record(self, method: str, index: int, error: BaseException, text: str) -> None:
         """Count an exception that `method` raised."""

@@ -43,7 +43,6 @@ from octopii.store.messages import (
     rejection,
 )
 from octopii.store.sorted_keys import SortedKeys
-from octopii.version import CLUSTER_VERSION
 
 EPOCH_SECONDS = 1_735_689_600
 """2025-01-01 in Unix seconds. The revisions of a new cluster begin at (seconds since then) * 2^22."""
@@ -124,7 +123,7 @@ class Compacted(msgspec.Struct, frozen=True):
 class Store(StateMachine):
     """See the package's docstring."""
 
-    command_version = CLUSTER_VERSION
+    command_version = 1
 
     def __init__(self, limits: StoreLimits = StoreLimits()) -> None:  # noqa: B008  (frozen)
         self._limits = limits

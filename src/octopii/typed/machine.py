@@ -26,6 +26,7 @@ from octopii.typed.containers import (
 from octopii.typed.method import Method
 from octopii.typed.snapshot import SnapshotBlock, add_block, check_block, iter_blocks
 from octopii.typed.state import StateField, state_fields
+from octopii.typed.transactional import declare
 
 _KIND = "typed/1"
 
@@ -96,9 +97,10 @@ class TypedStateMachine(StateMachine, metaclass=_Checked):
     __slots__ = ("_tracker",)
     _tracker: ChangeTracker
 
-    def __init_subclass__(cls, **kwargs: Any) -> None:
+    def __init_subclass__(cls, *, transactional: bool | None = None, **kwargs: Any) -> None:
         """Check the declarations. Raises `TypeError` for a reserved name or an invalid error class."""
         super().__init_subclass__(**kwargs)
+        declare(cls, transactional)
         cls._methods = _methods_of(cls)
         cls.command_version = _command_version(cls)
         _require_removed(cls)
