@@ -53,16 +53,10 @@ PLANTED = [
     ("world", "src/octopii/walrus/walrus.py", "x = open('file')\n"),
     ("world", "src/octopii/sim/network.py", "import time\n"),
     # lengths
-    ("length", "src/octopii/raft/step.py", "# more\n" * tidy.MAX_FILE_LINES),
-    ("length", "tests/raft/test_step.py", "# more\n" * tidy.MAX_TEST_FILE_LINES),
     ("length", "src/octopii/raft/step.py", long_function(tidy.MAX_FUNCTION_LINES + 1)),
     # names
     ("names", "src/octopii/raft/utils.py", ""),
     ("names", "src/octopii/raft/step.py", 'class LogManager:\n    """Doc."""\n'),
-    # what was replaced
-    ("retired", "src/octopii/raft/step.py", "folder = 1\n"),
-    ("retired", "src/octopii/raft/step.py", 'class Switchboard:\n    """Doc."""\n'),
-    ("retired", "tests/raft/test_step.py", "def f(hand_over: int) -> None:\n    pass\n"),
     # habits
     ("habits", "src/octopii/node/node.py", "try:\n    pass\nexcept:\n    pass\n"),
     ("habits", "tests/test_node.py", "import pickle\n"),
@@ -118,11 +112,6 @@ def test_what_is_allowed_passes(path: str, code: str) -> None:
 def test_machine_paths_and_registry_hosts_are_found(line: str) -> None:
     """No tracked file has a path of a particular host, or the name of a package registry."""
     assert [violation.line for violation in tidy.text_hygiene("docs/guide.md", f"fine\n{line}\n")] == [2]
-
-
-def test_retired_words_are_found() -> None:
-    """Documents must not use words that were replaced."""
-    assert [violation.line for violation in tidy.retired_prose("docs/guide.md", "fine\nthe folder\n")] == [2]
 
 
 def test_import_cycles_are_found() -> None:

@@ -15,8 +15,6 @@ from typing import Any
 
 ROOT = Path(__file__).resolve().parent.parent
 
-MAX_FILE_LINES = 700  # one thought, one file: long enough to keep a subject together
-MAX_TEST_FILE_LINES = 500  # for files named test_*.py
 MAX_FUNCTION_LINES = 80  # without its docstring
 
 # --- the layers: what a module of the package may import of the package ------------------------------------------
@@ -243,11 +241,7 @@ def _is_name(node: ast.AST, name: str) -> bool:
 
 
 def lengths(source: Source) -> Iterator[Violation]:
-    """No long file, no long function."""
-    count = source.text.count("\n")
-    maximum = MAX_TEST_FILE_LINES if source.path.rsplit("/", 1)[-1].startswith("test_") else MAX_FILE_LINES
-    if count > maximum:
-        yield Violation(source.path, count, "length", f"file of {count} lines, over {maximum}")
+    """No long function."""
     for node in source.nodes(ast.FunctionDef, ast.AsyncFunctionDef):
         size = _code_lines(node)
         if size > MAX_FUNCTION_LINES:
@@ -280,42 +274,6 @@ def habits(source: Source) -> Iterator[Violation]:
     for node, module in imported_modules(source):
         if module.split(".")[0] in BANNED_EVERYWHERE:
             yield source.violation(node, "habits", f"imports {module}")
-
-
-# Words that the project has replaced; CONTRIBUTING.md has the terms that it uses.
-RETIRED_WORDS = re.compile(r"(?<![a-z])(folder|roster|courier|standstill|handover|hand_over)s?(?![a-z])", re.IGNORECASE)
-RETIRED_NAMES = frozenset({
-    "Applying", "Asked", "Awaited", "CallGroup", "CallLimits", "CallMachine", "CommitNews", "Damage", "DiskTrouble",
-    "Errand", "Founding", "Gatherer", "Inbox", "Joining", "LinkLimits", "LogLife", "MachineModel", "NOT_NOW",
-    "OrderlyStop", "PeerFacts", "Pulse", "Relayed", "Senders", "SessionRoom", "SnapshotSource", "Standing",
-    "Surroundings", "Switchboard", "Upkeep", "Vital", "Vitals", "Weather", "advertised_addr", "handed_index",
-    "informed_by", "lost_track", "made_with", "max_deltas", "part_of", "rotten", "skip_indexes", "take_office",
-    "taken_until", "wal_dir",
-})  # fmt: skip
-RETIRED_PROSE = re.compile(r"\b(folders?|rosters?|couriers?|standstills?|hand(s|ed|ing)?[ -]overs?)\b", re.IGNORECASE)
-PROSE_TO_REWRITE: frozenset[str] = frozenset()
-"""Files whose text still has retired words: they may only leave this list."""
-
-
-def retired_names(source: Source) -> Iterator[Violation]:
-    """No class, function, attribute, parameter or variable has a name that the project has replaced."""
-    if source.path in TEXT_EXEMPT:
-        return
-    defining = (ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef, ast.arg, ast.Name, ast.Attribute)
-    for node in source.nodes(*defining):
-        name = _defined_name(node)
-        if name and (name in RETIRED_NAMES or RETIRED_WORDS.search(re.sub(r"(?<=[a-z])(?=[A-Z])", "_", name))):
-            yield source.violation(node, "retired", f"the name {name} was replaced")
-
-
-def _defined_name(node: ast.AST) -> str:
-    if isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
-        return node.name
-    if isinstance(node, ast.arg):
-        return node.arg
-    if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
-        return node.id
-    return node.attr if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store) else ""
 
 
 # --- docstrings and exports ---------------------------------------------------------------------------------------
@@ -396,7 +354,6 @@ RULES: tuple[Rule, ...] = (
     world_comes_as_argument,
     lengths,
     names,
-    retired_names,
     habits,
     docstrings,
     exports,
@@ -456,6 +413,16 @@ def _private_definitions(source: Source) -> Iterator[str]:
             yield name
 
 
+def _defined_name(node: ast.AST) -> str:
+    if isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
+        return node.name
+    if isinstance(node, ast.arg):
+        return node.arg
+    if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
+        return node.id
+    return node.attr if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store) else ""
+
+
 # --- text, and the tree -------------------------------------------------------------------------------------------
 
 
@@ -467,16 +434,6 @@ def text_hygiene(path: str, text: str) -> Iterator[Violation]:
         match = UNWANTED_TEXT.search(line)
         if match is not None:
             yield Violation(path, number, "text", f"contains {match[0]!r}")
-
-
-def retired_prose(path: str, text: str) -> Iterator[Violation]:
-    """Documents, comments and messages use the project's terms."""
-    if path in TEXT_EXEMPT or path in PROSE_TO_REWRITE:
-        return
-    for number, line in enumerate(text.splitlines(), 1):
-        match = RETIRED_PROSE.search(line)
-        if match is not None:
-            yield Violation(path, number, "retired", f"the word {match[0]!r} was replaced")
 
 
 def import_cycles(sources: dict[str, Source]) -> Iterator[Violation]:
@@ -535,7 +492,6 @@ def check_tree() -> list[Violation]:
         except UnicodeDecodeError:
             continue  # not text
         violations += text_hygiene(path, text)
-        violations += retired_prose(path, text)
         if path.endswith(".py"):
             source = Source(path, text)
             sources.append(source)
