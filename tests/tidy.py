@@ -25,6 +25,7 @@ _REPLICA = frozenset({"store", "wire", "replica"})
 _BELOW_SHELLS = _GROUND | _CORES | _REPLICA
 
 MAY_IMPORT: dict[str, frozenset[str]] = {
+    "compat": frozenset(),  # every part may import it
     "errors": frozenset(),
     "version": frozenset(),
     "fork": frozenset(),
@@ -190,7 +191,7 @@ def imports_go_down(source: Source) -> Iterator[Violation]:
     for node, module in imported_modules(source):
         if module == "octopii" or module.startswith("octopii."):
             target = module.split(".")[1] if "." in module else "octopii"
-            if target != part and target not in MAY_IMPORT[part]:
+            if target not in (part, "compat") and target not in MAY_IMPORT[part]:
                 yield source.violation(node, "layers", f"{part} may not import {target}")
 
 

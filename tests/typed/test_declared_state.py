@@ -80,11 +80,11 @@ def test_a_field_that_was_added_gets_what_a_new_instance_has() -> None:
 
 
 def test_init_sets_only_what_the_class_body_declares() -> None:
-    """The first instance raises the error, not the first snapshot. An annotation in `__init__` declares nothing."""
+    """The first instance raises the error, not the first snapshot."""
 
     class Forgetful(TypedStateMachine):
         def __init__(self) -> None:
-            self.cache: dict[str, int] = {}
+            self.cache = {}
 
     with pytest.raises(TypeError, match=r"Forgetful does not declare cache.*`cache: <type>` in the class body"):
         Forgetful()

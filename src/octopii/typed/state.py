@@ -9,6 +9,7 @@ from typing import Any, ClassVar
 
 import msgspec
 
+from octopii.compat.init_state import init_annotations
 from octopii.typed.arguments import own_annotations, resolve_annotations
 from octopii.typed.values import DeclaredType
 
@@ -38,12 +39,15 @@ def state_fields(cls: type, bases: list[type], *, settings: frozenset[str]) -> d
     ClassVars are excluded. So are the names in `settings`, if the class gives them a value.
     """
     hints = resolve_annotations(cls, cls.__name__)
-    return {
+    fields = {
         name: StateField(DeclaredType(hints[name], f"{cls.__name__}.{name}"), getattr(cls, name, msgspec.UNSET))
         for base in bases
         for name in own_annotations(base)
         if not (_is_class_variable(hints[name]) or (name in settings and name in vars(base)))
     }
+    for name, hint in init_annotations(cls, bases, declared=fields).items():
+        fields[name] = StateField(DeclaredType(hint, f"{cls.__name__}.{name}"), msgspec.UNSET)
+    return fields
 
 
 def _is_class_variable(hint: Any) -> bool:
