@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-MAX_CLIENT_MODULES = 45
+MAX_CLIENT_MODULES = 46
 
 
 def loaded_by(code: str) -> set[str]:

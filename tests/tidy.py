@@ -19,7 +19,9 @@ MAX_FUNCTION_LINES = 80  # without its docstring
 
 # --- the layers: what a module of the package may import of the package ------------------------------------------
 
-_GROUND = frozenset({"errors", "version", "durability", "config", "state_machine", "snapshot_format", "typed", "fork"})
+_GROUND = frozenset(
+    {"errors", "version", "durability", "config", "state_machine", "snapshot_format", "typed", "fork", "paths"}
+)
 _CORES = frozenset({"raft", "walrus"})
 _REPLICA = frozenset({"store", "wire", "replica"})
 _BELOW_SHELLS = _GROUND | _CORES | _REPLICA
@@ -30,7 +32,8 @@ MAY_IMPORT: dict[str, frozenset[str]] = {
     "version": frozenset(),
     "fork": frozenset(),
     "durability": frozenset({"errors"}),
-    "config": frozenset({"errors", "durability"}),
+    "paths": frozenset({"errors"}),
+    "config": frozenset({"errors", "durability", "paths"}),
     "state_machine": frozenset({"errors", "version"}),
     "snapshot_format": frozenset({"errors", "state_machine"}),
     "typed": frozenset({"errors", "state_machine", "snapshot_format"}),
@@ -67,6 +70,7 @@ WORLD_MODULES = frozenset({
 # the machine whose commands are coroutines.
 WORLD_EXCEPTIONS: dict[str, frozenset[str]] = {
     "src/octopii/config.py": frozenset({"pathlib"}),
+    "src/octopii/paths.py": frozenset({"os"}),
     "src/octopii/fork.py": frozenset({"os"}),
     "src/octopii/machines/asynchronous.py": frozenset({"asyncio"}),  # an event loop of its own, run to its end
     "src/octopii/walrus/walrus.py": frozenset({"_thread", "threading", "time"}),

@@ -23,6 +23,7 @@ from msgspec import Meta
 
 from octopii.durability import FsyncSchedule, Milliseconds, NoFsync, SyncEach
 from octopii.errors import ConfigError
+from octopii.paths import resolve_path
 
 KIB = 1 << 10
 MIB = 1 << 20
@@ -264,7 +265,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, repr_omit_defaults=True)
     @property
     def effective_data_dir(self) -> Path:
         """Directory of the node's log and snapshots."""
-        return Path(f"octopii-{self.node_id}" if self.data_dir is None else self.data_dir)
+        return Path(f"octopii-{self.node_id}" if self.data_dir is None else resolve_path(self.data_dir))
 
     @property
     def effective_advertise_addr(self) -> str:
@@ -349,7 +350,7 @@ def _read_toml(source: str | os.PathLike[str]) -> dict[str, Any]:
     else:
         where = str(os.fspath(source))
         try:
-            text = Path(source).read_text(encoding="utf-8")
+            text = Path(resolve_path(source)).read_text(encoding="utf-8")
         except (OSError, UnicodeDecodeError) as error:
             raise ConfigError(f"cannot read the settings file {where}: {error}") from error
     try:
@@ -389,6 +390,8 @@ def _check_fields(config: Config) -> None:
         value = getattr(config, name)
         fits = isinstance(value, kinds) and (bool in kinds or not isinstance(value, bool))
         _require(fits, name, f"has to be {expected}", value)
+        if os.PathLike in kinds and value is not None:
+            resolve_path(value, field=name)
         if meta is None:
             continue
         assert meta.ge is not None

@@ -55,9 +55,11 @@ def test_the_state_comes_back_from_snapshot_and_log(octopii_cluster: Callable[..
 def test_a_start_empties_the_directory_of_its_own_node_only(tmp_path: Path) -> None:
     """A second process, started by mistake, leaves the files of the first one alone."""
     config = Config(bind_addr="127.0.0.1:0", data_dir=str(tmp_path), is_initial_leader=True, disk_low_water_bytes=0)
-    (tmp_path / "other disk" / "1").mkdir(parents=True)
+    (tmp_path / "other disk").mkdir()
     (tmp_path / SCRATCH_NAME).symlink_to(tmp_path / "other disk")
-    old = tmp_path / SCRATCH_NAME / "1" / "old"
+    with BlockingNode(config, earlier := Ledger()):
+        old = Path(earlier.scratch_dir, "old")
+    assert old.resolve().is_relative_to(tmp_path / "other disk")
     old.write_text("of an earlier process")
     with BlockingNode(config, Ledger()) as node:
         assert not old.exists()
@@ -68,6 +70,45 @@ def test_a_start_empties_the_directory_of_its_own_node_only(tmp_path: Path) -> N
             BlockingNode(config, Ledger()).start()
         assert sorted(tmp_path.rglob("ledger.db")) == files
         assert node.propose("entry") == b"2"
+
+
+def run_node(directory, state_machine, *commands):
+    """Start a node, apply the commands, and stop it."""
+    config = Config(bind_addr="127.0.0.1:0", data_dir=directory, is_initial_leader=True, disk_low_water_bytes=0)
+    with BlockingNode(config, state_machine) as node:
+        node.read_index()
+        for command in commands:
+            node.propose(command)
+
+
+def write_private(directory, *names):
+    """Write a file in each of these private directories below `scratch`, and return the files."""
+    files = [directory / SCRATCH_NAME / name / "file" for name in names]
+    for file in files:
+        file.parent.mkdir(0o700, parents=True)
+        file.write_text("data")
+    return files
+
+
+def test_files_that_were_there_before_the_node_stay(tmp_path):
+    """Also those that look like a node's, and those of another node that shares the disk."""
+    files = write_private(tmp_path, "1", "thesis", f"octopii-{'0' * 32}")
+    run_node(tmp_path, Ledger())
+    run_node(tmp_path, Ledger(), "entry")
+    assert all(file.exists() for file in files)
+
+
+def test_what_release_1_0_has_left_is_deleted_once(tmp_path):
+    """Its directories may be as large as the state. Only a state machine with files can have left any."""
+    run_node(tmp_path, Ledger())
+    left, others = write_private(tmp_path, "1", "2"), write_private(tmp_path, "2024", "thesis")
+    run_node(tmp_path, Ledger())
+    assert all(file.exists() for file in left)
+    run_node(tmp_path, Ledger(), "entry")
+    assert not any(file.parent.exists() for file in left)
+    others += write_private(tmp_path, "1")
+    run_node(tmp_path, Ledger(), "entry")
+    assert all(file.exists() for file in others)
 
 
 def test_the_directory_is_not_there_in_init() -> None:

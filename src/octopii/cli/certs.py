@@ -12,9 +12,10 @@ from typing import Annotated, Final, Literal
 import typer
 from rich.table import Table
 
-from octopii.cli.common import JsonOption, fail, print_json, table_console
+from octopii.cli.common import JsonOption, fail, parse_path, print_json, table_console
 from octopii.cli.exit_codes import EXIT_USAGE
 from octopii.net.tls import AUTHORITY_DAYS, CERTIFICATE_DAYS, PeerCertificate, read_certificate, read_revoked
+from octopii.paths import partial_file
 from octopii.wire.access import ClientRole
 from octopii.wire.handshake import is_client_certificate_name, is_node_certificate_name
 
@@ -28,7 +29,9 @@ certs: Final = typer.Typer(
 REPLACED = "replaced"
 """Subdirectory for certificates that were renewed or revoked."""
 
-DirectoryOption = Annotated[Path, typer.Option("--dir", metavar="DIR", help="Directory of the certificate files.")]
+DirectoryOption = Annotated[
+    Path, typer.Option("--dir", metavar="DIR", parser=parse_path, help="Directory of the certificate files.")
+]
 DaysOption = Annotated[int, typer.Option(metavar="DAYS", min=1, help="Validity in days.")]
 NameArgument = Annotated[
     str, typer.Argument(metavar="NAME", help='"node-<id>" for a node, "client-<name>" for a client.')
@@ -155,9 +158,9 @@ def revoke(names: NamesArgument, directory: DirectoryOption = Path("certs"), as_
         revoked = certificates.revoke(pems, authority=authority, authority_key=key, now=_now())
     except (ValueError, TypeError) as error:
         fail(f"cannot use the authority in {directory}: {error}", EXIT_USAGE)
-    path, complete = directory / "ca.pem", directory / "ca.pem.new"
-    complete.write_bytes(revoked)
-    complete.replace(path)
+    path = directory / "ca.pem"
+    with partial_file(path, replace=True) as partial:
+        Path(partial).write_bytes(revoked)
     for name in names:
         (directory / f"{name}.key").unlink(missing_ok=True)
         if (directory / f"{name}.pem").exists():

@@ -31,6 +31,7 @@ from octopii.errors import (
     OctopiiError,
     WrongCluster,
 )
+from octopii.paths import resolve_path
 from octopii.state_machine import StateMachine, check_state_machine
 
 if TYPE_CHECKING:
@@ -68,6 +69,19 @@ def one_line_errors() -> Iterator[None]:
         fail_with(error)
     except KeyboardInterrupt:
         raise typer.Exit(EXIT_INTERRUPTED) from None
+
+
+def parse_path(text: str) -> Path:
+    """Read a path of the command line; the `parser` of such an option or argument. `Path("")` alone would be "."."""
+    try:
+        return Path(resolve_path(text, field="the path"))
+    except ConfigError as error:
+        raise typer.BadParameter(str(error)) from None
+
+
+def file_option(text: str, *, metavar: str = "FILE") -> Any:
+    """Declare an option that names a file, with `text` as its help."""
+    return typer.Option(metavar=metavar, parser=parse_path, help=text)
 
 
 def print_json(value: object) -> None:

@@ -15,7 +15,7 @@ from typing import Annotated, Any
 import typer
 from rich.console import Console
 
-from octopii.cli.common import fail
+from octopii.cli.common import fail, parse_path
 from octopii.cli.exit_codes import EXIT_FAILED, EXIT_INTERRUPTED, EXIT_USAGE
 
 
@@ -25,7 +25,8 @@ def demo(
         typer.Option(metavar="SECONDS", min=0.1, max=30.0, help="Seconds of undisturbed writing between two events."),
     ] = 2.5,
     keep: Annotated[
-        Path | None, typer.Option(metavar="DIR", help="Keep the nodes' data and logs in this new directory.")
+        Path | None,
+        typer.Option(metavar="DIR", parser=parse_path, help="Keep the nodes' data and logs in this new directory."),
     ] = None,
     keep_running: Annotated[
         bool,

@@ -22,7 +22,7 @@ from typing import Annotated, Any, Literal, NoReturn
 
 import typer
 
-from octopii.cli.common import DEFAULT_MACHINE, fail, load_machine, one_line_errors
+from octopii.cli.common import DEFAULT_MACHINE, fail, file_option, load_machine, one_line_errors
 from octopii.cli.exit_codes import EXIT_LOG, EXIT_NETWORK, EXIT_REFUSED, EXIT_SLOW_STOP, EXIT_USAGE, exit_code_for
 from octopii.cli.http import HttpOption, http_server
 from octopii.cli.systemd import ServiceNotifier
@@ -109,7 +109,7 @@ def serve(
         list[str] | None, typer.Option(metavar="ID=HOST:PORT", help="Another initial member; repeat for each.")
     ] = None,
     data_dir: Annotated[
-        Path | None,
+        str | None,
         typer.Option(metavar="DIR", help="Directory of the log and the snapshots.", show_default="octopii-ID"),
     ] = None,
     state_machine: Annotated[str, typer.Option(metavar="MODULE:CLASS", help="The state machine.")] = DEFAULT_MACHINE,
@@ -121,12 +121,10 @@ def serve(
         bool,
         typer.Option("--initial-leader", help="Bootstrap the cluster; if several nodes have it, the lowest id does."),
     ] = False,
-    config: Annotated[
-        Path | None, typer.Option(metavar="FILE.toml", help="Settings file; options override it.")
-    ] = None,
+    config: Annotated[Path | None, file_option("Settings file; options override it.", metavar="FILE.toml")] = None,
     restore: Annotated[
         Path | None,
-        typer.Option(metavar="FILE", help="Bootstrap a new cluster from a saved snapshot; needs an empty directory."),
+        file_option("Bootstrap a new cluster from a saved snapshot; needs an empty directory."),
     ] = None,
     skip_entry: Annotated[
         list[int] | None,
@@ -140,9 +138,9 @@ def serve(
             show_default="halt",
         ),
     ] = None,
-    tls_ca: Annotated[Path | None, typer.Option(metavar="FILE", help="The cluster's CA (PEM).")] = None,
-    tls_cert: Annotated[Path | None, typer.Option(metavar="FILE", help="This node's certificate (PEM).")] = None,
-    tls_key: Annotated[Path | None, typer.Option(metavar="FILE", help="The certificate's key (PEM).")] = None,
+    tls_ca: Annotated[Path | None, file_option("The cluster's CA (PEM).")] = None,
+    tls_cert: Annotated[Path | None, file_option("This node's certificate (PEM).")] = None,
+    tls_key: Annotated[Path | None, file_option("The certificate's key (PEM).")] = None,
     insecure: Annotated[bool, typer.Option("--insecure", help="Listen beyond loopback without TLS.")] = False,
     log_format: Annotated[
         Literal["text", "json"], typer.Option(metavar="FORMAT", help="Format of the log output: text or json.")
@@ -162,7 +160,7 @@ def serve(
         "node_id": node_id,
         "bind_addr": bind,
         "advertise_addr": advertise,
-        "data_dir": str(data_dir) if data_dir is not None else None,
+        "data_dir": data_dir,
         "is_initial_leader": True if initial_leader else None,
         "on_divergence": on_divergence,
         "tls_ca_file": tls_ca,

@@ -23,6 +23,7 @@ from octopii.cli.common import print_json
 from octopii.cli.demo import wal_demo
 from octopii.cli.exit_codes import EXIT_FAILED
 from octopii.errors import CorruptLogError, OffsetTrimmedError
+from octopii.paths import is_empty_directory, resolve_path
 from octopii.walrus import Entry, Log, NoFsync
 from octopii.walrus.inspect import Corruption, ReadOnlyLog, TopicStats, corruption_from_error
 from octopii.walrus.salvage import salvage_topics
@@ -123,7 +124,8 @@ def salvage(
     Prints the offsets of the entries that are lost. The old log is not changed. In the new log, entries before a gap
     have higher offsets, and those after the last gap keep theirs.
     """
-    if os.path.exists(to) and os.listdir(to):
+    to = resolve_path(to, field="--to")
+    if os.path.exists(to) and not is_empty_directory(os.listdir(to)):
         raise typer.BadParameter(f"{to} is not empty")
     topics = entries = lost = 0
     with _open(path) as log, Log(to, fsync_schedule=NoFsync()) as target:
@@ -214,6 +216,7 @@ app.command("demo")(wal_demo)
 @contextmanager
 def _open(path: str, *, as_json: bool = False) -> Iterator[ReadOnlyLog]:
     """Open the log and close it afterwards. Corruption found in between is reported and exits with 1."""
+    path = resolve_path(path)
     if not os.path.isdir(path):
         raise FileNotFoundError(f"there is no directory {path}")
     try:

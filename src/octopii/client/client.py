@@ -43,6 +43,7 @@ from octopii.net.connection import (
     unexpected_frame_error,
 )
 from octopii.net.tls import TlsContext, TlsFiles
+from octopii.paths import resolve_path
 from octopii.wire.entries import CommandResult
 from octopii.wire.frames import FrameType, encode_frame
 from octopii.wire.handshake import Handshake, Hello, NodeBusy, client_handshake
@@ -371,7 +372,7 @@ class ClientBase:
             tls_ca_file = tls_ca_file or os.environ.get("OCTOPII_TLS_CA")
             tls_certificate_file = tls_certificate_file or os.environ.get("OCTOPII_TLS_CERT")
             tls_key_file = tls_key_file or os.environ.get("OCTOPII_TLS_KEY")
-        files = [file for file in (tls_ca_file, tls_certificate_file, tls_key_file) if file]
+        files = [resolve_path(file) for file in (tls_ca_file, tls_certificate_file, tls_key_file) if file]
         if files and len(files) < 3:
             variables = " (OCTOPII_TLS_CA, OCTOPII_TLS_CERT, OCTOPII_TLS_KEY)" if addresses is None else ""
             raise ConfigError(f"TLS needs all three files: CA, certificate and key{variables}", field="tls_ca_file")

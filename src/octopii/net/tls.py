@@ -19,6 +19,7 @@ import msgspec
 
 from octopii.config import Config
 from octopii.errors import ConfigError
+from octopii.paths import resolve_path
 from octopii.wire.access import ClientRole, role_from_units
 from octopii.wire.handshake import is_node_certificate_name
 
@@ -211,5 +212,6 @@ def client_context(config: Config) -> TlsContext | None:
 def _context(config: Config, protocol: int, verify_mode: ssl.VerifyMode) -> TlsContext | None:
     if not config.uses_tls:
         return None
-    files = TlsFiles(str(config.tls_ca_file), str(config.tls_certificate_file), str(config.tls_key_file))
+    paths = config.tls_ca_file, config.tls_certificate_file, config.tls_key_file
+    files = TlsFiles(*(resolve_path(path) for path in paths if path is not None))
     return TlsContext(protocol, files, verify_mode=verify_mode)

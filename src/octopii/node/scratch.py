@@ -1,17 +1,24 @@
-"""The scratch directory of a node's state machine."""
+"""The scratch directory of a node's state machine.
+
+scratch/                        may be a mount point or a link to a larger disk, with files of others
+  octopii-<storage id>/         belongs to this node, which empties it at each start
+    1/ 2/ ...                   one for each state machine that has asked
+"""
 
 import os
 import shutil
-from itertools import count
+import stat
+from itertools import count, takewhile
 
 from octopii.replica.data_directory import DataDirectory
+from octopii.walrus.filesystem import PRIVATE_DIRECTORY
 
 SCRATCH_NAME = "scratch"
 """Name of the directory below the data directory."""
 
 
 class ScratchDirectory:
-    """Empties the directory, and gives each state machine that asks a new one below it.
+    """Empties the node's own directory, and gives each state machine that asks a new one below it.
 
     Create it while the node holds the lock of its data directory. Otherwise a second process, started by mistake, would
     delete the files of the first.
@@ -20,10 +27,17 @@ class ScratchDirectory:
     def __init__(self, directory: DataDirectory) -> None:
         """Empty the directory. Raises `OSError`, and unlocks the data directory then."""
         self._directory = directory
-        self._path = os.path.join(directory.path, SCRATCH_NAME)
+        self._parent = os.path.join(directory.path, SCRATCH_NAME)
+        self._path = os.path.join(self._parent, f"octopii-{directory.identity.identity.storage_id.hex()}")
         self._numbers = count(1)
+        self._left_by_1_0: list[str] = []
         try:
-            _empty(self._path)
+            if os.path.isdir(self._path):
+                _empty(self._path)
+            elif not directory.identity.is_empty:
+                self._left_by_1_0 = _numbered_directories(self._parent)
+            elif _numbered_directories(self._parent):
+                os.mkdir(self._path, PRIVATE_DIRECTORY)  # tells later starts that they were there before the node
         except OSError:
             directory.log.close()
             raise
@@ -31,15 +45,31 @@ class ScratchDirectory:
     def create(self) -> str:
         """Return a new, empty directory. Raises `OSError`."""
         self._directory.uses_scratch_dir = True
+        while self._left_by_1_0:  # only now is it known that this state machine writes such directories
+            shutil.rmtree(self._left_by_1_0.pop(), ignore_errors=True)
         path = os.path.join(self._path, str(next(self._numbers)))
-        os.makedirs(path, mode=0o700)
+        os.makedirs(path, mode=PRIVATE_DIRECTORY)
         return path
 
 
+def _numbered_directories(parent: str) -> list[str]:
+    """Return the directories that look like those of release 1.0: private, and numbered from 1 without a gap.
+
+    That release deleted all of `parent` at its start, so it has not run since a node's own directory was created.
+    """
+    return list(takewhile(_is_private_directory, (os.path.join(parent, str(number)) for number in count(1))))
+
+
+def _is_private_directory(path: str) -> bool:
+    try:
+        mode = os.lstat(path).st_mode
+    except OSError:
+        return False
+    return stat.S_ISDIR(mode) and mode & 0o777 == PRIVATE_DIRECTORY
+
+
 def _empty(path: str) -> None:
-    """Delete what is in a directory. The directory itself may be a mount point, or a link to a larger disk."""
-    if not os.path.exists(path):
-        return
+    """Delete what is in a directory."""
     with os.scandir(path) as entries:
         for entry in entries:
             if entry.is_dir(follow_symlinks=False):

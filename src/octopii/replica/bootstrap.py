@@ -28,6 +28,7 @@ from xxhash import xxh3_64_digest
 
 from octopii.config import Config
 from octopii.errors import ConfigError, LogFull, NoCluster, RefusedError, RemovedNode, WipedNode, WrongCluster
+from octopii.paths import is_empty_directory
 from octopii.raft import (
     ChangeOperation,
     ConfState,
@@ -91,7 +92,7 @@ def bootstrap_from_file(
         saved, start = read_header(file)
         backup_hash = xxh3_64_digest(encode_manifest(saved))
         cluster_id = cluster_id[: -len(backup_hash)] + backup_hash
-        if vfs.exists(directory) and vfs.list_directory(directory):
+        if vfs.exists(directory) and not is_empty_directory(vfs.list_directory(directory)):
             found = read_identity(directory, vfs=vfs)
             if found is not None and found.cluster_id.endswith(backup_hash):
                 return saved

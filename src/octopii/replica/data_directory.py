@@ -1,5 +1,6 @@
 """Opens a node's data directory: one Walrus log with several topics, snapshot files, and the reserve file."""
 
+import contextlib
 from typing import Final
 
 from octopii.config import Config
@@ -18,6 +19,9 @@ from octopii.walrus.filesystem import FileSystem
 TOPIC_PREFIX = "group-1"
 """Begins the names of all topics. The number is that of the Raft group; there is only one today."""
 
+_RESERVE_PROBE_BYTES = 128 << 10
+"""Bytes that are read to recognise the reserve. Even the image of a disk has data by then."""
+
 LOG_BLOCK_BYTES = 256 << 10
 LOG_SEGMENT_BLOCKS = 256
 """Geometry of a node's log: blocks of 256 KiB, segments of up to 64 MiB. An existing log keeps its own.
@@ -33,6 +37,15 @@ A follower has to accept every entry that its leader accepted, and the leader's 
 """
 
 
+def _is_reserve(vfs: FileSystem, path: str) -> bool:
+    """Whether a file is a node's reserve, which has only zeros, and not a user's file with the same name."""
+    try:
+        with contextlib.closing(vfs.open(path, writable=False)) as file:
+            return not file.read_at(_RESERVE_PROBE_BYTES, 0).strip(b"\0")
+    except (IsADirectoryError, PermissionError):
+        return False
+
+
 class DiskSpace:
     """Watches the free disk space, and keeps the reserve: a file that is deleted when the volume is full."""
 
@@ -41,6 +54,8 @@ class DiskSpace:
         self._vfs = vfs
         self._directory = directory
         self._path = f"{directory}/reserve"
+        if vfs.exists(self._path) and not _is_reserve(vfs, self._path):
+            self._path = f"{directory}/octopii-reserve"
         self.free_bytes: int = vfs.free_bytes(directory)
         self._was_low = False
         self._allocate_reserve()

@@ -43,9 +43,11 @@ MAX_PAYLOAD_BYTES = (1 << 63) - 1
 COPY_BYTES = 1 << 20
 """Bytes read at a time to verify a payload."""
 
-_PAYLOAD_PREFIX = "snapshot-"
 _INCOMING_PREFIX = "incoming-"
-_PAYLOAD_NAME = re.compile(r"(snapshot-[0-9]{20}-[0-9]{10,})-[0-9a-f]{16}")
+_NAME_PREFIX = "snapshot-[0-9]{20}-[0-9]{10,}"
+_PAYLOAD_NAME = re.compile(rf"({_NAME_PREFIX})-[0-9a-f]{{16}}")
+_OWN_NAME = re.compile(rf"({_INCOMING_PREFIX})?{_PAYLOAD_NAME.pattern}|{_NAME_PREFIX}\.writing")
+"""The names of all files that this module writes. Any other file is a user's, such as "snapshot-monday.backup"."""
 
 _encode_manifest = msgspec.msgpack.Encoder().encode
 _manifest_decoder = msgspec.msgpack.Decoder(SnapshotManifest)
@@ -160,7 +162,7 @@ class SnapshotStore:
         """
         known = self.newest.file_name if self.newest else ""
         names = self._vfs.list_directory(self._directory)
-        self._remove([name for name in names if name.startswith((_PAYLOAD_PREFIX, _INCOMING_PREFIX)) and name != known])
+        self._remove([name for name in names if _OWN_NAME.fullmatch(name) and name != known])
 
     def _remove(self, names: list[str]) -> None:
         for name in names:

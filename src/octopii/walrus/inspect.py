@@ -18,6 +18,7 @@ import msgspec
 from xxhash import xxh3_64_digest
 
 from octopii.errors import CorruptLogError, LogInUse, OffsetTrimmedError, UnknownFormatError, WalrusError
+from octopii.paths import resolve_path
 from octopii.walrus import recovery, segments
 from octopii.walrus.catalog import check_name
 from octopii.walrus.filesystem import FileSystem, RealFileSystem
@@ -272,7 +273,7 @@ class ReadOnlyLog:
     """
 
     def __init__(self, path: str, *, vfs: FileSystem | None = None) -> None:
-        self.path = path
+        self.path: str = resolve_path(path)
         self._vfs = vfs if vfs is not None else RealFileSystem()
         self._loaded, self._reader = self._load()
 

@@ -37,6 +37,7 @@ from octopii.errors import (
     OpenedBeforeFork,
 )
 from octopii.fork import leave_at_fork
+from octopii.paths import resolve_path
 from octopii.walrus import inspect, recovery, segments
 from octopii.walrus.calls import ExclusiveCalls, exclusive
 from octopii.walrus.catalog import Catalog, Consistency, Cursors, StrictlyAtOnce, check_name
@@ -97,7 +98,7 @@ class Log(ExclusiveCalls):
         )
         super().__init__(max_direct_bytes=min(max_entry_bytes, MAPPED_BYTES))
         self._vfs = vfs if vfs is not None else RealFileSystem()
-        self.path: str = self._vfs.absolute_path(os.fspath(path))
+        self.path: str = self._vfs.absolute_path(resolve_path(path))
         self.max_entry_bytes = max_entry_bytes
         self.corruption: tuple[inspect.Corruption, ...] = ()
         self.closed: OctopiiError | None = None  # what every call raises once the log is closed

@@ -238,7 +238,8 @@ def segment_name(number: int) -> str:
 
 def is_segment_name(name: str) -> bool:
     """Return whether a file with this name is a segment."""
-    return name.startswith("segment-") and name.endswith(".wal")
+    number = name.removeprefix("segment-").removesuffix(".wal")
+    return number.isdecimal() and name == segment_name(int(number))
 
 
 class SegmentStore:
