@@ -1,0 +1,82 @@
+"""`Codec`, the MessagePack encoding of one declared type, for state, arguments and results."""
+
+from collections.abc import Callable
+from functools import cached_property
+from typing import Any, Final
+
+import msgspec
+from msgspec.inspect import CustomType
+
+from octopii.typed.factories import default_factory
+from octopii.typed.hints import type_nodes
+from octopii.typed.pydantic_models import is_model
+from octopii.typed.stored_types import COLLECTIONS, StoredType, Translator, enc_hook, encode
+
+__all__ = ["Codec", "Decode", "default_factory", "enc_hook", "loading"]
+
+Decode = Callable[[bytes | msgspec.Raw], Any]
+
+
+class Codec:
+    """The encoding of one type. Where msgspec needs no help, `encode` and `decode` are its own functions."""
+
+    def __init__(self, hint: Any, complaint: str) -> None:
+        """Raises `TypeError`, which begins with `complaint`, for a type that cannot be encoded."""
+        self.hint: Final = hint
+        translator = Translator(sorts_sets=True)
+        try:
+            stored = translator.translate(hint)
+            info = msgspec.inspect.type_info(stored.hint)
+        except TypeError as error:
+            raise TypeError(f"{complaint}: {error}") from None
+        for node in type_nodes(info):
+            if isinstance(node, CustomType):
+                raise TypeError(
+                    f"{complaint}: {node.cls.__name__} is not supported by MessagePack; "
+                    "use a dataclass, or built-in types"
+                )
+        self.stored: Final = stored
+        self.types: Final[list[Any]] = _declared_nodes(info, translator.stand_ins)
+        """msgspec's descriptions of the type and of all within it. What msgspec does not know is a `CustomType`."""
+        self.types.extend(CustomType(cls) for cls in translator.classes(hint) if cls in COLLECTIONS)
+        dump = stored.dump
+        self.encode: Final[Callable[[Any], bytes]] = encode if dump is None else lambda value: encode(dump(value))
+        """Encodes a value, with dicts in their order. It may raise `TypeError`, but only `decode` checks the type."""
+        self.decode: Final = _decoder(stored)
+        """Returns a value of the declared type, with sorted sets. It raises `msgspec.DecodeError`."""
+
+    @cached_property
+    def decode_unsorted(self) -> Decode:
+        """Like `decode`, but with built-in sets, as under cluster version 1."""
+        return _decoder(Translator(sorts_sets=False).translate(self.hint))
+
+
+def _declared_nodes(info: Any, stand_ins: dict[Any, Any]) -> list[Any]:
+    """Return the nodes of a stored type, with the declared classes in place of their stand-ins."""
+
+    def is_model_node(node: Any) -> bool:
+        return is_model(getattr(node, "cls", None))
+
+    for node in type_nodes(info):
+        if hasattr(node, "cls"):
+            node.cls = stand_ins.get(node.cls, node.cls)
+    return [CustomType(node.cls) if is_model_node(node) else node for node in type_nodes(info, skip=is_model_node)]
+
+
+def _decoder(stored: StoredType) -> Decode:
+    return loading(msgspec.msgpack.Decoder(stored.hint).decode, stored.load)
+
+
+def loading(decode: Decode, load: Callable[[Any], Any] | None) -> Decode:
+    """Return a function that decodes and then loads. It raises `msgspec.DecodeError` for what `load` rejects."""
+    if load is None:
+        return decode
+
+    def decode_and_load(data: bytes | msgspec.Raw) -> Any:
+        stored = decode(data)
+        try:
+            return load(stored)
+        except (TypeError, ValueError, OverflowError) as error:
+            raise msgspec.ValidationError(str(error)) from error
+
+    return decode_and_load

@@ -1,0 +1,155 @@
+"""Classes with typed fields: structs, dataclasses, attrs classes, named tuples and typed dicts.
+
+If msgspec cannot decode a field by itself, it decodes a *stand-in*: a class with the same encoding, whose fields have
+types that it knows. A field that the data lacks is `UNSET` there.
+"""
+
+import collections
+import dataclasses
+import typing
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from enum import Enum
+from typing import Any, NotRequired, Required
+
+import msgspec
+from msgspec import UNSET
+
+from octopii.typed.hints import class_hints
+
+# ruff: noqa: D102
+
+
+class Record(ABC):
+    """How the instances of one class are taken apart and put together. `hints` has the types of its fields."""
+
+    def __init__(self, cls: Any, hints: dict[str, Any]) -> None:
+        self.cls = cls
+        self.hints = hints
+
+    @abstractmethod
+    def define_stand_in(self) -> Any:
+        """Return a new stand-in class. Its fields get their types later, because these may refer to it."""
+
+    def read(self, value: Any) -> dict[str, Any] | None:
+        """Return the fields of an instance, or None for a value of another class."""
+        return self.read_stand_in(value) if isinstance(value, self.cls) else None
+
+    def read_stand_in(self, value: Any) -> dict[str, Any]:
+        """Return the fields that a stand-in has."""
+        return {name: field for name in self.hints if (field := getattr(value, name, UNSET)) is not UNSET}
+
+    def build(self, fields: dict[str, Any]) -> Any:
+        """Return an instance, with defaults for missing fields."""
+        return self.cls(**fields)
+
+    def replace(self, value: Any, name: str, field: Any) -> Any:
+        """Return an instance that `build` has just made, with one field replaced."""
+        object.__setattr__(value, name, field)
+        return value
+
+
+class _Struct(Record):
+    def define_stand_in(self) -> Any:
+        fields, config = msgspec.structs.fields(self.cls), self.cls.__struct_config__
+        return msgspec.defstruct(
+            self.cls.__name__,
+            [(one.name, Any, msgspec.NODEFAULT if one.required else UNSET) for one in fields],
+            rename={one.name: one.encode_name for one in fields},
+            kw_only=True,
+            eq=False,
+            **{name: getattr(config, name) for name in ("tag", "tag_field", "array_like", "forbid_unknown_fields")},
+        )
+
+    def replace(self, value: Any, name: str, field: Any) -> Any:
+        msgspec.structs.force_setattr(value, name, field)
+        return value
+
+
+class Dataclass(Record):
+    """A dataclass. `defaults` has a factory for each optional field. As in msgspec, `__init__` does not run."""
+
+    def __init__(self, cls: Any, hints: dict[str, Any], defaults: dict[str, Callable[[], Any]]) -> None:
+        super().__init__(cls, hints)
+        self.defaults = defaults
+
+    def define_stand_in(self) -> Any:
+        fields: list[Any] = [(name, Any, UNSET) if name in self.defaults else (name, Any) for name in self.hints]
+        return dataclasses.make_dataclass(self.cls.__name__, fields, kw_only=True, eq=False, repr=False)
+
+    def build(self, fields: dict[str, Any]) -> Any:
+        value = object.__new__(self.cls)
+        for name in self.hints:
+            object.__setattr__(value, name, fields[name] if name in fields else self.defaults[name]())
+        self._finish(value)
+        return value
+
+    def _finish(self, value: Any) -> None:
+        if hasattr(self.cls, "__post_init__"):
+            value.__post_init__()
+
+
+class _Attrs(Dataclass):
+    def _finish(self, value: Any) -> None:
+        for field in self.cls.__attrs_attrs__:
+            if field.validator is not None:
+                field.validator(value, field, getattr(value, field.name))
+        if hasattr(self.cls, "__attrs_post_init__"):
+            value.__attrs_post_init__()
+
+
+class _NamedTuple(Record):
+    def define_stand_in(self) -> Any:
+        return collections.namedtuple(self.cls.__name__, self.hints, defaults=[UNSET] * len(self.cls._field_defaults))
+
+    def replace(self, value: Any, name: str, field: Any) -> Any:
+        return value._replace(**{name: field})
+
+
+class _TypedDict(Record):
+    def define_stand_in(self) -> Any:
+        fields = {name: Any if self._is_required(name) else NotRequired[Any] for name in self.hints}
+        return typing.TypedDict(self.cls.__name__, fields)  # type: ignore[operator]
+
+    def _is_required(self, name: str) -> bool:
+        wrapper: Any = typing.get_origin(self.hints[name])  # `__required_keys__` overlooks it in a string annotation
+        return wrapper is Required or (wrapper is not NotRequired and name in self.cls.__required_keys__)
+
+    def read(self, value: Any) -> dict[str, Any] | None:
+        return self.read_stand_in(value) if isinstance(value, dict) else None
+
+    def read_stand_in(self, value: Any) -> dict[str, Any]:
+        return dict(dict.items(value))
+
+
+def record_from_class(cls: Any, arguments: tuple[Any, ...] = ()) -> Record | None:
+    """Describe a class, with `arguments` for its type variables. Returns None if it has no typed fields."""
+    if not isinstance(cls, type) or issubclass(cls, Enum):
+        return None
+
+    def hints(names: Any) -> dict[str, Any]:
+        found = class_hints(cls, arguments)
+        if any(isinstance(hint, dataclasses.InitVar) for hint in found.values()):
+            raise TypeError(f"{cls.__name__} has an InitVar, which is not stored; make it a field")
+        return {name: found.get(name, Any) for name in names}
+
+    if issubclass(cls, msgspec.Struct):
+        return _Struct(cls, hints(cls.__struct_fields__))
+    if issubclass(cls, dict) and hasattr(cls, "__total__"):
+        return _TypedDict(cls, class_hints(cls, arguments))
+    if issubclass(cls, tuple) and hasattr(cls, "_fields"):
+        return _NamedTuple(cls, hints(cls._fields))
+    if dataclasses.is_dataclass(cls):
+        fields, missing = dataclasses.fields(cls), dataclasses.MISSING
+        defaults: dict[str, Any] = {one.name: _constant(one.default) for one in fields if one.default is not missing}
+        defaults |= {one.name: one.default_factory for one in fields if one.default_factory is not missing}
+        return Dataclass(cls, hints(one.name for one in fields), defaults)
+    if hasattr(cls, "__attrs_attrs__"):
+        optional = [one for one in cls.__attrs_attrs__ if repr(one.default) != "NOTHING"]
+        defaults = {one.name: getattr(one.default, "factory", _constant(one.default)) for one in optional}
+        return _Attrs(cls, hints(one.name for one in cls.__attrs_attrs__), defaults)
+    return None
+
+
+def _constant(value: Any) -> Callable[[], Any]:
+    return lambda: value

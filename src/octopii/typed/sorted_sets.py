@@ -1,0 +1,134 @@
+"""Sets that iterate in the same order in every process.
+
+The order of a built-in set depends on its history and, for text, on the process. These sets yield integers, text or
+bytes in ascending order, and all other items in the order of their MessagePack encoding.
+"""
+
+import copy
+import dataclasses
+import functools
+from collections.abc import Callable, Iterable, Iterator
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from typing import Any, Final
+from uuid import UUID
+
+import msgspec
+
+SCALARS: Final = frozenset({int, str, bytes, float, bool, type(None), UUID, Decimal, datetime, date, time, timedelta})
+"""Types whose values contain no other values."""
+
+_encode = msgspec.msgpack.Encoder().encode
+
+
+def sort_key(items: Iterable[Any]) -> Callable[[Any], bytes] | None:
+    """Return the `key` with which `sorted` gives the order of a set of these items."""
+    kinds = set(map(type, _unsorted(items)))
+    if len(kinds) == 1 and kinds <= {int, str, bytes}:
+        return None
+    return _encode if all(kind in SCALARS or issubclass(kind, Enum) for kind in kinds) else _encode_item
+
+
+def _unsorted(items: Iterable[Any]) -> Iterator[Any]:
+    if isinstance(items, set):
+        return set.__iter__(items)
+    return frozenset.__iter__(items) if isinstance(items, frozenset) else iter(items)
+
+
+def _sorted(items: Iterable[Any]) -> list[Any]:
+    return sorted(_unsorted(items), key=sort_key(items))
+
+
+def _encode_item(item: Any) -> bytes:
+    return _encode(_with_sorted_sets(item))
+
+
+def _with_sorted_sets(item: Any) -> Any:
+    if type(item) in SCALARS:
+        return item
+    if isinstance(item, set | frozenset):
+        item = _sorted(item)
+    if isinstance(item, tuple | list):
+        return item if SCALARS.issuperset(map(type, item)) else [*map(_with_sorted_sets, item)]
+    return map_fields(_with_sorted_sets, item)
+
+
+def map_fields(function: Callable[[Any], Any], value: Any) -> Any:
+    """Return what is encoded like `value` with `function` applied to its fields. A value without fields stays."""
+    if isinstance(value, msgspec.Struct):
+        value = copy.copy(value)
+        for name in value.__struct_fields__:
+            msgspec.structs.force_setattr(value, name, function(getattr(value, name)))
+        return value
+    names = _field_names(value.__class__)
+    if names is None:
+        return value
+    unset = msgspec.UNSET
+    return {name: function(field) for name in names if (field := getattr(value, name, unset)) is not unset}
+
+
+@functools.lru_cache
+def _field_names(cls: Any) -> list[str] | None:
+    if issubclass(cls, Enum):
+        return None
+    if dataclasses.is_dataclass(cls):
+        return [field.name for field in dataclasses.fields(cls)]
+    if hasattr(cls, "__attrs_attrs__"):
+        return [field.name for field in cls.__attrs_attrs__ if not field.name.startswith("_")]  # as msgspec does
+    return list(cls.model_fields) if hasattr(cls, "__pydantic_validator__") else None
+
+
+class SortedSet(set[Any]):
+    """A set that iterates in sorted order. So do the sets that are made from it."""
+
+    __slots__ = ()
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(_sorted(self))
+
+    def __reduce__(self) -> Any:
+        return SortedSet, (list(self),)
+
+    def __repr__(self) -> str:
+        return f"{{{', '.join(map(repr, self))}}}" if self else "set()"
+
+    def pop(self) -> Any:
+        """Remove and return the first item."""
+        if not self:
+            raise KeyError("pop from an empty set")
+        item = min(set.__iter__(self), key=sort_key(self))
+        self.remove(item)
+        return item
+
+
+class SortedFrozenSet(frozenset[Any]):
+    """A frozenset that iterates in sorted order. So do the sets that are made from it."""
+
+    __slots__ = ()
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(_sorted(self))
+
+    def __reduce__(self) -> Any:
+        return SortedFrozenSet, (list(self),)
+
+    def __repr__(self) -> str:
+        return f"frozenset({{{', '.join(map(repr, self))}}})" if self else "frozenset()"
+
+
+def _derived(method: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(method)
+    def derived(self: Any, *others: Any) -> Any:
+        made = method(self, *others)
+        if made is NotImplemented:
+            return made
+        return SortedSet(made) if isinstance(made, set) else SortedFrozenSet(made)
+
+    return derived
+
+
+for _name in ("__and__", "__or__", "__sub__", "__xor__", "__rand__", "__ror__", "__rsub__", "__rxor__", "copy",
+              "union", "intersection", "difference", "symmetric_difference"):  # fmt: skip
+    setattr(SortedSet, _name, _derived(getattr(set, _name)))
+    setattr(SortedFrozenSet, _name, _derived(getattr(frozenset, _name)))
