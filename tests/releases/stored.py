@@ -1,0 +1,62 @@
+"""Unpacks the data that releases have written, and runs nodes on it."""
+
+import contextlib
+import json
+import os
+import tarfile
+import time
+from pathlib import Path
+from unittest import mock
+
+from octopii import Config
+from octopii.replica.bootstrap import bootstrap_from_file
+from octopii.replica.peers import Peers
+from octopii.testing.cluster import LocalCluster
+from octopii.walrus.filesystem import RealFileSystem
+
+DATA = Path(__file__).with_name("data")
+
+
+def unpack(release, name, ending, directory):
+    """Unpack an archive, and return the values that its release has read from it."""
+    with tarfile.open(DATA / release / f"{name}-{ending}.tar.xz") as archive:
+        archive.extractall(directory, filter="data")
+    text = (DATA / release / f"{name}-{ending}.json").read_text(encoding="utf-8")
+    return json.loads(text.replace(r"\"taken\"", r"\"claimed\""))  # deferred work has this word since 1.0
+
+
+def wait_until(condition):
+    """Return when a condition holds."""
+    deadline = time.monotonic() + 30
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.01)
+
+
+@contextlib.contextmanager
+def running(create, directory, *, nodes=3):
+    """Run the members in a directory on new ports. The stored ports may be another program's now, and are left out."""
+    cluster = LocalCluster(create, directory=directory, nodes=nodes, digest_interval=0.1)
+    own, known = set(cluster.addresses.values()), Peers.addresses
+    with mock.patch.object(Peers, "addresses", lambda *peer: [each for each in known(*peer) if each in own]), cluster:
+        members = cluster.nodes.values()
+        wait_until(
+            lambda: all({each["address"] for each in node.status["members"].values()} == own for node in members)
+        )
+        yield cluster
+
+
+def assert_agreement(cluster):
+    """Wait until every member has compared its digest of the present state, and check that none differs."""
+    index = cluster.leader.compact()
+    for node in cluster.nodes.values():
+        wait_until(
+            lambda node=node: node.status["digest"]["agreed_index"] >= index or node.status["digest"]["diverged"]
+        )
+    assert not any(node.status["digest"]["diverged"] for node in cluster.nodes.values())
+
+
+def restore(backup, directory):
+    """Fill the data directory of a single node from a backup."""
+    config = Config(data_dir=directory / "node-1", is_initial_leader=True)
+    bootstrap_from_file(config, str(backup), vfs=RealFileSystem(), storage_id=os.urandom(16), cluster_id=os.urandom(16))
