@@ -306,7 +306,7 @@ def admin(parts: Parts) -> Admin:
     leader_requests = LeaderRequests(
         parts.node, parts.peers, SnapshotSender(parts.node, count(1)), parts.health, transfer, parts.proposals
     )
-    return Admin(parts.node, iter(range(100)), leader_requests, parts.proposals, take_snapshot=lambda _: None)
+    return Admin(parts.node, iter(range(100)), leader_requests, parts.proposals)
 
 
 def test_a_follower_forwards_what_only_the_leader_can_do() -> None:

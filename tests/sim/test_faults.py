@@ -6,6 +6,7 @@ import msgspec
 import pytest
 
 from octopii.machines import KvStateMachine
+from octopii.replica.snapshot_requests import SnapshotRequests
 from octopii.sim import Simulation, SimulationFailed
 from octopii.sim.cluster import Cluster
 from octopii.sim.faults import KINDS
@@ -125,3 +126,12 @@ def test_a_leader_that_believes_its_wall_clock_is_found(mutant: Mutant) -> None:
     with planted(mutant), pytest.raises(SimulationFailed) as failure:
         run.run()
     assert failure.value.rule == "clock"
+
+
+def test_a_backup_that_lacks_committed_entries_is_found(monkeypatch) -> None:
+    """Here, nodes discard the read index."""
+    correct = SnapshotRequests.on_read_index
+    monkeypatch.setattr(SnapshotRequests, "on_read_index", lambda self, context, _index: correct(self, context, 0))
+    with pytest.raises(SimulationFailed) as failure:
+        [Simulation(seed=seed, profile="backups", members=3, seconds=3.0).run() for seed in range(20)]
+    assert failure.value.rule == "complete backups"

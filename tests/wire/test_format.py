@@ -23,7 +23,7 @@ from octopii.wire.frames import (
 )
 from octopii.wire.handshake import MAX_REFUSAL_CHARACTERS, RefusalKind
 from octopii.wire.peers import MAX_MESSAGES_PER_FRAME
-from octopii.wire.requests import FailureKind, PeerMessage, Reply, Request
+from octopii.wire.requests import Consistency, FailureKind, ForceSnapshot, PeerMessage, Reply, Request, decode_request
 from tests.wire.samples import DECODERS
 
 HERE = Path(__file__).parent
@@ -112,3 +112,8 @@ def test_the_page_states_the_limits() -> None:
         MAX_REFUSAL_CHARACTERS,
     ):
         assert f"{number:,} " in limits
+
+
+def test_a_client_of_1_0_asks_for_a_complete_snapshot() -> None:
+    """Its request ends before the consistency."""
+    assert decode_request(bytes.fromhex("930a0a00")) == ForceSnapshot(10, 0, Consistency.LINEARIZABLE)

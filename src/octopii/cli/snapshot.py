@@ -1,6 +1,5 @@
 """`octopii snapshot`: takes snapshots, and saves them as files for a new cluster, if necessary from a stopped node."""
 
-import contextlib
 import sys
 import tempfile
 import time
@@ -9,6 +8,7 @@ from typing import Annotated, Final
 
 import typer
 
+from octopii.cli.backup import download_snapshot, new_file, take_snapshot
 from octopii.cli.common import (
     DEFAULT_MACHINE,
     Cluster,
@@ -21,12 +21,9 @@ from octopii.cli.common import (
 )
 from octopii.cli.exit_codes import EXIT_FAILED, EXIT_USAGE
 from octopii.cli.status import STATUS_TIMEOUT, ClusterReader
-from octopii.client.client import BlockingClient
-from octopii.errors import CallTimeout, CorruptLogError, NotApplied
+from octopii.errors import OctopiiError
 from octopii.replica.applier import Applier
 from octopii.replica.export import Export, export_backup
-from octopii.replica.snapshot_transfer import encode_header
-from octopii.replica.snapshots import PayloadWriter, decode_manifest
 from octopii.replica.state_machine_info import describe_state_machine
 from octopii.walrus.filesystem import RealFileSystem
 
@@ -37,8 +34,6 @@ snapshot: Final = typer.Typer(
 SNAPSHOT_TIMEOUT = 60.0
 """Default timeout of taking a snapshot, or of fetching one part of it, in seconds."""
 
-_ATTEMPTS = 3
-_LOOK_AGAIN_SECONDS = 0.1
 _files = RealFileSystem()
 
 
@@ -58,7 +53,7 @@ def snapshot_create(
     with cluster.connect() as client:
         acknowledged = client.read_index()  # after this call, the client is connected to the leader
         if not every_node:
-            index = client.force_snapshot()
+            index = take_snapshot(client, acknowledged, cluster.timeout)
             if as_json:
                 print_json({"index": index})
             else:
@@ -68,21 +63,11 @@ def snapshot_create(
             nodes = reader.read()
         for node in nodes:
             with cluster.connect_to(node["address"]) as one:
-                index = _snapshot_after(one, acknowledged, cluster.timeout)
+                index = take_snapshot(one, acknowledged, cluster.timeout)
             if as_json:
                 print_json({"id": node.get("id"), "index": index})
             else:
                 print(f"node {node.get('id', '?')}: snapshot at entry {index}", flush=True)
-
-
-def _snapshot_after(client: BlockingClient, index: int, timeout: float) -> int:
-    """Take a snapshot on a node once it has applied entry `index`; raises `CallTimeout`."""
-    deadline = time.monotonic() + timeout
-    while client.node_status()["applied_index"] < index:
-        if time.monotonic() > deadline:
-            raise CallTimeout(f"the node has not applied entry {index} within {timeout:g} s")
-        time.sleep(_LOOK_AGAIN_SECONDS)
-    return client.force_snapshot()
 
 
 @snapshot.command("save")
@@ -101,20 +86,15 @@ def snapshot_save(
       octopii snapshot save backup.snapshot
       octopii serve --initial-leader --restore backup.snapshot --data-dir new
     """
-    partial = file.with_name(f"{file.name}.partial")
-    if file.exists():
-        fail(f"{file} already exists; choose another name", EXIT_USAGE)
     with cluster.connect() as client:
         try:
-            index, size = _save_with_retries(client, partial)
-            _files.rename(str(partial), str(file))
-            _files.sync_directory(str(file.parent))
+            with new_file(file) as saved:
+                index = download_snapshot(client, saved, cluster.timeout, with_header=True).index
+                size = saved.size()
         except OSError as error:
-            if isinstance(error, TimeoutError):
+            if isinstance(error, OctopiiError):
                 raise
-            fail(f"cannot write {file}: {error}", EXIT_FAILED)
-        finally:
-            partial.unlink(missing_ok=True)
+            fail(f"cannot write {file}: {error.strerror}", EXIT_FAILED)
     if as_json:
         print_json({"file": str(file), "bytes": size, "index": index})
     else:
@@ -169,33 +149,3 @@ def _warn_of_corruption(done: Export) -> None:
         if done.intact_after:
             text += f"; {done.intact_after:,} intact entries after them are missing, too: see octopii wal dump --help"
         print(f"warning: {text}", file=sys.stderr)
-
-
-def _save_with_retries(client: BlockingClient, path: Path) -> tuple[int, int]:
-    """Take and fetch a snapshot; start again if leadership moves to a node that does not have this snapshot."""
-    for attempt in range(_ATTEMPTS):
-        client.read_index()
-        index = client.force_snapshot()
-        try:
-            return _save(client, index, path)
-        except NotApplied:
-            if attempt == _ATTEMPTS - 1:
-                raise
-    raise AssertionError("unreachable")
-
-
-def _save(client: BlockingClient, index: int, path: Path) -> tuple[int, int]:
-    """Fetch a snapshot into a file and sync it; returns its log index and the size of the file."""
-    part = client.fetch_snapshot(index=index)
-    index, size, manifest, header = part.index, part.size, decode_manifest(part.manifest), encode_header(part.manifest)
-    with contextlib.closing(_files.open(str(path), create=True)) as file:
-        file.write_at(header, 0)
-        payload = PayloadWriter(file, start=len(header))
-        payload.write(part.data)
-        while payload.size < size and part.data:
-            part = client.fetch_snapshot(index=index, position=payload.size)
-            payload.write(part.data)
-        file.datasync()
-    if (payload.size, payload.checksum) != (manifest.size, manifest.checksum):
-        raise CorruptLogError("the received snapshot does not match its checksum: try another node", path=str(path))
-    return index, len(header) + payload.size

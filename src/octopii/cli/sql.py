@@ -14,12 +14,11 @@ from typing import TYPE_CHECKING, Annotated, Any, TextIO
 import typer
 from rich.table import Table
 
+from octopii.cli.backup import download_snapshot, new_file
 from octopii.cli.common import Cluster, JsonOption, cluster_command, fail, table_console
-from octopii.cli.exit_codes import EXIT_REJECTED, exit_code_for
+from octopii.cli.exit_codes import EXIT_FAILED, EXIT_REJECTED, exit_code_for
 from octopii.client.client import BlockingClient
 from octopii.errors import ConfigError, OctopiiError
-from octopii.replica.snapshots import decode_manifest
-from octopii.walrus.filesystem import PRIVATE_FILE
 
 if TYPE_CHECKING:
     from octopii.sql import Connection, Cursor
@@ -41,6 +40,7 @@ HELP = """\
 .tables           print the names of tables and views
 Everything else is SQL and ends with a semicolon. Without BEGIN, each statement is committed at once."""
 
+_SQLITE_MAGIC = b"SQLite format 3\0"
 _SCHEMA = """SELECT sql || ';' FROM sqlite_schema WHERE sql NOT NULL AND name NOT LIKE 'sqlite_%'
     AND (?1 IS NULL OR tbl_name = ?1 COLLATE NOCASE) ORDER BY rowid"""
 _TABLES = "SELECT name FROM sqlite_schema WHERE type IN ('table', 'view') AND name NOT LIKE 'sqlite_%' ORDER BY name"
@@ -74,7 +74,7 @@ def sql(
     is_terminal = sys.stdin.isatty() and statements is None
     mode = "json" if as_json else "csv" if as_csv else "table" if sys.stdout.isatty() else "list"
     with cluster.connect() as client, contextlib.closing(connect(client, autocommit=True)) as db:
-        shell = Shell(client, db, mode)
+        shell = Shell(client, db, mode, cluster.timeout)
         try:
             if is_terminal:
                 shell.interact()
@@ -82,15 +82,20 @@ def sql(
                 shell.run_lines(iter([statements]) if statements is not None else sys.stdin)
         except Error as error:
             fail(str(error), EXIT_REJECTED if error.__cause__ is None else exit_code_for(error.__cause__))
+        except OSError as error:
+            if isinstance(error, OctopiiError | BrokenPipeError):
+                raise
+            fail(str(error), EXIT_FAILED)
 
 
 class Shell:
     """Runs statements and dot commands, and prints their rows."""
 
-    def __init__(self, client: BlockingClient, db: "Connection", mode: str) -> None:
+    def __init__(self, client: BlockingClient, db: "Connection", mode: str, timeout: float = SQL_TIMEOUT) -> None:
         self._client = client
         self._db = db
         self._mode = mode
+        self._timeout = timeout
 
     def interact(self) -> None:
         """Read from the terminal until the end. Errors are printed."""
@@ -159,7 +164,7 @@ class Shell:
             with open(argument, encoding="utf-8") as file:
                 self.run_lines(file)
         elif name == ".backup" and argument:
-            save_database(self._client, Path(argument))
+            save_database(self._client, Path(argument), self._timeout)
         elif name == ".dump":
             self._dump(argument)
         else:
@@ -173,7 +178,7 @@ class Shell:
 
         with tempfile.TemporaryDirectory() as directory:
             path = Path(directory, "copy.db")
-            save_database(self._client, path)
+            save_database(self._client, path, self._timeout)
             copy = apsw.Connection(str(path))
             SqliteShell(stdout=sys.stdout, db=copy).process_command(  # type: ignore[no-untyped-call]
                 f".dump {table}".rstrip()
@@ -230,23 +235,9 @@ def _history() -> Iterator[None]:
             readline.write_history_file(path)
 
 
-def save_database(client: BlockingClient, path: Path) -> None:
+def save_database(client: BlockingClient, path: Path, timeout: float = SQL_TIMEOUT) -> None:
     """Save the present database as an SQLite file. Raises `ConfigError` if the file exists, and `OSError`."""
-    if path.exists():
-        raise ConfigError(f"{path} already exists; choose another name")
-    client.read_index()  # after this call, the client is connected to the leader
-    index = client.force_snapshot()
-    part = client.fetch_snapshot(index=index)
-    left = decode_manifest(part.manifest).state_size
-    partial = path.with_name(f"{path.name}.partial")
-    try:
-        with open(partial, "wb", opener=lambda name, flags: os.open(name, flags, PRIVATE_FILE)) as file:
-            while left > 0:
-                left -= file.write(part.data[:left])
-                if left > 0:
-                    part = client.fetch_snapshot(index=index, position=part.position + len(part.data))
-            file.flush()
-            os.fsync(file.fileno())
-        partial.rename(path)
-    finally:
-        partial.unlink(missing_ok=True)
+    with new_file(path) as file:
+        file.truncate(download_snapshot(client, file, timeout, with_header=False).state_size)
+        if file.read_at(len(_SQLITE_MAGIC), 0) not in (_SQLITE_MAGIC, b""):
+            raise ConfigError("the state of this cluster is not an SQLite database; save it with octopii snapshot save")

@@ -294,9 +294,16 @@ class AsyncOperations:
         """Whether a learner's log is recent enough that promoting it does not delay commits."""
         return await self._run(_progress(node_id, lambda reply: bool(_decode_status(reply)["caught_up"])), timeout)
 
-    async def force_snapshot(self, *, timeout: float | None = None) -> int:
-        """Take a snapshot on the node that gets the call; returns its log index once it is durable."""
-        return await self._run(_request(requests.ForceSnapshot(0), _index), timeout)
+    async def force_snapshot(
+        self, *, consistency: ConsistencyName = "linearizable", timeout: float | None = None
+    ) -> int:
+        """Take a snapshot on the node that gets the call; returns its log index once it is durable.
+
+        It has every command that was acknowledged before the call, so it raises `NoLeader` without a quorum. With
+        `consistency="stale"`, it needs no other node, and has what this one has applied.
+        """
+        request = requests.ForceSnapshot(0, consistency=query_kind(consistency))
+        return await self._run(_request(request, _index), timeout)
 
     async def fetch_snapshot(
         self, *, index: int = 0, position: int = 0, timeout: float | None = None

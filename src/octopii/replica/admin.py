@@ -45,7 +45,7 @@ MAX_FORWARDED_REQUESTS = 1024
 """Maximum forwarded requests without a reply."""
 
 MAX_WAITING_REQUESTS = 1024
-"""Maximum requests that wait for a snapshot, a membership change or a leader."""
+"""Maximum requests that wait for a membership change or a leader."""
 
 _LEADER_CHANGED = "leadership changed while the request was in flight"
 
@@ -62,7 +62,7 @@ LeaderRequest = (
 class ExpectedChange(msgspec.Struct, frozen=True):
     """What has to happen before a request gets its reply.
 
-    `kind` is "member" (`value` is a log index), "address" or "leader" (a node id), or "snapshot".
+    `kind` is "member" (`value` is a log index), or "address" or "leader" (a node id).
     """
 
     kind: str
@@ -76,7 +76,7 @@ class ExpectedChange(msgspec.Struct, frozen=True):
             return f"node {self.value} has not become leader yet"
         if self.kind == "address":
             return f"the new address of node {self.value} is not in use yet"
-        return "the snapshot is not complete yet" if self.kind == "snapshot" else "the members have not changed yet"
+        return "the members have not changed yet"
 
 
 class LeaderRequests:
@@ -304,22 +304,17 @@ class Admin:
         request_numbers: Iterator[int],
         leader_requests: LeaderRequests,
         proposals: ProposalQueue,
-        take_snapshot: Callable[[str], None],
     ) -> None:
         self._node = node
         self._request_numbers = request_numbers
         self._leader_requests = leader_requests
         self._proposals = proposals
-        self._take_snapshot = take_snapshot
         self._forwarded: dict[int, PendingForwardedRequest] = {}
         self._waiting: list[PendingChange] = []
 
     def handle_request(self, origin: Origin, request: requests.Request) -> None:
         """Serve or forward a request."""
-        if isinstance(request, requests.ForceSnapshot):
-            self._wait(origin, request, ExpectedChange("snapshot"))
-            self._take_snapshot("requested by a client")
-        elif isinstance(request, requests.Campaign):
+        if isinstance(request, requests.Campaign):
             if self._node.availability.exclusion is not None:
                 self._refuse(origin, request.request_id, self._node.availability.exclusion)
                 return
@@ -455,15 +450,6 @@ class Admin:
             if isinstance(each.request, requests.ChangeMembership) and each.request.changes == [removal]:
                 del self._forwarded[number]
                 self._finish([Waiter(each.origin, each.request.request_id)], index)
-
-    def on_snapshot(self, index: int, error: str) -> None:
-        """A snapshot at entry `index` is durable on this node, or could not be taken."""
-        waiters = self._take("snapshot")
-        if not error:
-            self._finish(waiters, index)
-            return
-        for waiter in waiters:
-            self._fail(waiter, FailureKind.NOT_APPLIED, error)
 
     def tick(self) -> None:
         """Fail the requests that have passed their deadline, and continue leadership transfers."""

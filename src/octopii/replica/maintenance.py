@@ -56,10 +56,18 @@ class Snapshotter:
         self._requested = reason
         self.tick()
 
+    @property
+    def can_begin(self) -> bool:
+        """Whether a snapshot could begin now."""
+        availability = self._node.availability
+        return self._began is None and not (
+            self._pipeline.is_restoring or availability.failure or availability.exclusion
+        )
+
     def tick(self) -> None:
         """Take a snapshot if one is due."""
-        config, pipeline, availability = self._node.config, self._pipeline, self._node.availability
-        if self._began is not None or pipeline.is_restoring or availability.failure or availability.exclusion:
+        config, pipeline = self._node.config, self._pipeline
+        if not self.can_begin:
             return
         newest = self._node.directory.snapshots.newest.index if self._node.directory.snapshots.newest is not None else 0
         entries = pipeline.applied_index - newest

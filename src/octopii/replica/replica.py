@@ -88,6 +88,7 @@ from octopii.replica.proposals import EntryProposer, ProposalQueue
 from octopii.replica.quarantine import Quarantine
 from octopii.replica.reads import QueryQueue
 from octopii.replica.replicated_clock import ReplicatedClock
+from octopii.replica.snapshot_requests import SnapshotRequests
 from octopii.replica.snapshot_transfer import SnapshotDownloads, SnapshotReceiver, SnapshotSender
 from octopii.replica.state_machine_info import command_guard
 from octopii.replica.status import StatusReporter
@@ -171,8 +172,9 @@ class Replica:
             self.divergence: Final = DivergenceDetector(node, on_diverged=self._halt)
             self.transfer: Final = LeadershipTransfer(node, self.health, writer, self.divergence.diverged)
             self.snapshotter: Final = Snapshotter(
-                node, self.pipeline, writer, lambda index, error: self.admin.on_snapshot(index, error)
+                node, self.pipeline, writer, lambda index, error: self.snapshot_requests.on_snapshot(index, error)
             )
+            self.snapshot_requests: Final = SnapshotRequests(node, self.pipeline, self.snapshotter, numbers)
             self.snapshot_sender: Final = SnapshotSender(node, numbers)
             self.downloads: Final = SnapshotDownloads(node)
             self.leader_maintenance: Final = LeaderMaintenance(node, self.snapshot_sender, clock, propose)
@@ -189,7 +191,7 @@ class Replica:
             sender, health = self.snapshot_sender, self.health
             leader_requests = LeaderRequests(node, self.peers, sender, health, self.transfer, self.proposals)
             self.leader_requests: Final = leader_requests
-            self.admin: Final = Admin(node, numbers, leader_requests, self.proposals, self.snapshotter.request)
+            self.admin: Final = Admin(node, numbers, leader_requests, self.proposals)
             self.catch_up: Final = CatchUp(node, self.pipeline)
             self.status: Final = StatusReporter(
                 node, self.peers, self.replicated_clock, writer, self.pipeline, self.snapshotter, self.bootstrap,
@@ -273,6 +275,8 @@ class Replica:
         if self.subscriptions.by_client:
             self.subscriptions.tick()
         self.snapshot_sender.tick()
+        if self.snapshot_requests.waiting:
+            self.snapshot_requests.tick()
         self.downloads.tick()
         self.admin.tick()
         self.upgrades.tick()
@@ -389,6 +393,8 @@ class Replica:
             self.queries.read_index(origin, request)
         elif isinstance(request, requests.StatusRequest):
             self.status.reply(origin, request)
+        elif isinstance(request, requests.ForceSnapshot):
+            self.snapshot_requests.handle_request(origin, request)
         elif isinstance(request, requests.FetchSnapshot):
             self.downloads.serve(origin, request)
         elif isinstance(request, SubscriptionRequest):
@@ -515,6 +521,8 @@ class Replica:
             queries.on_dispatched(self.pipeline.dispatched_index)
         if self.subscriptions.by_client:
             self.subscriptions.run_due()
+        if self.snapshot_requests.waiting:
+            self.snapshot_requests.maybe_take_snapshot()
         if self.leases.waiting:
             self.leases.answer_confirmed()
         if outbox.next_wake is not None and (
@@ -555,6 +563,8 @@ class Replica:
         for read in ready.read_states:
             if read.context in self.subscriptions.pending_reads:
                 self.subscriptions.on_read_index(read.context, read.index)
+            elif read.context in self.snapshot_requests.waiting:
+                self.snapshot_requests.on_read_index(read.context, read.index)
             else:
                 self.queries.on_read_index(read.context, read.index)
 

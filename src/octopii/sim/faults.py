@@ -8,6 +8,7 @@ running node.
 from collections.abc import Callable
 
 from octopii.sim import network_faults as links
+from octopii.sim.backups import request_backup
 from octopii.sim.cluster import MAX_NODES, MAX_VOTERS, Cluster
 from octopii.sim.disk import arm_fault, flip_random_bit, used_bytes
 from octopii.sim.filesystem import survive_all, survive_none, survive_randomly
@@ -508,11 +509,11 @@ def campaign(cluster: Cluster, fault: Fault) -> EndFault:
 
 
 def snapshot(cluster: Cluster, fault: Fault) -> EndFault:
-    """Ask a node to take a snapshot."""
+    """Ask a node for the snapshot of a backup."""
     node = choose_running(cluster, fault)
     if node is None:
         return SKIPPED
-    node.take_request(("snapshot", fault.number), requests.ForceSnapshot(1))
+    request_backup(node, ("snapshot", fault.number))
     return no_end
 
 

@@ -7,6 +7,7 @@ state-machine safety. In addition:
 - Committed entries never change.
 - After a restart, a node still has the votes it gave and the entries it acknowledged.
 - A snapshot is a prefix of the committed history.
+- A backup has all entries that were committed when it was asked for; `backups` checks that.
 - Each call of a session is executed once.
 - There is one membership for each log index.
 - Queues are bounded.

@@ -182,6 +182,12 @@ PROFILES: dict[str, Profile] = {
         delay=0.0,
         has_bursts=True,
     ),
+    "backups": Profile(
+        summary="backups at any moment: during snapshots and replays, on members that lag, on deposed leaders",
+        rates={"snapshot": 120.0, "kill": 8.0, "crash of all": 3.0, "slow apply": 10.0, "slow disk": 6.0}
+        | {"isolated leader": 8.0, "cut link": 6.0, "pause": 6.0, "snapshot sent": 4.0, "out of memory": 2.0},
+        loss=0.02,
+    ),
     "upgrade": Profile(
         summary="rolling restarts, including an upgrade of the state machine",
         rates={"rolling restart": 4.0, "rolling upgrade": 6.0, "crash": 2.0, "cut link": 2.0, "snapshot sent": 8.0}
@@ -238,7 +244,7 @@ PROFILES: dict[str, Profile] = {
         expected_loss="a corrupt disk may lose entries of the last group, because they look like a torn write",
         may_violate=frozenset({
             "persistent state", "exactly once", "fresh reads", "leader completeness", "linearizability",
-            "log matching", "state-machine safety",
+            "log matching", "state-machine safety", "complete backups",
         }),
     ),
 }  # fmt: skip

@@ -170,10 +170,11 @@ class TransferLeader(msgspec.Struct, array_like=True, tag=9, frozen=True, gc=Fal
 
 
 class ForceSnapshot(msgspec.Struct, array_like=True, tag=10, frozen=True, gc=False):
-    """Take a snapshot on this node. The reply is `Done` with the snapshot's index."""
+    """Take a snapshot on this node, as fresh as a query. The reply is `Done` with the snapshot's index."""
 
     request_id: Number
     timeout_ns: Number = 0
+    consistency: Consistency = Consistency.LINEARIZABLE
 
 
 class ForceSnapshotToPeer(msgspec.Struct, array_like=True, tag=11, frozen=True, gc=False):

@@ -1,0 +1,87 @@
+"""Gets a complete snapshot from a running cluster, for `octopii snapshot` and `octopii sql`."""
+
+import contextlib
+import os
+import tempfile
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+from octopii.client.client import BlockingClient
+from octopii.errors import CallTimeout, ConfigError, ConnectionLost, CorruptLogError, NoLeader, NotApplied
+from octopii.replica.actions import SnapshotManifest
+from octopii.replica.snapshot_transfer import encode_header
+from octopii.replica.snapshots import PayloadWriter, decode_manifest
+from octopii.walrus.filesystem import File, RealFile, RealFileSystem
+
+MAX_ATTEMPTS = 3
+"""Maximum downloads of one backup. It begins again when the client changes to another node."""
+
+_LOOK_AGAIN_SECONDS = 0.1
+
+
+def take_snapshot(client: BlockingClient, index: int, timeout: float) -> int:
+    """Take a snapshot that includes entry `index`, and return its own index. Raises `CallTimeout`.
+
+    One request is enough, except for a node of 1.0, which may reply with an older snapshot.
+    """
+    deadline = time.monotonic() + timeout
+    taken = client.force_snapshot()
+    while taken < index:
+        if time.monotonic() > deadline:
+            raise CallTimeout(f"the node has no snapshot with entry {index} after {timeout:g} s; raise --timeout")
+        time.sleep(_LOOK_AGAIN_SECONDS)
+        if client.node_status()["applied_index"] >= index:
+            taken = client.force_snapshot()
+    return taken
+
+
+def download_snapshot(client: BlockingClient, file: File, timeout: float, *, with_header: bool) -> SnapshotManifest:
+    """Fill a file with a snapshot that has everything acknowledged so far, and verify its checksum."""
+    acknowledged = client.read_index()
+    for attempt in range(1, MAX_ATTEMPTS + 1):
+        try:
+            take_snapshot(client, acknowledged, timeout)
+            return _fetch(client, file, acknowledged, with_header=with_header)
+        except (NotApplied, ConnectionLost, CorruptLogError) as error:
+            if attempt == MAX_ATTEMPTS or isinstance(error, NoLeader):  # the client has waited for one already
+                raise
+    raise AssertionError("unreachable")
+
+
+def _fetch(client: BlockingClient, file: File, index: int, *, with_header: bool) -> SnapshotManifest:
+    part = client.fetch_snapshot()  # the newest: a busy node may have replaced the one that was asked for
+    if part.index < index:
+        raise NotApplied(f"the leader has changed, and has no snapshot with entry {index}; try again")
+    manifest, header = decode_manifest(part.manifest), encode_header(part.manifest) if with_header else b""
+    file.truncate(0)
+    file.write_at(header, 0)
+    payload = PayloadWriter(file, start=len(header))
+    payload.write(part.data)
+    while payload.size < manifest.size and part.data:
+        part = client.fetch_snapshot(index=manifest.index, position=payload.size)
+        payload.write(part.data)
+    if (payload.size, payload.checksum) != (manifest.size, manifest.checksum):
+        raise CorruptLogError("the received snapshot does not match its checksum: try another node", path=file.path)
+    return manifest
+
+
+@contextlib.contextmanager
+def new_file(path: Path) -> Iterator[File]:
+    """Yield a private file that gets its name once it is complete and durable. Raises `ConfigError` if that exists."""
+    _check_unused(path)
+    descriptor, partial = tempfile.mkstemp(prefix=f"{path.name}.", suffix=".partial", dir=path.parent)
+    try:
+        with contextlib.closing(RealFile(partial, descriptor, writable=True)) as file:
+            yield file
+            file.datasync()
+        _check_unused(path)
+        os.rename(partial, path)
+        RealFileSystem().sync_directory(str(path.parent))
+    finally:
+        Path(partial).unlink(missing_ok=True)
+
+
+def _check_unused(path: Path) -> None:
+    if os.path.lexists(path):
+        raise ConfigError(f"{path} already exists; choose another name")
