@@ -143,6 +143,10 @@ class Rejected(OctopiiError):
     """The replicated state machine returned an error."""
 
 
+MAX_ARGUMENTS_BYTES = 64 << 10
+"""Maximum size of an exception's arguments, as sessions store them with the result. Above it, only the text is sent."""
+
+
 class CommandError(Rejected):
     """Raise this in `apply` or `query` to reject a command. The error is a normal, replicated result.
 

@@ -21,14 +21,18 @@ changed, it raises `CommandError` with the text.
 import inspect
 import sys
 import typing
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from copy import deepcopy
 from functools import cached_property
 from typing import Any, Final
 
 import msgspec
 
-from octopii.errors import CommandError
+from octopii.errors import MAX_ARGUMENTS_BYTES, CommandError
+from octopii.state_machine import StateMachine
+from octopii.typed.codec import Codec, Decode
+from octopii.typed.ordering import OrderedCodec, encode_sorted
+from octopii.typed.transactional import is_active
 
 
 def resolve_annotations(thing: type | Callable[..., Any], name: str) -> dict[str, Any]:
@@ -80,18 +84,15 @@ def require_plain(hint: Any, complaint: str) -> list[Any]:
 MAX_SHOWN_CHARACTERS = 100
 """Maximum length of a value in an error message."""
 
-MAX_ARGUMENTS_BYTES = 64 << 10
-"""Maximum size of an exception's arguments, as sessions store them with the result. Above it, only the text is sent."""
-
 MAX_NAME_CHARACTERS = 200
 """Maximum length of the name of a declared error."""
 
 _EXACT_TYPES = (int, float, str, bytes, bool, type(None))
 """Types whose values have only one encoding, and need no check."""
 
-# Sets and dicts are sorted, because the order of a set differs between processes.
-_encoder = msgspec.msgpack.Encoder(order="deterministic")
-_decode_list = msgspec.msgpack.Decoder(list[Any]).decode
+NEEDS_VERSION_2 = "cluster version 2, which begins when all members run this release; upgrade the others"
+
+_untyped = OrderedCodec(list[Any], "the arguments of an error")
 
 
 class ErrorCodec:
@@ -108,11 +109,17 @@ class ErrorCodec:
         plain = kind.__init__ is CommandError.__init__
         self._arguments = None if plain else ArgumentsCodec(kind.__init__, name=kind.__name__, annotated=False)
 
-    def declare(self, error: CommandError) -> None:
+    def declare(self, error: CommandError, state_machine: StateMachine | None = None) -> None:
         """Attach the encoded exception to `error`. If that is not possible, it stays a plain `CommandError`."""
         args, kwargs = error.init_arguments
+        keeps_order = state_machine is not None and is_active(state_machine)
         try:
-            payload = self._arguments.encode(args, kwargs) if self._arguments is not None else _encoder.encode(args)
+            if state_machine is not None and state_machine.clock._cluster_version < 2:
+                encode_sorted((args, kwargs))  # what this refuses, the members of release 1.0 send as text
+            if self._arguments is None:
+                payload = _untyped.encode_ordered(args, keeps_order)
+            else:
+                payload = self._arguments.encode(args, kwargs, keeps_order)
         except TypeError:
             return
         if len(payload) <= MAX_ARGUMENTS_BYTES:
@@ -124,7 +131,7 @@ class ErrorCodec:
         payload = error.encoded_error[1]
         try:
             if self._arguments is None:
-                return self._kind(*_decode_list(payload))
+                return self._kind(*_untyped.decode(payload))
             args, kwargs = self._arguments.decode(msgspec.Raw(payload))
             return self._kind(*args, **kwargs)
         except Exception:  # noqa: BLE001  (user code: if `__init__` has changed, the text must do)
@@ -175,13 +182,13 @@ class ArgumentsCodec:
         self._min_positional = sum(parameter.kind is parameter.POSITIONAL_ONLY for parameter in parameters)
         self._max_positional = len(parameters) - len(self._keyword_only)
 
-    @property
+    @cached_property
     def types(self) -> dict[str, Any]:
         """The types of the parameters by name, in order. Raises `TypeError` for a type that cannot be encoded."""
         hints = resolve_annotations(self._function, self._name)
         types = {name: hints.get(name, Any) for name in self.signature.parameters}
         for name, hint in types.items():
-            require_plain(hint, f"{self._name}(): {name} cannot be encoded")
+            Codec(hint, f"{self._name}(): {name} cannot be encoded")
         return types
 
     @cached_property
@@ -190,20 +197,24 @@ class ArgumentsCodec:
         types = list(self.types.values())
         return types if not self.has_keywords and all(hint in _EXACT_TYPES for hint in types) else None
 
-    def encode(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
+    def encode(self, args: tuple[Any, ...], kwargs: dict[str, Any], keeps_order: bool) -> bytes:
         """Return the array, with all defaults filled in. Raises `TypeError` for arguments that do not match."""
-        struct, decode = self._struct, self.decoder
+        struct, codec = self._struct, self.codec
         # The struct binds arguments much faster than the signature, but takes each both by position and by name.
         try:
             values = struct(*args, **kwargs) if self._min_positional <= len(args) <= self._max_positional else None
         except TypeError:
             values = None
+        if values is None:
+            values = struct(*self._bind(args, kwargs))
         try:
-            payload = _encoder.encode(self._bind(args, kwargs) if values is None else values)
+            payload = codec.encode_ordered(values, keeps_order)
+        except TypeError as error:
+            raise TypeError(f"{self._name}(): {error}") from None
         except OverflowError:
             raise TypeError(f"{self._name}(): an integer does not fit in 64 bits") from None
         try:
-            decode(payload)
+            codec.decode_unsorted(payload)
         except msgspec.DecodeError as error:
             raise TypeError(f"{self._name}(): {error}") from None
         return payload
@@ -219,7 +230,7 @@ class ArgumentsCodec:
 
     def decode(self, payload: msgspec.Raw) -> tuple[tuple[Any, ...], dict[str, Any]]:
         """Return positional and keyword arguments. Raises `msgspec.DecodeError` for an array that does not match."""
-        return self.with_keywords(msgspec.structs.astuple(self.decoder(payload)))
+        return self.with_keywords(msgspec.structs.astuple(self.codec.decode_unsorted(payload)))
 
     @property
     def has_keywords(self) -> bool:
@@ -232,9 +243,17 @@ class ArgumentsCodec:
         return values[:at], dict(zip(self._keyword_only, values[at:], strict=True))
 
     @cached_property
-    def decoder(self) -> Callable[[bytes | msgspec.Raw], Any]:
-        """The function that decodes an array to a struct of the parameters. It raises `msgspec.DecodeError`."""
-        return msgspec.msgpack.Decoder(self._struct).decode
+    def codec(self) -> OrderedCodec:
+        """The encoding of a struct of the parameters."""
+        return OrderedCodec(self._struct, f"{self._name}(): the arguments cannot be encoded")
+
+    def version_1_decoder(self, result: "ResultCodec") -> Decode:
+        """Return the decoder under cluster version 1, which has built-in sets and refuses newer types."""
+
+        def refuse(arguments: bytes | msgspec.Raw) -> None:
+            raise TypeError(f"{self._name}(): pydantic models and the types of `collections` need {NEEDS_VERSION_2}")
+
+        return refuse if self.codec.needs_version_2 or result.codec.needs_version_2 else self.codec.decode_unsorted
 
     @cached_property
     def _struct(self) -> type[msgspec.Struct]:
@@ -257,34 +276,51 @@ class ResultCodec:
         self._name = name
 
     @cached_property
-    def _type(self) -> Any:
+    def codec(self) -> OrderedCodec:
+        """The encoding of the return type."""
         label = f"{self._function.__name__}()"
         hint = resolve_annotations(self._function, label)["return"]
-        require_plain(hint, f"{label}: the return type cannot be encoded")
-        return hint
-
-    @property
-    def exact_type(self) -> type | None:
-        """The type of results that can be encoded without a check, or None."""
-        return self._type if self._type in _EXACT_TYPES else None
+        return OrderedCodec(hint, f"{label}: the return type cannot be encoded")
 
     @cached_property
-    def decode(self) -> Callable[[bytes], Any]:
-        """The function that decodes a result. It raises `msgspec.DecodeError`."""
-        return msgspec.msgpack.Decoder(self._type).decode
+    def exact_type(self) -> type | None:
+        """The type of results that can be encoded without a check, or None."""
+        return self.codec.hint if self.codec.hint in _EXACT_TYPES else None
 
-    def encode(self, result: Any) -> bytes:
+    @cached_property
+    def decode(self) -> Decode:
+        """The function that decodes a result for the caller. It raises `msgspec.DecodeError`."""
+        return self.codec.decode_unsorted
+
+    def encode(self, result: Any, state_machine: StateMachine | None) -> bytes:
         """Encode a result as the declared type: for a float, 0 becomes 0.0 on every replica. Raises `TypeError`."""
+        codec = self.codec
         try:
-            return _encoder.encode(self.decode(_encoder.encode(result)))
+            if state_machine is not None and state_machine.clock._cluster_version < 2:
+                return self._encode_version_1(result)
+            if codec.has_dicts and (state_machine is None or is_active(state_machine)):
+                return codec.encode(codec.decode(codec.encode_ordered(result, True)))
+            if codec.is_sortable:  # the usual case, without further calls
+                try:
+                    return encode_sorted(codec.decode(encode_sorted(result)))
+                except TypeError:
+                    pass
+            return codec.encode_ordered(codec.decode(codec.encode_ordered(result, False)), False)
         except msgspec.DecodeError as error:
             raise TypeError(f"{self._name}() returned {shown(result)}, which is not its return type: {error}") from None
 
+    def _encode_version_1(self, result: Any) -> bytes:
+        try:
+            return encode_sorted(self.decode(encode_sorted(result)))
+        except TypeError:
+            self.encode(result, None)  # raises if the version is not the cause
+            raise TypeError(f"{self._name}() returned {shown(result)}, which needs {NEEDS_VERSION_2}") from None
+
 
 def _default(value: Any) -> Any:
-    if isinstance(value, list | dict | set):
-        return msgspec.field(default_factory=lambda: deepcopy(value))
-    return value
+    if isinstance(value, Hashable):
+        return value
+    return msgspec.field(default_factory=lambda: deepcopy(value))
 
 
 def shown(value: object) -> str:

@@ -12,7 +12,7 @@ from octopii.typed.hints import type_nodes
 from octopii.typed.pydantic_models import is_model
 from octopii.typed.stored_types import COLLECTIONS, StoredType, Translator, enc_hook, encode
 
-__all__ = ["Codec", "Decode", "default_factory", "enc_hook", "loading"]
+__all__ = ["Codec", "Decode", "default_factory", "enc_hook"]
 
 Decode = Callable[[bytes | msgspec.Raw], Any]
 
@@ -29,6 +29,8 @@ class Codec:
             info = msgspec.inspect.type_info(stored.hint)
         except TypeError as error:
             raise TypeError(f"{complaint}: {error}") from None
+        except RecursionError:
+            raise TypeError(f"{complaint}: a type alias contains itself; use a dataclass that does") from None
         for node in type_nodes(info):
             if isinstance(node, CustomType):
                 raise TypeError(
@@ -48,6 +50,8 @@ class Codec:
     @cached_property
     def decode_unsorted(self) -> Decode:
         """Like `decode`, but with built-in sets, as under cluster version 1."""
+        if self.stored.load is None:
+            return self.decode
         return _decoder(Translator(sorts_sets=False).translate(self.hint))
 
 
@@ -64,11 +68,7 @@ def _declared_nodes(info: Any, stand_ins: dict[Any, Any]) -> list[Any]:
 
 
 def _decoder(stored: StoredType) -> Decode:
-    return loading(msgspec.msgpack.Decoder(stored.hint).decode, stored.load)
-
-
-def loading(decode: Decode, load: Callable[[Any], Any] | None) -> Decode:
-    """Return a function that decodes and then loads. It raises `msgspec.DecodeError` for what `load` rejects."""
+    decode, load = msgspec.msgpack.Decoder(stored.hint).decode, stored.load
     if load is None:
         return decode
 

@@ -31,6 +31,8 @@ class Conversion:
     stored: Any
     dump: Callable[[Any], Any] | None
     load: Callable[[Any], Any] | None
+    examples: str | None = None
+    """A regular expression for valid stored values, from which tests generate some."""
 
 
 def split_hint(hint: Any) -> Hint:
@@ -48,6 +50,15 @@ def split_hint(hint: Any) -> Hint:
             hint = _substitute(origin.__value__, dict(zip(origin.__type_params__, arguments)))
         else:
             return Hint(type(None) if origin is None else _CONCRETE.get(origin, origin), arguments, metadata)
+
+
+def union_members(arguments: tuple[Any, ...]) -> list[Any]:
+    """Return the members of a union, with those of the unions in it."""
+    members = []
+    for one in arguments:
+        origin, inner, _ = split_hint(one)
+        members += union_members(inner) if origin is Union else [one]
+    return members
 
 
 def annotate(hint: Any, metadata: abc.Sequence[Any]) -> Any:

@@ -3,18 +3,21 @@
 import functools
 import inspect
 from collections.abc import Callable, Mapping
-from typing import Any, ClassVar, Concatenate, Generic, Literal, ParamSpec, Protocol, TypeVar, overload
+from typing import TYPE_CHECKING, Any, ClassVar, Concatenate, Generic, Literal, ParamSpec, Protocol, TypeVar, overload
 
 import msgspec
 
 from octopii.errors import CommandError
-from octopii.typed.arguments import ArgumentsCodec, ErrorCodec, ResultCodec, resolve_signature
+from octopii.typed.transactional import is_declared
+
+if TYPE_CHECKING:
+    from octopii.typed.arguments import ErrorCodec
 
 
 class MethodOwner(Protocol):
     """What a method needs of its state machine. Only `TypedStateMachine` has it."""
 
-    _error_codecs: ClassVar[dict[str, ErrorCodec]]
+    _error_codecs: ClassVar[dict[str, "ErrorCodec"]]
 
     def _call_locally(self, method: "Method[..., Any]", /, *args: Any, **kwargs: Any) -> Any: ...
 
@@ -42,6 +45,9 @@ class Method(Generic[P, R]):
 
     def __init__(self, function: Callable[..., R], *, is_query: bool, name: str | None = None, since: int = 1) -> None:
         """Raises `TypeError` for an invalid name or version, or a signature that cannot be encoded."""
+        # Imported here, because a client without typed methods needs no codec.
+        from octopii.typed.arguments import ArgumentsCodec, ResultCodec, resolve_signature
+
         self.function = function
         self.name: str = function.__name__ if name is None else name
         self.since = since
@@ -102,6 +108,11 @@ class Method(Generic[P, R]):
         """The types of the parameters by name, in order."""
         return self._arguments.types
 
+    @property
+    def result_type(self) -> Any:
+        """The declared type of the result."""
+        return self._result.codec.hint
+
     def options(self, *, consistency: ConsistencyName = "linearizable", timeout: float | None = None) -> "Method[P, R]":
         """Return the same method with another timeout (in seconds), or another consistency for a query.
 
@@ -125,7 +136,7 @@ class Method(Generic[P, R]):
             except OverflowError:
                 pass  # reported below
         try:
-            arguments = self._arguments.encode(args, kwargs)
+            arguments = self._arguments.encode(args, kwargs, self.owner is not None and is_declared(self.owner))
         except TypeError as error:
             raise TypeError(f"{error}{self._options_hint(kwargs)}") from None
         return _encode((self.name, msgspec.Raw(arguments)))
@@ -159,10 +170,17 @@ class Method(Generic[P, R]):
     def accepts(self, arguments: msgspec.Raw) -> bool:
         """Whether encoded arguments match the parameters."""
         try:
-            self._arguments.decoder(arguments)
+            self._arguments.codec.decode(arguments)
         except msgspec.DecodeError:
             return False
         return True
+
+    def check_result(self, result: object) -> None:
+        """Raise what `run` raises for a result that cannot be encoded."""
+        if type(result) is self._result.exact_type:
+            _encode(result)
+        else:
+            self._result.encode(result, None)
 
     @functools.cached_property
     def run(self) -> Callable[[object, msgspec.Raw], bytes]:
@@ -171,7 +189,8 @@ class Method(Generic[P, R]):
         It raises `CommandError` for arguments that do not match, and what the method raises.
         """
         # One closure: looking up these values for each command would cost more than many commands.
-        decode, has_keywords = self._arguments.decoder, self._arguments.has_keywords
+        decode, has_keywords = self._arguments.codec.decode, self._arguments.has_keywords
+        decode_version_1 = self._arguments.version_1_decoder(self._result)
         function, with_keywords = self.function, self._arguments.with_keywords
         encode, exact_type = self._result.encode, self._result.exact_type
         astuple = msgspec.structs.astuple
@@ -179,9 +198,12 @@ class Method(Generic[P, R]):
         # versions.
         refusal = f"{self.name}: the arguments do not match its parameters"
 
-        def run(state_machine: object, arguments: msgspec.Raw) -> bytes:
+        def run(state_machine: Any, arguments: msgspec.Raw) -> bytes:
             try:
-                values = astuple(decode(arguments))
+                if decode is decode_version_1 or state_machine.clock._cluster_version > 1:
+                    values = astuple(decode(arguments))
+                else:
+                    values = astuple(decode_version_1(arguments))
             except msgspec.DecodeError as error:
                 raise CommandError(refusal) from error
             if has_keywords:
@@ -189,7 +211,7 @@ class Method(Generic[P, R]):
                 result = function(state_machine, *args, **kwargs)
             else:
                 result = function(state_machine, *values)
-            return _encode(result) if type(result) is exact_type else encode(result)
+            return _encode(result) if type(result) is exact_type else encode(result, state_machine)
 
         return run
 

@@ -19,7 +19,16 @@ import msgspec
 SCALARS: Final = frozenset({int, str, bytes, float, bool, type(None), UUID, Decimal, datetime, date, time, timedelta})
 """Types whose values contain no other values."""
 
-_encode = msgspec.msgpack.Encoder().encode
+
+def _as_text(item: Any) -> Any:
+    """Convert what a model may hold besides the types of msgspec: secrets, URLs, addresses and paths."""
+    kind: Any = type(item)
+    if kind.__str__ is object.__str__:
+        raise TypeError(f"a set cannot sort items of type {kind.__name__}; use a frozen dataclass or a tuple")
+    return item.get_secret_value() if hasattr(item, "get_secret_value") else str(item)
+
+
+_encode = msgspec.msgpack.Encoder(enc_hook=_as_text).encode
 
 
 def sort_key(items: Iterable[Any]) -> Callable[[Any], bytes] | None:

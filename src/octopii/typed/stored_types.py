@@ -17,9 +17,9 @@ from typing import Annotated, Any, Final, Generic, Literal, NamedTuple, TypeVar,
 import msgspec
 
 from octopii.typed.factories import default_factory, require_factory
-from octopii.typed.hints import Conversion, Hint, annotate, split_hint
-from octopii.typed.pydantic_models import is_model
-from octopii.typed.records import Record, record_from_class
+from octopii.typed.hints import Conversion, Hint, annotate, hint_name, split_hint, union_members
+from octopii.typed.pydantic_models import Model, is_model, is_pydantic_dataclass, resolve_field_defaults
+from octopii.typed.records import Dataclass, Record, record_from_class
 from octopii.typed.sorted_sets import SortedFrozenSet, SortedSet
 
 T = TypeVar("T")
@@ -87,18 +87,26 @@ def _same(value: Any) -> Any:
     return value
 
 
+def _chain(first: Convert | None, second: Convert | None) -> Convert | None:
+    return (lambda value: second(first(value))) if first and second else first or second
+
+
 class Translator:
     """Translates one declared type. `stand_ins` maps the classes that it has defined to the declared ones."""
 
     def __init__(self, *, sorts_sets: bool) -> None:
         self._sets: dict[Any, Any] = {set: SortedSet, frozenset: SortedFrozenSet} if sorts_sets else {}
         self._describe = functools.cache(self.describe)
+        self._tagged = functools.cache(functools.partial(Model, is_tagged=True))
         self._records: dict[Record, StoredType] = {}
         self.stand_ins: Final[dict[Any, Any]] = {}
 
     def describe(self, cls: Any, arguments: tuple[Any, ...]) -> Record | None:
         """Return the fields of a class, or None if it has none."""
-        return record_from_class(cls, arguments)
+        record = Model(cls) if is_model(cls) else record_from_class(cls, arguments)
+        if isinstance(record, Dataclass) and is_pydantic_dataclass(cls):
+            resolve_field_defaults(record)
+        return record
 
     def classes(self, hint: Any) -> list[Any]:
         """Return the classes that a hint names at any depth, and `Conversion` if it has one."""
@@ -125,7 +133,7 @@ class Translator:
         """Return how values of a type are stored. Raises `TypeError` for some of the unsupported types."""
         classes = self.classes(hint)
         dumps = any(map(self.needs_dump, classes))
-        if not dumps and self._sets.keys().isdisjoint(classes):
+        if not dumps and not any(cls in self._sets or is_pydantic_dataclass(cls) for cls in classes):
             return StoredType(hint)
         stored = self._translate(split_hint(hint))
         return stored if dumps else stored._replace(dump=None)
@@ -134,7 +142,7 @@ class Translator:
         origin, arguments, metadata = hint
         for one in metadata:
             if isinstance(one, Conversion):
-                return StoredType(one.stored, one.dump, one.load)
+                return self._conversion(one)
         constraints = [one for one in metadata if isinstance(one, msgspec.Meta)]
         if origin is deque:
             return self._deque(self._array(list, arguments), constraints)
@@ -147,10 +155,14 @@ class Translator:
         elif origin is Union:
             stored = self._union(arguments)
         elif record := self._find_record(origin, arguments):
-            stored = self._records.get(record) or self._record(record)
+            stored = self._record(record)
         else:
             stored = StoredType(origin)
         return stored._replace(hint=annotate(stored.hint, constraints))
+
+    def _conversion(self, conversion: Conversion) -> StoredType:
+        hint, dump, load = self.translate(conversion.stored)
+        return StoredType(hint, _chain(conversion.dump, dump), _chain(load, conversion.load))
 
     def _array(self, origin: Any, arguments: tuple[Any, ...]) -> StoredType:
         hint, dump_item, load_item = self.translate(arguments[0] if arguments else Any)
@@ -212,10 +224,23 @@ class Translator:
 
         return StoredType(GenericAlias(dict, (key.hint, item.hint)), dump, load)
 
+    def _members(self, hints: list[Any]) -> list[tuple[Any, StoredType]]:
+        """Translate the members of a union. Several models are told apart by their names."""
+        origins = [split_hint(one).origin for one in hints]
+        has_tags = sum(map(is_model, origins)) > 1
+        return [
+            (one, self._record(self._tagged(origin)) if has_tags and is_model(origin) else self.translate(one))
+            for one, origin in zip(hints, origins)
+        ]
+
     def _union(self, arguments: tuple[Any, ...]) -> StoredType:
-        members = [(one, self.translate(one)) for one in arguments]
+        members = self._members(union_members(arguments))
+        stored_classes = [cls for _, stored in members for cls in set(_value_classes(stored.hint))]
         dumps = [(_value_classes(one), stored.dump or _same) for one, stored in members]
         loads = {cls: stored.load for _, stored in members if stored.load for cls in _value_classes(stored.hint)}
+        if any(stored_classes.count(cls) > 1 for cls in loads):
+            names = " | ".join(hint_name(split_hint(one).origin) for one in arguments)
+            raise TypeError(f"the types in {names} cannot be told apart when they are stored; use a single one")
 
         def dump(value: Any) -> Any:
             for cls in type(value).__mro__:
@@ -231,13 +256,17 @@ class Translator:
         return StoredType(hint, dump, lambda value: loads.get(type(value), _same)(value))
 
     def _record(self, record: Record) -> StoredType:
+        if record in self._records:
+            return self._records[record]
         stand_in = record.define_stand_in()
         dumps: dict[str, Convert] = {}
         loads: dict[str, Convert] = {}
 
         def dump(value: Any) -> Any:
             fields = record.read(value)
-            return value if fields is None else stand_in(**_convert_fields(dumps, fields))
+            if fields is None:  # msgspec takes a dict of the fields too
+                return _convert_fields(dumps, dict(dict_items(value))) if isinstance(value, dict) else value
+            return stand_in(**_convert_fields(dumps, fields))
 
         def load(stored: Any) -> Any:
             fields = _convert_fields(loads, record.read_stand_in(stored))

@@ -17,7 +17,7 @@ from typing import Annotated, TypeVar
 import msgspec
 from msgspec import Meta
 
-from octopii.typed.arguments import MAX_ARGUMENTS_BYTES
+from octopii.errors import MAX_ARGUMENTS_BYTES
 from octopii.wire.frames import MalformedMessage
 
 Buffer = bytes | bytearray | memoryview

@@ -1,0 +1,89 @@
+"""Encodes arguments and results so that their bytes do not depend on the process.
+
+Sets are sorted. So are dicts, by key, unless the class is transactional or the declared type has an order of its own.
+"""
+
+import contextlib
+from collections import OrderedDict, abc
+from typing import Any, Final
+
+import msgspec
+from msgspec import inspect as declared
+
+from octopii.typed.codec import Codec
+from octopii.typed.pydantic_models import is_model
+from octopii.typed.sorted_sets import SCALARS, map_fields, sort_key
+from octopii.typed.stored_types import OrderedItems, dict_items
+
+
+def _is_set(value: Any) -> bool:
+    return isinstance(value, abc.Set) and not isinstance(value, abc.MappingView)
+
+
+def _built_in(value: Any) -> Any:
+    """Convert a bytearray or a set of the state."""
+    if isinstance(value, bytearray):
+        return bytes(value)
+    if _is_set(value):
+        return set(value)
+    raise TypeError(f"Encoding objects of type {type(value).__name__} is unsupported where another type is declared")
+
+
+encode_sorted: Final = msgspec.msgpack.Encoder(order="deterministic", enc_hook=_built_in).encode
+"""The encoder of cluster version 1. It raises `TypeError` for keys other than text, and for sets without an order."""
+
+_encode = msgspec.msgpack.Encoder(enc_hook=_built_in).encode
+
+
+class OrderedCodec(Codec):
+    """A codec for arguments or results."""
+
+    def __init__(self, hint: Any, complaint: str) -> None:
+        super().__init__(hint, complaint)
+        kinds = set(map(type, self.types))
+        self.needs_version_2: Final = self.stored.dump is not None
+        self.has_dicts: Final = self.needs_version_2 or not kinds.isdisjoint(
+            (declared.DictType, declared.TypedDictType, declared.AnyType)
+        )
+        self.is_sortable: Final = not self.needs_version_2 and declared.FrozenSetType not in kinds
+        """Whether `encode_sorted` is right where it succeeds. It sorts with `<`, which is no order for frozensets."""
+
+    def encode_ordered(self, value: Any, keeps_order: bool) -> bytes:
+        """Encode a value with sorted sets, and with sorted dicts unless it `keeps_order`. Raises `TypeError`."""
+        if self.is_sortable and not (keeps_order and self.has_dicts):
+            try:
+                return encode_sorted(value)
+            except TypeError:
+                pass  # it has other keys or items than msgspec can sort
+        dump = self.stored.dump
+        return _encode(_ordered(value if dump is None else dump(value), keeps_order))
+
+
+def _ordered(root: Any, keeps_order: bool) -> Any:
+    """Go by the values, not by the declared types: a set may be passed for a list, and anything for `Any`."""
+
+    def visit(value: Any) -> Any:
+        if type(value) in SCALARS:
+            return value
+        if isinstance(value, list | tuple):
+            items = list.copy(value) if isinstance(value, list) else value
+            return items if SCALARS.issuperset(map(type, items)) else [*map(visit, items)]
+        if isinstance(value, dict):
+            if not keeps_order and type(value) is not OrderedItems:
+                return {key: visit(dict.__getitem__(value, key)) for key in _sorted(dict.keys(value))}
+            if SCALARS.issuperset(map(type, dict.values(value))) and not isinstance(value, OrderedDict):
+                return value
+            return {key: visit(item) for key, item in dict_items(value)}
+        if _is_set(value):
+            return visit(_sorted(value))
+        return value if is_model(type(value)) else map_fields(visit, value)
+
+    return visit(root)
+
+
+def _sorted(items: abc.Collection[Any]) -> list[Any]:
+    """Sort in ascending order as far as the items have one, and otherwise as a sorted set does."""
+    found = sorted(items, key=sort_key(items))
+    with contextlib.suppress(TypeError):
+        return sorted(found)
+    return found
