@@ -16,6 +16,7 @@ PACKAGES = {
     "promtool": "prometheus",
     "chromium": "chromium",
     "curl": "curl",
+    "mkfs.btrfs": "btrfs-progs",
     "pgrep": "procps",
 }
 """Debian package of each program."""

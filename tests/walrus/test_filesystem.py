@@ -192,7 +192,7 @@ def test_no_room_for_a_segment_is_said_when_it_is_made(tmp_path: Path, monkeypat
     def full(*_: object) -> None:
         raise OSError(errno.ENOSPC, "no space left on device")
 
-    monkeypatch.setattr(os, "posix_fallocate", full)
+    monkeypatch.setattr(os, "posix_fallocate", full, raising=False)
     file = RealFileSystem().open(str(tmp_path / "a"), create=True)
     with pytest.raises(OSError, match="no space left"):
         file.allocate(4096)
@@ -242,7 +242,8 @@ with Log("log") as log:
 with Log("log") as log:
     assert log.read_from("t", 0, 1)[0].data == b"x"
 """
-    done = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, capture_output=True, text=True, check=False)
+    command = [sys.executable, "-E", "-c", program]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     sync = "full sync,fsync" if refusal else "full sync"
     assert (done.stderr, done.stdout) == ("", f"flush,{sync}\n{sync}\n")
 

@@ -145,8 +145,9 @@ def test_twenty_gib_through_a_hundred_mib(tmp_path: Path, capsys: pytest.Capture
     assert usages[-1].memory - usages[4].memory < 16 << 20
 
 
-def test_a_copy_with_holes(tmp_path: Path) -> None:
+def test_a_copy_with_holes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A program that copies a log may leave holes for its zeros. The log fills them before it stores into them."""
+    monkeypatch.setattr("octopii.walrus.segments.is_copy_on_write", lambda *_: False)  # there, holes do no harm
     path = tmp_path / "log"
     with Walrus(path) as log:
         log.append_for_topic("t", b"x")

@@ -23,7 +23,14 @@ from typing import Annotated, Any, Literal, NoReturn
 import typer
 
 from octopii.cli.common import DEFAULT_MACHINE, fail, file_option, load_machine, one_line_errors
-from octopii.cli.exit_codes import EXIT_LOG, EXIT_NETWORK, EXIT_REFUSED, EXIT_SLOW_STOP, EXIT_USAGE, exit_code_for
+from octopii.cli.exit_codes import (
+    EXIT_LOG,
+    EXIT_NETWORK,
+    EXIT_REFUSED,
+    EXIT_SLOW_STOP,
+    EXIT_USAGE,
+    exit_code_for,
+)
 from octopii.cli.http import HttpOption, http_server
 from octopii.cli.systemd import ServiceNotifier
 from octopii.config import Config
@@ -281,6 +288,8 @@ def _cannot_start(error: OSError, config: Config) -> NoReturn:
     """Print why the operating system refused to let the node start, and exit."""
     if error.filename is None and (error.errno in _UNUSABLE_ADDRESSES or isinstance(error, socket.gaierror)):
         _cannot_listen(error, config.bind_addr, "--bind")
+    if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EIO):  # another start may succeed
+        fail(f"node {config.node_id} cannot start in {config.effective_data_dir}: {error}; check its disk", EXIT_LOG)
     fail(f"node {config.node_id} cannot start in {config.effective_data_dir}: {error}; check --data-dir", EXIT_USAGE)
 
 

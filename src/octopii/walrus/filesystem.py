@@ -86,7 +86,7 @@ class File(Protocol):
         ...
 
     def reserve(self, position: int, size: int) -> None:
-        """Reserve the space of a range that may have been released. Raises `ENOSPC` if the disk is full."""
+        """Reserve the space of a range that may have holes, and keep its bytes. Raises `ENOSPC` on a full disk."""
         ...
 
     def size(self) -> int:
@@ -221,7 +221,7 @@ def _choose_release() -> Callable[[int, int, int], bool]:
 
 _F_PUNCHHOLE = 99  # of fcntl on macOS
 _PUNCH_HOLE = 0x03  # FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE
-_NO_HOLES = (errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL)
+_NO_HOLES = (errno.EOPNOTSUPP, errno.ENOTSUP, errno.ENOSYS, errno.EINVAL)  # the first two differ on macOS
 _release = _choose_release()
 
 
@@ -267,22 +267,24 @@ class RealFile:
 
     def allocate(self, size: int) -> None:
         present = self.size()
-        if size <= present:
-            return
-        if hasattr(os, "posix_fallocate"):
-            os.posix_fallocate(self._open_descriptor(), present, size - present)
-            return
-        for position in range(present, size, _ZERO_FILL_BYTES):
-            self.write_at(bytes(min(_ZERO_FILL_BYTES, size - position)), position)
+        if size > present:
+            self.reserve(present, size - present)
 
     def release(self, position: int, size: int) -> bool:
         return _release(self._open_descriptor(), position, size)
 
     def reserve(self, position: int, size: int) -> None:
         if hasattr(os, "posix_fallocate"):
-            os.posix_fallocate(self._open_descriptor(), position, size)
-        else:
-            self.write_at(bytes(size), position)
+            try:
+                os.posix_fallocate(self._open_descriptor(), position, size)
+                return
+            except OSError as error:
+                if error.errno not in _NO_HOLES:
+                    raise
+        end = position + size
+        for start in range(position, end, _ZERO_FILL_BYTES):
+            step = min(_ZERO_FILL_BYTES, end - start)
+            self.write_at(self.read_at(step, start).ljust(step, b"\0"), start)
 
     def size(self) -> int:
         return os.fstat(self._open_descriptor()).st_size
@@ -429,3 +431,26 @@ class RealFileSystem:
     def free_bytes(self, path: str) -> int:
         volume = os.statvfs(path)
         return volume.f_bavail * volume.f_frsize
+
+
+_COPY_ON_WRITE: Final = {0x9123683E: "btrfs", 0x2FC12FC1: "zfs", 0xCA451A4E: "bcachefs", 0x3434: "nilfs"}
+"""By `f_type` of Linux's statfs(2)."""
+_OVERLAY: Final = 0x794C7630
+_STATFS_WORDS: Final = 64  # more than `struct statfs` has; the first is `f_type`
+_statfs: Final = ctypes.CDLL(None).statfs if sys.platform == "linux" else None
+
+
+def is_copy_on_write(vfs: FileSystem, path: str) -> bool:
+    """Return whether overwriting a file may need new space on the volume that has `path`.
+
+    There, reserving space guarantees nothing, and a store into a mapping raises SIGBUS if the volume is full. On other
+    platforms than Linux, every volume counts: the usual ones are APFS and ZFS.
+    """
+    if not isinstance(vfs, RealFileSystem):
+        return False
+    volume = (ctypes.c_uint32 * _STATFS_WORDS)()
+    if _statfs is None or _statfs(os.fsencode(path), volume) != 0:
+        return True
+    if volume[0] == _OVERLAY:  # it hides the type below it, but not that btrfs counts no inodes
+        return os.statvfs(path).f_files == 0
+    return volume[0] in _COPY_ON_WRITE

@@ -31,6 +31,7 @@ from octopii.durability import FsyncSchedule, NoFsync, SyncEach
 from octopii.errors import (
     CorruptLogError,
     LogClosed,
+    LogFull,
     LogInUse,
     LogPoisoned,
     OctopiiError,
@@ -133,6 +134,7 @@ class Log(ExclusiveCalls):
             raise CorruptLogError(f"{self.path}: the log was removed while it was open", path=self.path)
         self._store = store = SegmentStore(self._vfs, self.path, block, writable=True)
         try:
+            store.check_room(urgent=True)
             loaded = recovery.load_log(store, strict=self._strict, lossy_topics=self._lossy_topics)
             segments.fill_unknown_holes(store)
             torn = [] if found is None or crashed else inspect.check_superblock(store)  # a crash may tear a copy
@@ -278,6 +280,8 @@ class Log(ExclusiveCalls):
 
     def _mark_quiet(self, *, idle: bool) -> None:
         """Mark the end of topics that were not written for some syncs; later records would confirm the others."""
+        if self._store.is_copy_on_write and not self._store.can_overwrite:
+            return
         last_sync = self.syncs if idle else self.syncs - self.quiet_syncs
         while self._unmarked and next(iter(self._unmarked.values())) <= last_sync:
             topic, _ = self._unmarked.popitem(last=False)
@@ -319,10 +323,15 @@ class Log(ExclusiveCalls):
         if self.poison is None:
             if self.ticket is not None:
                 self._sync_now()  # its thread was interrupted
-            self._cursors.save_all(processed=processed)
+            try:
+                self._cursors.save_all(processed=processed)
+            except LogFull:
+                self._sync_now()  # the entries, at least
+                raise
             self._sync_now()
             self._sync_now(idle=True)  # writes the marks for what the first sync covered
-            self._close_clean()
+            if self._store.can_overwrite:  # otherwise, the next open recovers the log
+                self._close_clean()
 
     def abandon(self) -> None:
         """Close the files and release the lock. The next open recovers as after a crash."""

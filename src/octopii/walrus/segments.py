@@ -27,6 +27,9 @@ space is released: the file gets holes. A hole needs space again before its bloc
 hole on a full disk would kill the process.
 
 A block is released only after a sync has covered the change that dropped it. So no recovery needs its contents.
+
+**Copy-on-write volumes.** There, every write needs new space, whatever was reserved. So nothing is mapped, and the free
+space is checked before each change. If another program takes it in between, the write fails like any other.
 """
 
 import errno
@@ -41,7 +44,7 @@ from xxhash import xxh3_64_digest
 
 from octopii.errors import CorruptLogError, LogFull, UnknownFormatError
 from octopii.walrus.calls import PASSING_ERRORS
-from octopii.walrus.filesystem import File, FileSystem, MappedBuffer
+from octopii.walrus.filesystem import File, FileSystem, MappedBuffer, is_copy_on_write
 from octopii.walrus.format import (
     FORMAT_VERSION,
     FREE_SLOT,
@@ -228,6 +231,8 @@ OPEN_SEGMENTS: Final = 48  # maximum number of open files; each may have two des
 FIRST_SEGMENT_BLOCKS: Final = 16
 _FIRST_SEGMENT_SHARE: Final = 16  # of the largest segment: 4 MiB by default. A sync of one file is faster than of two.
 RESERVED_BLOCKS: Final = 2  # kept for trims, cursors and urgent writes on a full disk
+HEADROOM_BYTES: Final = 8 << 20  # the same on a copy-on-write volume: free space that other writes leave
+_MIN_FREE_BYTES: Final = 256 << 10  # below it, such a volume is full; it may copy far more than a small write changes
 _PAGE_BYTES: Final = 4096  # unit that a failing disk can or cannot read
 
 
@@ -250,6 +255,7 @@ class SegmentStore:
         self.directory = directory
         self.superblock: Superblock = block
         self.writable = writable
+        self.is_copy_on_write: Final = writable and is_copy_on_write(vfs, directory)
         self.segments: dict[int, Segment] = {}
         self.free_blocks: int = 0  # without holes
         self._can_release = True  # whether the volume supports holes
@@ -305,9 +311,9 @@ class SegmentStore:
         while len(self._open) > OPEN_SEGMENTS and self._close_one(keep):
             pass
 
-    def map(self, segment: Segment) -> MappedBuffer:
-        """Return the segment's mapping, and create it if necessary."""
-        if segment.map is None:
+    def map(self, segment: Segment) -> MappedBuffer | None:
+        """Return the segment's mapping, and create it if necessary; None on a copy-on-write volume."""
+        if segment.map is None and not self.is_copy_on_write:
             segment.map = self.file(segment).map(segment.size)
         return segment.map
 
@@ -444,12 +450,28 @@ class SegmentStore:
         for block in fresh:
             segment.fresh[block] = 1
 
+    @property
+    def can_overwrite(self) -> bool:
+        """Whether small writes to reserved space can succeed: always, except on a full copy-on-write volume."""
+        return not self.is_copy_on_write or self.vfs.free_bytes(self.directory) >= _MIN_FREE_BYTES
+
+    def check_room(self, size: int = 0, *, urgent: bool) -> None:
+        """Raise `LogFull` if this is a copy-on-write volume without space for `size` more bytes."""
+        needed = size + (_MIN_FREE_BYTES if urgent else HEADROOM_BYTES)
+        if self.is_copy_on_write and self.vfs.free_bytes(self.directory) < needed:
+            text = (
+                f"{self.directory}: the disk is full; on this copy-on-write volume, a write needs {needed} free bytes"
+            )
+            raise LogFull(text, path=self.directory, needed=needed)
+
     def reserve(self, count: int, *, urgent: bool) -> None:
         """Make sure that `count` blocks can be taken, and create segments for them if necessary.
 
         Raises `LogFull` if the disk has no space for them. A segment that was created before that may remain as a
         spare.
         """
+        if self.is_copy_on_write:
+            self.check_room(max(count, 1) * self.superblock.block_bytes, urgent=urgent)
         if not count:
             return
         needed = count + (0 if urgent else RESERVED_BLOCKS)
@@ -484,6 +506,8 @@ class SegmentStore:
 
     def give_back_space(self) -> None:
         """Remove empty segments, and release free blocks if there are far more of them than live ones."""
+        if not self.can_overwrite:
+            return
         self.remove_empty()
         self._can_release = self._can_release and release_excess(self)
 
@@ -515,6 +539,7 @@ class SegmentStore:
     def _create_segment(self, blocks: int) -> None:
         block = self.superblock
         segment = self._segment(block.next_segment, blocks)
+        self.check_room(segment.size, urgent=False)
         try:
             self._make_file(segment)
             changed = Superblock(
@@ -598,7 +623,8 @@ def fill_holes(store: SegmentStore, wanted: int) -> None:
         while index < len(segment.holes) and wanted > 0:
             run = _first_run(segment.holes[index : index + _RESERVED_AT_ONCE])
             try:
-                store.file(segment).reserve(segment.position(run.start), len(run) * segment.block_bytes)
+                if not store.is_copy_on_write:
+                    store.file(segment).reserve(segment.position(run.start), len(run) * segment.block_bytes)
             except OSError as error:
                 if error.errno not in _NO_ROOM:
                     raise
@@ -616,6 +642,8 @@ def fill_unknown_holes(store: SegmentStore) -> None:
 
     Raises `LogFull` if the disk has no space for them.
     """
+    if store.is_copy_on_write:
+        return
     for segment in store.segments.values():
         file = store.file(segment)
         if file.allocated_bytes() >= segment.size - len(segment.holes) * segment.block_bytes:

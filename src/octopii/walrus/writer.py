@@ -191,7 +191,7 @@ class Writer:
         self.store = store
         self.block_bytes: int = store.superblock.block_bytes
         self.next_generation: int = store.superblock.opens << 32
-        self.zero_fresh = zero_fresh
+        self.zero_fresh = zero_fresh and not store.is_copy_on_write
         self.time: int = 0  # of the next entries, in ms since 1970; 0: the log keeps no times
         self._timed: list[Topic] = []  # topics with entries of this time
         self.dirty: list[Topic] = []
@@ -255,6 +255,7 @@ class Writer:
         """Store the time of the next entries; the slot of a new block has it, too."""
         if topic.number == CATALOG_NUMBER:
             return
+        self.store.check_room(urgent=True)
         topic.time = self.time
         self._timed.append(topic)
         if self._room(topic) >= HEADER_BYTES + TIME_BODY.size:
@@ -412,7 +413,7 @@ class Writer:
         assert topic.segment is not None
         if kind & UNIT:
             self._writes.add(topic.segment, at, parts, end)
-        elif size <= MAPPED_BYTES:
+        elif size <= MAPPED_BYTES and mapped is not None:
             mapped[at:end] = parts[0]
         else:
             self.store.file(topic.segment).write_parts_at(parts, at)
@@ -430,12 +431,12 @@ class Writer:
 
     # --- blocks -------------------------------------------------------------------------------------------------
 
-    def attach(self, topic: Topic) -> "memoryview | bytearray":
-        """Map the segment of the topic's tail, so that entries can be stored in it."""
+    def attach(self, topic: Topic) -> "memoryview | bytearray | None":
+        """Map the segment of the topic's tail, so that entries can be stored in it; None if they cannot."""
         segment = topic.segment
         assert segment is not None, "a topic with a tail has its segment"
         topic.map = mapped = self.store.map(segment)
-        topic.block_end = topic.block_start + self.block_bytes
+        topic.block_end = topic.block_start + self.block_bytes if mapped is not None else 0
         segment.tails.add(topic)
         return mapped  # type: ignore[return-value]
 
