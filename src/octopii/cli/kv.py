@@ -1,21 +1,28 @@
 """Commands for the keys of the built-in store."""
 
+import codecs
+import io
 import json
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from typing import Annotated, Final
+from typing import Annotated, Final, cast
 
 import typer
 
 from octopii.cli.common import Cluster, JsonOption, argument_bytes, cluster_command, fail, print_json, print_result
-from octopii.cli.exit_codes import EXIT_FAILED
-from octopii.client.kv import Items
-from octopii.errors import ConfigError
-from octopii.store.messages import Change, Item
+from octopii.cli.exit_codes import EXIT_FAILED, EXIT_USAGE, exit_code_for
+from octopii.client.calls import blocking
+from octopii.client.client import BlockingClient
+from octopii.client.store_calls import StoreCalls
+from octopii.errors import CommandError, ConfigError, NotApplied, TooLarge
+from octopii.store.messages import Change, GetPrefixWithTtls, Item, PageWithTtls, decode_page_with_ttls
 
 PAGE_KEYS = 1000
 """Keys that `export` reads at a time."""
+
+EXPORT_FORMAT = 2
+"""The `format` of exported lines with a `ttl`. The others have format 1, and do not name it."""
 
 kv: Final = typer.Typer(
     help="Use the keys of the built-in store.",
@@ -51,12 +58,42 @@ def _items_as_json(items: Mapping[str, Item]) -> Iterator[str]:
         yield _to_json({"key": key, "revision": item.revision}, item.value)
 
 
-def _from_json(line: str, number: int) -> tuple[str, bytes]:
-    """Return key and value of a line that `export` has written. Raises `ConfigError`."""
+def _read_page(client: BlockingClient, prefix: str, start: str, *, with_ttls: bool) -> PageWithTtls:
+    """Read keys for an export. Only a page with leases needs the query that nodes of 1.0 lack."""
+    items = client.kv.get_prefix(prefix, start=start, limit=PAGE_KEYS)
+    if not with_ttls or not any(item.lease for item in items.values()):
+        return PageWithTtls(items.revision, dict(items), items.next, {})
+    query = GetPrefixWithTtls(prefix, start, PAGE_KEYS)
     try:
+        return decode_page_with_ttls(blocking(StoreCalls._query)(client.kv, query, "linearizable", None))
+    except CommandError as error:
+        text = "keys have a ttl, which a node of 1.0 cannot export; upgrade the cluster, or pass --without-ttls"
+        raise NotApplied(text) from error
+
+
+def _input_lines() -> Iterator[str]:
+    """Yield the lines of standard input without byte order marks. PowerShell redirects output as UTF-16."""
+    data = io.BufferedReader(cast(io.RawIOBase, getattr(sys.stdin.buffer, "raw", sys.stdin.buffer)))
+    is_utf16 = data.peek(2).startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    with io.TextIOWrapper(data, "utf-16" if is_utf16 else sys.stdin.encoding, "surrogateescape") as lines:
+        try:
+            for line in lines:
+                yield line.removeprefix("\ufeff")
+        except UnicodeDecodeError as error:
+            raise ConfigError(f"the input is cut off or corrupt: {error}") from None
+
+
+def _from_json(line: str, number: int) -> tuple[str, bytes, float | None]:
+    """Return key, value and ttl of a line that `export` has written. Raises `ConfigError`."""
+    try:
+        line.encode()
         fields = json.loads(line)
+        if isinstance(fields.get("format"), int) and fields["format"] > EXPORT_FORMAT:
+            fail(f"line {number} has format {fields['format']!r}; import it with the release that wrote it", EXIT_USAGE)
         key, value = fields["key"], fields.get("value")
-        return key, bytes.fromhex(fields["value_hex"]) if value is None else value.encode()
+        return key, bytes.fromhex(fields["value_hex"]) if value is None else value.encode(), fields.get("ttl")
+    except UnicodeError:
+        raise ConfigError(f"line {number} is not valid text; save the file as UTF-8") from None
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         text = f'line {number} is not an object such as {{"key": "a", "value": "1"}}: {error!r}'
         raise ConfigError(text) from None
@@ -130,19 +167,27 @@ def key_range(cluster: Cluster, prefix: PrefixArgument = "", as_json: JsonOption
 
 @kv.command("export")
 @cluster_command()
-def export_keys(cluster: Cluster, prefix: PrefixArgument = "") -> None:
+def export_keys(
+    cluster: Cluster,
+    prefix: PrefixArgument = "",
+    without_ttls: Annotated[bool, typer.Option("--without-ttls", help="Export all keys as permanent ones.")] = False,
+) -> None:
     """Write all keys as JSON lines, for `octopii kv import` or other programs.
+
+    A key with a ttl or a lease keeps its whole ttl, which counts from the import.
 
     \b
     Example:
       octopii kv export config/ > config.jsonl
     """
     with cluster.connect() as client:
-        page: Items | str = ""
-        while isinstance(page, str) or page.next:
-            page = client.kv.get_prefix(prefix, start=page, limit=PAGE_KEYS)
-            for line in _items_as_json(page):
-                print(line)
+        start: str | None = ""
+        while start is not None:
+            page = _read_page(client, prefix, start, with_ttls=not without_ttls)
+            for key, item in page.items.items():
+                expiry = {"format": EXPORT_FORMAT, "ttl": page.ttls[key]} if key in page.ttls else {}
+                print(_to_json({"key": key, "revision": item.revision, **expiry}, item.value))
+            start = page.next or None
 
 
 @kv.command("import")
@@ -154,9 +199,15 @@ def import_keys(cluster: Cluster, as_json: JsonOption = False) -> None:
     """
     count = 0
     with cluster.connect() as client:
-        for number, line in enumerate(sys.stdin, 1):
+        for number, line in enumerate(_input_lines(), 1):
             if line.strip():
-                client.kv.put(*_from_json(line, number))
+                key, value, ttl = _from_json(line, number)
+                try:
+                    client.kv.put(key, value, ttl=ttl)
+                except (CommandError, TooLarge) as error:
+                    fail(f"line {number}: {error}", exit_code_for(error))
+                except (TypeError, ValueError, OverflowError) as error:
+                    fail(f"line {number}: {error}", EXIT_USAGE)
                 count += 1
     if as_json:
         print_json({"imported": count})

@@ -209,10 +209,20 @@ class Page(msgspec.Struct, array_like=True, frozen=True, gc=False):
     next: str
 
 
+class GetPrefixWithTtls(GetPrefix, array_like=True, tag=6, frozen=True, gc=False):
+    """Like `GetPrefix`; the result is a `PageWithTtls`. A node of 1.0 rejects it."""
+
+
+class PageWithTtls(Page, array_like=True, frozen=True, gc=False):
+    """A page, and the whole time to live in seconds of each key that has a lease."""
+
+    ttls: dict[str, float]
+
+
 # --- encoding ---------------------------------------------------------------------------------------------------------
 
 Command = Write | EndLeases
-Query = GetKey | GetPrefix | CheckReads | GetTurn | GetHolders
+Query = GetKey | GetPrefix | CheckReads | GetTurn | GetHolders | GetPrefixWithTtls
 
 encode: Final = msgspec.msgpack.Encoder().encode
 _command_decoder: msgspec.msgpack.Decoder[Command] = msgspec.msgpack.Decoder(Command)
@@ -221,6 +231,7 @@ decode_written: Final = msgspec.msgpack.Decoder(Written).decode
 _item_decoder: msgspec.msgpack.Decoder[Item | None] = msgspec.msgpack.Decoder(Item | None)
 decode_item: Final = _item_decoder.decode
 decode_page: Final = msgspec.msgpack.Decoder(Page).decode
+decode_page_with_ttls: Final = msgspec.msgpack.Decoder(PageWithTtls).decode
 decode_turn: Final = msgspec.msgpack.Decoder(Turn).decode
 decode_holders: Final = msgspec.msgpack.Decoder(list[Holder]).decode
 decode_attempt: Final = msgspec.msgpack.Decoder(Attempt).decode

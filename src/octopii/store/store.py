@@ -25,6 +25,7 @@ from octopii.store.messages import (
     EndLeases,
     GetHolders,
     GetKey,
+    GetPrefixWithTtls,
     GetTurn,
     Holder,
     Item,
@@ -32,6 +33,7 @@ from octopii.store.messages import (
     KeyRead,
     NewLease,
     Page,
+    PageWithTtls,
     PrefixRead,
     Turn,
     Write,
@@ -366,7 +368,11 @@ class Store(StateMachine):
             keys = islice(self._queues.get(query.queue, ()), query.limit)
             items = [self._items[key] for key in keys]
             return encode([Holder(decode_attempt(item.value).holder, item.created) for item in items])
-        return encode(self.read_prefix(query.prefix, query.start, query.limit))
+        page = self.read_prefix(query.prefix, query.start, query.limit)
+        if isinstance(query, GetPrefixWithTtls):
+            ttls = {key: self._leases[item.lease].ttl for key, item in page.items.items() if item.lease}
+            return encode(PageWithTtls(page.revision, page.items, page.next, ttls))
+        return encode(page)
 
     def _turn(self, query: GetTurn) -> Turn:
         """Whether an attempt is among the first of its queue. All that are in it have to agree on their number."""

@@ -1,0 +1,77 @@
+"""`octopii kv export` and `import`: times to live, and files as people save them."""
+
+import json
+
+import pytest
+
+from octopii import CommandError
+from octopii.machines import KvStateMachine
+from octopii.store.messages import GetPrefixWithTtls, decode_query
+from tests.cli.processes import invoke, one_line
+
+
+@pytest.fixture
+def node(octopii_cluster):
+    """The only node of a cluster."""
+    return octopii_cluster(KvStateMachine, nodes=1).leader
+
+
+def kv(node, *arguments, data=None):
+    """Run a command of `octopii kv`."""
+    return invoke("kv", *arguments, "--cluster", node.address, data=data)
+
+
+def ttls(ran):
+    """Return the exported keys with their ttls."""
+    assert ran.returncode == 0, ran.stderr
+    return {line["key"]: line.get("ttl") for line in map(json.loads, ran.stdout.splitlines())}
+
+
+def test_imported_keys_have_their_ttls(node, monkeypatch):
+    """A key of a lease gets the ttl of the lease. The export has several pages."""
+    monkeypatch.setattr("octopii.cli.kv.PAGE_KEYS", 2)
+    expected = {"a": None, "b": None, "c": 600.5, "d": None}
+    for key, ttl in expected.items():
+        node.kv.put(key, "1", ttl=ttl)
+    with node.lease(ttl=300) as lease:
+        node.kv.put("e", "1", lease=lease)
+        exported = kv(node, "export")
+    node.kv.delete("c")
+    assert kv(node, "import", data=exported.stdout).stdout == b"imported 5 keys\n"
+    assert [key for key, item in node.kv.get_prefix("").items() if item.lease] == ["c", "e"]
+    assert ttls(kv(node, "export")) == ttls(exported) == expected | {"e": 300}
+
+
+def test_a_node_of_1_0_drops_ttls_only_on_request(node, monkeypatch):
+    """It rejects the query for them, which keys without a ttl do not need."""
+
+    def decode_as_before(data):
+        if isinstance(query := decode_query(data), GetPrefixWithTtls):
+            raise CommandError("not a query of the store")
+        return query
+
+    monkeypatch.setattr("octopii.store.store.decode_query", decode_as_before)
+    node.kv.put("a", "1")
+    assert ttls(kv(node, "export")) == {"a": None}
+    node.kv.put("b", "1", ttl=600)
+    assert "--without-ttls" in one_line(kv(node, "export"))
+    assert ttls(kv(node, "export", "--without-ttls")) == {"a": None, "b": None}
+
+
+def test_an_export_of_1_0_is_imported_as_editors_and_shells_save_it(node):
+    """Here, two such files are joined."""
+    for encoding in ("utf-8", "utf-8-sig", "utf-16"):
+        for end in ("\n", "\r\n", "\r"):
+            data = f'{{"key": "a", "revision": 7, "value": "café"}}{end}{end}'.encode(encoding)
+            assert kv(node, "import", data=data * 2).stdout == b"imported 2 keys\n"
+            assert (node.kv.get("a").value.decode(), node.kv.get("a").lease) == ("café", 0)
+            node.kv.delete("a")
+
+
+def test_a_wrong_line_is_named_and_not_imported(node):
+    """A wrong ttl never makes a key permanent."""
+    wrong = [b'"ttl": ' + ttl for ttl in (b"0", b"-1", b'"60"', b"true", b"NaN", b"1e-9", b"1e99", b"9" * 30)]
+    for field in (*wrong, b'"format": 3', b'"key": 5', b'"key": ""', b'"value": "caf\xe9"'):
+        ran = kv(node, "import", data=b'\n{"key": "a", "value": "1", %s}\n' % field)
+        assert (ran.returncode in (2, 5), "line 2" in one_line(ran)) == (True, True), field
+    assert not node.kv.get_prefix("")
