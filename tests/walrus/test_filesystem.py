@@ -208,8 +208,8 @@ def test_short_reads_are_completed(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     assert file.read_at(200, 10) == bytes(range(10, 100))
 
 
-@pytest.mark.parametrize("refusal", [0, errno.ENOTSUP])
-def test_macos(tmp_path: Path, refusal: int) -> None:
+@pytest.mark.parametrize("refusal", [None, "errno.ENOTSUP"])
+def test_macos(tmp_path: Path, refusal: str | None) -> None:
     """A sync flushes the mapping and then the cache of the disk; `fsync` takes the place of what a volume refuses."""
     program = f"""
 import errno, fcntl, mmap, os
