@@ -2,17 +2,17 @@
 
 import contextlib
 import os
-import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
 
 from octopii.client.client import BlockingClient
 from octopii.errors import CallTimeout, ConfigError, ConnectionLost, CorruptLogError, NoLeader, NotApplied
+from octopii.paths import partial_file
 from octopii.replica.actions import SnapshotManifest
 from octopii.replica.snapshot_transfer import encode_header
 from octopii.replica.snapshots import PayloadWriter, decode_manifest
-from octopii.walrus.filesystem import File, RealFile, RealFileSystem
+from octopii.walrus.filesystem import File, RealFileSystem
 
 MAX_ATTEMPTS = 3
 """Maximum downloads of one backup. It begins again when the client changes to another node."""
@@ -69,19 +69,10 @@ def _fetch(client: BlockingClient, file: File, index: int, *, with_header: bool)
 @contextlib.contextmanager
 def new_file(path: Path) -> Iterator[File]:
     """Yield a private file that gets its name once it is complete and durable. Raises `ConfigError` if that exists."""
-    _check_unused(path)
-    descriptor, partial = tempfile.mkstemp(prefix=f"{path.name}.", suffix=".partial", dir=path.parent)
-    try:
-        with contextlib.closing(RealFile(partial, descriptor, writable=True)) as file:
-            yield file
-            file.datasync()
-        _check_unused(path)
-        os.rename(partial, path)
-        RealFileSystem().sync_directory(str(path.parent))
-    finally:
-        Path(partial).unlink(missing_ok=True)
-
-
-def _check_unused(path: Path) -> None:
-    if os.path.lexists(path):
+    if os.path.lexists(path):  # before the download, which may take long
         raise ConfigError(f"{path} already exists; choose another name")
+    files = RealFileSystem()
+    with partial_file(path) as partial, contextlib.closing(files.open(partial, create=True)) as file:
+        yield file
+        file.datasync()
+    files.sync_directory(str(path.parent))
