@@ -369,7 +369,7 @@ RULES: tuple[Rule, ...] = (
 
 PRIVATE_NAME = re.compile(r"(?:^|\.)(_[A-Za-z]\w*)")
 PRIVATE_EXEMPT = frozenset({"mutants", "tidy"})  # mutants replace internals; the rules spell out what they look for
-TESTED_PART = {"counts": "node", "stepping": "node"}  # they run the threads of a node step by step
+TESTED_PART = {"counts": "node", "stepping": "node", "probe": "state_machine"}  # shared by the tests of other parts
 SAME_SPELLING = frozenset({
     ("tests/cli/test_demo.py", "_finish"),  # of the program behind `octopii demo`
     ("tests/http/crowd.py", "_buffer"),  # of asyncio

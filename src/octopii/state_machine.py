@@ -84,11 +84,13 @@ class Clock:
         "_index",
         "_monotonic",
         "_on_warning",
+        "_parts",
         "_position",
         "_random",
         "_seeded_at",
         "_term",
         "_time",
+        "_transactional",
         "_was_read",
         "_writes",
     )
@@ -108,6 +110,9 @@ class Clock:
         self._seeded_at = (-1, -1)
         self._cluster_version = CLUSTER_VERSION  # the one that is active at `index`
         self._on_warning: Callable[[str], None] | None = None
+        # Whether `transactional=True` is in effect, by class. None: as declared. It is replaced, never changed.
+        self._transactional: dict[tuple[str, str], bool] | None = None
+        self._parts: list[tuple[str, StateMachine]] | None = None  # only while `find_parts` runs
         # The fields whose writes this program reports, each as "<name>/<fingerprint of its type>".
         self._fields: set[str] = set()
         # By field, commands add up hash(state after) - hash(state before). None while writes are not compared.
@@ -276,6 +281,8 @@ class StateMachine(ABC):
         A state machine that contains others has to override this and pass the clock on.
         """
         self.__dict__["clock"] = clock
+        if (parts := getattr(clock, "_parts", None)) is not None:  # a test may pass a clock of its own making
+            parts.append(("", self))
 
     @abstractmethod
     def apply(self, command: bytes) -> bytes:
@@ -360,6 +367,25 @@ class StateMachine(ABC):
 def unwrap(state_machine: StateMachine) -> StateMachine:
     """Return the state machine that applies the commands: the given one, or the one inside if it only observes."""
     return state_machine if state_machine._wrapped is None else unwrap(state_machine._wrapped)
+
+
+def find_parts(state_machine: StateMachine) -> list[tuple[str, StateMachine]]:
+    """Return a state machine and all that it passes its clock to, each after its place: "" or "<part>:"."""
+    clock = state_machine.clock
+    clock._parts = parts = list[tuple[str, StateMachine]]()
+    try:
+        state_machine.use_clock(clock)
+    finally:
+        clock._parts = None
+    return parts
+
+
+def pass_clock(clock: Clock, name: str, part: StateMachine) -> None:
+    """Let a part of a state machine use the clock, so that `find_parts` learns the part's name."""
+    parts = getattr(clock, "_parts", None) or []
+    start = len(parts)
+    part.use_clock(clock)
+    parts[start:] = [(f"{name}:{place}", inner) for place, inner in parts[start:]]
 
 
 def check_state_machine(state_machine: object) -> None:
@@ -450,9 +476,9 @@ class ClockDriver:
         """Set the version of the commands that applies from now on."""
         self._clock._active_version = version
 
-    def set_cluster_version(self, version: int) -> None:
-        """Set the cluster version that applies from now on."""
-        self._clock._cluster_version = version
+    def set_cluster_version(self, version: int, transactional: dict[tuple[str, str], bool] | None) -> None:
+        """Set the cluster version that applies from now on, and the classes whose commands are transactions."""
+        self._clock._cluster_version, self._clock._transactional = version, transactional
 
     def set_cluster_id(self, cluster_id: bytes) -> None:
         """Set the cluster's id, known since log entry 1 was applied. It is part of the random seed."""

@@ -9,3 +9,6 @@ Raise it with any item of an entry, part of a snapshot or command of the built-i
 not apply, and write these only once the new version is active (`Replica.cluster_upgrades`). The built-in store keeps
 the active version in the replicated state.
 """
+
+TRANSACTIONS_VERSION = 2
+"""The cluster version from which commands can be transactions, and members compare what commands write."""

@@ -457,7 +457,7 @@ def agree_with_anybody(right: Function) -> Function:
     def wrong(divergence: Any, index: int) -> None:
         digests = divergence._digests[index]
         if digests:
-            divergence._mark_diverged(next(iter(digests.values())), index)
+            divergence._mark_diverged([next(iter(digests))], index)
 
     return wrong
 

@@ -85,7 +85,7 @@ def test_several_comparisons_in_one_entry_are_one() -> None:
     result = applier.run(ApplyJob(entries, {}))
     assert isinstance(result, ApplyResult)
     assert result.results[0].results == [b"1"]
-    assert [index for index, _ in result.digests] == [2]
+    assert [each.index for each in result.digests] == [2]
 
 
 def faulty_cluster(seed: int, faults: dict[int, Result], **changes: Any) -> Cluster:

@@ -216,7 +216,9 @@ def test_nodes_of_another_cluster_never_take_part() -> None:
     cluster = Cluster(5)
     stranger = Node(cluster, node_config(4, 3, peers={}, is_initial_leader=True))
     stranger.start()
-    cluster.world.run_until(lambda: stranger.replica.leadership.is_leader, what="node 4 is a cluster of its own")
+    cluster.world.run_until(
+        lambda: stranger.replica.cluster_upgrades.is_complete, what="node 4 is a cluster of its own"
+    )
     last = stranger.replica.store.last_index()
     change = MemberChange(operation=MemberOperation.ADD_LEARNER, node_id=4, address=stranger.address)
     client = cluster.client(at=1)

@@ -30,6 +30,7 @@ from octopii.replica.quarantine import Quarantine
 from octopii.replica.replica import Replica
 from octopii.replica.snapshot_transfer import SnapshotDownloads, SnapshotSender
 from octopii.replica.upgrades import UpgradeCoordinator
+from octopii.replica.write_digests import Comparison
 from octopii.sim.filesystem import MemoryFileSystem
 from octopii.wire import requests
 from octopii.wire.entries import CommandBatch, CompareDigests, EntryItem, EntryPayload, ReplicatedTime
@@ -200,7 +201,7 @@ def test_a_member_that_differs_from_the_majority_has_diverged() -> None:
     parts, halted = Parts(), list[LocalFailure]()
     parts.directory.membership.members = MEMBERS
     detector = DivergenceDetector(parts.node, halted.append)
-    detector.on_applied(applied(9, digests=[(9, b"wrong")]))
+    detector.on_applied(applied(9, digests=[Comparison(9, b"wrong")]))
     detector.on_peer_digest(2, 9, b"right")
     detector.on_peer_digest(3, 9, b"right")
     assert [failure.cause for failure in halted] == [FailureCause.DIVERGENCE]

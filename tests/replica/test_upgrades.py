@@ -13,7 +13,6 @@ from octopii.replica.upgrades import MAX_WAITING_BYTES, MAX_WAITING_PROPOSALS
 from octopii.sim import ClientCall
 from octopii.sim.cluster import node_config
 from octopii.sim.filesystem import survive_none
-from octopii.store.store import Store
 from octopii.typed import Method, TypedStateMachine, command, query
 from octopii.wire import requests
 from octopii.wire.entries import CommandBatch, CommandErrorResult
@@ -353,19 +352,22 @@ def test_the_version_of_a_typed_machine_is_that_of_its_newest_command() -> None:
         Inventory().apply(InventoryTwo.clear.encode("x"))
 
 
-def test_the_cluster_version_rises_apart_from_that_of_the_state_machine(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_cluster_version_rises_apart_from_that_of_the_state_machine() -> None:
     """The cluster uses the new one when all programs have it. An old program then stops applying."""
-    cluster = Cluster(1, snapshot_every_entries=10)
+    cluster = Cluster(1, start=False, snapshot_every_entries=10)
     nodes = list(cluster.nodes.values())
+    for node in nodes:
+        node.cluster_version = 1
+    cluster.start()
 
     def restart(node: Node) -> None:
         node.stop()
         node.start()
         cluster.world.run(3.0)
 
-    monkeypatch.setattr(Store, "command_version", 2)
     for node in nodes:
         assert {each.applier.store.version for each in nodes} == {1}
+        node.cluster_version = 2
         restart(node)
     assert {each.applier.store.version for each in nodes} == {2}
     assert {each.applier.active_version for each in nodes} == {1}
@@ -373,7 +375,7 @@ def test_the_cluster_version_rises_apart_from_that_of_the_state_machine(monkeypa
     restart(nodes[0])  # from a snapshot
     assert nodes[0].applier.store.version == nodes[0].replica.cluster_upgrades.active_version == 2
 
-    monkeypatch.setattr(Store, "command_version", 1)
+    nodes[0].cluster_version = 1
     restart(nodes[0])
     failure = nodes[0].replica.availability.failure
     assert failure is not None

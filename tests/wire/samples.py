@@ -40,6 +40,10 @@ ITEMS: list[codec.EntryItem] = [
 STORE_GROUP = codec.StoreBatch(session=7, base_sequence=3, acked=2, commands=[b"put", b""], minimum_ttl_ns=10**10)
 STORE_ITEMS: list[codec.EntryItem] = [STORE_GROUP, codec.ExpireLeases(4, [1 << 62, 7]), codec.ActivateClusterVersion(2)]
 LATER_ITEMS: list[codec.EntryItem] = [codec.ActivateVersion(2), codec.CompareDigests()]
+VERSION_2_ITEMS: list[codec.EntryItem] = [
+    codec.ActivateClusterVersion(2, ("a:Bank",)),
+    codec.CompareWrites(["ids/1"], {3: codec.SuspectEntries(5, 9, ["add"])}),
+]
 RESULTS: list[codec.CommandResult] = [
     b"OK",
     CommandErrorResult("no such key"),
@@ -113,6 +117,7 @@ PEER_MESSAGES: list[requests.PeerMessage] = [
         1_700_000_000_000_000_000, False, b"c" * 16, command_version=3, digest_index=1000, digest=b"d" * 16
     ),
     requests.MemberStatus(1_700_000_000_000_000_000, False, b"c" * 16, halted_at=81_237, time=ReplicatedTime(7, 8)),
+    requests.MemberStatus(1, False, cluster_version=2, transactional=b"t" * 8, writes={"ids/1": {0: 2**64 - 1}}),
 ]
 ENTRIES = [Entry(3, 11, EntryKind.NORMAL, b"data"), Entry(4, 12, EntryKind.MEMBERSHIP, b"")]
 RAFT = [
@@ -146,7 +151,7 @@ DECODERS: dict[str, tuple[Callable[[Any], bytes], Callable[[bytes], Any], list[A
         codec.decode_entry,
         [
             EntryPayload(ReplicatedTime(86_400_000_000_000, 1_700_000_000_000_000_000), each)
-            for each in (ITEMS, LATER_ITEMS, STORE_ITEMS)
+            for each in (ITEMS, LATER_ITEMS, STORE_ITEMS, VERSION_2_ITEMS)
         ],
     ),
     "members": (codec.encode_members, codec.decode_members, [[INFO, MemberInfo(1, "")], [INFO]]),

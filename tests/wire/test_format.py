@@ -117,3 +117,10 @@ def test_the_page_states_the_limits() -> None:
 def test_a_client_of_1_0_asks_for_a_complete_snapshot() -> None:
     """Its request ends before the consistency."""
     assert decode_request(bytes.fromhex("930a0a00")) == ForceSnapshot(10, 0, Consistency.LINEARIZABLE)
+
+
+def test_a_node_of_1_0_has_no_transactions_and_no_digests_of_writes() -> None:
+    """Its status ends before these fields."""
+    status = "dc00140acf17979cfe362a0000c3c410" + "63" * 16 + "0403cd03e803cd03e90100c40000920000000000018000"
+    _, decode, samples = DECODERS["peer"]
+    assert decode(bytes.fromhex(status)) in samples

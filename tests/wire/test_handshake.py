@@ -8,6 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from octopii.errors import BadCertificate, RefusedError, RemovedNode, WipedNode, WrongCluster
+from octopii.version import __version__
 from octopii.wire.frames import (
     MAX_HANDSHAKE_FRAME_BYTES,
     CorruptFrame,
@@ -383,3 +384,16 @@ def test_only_clients_are_bound_by_max_frame_bytes(kind: ConnectionKind, size: i
     if kind is ConnectionKind.CLIENT:
         with pytest.raises(WireError):
             acceptor.decoder.feed(encode_frame(FrameType.REQUEST, bytes(size + 1)))
+
+
+@pytest.mark.parametrize(("dialer", "kind"), [(False, 1), (False, 2), (True, 1)])
+def test_octopii_0_1_is_refused_with_both_versions(dialer, kind):
+    """Its hello ends with a number where the incarnation is. Both sides get the reason."""
+    hello = msgspec.msgpack.encode([kind, 2, CLUSTER, storage(2), 0, 1, "", 11, 0, 0, 1 << 24])
+    own = Handshake(node(1), lambda _: None, dialer=dialer)
+    sent = own.receive(
+        encode_preface(Preface()) + encode_frame(FrameType.WELCOME if dialer else FrameType.HELLO, hello)
+    )
+    assert isinstance(own.error, RefusedError)
+    assert f"node 1 runs Octopii {__version__} and cannot talk to Octopii 0.1" in str(own.error)
+    assert sent.endswith(encode_frame(FrameType.REFUSAL, encode_refusal(Refusal(RefusalKind.OTHER, str(own.error), 1))))

@@ -33,7 +33,7 @@ import xxhash
 
 from octopii.errors import CommandError
 from octopii.machines.kv import KvStateMachine
-from octopii.state_machine import Buffer, Clock, SnapshotChunks, StateMachine, restore_snapshot
+from octopii.state_machine import Buffer, Clock, SnapshotChunks, StateMachine, pass_clock, restore_snapshot
 
 MAGIC = b"OMSN"
 FORMAT = 1
@@ -168,8 +168,8 @@ class CompositeStateMachine(StateMachine):
     def use_clock(self, clock: Clock) -> None:
         """Use `clock` here and in all parts."""
         super().use_clock(clock)
-        for part in self._parts.values():
-            part.use_clock(clock)
+        for name, part in self._parts.items():
+            pass_clock(clock, name, part)
 
     def apply(self, command: bytes) -> bytes:
         """Pass the command to its part. Raises `CommandError` for an unknown part, and what the part raises."""

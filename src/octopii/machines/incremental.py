@@ -63,6 +63,7 @@ class IncrementalStateMachine(StateMachine):
         self._inner.use_clock(self.clock)
         self.command_version: int = self._inner.command_version
         self._base: list[bytes] | None = None
+        self._base_rules: object = None
         self._commands: list[LoggedCommand] = []
         self._replay_bytes = 0
 
@@ -112,6 +113,11 @@ class IncrementalStateMachine(StateMachine):
 
     def snapshot(self) -> Callable[[], Iterator[memoryview | bytes]]:
         """Return the base and the commands since as a frozen view. Takes a new base first if there is none."""
+        # `restore` replays under the rules that hold at the snapshot, so all commands must have run under them.
+        rules = self.clock._cluster_version, self.clock._transactional
+        if rules != self._base_rules:
+            self._base_rules = rules
+            self._drop_base()
         if self._base is None:
             self._base = [bytes(chunk) for chunk in SnapshotChunks(self._inner.snapshot())]
         base, version = self._base, self._inner.snapshot_version
@@ -138,6 +144,8 @@ class IncrementalStateMachine(StateMachine):
         version, base = parts["base"]
         inner = self._factory()
         inner.clock._create_scratch_dir = self.clock._create_scratch_dir
+        inner.clock._cluster_version = self.clock._cluster_version
+        inner.clock._transactional = self.clock._transactional
         restore_snapshot(inner, version=version, data=base)
         driver = ClockDriver(inner)
         for block in read_blocks(_FORMAT_NAME, parts["commands"][1], _BLOCK_DECODER):

@@ -14,6 +14,7 @@ import msgspec
 from octopii.raft import ConfState, Entry
 from octopii.replica.membership import Members
 from octopii.replica.sessions import BatchVerdict, Session
+from octopii.replica.write_digests import Comparison
 from octopii.state_machine import SnapshotChunks
 from octopii.store.messages import Change
 from octopii.store.store import StoreUsage
@@ -213,11 +214,12 @@ class ApplyResult(msgspec.Struct, frozen=True):
     - `commands` is the number of commands that the state machine has run.
     - `wants_compaction` tells whether the state machine has work for `compact`.
     - `active_version` is the active version of the commands.
-    - `digests` lists (index, digests) for the entries at which replicas are compared.
+    - `digests` has one item for each of the entries at which replicas are compared.
     - `errors` are exceptions of the state machine that have to be logged.
     - `lease_changes` says what happened to leases; see `Store`.
     - `store_revision` is the revision of the built-in store, and `cluster_version` the active cluster version.
     - `store_usage` is how much it holds; None if that has not changed.
+    - `pending_classes` have `transactional=True`, which is not in effect yet.
     """
 
     index: int
@@ -233,7 +235,7 @@ class ApplyResult(msgspec.Struct, frozen=True):
     sessions: int
     wants_compaction: bool
     active_version: int
-    digests: list[tuple[int, bytes]]
+    digests: list[Comparison]
     failure: LocalFailure | None
     errors: list[StateMachineError] = []
     lease_changes: list[tuple[int, float | None]] = []
@@ -241,6 +243,7 @@ class ApplyResult(msgspec.Struct, frozen=True):
     store_revision: int = 0
     cluster_version: int = 1
     store_usage: StoreUsage | None = None
+    pending_classes: tuple[str, ...] = ()
 
 
 class QueryResult(msgspec.Struct, frozen=True):
@@ -329,6 +332,8 @@ class RestoreResult(msgspec.Struct, frozen=True):
     leases: dict[int, float] = {}
     cluster_version: int = 1
     store_usage: StoreUsage = StoreUsage()
+    pending_classes: tuple[str, ...] = ()
+    compared: Comparison | None = None
 
 
 JobResult: TypeAlias = (

@@ -58,11 +58,14 @@ from octopii.replica.actions import (
 from octopii.replica.membership import Members, members_from_info
 from octopii.replica.sessions import BatchVerdict, Session, SessionTable, decode_sessions, iter_sessions
 from octopii.replica.state_machine_errors import StateMachineErrorLog, exception_text, is_local_error
+from octopii.replica.transactional import TransactionalClasses
+from octopii.replica.write_digests import Comparison, SavedWrites, WriteDigests
 from octopii.state_machine import ClockDriver, SnapshotChunks, StateMachine, restore_snapshot, unwrap
 from octopii.store.messages import Change, WatchedChanges, encode, rejection
 from octopii.store.store import Changes, Compacted, Store
 from octopii.typed import command_table
 from octopii.typed.commands import UnknownCommand
+from octopii.version import TRANSACTIONS_VERSION
 from octopii.wire import entries as codec
 from octopii.wire.entries import (
     ApplyFailedResult,
@@ -149,7 +152,9 @@ class Applier:
             )
         self._errors = StateMachineErrorLog()
         self._driver = ClockDriver(state_machine, on_warning=self._errors.warn)
-        self._driver.set_cluster_version(self.store.version)
+        self.transactional: Final = TransactionalClasses(state_machine)
+        self._writes = WriteDigests(state_machine)
+        self._driver.set_cluster_version(self.store.version, self.transactional.in_effect)
         self._driver.set_active_version(self.active_version)
         self.store.use_clock(state_machine.clock)
         self._timer = timer
@@ -157,7 +162,7 @@ class Applier:
         self._slow_seconds = slow_seconds
         self._failure: LocalFailure | None = None
         self._report = _ApplyReport()
-        self._compares = False  # whether to compute digests at the end of the current entry
+        self._comparison: codec.CompareDigests | None = None  # what to do at the end of the current entry
 
     def run(self, job: Job) -> JobResult:
         """Run one job. Exceptions of the user's code are part of the result."""
@@ -210,6 +215,7 @@ class Applier:
             store_revision=store.revision,
             cluster_version=store.version,
             store_usage=store.usage if has_changed else None,
+            pending_classes=self.transactional.pending,
         )
 
     def _take_lease_changes(self) -> list[tuple[int, float | None]]:
@@ -234,9 +240,9 @@ class Applier:
                     position += 1
                 if self._failure is not None:
                     return
-            if self._compares:  # once, at the end of the entry, even if it asks several times: one digest per index
-                self._compares = False
-                self._digest(entry.index)
+            if self._comparison is not None:  # once, even if the entry asks several times: one digest per index
+                self._digest(entry.index, self._comparison)
+                self._comparison = None
                 if self._failure is not None:
                     return
         self.index = entry.index
@@ -333,15 +339,12 @@ class Applier:
             self.store.enter_cluster()
             report.members_changed = True
         elif isinstance(item, codec.ActivateClusterVersion):
-            if item.version > self.store.command_version:
-                self._failure = _cluster_version_failure(entry.index, item.version, self.store)
-            else:
-                self.store.version = max(self.store.version, item.version)
-                self._driver.set_cluster_version(self.store.version)
+            self._activate_cluster_version(entry.index, item)
         elif isinstance(item, codec.ActivateVersion):
             self._activate(entry.index, item.version)
         elif isinstance(item, codec.CompareDigests):
-            self._compares = True
+            if self._comparison is None or isinstance(item, codec.CompareWrites):
+                self._comparison = item
         elif isinstance(item, codec.ExpireLeases):
             if item.term == entry.term:  # otherwise a former leader decided it, and clients may have renewed them since
                 self.store.end_leases(item.leases)
@@ -359,11 +362,22 @@ class Applier:
             self.active_version = version
             self._driver.set_active_version(version)
 
+    def _activate_cluster_version(self, index: int, item: codec.ActivateClusterVersion) -> None:
+        if item.version > self.store.command_version:
+            self._failure = _cluster_version_failure(index, item.version, self.store)
+        elif lacking := self.transactional.set_activated(self.transactional.activated + item.transactional):
+            self._failure = _keyword_failure(index, lacking)
+        else:
+            self.store.version = max(self.store.version, item.version)
+            self._driver.set_cluster_version(self.store.version, self.transactional.in_effect)
+            if self.store.version >= TRANSACTIONS_VERSION:
+                self._writes.start()
+
     def _update_results_digest(self, results: list[CommandResult]) -> None:
         """Update the running digest with results. They must not contain anything local to this replica."""
         self.results_digest = xxhash.xxh3_64_intdigest(_encode_results(results), seed=self.results_digest)
 
-    def _digest(self, index: int) -> None:
+    def _digest(self, index: int, item: codec.CompareDigests) -> None:
         """Record the digests at this index: 8 bytes over all results and the store, and 8 over the state if the state
         machine has a digest.
         """
@@ -377,7 +391,7 @@ class Applier:
             self._exception_result("digest", index, error)
             own = xxhash.xxh3_64_digest(f"digest() raised {type(error).__name__}".encode())
         replicated = self.results_digest ^ int.from_bytes(self.store.digest(), "big")
-        self._report.digests.append((index, replicated.to_bytes(8, "big") + own))
+        self._report.digests.append(self._writes.compare(index, replicated.to_bytes(8, "big") + own, item))
 
     def _compact(self, index: int) -> None:
         self._report.compacted.append(index)
@@ -492,7 +506,12 @@ class Applier:
             state_machine=type(unwrap(self.state_machine)).__name__,
         )
         sessions = [_frozen_session(session) for session in self.sessions.capture()]
-        return CapturedSnapshot(manifest, source, SnapshotChunks(self.store.snapshot()), sessions, self.verify)
+        attachment = b""
+        if self.store.version >= TRANSACTIONS_VERSION:
+            attachment = msgspec.msgpack.encode(_Attachment(self.transactional.activated, self._writes.save()))
+        return CapturedSnapshot(
+            manifest, source, SnapshotChunks(self.store.snapshot(attachment)), sessions, self.verify
+        )
 
     def verify(self, manifest: SnapshotManifest, data: memoryview) -> Iterator[None]:
         """Check that `restore` would accept a snapshot that this program wrote. Raises an exception if not.
@@ -507,7 +526,7 @@ class Applier:
         yield from self.state_machine.verify_snapshot(state) or ()
 
     def restore(self, manifest: SnapshotManifest, data: memoryview) -> RestoreResult:
-        """Replace the whole state with a snapshot. If that fails, nothing has changed."""
+        """Replace the whole state with a snapshot. If that fails, the replica stops applying."""
         if manifest.active_version > self.command_version:
             self._failure = _version_failure(manifest.index, manifest.active_version, self.command_version)
             return RestoreResult(manifest, self._failure)
@@ -519,6 +538,12 @@ class Applier:
             if store.version > store.command_version:
                 self._failure = _cluster_version_failure(manifest.index, store.version, store)
                 return RestoreResult(manifest, self._failure)
+            attached = msgspec.msgpack.decode(store.attachment, type=_Attachment) if store.attachment else _Attachment()
+            if lacking := self.transactional.set_activated(attached.transactional):
+                self._failure = _keyword_failure(manifest.index, lacking)
+                return RestoreResult(manifest, self._failure)
+            self._driver.set_cluster_version(store.version, self.transactional.in_effect)  # `restore` may replay
+            self._writes.stop()
             restore_snapshot(self.state_machine, version=manifest.snapshot_version, data=state)
         except BaseException as error:  # noqa: BLE001  (the user's code may raise anything; the replica then stops applying)
             reason = f"restore() raised {type(error).__name__}: {exception_text(error)}"
@@ -532,11 +557,26 @@ class Applier:
         self.index, self.term, self.time = manifest.index, manifest.term, manifest.time
         self.active_version, self.results_digest = manifest.active_version, manifest.results_digest
         self._driver.set_active_version(self.active_version)
-        self._driver.set_cluster_version(store.version)
         self._driver.set_cluster_id(self.members.cluster_id)
         time, monotonic = self.time.utc / 1e9, self.time.monotonic / 1e9
         self._driver.restore(index=self.index, term=self.term, time=time, monotonic=monotonic)
-        return RestoreResult(manifest, None, store.revision, store.leases, store.version, store.usage)
+        if store.version >= TRANSACTIONS_VERSION:
+            self._writes.start()
+            self._writes.restore(attached.writes, self.index)
+        pending, compared = self.transactional.pending, self._writes.compared
+        return RestoreResult(
+            manifest, None, store.revision, store.leases, store.version, store.usage, pending, compared
+        )
+
+
+class _Attachment(msgspec.Struct, array_like=True, frozen=True):
+    """What cluster version 2 adds to a snapshot.
+
+    It is in the payload, because 1.0 drops the unknown fields of a manifest that it receives or restores.
+    """
+
+    transactional: tuple[str, ...] = ()
+    writes: SavedWrites = SavedWrites()
 
 
 class _ApplyReport(msgspec.Struct):
@@ -546,7 +586,7 @@ class _ApplyReport(msgspec.Struct):
     opened: list[OpenedSession] = msgspec.field(default_factory=list)
     compacted: list[int] = msgspec.field(default_factory=list)
     slow: list[tuple[int, int, float]] = msgspec.field(default_factory=list)
-    digests: list[tuple[int, bytes]] = msgspec.field(default_factory=list)
+    digests: list[Comparison] = msgspec.field(default_factory=list)
     members_changed: bool = False
     entry_bytes: int = 0
     commands: int = 0
@@ -575,6 +615,14 @@ def _cluster_version_failure(index: int, needed: int, store: Store) -> LocalFail
     text = (
         f"the cluster uses version {needed} of Octopii's formats from this entry on, but this program has version "
         f"{store.command_version}"
+    )
+    return LocalFailure(index, text, FailureCause.VERSION)
+
+
+def _keyword_failure(index: int, name: str) -> LocalFailure:
+    text = (
+        f"the commands of {name} are transactions from this entry on, but this program has no class with "
+        "transactional=True in its place; the keyword cannot be removed"
     )
     return LocalFailure(index, text, FailureCause.VERSION)
 

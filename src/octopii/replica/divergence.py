@@ -3,7 +3,8 @@
 The same commands in the same order give the same results, unless a state machine is not deterministic, a disk or memory
 is faulty, or the programs differ. Every replica therefore keeps a running digest of all results. From time to time the
 leader writes a `CompareDigests` entry. At this entry each replica records its digest, and that of the state if the
-state machine has one. The members send each other these digests with their status, and each compares them:
+state machine has one. From cluster version 2 on, it also records digests of what commands wrote (`write_digests.py`).
+The members send each other these digests with their status, and each compares them:
 
     a majority of voters agrees     Every member that differs, voter or learner, is reported in every member's status.
     no majority can agree           Every member reports it. It is unknown which state is right, so no member stops or
@@ -18,14 +19,17 @@ replays its log and is compared again.
 """
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from typing import Final
 
 from octopii.replica.actions import ApplyResult, FailureCause, LocalFailure, SnapshotManifest
 from octopii.replica.apply_pipeline import ApplyPipeline
 from octopii.replica.local_node import LocalNode
 from octopii.replica.maintenance import Snapshotter
 from octopii.replica.snapshot_transfer import SnapshotSender
-from octopii.wire.entries import CompareDigests, EntryItem
+from octopii.replica.suspects import NO_MAJORITY, Suspects
+from octopii.replica.write_digests import Comparison
+from octopii.wire.entries import CompareDigests, CompareWrites, EntryItem, FieldDigests
 from octopii.wire.requests import SnapshotRequest
 
 MAX_COMPARED = 16
@@ -34,6 +38,12 @@ MAX_COMPARED = 16
 RESULTS_BYTES = 8
 """The first bytes of a digest, which cover the results. Those that cover the state follow."""
 
+MAX_NAMED_FIELDS = 10
+"""Fields that one report names."""
+
+_Column = tuple[str, int]
+"""A field and a baseline: what members need in common to compare a digest of writes."""
+
 
 class DivergenceDetector:
     """Compares the members' digests. Calls `on_diverged(failure)` when this node differs from a majority."""
@@ -41,28 +51,42 @@ class DivergenceDetector:
     def __init__(self, node: LocalNode, on_diverged: Callable[[LocalFailure], None]) -> None:
         self._node = node
         self._on_diverged = on_diverged
-        self._digests: dict[int, dict[int, bytes]] = {}  # by index, then by member
+        self._digests: dict[int, dict[int, Comparison]] = {}  # by index, then by member
         self.compared_index: dict[int, int] = {}
         """By member, the newest index at which it was compared with a majority."""
         self.diverged: dict[int, str] = {}
         """By member, how it differs."""
         self.undecided: str = ""
-        """The digests of the last comparison in which no majority could agree; empty if one did."""
+        """What differs in the last comparison in which no majority could agree; empty if one did."""
+        self._undecided_index = 0
+        self._disputing: set[int] = set()  # the members whose writes differed there
         self.agreed_index: int = 0  # newest index at which a majority agreed
-        self.newest: tuple[int, bytes] = (0, b"")  # of this node
+        self.newest: Comparison = Comparison(0, b"")  # of this node
+        self.suspects: Final = Suspects(node)
+        self.has_news: bool = False
+        """Whether a leader has to call `maybe_propose`."""
+        self._proposed_after = 0  # the comparison after which this leader has asked for another one
 
     def on_applied(self, result: ApplyResult) -> None:
         """Entries have been applied on this node."""
-        for index, digest in result.digests:
-            self.newest = (index, digest)
-            self._record(self._node.config.node_id, index, digest)
+        for comparison in result.digests:
+            self.on_compared(comparison)
 
-    def on_peer_digest(self, peer: int, index: int, digest: bytes) -> None:
-        """A peer has reported its newest digest."""
+    def on_compared(self, comparison: Comparison) -> None:
+        """This node has applied a comparison, or restored a snapshot that contains its last one."""
+        for index, reports in self._digests.items():
+            if index > comparison.index:  # of a state that a resync has replaced
+                reports.pop(self._node.config.node_id, None)
+        self.newest, self.suspects.logged = comparison, comparison.suspects
+        self._record(self._node.config.node_id, comparison)
+
+    def on_peer_digest(self, peer: int, index: int, digest: bytes, writes: FieldDigests | None = None) -> None:
+        """A peer has reported its newest digests."""
         if index and peer in self._node.directory.membership.members.by_id:
-            self._record(peer, index, digest)
+            self._record(peer, Comparison(index, digest, writes or {}))
 
-    def _record(self, member: int, index: int, digest: bytes) -> None:
+    def _record(self, member: int, comparison: Comparison) -> None:
+        index = comparison.index
         if index not in self._digests:
             if len(self._digests) >= MAX_COMPARED:
                 oldest = min(self._digests)
@@ -70,49 +94,119 @@ class DivergenceDetector:
                     return
                 del self._digests[oldest]
             self._digests[index] = {}
-        if self._digests[index].get(member) != digest:
-            self._digests[index][member] = digest
+        if self._digests[index].get(member) != comparison:
+            self._digests[index][member] = comparison
+            self.has_news = True
             self._compare(index)
+
+    def read_suspects(self) -> None:
+        """Continue to read the suspect entries, and complete the reports with their commands."""
+        self.suspects.tick()
+        if not self.suspects.unread:
+            self.has_news = True
+            for index in sorted(self._digests):
+                self._compare(index)
+
+    # --- on the leader ------------------------------------------------------------------------------------------------
+
+    def on_leadership_change(self) -> None:
+        """What the former leader has proposed may be lost."""
+        self.has_news, self._proposed_after = True, 0
+
+    def maybe_propose(self, propose: Callable[[EntryItem], None]) -> None:
+        """Write another comparison if fields need a common baseline, or if the suspects in the log are outdated."""
+        self.has_news = False
+        own, suspects = self.newest, self.suspects.current
+        if not own.writes or own.index == self._proposed_after or self.suspects.unread:
+            return
+        if own.index < max(self._digests):
+            return  # this node is still replaying its log
+        reports = [each.writes for each in self._digests[own.index].values()]
+        fields = [key for key in own.writes if not _share_baseline(each[key] for each in reports if key in each)]
+        if fields or suspects != own.suspects:
+            self._proposed_after = own.index
+            propose(CompareWrites(fields, suspects))
+
+    # --- comparing ----------------------------------------------------------------------------------------------------
+
+    @property
+    def unchecked_fields(self) -> list[str]:
+        """The fields that not all members could compare the last time, because their programs differ."""
+        reports = [each.writes for each in self._digests.get(self.newest.index, {}).values()]
+        keys = {key for each in reports for key in each}
+        return _field_names(key for key in keys if not _share_baseline(each.get(key, {}) for each in reports))
 
     def _compare(self, index: int) -> None:
         """Compare all known digests of one index."""
-        conf, digests = self._node.raft.conf_state, self._digests[index]
-        right: bytes | None = None
+        conf, reports = self._node.raft.conf_state, self._digests[index]
+        columns = _differing(reports.values())
+        # Only a member that has all the digests in question can be part of a majority.
+        values = {
+            member: [each.writes.get(key, {}).get(since) for key, since in columns] for member, each in reports.items()
+        }
+        votes = {member: (reports[member].digest, *own) for member, own in values.items() if None not in own}
+        present = self._node.connected | {self._node.config.node_id}
+        right = None
         for voters in (conf.voters, conf.voters_outgoing):  # in a joint membership, both majorities have to agree
             if not voters:
                 continue
-            known = Counter(digests[voter] for voter in voters if voter in digests)
-            if not known:
+            known = Counter(votes[voter] for voter in voters if voter in votes)
+            vote, count = known.most_common(1)[0] if known else (None, 0)
+            silent = set(voters) - reports.keys()
+            if columns:  # different writes are reported without waiting for a member that is down
+                silent &= present
+            if 2 * (count + len(silent)) <= len(voters):
+                self._report_undecided(index, columns, {member for member, own in values.items() if set(own) - {None}})
                 return
-            digest, count = known.most_common(1)[0]
-            silent = len(voters) - known.total()
-            if 2 * (count + silent) <= len(voters):
-                found = ", ".join(f"node {voter}: {digests[voter].hex()}" for voter in voters if voter in digests)
-                self.undecided = (
-                    f"the state machines have diverged at entry {index}, and no majority agrees: {found}; find out "
-                    "what differs between the nodes"
-                )
+            if 2 * count <= len(voters) or right not in (None, vote):
                 return
-            if 2 * count <= len(voters) or right not in (None, digest):
-                return
-            right = digest
-        if right is not None:
-            self.agreed_index = max(self.agreed_index, index)
-            self.undecided = ""
-            self._mark_diverged(right, index)
+            right = vote
+        if right is None or (self._disputing & present) - reports.keys():
+            return
+        self.agreed_index = max(self.agreed_index, index)
+        if index >= self._undecided_index:
+            self.undecided, self._disputing = "", set()
+            self.suspects.on_agreed(NO_MAJORITY, index)
+        self._mark_diverged(sorted(member for member in votes if votes[member] == right), index)
 
-    def _mark_diverged(self, right: bytes, index: int) -> None:
-        digests = self._digests[index]
-        agreeing = ", ".join(str(member) for member in sorted(digests) if digests[member] == right)
-        for member, digest in digests.items():
+    def _report_undecided(self, index: int, columns: list[_Column], disputing: set[int]) -> None:
+        if index < max(self.agreed_index, self._undecided_index):
+            return
+        if columns:
+            found = (
+                f"nodes {', '.join(map(str, sorted(disputing)))} wrote {self._describe(NO_MAJORITY, index, columns)}; "
+                "commands have to take the time from self.clock, and random values from self.rng"
+            )
+        else:
+            digests = [f"node {member}: {each.digest.hex()}" for member, each in sorted(self._digests[index].items())]
+            found = f"{', '.join(digests)}; find out what differs between the nodes"
+        self.undecided = f"the state machines have diverged at entry {index}, and no majority agrees: {found}"
+        self._undecided_index, self._disputing = index, disputing
+
+    def _mark_diverged(self, majority: list[int], index: int) -> None:
+        reports = self._digests[index]
+        right, agreeing = reports[majority[0]], ", ".join(map(str, majority))
+        for member, own in reports.items():
             if self.compared_index.get(member, 0) > index:
                 continue
             self.compared_index[member] = index
-            if digest == right:
+            found = []
+            if own.digest != right.digest:
+                what = "results" if own.digest[:RESULTS_BYTES] != right.digest[:RESULTS_BYTES] else "state"
+                found.append(f"its {what} differ from those of nodes {agreeing}")
+            if columns := _differing([own, right]):
+                found.append(f"compared with nodes {agreeing}, it wrote {self._describe(member, index, columns)}")
+            if found:
+                self._report_diverged(member, index, "; ".join(found))
+            else:
                 self.diverged.pop(member, None)
-                continue
-            what = "results" if digest[:RESULTS_BYTES] != right[:RESULTS_BYTES] else "state"
-            self._report_diverged(member, index, f"its {what} differ from those of nodes {agreeing}")
+                self.suspects.on_agreed(member, index)
+
+    def _describe(self, member: int, index: int, columns: list[_Column]) -> str:
+        names = _field_names(key for key, _ in columns)
+        fields = ", ".join(map(repr, names[:MAX_NAMED_FIELDS])) + (" and others" if names[MAX_NAMED_FIELDS:] else "")
+        began = self.suspects.describe(member, index, baseline=min(index - 1, *(since for _, since in columns)))
+        return f"different values to the {'fields' if names[1:] else 'field'} {fields}; {began}"
 
     def _report_diverged(self, member: int, index: int, what: str) -> None:
         text = f"the state machine of node {member} has diverged from the others at entry {index}: {what}"
@@ -124,6 +218,27 @@ class DivergenceDetector:
     def has_diverged(self) -> bool:
         """Whether this node has diverged."""
         return self._node.config.node_id in self.diverged
+
+
+def _differing(reports: Iterable[Comparison]) -> list[_Column]:
+    """Return the digests of writes that two members both have, with different values."""
+    first: dict[_Column, int] = {}
+    return sorted({
+        (key, since)
+        for report in reports
+        for key, digests in report.writes.items()
+        for since, digest in digests.items()
+        if first.setdefault((key, since), digest) != digest
+    })  # fmt: skip
+
+
+def _share_baseline(digests: Iterable[dict[int, int]]) -> bool:
+    first, *others = digests
+    return bool(set(first).intersection(*others))
+
+
+def _field_names(keys: Iterable[str]) -> list[str]:
+    return sorted({key.partition("/")[0] for key in keys})
 
 
 class Resync:

@@ -29,6 +29,7 @@ from octopii.replica.replicated_clock import ReplicatedClock
 from octopii.replica.sessions import BatchVerdict
 from octopii.replica.writer import ReadyWriter
 from octopii.wire.entries import (
+    ActivateClusterVersion,
     CloseSession,
     CommandBatch,
     Compact,
@@ -220,7 +221,7 @@ class ProposalQueue:
     def propose_system(self, item: EntryItem) -> None:
         """Queue an item of Octopii's own. Only a leader does this."""
         self._enqueue(item, ITEM_OVERHEAD_BYTES)
-        if type(item) is Compact:  # what has expired must not affect the commands of the same entry
+        if type(item) in (Compact, ActivateClusterVersion):  # they have to take effect before the queued commands
             self.queue.insert(0, self.queue.pop())
 
     def _check_batch(self, batch: CommandBatch, size: int) -> OctopiiError | None:

@@ -93,9 +93,8 @@ from octopii.replica.snapshot_transfer import SnapshotDownloads, SnapshotReceive
 from octopii.replica.state_machine_info import command_guard
 from octopii.replica.status import StatusReporter
 from octopii.replica.subscriptions import Subscriptions
-from octopii.replica.upgrades import UpgradeCoordinator
+from octopii.replica.upgrades import ClusterUpgrades, UpgradeCoordinator
 from octopii.replica.writer import ReadyWriter
-from octopii.store.store import Store
 from octopii.walrus import SyncTicket
 from octopii.wire import requests
 from octopii.wire.access import ClientRole, check_role
@@ -162,7 +161,7 @@ class Replica:
             proposals = self.proposals
             self.proposer: Final = EntryProposer(node, proposals, self.writer, self.pipeline, self.replicated_clock)
             self.upgrades: Final = UpgradeCoordinator(node, proposals, info.command_version)
-            self.cluster_upgrades: Final = UpgradeCoordinator(node, proposals, Store.command_version, for_store=True)
+            self.cluster_upgrades: Final = ClusterUpgrades(node, proposals)
             self.queries: Final = QueryQueue(node, self.pipeline, numbers)
             self.subscriptions: Final = Subscriptions(node, self.health, self.pipeline, numbers)
 
@@ -283,6 +282,8 @@ class Replica:
         if not self.cluster_upgrades.is_idle:
             self.cluster_upgrades.tick()
         self.resync.tick()
+        if self.divergence.suspects.unread:
+            self.divergence.read_suspects()
         self.leader_requests.tick()
         self.catch_up.tick()
         self.status.tick()
@@ -294,6 +295,8 @@ class Replica:
             self.leases.tick()
             if availability.failure is None:
                 self.leader_maintenance.tick()
+                if self.divergence.has_news:
+                    self.divergence.maybe_propose(self.proposals.propose_system)
         self.snapshotter.tick()
         if availability.failure is not None:
             availability.check_cluster(all_halted=self.health.all_halted, reaches_majority=self.health.reaches_majority)
@@ -356,8 +359,8 @@ class Replica:
         self.bootstrap.on_cluster_id(peer, status.cluster_id)
         self.quarantine.on_member_status(peer, status)
         self.upgrades.on_peer_version(peer, status.command_version)
-        self.cluster_upgrades.on_peer_version(peer, status.cluster_version)
-        self.divergence.on_peer_digest(peer, status.digest_index, status.digest)
+        self.cluster_upgrades.on_member_status(peer, status)
+        self.divergence.on_peer_digest(peer, status.digest_index, status.digest, status.writes)
         if not status.cluster_id:
             self.raft_messages.on_empty_peer(peer)
 
@@ -440,8 +443,8 @@ class Replica:
         self.proposals.on_applied(result, ended_at)
         if result.active_version > self.upgrades.active_version:
             self.upgrades.on_activated(result.active_version)
-        if result.cluster_version > self.cluster_upgrades.active_version:
-            self.cluster_upgrades.on_activated(result.cluster_version)
+        if not self.cluster_upgrades.is_complete:
+            self.cluster_upgrades.on_applied(result)
         self.divergence.on_applied(result)
         self.leader_maintenance.on_applied(result)
         if result.lease_changes:
@@ -466,10 +469,12 @@ class Replica:
             return
         self.replicated_clock.continue_from(manifest.time)
         self.upgrades.on_activated(manifest.active_version)
-        self.cluster_upgrades.on_activated(result.cluster_version)
+        self.cluster_upgrades.on_restored(result)
         self.leases.on_restored(result.leases)
         if self.resync.on_restored(manifest):
             self.availability.resume()
+        if result.compared is not None:
+            self.divergence.on_compared(result.compared)
         self.raft.on_applied(manifest.index)
         if self.subscriptions.by_client:
             self.subscriptions.on_restored(result)
@@ -497,7 +502,8 @@ class Replica:
         proposals, queries, raft, writer, outbox = self.proposals, self.queries, self.raft, self.writer, self.outbox
         if proposals.queue or self.proposer.packed:
             if self.leadership.is_leader:
-                self.proposer.run()
+                if self.cluster_upgrades.is_complete or self.cluster_upgrades.prepare_entry():
+                    self.proposer.run()
             elif self.leadership.leader:
                 proposals.forward()
         if queries.waiting:
@@ -592,6 +598,7 @@ class Replica:
         self.transfer.on_leadership_change()
         self.upgrades.on_leadership_change()
         self.cluster_upgrades.on_leadership_change()
+        self.divergence.on_leadership_change()
         self.leader_maintenance.on_leadership_change()
         self.leases.on_leadership_change()
         self.bootstrap.on_leadership_change()

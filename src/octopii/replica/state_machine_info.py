@@ -11,9 +11,11 @@ import msgspec
 from octopii.errors import ConfigError
 from octopii.raft import Entry, EntryKind
 from octopii.replica.identity import Identity
+from octopii.replica.transactional import TransactionalClasses
 from octopii.state_machine import StateMachine, unwrap
 from octopii.typed import command_table
 from octopii.typed.commands import CommandTable
+from octopii.version import CLUSTER_VERSION
 from octopii.wire.entries import CommandBatch, decode_entry
 
 
@@ -21,7 +23,8 @@ class StateMachineInfo(msgspec.Struct, frozen=True, kw_only=True):
     """The name of the state machine's class (empty: any) and its commands (None if it does not declare them).
 
     `renamed_from` is the earlier name of the class, if the user has given one. `has_wakeups`: whether the class defines
-    `next_wakeup`.
+    `next_wakeup`. `transactional` names the classes with that keyword. `cluster_version` is the newest that the program
+    supports.
     """
 
     name: str = ""
@@ -29,6 +32,8 @@ class StateMachineInfo(msgspec.Struct, frozen=True, kw_only=True):
     commands: CommandTable | None = None
     renamed_from: str = ""
     has_wakeups: bool = False
+    transactional: tuple[str, ...] = ()
+    cluster_version: int = CLUSTER_VERSION
 
 
 def describe_state_machine(state_machine: StateMachine, *, renamed_from: str = "") -> StateMachineInfo:
@@ -39,6 +44,7 @@ def describe_state_machine(state_machine: StateMachine, *, renamed_from: str = "
         commands=command_table(state_machine),
         renamed_from=renamed_from,
         has_wakeups=type(state_machine).next_wakeup is not StateMachine.next_wakeup,
+        transactional=TransactionalClasses(state_machine).declared,
     )
 
 

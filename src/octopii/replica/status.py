@@ -26,7 +26,7 @@ from octopii.replica.reads import QueryQueue
 from octopii.replica.replicated_clock import ReplicatedClock
 from octopii.replica.snapshot_transfer import SnapshotSender
 from octopii.replica.subscriptions import Subscriptions
-from octopii.replica.upgrades import UpgradeCoordinator
+from octopii.replica.upgrades import ClusterUpgrades, UpgradeCoordinator
 from octopii.replica.writer import ReadyWriter
 from octopii.version import __version__
 from octopii.wire.frames import NEWEST_VERSION
@@ -62,7 +62,7 @@ class StatusReporter(msgspec.Struct):
     detector: DivergenceDetector
     resync: Resync
     upgrades: UpgradeCoordinator
-    cluster_upgrades: UpgradeCoordinator
+    cluster_upgrades: ClusterUpgrades
     proposals: ProposalQueue
     queries: QueryQueue
     catch_up: CatchUp
@@ -111,7 +111,7 @@ class StatusReporter(msgspec.Struct):
         """The status for the other members."""
         identity, failure = self.node.directory.identity.identity, self.node.availability.failure
         log_term, log_index = self.quarantine.own_log_end()
-        digest_index, digest = self.detector.newest
+        compared = self.detector.newest
         return MemberStatus(
             self.node.clock.utc,
             self.node.directory.disk_space.is_low,
@@ -122,14 +122,16 @@ class StatusReporter(msgspec.Struct):
             lost_term=identity.lost.log_term if identity.lost is not None else 0,
             lost_index=identity.lost.log_index if identity.lost is not None else 0,
             command_version=self.upgrades.own_version,
-            digest_index=digest_index,
-            digest=digest,
+            digest_index=compared.index,
+            digest=compared.digest,
             halted_at=failure.index if failure is not None else 0,
             time=self.clock.read(),
             sync_ns=int(self.writer.longest_sync_seconds * 1e9),
             cluster_version=self.cluster_upgrades.own_version,
             moved=self.peers.moved(),
             applied_index=self.pipeline.applied_index,
+            transactional=self.cluster_upgrades.declared_hash,
+            writes=compared.writes,
         )
 
     # --- warnings -----------------------------------------------------------------------------------------------------
@@ -147,6 +149,7 @@ class StatusReporter(msgspec.Struct):
             "waiting": self.bootstrap.waiting_for,
             "snapshot": self.snapshotter.error,
             "divergence": self.detector.undecided,
+            "transactional": self._transactional_warning(),
             "slow-disk": self._slow_disk_warning(),
             "store": self._store_warning(),
             "certificate": self.certificate_warning(),
@@ -209,6 +212,16 @@ class StatusReporter(msgspec.Struct):
                 )
         return found
 
+    def _transactional_warning(self) -> str:
+        upgrades = self.cluster_upgrades
+        if not upgrades.pending or not self.catch_up.is_done or self.node.directory.membership.members.pending_voters:
+            return ""
+        reasons = ", ".join(f"node {peer} {reason}" for peer, reason in upgrades.holding_up.items())
+        return reasons and (
+            f"transactional=True is not in effect yet for {', '.join(upgrades.pending)}: a command that raises keeps "
+            f"its changes until every member runs this program ({reasons})"
+        )
+
     def _slow_disk_warning(self) -> str:
         seconds, node_id = self.writer.longest_sync_seconds, self.node.config.node_id
         if seconds <= self.node.config.election_timeout / 2:
@@ -259,7 +272,7 @@ class StatusReporter(msgspec.Struct):
             self.node.directory.store,
             self.node.directory.snapshots.newest,
         )
-        pipeline = self.pipeline
+        pipeline, cluster = self.pipeline, self.cluster_upgrades
         return {
             "id": self.node.config.node_id,
             "version": __version__,
@@ -306,12 +319,14 @@ class StatusReporter(msgspec.Struct):
                 "command_version": self.upgrades.own_version,
                 "active_version": self.upgrades.active_version,
                 "reported": {str(peer): version for peer, version in sorted(self.upgrades.reported.items())},
+                "transactional": {name: name not in cluster.pending for name in cluster.declared},
             },
             "digest": {
-                "index": self.detector.newest[0],
-                "value": self.detector.newest[1].hex(),
+                "index": self.detector.newest.index,
+                "value": self.detector.newest.digest.hex(),
                 "agreed_index": self.detector.agreed_index,
                 "diverged": {str(member): text for member, text in sorted(self.detector.diverged.items())},
+                "unchecked_fields": self.detector.unchecked_fields,
                 "on_divergence": self.node.config.on_divergence,
                 "resyncing": self.resync.is_running,
             },

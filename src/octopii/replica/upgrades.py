@@ -13,16 +13,22 @@ ends up in the log.
 
 A command waits because a node that has just started does not know the active version yet, and because a new cluster
 raises its version shortly after it was created.
+
+The cluster version and `transactional=True` are activated in the same way; see `ClusterUpgrades`.
 """
 
+import math
+
 import msgspec
+import xxhash
 
 from octopii.errors import OctopiiError, VersionNotActive
-from octopii.replica.actions import Origin
+from octopii.replica.actions import ApplyResult, Origin, RestoreResult
 from octopii.replica.local_node import LocalNode
 from octopii.replica.proposals import ProposalQueue
+from octopii.version import TRANSACTIONS_VERSION
 from octopii.wire.entries import ActivateClusterVersion, ActivateVersion
-from octopii.wire.requests import Propose
+from octopii.wire.requests import MemberStatus, Propose
 
 MAX_WAIT_SECONDS = 1.0
 """Maximum seconds that a command waits for its version; never more than an election timeout.
@@ -37,6 +43,9 @@ MAX_WAITING_PROPOSALS = 1024
 MAX_WAITING_BYTES = 4 << 20
 """Maximum bytes of commands that wait for their version."""
 
+HOLD_ELECTIONS = 2
+"""Election timeouts for which commands wait for members that may be starting too, once in a leader's process."""
+
 
 class DeferredProposal(msgspec.Struct, frozen=True, gc=False):
     """A batch that needs `min_version`, and until when it waits for it (monotonic seconds)."""
@@ -49,26 +58,18 @@ class DeferredProposal(msgspec.Struct, frozen=True, gc=False):
 
 
 class UpgradeCoordinator:
-    """Tracks versions for one replica; see the module's docstring.
+    """Tracks versions for one replica; see the module's docstring."""
 
-    The cluster version, which covers Octopii's own formats and the built-in store, has another coordinator.
-    """
+    _subject = "the state machine"
 
-    def __init__(self, node: LocalNode, proposals: ProposalQueue, own_version: int, *, for_store: bool = False) -> None:
+    def __init__(self, node: LocalNode, proposals: ProposalQueue, own_version: int) -> None:
         self._node = node
         self._proposals = proposals
         self.own_version = own_version
         self.active_version: int = 1
         self.reported: dict[int, int] = {}  # connected members only
-        self._subject = "Octopii's formats" if for_store else "the state machine"
-        self._activation = ActivateClusterVersion if for_store else ActivateVersion
         self._proposed = 0
         self._waiting: list[DeferredProposal] = []
-
-    @property
-    def is_idle(self) -> bool:
-        """Whether `tick` has nothing to do: the cluster uses the newest version that this program knows."""
-        return self.own_version <= self.active_version and not self._waiting
 
     # --- members ------------------------------------------------------------------------------------------------------
 
@@ -115,7 +116,7 @@ class UpgradeCoordinator:
         if lowest > max(self.active_version, self._proposed):
             self._proposed = lowest
             self._node.logger.info("every member supports version %d of %s: activating it", lowest, self._subject)
-            self._proposals.propose_system(self._activation(lowest))
+            self._proposals.propose_system(ActivateVersion(lowest))
 
     # --- commands -----------------------------------------------------------------------------------------------------
 
@@ -146,6 +147,7 @@ class UpgradeCoordinator:
 
     def fail_waiting(self, error: OctopiiError) -> None:
         """Refuse all waiting batches with `error`. They are in no log."""
+        self._proposed = 0  # a queued activation is dropped with them
         waiting, self._waiting = self._waiting, []
         for each in waiting:
             self._refuse(each.origin, each.request, error)
@@ -171,3 +173,116 @@ class UpgradeCoordinator:
             f"it{self._lagging_members(min_version)}"
         )
         return VersionNotActive(text, needed=min_version, active=self.active_version)
+
+
+class ClusterUpgrades(UpgradeCoordinator):
+    """Activates the cluster version, and `transactional=True` once all members declare it for the same classes.
+
+    Both change what ordinary commands do, and no caller asks for them. So the leader puts the activation before the
+    commands that are queued, and after a start it holds them briefly for members that have not reported yet.
+    After that time, only a new cluster activates without them: it has no earlier program to go back to.
+    """
+
+    _subject = "Octopii's formats"
+
+    def __init__(self, node: LocalNode, proposals: ProposalQueue) -> None:
+        info = node.directory.state_machine
+        super().__init__(node, proposals, info.cluster_version)
+        self.declared: tuple[str, ...] = info.transactional
+        self.declared_hash: bytes = xxhash.xxh3_64_digest("\n".join(self.declared).encode()) if self.declared else b""
+        self.pending: tuple[str, ...] = self.declared
+        """The declared classes whose commands are no transactions in the applied state."""
+        self.is_complete: bool = False
+        """Whether everything that this program supports is active."""
+        self._programs: dict[int, tuple[int, bytes]] = {}  # the last version and hash of each member, connected or not
+        self._proposed_classes: tuple[str, ...] = ()
+        self._is_new = True  # whether no command was applied since the cluster was created or restored
+        self._holds_until = math.inf
+        self._inherited_index = 0  # the end of the log when this node became leader
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether `tick` has nothing to do."""
+        return self.is_complete and not self._waiting
+
+    def on_member_status(self, peer: int, status: MemberStatus) -> None:
+        """A peer has reported what its program supports."""
+        self.on_peer_version(peer, status.cluster_version)
+        if peer not in self._programs:
+            known = self.reported.keys() | self._others
+            self._programs = {other: program for other, program in self._programs.items() if other in known}
+        self._programs[peer] = status.cluster_version, status.transactional
+
+    def on_applied(self, result: ApplyResult) -> None:
+        """Entries have been applied."""
+        self._is_new = self._is_new and not result.commands
+        self._advance(result.index, result.cluster_version, result.pending_classes)
+
+    def on_restored(self, result: RestoreResult) -> None:
+        """A snapshot has replaced the state."""
+        self._is_new = bool(result.manifest.members.pending_voters)
+        self._advance(result.manifest.index, result.cluster_version, result.pending_classes)
+
+    def _advance(self, index: int, version: int, pending: tuple[str, ...]) -> None:
+        self.on_activated(version)
+        self.pending = pending
+        self.is_complete = self.own_version <= self.active_version and not pending
+        if index >= self._inherited_index:
+            self._inherited_index = 0
+
+    def on_leadership_change(self) -> None:
+        """A new leader knows what is active only once it has applied its log."""
+        super().on_leadership_change()
+        self._inherited_index = self._node.raft.last_index
+
+    def prepare_entry(self) -> bool:
+        """As leader, queue a due activation before the commands. Return False if they have to wait."""
+        self._maybe_activate()
+        may_hold = self._is_new or self._node.clock.now < self._holds_until
+        return not may_hold or self._node.availability.write_refusal is not None or self._possible_activation() is None
+
+    @property
+    def _others(self) -> set[int]:
+        return self._node.directory.membership.members.by_id.keys() - {self._node.config.node_id}
+
+    def _possible_activation(self) -> ActivateClusterVersion | None:
+        """Return what remains to be activated, if the members that have never reported run the same program."""
+        programs = [self._programs[peer] for peer in self._others & self._programs.keys()]
+        version = min([self.own_version, *(version for version, _ in programs)])
+        all_declare = version >= TRANSACTIONS_VERSION and all(each == self.declared_hash for _, each in programs)
+        classes = self.pending if all_declare else ()
+        is_proposed = self._proposed and self._proposed_classes
+        if version > max(self.active_version, self._proposed) or (classes and not is_proposed):
+            return ActivateClusterVersion(version, classes)
+        return None
+
+    def _maybe_activate(self) -> None:
+        node = self._node
+        if node.directory.membership.members.pending_voters:
+            return  # the cluster takes no commands yet
+        self._holds_until = min(self._holds_until, node.clock.now + HOLD_ELECTIONS * node.config.election_timeout)
+        if self._inherited_index and not self._proposals.queue:
+            return  # it is probably in the log already
+        ignores_absent = self._is_new and not self._inherited_index and node.clock.now >= self._holds_until
+        item = self._possible_activation() if ignores_absent or self._others <= self.reported.keys() else None
+        if item is None or node.availability.write_refusal is not None:
+            return
+        self._proposed, self._proposed_classes = item.version, item.transactional
+        self._proposals.propose_system(item)
+        if not self._inherited_index:
+            classes = f" and transactional=True for {', '.join(item.transactional)}" if item.transactional else ""
+            text = f"is activating cluster version {item.version}{classes}"
+            node.logger.info("%s", text, kind=text)
+
+    @property
+    def holding_up(self) -> dict[int, str]:
+        """The members that keep `transactional=True` from taking effect, each with the reason."""
+        found = {}
+        for peer in sorted(self._others) if self.pending else ():
+            if peer not in self.reported:
+                found[peer] = f"is not connected to node {self._node.config.node_id}"
+            elif self.reported[peer] < TRANSACTIONS_VERSION:
+                found[peer] = "runs an older release of Octopii"
+            elif (declared := self._programs[peer][1]) != self.declared_hash:
+                found[peer] = "has the keyword on other classes" if declared else "runs a program without the keyword"
+        return found

@@ -16,6 +16,8 @@ from octopii.sim.disk import flip_random_bit
 from octopii.sim.invariants import Violation
 from octopii.sim.node import SimulatedNode, StateMachineFactory, World
 from octopii.sim.plan import KIB, Plan
+from octopii.sim.workloads import NextKvStateMachine
+from octopii.version import CLUSTER_VERSION
 from octopii.wire.requests import ChangeMembership, MemberChange, MemberOperation, Request
 
 OperatorStep = Request | float
@@ -93,9 +95,14 @@ class Cluster:
     def _build(self, config: Config) -> SimulatedNode:
         node_id = config.node_id
         self.versions[node_id] = max(self.versions.values(), default=0) if self.versions else 0
-        return SimulatedNode(
+        node = SimulatedNode(
             self.world, config, state_machine=lambda: self.state_machine_factories[self.versions[node_id]]()
         )
+        # The upgrade of the default state machine is also one of Octopii. Users' classes always get the present rules.
+        is_upgraded_later = not self.versions[node_id] and any(f.kind == "rolling upgrade" for f in self.plan.faults)
+        if is_upgraded_later and NextKvStateMachine in self.state_machine_factories:
+            node.cluster_version = CLUSTER_VERSION - 1
+        return node
 
     # --- nodes and members --------------------------------------------------------------------------------------
 
@@ -348,6 +355,7 @@ class Cluster:
                 continue
             if upgrade:
                 self.versions[node_id] = len(self.state_machine_factories) - 1
+                node.cluster_version = CLUSTER_VERSION
             if node.up and not node.stopping and not node.paused:
                 node.stop()
             for _ in range(20):

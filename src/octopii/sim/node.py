@@ -9,6 +9,7 @@ import random
 import types
 from collections import deque
 from collections.abc import Callable, Coroutine, Generator
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -27,6 +28,8 @@ from octopii.sim.filesystem import MemoryFileSystem, PowerLoss, Survives, surviv
 from octopii.sim.network import CLOSE_DELAY, Network
 from octopii.sim.timeline import Timeline
 from octopii.state_machine import StateMachine
+from octopii.store.store import Store
+from octopii.version import CLUSTER_VERSION
 from octopii.walrus.sync_ticket import SyncTicket
 from octopii.wire.handshake import ConnectionKind, Hello
 from octopii.wire.peers import NodeMessage
@@ -201,6 +204,7 @@ class SimulatedNode:
         self._backlog: list[Callable[[], None]] = []
         self._missed_tick = False  # a tick was due during a pause
         self._dials = 0
+        self.cluster_version: int = CLUSTER_VERSION  # the newest that its release supports, from its next start on
         world.nodes[self.id] = self
 
     @property
@@ -248,6 +252,7 @@ class SimulatedNode:
             timer=lambda: world.now,
             skip_entries=self.skip_entries,
             apply=world.observer.on_apply(self, state_machine),
+            create_store=partial(_create_store, self.cluster_version),
         )
         world.trace.note(world.now, self.id, "starts")
         try:
@@ -257,7 +262,9 @@ class SimulatedNode:
                 vfs=self.vfs,
                 storage_id=world.rng.randbytes(ID_BYTES),
                 # without the class name, because an upgrade may use another class
-                state_machine=msgspec.structs.replace(describe_state_machine(state_machine), name=""),
+                state_machine=msgspec.structs.replace(
+                    describe_state_machine(state_machine), name="", cluster_version=self.cluster_version
+                ),
                 block_bytes=BLOCK_BYTES,
                 segment_blocks=SEGMENT_BLOCKS,
             )
@@ -586,3 +593,10 @@ class World(Timeline):
         self.nodes: dict[int, SimulatedNode] = {}
         self.network: Final = Network(self, self.nodes)
         self.observer: Observer = observer or Observer()
+
+
+def _create_store(cluster_version: int) -> Store:
+    """Return the built-in store of a release that supports this cluster version."""
+    store = Store()
+    store.command_version = cluster_version
+    return store

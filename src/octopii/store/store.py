@@ -45,6 +45,7 @@ from octopii.store.messages import (
     rejection,
 )
 from octopii.store.sorted_keys import SortedKeys
+from octopii.version import CLUSTER_VERSION
 
 EPOCH_SECONDS = 1_735_689_600
 """2025-01-01 in Unix seconds. The revisions of a new cluster begin at (seconds since then) * 2^22."""
@@ -125,7 +126,7 @@ class Compacted(msgspec.Struct, frozen=True):
 class Store(StateMachine):
     """See the package's docstring."""
 
-    command_version = 1
+    command_version = CLUSTER_VERSION
 
     def __init__(self, limits: StoreLimits = StoreLimits()) -> None:  # noqa: B008  (frozen)
         self._limits = limits
@@ -139,6 +140,8 @@ class Store(StateMachine):
         self._cluster_id = b""
         self.version: int = 1
         """The cluster version that all members use, at most `command_version`."""
+        self.attachment: bytes = b""
+        """What was attached to the restored snapshot."""
         self.revision: int = 0
         """The revision of the last change."""
         self._compacted = 0  # changes up to this revision are no longer in the history
@@ -440,9 +443,14 @@ class Store(StateMachine):
         """Return a digest of all changes."""
         return self._digest.to_bytes(8, "big")
 
-    def snapshot(self) -> Callable[[], Iterator[bytes]]:
-        """Copy references to the keys, and return the function that encodes them."""
-        head = _Head(self._cluster_id, self.revision, self._compacted, self._digest, self.version, self._restored)
+    def snapshot(self, attachment: bytes = b"") -> Callable[[], Iterator[bytes]]:
+        """Copy references to the keys, and return the function that encodes them.
+
+        `attachment` is state of the replica. The cluster version beside it is the number of its format.
+        """
+        head = _Head(
+            self._cluster_id, self.revision, self._compacted, self._digest, self.version, self._restored, attachment
+        )
         keys, items = copy_references(self._items), copy_references(self._items.values())
         leases, history = [NewLease(number, ttl) for number, ttl in self.leases.items()], copy_references(self._history)
 
@@ -490,6 +498,7 @@ class Store(StateMachine):
         for head in heads:
             self._cluster_id, self.revision, self._compacted = head.cluster_id, head.revision, head.compacted
             self._digest, self.version, self._restored = head.digest, head.version, head.restored
+            self.attachment = head.attachment
         self._items, self._keys, self._leases, self._history = items, SortedKeys(items), leases, history
         self._size = sum(_item_size(key, item.value) for key, item in items.items())
         attempts = [(item.created, key) for key, item in items.items() if key[0] == RESERVED]
@@ -515,6 +524,7 @@ class _Head(msgspec.Struct, array_like=True, tag=0):
     digest: int
     version: int = 1
     restored: int = 0
+    attachment: bytes = b""
 
 
 class _Items(msgspec.Struct, array_like=True, tag=1):

@@ -5,6 +5,13 @@ from octopii.state_machine import StateMachine
 _KEYWORD = "octopii.transactional"
 """The class attribute that holds the keyword. It is no identifier, so it cannot collide with a name of the user."""
 
+ClassKey = tuple[str, str]
+
+
+def class_key(cls: type) -> ClassKey:
+    """Identify a class in this process, also one that a factory defines anew for each restore."""
+    return cls.__module__, cls.__qualname__
+
 
 def declare(cls: type, transactional: object) -> None:
     """Record the keyword of a class; None inherits it. Raises `TypeError` for anything but a bool."""
@@ -22,4 +29,15 @@ def is_declared(cls: type) -> bool:
 
 def is_active(state_machine: StateMachine) -> bool:
     """Whether the command that is being applied is a transaction. Outside a cluster, the declaration decides."""
-    return getattr(type(state_machine), _KEYWORD, False)
+    cls = type(state_machine)
+    if not getattr(cls, _KEYWORD, False):
+        return False
+    in_effect = state_machine.clock._transactional
+    try:
+        return in_effect is None or in_effect[cls.__module__, cls.__qualname__]  # `class_key`, without a call
+    except KeyError:
+        state_machine.clock._warn(
+            f"transactional=True is not in effect for {cls.__name__}, because the node did not see this class at its "
+            f"start: in use_clock of the state machine that creates it, call {cls.__name__}().use_clock(clock)"
+        )
+        return False

@@ -34,6 +34,15 @@ MAX_LEASES = 65_536
 MAX_MEMBERS = 64
 """Maximum members that one bootstrap or membership entry can name. Clusters have 1 to 7."""
 
+MAX_COMPARED_FIELDS = 1024
+"""Maximum fields of a state whose writes are compared. Each adds about 50 bytes to every status of a member."""
+
+MAX_BASELINES = 4
+"""Maximum digests of one field: that with the oldest baseline, and the newest ones."""
+
+MAX_SUSPECT_COMMANDS = 20
+"""Maximum commands that the report of a divergence names."""
+
 MAX_ADDRESS_CHARACTERS = 300
 """Maximum characters of "host:port". A DNS name has at most 253."""
 
@@ -60,6 +69,11 @@ Principal = Annotated[str, Meta(max_length=MAX_PRINCIPAL_CHARACTERS)]
 
 Text = Annotated[str, Meta(max_length=MAX_TEXT_CHARACTERS)]
 """Text for people."""
+
+FieldDigests = Annotated[
+    dict[str, Annotated[dict[Number, int], Meta(max_length=MAX_BASELINES)]], Meta(max_length=MAX_COMPARED_FIELDS)
+]
+"""Digests of what commands wrote, by field and then by baseline; see `octopii.replica.write_digests`."""
 
 
 def truncate_text(text: str) -> str:
@@ -196,11 +210,36 @@ class ActivateVersion(msgspec.Struct, array_like=True, tag=7, frozen=True, gc=Fa
 
 
 class ActivateClusterVersion(ActivateVersion, array_like=True, tag=11, frozen=True, gc=False):
-    """The same for Octopii's own formats: items of entries, snapshots, and commands of the built-in store."""
+    """The same for Octopii's own formats: items of entries, snapshots, and commands of the built-in store.
+
+    From version 2 on, `transactional` names classes whose commands are transactions from here on. A release that does
+    not know this field stops at the version.
+    """
+
+    transactional: tuple[str, ...] = ()
+
+
+class SuspectEntries(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The entries in which a member began to differ, the names of their commands, and whether names are missing."""
+
+    first: Number
+    last: Number
+    commands: Annotated[list[Text], Meta(max_length=MAX_SUSPECT_COMMANDS)] = []
+    has_more: bool = False
 
 
 class CompareDigests(msgspec.Struct, array_like=True, tag=8, frozen=True, gc=False):
     """Make every replica report the digest of its results, and of its state if it has one, at this index."""
+
+
+class CompareWrites(CompareDigests, array_like=True, tag=12, frozen=True, gc=False):
+    """A comparison at which each field in `new_baselines` begins another digest. It needs cluster version 2.
+
+    `suspects` replaces what is known about the members that differ, with the id 0 if no majority agrees.
+    """
+
+    new_baselines: Annotated[list[str], Meta(max_length=MAX_COMPARED_FIELDS)]
+    suspects: dict[Number, SuspectEntries]
 
 
 class ExpireLeases(msgspec.Struct, array_like=True, tag=10, frozen=True, gc=False):
@@ -220,6 +259,7 @@ SystemCommand = (
     | ActivateVersion
     | ActivateClusterVersion
     | CompareDigests
+    | CompareWrites
     | ExpireLeases
 )
 """Commands of Octopii itself, as opposed to those of the user's state machine."""
@@ -235,6 +275,7 @@ EntryItem = (
     | BindStorage
     | ActivateVersion
     | CompareDigests
+    | CompareWrites
     | ExpireLeases
     | ActivateClusterVersion
 )

@@ -32,6 +32,7 @@ import msgspec
 from msgspec import Meta
 
 from octopii.errors import BadCertificate, OctopiiError, RefusedError, RemovedNode, WipedNode, WrongCluster
+from octopii.version import __version__
 from octopii.wire.entries import Address, Buffer, Identifier, Number, checked_decode, truncate_text
 from octopii.wire.frames import (
     DEFAULT_MAX_FRAME_BYTES,
@@ -150,12 +151,25 @@ class Refusal(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 _encoder = msgspec.msgpack.Encoder()
 _hello_decoder: msgspec.msgpack.Decoder[Hello] = msgspec.msgpack.Decoder(Hello)
+_hello_0_1_decoder = msgspec.msgpack.Decoder(tuple[int, int, bytes, bytes, int, int, str, int, int, int, int])
 _refusal_decoder: msgspec.msgpack.Decoder[Refusal] = msgspec.msgpack.Decoder(Refusal)
 
 
 def encode_hello(hello: Hello) -> bytes:
     """Encode the payload of a HELLO or WELCOME frame."""
+    if hello == Hello(kind=ConnectionKind.CLIENT, cluster_id=hello.cluster_id):
+        # Without the defaults, a node of 0.1 can read it too. Its reply then shows the client what it has reached.
+        return _encoder.encode((hello.kind, hello.node_id, hello.cluster_id))
     return _encoder.encode(hello)
+
+
+def _is_hello_of_0_1(payload: Buffer) -> bool:
+    """Whether Octopii 0.1 has sent this hello. It has protocol version 1 too, but other messages."""
+    try:
+        checked_decode(_hello_0_1_decoder, payload, "hello")
+    except MalformedMessage:
+        return False
+    return True
 
 
 def decode_hello(payload: Buffer) -> Hello:
@@ -431,19 +445,29 @@ class Handshake:
             result += self._handle(frame_type, payload)
         return result
 
+    def _send_refusal(self, refusal: Refusal) -> bytes:
+        self.error = error_from_refusal(refusal)
+        return encode_frame(FrameType.REFUSAL, encode_refusal(refusal))
+
     def _handle(self, frame_type: int, payload: Buffer) -> bytes:
         if self._dialer and frame_type == FrameType.REFUSAL:
             self.was_refused = True
             raise error_from_refusal(decode_refusal(payload))
         if frame_type != (FrameType.WELCOME if self._dialer else FrameType.HELLO):
             raise UnexpectedMessage(f"a frame of type {frame_type} during the handshake")
+        if _is_hello_of_0_1(payload):
+            own = f"node {self._hello.node_id}" if self._hello.is_node else "the client"
+            text = (
+                f"{own} runs Octopii {__version__} and cannot talk to Octopii 0.1 at the other end: upgrade that "
+                "program, and convert the data of a node with `octopii migrate`"
+            )
+            return self._send_refusal(Refusal(RefusalKind.OTHER, text, self._hello.node_id))
         hello = decode_hello(payload)
         if self._dialer and not hello.is_node:
             raise UnexpectedMessage("the dialed node replied as a client")
         refusal = self._check_hello(hello)
         if refusal is not None:
-            self.error = error_from_refusal(refusal)
-            return encode_frame(FrameType.REFUSAL, encode_refusal(refusal))
+            return self._send_refusal(refusal)
         self.peer = hello
         self.decoder.max_frame_bytes = frame_limit(hello, self._max_frame_bytes, dialer=self._dialer)
         return b"" if self._dialer else encode_frame(FrameType.WELCOME, encode_hello(self._hello))

@@ -25,6 +25,7 @@ from octopii.wire.entries import (
     CommandResult,
     CommandResults,
     EntryItem,
+    FieldDigests,
     Identifier,
     Number,
     ReplicatedTime,
@@ -446,6 +447,8 @@ class MemberStatus(msgspec.Struct, array_like=True, tag=10, frozen=True, gc=Fals
     - `sync_ns` is its longest recent sync, in nanoseconds. `moved` has the addresses that the member list lacks.
     - `cluster_version` is the newest cluster version that its program supports.
     - `applied_index` is the last entry that its state machine has applied.
+    - `transactional` is a hash of the names of its classes with `transactional=True`; empty if there are none.
+    - `writes` are its digests of what commands wrote, at entry `digest_index`.
     """
 
     wall: Number
@@ -467,6 +470,8 @@ class MemberStatus(msgspec.Struct, array_like=True, tag=10, frozen=True, gc=Fals
     cluster_version: Number = 1
     moved: Annotated[dict[Number, Address], Meta(max_length=MAX_CHANGES)] = {}
     applied_index: Number = 0
+    transactional: Identifier = b""
+    writes: FieldDigests = {}
 
 
 class LostEntriesNotice(msgspec.Struct, array_like=True, tag=11, frozen=True, kw_only=True, gc=False):
