@@ -49,6 +49,7 @@ def running(create, directory, *, nodes=3):
 def assert_agreement(cluster):
     """Wait until every member has compared its digest of the present state, and check that none differs."""
     index = cluster.leader.compact()
+    cluster.leader.kv.delete("absent")  # members compare only after a command
     for node in cluster.nodes.values():
         wait_until(
             lambda node=node: node.status["digest"]["agreed_index"] >= index or node.status["digest"]["diverged"]

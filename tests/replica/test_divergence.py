@@ -86,6 +86,10 @@ def test_several_comparisons_in_one_entry_are_one() -> None:
     assert isinstance(result, ApplyResult)
     assert result.results[0].results == [b"1"]
     assert [each.index for each in result.digests] == [2]
+    assert not result.is_uncompared
+    later = CommandBatch(session=calls.session, base_sequence=1, acked=0, commands=[b"INC a"])
+    entries.append(Entry(1, 3, EntryKind.NORMAL, encode_entry(EntryPayload(ReplicatedTime(), [later]))))
+    assert Applier(CounterStateMachine(), timer=lambda: 0.0).run(ApplyJob(entries, {})).is_uncompared
 
 
 def faulty_cluster(seed: int, faults: dict[int, Result], **changes: Any) -> Cluster:

@@ -129,6 +129,19 @@ def test_new_baselines_are_limited_and_hide_no_difference():
     assert not halted(cluster)
 
 
+class Compacting(Probe):
+    def compact(self):
+        """Write without a command."""
+        self.apply(call("stamp"))
+
+
+def test_what_a_compaction_writes_is_compared_in_an_idle_cluster():
+    """The report names it like a command."""
+    cluster = running(Compacting, Compacting, partial(Compacting, local="odd"), compact_interval=3.0)
+    cluster.world.run(4.0)
+    assert began(cluster).endswith("(commands: compact)")
+
+
 class Migrated(Probe):
     snapshot_version = 2
 

@@ -220,6 +220,7 @@ class ApplyResult(msgspec.Struct, frozen=True):
     - `store_revision` is the revision of the built-in store, and `cluster_version` the active cluster version.
     - `store_usage` is how much it holds; None if that has not changed.
     - `pending_classes` have `transactional=True`, which is not in effect yet.
+    - `is_uncompared` tells whether the last comparison was followed by a command, or by a compaction that wrote.
     """
 
     index: int
@@ -244,6 +245,7 @@ class ApplyResult(msgspec.Struct, frozen=True):
     cluster_version: int = 1
     store_usage: StoreUsage | None = None
     pending_classes: tuple[str, ...] = ()
+    is_uncompared: bool = False
 
 
 class QueryResult(msgspec.Struct, frozen=True):

@@ -216,6 +216,7 @@ class Applier:
             cluster_version=store.version,
             store_usage=store.usage if has_changed else None,
             pending_classes=self.transactional.pending,
+            is_uncompared=report.commands > report.compared_commands or bool(self.state_machine.clock._writes),
         )
 
     def _take_lease_changes(self) -> list[tuple[int, float | None]]:
@@ -242,7 +243,7 @@ class Applier:
                     return
             if self._comparison is not None:  # once, even if the entry asks several times: one digest per index
                 self._digest(entry.index, self._comparison)
-                self._comparison = None
+                self._comparison, report.compared_commands = None, report.commands
                 if self._failure is not None:
                     return
         self.index = entry.index
@@ -590,6 +591,7 @@ class _ApplyReport(msgspec.Struct):
     members_changed: bool = False
     entry_bytes: int = 0
     commands: int = 0
+    compared_commands: int = 0
 
 
 def _split_payload(manifest: SnapshotManifest, data: memoryview) -> tuple[memoryview, memoryview, memoryview]:

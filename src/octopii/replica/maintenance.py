@@ -156,7 +156,7 @@ class LeaderMaintenance:
 
     def on_applied(self, result: ApplyResult) -> None:
         """Note what has been done, and what the state machine wants."""
-        self._is_uncompared = not result.digests and (self._is_uncompared or bool(result.results))
+        self._is_uncompared = result.is_uncompared or (self._is_uncompared and not result.digests)
         self._wants_compaction = result.wants_compaction
         if result.compacted:
             self._last_compaction = self._node.clock.now
