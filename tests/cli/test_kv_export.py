@@ -7,7 +7,7 @@ import pytest
 from octopii import CommandError
 from octopii.machines import KvStateMachine
 from octopii.store.messages import GetPrefixWithTtls, decode_query
-from tests.cli.processes import invoke, one_line
+from tests.cli.processes import invoke, octopii, one_line
 
 
 @pytest.fixture
@@ -66,6 +66,13 @@ def test_an_export_of_1_0_is_imported_as_editors_and_shells_save_it(node):
             assert kv(node, "import", data=data * 2).stdout == b"imported 2 keys\n"
             assert (node.kv.get("a").value.decode(), node.kv.get("a").lease) == ("café", 0)
             node.kv.delete("a")
+
+
+def test_utf_8_is_imported_in_an_ascii_locale(node):
+    """The real executable reads it from a pipe."""
+    data = '{"key": "a", "value": "café"}'.encode()
+    octopii("kv", "import", "--cluster", node.address, data=data, environment={"PYTHONIOENCODING": "ascii"})
+    assert node.kv.get("a").value.decode() == "café"
 
 
 def test_a_wrong_line_is_named_and_not_imported(node):

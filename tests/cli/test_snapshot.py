@@ -1,6 +1,8 @@
 """Backup and restore with the real executable: a saved snapshot is complete, and becomes a new cluster."""
 
 import json
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -139,3 +141,21 @@ def test_an_export_to_a_missing_directory_is_one_line(saved: Path, tmp_path: Pat
     """The error names the file."""
     ran = invoke("snapshot", "export", saved.parent / "node-2", tmp_path / "missing" / "exported")
     assert str(tmp_path / "missing" / "exported") in one_line(ran)
+
+
+FULL_DISK = """
+import errno, os, runpy
+def full(*_):
+    raise OSError(errno.ENOSPC, "No space left on device")
+os.pwrite = full
+runpy.run_module("octopii", run_name="__main__")
+"""
+
+
+@pytest.mark.parametrize("restores", [False, True])
+def test_a_start_on_a_full_disk_may_be_repeated(saved: Path, tmp_path: Path, restores: bool) -> None:
+    """The exit status is not that of a wrong option, after which systemd would give up."""
+    command = [sys.executable, "-c", FULL_DISK, "serve", "--initial-leader", "--bind", *free_addresses(1)]
+    command += ["--restore", str(saved)] if restores else []
+    ran = subprocess.run(command, cwd=tmp_path, capture_output=True, check=False, timeout=60)
+    assert (ran.returncode, "No space left" in one_line(ran)) == (9, True)

@@ -75,7 +75,9 @@ def _input_lines() -> Iterator[str]:
     """Yield the lines of standard input without byte order marks. PowerShell redirects output as UTF-16."""
     data = io.BufferedReader(cast(io.RawIOBase, getattr(sys.stdin.buffer, "raw", sys.stdin.buffer)))
     is_utf16 = data.peek(2).startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    with io.TextIOWrapper(data, "utf-16" if is_utf16 else sys.stdin.encoding, "surrogateescape") as lines:
+    is_utf8 = data.peek(3).startswith(codecs.BOM_UTF8) or sys.stdin.encoding == "ascii"
+    encoding = "utf-16" if is_utf16 else "utf-8" if is_utf8 else sys.stdin.encoding
+    with io.TextIOWrapper(data, encoding, "surrogateescape") as lines:
         try:
             for line in lines:
                 yield line.removeprefix("\ufeff")

@@ -51,6 +51,7 @@ STOP_SECONDS = 10.0
 _WATCH_SECONDS = 0.5
 """Interval at which a running node is checked for failures."""
 
+_DISK_ERRORS = (errno.ENOSPC, errno.EDQUOT, errno.EIO)  # another start may succeed
 _UNUSABLE_ADDRESSES = {
     errno.EADDRINUSE: "it is in use by another process",
     errno.EADDRNOTAVAIL: "it is not an address of this host",
@@ -202,7 +203,8 @@ def _restore(path: Path, config: Config) -> None:
             cluster_id=secrets.token_bytes(ID_BYTES),
         )
     except OSError as error:
-        fail(f"cannot restore node {config.node_id} from {path}: {error}", EXIT_USAGE)
+        code = EXIT_LOG if error.errno in _DISK_ERRORS else EXIT_USAGE
+        fail(f"cannot restore node {config.node_id} from {path}: {error}", code)
 
 
 def _report_missing_tls(logger: NodeLogger, config: Config) -> None:
@@ -288,7 +290,7 @@ def _cannot_start(error: OSError, config: Config) -> NoReturn:
     """Print why the operating system refused to let the node start, and exit."""
     if error.filename is None and (error.errno in _UNUSABLE_ADDRESSES or isinstance(error, socket.gaierror)):
         _cannot_listen(error, config.bind_addr, "--bind")
-    if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EIO):  # another start may succeed
+    if error.errno in _DISK_ERRORS:
         fail(f"node {config.node_id} cannot start in {config.effective_data_dir}: {error}; check its disk", EXIT_LOG)
     fail(f"node {config.node_id} cannot start in {config.effective_data_dir}: {error}; check --data-dir", EXIT_USAGE)
 
