@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-MAX_CLIENT_MODULES = 46
+MAX_CLIENT_MODULES = 47
 
 
 def loaded_by(code: str) -> set[str]:

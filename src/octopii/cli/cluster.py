@@ -30,6 +30,9 @@ def call(
         list[str] | None,
         typer.Argument(metavar="NAME=VALUE", help="Its arguments; lists, dicts and objects as JSON."),
     ] = None,
+    part: Annotated[
+        str | None, typer.Option(metavar="NAME", help="The part of a composite, if several have the class.")
+    ] = None,
     as_json: JsonOption = False,
 ) -> None:
     """Call a command or query of a typed state machine and print its result.
@@ -40,7 +43,7 @@ def call(
     Example:
       octopii call inventory:Inventory.add item=apples count=3
     """
-    chosen = load_method(method)
+    chosen = load_method(method, part)
     values = parse_arguments(chosen, arguments or [])
     with cluster.connect() as client:
         result = client.call(chosen.options(timeout=cluster.timeout), **values)

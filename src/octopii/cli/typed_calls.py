@@ -9,8 +9,8 @@ from octopii.errors import ConfigError
 from octopii.typed import Method, TypedStateMachine
 
 
-def load_method(name: str) -> Method[..., Any]:
-    """Import "module:Class.method"; raises `ConfigError`."""
+def load_method(name: str, part: str | None = None) -> Method[..., Any]:
+    """Import "module:Class.method", for a part if one is named; raises `ConfigError`."""
     path, dot, method_name = name.rpartition(".")
     if not dot or ":" not in path:
         raise ConfigError(f'the method has to be "package.module:Class.method", not {name!r}', field="method")
@@ -19,7 +19,10 @@ def load_method(name: str) -> Method[..., Any]:
     if not isinstance(method, Method):
         known = ", ".join(one for one in dir(owner) if isinstance(getattr(owner, one, None), Method)) or "none"
         raise ConfigError(f"{path} has no command or query {method_name}; it has: {known}", field="method")
-    return method
+    try:
+        return method.options(part=part)
+    except ValueError as error:
+        raise ConfigError(str(error), field="part") from None
 
 
 def parse_arguments(method: Method[..., Any], arguments: list[str]) -> dict[str, Any]:

@@ -18,7 +18,7 @@ from typing import Any, Final, Protocol, TypeAlias, TypeVar, cast
 
 import msgspec
 
-from octopii.client.calls import CallKind, MinVersion, StoreRead
+from octopii.client.calls import CallKind, MinVersion, StoreRead, Unrouted
 from octopii.client.protocol import ClientProtocol
 from octopii.errors import CallTimeout, OctopiiError, TooLarge
 
@@ -163,6 +163,7 @@ class Batcher:
                     batch.commands, consistency=kind.consistency, deadline=deadline, for_store=True
                 )
             else:
+                assert not isinstance(kind, Unrouted)
                 call_id = protocol.query(batch.commands, consistency=kind, deadline=deadline)
         except OctopiiError as error:
             deliver_results(batch.sink, batch.waiters, error)

@@ -40,7 +40,14 @@ class StoreRead(msgspec.Struct, frozen=True, gc=False):
     consistency: Consistency
 
 
-CallKind: TypeAlias = Consistency | MinVersion | StoreRead | None
+class Unrouted(msgspec.Struct, frozen=True):
+    """The kind of a typed call whose prefix a client has yet to find. It has the kind `kind` afterwards."""
+
+    kind: "CallKind"
+    find_prefix: Callable[[], bytes | None]
+
+
+CallKind: TypeAlias = Consistency | MinVersion | StoreRead | Unrouted | None
 """Kind of a single command: the consistency of a query, or a proposal (None if any version of the user's state machine
 can apply it).
 """
@@ -144,15 +151,21 @@ def _finish(coroutine: Coroutine[Any, Any, T]) -> T:
 
 
 async def subscribe(
-    calls: Calls, subscription: PendingSubscription, convert: Callable[[Any], T], timeout: float | None
+    calls: Calls,
+    subscription: PendingSubscription,
+    convert: Callable[[Any], T],
+    timeout: float | None,
+    prepare: Callable[[], Awaitable[None]] | None = None,
 ) -> AsyncGenerator[T, None]:
-    """Yield the converted results of a subscription. `timeout` is that of the first one."""
+    """Yield the converted results of a subscription. `timeout` is that of the first one; `prepare` runs before it."""
 
     def next_result(protocol: ClientProtocol, deadline: float) -> int:
         if subscription.is_cancelled:
             raise ShuttingDown("the subscription has ended")
         return protocol.next_result(subscription, deadline=deadline)
 
+    if prepare is not None:
+        await prepare()
     take = Operation[T](next_result, convert)
     try:
         while True:

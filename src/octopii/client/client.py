@@ -23,13 +23,14 @@ import msgspec
 import uvloop
 
 from octopii.client.batcher import Batcher, Command, ThreadSink, set_errors, set_result, set_results, wait_for_result
-from octopii.client.calls import CallKind, Operation
+from octopii.client.calls import CallKind, Operation, Unrouted
 from octopii.client.endpoints import Connect, Disconnect, SendRequests
 from octopii.client.failures import format_reasons
 from octopii.client.locks import wait_for_cancelled_tasks
 from octopii.client.open_sessions import SessionToClose, register, unregister
 from octopii.client.operations import AsyncOperations, BlockingOperations, check_timeout
 from octopii.client.protocol import ClientLimits, ClientProtocol, FailedCall, FinishedCalls
+from octopii.client.routing import HeldCommands, Router
 from octopii.config import parse_address
 from octopii.errors import ConfigError, OctopiiError, OpenedBeforeFork, RefusedError, ShuttingDown
 from octopii.fork import leave_at_fork
@@ -147,7 +148,7 @@ class _RemoteNode:
 class ClientDriver:
     """Runs a `ClientProtocol` on an event loop."""
 
-    def __init__(self, settings: ClientSettings) -> None:
+    def __init__(self, settings: ClientSettings, router: Router) -> None:
         self.settings = settings
         self.loop: Final = asyncio.get_running_loop()
         self.protocol: Final = ClientProtocol(
@@ -162,6 +163,8 @@ class ClientDriver:
             max_batch_bytes=limits.max_batch_bytes,
             max_pending=limits.max_pending_calls,
         )
+        self._router = router
+        self._held = HeldCommands(router, begin=self.begin, release=self._batcher.push, clock=boot_time)
         self._turn_due = False
         self._timer: asyncio.TimerHandle | None = None
         self._wake_at = math.inf  # of that timer
@@ -194,7 +197,10 @@ class ClientDriver:
 
     def push(self, command: Command) -> None:
         """Queue a single command. Commands queued before the next turn of the event loop are sent together."""
-        self._batcher.push(command)
+        if self._held.commands or type(command[0]) is Unrouted:
+            self._held.hold(command)
+        else:
+            self._batcher.push(command)
         if not self._turn_due:
             self._wake()
 
@@ -282,6 +288,7 @@ class ClientDriver:
             self.cluster_id = self._session_to_close.cluster_id = self.cluster_id or hello.cluster_id
             self._session_to_close.node = node.connection.address
             self._warned = False
+            self._router.reset()
             self.protocol.connected(node.address, node_id=hello.node_id, now=boot_time(), settings=hello.settings)
             self._wake()
 
@@ -289,6 +296,7 @@ class ClientDriver:
         """Handle a connection that broke, was refused, or could not be opened."""
         if self._nodes.get(node.address) is node:
             del self._nodes[node.address]
+            self._router.reset()  # the node may come back with another program
             reason = disconnect_reason(error)
             refusal = error if isinstance(error, RefusedError) and not isinstance(error, NodeBusy) else None
             self.protocol.disconnected(node.address, now=boot_time(), reason=reason, refusal=refusal)
@@ -313,6 +321,7 @@ class ClientDriver:
                 async with asyncio.timeout(CLOSE_SECONDS):
                     await self._all_finished.wait()
         unregister(self._session_to_close)
+        self._held.fail_all(ShuttingDown("the client was closed; the call was not sent"))
         self.protocol.close()
         self._turn()
         for task in list(self._tasks):
@@ -383,6 +392,7 @@ class ClientBase:
             raise ConfigError(f"limits has to be ClientLimits(...), not {limits!r}", field="limits")
         self._settings = ClientSettings(checked, tls, timeout, limits or ClientLimits())
         self._driver: ClientDriver | None = None
+        self._typed_router = Router()
         self._closed = False
         self._lock = threading.Lock()
         """Guards the two attributes above in a `BlockingClient`, which threads may share."""
@@ -417,7 +427,7 @@ class Client(ClientBase, AsyncOperations):
         driver = self._driver
         if driver is None or driver.loop is not asyncio.get_running_loop():
             self._check_loop()
-            self._driver = driver = ClientDriver(self._settings)
+            self._driver = driver = ClientDriver(self._settings, self._typed_router)
         return driver
 
     def _check_loop(self) -> None:
@@ -506,7 +516,7 @@ class BlockingClient(ClientBase, BlockingOperations):
 
     def _run_thread(self, ready: "concurrent.futures.Future[ClientDriver]") -> None:
         async def main() -> None:
-            driver = ClientDriver(self._settings)
+            driver = ClientDriver(self._settings, self._typed_router)
             ready.set_result(driver)
             await driver.closed.wait()
 

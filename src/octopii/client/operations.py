@@ -17,6 +17,7 @@ from octopii.client.calls import (
     CallKind,
     MinVersion,
     Operation,
+    Unrouted,
     blocking,
     blocking_iterator,
     query_kind,
@@ -28,6 +29,7 @@ from octopii.client.kv import BlockingKeyValueStore, KeyValueStore
 from octopii.client.leases import BlockingLease, Lease
 from octopii.client.locks import BlockingLock, Lock
 from octopii.client.protocol import unwrap_result
+from octopii.client.routing import READ_CLASSES, Router
 from octopii.client.subscriptions import PendingObservation
 from octopii.errors import ApplyFailed, CommandError, OctopiiError, QueryNotSupported
 from octopii.state_machine import as_bytes
@@ -114,6 +116,19 @@ def typed_result(method: Method[..., T], result: CommandResult) -> T:
         raise OctopiiError(f"{method.name} {did}, but the result does not have the declared type: {error}") from None
 
 
+def _observe_typed(calls: "AsyncOperations", query: Method[..., T], data: bytes) -> AsyncGenerator[T, None]:
+    subscription = PendingObservation(query=data)
+
+    async def add_prefix() -> None:
+        router = calls._typed_router
+        while (prefix := router.find(query)) is None:
+            classes = await calls._run(READ_CLASSES, query.timeout)
+            router = Router(classes)
+        subscription.query = prefix + data
+
+    return subscribe(calls, subscription, lambda found: typed_result(query, found[0]), query.timeout, add_prefix)
+
+
 def _request(request: Request, convert: Callable[[Any], T]) -> Operation[T]:
     """Make any other request."""
     requests.encode_request(request)  # an argument that cannot be encoded has to fail here, not in the driver
@@ -151,6 +166,8 @@ class AsyncOperations:
 
     _begin_one: Callable[[CallKind, bytes, float | None], Awaitable[CommandResult]]
     """Starts one proposal or query. Those that start together share a log entry, or a read."""
+
+    _typed_router: Router
 
     async def _run(self, operation: Operation[T], timeout: float | None) -> T:
         raise NotImplementedError
@@ -190,12 +207,16 @@ class AsyncOperations:
         """Call a `@command` or `@query` of a typed state machine, given as `Class.method`; returns its result.
 
         Raises `TypeError` for wrong arguments (before anything is sent), the errors that the class declares,
-        `VersionNotActive`, and what `propose` and `query` raise. Set timeout and consistency with
-        `method.options(...)`.
+        `VersionNotActive`, `ConfigError` if the cluster runs another class, and what `propose` and `query` raise. Set
+        timeout, consistency and the part of a composite with `method.options(...)`.
         """
         is_plain = type(method) is Method and method.since == 1 and not method.is_query
         kind = None if is_plain else call_kind(method)
-        return typed_result(method, await self._begin_one(kind, method.encode_call(args, kwargs), method.timeout))
+        data, router = method.encode_call(args, kwargs), self._typed_router
+        prefix = router.prefixes.get((method.owner, method.name, method.prefix))  # saves a function call
+        if prefix is None and (prefix := router.find(method)) is None:
+            kind, prefix = Unrouted(kind, functools.partial(router.find, method)), b""
+        return typed_result(method, await self._begin_one(kind, prefix + data, method.timeout))
 
     @overload
     def observe(self, query: Method[P, T], /, *args: P.args, **kwargs: P.kwargs) -> AsyncGenerator[T, None]: ...
@@ -216,8 +237,7 @@ class AsyncOperations:
             )
         if not query.is_query:
             raise TypeError(f"observe takes a @query, and {query.name} is a @command")
-        subscription = PendingObservation(query=query.encode(*args, **kwargs))
-        return subscribe(self, subscription, lambda found: typed_result(query, found[0]), query.timeout)
+        return _observe_typed(self, query, query.encode_call(args, kwargs))
 
     @property
     def kv(self) -> KeyValueStore:

@@ -3,6 +3,8 @@
     POST /v1/call/<command>      the arguments as a JSON object; the response is the result
     POST /v1/query/<query>       the same; ?consistency=lease or stale for faster, weaker reads
 
+The methods of a composite are named <part>:<method>.
+
 The types come from the annotations of the methods. A page of another site cannot make a browser send a call:
 `check_origin` refuses it.
 """
@@ -62,7 +64,10 @@ class JsonMethod:
             for one in parameters
         ]
         self.arguments: Final = msgspec.defstruct(
-            f"{method.function.__name__}_arguments", fields, kw_only=True, forbid_unknown_fields=True
+            f"{method.prefix.replace(':', '.')}{method.function.__name__}_arguments",
+            fields,
+            kw_only=True,
+            forbid_unknown_fields=True,
         )
         self.result: Final = typing.get_type_hints(method.function, include_extras=True)["return"]
         for hint in (self.arguments, self.result):

@@ -56,7 +56,7 @@ def openapi_document(methods: Mapping[str, JsonMethod], *, server: str) -> dict[
     for one in chosen:
         kind = "query" if one.method.is_query else "call"
         operation = _operation(one, arguments=next(described), result=next(described))
-        paths[f"/v1/{kind}/{quote(one.method.name, safe='')}"] = {"post": operation}
+        paths[f"/v1/{kind}/{quote(one.method.prefix, safe=':')}{quote(one.method.name, safe='')}"] = {"post": operation}
     owners = {one.method.owner.__name__ for one in chosen if one.method.owner is not None}
     document = {
         "openapi": "3.1.0",
@@ -75,7 +75,7 @@ def openapi_document(methods: Mapping[str, JsonMethod], *, server: str) -> dict[
 def _operation(one: JsonMethod, *, arguments: dict[str, Any], result: dict[str, Any]) -> dict[str, Any]:
     text = inspect.cleandoc(one.method.__doc__ or "")
     return {
-        "operationId": f"{'query' if one.method.is_query else 'call'}_{one.method.name}",
+        "operationId": f"{'query' if one.method.is_query else 'call'}_{one.method.prefix}{one.method.name}",
         **({"summary": text.partition("\n")[0], "description": text} if text else {}),
         "parameters": _parameters(one.options),
         "requestBody": {"required": True, "content": {"application/json": {"schema": arguments}}},

@@ -11,6 +11,8 @@ The name is everything before the first colon. Commands of all parts share one o
 rely on the result when it writes to another. A part that is added later starts empty. After a part has been removed,
 earlier snapshots cannot be restored. This is deliberate, because its data would be lost silently.
 
+Parts may be typed. `client.call(Items.add, ...)` adds the name of the part that has this class; see `typed/classes.py`.
+
 `ShardedStateMachine` splits one state machine into shards by key. Commands are applied one at a time, so shards do not
 reduce lock contention. They keep pauses short: a dict with a tenth of the items grows in a tenth of the time. Every
 command must name its key as the second word, unless `key_of` finds it elsewhere. The XXH3 hash of the key selects the
@@ -34,6 +36,15 @@ import xxhash
 from octopii.errors import CommandError
 from octopii.machines.kv import KvStateMachine
 from octopii.state_machine import Buffer, Clock, SnapshotChunks, StateMachine, pass_clock, restore_snapshot
+from octopii.typed.commands import (
+    GUARDED_PARTS_VERSION,
+    UnknownCommand,
+    called_name,
+    is_guarded,
+    open_guarded,
+    split_prefix,
+)
+from octopii.typed.parts import inner_state_machines
 
 MAGIC = b"OMSN"
 FORMAT = 1
@@ -158,6 +169,8 @@ class CompositeStateMachine(StateMachine):
         name, colon, rest = command.partition(b":")
         part = self._parts.get(name.decode("ascii", "replace")) if colon else None
         if part is None:
+            if self.clock._cluster_version >= GUARDED_PARTS_VERSION:
+                _reject_typed_call(command, self.active_version)
             raise CommandError(f"no part is named {name[:32].decode('ascii', 'backslashreplace')!a}")
         return part, rest
 
@@ -203,6 +216,26 @@ class CompositeStateMachine(StateMachine):
         parts = self._new_parts()
         restore_into(parts, read_nested(data))
         self._parts = parts
+
+
+def _reject_typed_call(command: bytes, active_version: int) -> None:
+    """Raise `CommandError` if a command without a known part is a typed call. Other replicas may have the part."""
+    prefix, call = split_prefix(command)
+    if called_name(call) is None:
+        return
+    if not prefix:
+        raise CommandError("the typed call names no part; choose one with Class.method.options(part=...)")
+    if is_guarded(call):
+        open_guarded(call, active_version)  # raises what the part would raise
+    raise UnknownCommand(f"no part is named {prefix.partition(':')[0][:32]!a}")
+
+
+@inner_state_machines.register
+def _parts_by_prefix(composite: CompositeStateMachine) -> Mapping[str, StateMachine]:
+    cls = type(composite)
+    if any(getattr(cls, name) is not getattr(CompositeStateMachine, name) for name in ("apply", "query", "_route")):
+        return {}  # the subclass may route in its own way
+    return {f"{name}:": part for name, part in composite._parts.items()}
 
 
 # --- sharded ---------------------------------------------------------------------------------------------------------
@@ -294,3 +327,8 @@ class ShardedStateMachine(StateMachine):
         shards = self._new_shards()
         restore_into({str(number): shard for number, shard in enumerate(shards)}, parts)
         self._shards = shards
+
+
+@inner_state_machines.register
+def _any_shard(sharded: ShardedStateMachine) -> Mapping[str, StateMachine]:
+    return {"": sharded._shards[0]} if type(sharded).apply is ShardedStateMachine.apply else {}

@@ -23,6 +23,7 @@ from octopii.state_machine import (
     StateMachine,
     restore_snapshot,
 )
+from octopii.typed.parts import inner_state_machines
 
 MAX_REPLAY_COMMANDS = 10_000
 """Default number of commands after which a new base is taken."""
@@ -167,3 +168,8 @@ def _replay(state_machine: StateMachine, command: bytes | None) -> None:
         raise
     except Exception:  # noqa: BLE001 - it raised the first time too, and the caller got the error then
         return
+
+
+@inner_state_machines.register
+def _inner(incremental: IncrementalStateMachine) -> dict[str, StateMachine]:
+    return {"": incremental.inner} if type(incremental).apply is IncrementalStateMachine.apply else {}

@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 from octopii.client.calls import CallKind, Operation
 from octopii.client.locks import wait_for_cancelled_tasks
 from octopii.client.operations import AsyncOperations, BlockingOperations
+from octopii.client.routing import Router
 from octopii.config import Config
 from octopii.errors import ConfigError, ShuttingDown
 from octopii.node.thread import NodeThread
@@ -18,6 +19,7 @@ from octopii.node.workers import SyncThreads
 from octopii.raft import ConfState
 from octopii.state_machine import StateMachine
 from octopii.typed import Method, typed_methods
+from octopii.typed.classes import describe_classes
 from octopii.wire.entries import CommandResult
 
 T = TypeVar("T")
@@ -41,6 +43,7 @@ class NodeBase:
         Raises `TypeError` if `state_machine` is not an instance of `StateMachine`, or has `async def` methods.
         """
         self._thread = NodeThread(config, state_machine, skip_entries=skip_entries, renamed_from=renamed_from)
+        self._typed_router = Router(describe_classes(state_machine, renamed_from=renamed_from))
 
     def __repr__(self) -> str:
         try:
@@ -62,7 +65,7 @@ class NodeBase:
 
     @property
     def methods(self) -> Mapping[str, Method[..., Any]]:
-        """The commands and queries of a typed state machine by name, for `call`; empty for any other."""
+        """The commands and queries of a typed state machine by name, for `call`; of a composite, as "part:name"."""
         return typed_methods(self._thread.state_machine)
 
     @property
@@ -163,7 +166,7 @@ class BlockingNode(NodeBase, BlockingOperations):
     def for_asyncio(self) -> OctopiiNode:
         """Return the same node with methods for asyncio, for those threads of the program that have an event loop."""
         node = OctopiiNode.__new__(OctopiiNode)
-        node._thread = self._thread
+        node._thread, node._typed_router = self._thread, self._typed_router
         return node
 
     def __enter__(self) -> "BlockingNode":

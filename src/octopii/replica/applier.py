@@ -135,7 +135,7 @@ class Applier:
         """The built-in store. A restored snapshot replaces it."""
         self._apply_command = state_machine.apply if apply is None else apply
         # For typed state machines, leaders remove unknown commands before they enter the log.
-        self._is_typed = command_table(state_machine) is not None
+        self._commands = command_table(state_machine)
         self.sessions: Final = SessionTable(max_session_bytes=MAX_SESSION_CACHED_BYTES, max_bytes=MAX_CACHED_BYTES)
         self.members: Members = Members()
         self.conf_state: ConfState = ConfState()
@@ -302,7 +302,8 @@ class Applier:
                 room -= len(result)
                 append(result if room >= 0 else _NO_ROOM)
             except CommandError as refusal:
-                if type(refusal) is UnknownCommand and self._is_typed:
+                table = self._commands
+                if type(refusal) is UnknownCommand and table and table.was_checked(command, self.store.version):
                     self._failure = _lost_command(entry.index, self.state_machine, refusal)
                     break
                 append(_command_error_result(refusal))

@@ -14,6 +14,7 @@ from octopii.replica.identity import Identity
 from octopii.replica.transactional import TransactionalClasses
 from octopii.state_machine import StateMachine, unwrap
 from octopii.typed import command_table
+from octopii.typed.classes import ClassInfo, describe_classes
 from octopii.typed.commands import CommandTable
 from octopii.version import CLUSTER_VERSION
 from octopii.wire.entries import CommandBatch, decode_entry
@@ -34,6 +35,7 @@ class StateMachineInfo(msgspec.Struct, frozen=True, kw_only=True):
     has_wakeups: bool = False
     transactional: tuple[str, ...] = ()
     cluster_version: int = CLUSTER_VERSION
+    classes: list[ClassInfo] = []
 
 
 def describe_state_machine(state_machine: StateMachine, *, renamed_from: str = "") -> StateMachineInfo:
@@ -43,6 +45,7 @@ def describe_state_machine(state_machine: StateMachine, *, renamed_from: str = "
         command_version=state_machine.command_version,
         commands=command_table(state_machine),
         renamed_from=renamed_from,
+        classes=describe_classes(state_machine, renamed_from=renamed_from),
         has_wakeups=type(state_machine).next_wakeup is not StateMachine.next_wakeup,
         transactional=TransactionalClasses(state_machine).declared,
     )
@@ -79,9 +82,9 @@ def _require_commands(
     info: StateMachineInfo, table: CommandTable, remembered: dict[str, list[str]], directory: str, log: Iterable[Entry]
 ) -> None:
     if missing := table.missing(remembered):
-        name = missing[0]
+        name = table.name_in_class(missing[0])
         raise ConfigError(
-            f"{info.name} has no command {name!r}, but the log in {directory} may contain it; if you renamed "
+            f"{info.name} has no command {missing[0]!r}, but the log in {directory} may contain it; if you renamed "
             f'the method, write @command(name="{name}"); if you removed it, add "{name}" to removed_commands',
             field="state_machine",
         )

@@ -316,6 +316,7 @@ class StatusReporter(msgspec.Struct):
             "pending": self._pending(),
             "connections": self.connections(),
             "state_machine": {
+                "classes": msgspec.to_builtins(self.node.directory.state_machine.classes),
                 "command_version": self.upgrades.own_version,
                 "active_version": self.upgrades.active_version,
                 "reported": {str(peer): version for peer, version in sorted(self.upgrades.reported.items())},

@@ -11,9 +11,12 @@ would return an error where other replicas changed their state. Three rules prev
 
     call            [name, [argument, ...]]
     guarded call    [name, [argument, ...], version]
+
+The same holds for the typed parts of a composite, whose calls follow a prefix such as "items:".
 """
 
 import inspect
+import re
 from collections.abc import Iterable, Mapping
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
@@ -28,6 +31,12 @@ if TYPE_CHECKING:
 
 NEVER = (1 << 32) - 1
 """The version of commands that do not exist."""
+
+GUARDED_PARTS_VERSION = 2
+"""The cluster version from which every leader guards the calls of parts."""
+
+_PREFIX = re.compile(rb"[\x00-\x7f]*:")
+"""The names of parts are ASCII, and the first byte of a call is not."""
 
 NOT_A_CALL: Final = (
     "not a typed call: this state machine has typed methods; use client.call(StateMachineClass.method, ...)"
@@ -52,11 +61,27 @@ def unknown(kind: str, name: str) -> str:
     return f"there is no {kind} {name[:64]!a}"
 
 
+def split_prefix(command: bytes) -> tuple[str, bytes]:
+    """Return the prefix of a typed call, which may be empty, and the call."""
+    found = _PREFIX.match(command)
+    return ("", command) if found is None else (found[0].decode(), command[found.end() :])
+
+
+def called_name(call: bytes) -> str | None:
+    """Return the name in a call, guarded or not; None for other bytes."""
+    for decode in (decode_call, _decode_guarded):
+        try:
+            return decode(call)[0]
+        except (msgspec.DecodeError, RecursionError, UnicodeDecodeError):
+            continue
+    return None
+
+
 def is_guarded(command: bytes) -> bool:
     """Whether a leader has guarded this command before it appended it to the log."""
     try:
-        _decode_guarded(command)
-    except (msgspec.DecodeError, RecursionError):
+        _decode_guarded(split_prefix(command)[1])
+    except (msgspec.DecodeError, RecursionError, UnicodeDecodeError):
         return False
     return True
 
@@ -112,18 +137,24 @@ class CommandTable:
     def _guarded(self, command: bytes) -> bytes:
         try:
             name, arguments = decode_call(command)
-        except (msgspec.DecodeError, RecursionError):
-            try:
-                name, _, _ = _decode_guarded(command)  # only leaders write these
-            except (msgspec.DecodeError, RecursionError):
-                return command  # not a call: every program rejects it in the same way
-            return _refused(name)
+        except (msgspec.DecodeError, RecursionError, UnicodeDecodeError):
+            # Only leaders write guarded calls. What is no call at all, every program rejects in the same way.
+            forged = called_name(command)
+            return command if forged is None else _refused(forged)
         method = self._methods.get(name)
         if method is None:
             return _refused(name)
         return command if method.since <= self._active else _encode((name, arguments, method.since))
 
     # --- reading the log of an earlier program ------------------------------------------------------------------
+
+    def was_checked(self, command: bytes, cluster_version: int) -> bool:
+        """Whether the leader that appended this command has passed it through `guard`."""
+        return True
+
+    def name_in_class(self, name: str) -> str:
+        """Return a name of `signatures` as its class writes it."""
+        return name
 
     def missing(self, remembered: Mapping[str, list[str]]) -> list[str]:
         """Return the commands that the earlier program had, and that this one neither has nor lists as removed."""
@@ -137,7 +168,7 @@ class CommandTable:
         """Return why this program cannot apply an earlier program's call, or "". `changed` comes from `changed()`."""
         try:
             name, arguments = decode_call(command)
-        except msgspec.DecodeError:
+        except (msgspec.DecodeError, RecursionError, UnicodeDecodeError):
             return ""
         if name not in changed:
             return ""
@@ -149,6 +180,54 @@ class CommandTable:
         if moved or not method.accepts(arguments):
             return f"command {name!r} with the parameters ({', '.join(changed[name])})"
         return ""
+
+
+class CompositeCommandTable(CommandTable):
+    """The commands of a composite, named "part:command". `tables` has each part by prefix; None if it is not typed."""
+
+    def __init__(self, tables: Mapping[str, CommandTable | None]) -> None:
+        self._tables = {prefix: table for prefix, table in tables.items() if table is not None}
+        self._untyped = tuple(prefix.encode() for prefix, table in tables.items() if table is None)
+        typed = self._tables.items()
+        super().__init__(
+            {prefix + name: method for prefix, table in typed for name, method in table._methods.items()},
+            removed=(prefix + name for prefix, table in typed for name in table.removed),
+        )
+
+    def guard(self, commands: list[bytes], active_version: int) -> list[bytes]:
+        """Let each typed part guard its commands, and refuse the typed calls of parts that this program lacks."""
+        untyped = self._untyped
+        return [each if each.startswith(untyped) else self._guard_one(each, active_version) for each in commands]
+
+    def _guard_one(self, command: bytes, active_version: int) -> bytes:
+        prefix, call = split_prefix(command)
+        if table := self._tables.get(prefix):
+            (guarded,) = table.guard([call], active_version)
+            return command if guarded is call else prefix.encode() + guarded
+        name = called_name(call) if prefix else None
+        return command if name is None else prefix.encode() + _refused(prefix + name)
+
+    def was_checked(self, command: bytes, cluster_version: int) -> bool:
+        """Leaders of release 1.0 have not checked any."""
+        return cluster_version >= GUARDED_PARTS_VERSION and not command.startswith(self._untyped)
+
+    def name_in_class(self, name: str) -> str:
+        """Return the name without its prefix."""
+        known = (name.removeprefix(prefix) for prefix in self._tables if name.startswith(prefix))
+        return next(known, name.rpartition(":")[2])
+
+    def missing(self, remembered: Mapping[str, list[str]]) -> list[str]:
+        """Leave out the parts that no longer declare their commands."""
+        return [name for name in super().missing(remembered) if not name.encode().startswith(self._untyped)]
+
+    def incompatibility(self, command: bytes, changed: Mapping[str, list[str]]) -> str:
+        """Ask the part that the command is for."""
+        prefix, call = split_prefix(command)
+        if prefix not in self._tables:
+            return ""
+        own = {name.removeprefix(prefix): before for name, before in changed.items() if name.startswith(prefix)}
+        found = self._tables[prefix].incompatibility(call, own)
+        return found and f"in part {prefix[:-1]!r}, {found}"
 
 
 def _refused(name: str) -> bytes:

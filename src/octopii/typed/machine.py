@@ -11,9 +11,16 @@ import msgspec
 
 from octopii.errors import CommandError
 from octopii.snapshot_format import read_blocks, write_blocks
-from octopii.state_machine import Clock, StateMachine, unwrap
+from octopii.state_machine import Clock, StateMachine
 from octopii.typed.arguments import ErrorCodec, error_codecs
-from octopii.typed.commands import CommandTable, UnknownCommand, decode_call, open_guarded, unknown
+from octopii.typed.commands import (
+    CommandTable,
+    CompositeCommandTable,
+    UnknownCommand,
+    decode_call,
+    open_guarded,
+    unknown,
+)
 from octopii.typed.containers import (
     ChangeTracker,
     TrackedDeque,
@@ -24,6 +31,7 @@ from octopii.typed.containers import (
     wrap_container,
 )
 from octopii.typed.method import Method
+from octopii.typed.parts import find_parts
 from octopii.typed.snapshot import SnapshotBlock, add_block, check_block, iter_blocks
 from octopii.typed.state import StateField, state_fields
 from octopii.typed.transactional import declare
@@ -291,19 +299,25 @@ def _is_saved(cls: type[TypedStateMachine]) -> bool:
 
 
 def command_table(state_machine: StateMachine) -> CommandTable | None:
-    """Return the commands of a typed state machine, or None for others and for those with their own `apply`."""
-    inner = unwrap(state_machine)
-    if not isinstance(inner, TypedStateMachine) or type(inner).apply is not TypedStateMachine.apply:
-        return None
-    return CommandTable(inner._methods, removed=inner.removed_commands)
+    """Return the commands of a typed or composite state machine; None for others, and with its own `apply`."""
+    tables = {
+        prefix: CommandTable(part._methods, removed=part.removed_commands)
+        if isinstance(part, TypedStateMachine) and type(part).apply is TypedStateMachine.apply
+        else None
+        for prefix, part in find_parts(state_machine, through_wrappers=False)
+    }
+    return tables[""] if "" in tables else CompositeCommandTable(tables)
 
 
 def typed_methods(state_machine: StateMachine) -> dict[str, Method[..., Any]]:
-    """Return the methods of a typed state machine by their stable names, as its class has them; empty for others."""
-    inner = unwrap(state_machine)
-    if not isinstance(inner, TypedStateMachine):
-        return {}
-    return {name: method.__get__(None, type(inner)) for name, method in inner._methods.items()}
+    """Return the typed methods by their stable names, as their classes have them; those of parts as "part:name"."""
+    methods = {}
+    for prefix, part in find_parts(state_machine):
+        if isinstance(part, TypedStateMachine):
+            for name, method in part._methods.items():
+                own = method.__get__(None, type(part))
+                methods[prefix + name] = own.options(part=prefix[:-1]) if prefix else own
+    return methods
 
 
 def _reserved_names() -> set[str]:

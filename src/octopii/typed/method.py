@@ -40,7 +40,7 @@ class Method(Generic[P, R]):
 
     On an instance, it is an ordinary method. On the class, it encodes calls and decodes their results. `name` is the
     name in the log. `since` is the first `command_version` that has the method. `options` sets `consistency` and
-    `timeout` (in seconds; None means the caller's default).
+    `timeout` (in seconds; None means the caller's default), and `prefix`: "name:" for a part of a composite.
     """
 
     def __init__(self, function: Callable[..., R], *, is_query: bool, name: str | None = None, since: int = 1) -> None:
@@ -55,6 +55,7 @@ class Method(Generic[P, R]):
         self.owner: type[MethodOwner] | None = None
         self.consistency: ConsistencyName = "linearizable"
         self.timeout: float | None = None
+        self.prefix: str = ""
         self.__doc__ = function.__doc__
         label = function.__name__
         if not isinstance(self.name, str) or not 0 < len(self.name) <= MAX_NAME_CHARACTERS:
@@ -113,8 +114,13 @@ class Method(Generic[P, R]):
         """The declared type of the result."""
         return self._result.codec.hint
 
-    def options(self, *, consistency: ConsistencyName = "linearizable", timeout: float | None = None) -> "Method[P, R]":
+    def options(
+        self, *, consistency: ConsistencyName = "linearizable", timeout: float | None = None, part: str | None = None
+    ) -> "Method[P, R]":
         """Return the same method with another timeout (in seconds), or another consistency for a query.
+
+        `part` names a part of a `CompositeStateMachine`, as "outer:inner" if it is nested. `encode` needs it; `call`
+        only if several parts have the class.
 
         These are not arguments of `call`, because all of those belong to the method.
         """
@@ -122,14 +128,18 @@ class Method(Generic[P, R]):
             raise ValueError(f"{self.name} is a command; only queries have a consistency")
         chosen = self._copy()
         chosen.consistency, chosen.timeout = consistency, timeout
+        if part is not None:
+            if not isinstance(part, str) or not part or not part.isascii():
+                raise ValueError(f"part has to be the name of a part, in ASCII, not {part!r}")
+            chosen.prefix = f"{part}:"
         return chosen
 
     def encode(self, *args: P.args, **kwargs: P.kwargs) -> bytes:
         """Return the bytes of a call for `propose` or `query`. Raises `TypeError` for arguments that do not match."""
-        return self.encode_call(args, kwargs)
+        return self.prefix.encode() + self.encode_call(args, kwargs)
 
     def encode_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
-        """Do the same as `encode`, for a caller that has collected the arguments already."""
+        """Do the same as `encode` without the prefix, for a caller that has collected the arguments already."""
         if not kwargs and [*map(type, args)] == self._arguments.exact_types:
             try:
                 return _encode((self.name, args))

@@ -1,0 +1,27 @@
+"""Finds the state machines inside composites and wrappers."""
+
+import functools
+from collections.abc import Iterator, Mapping
+
+from octopii.state_machine import StateMachine, unwrap
+
+
+@functools.singledispatch
+def inner_state_machines(_state_machine: StateMachine) -> Mapping[str, StateMachine]:
+    """Return the state machines that this one passes calls on to, by the prefix that it removes from them.
+
+    The ready-made wrappers register here. A method would take a name away from users' classes.
+    """
+    return {}
+
+
+def find_parts(state_machine: StateMachine, *, through_wrappers: bool = True) -> Iterator[tuple[str, StateMachine]]:
+    """Yield the innermost state machines with their prefixes. Wrappers are those that pass calls on without one."""
+    state_machine = unwrap(state_machine)
+    inner = inner_state_machines(state_machine)
+    if not inner or ("" in inner and not through_wrappers):
+        yield "", state_machine
+        return
+    for prefix, part in inner.items():
+        for rest, found in find_parts(part, through_wrappers=through_wrappers):
+            yield prefix + rest, found
