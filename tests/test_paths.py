@@ -120,11 +120,24 @@ def test_a_full_disk_does_not_cost_a_file_named_reserve(name):
     assert Path(name).read_text() == "mine"
 
 
+def test_a_backup_overwrites_no_file_beside_it(home):
+    """Its temporary files have names of their own."""
+    others = [home / f"{name}.{suffix}" for name in ("saved", "exported") for suffix in ("partial", "payload")]
+    for file in others:
+        file.write_text("mine")
+    with BlockingNode(config("~/data"), KvStateMachine()) as node:
+        octopii("snapshot", "save", "~/saved", "--cluster", node.address)
+    octopii("snapshot", "export", "~/data", "~/exported")
+    assert {file.read_text() for file in others} == {"mine"}
+    assert {file.name for file in home.iterdir() if file not in others} == {"data", "saved", "exported"}
+
+
 def test_revoking_leaves_a_new_authority_alone():
     """An operator may have put it beside the present one."""
     octopii("certs", "init")
     octopii("certs", "issue", "node-1")
     Path("certs/ca.pem.new").write_text("mine")
+    assert "cannot be renewed" in octopii("certs", "renew", "ca", status=2)
     octopii("certs", "revoke", "node-1")
     assert Path("certs/ca.pem.new").read_text() == "mine"
 

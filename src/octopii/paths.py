@@ -58,13 +58,18 @@ def is_empty_directory(names: Iterable[str]) -> bool:
 def partial_file(path: str | os.PathLike[str], *, replace: bool = False) -> Iterator[str]:
     """Yield an unused path beside `path`, for the caller to write. It becomes `path`, or is deleted after an exception.
 
-    Without `replace`, raises `ConfigError` if `path` exists by then. The caller syncs the file and the directory.
+    Without `replace`, raises `ConfigError` if `path` exists, now or then. The caller syncs file and directory.
     """
+
+    def check_unused() -> None:
+        if not replace and os.path.lexists(path):
+            raise ConfigError(f"{os.fspath(path)} already exists; choose another name")
+
+    check_unused()
     partial = f"{os.fspath(path)}.{os.urandom(4).hex()}.partial"
     try:
         yield partial
-        if not replace and os.path.lexists(path):
-            raise ConfigError(f"{os.fspath(path)} already exists; choose another name")
+        check_unused()
         os.replace(partial, path)
     finally:
         with suppress(FileNotFoundError, NotADirectoryError):

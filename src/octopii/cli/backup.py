@@ -1,13 +1,12 @@
 """Gets a complete snapshot from a running cluster, for `octopii snapshot` and `octopii sql`."""
 
 import contextlib
-import os
 import time
 from collections.abc import Iterator
 from pathlib import Path
 
 from octopii.client.client import BlockingClient
-from octopii.errors import CallTimeout, ConfigError, ConnectionLost, CorruptLogError, NoLeader, NotApplied
+from octopii.errors import CallTimeout, ConnectionLost, CorruptLogError, NoLeader, NotApplied
 from octopii.paths import partial_file
 from octopii.replica.actions import SnapshotManifest
 from octopii.replica.snapshot_transfer import encode_header
@@ -69,8 +68,6 @@ def _fetch(client: BlockingClient, file: File, index: int, *, with_header: bool)
 @contextlib.contextmanager
 def new_file(path: Path) -> Iterator[File]:
     """Yield a private file that gets its name once it is complete and durable. Raises `ConfigError` if that exists."""
-    if os.path.lexists(path):  # before the download, which may take long
-        raise ConfigError(f"{path} already exists; choose another name")
     files = RealFileSystem()
     with partial_file(path) as partial, contextlib.closing(files.open(partial, create=True)) as file:
         yield file

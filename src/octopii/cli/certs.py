@@ -129,6 +129,8 @@ def renew(
     """
     from octopii.net.certificates import read_hosts
 
+    if "ca" in names:
+        fail("the authority cannot be renewed; name the certificates of nodes and clients", EXIT_USAGE)
     for name in names:
         path, key = directory / f"{name}.pem", _read(directory / f"{name}.key")
         earlier = _read_certificate(path)

@@ -17,11 +17,13 @@ from octopii.cli.common import (
     fail,
     load_machine,
     one_line_errors,
+    parse_path,
     print_json,
 )
 from octopii.cli.exit_codes import EXIT_FAILED, EXIT_USAGE
 from octopii.cli.status import STATUS_TIMEOUT, ClusterReader
 from octopii.errors import OctopiiError
+from octopii.paths import partial_file
 from octopii.replica.applier import Applier
 from octopii.replica.export import Export, export_backup
 from octopii.replica.state_machine_info import describe_state_machine
@@ -74,7 +76,9 @@ def snapshot_create(
 @cluster_command(timeout=SNAPSHOT_TIMEOUT)
 def snapshot_save(
     cluster: Cluster,
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="New file, for octopii serve --restore.")],
+    file: Annotated[
+        Path, typer.Argument(metavar="FILE", parser=parse_path, help="New file, for octopii serve --restore.")
+    ],
     as_json: JsonOption = False,
 ) -> None:
     """Take a snapshot and save it to a file.
@@ -103,8 +107,12 @@ def snapshot_save(
 
 @snapshot.command("export")
 def snapshot_export(
-    directory: Annotated[Path, typer.Argument(metavar="DIRECTORY", help="Data directory of a stopped node.")],
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="New file, for octopii serve --restore.")],
+    directory: Annotated[
+        Path, typer.Argument(metavar="DIRECTORY", parser=parse_path, help="Data directory of a stopped node.")
+    ],
+    file: Annotated[
+        Path, typer.Argument(metavar="FILE", parser=parse_path, help="New file, for octopii serve --restore.")
+    ],
     state_machine: Annotated[str, typer.Option(metavar="MODULE:CLASS", help="The state machine.")] = DEFAULT_MACHINE,
     skip_entry: Annotated[
         list[int] | None, typer.Option(metavar="INDEX", help="Skip this log entry, as octopii serve did.")
@@ -132,7 +140,9 @@ def snapshot_export(
         machine.clock._create_scratch_dir = lambda: tempfile.mkdtemp(dir=scratch)
         info = describe_state_machine(machine)
         applier = Applier(machine, timer=time.perf_counter, skip_entries=frozenset(skip_entry or ()))
-        done = export_backup(str(directory), str(file), applier, info, vfs=_files)
+        with partial_file(file) as partial:
+            done = export_backup(str(directory), partial, applier, info, vfs=_files)
+        _files.sync_directory(str(file.parent))
     if as_json:
         corrupt = None if done.corrupt is None else [done.corrupt.start, done.corrupt.stop - 1]
         record = {"file": str(file), "bytes": done.size, "index": done.index, "term": done.term}

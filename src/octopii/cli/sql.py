@@ -19,6 +19,7 @@ from octopii.cli.common import Cluster, JsonOption, cluster_command, fail, table
 from octopii.cli.exit_codes import EXIT_FAILED, EXIT_REJECTED, exit_code_for
 from octopii.client.client import BlockingClient
 from octopii.errors import ConfigError, OctopiiError
+from octopii.paths import resolve_path
 
 if TYPE_CHECKING:
     from octopii.sql import Connection, Cursor
@@ -161,10 +162,10 @@ class Shell:
         elif name == ".mode" and argument in ("table", "list", "csv", "json"):
             self._mode = argument
         elif name == ".read" and argument:
-            with open(argument, encoding="utf-8") as file:
+            with open(resolve_path(argument), encoding="utf-8") as file:
                 self.run_lines(file)
         elif name == ".backup" and argument:
-            save_database(self._client, Path(argument), self._timeout)
+            save_database(self._client, Path(resolve_path(argument)), self._timeout)
         elif name == ".dump":
             self._dump(argument)
         else:
