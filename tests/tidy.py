@@ -49,7 +49,7 @@ MAY_IMPORT: dict[str, frozenset[str]] = {
     "sim": _BELOW_SHELLS | {"machines", "client", "testing"},
     "testing": _BELOW_SHELLS | {"client", "node"},
     "pytest_plugin": frozenset({"state_machine", "sim", "testing"}),
-    "http": frozenset({"octopii", "fork"}),
+    "http": frozenset({"octopii", "fork", "typed"}),  # `typed` for the JSON of declared types
     "sql": _GROUND | {"client", "octopii"},
     "cli": _BELOW_SHELLS | {"machines", "net", "node", "client", "sim", "testing", "http", "sql", "octopii"},
     "__main__": frozenset({"cli"}),

@@ -37,7 +37,7 @@ def machine(takes, gives, function=lambda value: value, *, transactional=False, 
 
     made = Machine()
     if version == 1:
-        ClockDriver(made).set_cluster_version(1)
+        ClockDriver(made).set_cluster_version(1, None)
     return made
 
 

@@ -14,7 +14,7 @@ from octopii.cli.common import (
     print_json,
     print_result,
 )
-from octopii.cli.typed_calls import load_method, parse_arguments
+from octopii.cli.typed_calls import load_method, parse_arguments, printable_result
 from octopii.typed import ConsistencyName
 
 CommandArgument = Annotated[str, typer.Argument(metavar="COMMAND", help="The command; - reads it from standard input.")]
@@ -47,6 +47,7 @@ def call(
     values = parse_arguments(chosen, arguments or [])
     with cluster.connect() as client:
         result = client.call(chosen.options(timeout=cluster.timeout), **values)
+    result = printable_result(chosen, result)
     if as_json:
         print_json({"result": msgspec.to_builtins(result)})
     elif result is not None:

@@ -1,12 +1,14 @@
 """Finds the method of a typed state machine by its name, and converts arguments from the command line to its types."""
 
-from typing import Any, get_args
+from typing import Any
 
 import msgspec
 
 from octopii.cli.common import load_class
 from octopii.errors import ConfigError
 from octopii.typed import Method, TypedStateMachine
+from octopii.typed.hints import hint_name
+from octopii.typed.json_types import JsonType
 
 
 def load_method(name: str, part: str | None = None) -> Method[..., Any]:
@@ -49,18 +51,25 @@ def _convert(name: str, text: str, hint: Any) -> Any:
     """Convert a text to a type. Where the type has no form as plain text, the text is JSON."""
     if hint is bytes:
         return text.encode("utf-8", "surrogateescape")
+    json_type = JsonType(hint, is_input=True)
     try:
-        return msgspec.convert(text, hint, strict=False)
+        return json_type.convert(text, strict=False)
     except msgspec.ValidationError as error:
         problem = error
     try:
-        return msgspec.json.decode(text, type=hint)
+        return json_type.decode(text)
     except msgspec.ValidationError as error:
         problem = error
     except msgspec.DecodeError:  # it is no JSON, so the first error says more
         pass
-    raise ConfigError(f"{name}={text}: {problem}; {name} is {_type_name(hint)}", field=name)
+    raise ConfigError(f"{name}={text}: {problem}; {name} is {hint_name(hint)}", field=name)
 
 
-def _type_name(hint: Any) -> str:
-    return hint.__name__ if isinstance(hint, type) and not get_args(hint) else str(hint)
+def printable_result(method: Method[..., Any], result: Any) -> Any:
+    """Return a result as msgspec's JSON encoder takes it, or as Python text if JSON has no form for its keys."""
+    try:
+        dumped = JsonType(method.result_type, is_input=False).dump(result)
+        msgspec.json.encode(dumped)
+    except TypeError:
+        return repr(result)
+    return dumped

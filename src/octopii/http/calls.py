@@ -21,6 +21,7 @@ from starlette.responses import Response
 
 from octopii import Method, OctopiiError, OctopiiNode
 from octopii.http.problems import Problem, json_response, problem_from_error
+from octopii.typed.json_types import JsonType
 
 MAX_CALLS = 64
 """Maximum number of calls in progress. Their bodies are in memory."""
@@ -69,8 +70,10 @@ class JsonMethod:
             kw_only=True,
             forbid_unknown_fields=True,
         )
-        self.result: Final = typing.get_type_hints(method.function, include_extras=True)["return"]
-        for hint in (self.arguments, self.result):
+        self.result: Final = method.result_type
+        self._input = JsonType(self.arguments, is_input=True)
+        self.output: Final = JsonType(self.result, is_input=False)
+        for hint in (self._input.hint, self.output.hint):
             _check_keys(msgspec.inspect.type_info(hint), set())
 
     def decode(self, body: bytes) -> dict[str, Any]:
@@ -80,7 +83,7 @@ class JsonMethod:
         except (msgspec.DecodeError, RecursionError) as error:
             raise Problem(400, f"the body is not valid JSON: {error}") from None
         try:
-            return msgspec.structs.asdict(msgspec.convert(found, self.arguments, str_keys=True))
+            return msgspec.structs.asdict(self._input.convert(found, str_keys=True))
         except msgspec.ValidationError as error:
             raise Problem(422, f"{self.method.name}: {error}") from None
 
@@ -97,7 +100,9 @@ def _with_integers(value: Any) -> Any:
 _NO_JSON_KEYS = (
     msgspec.inspect.BoolType,
     msgspec.inspect.CollectionType,
+    msgspec.inspect.CustomType,
     msgspec.inspect.DataclassType,
+    msgspec.inspect.NamedTupleType,
     msgspec.inspect.NoneType,
     msgspec.inspect.StructType,
     msgspec.inspect.TupleType,
@@ -161,7 +166,7 @@ class CallEndpoints:
             raise problem_from_error(error) from None
         finally:
             self._running -= 1
-        return json_response(result)
+        return json_response(found.output.dump(result))
 
     def _find(self, name: str, *, is_query: bool) -> JsonMethod:
         kind = "query" if is_query else "command"

@@ -15,6 +15,7 @@ from starlette.responses import Response
 from octopii.http.calls import JsonMethod, Role
 from octopii.http.keys import DeleteOptions, ReadOptions, WatchOptions, WriteOptions
 from octopii.http.problems import json_response
+from octopii.typed.json_types import json_schemas
 
 
 def openapi_endpoint(
@@ -49,8 +50,7 @@ _PROBLEM = {
 def openapi_document(methods: Mapping[str, JsonMethod], *, server: str) -> dict[str, Any]:
     """Describe methods and keys as an OpenAPI 3.1 document. `server` is the URL below which the paths are."""
     chosen = list(methods.values())
-    types = [each for one in chosen for each in (one.arguments, one.result)]
-    schemas, components = msgspec.json.schema_components(types, ref_template="#/components/schemas/{name}")
+    schemas, components = json_schemas([(one.arguments, one.result) for one in chosen], prefix="#/components/schemas/")
     described = iter(schemas)
     paths = {}
     for one in chosen:

@@ -17,13 +17,17 @@ parameters of the same name.
 
 import inspect
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 
 from octopii.state_machine import StateMachine
 from octopii.typed import Method, TypedStateMachine
 from octopii.typed.arguments import resolve_signature
+from octopii.typed.codec import Codec
+from octopii.typed.hints import Conversion, annotate
+from octopii.typed.pydantic_models import Model, by_field_name
+from octopii.typed.stored_types import StoredType, Translator
 
 if TYPE_CHECKING:
     from hypothesis.strategies import SearchStrategy
@@ -35,7 +39,7 @@ MAX_QUERIES = 32
 MAX_VALUES = 2
 """Number of values that are tried for each parameter of a typed query."""
 
-_decode_call = msgspec.msgpack.Decoder(tuple[str, list[Any]]).decode
+_decode_call = msgspec.msgpack.Decoder(tuple[str, list[msgspec.Raw]]).decode
 
 
 def typed_methods(state_machine: type[TypedStateMachine], *, queries: bool) -> list[Method[..., Any]]:
@@ -72,9 +76,11 @@ def generate_queries(state_machine: StateMachine, commands: Sequence[bytes]) -> 
 def _values_by_parameter(state_machine: type[TypedStateMachine], commands: Sequence[bytes]) -> dict[str, list[Any]]:
     methods = {method.name: method for method in typed_methods(state_machine, queries=False)}
     seen: dict[str, list[Any]] = {}
+    codecs = {name: [Codec(hint, name) for hint in method.parameters.values()] for name, method in methods.items()}
     for command in commands:
         try:
-            name, arguments = _decode_call(command)
+            name, encoded = _decode_call(command)
+            arguments = [codec.decode(raw) for codec, raw in zip(codecs.get(name, ()), encoded)]
         except msgspec.DecodeError:
             continue
         if name in methods:
@@ -129,10 +135,60 @@ def _calls(method: Method[..., Any], values: "Mapping[str, SearchStrategy[Any]]"
     for name, hint in method.parameters.items():
         given = values.get(f"{method.name}.{name}", values.get(name))
         try:
-            arguments[name] = _values_of(msgspec.inspect.type_info(hint)) if given is None else given
+            arguments[name] = _arguments(hint) if given is None else given
         except TypeError as error:
             raise TypeError(f"{method.name}(): no strategy for {name}, pass one in `values`: {error}") from None
     return st.fixed_dictionaries(arguments).map(lambda chosen: method.encode(**chosen))
+
+
+class _ValidatedModel(Model):
+    """Creates a model as a caller does, with its validators."""
+
+    def __init__(self, cls: Any, *, is_tagged: bool = False) -> None:
+        super().__init__(cls, is_tagged=is_tagged)
+        self.hints = self.field_hints
+
+    def build(self, fields: dict[str, Any]) -> Any:
+        data = fields["root"] if self.cls.__pydantic_root_model__ else fields
+        return self.cls.model_validate(data, **by_field_name())
+
+
+class _ExampleTranslator(Translator):
+    """Translates a type to one that has a strategy. Loading a value of that gives an example."""
+
+    _model = _ValidatedModel
+
+    def _conversion(self, conversion: Conversion) -> StoredType:
+        stored, pattern = super()._conversion(conversion), conversion.examples
+        return stored if pattern is None else stored._replace(hint=Annotated[str, msgspec.Meta(pattern=pattern)])
+
+    def _deque(self, array: StoredType, constraints: list[msgspec.Meta]) -> StoredType:
+        return super()._deque(array, constraints)._replace(hint=annotate(array.hint, constraints))
+
+
+def _arguments(hint: Any) -> "SearchStrategy[Any]":
+    """Return a strategy for a parameter. Raises `TypeError` if it finds no value that the validators accept."""
+    import hypothesis
+
+    stored = _ExampleTranslator(sorts_sets=False).translate(hint)
+    if stored.dump is None:
+        return _values_of(msgspec.inspect.type_info(hint))
+    codec = Codec(hint, "the type cannot be encoded")
+
+    def load(example: Any) -> Any:
+        try:
+            return codec.decode(codec.encode(stored.checked_load(example)))
+        except msgspec.DecodeError:
+            return msgspec.UNSET
+
+    values = _values_of(msgspec.inspect.type_info(stored.hint)).map(load).filter(lambda one: one is not msgspec.UNSET)
+    if not hypothesis.currently_in_test_context():  # without a value, the command would silently never be generated
+        once = hypothesis.settings(phases=[hypothesis.Phase.generate], database=None, derandomize=True, deadline=None)
+        try:
+            hypothesis.find(values, lambda _: True, settings=once)
+        except hypothesis.errors.Unsatisfiable:
+            raise TypeError("its validators reject random values") from None
+    return values
 
 
 def _values_of(info: msgspec.inspect.Type) -> "SearchStrategy[Any]":

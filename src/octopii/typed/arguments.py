@@ -302,7 +302,7 @@ class ResultCodec:
                 return codec.encode(codec.decode(codec.encode_ordered(result, True)))
             if codec.is_sortable:  # the usual case, without further calls
                 try:
-                    return encode_sorted(codec.decode(encode_sorted(result)))
+                    return encode_sorted(codec.decode_for_sorting(encode_sorted(result)))
                 except TypeError:
                     pass
             return codec.encode_ordered(codec.decode(codec.encode_ordered(result, False)), False)

@@ -68,15 +68,5 @@ def _declared_nodes(info: Any, stand_ins: dict[Any, Any]) -> list[Any]:
 
 
 def _decoder(stored: StoredType) -> Decode:
-    decode, load = msgspec.msgpack.Decoder(stored.hint).decode, stored.load
-    if load is None:
-        return decode
-
-    def decode_and_load(data: bytes | msgspec.Raw) -> Any:
-        stored = decode(data)
-        try:
-            return load(stored)
-        except (TypeError, ValueError, OverflowError) as error:
-            raise msgspec.ValidationError(str(error)) from error
-
-    return decode_and_load
+    decode, load = msgspec.msgpack.Decoder(stored.hint).decode, stored.checked_load
+    return decode if stored.load is None else lambda data: load(decode(data))

@@ -73,8 +73,10 @@ def hint_name(hint: Any) -> str:
 
 def class_hints(cls: type, arguments: tuple[Any, ...] = ()) -> dict[str, Any]:
     """Return the annotations of a class and its bases, with `arguments` in place of its type variables."""
+    # Before Python 3.12.4, a string annotation does not see the T of `class Box[T]`.
+    scope = {one.__name__: one for one in getattr(cls, "__type_params__", ())}
     try:
-        hints = typing.get_type_hints(cls, include_extras=True)
+        hints = typing.get_type_hints(cls, localns=scope or None, include_extras=True)
     except NameError as error:
         raise TypeError(f"{cls.__name__}: {error}; define the type at module level") from None
     bound = {cls: dict(zip(getattr(cls, "__parameters__", ()), arguments))}

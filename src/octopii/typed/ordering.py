@@ -11,6 +11,7 @@ import msgspec
 from msgspec import inspect as declared
 
 from octopii.typed.codec import Codec
+from octopii.typed.hints import split_hint
 from octopii.typed.pydantic_models import is_model
 from octopii.typed.sorted_sets import SCALARS, map_fields, sort_key
 from octopii.typed.stored_types import OrderedItems, dict_items
@@ -34,6 +35,12 @@ encode_sorted: Final = msgspec.msgpack.Encoder(order="deterministic", enc_hook=_
 
 _encode = msgspec.msgpack.Encoder(enc_hook=_built_in).encode
 
+_HAVE_ORDER = (
+    declared.DictType, declared.TypedDictType, declared.CollectionType, declared.TupleType, declared.NamedTupleType,
+    declared.AnyType, declared.RawType,
+)  # fmt: skip
+_POST_INITS = ("__post_init__", "__attrs_post_init__")
+
 
 class OrderedCodec(Codec):
     """A codec for arguments or results."""
@@ -47,6 +54,14 @@ class OrderedCodec(Codec):
         )
         self.is_sortable: Final = not self.needs_version_2 and declared.FrozenSetType not in kinds
         """Whether `encode_sorted` is right where it succeeds. It sorts with `<`, which is no order for frozensets."""
+        self._is_flat_dict = (
+            not self.needs_version_2
+            and split_hint(hint).origin is dict
+            and sum(isinstance(node, _HAVE_ORDER) for node in self.types) == 1
+        )
+        runs_user_code = any(hasattr(getattr(node, "cls", None), name) for node in self.types for name in _POST_INITS)
+        self.decode_for_sorting: Final = self.decode if runs_user_code else self.decode_unsorted
+        """The fastest decoder for a value that is sorted afterwards."""
 
     def encode_ordered(self, value: Any, keeps_order: bool) -> bytes:
         """Encode a value with sorted sets, and with sorted dicts unless it `keeps_order`. Raises `TypeError`."""
@@ -55,6 +70,8 @@ class OrderedCodec(Codec):
                 return encode_sorted(value)
             except TypeError:
                 pass  # it has other keys or items than msgspec can sort
+        if keeps_order and self._is_flat_dict and not isinstance(value, OrderedDict):
+            return _encode(value)
         dump = self.stored.dump
         return _encode(_ordered(value if dump is None else dump(value), keeps_order))
 

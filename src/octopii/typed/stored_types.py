@@ -36,6 +36,13 @@ class StoredType(NamedTuple):
     dump: Convert | None = None
     load: Convert | None = None
 
+    def checked_load(self, value: Any) -> Any:
+        """Load a value. Raises `msgspec.ValidationError` if a constraint or `__post_init__` rejects it."""
+        try:
+            return value if self.load is None else self.load(value)
+        except (TypeError, ValueError, OverflowError) as error:
+            raise msgspec.ValidationError(str(error)) from error
+
 
 class BoundedDeque(msgspec.Struct, Generic[T]):
     """A deque with a `maxlen`, as it is stored."""
@@ -94,16 +101,18 @@ def _chain(first: Convert | None, second: Convert | None) -> Convert | None:
 class Translator:
     """Translates one declared type. `stand_ins` maps the classes that it has defined to the declared ones."""
 
+    _model = Model
+
     def __init__(self, *, sorts_sets: bool) -> None:
         self._sets: dict[Any, Any] = {set: SortedSet, frozenset: SortedFrozenSet} if sorts_sets else {}
-        self._describe = functools.cache(self.describe)
-        self._tagged = functools.cache(functools.partial(Model, is_tagged=True))
+        self._describe = functools.cache(self._new_record)
+        self._tagged = functools.cache(functools.partial(self._model, is_tagged=True))
         self._records: dict[Record, StoredType] = {}
         self.stand_ins: Final[dict[Any, Any]] = {}
 
-    def describe(self, cls: Any, arguments: tuple[Any, ...]) -> Record | None:
+    def _new_record(self, cls: Any, arguments: tuple[Any, ...]) -> Record | None:
         """Return the fields of a class, or None if it has none."""
-        record = Model(cls) if is_model(cls) else record_from_class(cls, arguments)
+        record = self._model(cls) if is_model(cls) else record_from_class(cls, arguments)
         if isinstance(record, Dataclass) and is_pydantic_dataclass(cls):
             resolve_field_defaults(record)
         return record
@@ -125,14 +134,14 @@ class Translator:
     def _find_record(self, origin: Any, arguments: tuple[Any, ...]) -> Record | None:
         return self._describe(origin, arguments if getattr(origin, "__parameters__", ()) else ())
 
-    def needs_dump(self, cls: Any) -> bool:
+    def _needs_dump(self, cls: Any) -> bool:
         """Whether msgspec's encoder cannot take the values of a class as they are."""
         return cls in COLLECTIONS or cls is Conversion or is_model(cls)
 
     def translate(self, hint: Any) -> StoredType:
         """Return how values of a type are stored. Raises `TypeError` for some of the unsupported types."""
         classes = self.classes(hint)
-        dumps = any(map(self.needs_dump, classes))
+        dumps = any(map(self._needs_dump, classes))
         if not dumps and not any(cls in self._sets or is_pydantic_dataclass(cls) for cls in classes):
             return StoredType(hint)
         stored = self._translate(split_hint(hint))
@@ -271,7 +280,7 @@ class Translator:
         def load(stored: Any) -> Any:
             fields = _convert_fields(loads, record.read_stand_in(stored))
             value = record.build(fields)
-            for name in () if type(value) is dict else loads:
+            for name in loads if self._sets and type(value) is not dict else ():
                 field = getattr(value, name, None)
                 if field is not None and field is not fields.get(name):  # a default, or `__post_init__` has set it
                     with contextlib.suppress(TypeError, msgspec.DecodeError):  # msgspec does not check these either

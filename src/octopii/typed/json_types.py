@@ -1,0 +1,114 @@
+"""Declared types as JSON, for HTTP and the command line.
+
+A deque is an array, and the other collections are objects. A pydantic model has the JSON that pydantic gives it, with
+its aliases and serializers. Reading JSON creates the model, so its validators and default factories run here.
+"""
+
+import functools
+from collections import deque
+from collections.abc import Sequence
+from typing import Any, ClassVar, Final, Union
+
+import msgspec
+
+from octopii.typed.hints import Hint, annotate, split_hint, union_members
+from octopii.typed.pydantic_models import by_field_name, is_model, is_pydantic_dataclass
+from octopii.typed.stored_types import StoredType, Translator
+
+
+class _Validated:
+    """A value that pydantic has read. Each type has a subclass, which msgspec passes to the hooks."""
+
+    adapter: ClassVar[Any]
+    options: ClassVar[dict[str, Any]]
+
+    def __init__(self, data: Any) -> None:
+        import pydantic
+
+        try:
+            self.value = self.adapter.validate_json(msgspec.json.encode(data), **self.options)
+        except pydantic.ValidationError as error:  # its own text repeats the input, which may be a secret
+            problems = (f"{'.'.join(map(str, one['loc'])) or error.title}: {one['msg']}" for one in error.errors())
+            raise ValueError("; ".join(problems)) from None
+
+
+def _validate(cls: type[_Validated], data: Any) -> _Validated:
+    return cls(data)
+
+
+class _JsonTranslator(Translator):
+    def __init__(self, *, is_input: bool) -> None:
+        super().__init__(sorts_sets=False)
+        self._is_input = is_input
+        self.validated: list[type[_Validated]] = []
+
+    def _is_validated(self, hint: Any) -> bool:
+        origin = split_hint(hint).origin
+        return is_model(origin) or (self._is_input and is_pydantic_dataclass(origin))
+
+    def _translate(self, hint: Hint) -> StoredType:
+        origin, arguments, metadata = hint
+        if self._is_validated(origin):
+            return self._by_pydantic(origin[arguments] if arguments else origin)
+        if origin is Union:
+            members = [one for one in union_members(arguments) if one is not msgspec.UnsetType]
+            if any(map(self._is_validated, members)):
+                return self._by_pydantic(annotate(Union[tuple(members)], metadata))  # noqa: UP007
+        return super()._translate(hint)
+
+    def _by_pydantic(self, hint: Any) -> StoredType:
+        import pydantic
+
+        adapter = pydantic.TypeAdapter(hint)
+        options = by_field_name() if any(map(is_pydantic_dataclass, self.classes(hint))) else {}  # as for dataclasses
+        self.validated.append(type("Validated", (_Validated,), {"adapter": adapter, "options": options}))
+        dump = functools.partial(adapter.dump_python, mode="json", by_alias=True)
+        return StoredType(self.validated[-1], dump, lambda validated: validated.value)
+
+    def _deque(self, array: StoredType, constraints: list[msgspec.Meta]) -> StoredType:
+        load = array.load or list
+        return StoredType(annotate(array.hint, constraints), array.dump, lambda items: deque(load(items)))
+
+
+class JsonType:
+    """One declared type, of an argument if it `is_input`, else of a result. `hint` is its form for msgspec."""
+
+    def __init__(self, hint: Any, *, is_input: bool) -> None:
+        self._stored = _JsonTranslator(is_input=is_input).translate(hint)
+        self.hint: Final = self._stored.hint
+
+    def convert(self, data: Any, **options: Any) -> Any:
+        """Return the value for parsed JSON, with the options of `msgspec.convert`. Raises `msgspec.ValidationError`."""
+        return self._stored.checked_load(msgspec.convert(data, self.hint, dec_hook=_validate, **options))
+
+    def decode(self, text: str) -> Any:
+        """Return the value for JSON text. Raises `msgspec.DecodeError`."""
+        return self._stored.checked_load(msgspec.json.decode(text, type=self.hint, dec_hook=_validate))
+
+    def dump(self, value: Any) -> Any:
+        """Return a value as msgspec's JSON encoder takes it."""
+        return value if self._stored.dump is None else self._stored.dump(value)
+
+
+def json_schemas(calls: Sequence[tuple[Any, Any]], *, prefix: str) -> tuple[Sequence[dict[str, Any]], dict[str, Any]]:
+    """Return the schemas for pairs of input and output types, in turn, and the components to be found at `prefix`."""
+    inputs, outputs = _JsonTranslator(is_input=True), _JsonTranslator(is_input=False)
+    hints = [one.hint for takes, gives in calls for one in (inputs.translate(takes), outputs.translate(gives))]
+    for number, (stand_in, cls) in enumerate((inputs.stand_ins | outputs.stand_ins).items()):
+        # msgspec uses the qualified names where two classes have the same name.
+        stand_in.__module__, stand_in.__qualname__ = cls.__module__, f"{cls.__qualname__}-{number}"
+        stand_in.__doc__ = cls.__doc__
+    adapters: list[Any] = [(one, "validation", one.adapter) for one in inputs.validated]
+    adapters += [(one, "serialization", one.adapter) for one in outputs.validated]
+    described: dict[type, dict[str, Any]] = {}
+    models: dict[str, Any] = {}
+    if adapters:
+        import pydantic
+
+        found, shared = pydantic.TypeAdapter.json_schemas(adapters, ref_template=f"{prefix}models.{{model}}")
+        described = {cls: schema for (cls, _), schema in found.items()}
+        models = {f"models.{name}": schema for name, schema in shared.get("$defs", {}).items()}
+    schemas, components = msgspec.json.schema_components(
+        hints, schema_hook=described.__getitem__, ref_template=f"{prefix}{{name}}"
+    )
+    return schemas, components | models
