@@ -43,6 +43,7 @@ MAY_IMPORT: dict[str, frozenset[str]] = {
     "walrus": _GROUND,
     "wire": _GROUND | _CORES,
     "replica": _GROUND | _CORES | {"store", "wire"},
+    "migration": _BELOW_SHELLS,
     "net": _GROUND | {"wire"},
     "client": _GROUND | {"store", "wire", "net"},
     "node": _BELOW_SHELLS | {"net", "client"},
@@ -51,7 +52,8 @@ MAY_IMPORT: dict[str, frozenset[str]] = {
     "pytest_plugin": frozenset({"state_machine", "sim", "testing"}),
     "http": frozenset({"octopii", "fork", "typed"}),  # `typed` for the JSON of declared types
     "sql": _GROUND | {"client", "octopii"},
-    "cli": _BELOW_SHELLS | {"machines", "net", "node", "client", "sim", "testing", "http", "sql", "octopii"},
+    "cli": _BELOW_SHELLS
+    | {"machines", "net", "node", "client", "sim", "testing", "http", "sql", "migration", "octopii"},
     "__main__": frozenset({"cli"}),
     "octopii": _BELOW_SHELLS | {"node", "client"},  # the package's own __init__, which only re-exports
 }

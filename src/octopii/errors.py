@@ -411,7 +411,7 @@ class LogFull(WalrusError):
 
 
 class UnknownFormatError(WalrusError):
-    """The directory holds no log, or one of a newer format; `version` is the version found, or None."""
+    """The directory holds no log, or data has another format; `version` is the version found, or None."""
 
     def __init__(self, message: str, *, path: str, version: int | None) -> None:
         super().__init__(message)

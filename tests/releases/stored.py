@@ -13,6 +13,7 @@ from octopii.replica.bootstrap import bootstrap_from_file
 from octopii.replica.peers import Peers
 from octopii.testing.cluster import LocalCluster
 from octopii.walrus.filesystem import RealFileSystem
+from tests.cli.processes import invoke
 
 DATA = Path(__file__).with_name("data")
 
@@ -25,6 +26,22 @@ def unpack(release, name, ending, directory):
     return json.loads(text.replace(r"\"taken\"", r"\"claimed\""))  # deferred work has this word since 1.0
 
 
+def migrate(path):
+    """Run `octopii migrate`, which has to succeed; return what it prints."""
+    ran = invoke("migrate", path)
+    assert ran.returncode == 0, ran.stderr
+    return ran.stdout.decode()
+
+
+def unpack_for_use(release, name, ending, directory):
+    """Like `unpack`, and migrate what 0.1 has written."""
+    values = unpack(release, name, ending, directory)
+    if release == "0.1":
+        for path in sorted(directory.iterdir()):
+            migrate(path)
+    return values
+
+
 def wait_until(condition):
     """Return when a condition holds."""
     deadline = time.monotonic() + 30
@@ -34,9 +51,12 @@ def wait_until(condition):
 
 
 @contextlib.contextmanager
-def running(create, directory, *, nodes=3):
+def running(create, directory, *, nodes=3, backup=None, **settings):
     """Run the members in a directory on new ports. The stored ports may be another program's now, and are left out."""
-    cluster = LocalCluster(create, directory=directory, nodes=nodes, digest_interval=0.1)
+    cluster = LocalCluster(create, directory=directory, nodes=nodes, digest_interval=0.1, **settings)
+    if backup is not None:
+        peers = dict(cluster.addresses)
+        restore(backup, directory, bind_addr=peers.pop(1), peers=peers)
     own, known = set(cluster.addresses.values()), Peers.addresses
     with mock.patch.object(Peers, "addresses", lambda *peer: [each for each in known(*peer) if each in own]), cluster:
         members = cluster.nodes.values()
@@ -57,7 +77,7 @@ def assert_agreement(cluster):
     assert not any(node.status["digest"]["diverged"] for node in cluster.nodes.values())
 
 
-def restore(backup, directory):
-    """Fill the data directory of a single node from a backup."""
-    config = Config(data_dir=directory / "node-1", is_initial_leader=True)
+def restore(backup, directory, **settings):
+    """Fill the data directory of node 1 from a backup."""
+    config = Config(data_dir=directory / "node-1", is_initial_leader=True, **settings)
     bootstrap_from_file(config, str(backup), vfs=RealFileSystem(), storage_id=os.urandom(16), cluster_id=os.urandom(16))

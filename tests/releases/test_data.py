@@ -11,9 +11,9 @@ from octopii.testing import ManualClock
 from octopii.walrus import Walrus
 from octopii.walrus.filesystem import RealFileSystem
 from tests.releases.programs import PROGRAMS, read_log
-from tests.releases.stored import assert_agreement, restore, running, unpack
+from tests.releases.stored import assert_agreement, running, unpack_for_use
 
-RELEASES = ["1.0"]
+RELEASES = ["0.1", "1.0"]
 CLUSTERS = [(release, name) for release in RELEASES for name in PROGRAMS if (release, name) != ("0.1", "sql-and-keys")]
 ENDINGS = ["stopped", "killed"]
 
@@ -22,7 +22,7 @@ ENDINGS = ["stopped", "killed"]
 @pytest.mark.parametrize("release", RELEASES)
 def test_log(tmp_path, release, ending):
     """A log has its topics, offsets, cursors and entries."""
-    values = unpack(release, "log", ending, tmp_path)
+    values = unpack_for_use(release, "log", ending, tmp_path)
     with Walrus(tmp_path / "log") as log:
         assert read_log(log) == values
 
@@ -31,7 +31,7 @@ def test_log(tmp_path, release, ending):
 @pytest.mark.parametrize(("release", "name"), CLUSTERS)
 def test_cluster(tmp_path, release, name, ending):
     """Each member has every value, from its log, its snapshot or both, and the members agree after a new write."""
-    values, program = unpack(release, name, ending, tmp_path), PROGRAMS[name]
+    values, program = unpack_for_use(release, name, ending, tmp_path), PROGRAMS[name]
     with running(program.create, tmp_path) as cluster:
         for node in cluster.nodes.values():
             assert program.read(node) == values
@@ -43,7 +43,7 @@ def test_cluster(tmp_path, release, name, ending):
 @pytest.mark.parametrize(("release", "name"), CLUSTERS)
 def test_replay(tmp_path, release, name):
     """Replaying the log leads to the digests, sessions and leases that the release has put into its snapshots."""
-    unpack(release, name, "stopped", tmp_path)
+    unpack_for_use(release, name, "stopped", tmp_path)
     found, sessions_at = [], {}
     for directory in sorted(tmp_path.glob("node-?")):
         state_machine = PROGRAMS[name].create()
@@ -62,7 +62,6 @@ def test_replay(tmp_path, release, name):
 @pytest.mark.parametrize(("release", "name"), CLUSTERS)
 def test_backup(tmp_path, release, name):
     """A cluster that is restored from a backup has every value."""
-    values, program = unpack(release, name, "stopped", tmp_path), PROGRAMS[name]
-    restore(tmp_path / "backup", tmp_path / "restored")
-    with running(program.create, tmp_path / "restored", nodes=1) as cluster:
+    values, program = unpack_for_use(release, name, "stopped", tmp_path), PROGRAMS[name]
+    with running(program.create, tmp_path / "restored", nodes=1, backup=tmp_path / "backup") as cluster:
         assert program.read(cluster.leader) == values

@@ -65,7 +65,7 @@ def test_every_struct_of_the_protocol_is_among_the_samples() -> None:
         (requests.Request, REQUESTS),
         (requests.Reply, REPLIES),
         (requests.PeerMessage, PEER_MESSAGES),
-        (codec.EntryItem, ITEMS + LATER_ITEMS + STORE_ITEMS),
+        (codec.EntryItem, ITEMS + LATER_ITEMS + STORE_ITEMS + [codec.Migrated()]),
     ):
         assert {type(sample) for sample in samples} == set(union.__args__)
 

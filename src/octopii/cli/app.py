@@ -30,6 +30,7 @@ _COMMANDS = {
     "lock": ("lock", "lock"),
     "sql": ("sql", "sql"),
     "snapshot": ("snapshot", "snapshot"),
+    "migrate": ("migrate", "migrate"),
     "certs": ("certs", "certs"),
     "sim": ("sim", "sim"),
     "wal": ("wal", "app"),

@@ -29,6 +29,7 @@ from typing import Literal, Protocol
 import msgspec
 
 from octopii.errors import CommandError, NotApplied, OutcomeUnknown
+from octopii.machines.migrated import is_migrated
 from octopii.machines.parsing import decode_text, parse_integer, unknown_command
 from octopii.snapshot_format import copy_references, read_blocks, split_ranges, write_blocks
 from octopii.state_machine import StateMachine
@@ -114,7 +115,8 @@ class DeferredWorkStateMachine(StateMachine):
             if not tab:
                 raise CommandError(r"usage: REQUEST\t<payload>")
             return self._request(decode_text(rest))
-        if verb == b"CLAIM":
+        # TAKE is the word of 0.1. Release 1.0 rejected it, so its entries still do.
+        if verb == b"CLAIM" or (verb == b"TAKE" and (self.clock._cluster_version > 1 or is_migrated(self.clock))):
             if not rest:
                 raise CommandError(r"usage: CLAIM\t<worker>")
             return self._claim(decode_text(rest))

@@ -42,6 +42,7 @@ class LoggedCommand(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 _BLOCK_DECODER = msgspec.msgpack.Decoder(list[LoggedCommand])
+_DELTAS_DECODER = msgspec.msgpack.Decoder(list[tuple[bytes | None, tuple[bytes, int, int, int, float, int]]])
 
 
 class IncrementalStateMachine(StateMachine):
@@ -140,7 +141,7 @@ class IncrementalStateMachine(StateMachine):
     def restore(self, data: memoryview) -> None:
         """Restore the base and replay the commands. Raises `ValueError`, and what the wrapped state machine raises."""
         parts = read_nested(data)
-        if parts.keys() != {"base", "commands"}:
+        if parts.keys() not in ({"base", "commands"}, {"base", "deltas"}):
             raise ValueError(f"not an incremental snapshot: it has the parts {sorted(parts)!a}")
         version, base = parts["base"]
         inner = self._factory()
@@ -149,13 +150,25 @@ class IncrementalStateMachine(StateMachine):
         inner.clock._transactional = self.clock._transactional
         restore_snapshot(inner, version=version, data=base)
         driver = ClockDriver(inner)
-        for block in read_blocks(_FORMAT_NAME, parts["commands"][1], _BLOCK_DECODER):
+        for block in _read_commands(parts):
             for logged in block:
                 driver.set_context(logged.context)
                 _replay(inner, logged.command)
         inner.use_clock(self.clock)
         self._inner = inner
         self._drop_base()
+
+
+def _read_commands(parts: dict[str, tuple[int, memoryview]]) -> Iterator[list[LoggedCommand]]:
+    """Yield the commands of a snapshot in blocks. Release 0.1 called them deltas, and had one time for both clocks."""
+    if "commands" in parts:
+        yield from read_blocks(_FORMAT_NAME, parts["commands"][1], _BLOCK_DECODER)
+        return
+    for block in read_blocks("deltas/1", parts["deltas"][1], _DELTAS_DECODER):
+        yield [
+            LoggedCommand(command, CommandContext(cluster_id, index, term, position, time, time, version))
+            for command, (cluster_id, index, term, position, time, version) in block
+        ]
 
 
 def _replay(state_machine: StateMachine, command: bytes | None) -> None:

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator
 import msgspec
 
 from octopii.errors import CommandError
+from octopii.machines.migrated import retention_start
 from octopii.machines.parsing import decode_text, parse_integer, split_words, unknown_command
 from octopii.snapshot_format import copy_references, read_blocks, split_ranges, write_blocks
 from octopii.state_machine import StateMachine
@@ -37,7 +38,7 @@ class ServiceInfo(msgspec.Struct, frozen=True, array_like=True):
     port: int
     metadata: dict[str, str]
     last_heartbeat: int
-    heard_at: float
+    heard_at: float = -1.0  # a snapshot of 0.1 has none
 
     @property
     def size(self) -> int:
@@ -66,7 +67,7 @@ class RegistryStateMachine(StateMachine):
             service = self._services.get(name)
             if service is None:
                 return b"NOT_REGISTERED"
-            date, heard_at = int(self.clock.now()), self.clock.monotonic()
+            date, heard_at = int(self.clock.now()), retention_start(self.clock)
             self._store(msgspec.structs.replace(service, last_heartbeat=date, heard_at=heard_at))
             return b"OK"
         if verb == [b"DEREGISTER"]:
@@ -84,7 +85,7 @@ class RegistryStateMachine(StateMachine):
                 raise CommandError(f"metadata is <key>=<value>, each key once, not {pair[:64]!a}")
             metadata[key] = value
         number = parse_integer(port, name="port", minimum=0, maximum=65_535)
-        date, heard_at = int(self.clock.now()), self.clock.monotonic()
+        date, heard_at = int(self.clock.now()), retention_start(self.clock)
         self._store(ServiceInfo(name, address, number, metadata, date, heard_at))
         return b"REGISTERED"
 
@@ -140,4 +141,9 @@ class RegistryStateMachine(StateMachine):
             count += len(block)
         if len(services) != count:
             raise ValueError(f"{_FORMAT_NAME} snapshot has services twice")
+        if any(service.heard_at < 0 for service in services.values()):
+            ordered = sorted(services.values(), key=lambda each: each.last_heartbeat)
+            services = {
+                each.name: msgspec.structs.replace(each, heard_at=float(each.last_heartbeat)) for each in ordered
+            }
         self._services = services

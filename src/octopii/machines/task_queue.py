@@ -32,6 +32,7 @@ from typing import Literal
 import msgspec
 
 from octopii.errors import CommandError, QueueEmpty
+from octopii.machines.migrated import retention_start
 from octopii.machines.parsing import decode_text, parse_integer, unknown_command
 from octopii.snapshot_format import copy_references, read_blocks, split_ranges, write_blocks
 from octopii.state_machine import StateMachine
@@ -99,7 +100,7 @@ class Task(msgspec.Struct, frozen=True, array_like=True, gc=False):
     attempts: int
     max_attempts: int
     lease_until: float
-    finished_at: float = 0.0
+    finished_at: float = -1.0  # a snapshot of 0.1 has none
 
     @property
     def is_claimed(self) -> bool:
@@ -187,6 +188,7 @@ class TaskQueueStateMachine(StateMachine):
             if attempts
             else self._attempts,
             lease_until=0.0,
+            finished_at=0.0,
         )
         self._next_id += 1
         self._store(task)
@@ -262,7 +264,7 @@ class TaskQueueStateMachine(StateMachine):
 
     def _finish(self, task: Task, status: Status) -> None:
         if task.status != status:
-            date, now = int(self.clock.now()), self.clock.monotonic()
+            date, now = int(self.clock.now()), retention_start(self.clock)
             finished = msgspec.structs.replace(task, status=status, completed_at=date, lease_until=0.0, finished_at=now)
             self._store(finished)
 
@@ -325,7 +327,7 @@ class TaskQueueStateMachine(StateMachine):
         count = 0
         for next_id, some_tasks in read_blocks(_FORMAT_NAME, data, _BLOCK_DECODER):
             next_ids.add(next_id)
-            tasks.update((task.id, task) for task in some_tasks)
+            tasks.update((task.id, task if task.finished_at >= 0 else _task_from_0_1(task)) for task in some_tasks)
             count += len(some_tasks)
         if len(next_ids) != 1 or len(tasks) != count or not all(1 <= task_id < min(next_ids) for task_id in tasks):
             raise ValueError(f"{_FORMAT_NAME} snapshot has tasks twice, or ids that do not match its next id")
@@ -338,6 +340,10 @@ class TaskQueueStateMachine(StateMachine):
         self._leases = [(until, task_id) for task_id, until in self._lease_ends.items()]
         heapq.heapify(self._pending)
         heapq.heapify(self._leases)
+
+
+def _task_from_0_1(task: Task) -> Task:
+    return msgspec.structs.replace(task, finished_at=float(task.completed_at or 0))
 
 
 def _check_task(task: Task) -> bool:

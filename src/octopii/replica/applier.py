@@ -231,6 +231,7 @@ class Applier:
             payload = job.payloads.get(entry.index) or codec.decode_entry(entry.data)
             self.time = time = self.time.latest(payload.time)
             self._driver.enter_entry(entry.index, entry.term, time.utc / 1e9, time.monotonic / 1e9)
+            self.sessions.is_migrated_entry = bool(payload.items) and type(payload.items[-1]) is codec.Migrated
             position = 0
             for item in payload.items:
                 if isinstance(item, CommandBatch):
@@ -304,8 +305,11 @@ class Applier:
             except CommandError as refusal:
                 table = self._commands
                 if type(refusal) is UnknownCommand and table and table.was_checked(command, self.store.version):
-                    self._failure = _lost_command(entry.index, self.state_machine, refusal)
-                    break
+                    if not self.sessions.is_migrated_entry:
+                        self._failure = _lost_command(entry.index, self.state_machine, refusal)
+                        break
+                    # Leaders of 0.1 let unknown commands into the log, and all members rejected them.
+                    self._errors.record("apply", entry.index, refusal, exception_text(refusal))
                 append(_command_error_result(refusal))
             except BaseException as error:  # noqa: BLE001  (SystemExit and the like must not end the apply thread)
                 if is_local_error(error):
@@ -350,6 +354,8 @@ class Applier:
         elif isinstance(item, codec.ExpireLeases):
             if item.term == entry.term:  # otherwise a former leader decided it, and clients may have renewed them since
                 self.store.end_leases(item.leases)
+        elif isinstance(item, codec.Migrated):
+            self.results_digest = 0
         elif isinstance(item, codec.UpdateAddress):
             self.members.set_address(item.node_id, item.address)
             report.members_changed = True

@@ -95,7 +95,9 @@ def read_identity(directory: str, *, vfs: FileSystem) -> Identity | None:
     try:
         with contextlib.closing(ReadOnlyLog(directory, vfs=vfs)) as log:
             return _last_record(log, "identity", decode_identity)
-    except UnknownFormatError:
+    except UnknownFormatError as error:
+        if error.version is not None:
+            raise
         return None
 
 

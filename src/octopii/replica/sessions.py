@@ -48,6 +48,9 @@ from octopii.wire.frames import MalformedMessage
 RESULT_OVERHEAD_BYTES = 64
 """Bytes that each cached result counts in addition to its content."""
 
+MAX_CACHED_BYTES_OF_0_1 = 256 << 20
+"""Bytes of all cached results above which release 0.1 closed the longest idle sessions."""
+
 _LENGTH = struct.Struct("<Q")
 
 
@@ -142,6 +145,8 @@ class SessionTable:
         self._max_session_bytes = max_session_bytes
         self._max_bytes = max_bytes
         self.cached_bytes: int = 0
+        self.is_migrated_entry: bool = False
+        """Whether release 0.1 wrote the entry that is being applied."""
 
     def __len__(self) -> int:
         return len(self._sessions)
@@ -248,8 +253,14 @@ class SessionTable:
         An eighth at once keeps this rare. An idle client already has its results, and opens a new session for its next
         call.
         """
-        goal = self._max_bytes - self._max_bytes // 8
-        for session in sorted(self._sessions.values(), key=lambda each: -each.cached_bytes):
+        if self.is_migrated_entry:  # closing other sessions than 0.1 did would drop their acknowledged commands
+            limit = MAX_CACHED_BYTES_OF_0_1
+            order = list(self._sessions.values()) if self.cached_bytes > limit else []
+        else:
+            limit = self._max_bytes
+            order = sorted(self._sessions.values(), key=lambda each: -each.cached_bytes)
+        goal = limit - limit // 8
+        for session in order:
             if self.cached_bytes <= goal:
                 return
             if session.cached_bytes and session.id != newest:

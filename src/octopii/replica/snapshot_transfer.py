@@ -37,13 +37,14 @@ they join with empty data directories. It continues after the snapshot's index a
 not taken over: if a call was in flight when the old cluster ended, its client learns that the outcome is unknown.
 """
 
+import shlex
 import struct
 from collections.abc import Callable, Iterator
 
 import msgspec
 import xxhash
 
-from octopii.errors import CorruptLogError, NotApplied
+from octopii.errors import CorruptLogError, NotApplied, UnknownFormatError
 from octopii.raft import Message, MessageType, Snapshot, SnapshotMetadata
 from octopii.replica.actions import Origin, SnapshotManifest
 from octopii.replica.local_node import LocalNode
@@ -449,7 +450,7 @@ def encode_header(manifest: bytes) -> bytes:
     return _HEADER.pack(MAGIC, VERSION, len(manifest), xxhash.xxh3_64_intdigest(manifest)) + manifest
 
 
-def read_header(file: File) -> tuple[SnapshotManifest, int]:
+def read_encoded_manifest(file: File) -> tuple[bytes, int]:
     """Read the manifest of a saved snapshot and the position of its payload. Raises `CorruptLogError`."""
     path = file.path
     head = file.read_at(_HEADER.size, 0)
@@ -463,10 +464,25 @@ def read_header(file: File) -> tuple[SnapshotManifest, int]:
     if length > MAX_MANIFEST_BYTES:
         raise CorruptLogError(f"{path} is corrupt: its manifest has {length} bytes", path=path, position=12)
     manifest = file.read_at(length, _HEADER.size)
+    if xxhash.xxh3_64_intdigest(manifest) != checksum:
+        raise CorruptLogError(f"{path} is corrupt: its manifest cannot be read: wrong checksum", path=path, position=24)
+    return manifest, _HEADER.size + length
+
+
+def is_manifest_of_0_1(manifest: bytes) -> bool:
+    """Whether release 0.1 wrote a manifest. Its backups have version 1 too, but a map of 12 fields, not an array."""
+    return manifest.startswith(b"\x8c")
+
+
+def read_header(file: File) -> tuple[SnapshotManifest, int]:
+    """Like `read_encoded_manifest`, and decode it. Raises `UnknownFormatError` for a backup of 0.1."""
+    path = file.path
+    manifest, start = read_encoded_manifest(file)
+    if is_manifest_of_0_1(manifest):
+        text = f"{path} is a backup of Octopii 0.1; run: octopii migrate {shlex.quote(path)}"
+        raise UnknownFormatError(text, path=path, version=1)
     try:
-        if xxhash.xxh3_64_intdigest(manifest) != checksum:
-            raise MalformedMessage("wrong checksum")
-        return decode_manifest(manifest), _HEADER.size + length
+        return decode_manifest(manifest), start
     except MalformedMessage as error:
         raise CorruptLogError(
             f"{path} is corrupt: its manifest cannot be read: {error}", path=path, position=24

@@ -53,6 +53,11 @@ _encode_manifest = msgspec.msgpack.Encoder().encode
 _manifest_decoder = msgspec.msgpack.Decoder(SnapshotManifest)
 
 
+def is_payload_name(name: str) -> bool:
+    """Whether a file with this name is the payload of a snapshot."""
+    return _PAYLOAD_NAME.fullmatch(name) is not None
+
+
 def encode_manifest(manifest: SnapshotManifest) -> bytes:
     """Encode a manifest, for the topic and for the wire."""
     return _encode_manifest(manifest)

@@ -45,6 +45,7 @@ import msgspec
 from xxhash import xxh3_64_digest, xxh3_64_intdigest
 
 FORMAT_VERSION: Final = 2
+MIGRATING_VERSION: Final = 0  # in the superblock while `octopii migrate` exchanges the files
 CATALOG_NUMBER: Final = 0  # the internal topic with the names of the others
 
 # --- fragments ----------------------------------------------------------------------------------------------------

@@ -7,7 +7,7 @@ detected as corruption and never mistaken for the end of the log. Then only the 
 
 from bisect import bisect_right
 from collections import OrderedDict, deque
-from collections.abc import Container
+from collections.abc import Callable, Container, Sequence
 from itertools import accumulate, count, repeat
 from typing import Final
 
@@ -29,7 +29,6 @@ from octopii.walrus.format import (
     REPLACE,
     TIME,
     TIME_BODY,
-    split_entries,
 )
 from octopii.walrus.segments import SegmentStore
 from octopii.walrus.topic import Topic
@@ -85,7 +84,9 @@ class Block:
         self.seq: int = 0  # last seq decoded; 0: none
 
 
-def decode_block(block: Block, data: bytes, seed: int) -> None:
+def decode_block(
+    block: Block, data: bytes, seed: int, split_entries: Callable[[bytes, int, int], Sequence[bytes] | None]
+) -> None:
     """Decode fragments from `data`, which starts at `block.at`, up to the first that is invalid or out of sequence."""
     view = memoryview(data)
     size = len(data)
@@ -281,7 +282,7 @@ class Reader:
                 data = self.store.read(segment, segment.position(number) + start, size)
             except CorruptLogError:
                 data = b""
-            decode_block(block, data, seed)
+            decode_block(block, data, seed, self.store.split_entries)
             if block.at == start and (size == stop - start or not data):
                 self._extend_corrupt(topic, index, block, stop, seq)
             # The fragment is larger than what was read, or corrupt.

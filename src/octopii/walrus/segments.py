@@ -33,6 +33,8 @@ space is checked before each change. If another program takes it in between, the
 """
 
 import errno
+import os
+import shlex
 import struct
 from collections import OrderedDict
 from collections.abc import Callable
@@ -48,6 +50,7 @@ from octopii.walrus.filesystem import File, FileSystem, MappedBuffer, is_copy_on
 from octopii.walrus.format import (
     FORMAT_VERSION,
     FREE_SLOT,
+    MIGRATING_VERSION,
     RELEASED,
     SLOT_BYTES,
     CorruptSlot,
@@ -56,6 +59,7 @@ from octopii.walrus.format import (
     decode_slot,
     encode_segment_header,
     encode_slot,
+    split_entries,
 )
 from octopii.walrus.topic import BlockHandle, Segment
 
@@ -90,12 +94,12 @@ class Superblock(msgspec.Struct):
     segments: tuple[SegmentInfo, ...] = ()
 
 
-def encode_superblock(block: Superblock) -> bytes:
+def encode_superblock(block: Superblock, version: int = FORMAT_VERSION) -> bytes:
     """Return one copy of the superblock."""
     length = 8 + _HEAD.size + _SEGMENT.size * len(block.segments)
     head = _HEAD.pack(
         _MAGIC,
-        FORMAT_VERSION,
+        version,
         length,
         block.block_bytes,
         block.segment_blocks,
@@ -108,7 +112,7 @@ def encode_superblock(block: Superblock) -> bytes:
     return xxh3_64_digest(body) + body
 
 
-def _decode_superblock(data: bytes, path: str) -> Superblock | None:
+def _decode_superblock(data: bytes, path: str, expected: int) -> Superblock | None:
     if len(data) < 8 + _HEAD.size:
         return None
     magic, version, length, block_bytes, segment_blocks, opens, clean, following, count = _HEAD.unpack_from(data, 8)
@@ -116,7 +120,14 @@ def _decode_superblock(data: bytes, path: str) -> Superblock | None:
         return None
     if magic != _MAGIC:
         raise UnknownFormatError(f"{path} is not the superblock of a log", path=path, version=None)
-    if version != FORMAT_VERSION:
+    if version < expected:
+        directory = os.path.dirname(path)
+        problem = f"is of Octopii 0.1 (format version {version}; this release reads {FORMAT_VERSION})"
+        if version == MIGRATING_VERSION:
+            problem = "is only partly migrated"
+        text = f"{directory} {problem}; run: octopii migrate {shlex.quote(directory)}"
+        raise UnknownFormatError(text, path=path, version=version)
+    if version != expected:
         raise UnknownFormatError(
             f"{path} has format version {version}; this release reads {FORMAT_VERSION}", path=path, version=version
         )
@@ -126,7 +137,7 @@ def _decode_superblock(data: bytes, path: str) -> Superblock | None:
     )
 
 
-def read_superblock(vfs: FileSystem, directory: str) -> tuple[Superblock, bool]:
+def read_superblock(vfs: FileSystem, directory: str, version: int = FORMAT_VERSION) -> tuple[Superblock, bool]:
     """Return the superblock, and whether both copies are intact.
 
     Raises `UnknownFormatError` for another magic or version, and `CorruptLogError` if no copy is intact.
@@ -138,7 +149,7 @@ def read_superblock(vfs: FileSystem, directory: str) -> tuple[Superblock, bool]:
     finally:
         file.close()
     half = len(data) // 2
-    first, second = _decode_superblock(data[:half], path), _decode_superblock(data[half:], path)
+    first, second = _decode_superblock(data[:half], path, version), _decode_superblock(data[half:], path, version)
     block = first or second
     if block is None:
         if len(data) >= 24 and data[8:16] != _MAGIC and data[half + 8 : half + 16] != _MAGIC:
@@ -249,6 +260,8 @@ def is_segment_name(name: str) -> bool:
 
 class SegmentStore:
     """All segments of a log, and its superblock."""
+
+    split_entries = staticmethod(split_entries)  # `octopii migrate` reads an earlier format
 
     def __init__(self, vfs: FileSystem, directory: str, block: Superblock, *, writable: bool) -> None:
         self.vfs = vfs

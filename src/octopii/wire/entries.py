@@ -249,6 +249,10 @@ class ExpireLeases(msgspec.Struct, array_like=True, tag=10, frozen=True, gc=Fals
     leases: Annotated[list[Number], Meta(max_length=MAX_LEASES)]
 
 
+class Migrated(msgspec.Struct, array_like=True, tag=13, frozen=True, gc=False):
+    """Ends an entry that release 0.1 wrote, and sets the digest of results to 0. Only `octopii migrate` writes it."""
+
+
 SystemCommand = (
     OpenSession
     | CloseSession
@@ -261,6 +265,7 @@ SystemCommand = (
     | CompareDigests
     | CompareWrites
     | ExpireLeases
+    | Migrated
 )
 """Commands of Octopii itself, as opposed to those of the user's state machine."""
 
@@ -277,6 +282,7 @@ EntryItem = (
     | CompareDigests
     | CompareWrites
     | ExpireLeases
+    | Migrated
     | ActivateClusterVersion
 )
 """One item of a log entry."""

@@ -1,0 +1,39 @@
+"""`octopii migrate`: converts what release 0.1 has stored."""
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from octopii.cli.common import fail, one_line_errors, parse_path
+from octopii.cli.exit_codes import EXIT_CORRUPT, EXIT_LOG, EXIT_USAGE
+from octopii.errors import CorruptLogError
+from octopii.migration.backup import migrate_backup
+from octopii.migration.directory import migrate_directory
+from octopii.wire.frames import MalformedMessage
+
+
+def migrate(
+    path: Annotated[
+        Path, typer.Argument(metavar="PATH", parser=parse_path, help="A log, a data directory or a backup.")
+    ],
+) -> None:
+    """Convert a log, data directory or backup of release 0.1.
+
+    Stop all nodes first, and migrate each one. The original is kept, and the result is verified. If the command is
+    interrupted, run it again. It does not change data of later releases.
+    """
+    if not (path.is_dir() or path.is_file()):
+        fail(f"there is no directory or file {path}", EXIT_USAGE)
+    with one_line_errors():
+        try:
+            original = migrate_directory(path) if path.is_dir() else migrate_backup(path.resolve())
+        except (CorruptLogError, MalformedMessage) as error:
+            remedy = "migrate another copy or a backup; a cluster can also replace this member (octopii member replace)"
+            fail(f"{error}; {path} is unchanged: {remedy}", EXIT_CORRUPT)
+        except OSError as error:
+            fail(f"cannot migrate {path}: {error}; correct that, and run this command again", EXIT_LOG)
+    if original is None:
+        print(f"{path} has the current format; nothing to do")
+    else:
+        print(f"{path} is migrated and verified; the original is in {original}")
