@@ -131,7 +131,7 @@ def decode_block(
             block.later_times.append((offset, TIME_BODY.unpack_from(data, start)[0] / 1000))
         expected = seq
         at = (end + 7) & -8
-    block.at += min(at, size)
+    block.at += at  # with the padding of the last fragment, even if `data` ends before it
     block.seq = expected
 
 

@@ -1,0 +1,14 @@
+"""The reader decodes a block in parts, which may end anywhere."""
+
+from octopii.walrus import Log, NoFsync
+from octopii.walrus.segments import SegmentStore
+
+
+def test_a_part_may_end_in_the_padding_of_a_fragment(tmp_path, monkeypatch):
+    """The next part begins at the next fragment, so an intact block is not searched like a corrupt one."""
+    monkeypatch.delattr(SegmentStore, "read_intact")
+    entries = [bytes(size) for size in (5001, 20_003, 3)]
+    with Log(tmp_path, fsync_schedule=NoFsync()) as log:
+        for entry in entries:
+            log.append_for_topic("topic", entry)
+        assert [log.read_next("topic").data for _ in entries] == entries
