@@ -1,73 +1,189 @@
-"""A running cluster is upgraded from the first release to the present code."""
+"""The present code beside earlier releases: running clusters are upgraded, and all clients call all nodes."""
 
+import contextlib
+import json
+import os
 import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest import mock
 
 import pytest
+from msgspec.msgpack import decode, encode
 
-from octopii import BlockingClient
-from tests.cli.processes import octopii
-from tests.integration.cluster import serving
+from octopii import BlockingClient, __version__
+from tests.cli.processes import Servers, octopii
+from tests.releases.stored import wait_until
 
 pytestmark = pytest.mark.integration
 
 ROOT = Path(__file__).resolve().parents[2]
-RELEASE = "1.0.0"
+COMMITS = {"0.1": "79d0913", "1.0": "739aa14"}
+
+PROGRAM = """
+from octopii import TypedStateMachine, command
+
+class Tally(TypedStateMachine{keyword}):
+    counts: dict[str, int]
+
+    @command
+    def add(self, name: str) -> int:
+        self.counts[name] = self.counts.get(name, 0) + 1
+        return self.counts[name]
+"""
 
 
-def _output(*command: object) -> str:
-    return subprocess.run([*map(str, command)], cwd=ROOT, check=True, stdout=subprocess.PIPE, text=True).stdout
-
-
-@pytest.fixture
-def release(tmp_path: Path) -> Path:
-    """A directory with the installed wheel of the release, built from the commit that has set its version."""
+@pytest.fixture(scope="module")
+def releases(tmp_path_factory):
+    """The environment that selects each release, with the module `tally`. Only the present one has the keyword."""
     if not (ROOT / ".git").exists():
         pytest.skip("needs the history of the project: run it in a clone")
-    commits = _output("git", "log", "--format=%H", f'-S"{RELEASE}"', "--", "src/octopii/version.py").split()
-    source, target = tmp_path / "release.tar", tmp_path / "release"
-    _output("git", "archive", "--prefix=octopii/", "--output", source, commits[-1])
-    _output(sys.executable, "-m", "pip", "install", "--no-deps", "--no-build-isolation", "--target", target, source)
-    return target
+    found = {}
+    for name in (*COMMITS, "present"):
+        directory = tmp_path_factory.mktemp("release")
+        found[name] = {"PYTHONPATH": str(directory)}
+        (directory / "tally.py").write_text(PROGRAM.format(keyword="" if name in COMMITS else ", transactional=True"))
+        if name in COMMITS:
+            archive = subprocess.check_output(["git", "archive", f"{COMMITS[name]}:src"], cwd=ROOT)
+            subprocess.run(["tar", "-x", "-C", directory], input=archive, check=True)
+            assert python(found[name], "import octopii; print(octopii.__file__)").startswith(str(directory))
+    return found
 
 
-def _count(client: BlockingClient, stop: threading.Event) -> int:
-    """Increment the counter until `stop` is set; each result is the next number."""
-    count = 0
-    while not stop.is_set():
-        count += 1
-        assert int(client.propose("INC calls", timeout=60.0)) == count
-    return count
+def python(release, code):
+    """Run code with a release, and return all that it prints."""
+    ran = subprocess.run(
+        [sys.executable, "-c", code], env=os.environ | release, capture_output=True, text=True, check=False, timeout=60
+    )
+    return ran.stdout + ran.stderr
 
 
-def test_a_cluster_is_upgraded_node_by_node(tmp_path: Path, release: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """No call fails or counts twice, a lock is kept, and a client of the old release can still call."""
-    monkeypatch.setenv("PYTHONPATH", str(release))
-    assert _output(sys.executable, "-c", "import octopii; print(octopii.__file__)").startswith(str(release))
-    stop = threading.Event()
-    with (
-        serving(tmp_path, "--state-machine", "octopii.machines:CounterStateMachine") as (cluster, _),
-        BlockingClient(cluster.cluster) as client,
-        client.lock("upgrade"),
-        ThreadPoolExecutor(1) as pool,
-    ):
-        monkeypatch.delenv("PYTHONPATH")
-        client.kv.put("written by", RELEASE)
-        client.force_snapshot()
-        counting = pool.submit(_count, client, stop)
+def servers(directory, size=3, *extra):
+    directory.mkdir(exist_ok=True)
+    settings = directory / "settings.toml"
+    settings.write_text("digest_interval = 0.2\nlog_keep_entries = 0\n")
+    return contextlib.closing(
+        Servers(directory, size, extra=("--state-machine", "tally:Tally", "--config", settings, *extra))
+    )
+
+
+def start(cluster, node_id, release):
+    """Start a node with a release, or restart it."""
+    server = cluster.servers[node_id]
+    assert server.process is None or server.end() == 0
+    with mock.patch.dict(os.environ, release):
+        server.start()
+
+
+def statuses(cluster):
+    """Return the status of each node."""
+    return json.loads(octopii("status", "--json", "--cluster", cluster.cluster).stdout)["nodes"]
+
+
+def add(release, address):
+    """Call with the client of a release."""
+    code = f"import octopii, tally\nwith octopii.BlockingClient({address!r}) as c: print(c.call(tally.Tally.add, 'x'))"
+    return int(python(release, code))
+
+
+def assert_agreement(cluster, client, *, version):
+    """All nodes have this cluster version, and the same digests."""
+    wait_until(lambda: [each.get("cluster_version") for each in statuses(cluster)] == [version] * 3)
+    index = client.read_index()
+    client.kv.put("compare", "now")
+    wait_until(lambda: all(each["digest"]["agreed_index"] > index for each in statuses(cluster)))
+    assert not [each for each in statuses(cluster) if each["failure"] or each["digest"]["diverged"]]
+
+
+def count(client, stop):
+    """Add until `stop` is set; each result is the next number."""
+    calls = 0
+    while not stop.wait(0.005):
+        calls += 1
+        assert decode(client.propose(encode(["add", ["calls"]]), timeout=60.0)) == calls
+    return calls
+
+
+@pytest.mark.timeout(300)
+def test_a_cluster_is_upgraded_node_by_node_and_can_go_back_half_way(tmp_path, releases):
+    """No call fails or counts twice, a lock is kept, and the clients of both releases can call at each stage."""
+    old, new, stop = releases["1.0"], releases["present"], threading.Event()
+    with servers(tmp_path) as cluster, BlockingClient(cluster.cluster) as client, ThreadPoolExecutor(1) as pool:
+        for node_id in cluster.servers:
+            start(cluster, node_id, old)
+        client.read_index(timeout=30.0)
+        counting, added = pool.submit(count, client, stop), []
         try:
-            for node_id, server in cluster.servers.items():
-                assert server.end() == 0
-                server.start()
-                while not client.is_learner_caught_up(node_id):
-                    client.kv.put("upgraded", str(node_id))
-                client.transfer_leader(node_id, timeout=60.0)  # the old nodes get entries of a new one, too
-                assert client.kv.get("written by") is not None
+            with client.lock("upgrade"):
+                for release, node_ids, version in [(new, (1, 2), 1), (old, (2, 1), 1), (new, (3, 2, 1), 2)]:
+                    for node_id in node_ids:
+                        start(cluster, node_id, release)
+                        wait_until(lambda node_id=node_id: client.is_learner_caught_up(node_id))
+                        client.transfer_leader(node_id, timeout=60.0)  # the others get entries of this release
+                    assert_agreement(cluster, client, version=version)
+                    assert octopii("snapshot", "create", "--every-node", "--cluster", cluster.cluster).returncode == 0
+                    added += [add(each, cluster.addresses[node_id]) for each in (old, new) for node_id in (1, 3)]
         finally:
             stop.set()
-        count = counting.result()
-        old = octopii("query", "GET calls", "--cluster", cluster.cluster, environment={"PYTHONPATH": str(release)})
-        assert int(old.stdout) == count > 0
+        assert counting.result() > 0
+        assert added == list(range(1, 13))
+        assert [each["state_machine"]["transactional"] for each in statuses(cluster)] == [{"Tally": True}] * 3
+        start(cluster, 3, old)
+        cluster.servers[3].wait_for_log("uses version 2 of Octopii's formats")
+        cluster.servers[3].close()
+        cluster.servers[3].process = None
+        start(cluster, 3, new)
+        assert_agreement(cluster, client, version=2)
+
+
+@pytest.mark.parametrize("founders", [("present", "present", "1.0"), ("1.0", "present", "present")])
+def test_founders_of_both_releases_use_version_1_and_both_restore_their_backup(tmp_path, releases, founders):
+    """The status says who holds up the keyword."""
+    backup = tmp_path / "backup"
+    with servers(tmp_path) as cluster, BlockingClient(cluster.cluster) as client:
+        for node_id, name in enumerate(founders, 1):
+            start(cluster, node_id, releases[name])
+        assert add(releases["present"], cluster.cluster) == 1
+        assert_agreement(cluster, client, version=1)
+        assert (
+            f"node {founders.index('1.0') + 1} runs an older release"
+            in statuses(cluster)[1]["warnings"]["transactional"]
+        )
+        assert octopii("snapshot", "save", backup, "--cluster", cluster.cluster).returncode == 0
+    with servers(tmp_path / "restored", 1, "--restore", backup) as cluster:
+        for version, name in enumerate(("1.0", "present"), 1):
+            start(cluster, 1, releases[name])
+            assert add(releases[name], cluster.cluster) == 1 + version
+            assert statuses(cluster)[0]["cluster_version"] == version
+
+
+REFUSAL = f"runs Octopii {__version__} and cannot talk to Octopii 0.1"
+
+NODE_OF_0_1 = """
+import sys
+from octopii import BlockingNode, Config
+from tally import Tally
+
+config = Config(node_id=2, bind_addr=sys.argv[1], peers={1: sys.argv[2]}, wal_dir=sys.argv[3])
+with BlockingNode(config, state_machine=Tally()):
+    print(flush=True)
+    sys.stdin.read()
+"""
+
+
+def test_nodes_and_clients_of_0_1_are_refused_with_both_versions(tmp_path, releases):
+    """The clients of both releases say so, and so does the log output of the present node."""
+    call = "import octopii; octopii.BlockingClient({!r}).propose(b'x', timeout=3.0)"
+    with servers(tmp_path, 2) as cluster:
+        new, old = cluster.addresses.values()
+        start(cluster, 1, releases["present"])
+        command = [sys.executable, "-c", NODE_OF_0_1, old, new, tmp_path / "old"]
+        with subprocess.Popen(
+            command, env=os.environ | releases["0.1"], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+        ) as node:
+            assert node.stdout.readline()
+            cluster.servers[1].wait_for_log(REFUSAL)
+            assert f"the client {REFUSAL}" in python(releases["present"], call.format(old))
+        assert f"node 1 {REFUSAL}" in python(releases["0.1"], call.format(new))

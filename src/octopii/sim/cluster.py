@@ -16,7 +16,6 @@ from octopii.sim.disk import flip_random_bit
 from octopii.sim.invariants import Violation
 from octopii.sim.node import SimulatedNode, StateMachineFactory, World
 from octopii.sim.plan import KIB, Plan
-from octopii.sim.workloads import NextKvStateMachine
 from octopii.version import CLUSTER_VERSION
 from octopii.wire.requests import ChangeMembership, MemberChange, MemberOperation, Request
 
@@ -67,7 +66,11 @@ def node_config(node_id: int, members: int, **changes: object) -> Config:
 class Cluster:
     """The nodes of one run. `factories` create each version of the state machine, the oldest first."""
 
-    def __init__(self, world: World, plan: Plan, factories: tuple[StateMachineFactory, ...]) -> None:
+    def __init__(
+        self, world: World, plan: Plan, factories: tuple[StateMachineFactory, ...], *, upgrades_release: bool = False
+    ) -> None:
+        """With `upgrades_release`, nodes support only the previous cluster version until a rolling upgrade."""
+        self._upgrades_release = upgrades_release and any(fault.kind == "rolling upgrade" for fault in plan.faults)
         self.world = world
         self.plan = plan
         self.state_machine_factories = factories
@@ -98,9 +101,7 @@ class Cluster:
         node = SimulatedNode(
             self.world, config, state_machine=lambda: self.state_machine_factories[self.versions[node_id]]()
         )
-        # The upgrade of the default state machine is also one of Octopii. Users' classes always get the present rules.
-        is_upgraded_later = not self.versions[node_id] and any(f.kind == "rolling upgrade" for f in self.plan.faults)
-        if is_upgraded_later and NextKvStateMachine in self.state_machine_factories:
+        if self._upgrades_release and not self.versions[node_id]:
             node.cluster_version = CLUSTER_VERSION - 1
         return node
 

@@ -202,10 +202,11 @@ class SimulationRun:
         self.plan = plan
         self.workload = workload
         self.directories: Final = TemporaryDirectories()
+        upgrades_release = NextKvStateMachine in factories  # the classes of users always get the present rules
         factories = tuple(map(self.directories.provide, factories))
         self.checker: Checker = Checker(factories)
         self.world: Final = World(plan.seed, observer=self.checker)
-        self.cluster: Cluster = Cluster(self.world, plan, factories)
+        self.cluster: Cluster = Cluster(self.world, plan, factories, upgrades_release=upgrades_release)
         self.checker.cluster = self.cluster
         self.checker.may_have_lost_data = self.cluster.may_have_lost_data
         self.cluster.on_rebuilt = self._on_new_cluster
