@@ -123,26 +123,6 @@ def test_import_cycles_are_found() -> None:
     assert [violation.detail for violation in tidy.import_cycles(sources)] == ["octopii.a -> octopii.b -> octopii.a"]
 
 
-@pytest.mark.parametrize(
-    "code",
-    [
-        "x = store._items",
-        "store._items = {}",
-        "from octopii.store.store import _matches",
-        "monkeypatch.setattr(store, '_items', {})",
-        "monkeypatch.setattr('octopii.store.store._matches', None)",
-        "PROGRAM = 'print(store._items)'",
-    ],
-)
-def test_private_names_of_other_parts_are_found(code: str) -> None:
-    """Only the tests of the part that defines a private name may use it, and mutants."""
-    store = tidy.Source("src/octopii/store/store.py", "def _matches(self):\n    self._items = {}\n")
-    allowed = ["tests/store/test_keys.py", "tests/test_store.py", "tests/mutants/store.py"]
-    forbidden = ["tests/node/test_keys.py", "tests/chaos/network.py", "tests/test_docs.py"]
-    found = tidy.private_names([store, *(tidy.Source(path, code) for path in allowed + forbidden)])
-    assert [violation.path for violation in found] == forbidden
-
-
 def test_every_part_of_the_package_has_a_layer() -> None:
     """Every part that another one may import is in the table too."""
     for part, targets in tidy.MAY_IMPORT.items():

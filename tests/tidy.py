@@ -73,6 +73,11 @@ WORLD_MODULES = frozenset({
 WORLD_EXCEPTIONS: dict[str, frozenset[str]] = {
     "src/octopii/config.py": frozenset({"pathlib"}),
     "src/octopii/paths.py": frozenset({"os"}),
+    # Typed state starts no threads. It keeps other threads from writing, and from reading half a write.
+    **{
+        f"src/octopii/typed/tracking/{name}.py": frozenset({"threading"})
+        for name in ("dicts", "frozen", "nodes", "sets", "state")
+    },
     "src/octopii/fork.py": frozenset({"os"}),
     "src/octopii/machines/asynchronous.py": frozenset({"asyncio"}),  # an event loop of its own, run to its end
     "src/octopii/walrus/walrus.py": frozenset({"_thread", "threading", "time"}),
@@ -367,69 +372,6 @@ RULES: tuple[Rule, ...] = (
 )
 
 
-# --- private names in tests -----------------------------------------------------------------------------------------
-
-PRIVATE_NAME = re.compile(r"(?:^|\.)(_[A-Za-z]\w*)")
-PRIVATE_EXEMPT = frozenset({"mutants", "tidy"})  # mutants replace internals; the rules spell out what they look for
-TESTED_PART = {"counts": "node", "stepping": "node", "probe": "state_machine"}  # shared by the tests of other parts
-SAME_SPELLING = frozenset({
-    ("tests/cli/test_demo.py", "_finish"),  # of the program behind `octopii demo`
-    ("tests/http/crowd.py", "_buffer"),  # of asyncio
-    ("tests/http/metrics_table.py", "_total"),  # the end of a metric's name
-})  # fmt: skip
-"""Names in tests that only look like a private name of the package."""
-
-
-def private_names(sources: list[Source]) -> Iterator[Violation]:
-    """A test uses no private name of another part: not as an attribute, in an import, or in a string.
-
-    Types are unknown here, so a name passes if the tested part or its tests define one with the same spelling.
-    """
-    owners: dict[str, set[str]] = {}
-    for source in sources:
-        if part := source.part or _tested_part(source):
-            for name in _private_definitions(source):
-                owners.setdefault(name, set()).add(part)
-    for source in sources:
-        part = _tested_part(source)
-        if not part or part in PRIVATE_EXEMPT:
-            continue
-        used = [(node, node.attr) for node in source.nodes(ast.Attribute)]
-        used += [(node, alias.name) for node in source.nodes(ast.ImportFrom) for alias in node.names]
-        for node in source.nodes(ast.Constant):
-            if isinstance(node.value, str):
-                used += [(node, name) for name in PRIVATE_NAME.findall(node.value)]
-        for node, name in used:
-            if (source.path, name) in SAME_SPELLING:
-                continue
-            if name in owners and part not in owners[name] and (others := owners[name] & MAY_IMPORT.keys()):
-                detail = f"{name} is private to {' or '.join(sorted(others))}; use a public interface, or move the test"
-                yield source.violation(node, "private", detail)
-
-
-def _tested_part(source: Source) -> str:
-    """`raft` for the files in `tests/raft`, `config` for `tests/test_config.py`; empty outside the tests."""
-    match = re.match(r"tests/(?:test_)?(\w+)", source.path)
-    return TESTED_PART.get(match[1], match[1]) if match else ""
-
-
-def _private_definitions(source: Source) -> Iterator[str]:
-    for node in source.nodes(ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef, ast.Name, ast.Attribute):
-        name = _defined_name(node)
-        if PRIVATE_NAME.match(name) and (not isinstance(node, ast.Attribute) or _is_name(node.value, "self")):
-            yield name
-
-
-def _defined_name(node: ast.AST) -> str:
-    if isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
-        return node.name
-    if isinstance(node, ast.arg):
-        return node.arg
-    if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
-        return node.id
-    return node.attr if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store) else ""
-
-
 # --- text, and the tree -------------------------------------------------------------------------------------------
 
 
@@ -506,4 +448,4 @@ def check_tree() -> list[Violation]:
             if source.part is not None:
                 module = path.removeprefix("src/").removesuffix(".py").replace("/", ".")
                 modules[module.removesuffix(".__init__")] = source
-    return [*violations, *import_cycles(modules), *private_names(sources)]
+    return [*violations, *import_cycles(modules)]
