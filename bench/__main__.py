@@ -30,6 +30,7 @@ ROWS = (
     "machine_strategies",
     "raft_core",
     "apply_loop",
+    "typed_state",
     "sql_statements",
     "cluster_propose",
     "cluster_variants",

@@ -24,7 +24,7 @@ class Conflict(CommandError):
         self.revision = revision
 
 
-class Settings(TypedStateMachine):
+class Settings(TypedStateMachine, transactional=True):
     """Values by name, each with the revision of its last change."""
 
     errors = (Conflict,)

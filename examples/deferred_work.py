@@ -14,7 +14,7 @@ from octopii import Config, OctopiiNode, TypedStateMachine, command, query
 lease_seconds = 30.0
 
 
-class Outbox(TypedStateMachine):
+class Outbox(TypedStateMachine, transactional=True):
     """Mails by number: the texts that are not sent yet, and when the lease of each claimed mail ends."""
 
     next_number: int = 1

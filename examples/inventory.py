@@ -11,7 +11,7 @@ import asyncio
 from octopii import CommandError, Config, OctopiiNode, TypedStateMachine, command, query
 
 
-class Inventory(TypedStateMachine):
+class Inventory(TypedStateMachine, transactional=True):
     """The number of pieces of each item."""
 
     stock: dict[str, int]  # annotated attributes are the replicated state

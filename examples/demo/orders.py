@@ -35,7 +35,7 @@ class Audit(msgspec.Struct, frozen=True):
     checksum: int
 
 
-class OrderBook(TypedStateMachine):
+class OrderBook(TypedStateMachine, transactional=True):
     """All orders, oldest first."""
 
     book: list[Order]

@@ -53,7 +53,7 @@ def test_types_come_back_as_they_were() -> None:
     state_machine.count, state_machine.note = 9, "n"
     copy = Wide()
     copy.restore(memoryview(written(state_machine)))
-    own = {name: value for name, value in vars(copy).items() if name != "_init_arguments"}
+    own = {name: value for name, value in vars(copy).items() if name not in ("_init_arguments", "clock")}
     assert own == {
         "tags": {"t"},
         "limit": 7,

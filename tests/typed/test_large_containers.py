@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from octopii.state_machine import SnapshotChunks
-from octopii.typed import TypedStateMachine, command, containers, views
+from octopii.typed import TypedStateMachine, command, views
 
 
 class Item(msgspec.Struct):
@@ -62,7 +62,7 @@ class Stock(TypedStateMachine):
 def small_limits() -> Any:
     """Treat five items as many, and read two at a time."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(containers, "LARGE_CONTAINER_ITEMS", 5)
+        patch.setattr(views, "LARGE_CONTAINER_ITEMS", 5)
         patch.setattr(views, "MAX_BLOCK_ITEMS", 2)
         yield
 

@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from octopii.errors import CommandError
 from octopii.state_machine import ClockDriver, SnapshotChunks
 from octopii.typed import TypedStateMachine, command, query, values
-from octopii.typed.containers import ChangeTracker
+from octopii.typed.tracking.commit import Commit
 
 _FOR_COMMANDS = (Counter, OrderedDict, defaultdict, timedelta, ZoneInfo)  # names that the code of commands uses
 
@@ -350,13 +350,13 @@ def compare_replicas(data: st.DataObject) -> None:
     assert seen(replayed) == seen(live) == seen(restored(live))
 
 
-def _kept_as_it_is(_: Any) -> Any:
-    return lambda value: value
+def _kept_as_it_is(_: Any, value: Any) -> Any:
+    return value
 
 
 FAULTS: dict[str, tuple[Any, str, Any]] = {
-    "what is stored does not go through its declared type": (values, "_by_codec", _kept_as_it_is),
-    "what was touched is not canonical when the command ends": (ChangeTracker, "canonicalize", ChangeTracker.forget),
+    "what is stored does not go through its declared type": (values.DeclaredType, "_by_codec", _kept_as_it_is),
+    "what was touched is not canonical when the command ends": (Commit, "convert", lambda _, value, *rest: value),
 }
 
 
@@ -381,9 +381,7 @@ def declared(hint: Any) -> type[TypedStateMachine]:
     [
         (list[Any], "Any, which snapshots cannot restore; declare the type"),
         (list, r"a list needs item types, for example list\[int\]"),
-        (defaultdict[str, int], "defaultdict"),
-        (Counter[str], "Counter"),
-        (dict[str, deque[int]], "use a list there"),
+        (Counter, r"a Counter needs item types, for example Counter\[str\]"),
     ],
 )
 def test_types_that_cannot_be_kept_are_refused_in_the_declaration(hint: Any, text: str) -> None:

@@ -15,7 +15,7 @@ from octopii.errors import CommandError
 from octopii.state_machine import ClockDriver, SnapshotChunks, StateMachine, restore_snapshot
 from octopii.testing.clock import START_TIME
 from octopii.testing.scratch import TemporaryDirectories
-from octopii.typed.containers import StateIsReadOnly
+from octopii.typed.tracking.nodes import StateIsReadOnly
 
 Factory = Callable[[], StateMachine]
 

@@ -2,7 +2,7 @@
 
     class OutOfStock(CommandError): ...
 
-    class Inventory(TypedStateMachine):
+    class Inventory(TypedStateMachine, transactional=True):
         errors = (OutOfStock,)                         # callers get these exceptions as they are
 
         stock: dict[str, int] = {}            # annotated attributes are the state, and saved in snapshots
@@ -22,25 +22,11 @@
 
 The state consists of the attributes that the class body annotates. Dicts, lists,
 sets and deques that the class body declares start empty, and its other fields need a default. A class with its own
-`snapshot` and `restore` may keep any other attributes.
+`snapshot` and `restore` may keep any other attributes, unless it is transactional.
 
-Between two commands, the state is exactly what a snapshot would restore. A restored replica therefore gives the same
-results as one that never stopped. When a command ends, each stored value is converted to its declared type: 0 becomes
-0.0 in a float, and one object in two places becomes two. A value that a snapshot would not restore unchanged raises
-`TypeError` in that command. Examples are a bool in an `int`, a `defaultdict`, and an undeclared attribute. The error
-names the field, the value and the remedy. The annotation `Any` is refused. Times with a time zone are stored in UTC.
-
-    dicts and lists of the state    check each value when it is stored
-    sets of the state               do the same, and iterate in sorted order, which is the same on every node
-    structs and dataclasses         are copied for each command that reads them, unless they have `frozen=True`
-    a list within a struct          is part of the struct, so using the struct copies the whole list
-
-Why containers track changes: checking only on assignment (pydantic's `validate_assignment`) misses `items[0].count =
-None`. Manual change tracking (SQLAlchemy's mutable types, ZODB's `_p_changed`) fails silently when it is forgotten.
-Encoding the whole state after each command needs no tracking, but its cost grows with the state. So containers record
-what a command touches, and only that is encoded. They cannot notice C functions that write into a list directly, such
-as those of `heapq`, so these must store values of the declared type. A node reads each snapshot back before it relies
-on it.
+With `transactional=True`, a command that raises has changed nothing. Between two commands, the state is exactly what a
+snapshot would restore, so a restored replica gives the same results as one that never stopped. The manual's page
+"Typed state" lists the supported types, and `octopii.typed.tracking` explains how writes are noticed.
 
 Only commands and `compact` can change the state of a running node. A command method that is called on the object
 directly, outside of another command, raises an error that points to `node.call`.

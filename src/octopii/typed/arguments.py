@@ -57,28 +57,6 @@ def resolve_signature(function: Callable[..., Any]) -> inspect.Signature:
     return inspect.signature(function)
 
 
-def require_plain(hint: Any, complaint: str) -> list[Any]:
-    """Raise `TypeError`, which begins with `complaint`, if MessagePack cannot encode the type natively.
-
-    Returns msgspec's description of the type and of all types that it contains.
-    """
-    try:
-        nodes: list[Any] = [msgspec.inspect.type_info(hint)]
-    except TypeError as error:
-        raise TypeError(f"{complaint}: {error}") from None
-    found: dict[int, Any] = {}
-    while nodes:
-        node = nodes.pop()
-        if isinstance(node, msgspec.inspect.CustomType):
-            raise TypeError(f"{complaint}: {node.cls.__name__} is not supported by MessagePack")
-        if isinstance(node, list | tuple):
-            nodes.extend(node)
-        elif isinstance(node, msgspec.inspect.Type | msgspec.inspect.Field) and id(node) not in found:
-            found[id(node)] = node
-            nodes.extend(getattr(node, name) for name in node.__struct_fields__)
-    return [node for node in found.values() if isinstance(node, msgspec.inspect.Type)]
-
-
 # --- declared errors -------------------------------------------------------------------------------------------------
 
 MAX_SHOWN_CHARACTERS = 100

@@ -1,17 +1,17 @@
 """`TypedStateMachine`, which dispatches calls to methods and stores the declared state."""
 
+import copy
 import functools
 import typing
 from abc import ABCMeta
-from collections.abc import Callable, Iterator
-from itertools import chain
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, ClassVar
 
 import msgspec
 
 from octopii.errors import CommandError
 from octopii.snapshot_format import read_blocks, write_blocks
-from octopii.state_machine import Clock, StateMachine
+from octopii.state_machine import Clock, SnapshotChunks, StateMachine
 from octopii.typed.arguments import ErrorCodec, error_codecs
 from octopii.typed.commands import (
     CommandTable,
@@ -21,20 +21,14 @@ from octopii.typed.commands import (
     open_guarded,
     unknown,
 )
-from octopii.typed.containers import (
-    ChangeTracker,
-    TrackedDeque,
-    TrackedDict,
-    TrackedSet,
-    shallow_copy,
-    view,
-    wrap_container,
-)
 from octopii.typed.method import Method
 from octopii.typed.parts import find_parts
-from octopii.typed.snapshot import SnapshotBlock, add_block, check_block, iter_blocks
+from octopii.typed.snapshot import SnapshotBlock, add_block, check_block
 from octopii.typed.state import StateField, state_fields
-from octopii.typed.transactional import declare
+from octopii.typed.tracking import constants, heaps
+from octopii.typed.tracking.state import TrackedState
+from octopii.typed.transactional import declare, is_declared
+from octopii.typed.version1.state import Version1State
 
 _KIND = "typed/1"
 
@@ -46,13 +40,16 @@ _SETTINGS = frozenset({"errors", "removed_commands", "snapshot_version", "comman
 _OWN_ATTRIBUTES = frozenset({"clock", "_init_arguments", "_tracker"})
 """Instance attributes that are not part of the state."""
 
+_WATCHED = "octopii.watched"
+"""The class attribute with copies of the mutable attributes that are not annotated. No user can have this name."""
+
 
 class _Checked(ABCMeta):
     """Checks each new instance for fields without a value."""
 
     def __call__(cls, *args: Any, **kwargs: Any) -> Any:
         state_machine: TypedStateMachine = super().__call__(*args, **kwargs)
-        state_machine._tracker.canonicalize()
+        state_machine._tracker.commit()
         kind = type(state_machine)
         missing = sorted(_fields_of(kind).keys() - vars(state_machine).keys()) if _is_saved(kind) else []
         if missing:
@@ -60,31 +57,6 @@ class _Checked(ABCMeta):
                 f"{kind.__name__}.{missing[0]} has no value: give it a default in the class body, or set it in __init__"
             )
         return state_machine
-
-
-class MutableField:
-    """A field with a mutable value that is not a container, such as a struct. Each command gets its own copy."""
-
-    def __init__(self, name: str, field: StateField) -> None:
-        self._name = name
-        self._field = field
-
-    def __get__(self, state_machine: "TypedStateMachine | None", owner: type) -> Any:
-        if state_machine is None:
-            if self._field.default is msgspec.UNSET:
-                raise AttributeError(self._name)
-            return self._field.default
-        slots = vars(state_machine)
-        if self._name not in slots:
-            raise AttributeError(f"{owner.__name__}.{self._name} has no value yet")
-        value = slots[self._name]
-        working = slots[self._name] = state_machine._tracker.working_copy(
-            state_machine._put, self._name, self._field.declared_type, value
-        )
-        return working
-
-    def __set__(self, state_machine: "TypedStateMachine", value: Any) -> None:
-        raise AssertionError("TypedStateMachine.__setattr__ stores all fields")
 
 
 class TypedStateMachine(StateMachine, metaclass=_Checked):
@@ -103,7 +75,7 @@ class TypedStateMachine(StateMachine, metaclass=_Checked):
     _fields: ClassVar[dict[str, StateField] | None] = None
     _init_arguments: tuple[tuple[Any, ...], dict[str, Any]]
     __slots__ = ("_tracker",)
-    _tracker: ChangeTracker
+    _tracker: TrackedState | Version1State
 
     def __init_subclass__(cls, *, transactional: bool | None = None, **kwargs: Any) -> None:
         """Check the declarations. Raises `TypeError` for a reserved name or an invalid error class."""
@@ -116,12 +88,14 @@ class TypedStateMachine(StateMachine, metaclass=_Checked):
         for name in ("compact", "restore"):
             if name in vars(cls):
                 setattr(cls, name, _changing(vars(cls)[name]))
+        if "snapshot" in vars(cls):
+            cls.snapshot = _unshared(vars(cls)["snapshot"])  # type: ignore[method-assign]
         cls._fields = None  # set by the first instance, as annotations may name later types
 
     def __new__(cls, *args: Any, **kwargs: Any) -> "typing.Self":
         """Create the instance with its declared defaults, so that `__init__` is optional."""
         state_machine = super().__new__(cls)
-        state_machine._tracker = ChangeTracker()
+        state_machine._tracker = _new_state(state_machine)
         state_machine._init_arguments = (args, kwargs)
         for name, field in _fields_of(cls).items():
             if field.has_default:
@@ -131,13 +105,16 @@ class TypedStateMachine(StateMachine, metaclass=_Checked):
     def __setattr__(self, name: str, value: Any) -> None:
         """Store a value of the state. Raises `TypeError` for one that a snapshot would not restore unchanged."""
         cls = type(self)
-        field = _fields_of(cls).get(name)
-        if field is not None:
-            before = vars(self).get(name)
-            if isinstance(before, TrackedDeque) and getattr(value, "maxlen", before.maxlen) != before.maxlen:
-                raise TypeError(f"{cls.__name__}.{name} has maxlen={before.maxlen}, which cannot change")
-            vars(self)[name] = self._tracker.store(self._put, name, field.declared_type, value)
-        elif name in _OWN_ATTRIBUTES or hasattr(getattr(cls, name, None), "__set__") or not _is_saved(cls):
+        if name in (cls._fields or _fields_of(cls)):
+            self._tracker.write_field(name, value)
+        elif name in _OWN_ATTRIBUTES or hasattr(getattr(cls, name, None), "__set__"):
+            super().__setattr__(name, value)
+        elif not _is_saved(cls):
+            if is_declared(cls):
+                raise TypeError(
+                    f"{cls.__name__} does not declare {name}, so a failed command could not undo its changes: "
+                    f"write `{name}: <type>` in the class body, or leave out transactional=True"
+                )
             super().__setattr__(name, value)
         else:
             raise TypeError(
@@ -151,47 +128,49 @@ class TypedStateMachine(StateMachine, metaclass=_Checked):
             raise TypeError(f"{type(self).__name__}.{name} is a field of the state and cannot be deleted")
         super().__delattr__(name)
 
-    def _put(self, name: str, working: Any, canonical: Any) -> None:
-        """Replace the working copy of a command with a canonical value."""
-        if vars(self).get(name) is working:
-            declared_type = _fields_of(type(self))[name].declared_type
-            if declared_type.container is not None:
-                maxlen = getattr(working, "maxlen", None)
-                canonical = wrap_container(declared_type, self._tracker, canonical, maxlen=maxlen, is_field=True)
-            vars(self)[name] = canonical
+    def __getstate__(self) -> dict[str, Any]:
+        """Return the attributes, for `copy.deepcopy`."""
+        return dict(vars(self))
+
+    def __setstate__(self, attributes: dict[str, Any]) -> None:
+        """Take over the attributes of another instance."""
+        vars(self).update(attributes)
+        self._tracker.restore({name: copy.deepcopy(attributes[name]) for name in _fields_of(type(self))})
 
     def _as_command(self, function: Callable[[Any], Any], argument: Any) -> Any:
-        """Run a function that may change the state, and canonicalize what it touched."""
-        tracker = self._tracker
-        if tracker.is_running:
-            return function(argument)
-        tracker.is_running = tracker.is_writable = True
-        try:
-            result = function(argument)
-            if tracker.touched:
-                tracker.canonicalize()
-            return result
-        except (MemoryError, OSError):
-            raise  # this replica stops, so its state no longer matters
-        except BaseException:
-            tracker.canonicalize()
-            raise
-        finally:
-            tracker.is_running, tracker.is_writable = False, not self.clock._follows_log
+        """Run a function that may change the state."""
+        if self._tracker.is_version_1 is not (self.clock._cluster_version == 1):
+            _follow_cluster_version(self)
+        return self._tracker.run(self, function, argument)
 
     def _call_locally(self, method: Method[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Run a command that was called on the object itself, by another command or without a cluster, as in a test."""
+        """Run a method that was called on the object itself, by another one or without a cluster, as in a test."""
+        if method.is_query:
+            if self.clock._follows_log or self._tracker.is_running:
+                return method.function(self, *args, **kwargs)
+            return self._tracker.query(lambda: method.function(self, *args, **kwargs))
         if self.clock._follows_log and not self._tracker.is_running:
             name = f"{type(self).__name__}.{method.function.__name__}"
             raise RuntimeError(
                 f"{name}() was called on the state machine of a running node, where the change would be lost: "
                 f"use `await node.call({name}, ...)`"
             )
-        return self._as_command(lambda own: method.function(own, *args, **kwargs), self)
+        checks_result = is_declared(type(self)) and not self._tracker.is_running
+
+        def run(own: TypedStateMachine) -> Any:
+            result = method.function(own, *args, **kwargs)
+            if checks_result:
+                method.check_result(result)
+            return result
+
+        return self._as_command(run, self)
 
     def use_clock(self, clock: Clock) -> None:
         """Use `clock`. Once a replica drives it, only commands can change the state."""
         super().use_clock(clock)
+        clock._fields.update(field.declared_type.digest_key for field in _fields_of(type(self)).values())
+        if clock._follows_log and not self._tracker.is_running:
+            self._tracker.commit()
         self._tracker.is_writable = self._tracker.is_running or not clock._follows_log
 
     def apply(self, command: bytes) -> bytes:
@@ -201,12 +180,10 @@ class TypedStateMachine(StateMachine, metaclass=_Checked):
 
     def query(self, command: bytes) -> bytes:
         """Run a `@query`. Raises `CommandError` if it is unknown or its arguments do not match."""
-        tracker = self._tracker
-        before, tracker.is_writable = tracker.is_writable, False
-        try:
-            return self._run(command, True)
-        finally:
-            tracker.is_writable = before
+        if self._tracker.is_version_1 and self.clock._cluster_version > 1:
+            _follow_cluster_version(self)
+        result: bytes = self._tracker.query(self._run, command, True)
+        return result
 
     def _run(self, call: bytes, is_query: bool = False, /) -> bytes:
         try:
@@ -225,24 +202,12 @@ class TypedStateMachine(StateMachine, metaclass=_Checked):
         except CommandError as error:
             declared = self._error_codecs.get(type(error).__name__)
             if declared is not None and type(error) in self.errors:
-                declared.declare(error)
+                declared.declare(error, self)
             raise
 
     def snapshot(self) -> Callable[[], Iterator[bytes]]:
         """Return a frozen view of the declared fields, which is encoded block by block."""
-        self._tracker.canonicalize()
-        fields, slots = _fields_of(type(self)), vars(self)
-        values = {
-            name: slots[name] if field.declared_type.container is None else view(slots[name])
-            for name, field in fields.items()
-        }
-        self._tracker.snapshot_count += 1
-
-        def encode() -> Iterator[bytes]:
-            parts = (iter_blocks(name, values.pop(name), field.declared_type) for name, field in fields.items())
-            return write_blocks(_KIND, chain.from_iterable(parts))
-
-        return encode
+        return functools.partial(write_blocks, _KIND, self._tracker.snapshot())
 
     def verify_snapshot(self, data: memoryview) -> Iterator[None]:
         """Decode a snapshot block by block. Raises `ValueError` for a value of the wrong type."""
@@ -255,42 +220,70 @@ class TypedStateMachine(StateMachine, metaclass=_Checked):
 
     def restore(self, data: memoryview) -> None:
         """Replace all declared fields. Raises `ValueError`, and changes nothing, if the snapshot does not match."""
-        fields = _fields_of(type(self))
-        restored: dict[str, Any] = {}
-        for block in read_blocks(_KIND, data, _block_decoder):
-            name = block.field
-            field = fields.get(name)
-            if field is None:
-                raise ValueError(f"the snapshot has a field {name!r}, which {type(self).__name__} does not declare")
-            if field.declared_type.container is not None:
-                if name not in restored:
-                    restored[name] = self._empty(name, field)
-                add_block(block, restored[name], field.declared_type)
-                continue
-            if name in restored or block.path:
-                raise ValueError(f"the snapshot has field {name!r} twice")
-            try:
-                restored[name] = field.declared_type.decode(block.payload)
-            except msgspec.DecodeError as error:
-                raise ValueError(f"the snapshot's field {name!r} does not match its type: {error}") from None
-        if restored.keys() != fields.keys():
-            # Fields that this version has added get the values of a new instance.
-            args, kwargs = self._init_arguments
-            new = vars(type(self)(*args, **kwargs))
-            for name in fields.keys() - restored.keys():
-                restored[name] = new[name]
-                if fields[name].declared_type.container is not None:
-                    restored[name] = self._empty(name, fields[name], shallow_copy(new[name]))
-        for value in restored.values():
-            if isinstance(value, TrackedDict | TrackedSet):
-                value.update_views()
-        self._tracker.forget()
-        vars(self).update(restored)
+        _load(self, read_blocks(_KIND, data, _block_decoder))
 
-    def _empty(self, name: str, field: StateField, items: Any = ()) -> Any:
-        """Return a new container for a field, with the given items and the field's `maxlen`."""
-        maxlen = getattr(vars(self)[name], "maxlen", None)
-        return wrap_container(field.declared_type, self._tracker, items, maxlen=maxlen, is_field=True)
+
+def _new_state(state_machine: TypedStateMachine) -> TrackedState:
+    cls = type(state_machine)
+    types = {name: field.declared_type for name, field in _fields_of(cls).items()}
+    return TrackedState(state_machine, types, getattr(cls, _WATCHED))
+
+
+def _load(state_machine: TypedStateMachine, blocks: Iterable[SnapshotBlock]) -> None:
+    """Replace the state with that of a snapshot, in the form that the cluster version asks for."""
+    cls, old = type(state_machine), state_machine._tracker
+    is_version_1 = old.is_version_1 if old.is_running else state_machine.clock._cluster_version == 1
+    fields = _fields_of(cls)
+    values: dict[str, Any] = {}
+    for block in blocks:
+        name = block.field
+        if name not in fields:
+            raise ValueError(f"the snapshot has a field {name!r}, which {cls.__name__} does not declare")
+        declared_type = fields[name].declared_type
+        if declared_type.container is None:
+            if name in values or block.path:
+                raise ValueError(f"the snapshot has field {name!r} twice")
+        elif name not in values:
+            values[name] = declared_type.empty(getattr(vars(state_machine)[name], "maxlen", None))
+        values[name] = add_block(block, values.get(name), declared_type, sorts_sets=not is_version_1)
+    if values.keys() != fields.keys():
+        # Fields that this version has added get the values of a new instance.
+        args, kwargs = state_machine._init_arguments
+        new = cls(*args, **kwargs)
+        values |= {name: copy.deepcopy(getattr(new, name)) for name in fields if name not in values}
+    if is_version_1 != old.is_version_1:
+        old.close()
+        state_machine._tracker = Version1State(state_machine, fields) if is_version_1 else _new_state(state_machine)
+        state_machine._tracker.is_writable = old.is_writable
+    state_machine._tracker.restore(values)
+
+
+def _follow_cluster_version(state_machine: TypedStateMachine) -> None:
+    """Convert the state to the form of the active cluster version, through a snapshot."""
+    if state_machine._tracker.is_running:
+        return
+    try:
+        _load(state_machine, state_machine._tracker.snapshot())
+    except (TypeError, ValueError, OverflowError) as error:  # under version 1, `heapq` stores values without a check
+        state_machine.clock._warn(
+            f"{type(state_machine).__name__} keeps the rules of cluster version 1 and cannot be saved, because its "
+            f"state does not match its annotations; correct them: {error}"
+        )
+
+
+def _unshared(snapshot: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap the `snapshot` of a user. Its shallow copies share mutable items, so it is read before the next command."""
+
+    @functools.wraps(snapshot)
+    def unshared(self: TypedStateMachine) -> Any:
+        result = snapshot(self)
+        types = [field.declared_type for field in _fields_of(type(self)).values()]
+        if not callable(result) or all(each.is_flat or not each.is_mutable for each in types):
+            return result
+        chunks = [bytes(chunk) for chunk in SnapshotChunks(result)]
+        return lambda: iter(chunks)
+
+    return unshared
 
 
 def _is_saved(cls: type[TypedStateMachine]) -> bool:
@@ -383,8 +376,12 @@ def _fields_of(cls: type[TypedStateMachine]) -> dict[str, StateField]:
         fields = state_fields(cls, bases[1:], settings=_SETTINGS)
         for name in fields.keys() & _reserved_names():
             raise TypeError(f"{cls.__name__}.{name}: this is a name of StateMachine; choose another one for the field")
-        for name, field in fields.items():
-            if field.declared_type.is_mutable and field.declared_type.container is None:
-                setattr(cls, name, MutableField(name, field))
+        nodes = (node for field in fields.values() for node in field.declared_type.codec.types)
+        if any(isinstance(node, msgspec.inspect.ListType | msgspec.inspect.CustomType) for node in nodes):
+            heaps.install()
+        found = constants.find_constants(cls, _reserved_names())
+        if is_declared(cls):
+            constants.guard_constants(cls, found)
+        setattr(cls, _WATCHED, constants.copy_constants(found) if _is_saved(cls) and not is_declared(cls) else {})
         cls._fields = fields
     return cls._fields

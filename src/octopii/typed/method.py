@@ -83,9 +83,6 @@ class Method(Generic[P, R]):
     def __get__(self, instance: MethodOwner, owner: type) -> Callable[P, R]: ...
     def __get__(self, instance: MethodOwner | None, owner: type) -> "Method[P, R] | Callable[P, R]":
         if instance is not None:
-            if self.is_query:
-                bound: Callable[P, R] = self.function.__get__(instance, owner)
-                return bound
             return functools.partial(instance._call_locally, self)
         if owner is self.owner:
             return self

@@ -10,7 +10,7 @@ struct or a tuple is written whole.
 """
 
 import heapq
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from typing import Any
@@ -18,6 +18,8 @@ from typing import Any
 import msgspec
 
 from octopii.snapshot_format import MAX_BLOCK_ITEMS, TARGET_BLOCK_BYTES
+from octopii.typed.tracking.frozen import FrozenTree
+from octopii.typed.tracking.nodes import encode
 from octopii.typed.values import DeclaredType
 from octopii.typed.views import ContainerView
 
@@ -29,8 +31,6 @@ GROWTH = 8
 
 SAMPLED_ITEMS = 8
 """Number of items that are used to estimate the size of a container within another one."""
-
-_encoder = msgspec.msgpack.Encoder()
 
 
 class SnapshotBlock(msgspec.Struct, array_like=True):
@@ -47,17 +47,22 @@ _decode_index = msgspec.msgpack.Decoder(int).decode
 # --- writing ----------------------------------------------------------------------------------------------------
 
 
-def iter_blocks(field: str, value: Any, declared_type: DeclaredType) -> Iterator[SnapshotBlock]:
+def iter_blocks(field: str, value: Any, declared_type: DeclaredType, frozen: FrozenTree) -> Iterator[SnapshotBlock]:
     """Yield the blocks of one field."""
     if declared_type.container is None:
-        yield SnapshotBlock(field, msgspec.Raw(_encoder.encode(value)))
+        with frozen.lock:
+            payload = declared_type.codec.encode(frozen.resolve(value))
+        yield SnapshotBlock(field, msgspec.Raw(payload))
     else:
-        yield from _container(field, value, declared_type, [])
+        yield from _container(field, value, declared_type, [], frozen)
 
 
-def _container(field: str, value: Any, declared_type: DeclaredType, path: list[msgspec.Raw]) -> Iterator[SnapshotBlock]:
+def _container(
+    field: str, value: Any, declared_type: DeclaredType, path: list[msgspec.Raw], frozen: FrozenTree
+) -> Iterator[SnapshotBlock]:
+    value = frozen.contents(value)
     if declared_type.child is None:
-        for payload in _flat_parts(value, declared_type.container):
+        for payload in _flat_parts(value, declared_type, frozen):
             yield SnapshotBlock(field, msgspec.Raw(payload), path)
         return
     child, is_dict = declared_type.child, declared_type.container is dict
@@ -66,18 +71,20 @@ def _container(field: str, value: Any, declared_type: DeclaredType, path: list[m
 
     def take() -> SnapshotBlock:
         nonlocal size, maximum, scale, wrote
-        payload = _encoder.encode(dict(part) if is_dict else [item for _, item in part])
+        payload = _encode_part(dict(part) if is_dict else [item for _, item in part], declared_type, frozen)
         scale = max(1.0, scale * len(payload) / size) if size else scale
         maximum, size, wrote = min(maximum * GROWTH, MAX_BLOCK_ITEMS), 0.0, True
         part.clear()
         return SnapshotBlock(field, msgspec.Raw(payload), path)
 
     for key, item in _pairs(value) if is_dict else enumerate(_items(value)):
-        weight = _weight(item, child, scale)
+        with frozen.lock:
+            weight = _weight(frozen.resolve(item), child, scale)
         if weight > TARGET_BLOCK_BYTES:
-            part.append((key, child.container()))  # type: ignore[misc]
+            part.append((key, child.empty()))
             yield take()
-            yield from _container(field, item, child, [*path, msgspec.Raw(_encoder.encode(key))])
+            step = declared_type.key.codec.encode(key) if is_dict else encode(key)
+            yield from _container(field, item, child, [*path, msgspec.Raw(step)], frozen)
             continue
         part.append((key, item))
         size += weight
@@ -87,9 +94,19 @@ def _container(field: str, value: Any, declared_type: DeclaredType, path: list[m
         yield take()  # also if it is empty: an empty container is not a missing one
 
 
+def _encode_part(part: Any, declared_type: DeclaredType, frozen: FrozenTree) -> bytes:
+    """Encode a dict or list with some items of a container, as they were when the snapshot was taken."""
+    if declared_type.is_flat:
+        return declared_type.block_codec.encode(part)
+    with frozen.lock:
+        if isinstance(part, dict):
+            return declared_type.block_codec.encode(dict(zip(part, map(frozen.resolve, part.values()))))
+        return declared_type.block_codec.encode(list(map(frozen.resolve, part)))
+
+
 def _pairs(value: Any) -> Iterator[tuple[Any, Any]]:
     """Iterate over a dict or a view, without the overridden methods of a subclass."""
-    return value.items() if isinstance(value, ContainerView) else iter(dict.items(value))
+    return iter(value.items() if isinstance(value, ContainerView | OrderedDict) else dict.items(value))
 
 
 def _items(values: Any) -> Iterator[Any]:
@@ -114,7 +131,9 @@ def _weight(value: Any, declared_type: DeclaredType, scale: float) -> float:
         if count > MAX_BLOCK_ITEMS:
             return TARGET_BLOCK_BYTES + 1
         sample = list(islice(_pairs(value) if isinstance(value, dict) else _items(value), SAMPLED_ITEMS))
-        return len(_encoder.encode(sample)) * count / SAMPLED_ITEMS
+        return (
+            len(declared_type.block_codec.encode(dict(sample) if declared_type.key else sample)) * count / SAMPLED_ITEMS
+        )
     total = scale
     for item in dict.values(value) if isinstance(value, dict) else _items(value):
         total += scale + _weight(item, declared_type.child, scale)
@@ -123,19 +142,19 @@ def _weight(value: Any, declared_type: DeclaredType, scale: float) -> float:
     return total
 
 
-def _flat_parts(value: Any, container: type | None) -> Iterator[bytes]:
+def _flat_parts(value: Any, declared_type: DeclaredType, frozen: FrozenTree) -> Iterator[bytes]:
     """Encode the items of a container in parts of about `TARGET_BLOCK_BYTES`."""
-    if container is dict:
+    if declared_type.container is dict:
         items: Iterator[Any] = _pairs(value)
         collect: Callable[[Iterable[Any]], Any] = dict
     else:
-        items = _in_fixed_order(value) if container is set else _items(value)
+        items = _in_fixed_order(value) if declared_type.container is set else _items(value)
         collect = list
     # The first part is written even if it is empty, because an empty container is not a missing one.
     step = FIRST_PART_ITEMS
     part = collect(islice(items, step))
     while True:
-        payload = _encoder.encode(part)
+        payload = _encode_part(part, declared_type, frozen)
         yield payload
         fitting = len(part) * TARGET_BLOCK_BYTES // len(payload)
         step = max(1, min(step * GROWTH, fitting, MAX_BLOCK_ITEMS))
@@ -148,37 +167,33 @@ def _in_fixed_order(values: Any) -> Iterator[Any]:
     """Iterate over a set in the same order in every process, without one long call that sorts all of it."""
     iterator = _items(values)
     runs = []
-    while run := sorted(islice(iterator, MAX_BLOCK_ITEMS), key=_encoder.encode):
+    while run := sorted(islice(iterator, MAX_BLOCK_ITEMS), key=encode):
         runs.append(run)
-    return heapq.merge(*runs, key=_encoder.encode)
+    return heapq.merge(*runs, key=encode)
 
 
 # --- reading ----------------------------------------------------------------------------------------------------
 
 
-def add_block(block: SnapshotBlock, root: Any, declared_type: DeclaredType) -> None:
-    """Add the items of a block below `root`. Raises `ValueError` if they do not belong there."""
+def add_block(block: SnapshotBlock, root: Any, declared_type: DeclaredType, *, sorts_sets: bool) -> Any:
+    """Add the items of a block below `root`, or return the value of a field that is no container.
+
+    Raises `ValueError` if they do not belong there.
+    """
     into, at = root, declared_type
     try:
         for raw in block.path:
-            key, child = _step(block, at, raw)
-            into, at = _plain(at).__getitem__(into, key), child
-        part = at.decode(block.payload)
+            key, at = _step(block, at, raw)
+            into = into[key]
+        part = (at.block_codec.decode if sorts_sets else at.block_codec.decode_unsorted)(block.payload)
     except msgspec.DecodeError as error:
         raise ValueError(f"the snapshot's field {block.field!r} does not match its type: {error}") from None
     except (LookupError, TypeError):
         raise ValueError(f"the snapshot's field {block.field!r} continues an item that does not exist") from None
-    # Use the built-in methods. The containers of the state would check the values again, which `decode` has already
-    # done.
-    if at.container in (dict, set):
-        _plain(at).update(into, part)
-    else:
-        _plain(at).extend(into, part)
-
-
-def _plain(declared_type: DeclaredType) -> Any:
-    """Return the built-in type of a container, whose methods do not check values."""
-    return declared_type.container
+    if at.container is None:
+        return part
+    (into.update if at.container in (dict, set) else into.extend)(part)
+    return root
 
 
 def check_block(block: SnapshotBlock, declared_type: DeclaredType) -> None:
@@ -186,7 +201,7 @@ def check_block(block: SnapshotBlock, declared_type: DeclaredType) -> None:
     try:
         for raw in block.path:
             _, declared_type = _step(block, declared_type, raw)
-        declared_type.decode(block.payload)
+        declared_type.block_codec.decode(block.payload)
     except msgspec.DecodeError as error:
         raise ValueError(f"the snapshot's field {block.field!r} does not match its type: {error}") from None
 
@@ -196,4 +211,4 @@ def _step(block: SnapshotBlock, declared_type: DeclaredType, raw: msgspec.Raw) -
     child = declared_type.child if declared_type.container is not None else None
     if child is None:
         raise ValueError(f"the snapshot's field {block.field!r} is nested deeper than its type allows")
-    return (_decode_index if declared_type.key is None else declared_type.key.decode)(raw), child
+    return (_decode_index if declared_type.key is None else declared_type.key.codec.decode)(raw), child

@@ -29,8 +29,7 @@ class StateField(msgspec.Struct, frozen=True):
         """Return its value in a new instance."""
         if self.default is not msgspec.UNSET:
             return deepcopy(self.default)
-        assert self.declared_type.container is not None
-        return self.declared_type.container()
+        return self.declared_type.empty()
 
 
 def state_fields(cls: type, bases: list[type], *, settings: frozenset[str]) -> dict[str, StateField]:

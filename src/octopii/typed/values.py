@@ -1,61 +1,27 @@
-"""Conversion of state values to their declared types. `DeclaredType.convert` returns what a snapshot would restore."""
+"""The declared types of the state. `DeclaredType.convert` returns a value as a snapshot would restore it."""
 
+import copy
+import types
 import typing
-from collections import deque
+from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable
+from functools import cached_property, lru_cache
 from typing import Any, Final
 
 import msgspec
+import xxhash
 from msgspec import inspect as declared
 
-from octopii.typed.arguments import require_plain, shown
+from octopii.typed.arguments import shown
+from octopii.typed.codec import Codec, default_factory
+from octopii.typed.hints import Hint, class_hints, hint_name, split_hint
+from octopii.typed.layouts import Layout, find_layout, record_hints
+from octopii.typed.pydantic_models import is_model
 
-encode: Final = msgspec.msgpack.Encoder().encode
-
-
-class DeclaredType:
-    """One declared type. `where` names the field in error messages.
-
-    For a dict, list, set or deque, `container` is the built-in type, and `key` (for dicts) and `item` are those of
-    its contents. Any other value is handled as a whole, even a struct that contains a list. `is_mutable` tells whether
-    values can be modified in place.
-    """
-
-    container: type | None = None
-    key: Any = None
-    item: Any = None
-
-    def __init__(self, hint: Any, where: str) -> None:
-        """Raises `TypeError` for a type whose values a snapshot would not restore unchanged."""
-        self.where = where
-        self.hint = hint
-        # Constraints on a whole container, such as its length, can only be checked on the whole container.
-        container, arguments = typing.get_origin(hint) or hint, typing.get_args(hint)
-        if container in (dict, list, set, deque):
-            if not arguments:
-                raise TypeError(f"{where}: a {container.__name__} needs item types, for example {_EXAMPLE[container]}")
-            self.container = container
-            self.key = DeclaredType(arguments[0], where) if container is dict else None
-            self.item = DeclaredType(arguments[-1], where)
-            if self.item.container is deque:
-                raise TypeError(f"{where}: a deque can only be a field itself, not be inside of one; use a list there")
-        stored = list[arguments[0]] if container is deque else hint  # type: ignore[valid-type]
-        types = require_plain(stored, f"{where} cannot be part of a snapshot")
-        if any(isinstance(node, declared.AnyType) for node in types):
-            raise TypeError(f"{where} is declared as Any, which snapshots cannot restore; declare the type")
-        self.is_mutable: bool = not all(map(_is_immutable, types))
-        self.decode: Callable[[bytes | msgspec.Raw], Any] = msgspec.msgpack.Decoder(stored).decode
-        self.convert: Callable[[Any], Any] = _QUICK_CONVERSIONS.get(hint, _by_codec)(self)
-        self.unchecked: type | None = hint if hint in (bytes, float, bool) else None
-        """`convert` returns every value of exactly this type as it is."""
-
-    @property
-    def child(self) -> "DeclaredType | None":
-        """The declared type of the items if they are containers, or None."""
-        return self.item if self.item.container is not None else None
-
-
-_EXAMPLE = {dict: "dict[str, int]", list: "list[int]", set: "set[str]", deque: "deque[int]"}
+_EXAMPLES: Final[dict[Any, str]] = {
+    dict: "dict[str, int]", defaultdict: "defaultdict[str, int]", OrderedDict: "OrderedDict[str, int]",
+    Counter: "Counter[str]", list: "list[int]", set: "set[str]", deque: "deque[int]",
+}  # fmt: skip
 
 _IMMUTABLE_TYPES = (
     declared.NoneType, declared.BoolType, declared.IntType, declared.FloatType, declared.StrType, declared.BytesType,
@@ -64,78 +30,231 @@ _IMMUTABLE_TYPES = (
     declared.VarTupleType, declared.NamedTupleType, declared.UnionType,
 )  # fmt: skip
 
+PLAIN_CLASSES: Final[dict[type, type]] = {}
+"""For each subclass that Octopii puts in the place of a built-in container, that container."""
 
-def _is_immutable(node: declared.Type) -> bool:
+
+def plain_class(value: object) -> type:
+    """Return the class of a value as its user sees it."""
+    return PLAIN_CLASSES.get(type(value), type(value))
+
+
+class DeclaredType:
+    """One declared type. `where` names the field of the state in error messages, and `label` that of a record.
+
+    A mutable type is one of three kinds, and `cls` is the class of its values:
+
+        container   has `item`, and `key` for dicts; `is_flat` if its items are immutable
+        record      has `layout`, and `fields` unless it can only be checked as a whole
+        union       has `options`, its mutable members by class
+
+    `container` is dict, list, set or deque if snapshots split the value into blocks. `digest_key` names a field of
+    the state when replicas compare their writes. A flat field `needs_no_commit`: its writes check and hash at once.
+    """
+
+    def __init__(self, hint: Any, where: str, label: str = "", outer: "tuple[DeclaredType, ...]" = ()) -> None:
+        """Raises `TypeError` for a type whose values a snapshot would not restore unchanged."""
+        self.hint, self.where, self.label, self._outer = hint, where, label, outer
+        self.cls: Any = None
+        self.container: type | None = None
+        self.key: Any = None
+        self.item: Any = None
+        self.layout: Layout | None = None
+        self.fields: dict[Any, DeclaredType] | None = None
+        self.options: dict[type, DeclaredType] | None = None
+        self.lengths: range | None = None
+        self.factory: Callable[[], Any] | None = None
+        self.digest_key = ""
+        self.is_flat = self.is_recursive = self.has_post_init = self.is_variadic = self.allows_none = (
+            self.needs_no_commit
+        ) = False
+        self.attributes: frozenset[Any] | None = None
+        self.mutable_fields: dict[Any, DeclaredType] = {}
+        self.is_mutable = self.has_sets = self.has_children = True
+        self.convert: Callable[[Any], Any] = _quick_conversion(hint, self._by_codec)
+        if hint is not _Unchecked:
+            self._analyse()
+            if not outer:
+                self.digest_key = f"{where.rpartition('.')[2]}/{fingerprint(hint)}"
+                self.needs_no_commit = self.is_flat and self.lengths is None
+
+    def _analyse(self) -> None:
+        origin, arguments, metadata = hint = split_hint(self.hint)
+        constraints = [each for each in metadata if isinstance(each, msgspec.Meta)]
+        if origin in _EXAMPLES and not arguments:
+            raise TypeError(f"{self.where}: a {origin.__name__} needs item types, for example {_EXAMPLES[origin]}")
+        self.codec = Codec(self.hint, f"{self.where} cannot be part of a snapshot")
+        nodes = [node for node in self.codec.types if not isinstance(node, declared.Metadata)]
+        if any(isinstance(node, declared.AnyType) for node in nodes):
+            raise TypeError(f"{self.where} is declared as Any, which snapshots cannot restore; declare the type")
+        self.is_mutable = not all(map(is_immutable, nodes))
+        with_sets = declared.SetType | declared.FrozenSetType | declared.CustomType
+        self.has_sets = any(isinstance(node, with_sets) for node in nodes)
+        if not self.is_mutable:
+            return
+        if any(each.min_length or each.max_length is not None for each in constraints):
+            longest = min((each.max_length for each in constraints if each.max_length is not None), default=1 << 62)
+            self.lengths = range(max(each.min_length or 0 for each in constraints), longest + 1)
+        if origin is typing.Union:
+            self.options, self.allows_none = {}, type(None) in arguments
+            for member in (self._inner(each) for each in arguments if each is not msgspec.UnsetType):
+                self.options |= member.options or ({member.cls: member} if member.is_mutable else {})
+        elif origin in _EXAMPLES:
+            self._analyse_container(origin, arguments)
+        elif (layout := find_layout(origin)) is not None:
+            self._analyse_record(layout, hint)
+        else:
+            self.is_mutable = False
+
+    def _analyse_container(self, cls: type, arguments: tuple[Any, ...]) -> None:
+        self.cls = cls
+        self.key = self._inner(arguments[0]) if issubclass(cls, dict) else None
+        self.item = self._inner(int if cls is Counter else arguments[-1])
+        self.is_flat = cls is set or not self.item.is_mutable
+        self.has_children = not self.is_flat
+        if cls is defaultdict:
+            self.factory = default_factory(self.item.hint)
+        if typing.get_origin(self.hint) is cls and not (cls is deque and self._outer):
+            self.container = dict if self.key else cls
+
+    def _analyse_record(self, layout: Layout, hint: Hint) -> None:
+        self.cls, self.layout = layout.cls, layout
+        name = hint.origin.__name__
+        self.has_post_init = hasattr(self.cls, "__post_init__")
+        self.is_variadic = ... in hint.arguments
+        if (hints := record_hints(hint)) is not None:
+            self.fields = {
+                key: self._inner(each, f"{name}.{key}" if isinstance(key, str) else f"{name}[{key}]")
+                for key, each in hints.items()
+            }
+            self.attributes = layout.bookkeeping.union(hints)
+            self.mutable_fields = {key: field for key, field in self.fields.items() if field.is_mutable}
+            self.has_children = bool(self.mutable_fields)
+
+    def _inner(self, hint: Any, label: str = "") -> "DeclaredType":
+        outer = (*self._outer, self)
+        for each in outer:
+            if each.cls is not None and each._outer and each.hint == hint:
+                for enclosing in outer:
+                    enclosing.is_recursive = True
+                return each
+        return DeclaredType(hint, self.where, label or self.label, outer)
+
+    @property
+    def child(self) -> "DeclaredType | None":
+        """The declared type of the items if snapshots split them too, or None."""
+        return self.item if self.item.container is not None else None
+
+    @cached_property
+    def block_codec(self) -> Codec:
+        """The encoding of one block of a snapshot: some items of a container, or any other value."""
+        if self.container is None:
+            return self.codec
+        parts = (dict, (self.key.hint, self.item.hint)) if self.key else (list, (self.item.hint,))
+        return Codec(types.GenericAlias(*parts), self.where)
+
+    @lru_cache  # noqa: B019  (types live as long as their classes)
+    def with_length(self, length: int) -> "DeclaredType":
+        """Return the type of a `tuple[item, ...]` with so many items."""
+        sized = copy.copy(self)
+        sized.fields = sized.mutable_fields = dict.fromkeys(range(length), self.mutable_fields[0])
+        sized.attributes, sized.is_variadic = frozenset(sized.fields), False
+        return sized
+
+    def empty(self, maxlen: int | None = None) -> Any:
+        """Return a plain container without items."""
+        if self.cls is deque:
+            return deque(maxlen=maxlen)
+        return defaultdict(self.factory) if self.cls is defaultdict else self.cls()
+
+    def _by_codec(self, value: Any) -> Any:
+        """Convert with the codec of snapshots. The result is an equal copy, or the value is rejected."""
+        if value is msgspec.UNSET and self.label and msgspec.UnsetType in typing.get_args(self.hint):
+            return value
+        try:
+            found = self.codec.decode(self.codec.encode(value))
+            if found == value or _is_same(found, value):
+                return found
+        except (TypeError, ValueError, OverflowError, msgspec.MsgspecError) as error:
+            raise self.refusal(value, str(error)) from None
+        raise self.refusal(value, f"a snapshot would return it as {shown(found)}")
+
+    def refusal(self, value: object, reason: str) -> TypeError:
+        """Return the error for a value that does not match."""
+        what = f"{self.label} with {shown(value)}" if self.label else shown(value)
+        return TypeError(
+            f"{self.where} cannot hold {what}: {reason}. Store a value of its declared type, {hint_name(self.hint)}"
+        )
+
+
+def is_immutable(node: declared.Type) -> bool:
     """Whether a value is immutable, apart from the values that it contains."""
-    if isinstance(node, declared.StructType):
-        return node.cls.__struct_config__.frozen
-    if isinstance(node, declared.DataclassType):
-        return bool(node.cls.__dataclass_params__.frozen)  # type: ignore[attr-defined]
+    if isinstance(node, declared.StructType | declared.DataclassType):
+        layout = find_layout(typing.get_origin(node.cls) or node.cls)
+        return layout is not None and layout.is_frozen
     return isinstance(node, _IMMUTABLE_TYPES)
 
 
-# --- conversion -------------------------------------------------------------------------------------------------
-
-
-def _by_codec(declared_type: DeclaredType) -> Callable[[Any], Any]:
-    """Convert with the codec of snapshots. The result is an equal copy, or the value is rejected."""
-    decode, container = declared_type.decode, declared_type.container
-
-    def convert(value: Any) -> Any:
-        try:
-            payload = encode(list(value) if isinstance(value, deque) else value)
-            found = decode(payload)
-        except (TypeError, ValueError, OverflowError, msgspec.MsgspecError) as error:
-            raise _refused(declared_type, value, str(error)) from None
-        if not (isinstance(value, deque) if container is deque else _is_same(found, value)):
-            raise _refused(declared_type, value, f"a snapshot would return it as {shown(found)}")
-        return found
-
-    return convert
-
-
 def _is_same(found: Any, value: Any) -> bool:
-    """Whether a value is equal and no container of another type. NaN counts as equal to NaN."""
-    plain = getattr(type(value), "plain", type(value))  # containers of the state count as their built-in type
+    """Whether two values have equal contents. NaN counts as equal to NaN, and a record needs no `__eq__`."""
     if found == value:
-        return plain is type(found) or not isinstance(found, dict | list | set)
-    if plain is not type(found):
+        return True
+    if plain_class(found) is not plain_class(value):
         return False
     if isinstance(found, dict):
         return found.keys() == value.keys() and all(_is_same(found[key], item) for key, item in value.items())
-    if isinstance(found, list | tuple):
+    if isinstance(found, list | tuple | deque):
         return len(found) == len(value) and all(map(_is_same, found, value))
-    return encode(found) == encode(value)
+    if (names := getattr(find_layout(found.__class__), "names", None)) is not None:
+        return all(_is_same(getattr(found, name), getattr(value, name, None)) for name in names)
+    return msgspec.msgpack.encode(found) == msgspec.msgpack.encode(value)
 
 
-def _refused(declared_type: DeclaredType, value: object, reason: str) -> TypeError:
-    hint = declared_type.hint
-    name = hint.__name__ if isinstance(hint, type) and not typing.get_args(hint) else str(hint)
-    return TypeError(
-        f"{declared_type.where} cannot hold {shown(value)}: {reason}. Store a value of its declared type, {name}"
-    )
-
-
-def _quick_conversion(
-    exact: type, fits: Callable[[Any], bool] | None = None
-) -> Callable[[DeclaredType], Callable[[Any], Any]]:
+def _quick_conversion(hint: Any, by_codec: Callable[[Any], Any]) -> Callable[[Any], Any]:
     """Convert plain types without the codec where possible. Most values need no conversion."""
-
-    def make(of: DeclaredType) -> Callable[[Any], Any]:
-        by_codec = _by_codec(of)
-
-        def convert(value: Any) -> Any:
-            return value if type(value) is exact and (fits is None or fits(value)) else by_codec(value)
-
-        return convert
-
-    return make
+    if hint is int:
+        return lambda value: value if type(value) is int and -(1 << 63) <= value < 1 << 64 else by_codec(value)
+    if hint is str:  # text that is not ASCII may contain lone surrogates, which UTF-8 cannot encode
+        return lambda value: value if type(value) is str and value.isascii() else by_codec(value)
+    if hint in (float, bytes, bool):
+        return lambda value: value if type(value) is hint else by_codec(value)
+    return (lambda value: value) if hint is _Unchecked else by_codec
 
 
-_QUICK_CONVERSIONS: dict[Any, Callable[[DeclaredType], Callable[[Any], Any]]] = {
-    int: _quick_conversion(int, lambda value: -(1 << 63) <= value < 1 << 64),
-    str: _quick_conversion(str, str.isascii),  # other text may contain lone surrogates, which UTF-8 cannot encode
-    float: _quick_conversion(float),
-    bytes: _quick_conversion(bytes),
-    bool: _quick_conversion(bool),
-}
+class _Unchecked:
+    """The annotation of `UNCHECKED`."""
+
+
+UNCHECKED: Final = DeclaredType(_Unchecked, "", "a record")
+"""The type of everything within a record that is checked as a whole."""
+UNCHECKED.key = UNCHECKED.item = UNCHECKED
+
+
+def fingerprint(hint: Any) -> str:
+    """Return a text that is equal for two types only if equal values have equal digests. Class names do not count."""
+    words: list[str] = []
+    seen: list[Any] = []
+    waiting = [hint]
+    while waiting:
+        cls, arguments, _ = hint = split_hint(waiting.pop())._replace(metadata=())
+        if hint in seen or cls is typing.Literal:
+            words.append(str(seen.index(hint)) if hint in seen else "literal")
+            continue
+        seen.append(hint)
+        waiting += arguments
+        layout = find_layout(cls)
+        if layout is None or cls in (tuple, bytearray):
+            words.append(cls.__name__ if type(cls) is type and cls is not typing.Union else "other")
+            continue
+        if is_model(cls):
+            hints = {name: field.annotation for name, field in cls.model_fields.items()}
+        else:
+            hints = record_hints(hint) or class_hints(cls, arguments)
+        options = [getattr(getattr(cls, "__struct_config__", None), name, None) for name in _STRUCT_OPTIONS]
+        names = getattr(cls, "__struct_encode_fields__", (*hints, *getattr(cls, "__private_attributes__", ())))
+        words.append(repr((names, options, layout.is_frozen, is_model(cls), record_hints(hint) is None)))
+        waiting += hints.values()
+    return xxhash.xxh32_hexdigest(" ".join(words).encode())
+
+
+_STRUCT_OPTIONS = ("array_like", "omit_defaults", "tag", "tag_field")

@@ -1,6 +1,7 @@
 """Snapshots of large dicts and sets that are read while commands change them."""
 
 import weakref
+from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import chain, repeat
@@ -8,7 +9,23 @@ from typing import Any
 
 from octopii.snapshot_format import MAX_BLOCK_ITEMS
 
+LARGE_CONTAINER_ITEMS = 100_000
+"""Number of items from which a snapshot does not copy a dict or set. Copying a smaller one takes a few milliseconds.
+
+Lists, deques and OrderedDicts are always copied: 5 million references of a list take a tenth of a second.
+"""
+
 _MISSING: Any = object()
+
+
+def update_views(container: Any) -> None:
+    """Prepare a dict or set for views when it has become a large field, before a snapshot needs one. Stop otherwise."""
+    declared_type = container._type
+    is_field = declared_type.digest_key and declared_type.container and declared_type.cls is not OrderedDict
+    if is_field and len(container) >= LARGE_CONTAINER_ITEMS:
+        container._views = container._views or SnapshotViews(container)
+    elif container._views is not None and not container._views.is_read:
+        container._views = None
 
 
 class SnapshotViews:

@@ -1,13 +1,9 @@
-"""Dicts, lists, sets and deques of the state. They check stored values, and keep snapshots unchanged.
+"""Dicts, lists, sets and deques of the state. They check stored values.
 
 Between two commands, every value in the state is *canonical*: it is what a snapshot would restore, and nothing outside
 of the state refers to it. A command that stores a mutable value, or reads one, gets a working copy. When the command
 ends, `ChangeTracker.canonicalize` replaces the working copy with a canonical one. So commands are plain Python code,
 and their cost depends on the values they touch, not on the size of the state.
-
-Canonical values are never modified. A snapshot is therefore a shallow copy of each field, or a `ContainerView` of a
-large dict or set. A container within a container is copied when a command first reads it after the snapshot, as in
-persistent data structures.
 """
 
 import functools
@@ -15,28 +11,16 @@ from collections import deque
 from collections.abc import Callable, ItemsView, Iterable, Iterator, ValuesView
 from typing import Any, Final, SupportsIndex
 
-from octopii.typed.values import DeclaredType, encode
-from octopii.typed.views import SnapshotViews
-
-LARGE_CONTAINER_ITEMS = 100_000
-"""Number of items from which a snapshot does not copy a dict or set. Copying a smaller one takes a few milliseconds.
-
-Lists and deques are always copied: 5 million references take a tenth of a second, because they are in one piece.
-"""
-
-
-class StateIsReadOnly(RuntimeError):
-    """A query, or code outside of a command, tried to change the state of a running node."""
+from octopii.typed.tracking.nodes import StateIsReadOnly
+from octopii.typed.version1.values import DeclaredType, encode
 
 
 class ChangeTracker:
     """The values that the running command works with. Each state machine has one tracker."""
 
-    __slots__ = ("_working", "is_running", "is_writable", "snapshot_count", "touched")
+    __slots__ = ("_working", "is_running", "is_writable", "touched")
 
     def __init__(self) -> None:
-        self.snapshot_count: int = 0
-        """Number of snapshots taken. A container with a lower count belongs to a snapshot, and is copied before use."""
         self.is_running: bool = False
         """Whether a command is running."""
         self.is_writable: bool = True
@@ -73,12 +57,10 @@ class ChangeTracker:
         if value is None or id(value) in self._working:
             return value
         if declared_type.container is not None:
-            snapshot_count = getattr(value, "_snapshot_count", None)  # None: canonical, or from a snapshot
-            is_usable = snapshot_count == self.snapshot_count or (snapshot_count is not None and not self.is_writable)
-            return value if is_usable else wrap_container(declared_type, self, value)
+            return value if hasattr(value, "_tracker") else wrap_container(declared_type, self, value)
         if not self.is_writable:
             return value
-        payload = encode(value)
+        payload = declared_type.encode(value)
         working = declared_type.decode(payload)
         self.touched.append((put, key, declared_type, working, payload, value))
         self._working[id(working)] = working
@@ -99,7 +81,7 @@ class ChangeTracker:
         refused: Exception | None = None
         for put, key, declared_type, working, payload, canonical in touched:
             try:
-                if payload is None or encode(working) != payload:
+                if payload is None or declared_type.encode(working) != payload:
                     canonical = declared_type.convert(working)
             except Exception as error:  # noqa: BLE001  (user code may run here; the rest must still be converted)
                 refused = refused or error
@@ -114,21 +96,20 @@ def wrap_container(
     items: Any = (),
     *,
     maxlen: int | None = None,
-    is_field: bool = False,
 ) -> Any:
     """Return a container of the state with `items`, which are canonical.
 
-    `maxlen` is that of a deque. `is_field` is true for a field itself, and false for a container within a field.
+    `maxlen` is that of a deque.
     """
-    if hasattr(items, "_snapshot_count"):
+    if hasattr(items, "_tracker"):
         items = shallow_copy(items)  # its own methods would make working copies, as for a command
     if declared_type.container is deque:
         return TrackedDeque(declared_type, tracker, items, maxlen)
     if declared_type.container is set:
-        return TrackedSet(declared_type, tracker, items, is_field=is_field)
+        return TrackedSet(declared_type, tracker, items)
     if declared_type.container is dict:
         kind = MutableValueDict if declared_type.item.is_mutable else TrackedDict
-        return kind(declared_type, tracker, items, is_field=is_field)
+        return kind(declared_type, tracker, items)
     return TrackedList(declared_type, tracker, items)
 
 
@@ -144,11 +125,6 @@ def shallow_copy(container: Any) -> Any:
     return deque(deque.__iter__(container)) if isinstance(container, deque) else set().union(container)
 
 
-def view(container: Any) -> Any:
-    """Return a container of the state as it is now, for a snapshot that is written while commands go on."""
-    return container.view() if isinstance(container, _Viewed) else shallow_copy(container)
-
-
 def _guarded(base: type, name: str) -> Any:
     """Return a method that removes values. It only has to check that the state may be changed."""
     method = getattr(base, name)
@@ -162,70 +138,22 @@ def _guarded(base: type, name: str) -> Any:
     return guarded
 
 
-class _Viewed:
-    """The common part of dicts and sets. Snapshots read large ones through views."""
-
-    __slots__ = ()
-    _tracker: ChangeTracker
-    _is_field: bool
-    _views: SnapshotViews | None
-
-    def view(self) -> Any:
-        """Return the container as it is now, for a snapshot."""
-        self.update_views()
-        return shallow_copy(self) if self._views is None else self._views.view(self)
-
-    def update_views(self) -> None:
-        """Prepare for views when the container has become large, before a snapshot needs one. Stop when it is small."""
-        size = len(self)  # type: ignore[arg-type]
-        if self._views is None:
-            if self._is_field and size >= LARGE_CONTAINER_ITEMS:
-                self._views = SnapshotViews(self)  # type: ignore[misc]
-        elif size < LARGE_CONTAINER_ITEMS and not self._views.is_read:
-            self._views = None  # type: ignore[misc]
-
-    def _before_store(self, key: Any) -> None:
-        """Call this before a value is stored at `key`."""
-        if self._views is None:
-            self.update_views()
-        if self._views is not None:
-            self._views.before_change(self, key)
-
-    def _before_removal(self, keys: Iterable[Any]) -> None:
-        """Call this before `keys` are removed."""
-        self._tracker.require_command()
-        if self._views is not None:
-            for key in keys:
-                self._views.before_change(self, key, is_removal=True)
-
-
 # --- dicts ------------------------------------------------------------------------------------------------------
 
 
-class TrackedDict(_Viewed, dict[Any, Any]):
+class TrackedDict(dict[Any, Any]):
     """A dict with immutable values. Reads are those of `dict`."""
 
-    __slots__ = ("_declared_type", "_is_field", "_snapshot_count", "_tracker", "_views")
+    __slots__ = ("_declared_type", "_tracker")
     plain = dict
 
-    def __init__(
-        self, declared_type: DeclaredType, tracker: ChangeTracker, items: Any = (), *, is_field: bool = False
-    ) -> None:
+    def __init__(self, declared_type: DeclaredType, tracker: ChangeTracker, items: Any = ()) -> None:
         super().__init__()
         dict.update(self, items)
-        self._declared_type, self._tracker, self._snapshot_count = declared_type, tracker, tracker.snapshot_count
-        self._is_field = is_field
-        self._views = None
-        self.update_views()
+        self._declared_type, self._tracker = declared_type, tracker
 
     def __reduce__(self) -> Any:
         return dict, (dict(self),)
-
-    def _replace(self, key: Any, value: Any) -> None:
-        """Store a value that has been checked."""
-        if self._views is not None or len(self) == LARGE_CONTAINER_ITEMS:
-            self._before_store(key)
-        dict.__setitem__(self, key, value)
 
     def __setitem__(self, key: Any, value: Any) -> None:
         declared_type, tracker = self._declared_type, self._tracker
@@ -236,11 +164,11 @@ class TrackedDict(_Viewed, dict[Any, Any]):
             value = tracker.store(self._put, key, item, value)
         elif type(value) is not item.unchecked:
             value = item.convert(value)
-        self._replace(key, value)
+        dict.__setitem__(self, key, value)
 
     def _put(self, key: Any, working: Any, canonical: Any) -> None:
         if dict.get(self, key) is working:
-            self._replace(key, canonical)
+            dict.__setitem__(self, key, canonical)
 
     def setdefault(self, key: Any, default: Any = None) -> Any:
         """Return the value at `key`, after storing `default` there if the key is missing."""
@@ -258,12 +186,12 @@ class TrackedDict(_Viewed, dict[Any, Any]):
         return self
 
     def __delitem__(self, key: Any) -> None:
-        self._before_removal((key,))
+        self._tracker.require_command()
         dict.__delitem__(self, key)
 
     def pop(self, key: Any, *default: Any) -> Any:
         """Remove and return a value."""
-        self._before_removal((key,))
+        self._tracker.require_command()
         return dict.pop(self, key, *default)
 
     def popitem(self) -> tuple[Any, Any]:
@@ -274,7 +202,7 @@ class TrackedDict(_Viewed, dict[Any, Any]):
 
     def clear(self) -> None:
         """Remove all items."""
-        self._before_removal(dict.__iter__(self))
+        self._tracker.require_command()
         dict.clear(self)
 
 
@@ -300,7 +228,7 @@ class MutableValueDict(TrackedDict):
     def _working_copy(self, key: Any, value: Any) -> Any:
         working = self._tracker.working_copy(self._put, key, self._declared_type.item, value)
         if working is not value:
-            self._replace(key, working)
+            dict.__setitem__(self, key, working)
         return working
 
     def __getitem__(self, key: Any) -> Any:
@@ -428,13 +356,13 @@ class _Sequence:
 class TrackedList(_Sequence, list[Any]):
     """A list of the state."""
 
-    __slots__ = ("_declared_type", "_snapshot_count", "_tracker")
+    __slots__ = ("_declared_type", "_tracker")
     plain = list
 
     def __init__(self, declared_type: DeclaredType, tracker: ChangeTracker, items: Any = ()) -> None:
         list.__init__(self)
         list.extend(self, items)
-        self._declared_type, self._tracker, self._snapshot_count = declared_type, tracker, tracker.snapshot_count
+        self._declared_type, self._tracker = declared_type, tracker
 
     def __getitem__(self, index: Any) -> Any:
         if isinstance(index, slice):
@@ -469,7 +397,7 @@ class TrackedList(_Sequence, list[Any]):
 class TrackedDeque(_Sequence, deque[Any]):
     """A deque of the state. Its `maxlen` is that of the first deque that the field had."""
 
-    __slots__ = ("_declared_type", "_snapshot_count", "_tracker")
+    __slots__ = ("_declared_type", "_tracker")
     plain = deque
 
     def __init__(
@@ -477,7 +405,7 @@ class TrackedDeque(_Sequence, deque[Any]):
     ) -> None:
         deque.__init__(self, maxlen=maxlen)
         deque.extend(self, items)
-        self._declared_type, self._tracker, self._snapshot_count = declared_type, tracker, tracker.snapshot_count
+        self._declared_type, self._tracker = declared_type, tracker
 
     def __reduce__(self) -> Any:
         return deque, (list(self), self.maxlen)
@@ -568,27 +496,20 @@ for _name in ("__and__", "__or__", "__sub__", "__xor__", "__rand__", "__ror__", 
     setattr(SortedSet, _name, _derived(_name))
 
 
-class TrackedSet(_Viewed, SortedSet):
+class TrackedSet(SortedSet):
     """A set of the state."""
 
-    __slots__ = ("_declared_type", "_is_field", "_snapshot_count", "_tracker", "_views")
+    __slots__ = ("_declared_type", "_tracker")
 
-    def __init__(
-        self, declared_type: DeclaredType, tracker: ChangeTracker, items: Any = (), *, is_field: bool = False
-    ) -> None:
+    def __init__(self, declared_type: DeclaredType, tracker: ChangeTracker, items: Any = ()) -> None:
         set.__init__(self)
         set.update(self, items)
-        self._declared_type, self._tracker, self._snapshot_count = declared_type, tracker, tracker.snapshot_count
-        self._is_field = is_field
-        self._views = None
-        self.update_views()
+        self._declared_type, self._tracker = declared_type, tracker
 
     def add(self, value: Any) -> None:
         """Store a value."""
         self._tracker.require_command()
         value = self._declared_type.item.convert(value)
-        if self._views is not None or len(self) == LARGE_CONTAINER_ITEMS:
-            self._before_store(value)
         set.add(self, value)
 
     def update(self, *others: Iterable[Any]) -> None:
@@ -603,12 +524,12 @@ class TrackedSet(_Viewed, SortedSet):
 
     def discard(self, value: Any) -> None:
         """Remove a value if it is there."""
-        self._before_removal((value,))
+        self._tracker.require_command()
         set.discard(self, value)
 
     def remove(self, value: Any) -> None:
         """Remove a value."""
-        self._before_removal((value,))
+        self._tracker.require_command()
         set.remove(self, value)
 
     def pop(self) -> Any:
@@ -621,14 +542,14 @@ class TrackedSet(_Viewed, SortedSet):
 
     def clear(self) -> None:
         """Remove all values."""
-        self._before_removal(set.__iter__(self))
+        self._tracker.require_command()
         set.clear(self)
 
     def difference_update(self, *others: Iterable[Any]) -> None:
         """Remove the values that are in any of the others."""
         for other in others:
             removed = set(other)
-            self._before_removal(removed)
+            self._tracker.require_command()
             set.difference_update(self, removed)
 
     def __isub__(self, other: Any) -> "TrackedSet":  # type: ignore[misc]

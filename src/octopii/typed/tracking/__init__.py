@@ -1,0 +1,21 @@
+"""Tracks what commands write to the state, to check it, undo it, hash it, and keep it out of running snapshots.
+
+The state is a tree of ordinary Python objects. Each mutable one has a `Node`, which knows its parent and its declared
+type. Reads cost nothing extra. Every write first calls `Node._touch`, and then adds its inverse to the journal:
+
+    dicts, lists, sets, deques   are subclasses, and their own nodes (dicts.py, sequences.py, sets.py)
+    records                      keep their class, whose `__setattr__` finds the node (records.py)
+    `heapq`                      writes from C, so its functions are wrapped (heaps.py)
+
+A mutable value that a command stores is *pending*: it stays the command's own object, which it may go on changing. When
+the command ends, a `Commit` (commit.py) checks the changed part of the tree. Only then it replaces pending values with
+tracked copies. A value that has merely moved keeps its node.
+
+Between two commands:
+
+1. The state is exactly what a snapshot would restore, and no mutable object is in it twice.
+2. The hash of each node depends only on its contents, not on the writes that led to them. So a restored replica, and a
+   program that was refactored, report the same differences of hashes as the others.
+
+Attributes of nodes begin with an underscore, because users hold containers. They are shared within this package.
+"""

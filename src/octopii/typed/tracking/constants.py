@@ -1,0 +1,73 @@
+"""Mutable class attributes without an annotation. They are not state, so a command must not change them."""
+
+import copy
+import inspect
+import sys
+from collections import deque
+from typing import Any
+
+from octopii.typed.tracking.adoption import Adoption, is_mutable
+from octopii.typed.tracking.nodes import Tracker, find_node
+from octopii.typed.values import UNCHECKED
+
+
+def find_constants(cls: type, excluded: set[str]) -> dict[str, Any]:
+    """Return these attributes of a class, apart from the names in `excluded`."""
+    excluded = excluded.union(*map(inspect.get_annotations, cls.__mro__))
+    values = {name: value for base in reversed(cls.__mro__) for name, value in vars(base).items()}
+    return {
+        name: value
+        for name, value in values.items()
+        if name.isidentifier() and name not in excluded and not name.startswith("__") and is_mutable(value)
+    }
+
+
+def complaint(cls: type, name: str) -> str:
+    """Return the text for an attribute that a command has changed."""
+    return (
+        f"{cls.__name__}.{name} is changed but has no annotation, so snapshots would lose it: "
+        f"write `{name}: <type>` in the class body"
+    )
+
+
+def copy_constants(constants: dict[str, Any]) -> dict[str, Any]:
+    """Return copies of those attributes that can be compared with them later."""
+    copies = {}
+    for name, value in constants.items():
+        try:
+            if (copied := copy.deepcopy(value)) == value:
+                copies[name] = copied
+        except Exception:  # noqa: BLE001  (any object may be in there)
+            continue
+    return copies
+
+
+class _Guard(Tracker):
+    """Lets the state whose command or query writes to the attribute complain. Other code may write."""
+
+    def __init__(self, text: str) -> None:
+        super().__init__()
+        self.journal, self._text = deque(maxlen=0), text
+
+    @property
+    def is_writable(self) -> bool:
+        # All instances share the attribute, so only the stack tells which of them is running.
+        frame: Any = sys._getframe(1)
+        while frame is not None:
+            if frame.f_code.co_qualname in ("TrackedState.run", "TrackedState.query"):
+                frame.f_locals["self"].complain(self._text)
+                break
+            frame = frame.f_back
+        return True
+
+    @is_writable.setter
+    def is_writable(self, value: bool) -> None:
+        pass
+
+
+def guard_constants(cls: type, constants: dict[str, Any]) -> None:
+    """Replace attributes of a class with copies that notice each write."""
+    for name, value in constants.items():
+        if find_node(value) is None:
+            adoption = Adoption(_Guard(complaint(cls, name)))
+            setattr(cls, name, adoption.adopt(value, UNCHECKED, None, name))

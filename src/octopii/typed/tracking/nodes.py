@@ -1,0 +1,294 @@
+"""The nodes of the state's tree, and the journal of the running command."""
+
+import weakref
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from threading import get_ident
+from typing import Any, ClassVar, Final
+
+import msgspec
+from xxhash import xxh3_64_intdigest
+
+from octopii.typed.pydantic_models import is_model
+from octopii.typed.values import PLAIN_CLASSES, UNCHECKED, DeclaredType
+
+MISSING: Final[Any] = object()
+HASH_MASK = (1 << 64) - 1
+
+Slots = list[tuple[Any, Any]]
+"""Values with their keys, indexes or names."""
+
+
+def _hashed_as(value: Any) -> Any:
+    """Return what to hash for an immutable value that MessagePack does not know, such as a secret or a URL."""
+    if is_model(type(value)):
+        return [getattr(value, name) for name in type(value).model_fields]
+    return value.get_secret_value() if hasattr(value, "get_secret_value") else str(value)
+
+
+encode: Final = msgspec.msgpack.Encoder(enc_hook=_hashed_as).encode
+
+
+class StateIsReadOnly(RuntimeError):
+    """A query, or code outside of a command, tried to change the state of a running node."""
+
+
+class Tracker:
+    """What the nodes of one state share. It must not refer to the state machine, which `RECORDS` would keep alive."""
+
+    def __init__(self) -> None:
+        self.root: Any = None
+        self.is_writable = True
+        """Whether the state may be changed. In a cluster only commands may, otherwise everything except queries."""
+        self.is_running = False
+        """Whether a command is running."""
+        self.thread = 0
+        """The thread of the running command or query, or 0."""
+        self.journal: Any = []
+        """For each write, a function that undoes it, and its arguments."""
+        self.changed: list[Node] = []
+        """The nodes that have a `Change`."""
+        self.displaced: dict[int, tuple[Any, set[Any]]] = {}
+        """During an undo: dicts, with the keys that are not in their old places yet."""
+        self.writes: dict[str, int] = {}
+        """By field, how its hash has changed."""
+        self.snapshots: list[weakref.ref[Any]] = []
+        """The `FrozenTree` of each snapshot that is being written."""
+
+    def store(self, value: Any, declared_type: DeclaredType) -> Any:
+        """Return what to store for a value of a mutable type."""
+        return value
+
+    def refusal(self) -> Exception:
+        """Return the error for a write that is not allowed now."""
+        return StateIsReadOnly(
+            "only a command can change the state, so that all nodes change alike: use `await node.call(...)`; "
+            "in a query, work on a copy, such as sorted(items) or copy.deepcopy(item)"
+        )
+
+    def preserve(self, node: "Node") -> None:
+        """Save the contents of a node for the snapshots that are being written."""
+        for reference in self.snapshots:
+            if (snapshot := reference()) is not None:
+                snapshot.preserve(node)
+            else:
+                self.snapshots = [each for each in self.snapshots if each() is not None]
+
+    def undo(self, length: int = 0) -> None:
+        """Undo all writes but the first `length`."""
+        kept, self.journal = self.journal, deque(maxlen=0)
+        try:
+            while len(kept) > length:
+                function, *arguments = kept.pop()
+                function(*arguments)
+            while self.displaced:
+                mapping, keys = self.displaced.popitem()[1]
+                mapping._restore_order(keys)
+        finally:
+            self.journal = kept
+
+
+DETACHED: Final = Tracker()
+"""The tracker of values that have left the state. It records nothing."""
+DETACHED.journal = deque(maxlen=0)
+
+
+class Change(msgspec.Struct):
+    """What the running command has done to a node, or to nodes below it."""
+
+    old_hash: int
+    children: list["Node"] = []
+    """The children that have a change too."""
+    before: Any = None
+    """What the node needs for `_difference`; None if only children have changed."""
+    added: Slots = []
+    """During the commit: the new values."""
+    removed: Slots = []
+    """During the commit: the removed values, as `summarize` gave them before the command."""
+    replacement: Any = None
+    """During the commit: the copy of a record that was checked as a whole."""
+
+
+NODE_SLOTS = ("_change", "_hash", "_key", "_parent", "_tracker", "_type")
+
+
+class Node:
+    """One mutable value of the state. `_key` is its key if `_parent` is a dict."""
+
+    __slots__ = ()
+    _change: Any
+    _hash: int
+    _key: Any
+    _parent: Any
+    _tracker: Tracker
+    _type: DeclaredType
+    _value: Any
+
+    def _attach(self: Any, tracker: Tracker, declared_type: DeclaredType, parent: "Node | None", key: Any) -> None:
+        self._tracker, self._type = tracker, declared_type
+        self._parent, self._key = parent, key
+        self._change, self._hash = None, 0
+
+    def _detach(self) -> None:
+        self._attach(DETACHED, UNCHECKED, None, None)
+
+    def _touch(self) -> Any:
+        """Prepare for a write, or raise an error. Returns the node's `Change`, or None if it needs no commit."""
+        tracker = self._tracker
+        if not tracker.is_writable or (tracker.thread and tracker.thread != get_ident()):
+            raise tracker.refusal()
+        if tracker.snapshots:
+            tracker.preserve(self)
+        if self._change is not None:
+            return self._change
+        if self._type.needs_no_commit:
+            return None
+        if tracker.root is None:
+            return Change(0)
+        node: Any = self
+        children: list[Node] = []
+        while node is not None and node._change is None:
+            node._change = Change(node._hash, children)
+            tracker.changed.append(node)
+            node, children = node._parent, [node]
+        if node is not None:
+            node._change.children += children
+        return self._change
+
+    def _stored(self, value: Any) -> Any:
+        """Return what to store for a new item of a container. Raises `TypeError` if it does not match."""
+        item = self._type.item
+        return self._tracker.store(value, item) if item.is_mutable else item.convert(value)
+
+    def _add_hash(self: Any, difference: int) -> None:
+        """Count a write to a container of immutable values."""
+        self._hash += difference
+        if self._change is None:
+            writes, key = self._tracker.writes, self._type.digest_key
+            writes[key] = writes.get(key, 0) + difference
+
+    def _copy(self) -> Any:
+        """Return a shallow copy of the contents."""
+        raise NotImplementedError
+
+    def _rebuild(self, contents: Any, function: Callable[[Any], Any]) -> Any:
+        """Return a plain value from a result of `_copy`, with `function` applied to each item."""
+        raise NotImplementedError
+
+    def _slots(self) -> Iterable[tuple[Any, Any]]:
+        """Return all values that may be mutable."""
+        raise NotImplementedError
+
+    def _difference(self, before: Any) -> tuple[Slots, Slots]:
+        """Return the values that the command has removed, and those that it has added."""
+        raise NotImplementedError
+
+    def _type_at(self, key: Any) -> DeclaredType:
+        item: DeclaredType = self._type.item
+        return item
+
+    def _replace(self, key: Any, value: Any) -> None:
+        """Replace a value with its tracked copy."""
+        raise NotImplementedError
+
+    def _term(self, key: Any, summary: Any) -> int:
+        """Return what a value contributes to the hash. `summary` is the result of `summarize`."""
+        return 0
+
+    def _credit(self: Any, key: Any, difference: int) -> None:
+        """Count a change of the term of one value."""
+        self._hash += difference
+
+    def _compute_hash(self) -> int:
+        return sum([self._term(key, summarize(value)) for key, value in self._slots()])
+
+
+class Container(Node):
+    """A node that is a subclass of the built-in container `_plain`. Its copies are plain containers."""
+
+    __slots__ = ()
+    _plain: ClassVar[Any]
+
+    def __init_subclass__(cls) -> None:
+        if "_plain" in vars(cls):
+            PLAIN_CLASSES[cls] = cls._plain
+            cls.__name__ = cls._plain.__name__  # for `repr`, and the texts of built-in errors
+
+    def __new__(cls, *args: Any, **kwargs: Any) -> Any:
+        """Return a plain container: `dataclasses.asdict` and others copy with `type(value)(items)`."""
+        return cls._plain(*args, **kwargs)
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        return self._copy().__reduce__()
+
+    @property
+    def _value(self) -> Any:
+        return self
+
+
+RECORDS: Final[dict[int, Any]] = {}
+"""The nodes of all records that are in a state, by the `id` of the record."""
+
+
+def find_node(value: Any) -> Any:
+    """Return the node of a value, or None."""
+    return value if isinstance(value, Container) else RECORDS.get(id(value))
+
+
+def summarize(value: Any) -> Any:
+    """Return what stands for a value in the hash of its parent: its own hash, or itself if it is immutable."""
+    node = value if isinstance(value, Container) else RECORDS.get(id(value))
+    return value if node is None else node._hash & HASH_MASK
+
+
+def sum_hashes(values: Iterable[Any]) -> int:
+    """Return a hash of immutable values that does not depend on their order."""
+    return sum(map(xxh3_64_intdigest, map(encode, values)))
+
+
+def detach(nodes: list[Node]) -> None:
+    """Turn values that have left the state, and all that they contain, into untracked ones."""
+    while nodes:
+        node = nodes.pop()
+        if node._tracker.snapshots:
+            node._tracker.preserve(node)
+        if node._type.has_children:
+            nodes += children(node)
+        node._detach()
+
+
+def children(node: Node) -> Iterator[Node]:
+    """Yield the nodes whose parent is `node`, unless the running command has removed them."""
+    for _, value in node._slots():
+        if (child := find_node(value)) is not None and child._parent is node:
+            yield child
+
+
+def stored_key(container: Any, key: Any) -> Any:
+    """Return the key of a dict or set that equals `key`. It may look different: 1.0 equals 1."""
+    if type(key) in (str, int, bytes) and type(key) is (container._type.key or container._type.item).hint:
+        return key
+    probe = _Probe(key)
+    try:
+        if probe in container:
+            return probe.key
+    except (AttributeError, TypeError):
+        pass  # the `__eq__` of a user expects its own class
+    return next(each for each in container._plain.__iter__(container) if each is key or each == key)
+
+
+class _Probe:
+    """Remembers the key that a lookup finds."""
+
+    __slots__ = ("key",)
+
+    def __init__(self, key: Any) -> None:
+        self.key = key
+
+    def __hash__(self) -> int:
+        return hash(self.key)
+
+    def __eq__(self, other: object) -> bool:
+        if other == self.key:
+            self.key = other
+        return self.key is other

@@ -1,0 +1,100 @@
+"""Values that the running command has stored. They are still its own objects, so their writes are not tracked."""
+
+import sys
+from collections import deque
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from octopii.typed.layouts import find_layout
+from octopii.typed.sorted_sets import SCALARS, SortedFrozenSet, SortedSet
+from octopii.typed.tracking.nodes import find_node
+from octopii.typed.tracking.sets import PendingSet
+from octopii.typed.values import plain_class
+
+MAX_SAVED_OBJECTS = 1000
+"""Pending objects that are copied before a nested command whose failure might be caught.
+
+Each such call copies all of them, so the cost of a loop grows with the square of this number.
+"""
+
+Step = tuple[Any, ...]
+"""A function and its arguments."""
+
+
+def slots(value: Any) -> Iterable[tuple[Any, Any]]:
+    """Return what a dict, sequence or record contains, with the keys; nothing for other values."""
+    if isinstance(value, dict):
+        return value.items()
+    if isinstance(value, list | deque):
+        return enumerate(value)
+    layout = find_layout(plain_class(value))
+    return () if layout is None else layout.read(value).items()
+
+
+def save(values: list[Any]) -> list[Step] | None:
+    """Return the steps that reset pending values to what they are now, or None if they are too many."""
+    if len(values) > MAX_SAVED_OBJECTS:
+        return None
+    steps: dict[int, Step] = {}
+    waiting = values.copy()
+    while waiting and len(steps) <= MAX_SAVED_OBJECTS:
+        value = waiting.pop()
+        if type(value) in SCALARS or id(value) in steps or find_node(value) is not None:
+            continue
+        if isinstance(value, dict | list | set | deque):
+            steps[id(value)] = (_refill, value, value.copy())
+        elif (layout := find_layout(plain_class(value))) is not None and not layout.is_frozen:
+            steps[id(value)] = (layout.write, value, layout.read(value))
+        waiting += [item for _, item in slots(value)]
+    return list(steps.values()) if len(steps) <= MAX_SAVED_OBJECTS else None
+
+
+def _refill(container: Any, items: Any) -> None:
+    if isinstance(container, deque | list):
+        is_same = len(container) == len(items) and all(left is right for left, right in zip(container, items))
+    else:
+        is_same = _identities(container) == _identities(items)
+    if not is_same:  # the outer command may be iterating over it
+        container.clear()
+        (container.extend if isinstance(container, deque | list) else container.update)(items)
+
+
+def _identities(container: Any) -> Any:
+    return [(key, id(value)) for key, value in container.items()] if isinstance(container, dict) else container
+
+
+def sort_sets(value: Any, cleanup: list[Step], seen: set[int]) -> Any:
+    """Return `value` with sets that iterate in sorted order. `cleanup` gets the steps to run when the command ends."""
+    if type(value) is set:
+        return PendingSet(value)
+    if type(value) is frozenset:
+        return SortedFrozenSet(value)
+    if type(value) in SCALARS or id(value) in seen or find_node(value) is not None:
+        return value
+    seen.add(id(value))
+    replaced = {key: new for key, item in slots(value) if (new := sort_sets(item, cleanup, seen)) is not item}
+    if not replaced:
+        return value
+    layout: Any = find_layout(plain_class(value))
+    if isinstance(value, tuple):
+        return layout.create(value, layout.read(value) | replaced)
+    put = type(value).__setitem__ if layout is None else layout.put
+    for key, new in replaced.items():
+        put(value, key, new)
+        if type(new) is PendingSet and _references(new) == _UNSHARED:  # then a real set will do
+            put(value, key, SortedSet(new.target))
+    cleanup.append((_put_sets_back, value, put))
+    return value
+
+
+def _put_sets_back(value: Any, put: Callable[[Any, Any, Any], None]) -> None:
+    for key, item in list(slots(value)):
+        if type(item) is PendingSet:
+            put(value, key, item.target)
+
+
+def _references(pending: PendingSet) -> int:
+    return sys.getrefcount(pending.target)
+
+
+_UNSHARED = _references(PendingSet(set()))

@@ -1,0 +1,201 @@
+"""The records of the state: dataclasses, structs, models, TypedDicts, bytearrays, and tuples with mutable items.
+
+A record keeps its class, so `type`, `==` and `match` work as always. Instead, the class gets a `__setattr__` that looks
+for the object's node. Objects outside of a state have none, and behave as before.
+"""
+
+import functools
+import weakref
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from xxhash import xxh3_64_intdigest
+
+from octopii.typed.layouts import Layout, ObjectLayout, Values, find_layout, is_cached_property
+from octopii.typed.tracking.dicts import DictNode
+from octopii.typed.tracking.nodes import MISSING, NODE_SLOTS, RECORDS, Node, Slots, encode, summarize
+from octopii.typed.values import PLAIN_CLASSES, UNCHECKED, DeclaredType
+
+
+class Record(Node):
+    """The node of a record."""
+
+    __slots__ = (*NODE_SLOTS, "_layout", "_value")
+
+    def __init__(self, value: Any, layout: Layout) -> None:
+        """Take over `value`. For a built-in type, `_value` is a copy."""
+        self._layout = layout
+        if type(layout) is ObjectLayout:
+            self._value = value
+            _intercept_writes(layout)
+            self._guard_attributes()
+        elif layout.is_frozen:
+            self._value = value
+        else:
+            guarded: Any = _GuardedDict if layout.cls is dict else _GuardedBytes
+            self._value = layout.cls.__new__(guarded)
+            self._value.record = self
+            layout.write(self._value, layout.read(value))
+        RECORDS[id(self._value)] = self
+
+    def _guard_attributes(self: Any) -> None:
+        """Notice writes through `vars(record)` too."""
+        if self._layout.has_dict and type(self._value.__dict__) is not _GuardedDict:
+            attributes = dict.__new__(_GuardedDict)
+            dict.update(attributes, self._value.__dict__)
+            attributes.record = self
+            self._layout.set_dict(self._value, attributes)
+
+    def _detach(self) -> None:
+        super()._detach()
+        RECORDS.pop(id(self._value), None)
+        guarded = getattr(self._value, "__dict__", self._value)
+        if isinstance(guarded, _GuardedDict | _GuardedBytes):
+            guarded.record = None
+
+    def _before_write(self, name: Any = None, value: Any = None) -> Any:
+        """Prepare for any write to the record. Returns what to store, if `value` is to be stored at `name`."""
+        change, layout = self._touch(), self._layout
+        values = layout.read(self._value)
+        if change.before is None:
+            change.before = values
+        self._tracker.journal.append((layout.write, self._value, values))
+        field = UNCHECKED if self._type.fields is None else self._type.mutable_fields.get(name)
+        return value if field is None else self._tracker.store(value, field)
+
+    def _copy(self) -> Any:
+        return self._layout.read(self._value)
+
+    def _rebuild(self, contents: Any, function: Callable[[Any], Any]) -> Any:
+        return self._layout.create(self._value, dict(zip(contents, map(function, contents.values()))))
+
+    def _slots(self) -> Iterable[tuple[Any, Any]]:
+        if self._type.fields is None:
+            return [slot for slot in self._copy().items() if not self._layout.is_undeclared(slot[0])]
+        mutable = self._type.mutable_fields
+        return [slot for slot in self._copy().items() if slot[0] in mutable] if mutable else ()
+
+    def _difference(self, before: Values) -> tuple[Slots, Slots]:
+        removed, added, values = [], [], self._layout.read(self._value)
+        for name, value in values.items():
+            if before.get(name, MISSING) is not value:
+                added.append((name, value))
+        for name in before if self._type.fields is None else self._type.mutable_fields:
+            if before.get(name) is not values.get(name):
+                removed.append((name, before.get(name)))
+        return removed, added
+
+    def _type_at(self, key: Any) -> DeclaredType:
+        fields = self._type.fields
+        return UNCHECKED if fields is None else fields.get(key, UNCHECKED)
+
+    def _replace(self, key: Any, value: Any) -> None:
+        self._layout.put(self._value, key, value)
+
+    def _overwrite(self, other: Any) -> Slots:
+        """Take the values of a plain record. Returns those that may be mutable."""
+        self._layout.write(self._value, self._layout.read(other))
+        return [slot for slot in self._slots() if type(slot[1]) is not bytes]
+
+    def _compute_hash(self) -> int:
+        declared_type = self._type
+        if declared_type.fields is None:
+            return xxh3_64_intdigest(declared_type.codec.encode(self._value))
+        values = self._layout.read(self._value)
+        for name in declared_type.mutable_fields:
+            values[name] = summarize(values.get(name))
+        return xxh3_64_intdigest(encode([*map(values.get, declared_type.fields)]))
+
+
+_intercepted: weakref.WeakSet[type] = weakref.WeakSet()
+
+
+@functools.lru_cache
+def _intercept_writes(layout: ObjectLayout) -> None:
+    cls = layout.cls
+    if layout.is_frozen or cls in _intercepted:
+        return
+    _intercepted.add(cls)
+    set_attribute, delete_attribute = cls.__setattr__, cls.__delattr__
+    is_inherited = "__setattr__" not in vars(cls)
+
+    def set_tracked(self: Any, name: str, value: Any) -> None:
+        record = RECORDS.get(id(self))
+        if record is not None:
+            value = record._before_write(name, value)
+        if type(self) is cls or not is_inherited:
+            set_attribute(self, name, value)
+        elif getattr(find_layout(self.__class__), "is_frozen", False):  # a struct loses its own check to this function
+            raise AttributeError(f"immutable type: {type(self).__name__!r}")
+        else:
+            super(cls, self).__setattr__(name, value)
+        if record is not None and set_attribute is not object.__setattr__:
+            record._guard_attributes()  # pydantic replaces the `__dict__`
+
+    def delete_tracked(self: Any, name: str) -> None:
+        if (record := RECORDS.get(id(self))) is not None:
+            if is_cached_property(cls, name):
+                return
+            record._before_write()
+        delete_attribute(self, name)
+
+    cls.__setattr__, cls.__delattr__ = set_tracked, delete_tracked
+
+
+class _GuardedDict(dict[Any, Any]):
+    """A TypedDict of the state, or the `__dict__` of a record."""
+
+    __slots__ = ("record",)
+    record: Record | None
+
+    def __new__(cls, *args: Any, **kwargs: Any) -> Any:
+        return dict(*args, **kwargs)
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        return dict, (), None, None, iter(self.items())
+
+    def __setitem__(self, name: Any, value: Any) -> None:
+        if (record := self.record) is not None:
+            if name not in self and is_cached_property(record._layout.cls, name):
+                return  # a cached value would depend on the queries that this node has served
+            value = record._before_write(name, value)
+        dict.__setitem__(self, name, value)
+
+    setdefault: Any = DictNode.setdefault
+    update: Any = DictNode.update
+    __ior__: Any = DictNode.__ior__
+
+
+class _GuardedBytes(bytearray):
+    """A bytearray of the state."""
+
+    __slots__ = ("record",)
+    record: Record | None
+
+    def __new__(cls, *args: Any, **kwargs: Any) -> Any:
+        return bytearray(*args, **kwargs)
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        return bytearray, (bytes(self),)
+
+
+def _guard(cls: type, names: str) -> None:
+    """Let these methods of a built-in type announce their writes."""
+
+    def guarded(method: Callable[..., Any]) -> Callable[..., Any]:
+        def call(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+            if self.record is not None:
+                self.record._before_write()
+            return method(self, *args, **kwargs)
+
+        return call
+
+    PLAIN_CLASSES[cls] = plain = cls.__mro__[1]
+    cls.__name__ = plain.__name__
+    for name in names.split():
+        if hasattr(plain, name):
+            setattr(cls, name, guarded(getattr(plain, name)))
+
+
+_guard(_GuardedDict, "__delitem__ clear pop popitem")
+_guard(_GuardedBytes, "__setitem__ __delitem__ __iadd__ __imul__ append clear extend insert pop remove resize reverse")

@@ -1,0 +1,326 @@
+"""`TrackedState`, which runs the commands and queries of one typed state machine."""
+
+import contextlib
+import sys
+import weakref
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from decimal import DefaultContext, getcontext, setcontext
+from itertools import chain
+from threading import get_ident
+from typing import Any
+
+from xxhash import xxh3_64_intdigest
+
+from octopii.typed import views
+from octopii.typed.snapshot import SnapshotBlock, iter_blocks
+from octopii.typed.tracking import constants, pending
+from octopii.typed.tracking.adoption import Adoption
+from octopii.typed.tracking.commit import Commit
+from octopii.typed.tracking.conversion import Conversion, wrong_class
+from octopii.typed.tracking.frozen import FrozenTree
+from octopii.typed.tracking.nodes import MISSING, Node, Slots, Tracker, children, detach, encode, find_node
+from octopii.typed.transactional import is_active, is_declared
+from octopii.typed.values import UNCHECKED, DeclaredType, plain_class
+
+MAX_UNCOMPARED_COMMANDS = 1024
+"""Commands after which class attributes are compared with their copies. The first commands are compared more often."""
+
+_convert = Conversion().convert
+
+
+class _Root(Node):
+    """The fields of the state. The state machine has the same values as its attributes."""
+
+    def __init__(self, tracker: Tracker, state_machine: Any, types: dict[str, DeclaredType]) -> None:
+        self._attach(tracker, UNCHECKED, None, None)
+        self.owner: Any = weakref.ref(state_machine)
+        self.types = types
+        self._value: dict[str, Any] = {}
+
+    def write(self, name: str, value: Any) -> None:
+        old, tracker = self._value.get(name, MISSING), self._tracker
+        if self.types[name].is_mutable:
+            change = self._touch()
+            change.before = change.before or {}
+            change.before.setdefault(name, old)
+        elif old is not MISSING and value is not MISSING:
+            self._credit(name, xxh3_64_intdigest(encode(value)) - xxh3_64_intdigest(encode(old)))
+        tracker.journal.append((self.write, name, old))
+        self._replace(name, value)
+
+    def _copy(self) -> Any:
+        return ()
+
+    def _slots(self) -> Iterable[tuple[Any, Any]]:
+        return self._value.items()
+
+    def _difference(self, before: dict[str, Any]) -> tuple[Slots, Slots]:
+        removed = [(name, old) for name, old in before.items() if old is not MISSING]
+        return removed, [(name, self._value[name]) for name in before if name in self._value]
+
+    def _type_at(self, key: Any) -> DeclaredType:
+        return self.types[key]
+
+    def _replace(self, key: Any, value: Any) -> None:
+        if value is MISSING:
+            del self._value[key], self.owner().__dict__[key]
+        else:
+            self._value[key] = self.owner().__dict__[key] = value
+
+    def _term(self, key: Any, summary: Any) -> int:
+        # A flat container reports its writes itself, so its hash has to count as it is.
+        return int(summary) if self.types[key].is_flat else xxh3_64_intdigest(encode(summary))
+
+    def _credit(self, key: Any, difference: int) -> None:
+        writes, name = self._tracker.writes, self.types[key].digest_key
+        writes[name] = writes.get(name, 0) + difference
+
+
+class TrackedState(Tracker):
+    """The state of one state machine. `watched` has copies of class attributes that commands must not change."""
+
+    is_version_1 = False
+
+    def __init__(self, state_machine: Any, types: dict[str, DeclaredType], watched: dict[str, Any]) -> None:
+        super().__init__()
+        self.root = _Root(self, state_machine, types)
+        self._is_transactional = is_declared(type(state_machine))
+        self._watched, self._commands = watched, 0
+        self._pending: list[Any] = []
+        self._last_valid: list[tuple[Any, DeclaredType, Any]] = []
+        self._cleanup: list[pending.Step] = []
+        self._failure: Exception | None = None
+        weakref.finalize(state_machine, self.close).atexit = False
+
+    def close(self) -> None:
+        """Let go of all values."""
+        nodes = list(children(self.root))
+        for node in self.changed:  # what was removed, but not committed
+            if node._change.before is not None:
+                removed = (find_node(value) for _, value in node._difference(node._change.before)[0])
+                nodes += [each for each in removed if each is not None]
+        self._reset()
+        detach(nodes)
+        self.root._value.clear()
+
+    # --- writes -----------------------------------------------------------------------------------------------------
+
+    def read_field(self, name: str, value: Any) -> Any:
+        """Return what the user gets for the value of a field."""
+        return value
+
+    def write_field(self, name: str, value: Any) -> None:
+        """Assign a field. Raises `TypeError` for a value that does not match."""
+        if not self.is_writable or (self.thread and self.thread != get_ident()):
+            raise self.refusal()
+        root = self.root
+        declared_type = root.types[name]
+        if not declared_type.is_mutable:
+            root.write(name, declared_type.convert(value))
+        elif (old := root._value.get(name, MISSING)) is not value:  # they are the same after `+=`
+            if declared_type.container is deque:
+                old = (root._change.before or {}).get(name, old) if root._change else old
+                if old is not MISSING and getattr(value, "maxlen", old.maxlen) != old.maxlen:
+                    raise TypeError(f"{declared_type.where} has maxlen={old.maxlen}, which cannot change")
+            root.write(name, self.store(value, declared_type))
+
+    def store(self, value: Any, declared_type: DeclaredType) -> Any:
+        """Return what to store for a value of a mutable type. It is pending until the commit."""
+        # A transaction is checked at its end. So is a record, whose fields may depend on each other.
+        is_checked = not (self._is_transactional and self.is_running) and not declared_type.label
+        valid = _check_now(value, declared_type) if is_checked else None
+        if self.is_running:
+            if declared_type.has_sets:
+                value = pending.sort_sets(value, self._cleanup, set())
+            self._pending.append(value)
+        if is_checked:
+            self._last_valid.append((value, declared_type, valid))
+        return value
+
+    def complain(self, text: str) -> None:
+        """Refuse what would not behave as in plain Python. Without `transactional=True`, only warn."""
+        if self._is_transactional:
+            raise TypeError(text)
+        self._warn(text, "refuses this")
+
+    def _warn(self, text: str, effect: str) -> None:
+        state_machine = self.root.owner()
+        name = type(state_machine).__name__
+        state_machine.clock._warn(f"{text}; `class {name}(TypedStateMachine, transactional=True)` {effect}")
+
+    # --- commands and queries ---------------------------------------------------------------------------------------
+
+    def run(self, state_machine: Any, function: Callable[[Any], Any], argument: Any) -> Any:
+        """Run a function that may change the state."""
+        if self.is_running:
+            return self._run_nested(function, argument) if self._is_transactional else function(argument)
+        if self.thread:  # a query has called it
+            raise self.refusal()
+        if self.journal:
+            self.commit()
+        clock, context = state_machine.clock, getcontext()
+        self._is_transactional = is_active(state_machine)
+        self.writes = {} if clock._writes is None else clock._writes
+        self.is_running = self.is_writable = True
+        self.thread = get_ident()
+        setcontext(DefaultContext)  # it sets a copy
+        try:
+            result = function(argument)
+            if self._failure is not None:
+                raise self._failure
+        except BaseException as error:
+            self._on_failure(error)
+            raise
+        else:
+            if self.changed or self._pending:
+                self.commit()
+            else:
+                self.journal.clear()
+            return result
+        finally:
+            setcontext(context)
+            self.is_running, self.is_writable, self.thread = False, not clock._follows_log, 0
+            if self._watched:
+                self._compare_constants(type(state_machine))
+
+    def _on_failure(self, error: BaseException) -> None:
+        if self._is_transactional:
+            self.undo()
+            self._reset()
+        elif not isinstance(error, MemoryError | OSError):  # these stop the replica, and must not be replaced
+            if self.journal:
+                self._warn("a command has raised an exception, and its earlier changes remain", "undoes them")
+            self.commit()
+
+    def _run_nested(self, function: Callable[[Any], Any], argument: Any) -> Any:
+        """Run a command that another one has called. If that one catches its exception, only this one is undone."""
+        length, count = len(self.journal), len(self._pending)
+        steps = pending.save(self._pending) if count and _may_be_caught() else []
+        try:
+            return function(argument)
+        except BaseException as error:
+            if steps is None:
+                self._failure = RuntimeError(
+                    f"a nested command raised {type(error).__name__} after more than {pending.MAX_SAVED_OBJECTS} "
+                    "objects were stored, so the whole command is undone: send smaller batches, or check first"
+                )
+            self.journal += steps or ()
+            self.undo(length)
+            del self._pending[count:]
+            raise
+
+    def query(self, function: Callable[..., Any], *arguments: Any) -> Any:
+        """Run a function that must not change the state."""
+        if self.journal and not self.is_running:
+            self.commit()
+        before, context = (self.is_writable, self.thread), getcontext()
+        self.is_writable, self.thread = False, get_ident()
+        setcontext(DefaultContext)
+        try:
+            return function(*arguments)
+        finally:
+            setcontext(context)
+            self.is_writable, self.thread = before
+
+    def commit(self) -> None:
+        """Make the writes so far final. Raises `TypeError` for an invalid value, which does not stay in the state."""
+        try:
+            if not self.changed:
+                return
+            commit = Commit(self, self.complain, {})
+            try:
+                commit.check()
+            except BaseException:
+                self._keep_valid_values()
+                raise
+            commit.apply()
+            if self.root._change.before:
+                self._update_views()
+        finally:
+            self._reset()
+
+    def _keep_valid_values(self) -> None:
+        """Commit pending values as they were stored if they have become invalid since. Failing that, undo all."""
+        substitutes = {}
+        for value, declared_type, valid in self._last_valid:
+            try:
+                _convert(value, declared_type)
+            except TypeError:
+                substitutes[id(value)] = valid
+        if substitutes:
+            commit = Commit(self, self.complain, substitutes)
+            with contextlib.suppress(TypeError):
+                commit.check()
+                return commit.apply()
+        return self.undo()
+
+    def _reset(self) -> None:
+        for node in self.changed:
+            node._change = None
+        while self._cleanup:
+            function, *arguments = self._cleanup.pop()
+            function(*arguments)
+        self.changed, self.journal, self._pending, self._last_valid, self._failure = [], [], [], [], None
+
+    def _compare_constants(self, cls: type) -> None:
+        self._commands += 1
+        if (self._commands % MAX_UNCOMPARED_COMMANDS).bit_count() <= 1:
+            for name, copied in self._watched.items():
+                with contextlib.suppress(Exception):  # any object may be in there
+                    if getattr(cls, name) != copied:
+                        self._warn(constants.complaint(cls, name), "refuses this")
+
+    # --- snapshots --------------------------------------------------------------------------------------------------
+
+    def snapshot(self) -> Iterator[SnapshotBlock]:
+        """Return the blocks of the state as it is now. Any thread may read them, while commands go on."""
+        if self.is_running and self._is_transactional:
+            raise RuntimeError("a command of a transactional class cannot take a snapshot: call force_snapshot()")
+        self.commit()
+        frozen, values = FrozenTree(), self.root._value
+        self.snapshots = [*(each for each in self.snapshots if each() is not None), weakref.ref(frozen)]
+        self._update_views()
+        for name, declared_type in self.root.types.items():
+            if declared_type.container is not None:
+                large = getattr(values[name], "_views", None)
+                frozen.preserve(values[name], None if large is None else large.view(values[name]))
+        return chain(*[iter_blocks(name, values[name], each, frozen) for name, each in self.root.types.items()])
+
+    def restore(self, values: dict[str, Any]) -> None:
+        """Replace all fields with values that have been decoded."""
+        self.close()
+        for name, value in values.items():
+            declared_type = self.root.types[name]
+            if declared_type.is_mutable:
+                value = Adoption(self).adopt(value, declared_type, self.root, name)
+            self.root._replace(name, value)
+        self._update_views()
+
+    def _update_views(self) -> None:
+        for value in self.root._value.values():
+            if isinstance(value, dict | set) and hasattr(value, "_views"):
+                views.update_views(value)
+
+
+def _check_now(value: Any, declared_type: DeclaredType) -> Any:
+    """Return a checked copy of a value that is being stored."""
+    try:
+        found = _convert(value, declared_type)
+    except TypeError:
+        with contextlib.suppress(RecursionError):
+            declared_type.convert(value)  # its error shows the whole value
+        raise
+    if isinstance(found, dict | list | set) and plain_class(found) is not plain_class(value):
+        raise wrong_class(value, found, declared_type)
+    return found
+
+
+def _may_be_caught() -> bool:
+    """Whether a function between this nested command and the command that called it has an exception handler."""
+    frame: Any = sys._getframe(3)
+    while frame is not None and frame.f_globals is not globals():
+        if frame.f_code.co_exceptiontable and not frame.f_globals.get("__name__", "").startswith("octopii.typed."):
+            return True
+        frame = frame.f_back
+    return frame is None

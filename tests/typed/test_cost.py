@@ -1,0 +1,57 @@
+"""The cost of a command follows what it touches. It is counted in lines of Python and in allocated bytes."""
+
+import gc
+import sys
+import tracemalloc
+
+import pytest
+
+from bench.typed_state import COMMANDS, SCANS, SORT
+
+
+def cost(case, size, **options):
+    """Return the lines that the package runs for one call, and the most bytes that the call has allocated."""
+    function, encode = case.typed(size, **options)
+    for number in range(3):
+        function(encode(number))
+    lines = 0
+
+    def trace(frame, event, _):
+        nonlocal lines
+        lines += event == "line"
+        return trace if frame.f_globals.get("__name__", "").startswith("octopii") else None
+
+    before, call = sys.gettrace(), encode(3)
+    gc.disable()
+    try:
+        sys.settrace(trace)
+        function(call)
+        sys.settrace(before)
+        peaks = []
+        for call in map(encode, range(4, 7)):  # a dict or list grows now and then
+            tracemalloc.start()
+            function(call)
+            peaks.append(tracemalloc.get_traced_memory()[1])
+            tracemalloc.stop()
+    finally:
+        gc.enable()
+    return lines, min(peaks)
+
+
+@pytest.mark.parametrize("name", COMMANDS)
+def test_a_small_change_costs_the_same_in_a_large_state(name):
+    """Fifty times the items cost at most one and a half times the lines, and no copy of them is made."""
+    (few_lines, _), (lines, allocated) = cost(COMMANDS[name], 100), cost(COMMANDS[name], 5000)
+    assert lines <= 1.5 * few_lines
+    assert allocated < 5000 * 4
+
+
+@pytest.mark.parametrize("name", SCANS)
+def test_a_scan_runs_no_code_for_each_item(name):
+    """A query iterates with the built-in iterators."""
+    assert cost(SCANS[name], 2000, is_query=True)[0] < 150
+
+
+def test_changing_and_sorting_everything_is_linear():
+    """No moved item is searched for."""
+    assert cost(SORT, 400)[0] <= 10 * cost(SORT, 40)[0]
