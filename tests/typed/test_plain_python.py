@@ -17,7 +17,7 @@ import xxhash
 from octopii.errors import CommandError
 from octopii.state_machine import SnapshotChunks
 from octopii.typed import TypedStateMachine, command, query, snapshot, views
-from octopii.typed.tracking import dicts, sets
+from octopii.typed.tracking import commit, dicts, frozen, nodes, pending, sets
 from octopii.typed.tracking.nodes import RECORDS, StateIsReadOnly, children
 from tests.typed import programs
 from tests.typed.programs import FIELDS, Program, contents, describe
@@ -137,10 +137,10 @@ def compare(seed):
     direct.clock._writes = {}
     direct._as_command(lambda _: [setattr(direct, name, copy.deepcopy(getattr(live, name))) for name in fields], None)
     assert reported(direct) == reported(live), f"seed {seed}"
-    nodes = [live._tracker.root]
-    for node in nodes:
-        nodes += children(node)
-    assert {id(node) for node in list(RECORDS.values()) if node._tracker is live._tracker} <= set(map(id, nodes))
+    tree = [live._tracker.root]
+    for node in tree:
+        tree += children(node)
+    assert {id(node) for node in list(RECORDS.values()) if node._tracker is live._tracker} <= set(map(id, tree))
     return sorted(reported(live).items()), b"".join(SnapshotChunks(live.snapshot()))
 
 
@@ -161,6 +161,24 @@ def test_state_behaves_as_plain_python(first_seed, seeds):
     """Results, state and old snapshots equal those of the model, and the hash of writes depends only on the state."""
     for seed in range(first_seed, first_seed + seeds):
         compare(seed)
+
+
+FAULTS = {
+    "new values are not copied when the command ends": (commit.Commit, "convert", lambda _, value, *rest: value),
+    "an undo leaves keys at the end": (dicts.DictNode, "_restore_order", lambda *_: None),
+    "a nested command keeps its changes to new values": (pending, "save", lambda _: []),
+    "snapshots read the present values": (frozen.FrozenTree, "resolve", lambda _, value: value),
+    "the hash of a container ignores its items": (nodes.Node, "_credit", lambda *_: None),
+    "removed values stay registered": (commit, "detach", lambda _: None),
+}
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_the_comparison_finds_known_faults(fault, monkeypatch):
+    """With each of these bugs, some program differs from its model."""
+    monkeypatch.setattr(*FAULTS[fault])
+    with pytest.raises(AssertionError):
+        list(map(compare, range(120)))
 
 
 def test_all_hash_seeds_give_the_same_snapshots_and_digests():

@@ -17,7 +17,6 @@ from hypothesis import strategies as st
 from octopii.errors import CommandError
 from octopii.state_machine import ClockDriver, SnapshotChunks
 from octopii.typed import TypedStateMachine, command, query, values
-from octopii.typed.tracking.commit import Commit
 
 _FOR_COMMANDS = (Counter, OrderedDict, defaultdict, timedelta, ZoneInfo)  # names that the code of commands uses
 
@@ -356,7 +355,6 @@ def _kept_as_it_is(_: Any, value: Any) -> Any:
 
 FAULTS: dict[str, tuple[Any, str, Any]] = {
     "what is stored does not go through its declared type": (values.DeclaredType, "_by_codec", _kept_as_it_is),
-    "what was touched is not canonical when the command ends": (Commit, "convert", lambda _, value, *rest: value),
 }
 
 

@@ -244,7 +244,7 @@ def fingerprint(hint: Any) -> str:
         waiting += arguments
         layout = find_layout(cls)
         if layout is None or cls in (tuple, bytearray):
-            words.append(cls.__name__ if type(cls) is type and cls is not typing.Union else "other")
+            words.append(cls.__name__ if cls is not typing.Union and type(cls) is type else "other")
             continue
         if is_model(cls):
             hints = {name: field.annotation for name, field in cls.model_fields.items()}
