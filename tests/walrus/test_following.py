@@ -87,21 +87,22 @@ def test_following_a_topic_whose_entries_are_trimmed(log: Walrus) -> None:
     log.extend("t", [b"0", b"1"])
     log.trim("t", 2)
     offsets: list[int] = []
-    looks = 0
+    looks = []
 
     def watch(*args: Any, **kwargs: Any) -> bool:
-        nonlocal looks
-        looks += 1
-        if looks == 1:
-            threading.Thread(target=log.append, args=("t", b"2")).start()
-        return Log.watch(log.core, *args, **kwargs)
+        looks.append(Log.watch(log.core, *args, **kwargs))
+        if len(looks) == 1:  # wait for the thread: to a busy log, this function would look like a signal handler
+            producer = threading.Thread(target=log.append, args=("t", b"2"))
+            producer.start()
+            producer.join()
+        return looks[-1]
 
     log.core.watch = watch  # type: ignore[method-assign]
     for entry in log.follow("t"):
         offsets.append(entry.offset)
         break
     assert offsets == [2]
-    assert looks <= 2
+    assert looks == [False, True]
 
 
 def test_following_in_asyncio(log: Walrus) -> None:
