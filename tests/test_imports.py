@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-MAX_CLIENT_MODULES = 47
+MAX_CLIENT_MODULES = 52
 
 
 def loaded_by(code: str) -> set[str]:

@@ -345,6 +345,8 @@ def _bound_names(tree: ast.Module) -> set[str]:
         for node in test.body
     ]
     for node in [*tree.body, *typed]:
+        if isinstance(node, ast.ImportFrom) and (node.module or "").startswith("octopii.compat"):
+            continue
         if isinstance(node, ast.ImportFrom) and (node.level or (node.module or "").startswith("octopii")):
             bound.update(alias.asname or alias.name for alias in node.names)
         elif isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):

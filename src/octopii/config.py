@@ -21,6 +21,8 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta
 
+from octopii.compat.aliases import AcceptsOldFields
+from octopii.compat.names import add_old_names, rename_settings
 from octopii.durability import FsyncSchedule, Milliseconds, NoFsync, SyncEach
 from octopii.errors import ConfigError
 from octopii.paths import resolve_path
@@ -57,7 +59,7 @@ def _count(maximum: int, unit: str, *, minimum: int = 1) -> Meta:
     return Meta(ge=minimum, le=maximum, extra={"unit": unit})
 
 
-class Config(msgspec.Struct, frozen=True, kw_only=True, repr_omit_defaults=True):
+class Config(msgspec.Struct, metaclass=AcceptsOldFields, frozen=True, kw_only=True, repr_omit_defaults=True):
     """Settings of one node. Keyword-only, immutable, checked on construction.
 
     Raises `ConfigError` for a value that has the wrong type, is out of range, or contradicts another setting.
@@ -360,6 +362,10 @@ def _read_toml(source: str | os.PathLike[str]) -> dict[str, Any]:
 
 
 def _check_names(settings: Mapping[str, Any]) -> dict[str, Any]:
+    try:
+        settings = rename_settings(settings)
+    except TypeError as error:
+        raise ConfigError(str(error)) from None
     for name in settings:
         if name not in _FIELDS:
             near = difflib.get_close_matches(name, _FIELDS, n=1, cutoff=0.0)[0]
@@ -516,3 +522,5 @@ def _describe_fields() -> dict[str, tuple[tuple[type, ...], str, Meta | None]]:
 
 
 _FIELDS = _describe_fields()
+
+add_old_names(__name__)

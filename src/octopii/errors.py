@@ -19,6 +19,8 @@ Each exception has its details as typed attributes, so that programs need not pa
 from collections.abc import Mapping
 from typing import Any, Self
 
+from octopii.compat.names import add_old_names
+
 
 def reduce_exception(error: Exception) -> tuple[Any, ...]:
     """Serve as `__reduce__`, so that `pickle` and `copy` support exceptions whose constructor has further arguments."""
@@ -417,3 +419,6 @@ class UnknownFormatError(WalrusError):
         super().__init__(message)
         self.path = path
         self.version = version
+
+
+add_old_names(__name__)

@@ -21,6 +21,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from octopii.compat.names import add_old_names
+
 if TYPE_CHECKING:
     from octopii.sim.simulation import RunReport
     from octopii.sim.workload import Workload
@@ -93,3 +95,6 @@ def octopii_cluster(tmp_path: Path) -> "Iterator[Callable[..., LocalCluster]]":
             return clusters.enter_context(LocalCluster(state_machine, nodes=nodes, directory=directory, **settings))
 
         yield start
+
+
+add_old_names(__name__)

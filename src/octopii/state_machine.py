@@ -32,6 +32,7 @@ from functools import cached_property
 import msgspec
 import xxhash
 
+from octopii.compat.names import add_old_names
 from octopii.errors import QueryNotSupported
 from octopii.version import CLUSTER_VERSION
 
@@ -563,3 +564,6 @@ def _is_buffer(thing: object) -> bool:
     except TypeError:
         return False
     return True
+
+
+add_old_names(__name__)

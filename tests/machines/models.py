@@ -173,7 +173,8 @@ class TaskQueueModel(Model):
             case "CLAIM", [worker, lease] if worker and number(lease) and int(lease) > 0:
                 return self.claim(worker, int(lease))
             case "STATUS" | "DESCRIBE", [task_id] if (task := self.find(task_id)) is not None:
-                left = {} if verb == "STATUS" else {"lease_left": max(0.0, task["lease_until"] - self.now)}
+                until = task["lease_until"]
+                left = {} if verb == "STATUS" else {"lease_left": max(0.0, until - self.now), "lease_until": until}
                 return compactly(dict(list(task.items())[: 6 if verb == "STATUS" else -1]) | left)
             case "PENDING", []:
                 return b"%d" % sum(task["status"] == "Pending" for task in self.tasks)

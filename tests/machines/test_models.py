@@ -61,7 +61,7 @@ def test_it_does_what_its_model_does(case: Case, data: st.DataObject) -> None:
 
 def without_times(result: bytes | None) -> bytes | None:
     """Return the result without replicated times, because the cluster has its own clock."""
-    return None if result is None else re.sub(rb'"(\w+_at|last_heartbeat|lease_left|timestamp)":[\d.]+', b"", result)
+    return None if result is None else re.sub(rb',"(\w+_at|last_heartbeat|lease_\w+|timestamp)":[\d.]+', b"", result)
 
 
 @given(data=st.data())

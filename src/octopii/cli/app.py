@@ -13,6 +13,7 @@ from typer.core import TyperGroup
 from typer.main import get_command
 
 from octopii.cli.exit_codes import EXIT_INTERRUPTED, EXIT_USAGE
+from octopii.compat.command_line import accept_old_words
 from octopii.errors import OctopiiError
 from octopii.version import __version__
 
@@ -69,6 +70,7 @@ class LazyCommands(TyperGroup):
             group.command(cmd_name)(function)
         command = get_command(group)
         command.name = cmd_name
+        accept_old_words(command)
         return command
 
 

@@ -22,6 +22,7 @@ from rich.text import Text
 from octopii.cli.common import print_json
 from octopii.cli.demo import wal_demo
 from octopii.cli.exit_codes import EXIT_FAILED
+from octopii.compat.json_fields import with_old_verify_fields
 from octopii.errors import CorruptLogError, OffsetTrimmedError
 from octopii.paths import is_empty_directory, resolve_path
 from octopii.walrus import Entry, Log, NoFsync
@@ -155,7 +156,8 @@ def verify(path: PathArgument, as_json: JsonOption = False) -> None:
     for item in corruption:
         _report_corruption(item, as_json=as_json)
     if as_json:
-        print_json({"intact": not corruption, "corrupt": len(corruption), "topics": len(info)})
+        summary = {"intact": not corruption, "corrupt": len(corruption), "topics": len(info)}
+        print_json(with_old_verify_fields(summary))
     elif not corruption:
         entries = sum(topic.next_offset - topic.first_offset for topic in info)
         size = sum(topic.bytes for topic in info)

@@ -31,6 +31,7 @@ from octopii.client.open_sessions import SessionToClose, register, unregister
 from octopii.client.operations import AsyncOperations, BlockingOperations, check_timeout
 from octopii.client.protocol import ClientLimits, ClientProtocol, FailedCall, FinishedCalls
 from octopii.client.routing import HeldCommands, Router
+from octopii.compat.names import add_old_names
 from octopii.config import parse_address
 from octopii.errors import ConfigError, OctopiiError, OpenedBeforeFork, RefusedError, ShuttingDown
 from octopii.fork import leave_at_fork
@@ -541,3 +542,6 @@ class BlockingClient(ClientBase, BlockingOperations):
 
     def __exit__(self, *_error: object) -> None:
         self.close()
+
+
+add_old_names(__name__)

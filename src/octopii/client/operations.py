@@ -31,6 +31,7 @@ from octopii.client.locks import BlockingLock, Lock
 from octopii.client.protocol import unwrap_result
 from octopii.client.routing import READ_CLASSES, Router
 from octopii.client.subscriptions import PendingObservation
+from octopii.compat.names import add_old_names, min_version_from_since
 from octopii.errors import ApplyFailed, CommandError, OctopiiError, QueryNotSupported
 from octopii.state_machine import as_bytes
 from octopii.typed import ConsistencyName, Method
@@ -175,7 +176,9 @@ class AsyncOperations:
     def _start(self, operation: Operation[Any], on_end: Callable[[object], None]) -> Callable[[], None]:
         raise NotImplementedError
 
-    async def propose(self, command: bytes | str, *, min_version: int = 1, timeout: float | None = None) -> bytes:
+    async def propose(
+        self, command: bytes | str, *, min_version: int = 1, timeout: float | None = None, since: int | None = None
+    ) -> bytes:
         """Replicate one command and return what `apply` returned. The command is applied exactly once.
 
         `min_version` is the `command_version` that the command needs; the call raises `VersionNotActive` until that
@@ -183,6 +186,8 @@ class AsyncOperations:
         if the command was not applied and never will be, and an `OutcomeUnknown` if it may have been applied, or may
         still be, at most once. Cancelling leaves the outcome unknown.
         """
+        if since is not None:
+            min_version = min_version_from_since(since, min_version)
         data = command if type(command) is bytes else as_bytes(command)
         result = await self._begin_one(
             None if type(min_version) is int and min_version == 1 else proposal_kind(min_version), data, timeout
@@ -190,9 +195,16 @@ class AsyncOperations:
         return result if type(result) is bytes else result_bytes(result)
 
     async def propose_batch(
-        self, commands: Sequence[bytes | str], *, min_version: int = 1, timeout: float | None = None
+        self,
+        commands: Sequence[bytes | str],
+        *,
+        min_version: int = 1,
+        timeout: float | None = None,
+        since: int | None = None,
     ) -> list[bytes | CommandError | ApplyFailed]:
         """Replicate commands in one log entry: all or none, applied in a row. Returns one result each; raises alike."""
+        if since is not None:
+            min_version = min_version_from_since(since, min_version)
         return await self._run(propose_batch_operation(commands, min_version), timeout)
 
     async def query(
@@ -431,3 +443,6 @@ class BlockingOperations:
     compact: Final = blocking(AsyncOperations.compact)
     campaign: Final = blocking(AsyncOperations.campaign)
     node_status: Final = blocking(AsyncOperations.node_status)
+
+
+add_old_names(__name__)

@@ -1,5 +1,5 @@
 """Keeps programs working that were written for an earlier release. docs/versions.md tells users what to change.
 
 The other packages call this one in single lines, and do not know the old names. It imports none of them, so that every
-layer can use it. Nothing here runs for a command of a program that uses today's names.
+layer can use it. No alias adds a call to the path of a command.
 """

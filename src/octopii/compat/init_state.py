@@ -7,12 +7,11 @@ assignment raises the usual error, which names the class body as the remedy.
 import ast
 import builtins
 import inspect
-import warnings
 from collections.abc import Container, Iterator
 from types import FunctionType
 from typing import Any, get_type_hints
 
-from octopii.compat.deprecation import warn
+from octopii.compat.deprecation import is_ours, warn, warn_program
 
 
 def init_annotations(cls: Any, bases: list[type], *, declared: Container[str]) -> dict[str, Any]:
@@ -35,7 +34,7 @@ def init_annotations(cls: Any, bases: list[type], *, declared: Container[str]) -
                 f"{cls.__name__} overrides snapshot(), so super().snapshot() does not save {attributes}: move the "
                 "annotation to the class body if it is state, and remove it if not"
             )
-            warnings.warn(text, RuntimeWarning, stacklevel=1)
+            warn_program(text, RuntimeWarning)
         return {}
     warn(f"{cls.__name__}: declaring state in __init__ ({attributes})", "write `name: <type>` in the class body")
     return {name: _resolve(base, name, annotation) for name, (base, annotation) in found.items()}
@@ -44,7 +43,7 @@ def init_annotations(cls: Any, bases: list[type], *, declared: Container[str]) -
 def _is_property(cls: type, name: str) -> bool:
     """Whether a descriptor of the user stores the attribute. Those of Octopii stand for inherited fields."""
     kind = type(inspect.getattr_static(cls, name, None))
-    return hasattr(kind, "__set__") and not kind.__module__.startswith("octopii.")
+    return hasattr(kind, "__set__") and not is_ours(kind)
 
 
 def _annotated_attributes(cls: type) -> Iterator[tuple[str, ast.expr]]:

@@ -31,6 +31,7 @@ from typing import Literal
 
 import msgspec
 
+from octopii.compat.json_fields import old_task_fields
 from octopii.errors import CommandError, QueueEmpty
 from octopii.machines.migrated import retention_start
 from octopii.machines.parsing import decode_text, parse_integer, unknown_command
@@ -170,7 +171,7 @@ class TaskQueueStateMachine(StateMachine):
         if verb == b"STATUS":
             return _encoder.encode(_shown(task, _SHORT_FIELDS))
         lease_left = max(0.0, round(task.lease_until - self.clock.monotonic(), 3))
-        return _encoder.encode(_shown(task, _FIELDS) | {"lease_left": lease_left})
+        return _encoder.encode(_shown(task, _FIELDS) | {"lease_left": lease_left} | old_task_fields(task, self.clock))
 
     # --- commands -----------------------------------------------------------------------------------------------
 

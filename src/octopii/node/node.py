@@ -12,6 +12,7 @@ from octopii.client.calls import CallKind, Operation
 from octopii.client.locks import wait_for_cancelled_tasks
 from octopii.client.operations import AsyncOperations, BlockingOperations
 from octopii.client.routing import Router
+from octopii.compat.names import add_old_names
 from octopii.config import Config
 from octopii.errors import ConfigError, ShuttingDown
 from octopii.node.thread import NodeThread
@@ -225,3 +226,6 @@ class OctopiiRuntime:
 
     def __exit__(self, *_error: object) -> None:
         self.shutdown()
+
+
+add_old_names(__name__)

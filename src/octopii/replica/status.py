@@ -10,6 +10,7 @@ from collections.abc import Callable
 
 import msgspec
 
+from octopii.compat.json_fields import with_old_status_fields
 from octopii.durability import FsyncSchedule, Milliseconds, SyncEach
 from octopii.replica.actions import Origin
 from octopii.replica.apply_pipeline import ApplyPipeline
@@ -273,7 +274,7 @@ class StatusReporter(msgspec.Struct):
             self.node.directory.snapshots.newest,
         )
         pipeline, cluster = self.pipeline, self.cluster_upgrades
-        return {
+        status = {
             "id": self.node.config.node_id,
             "version": __version__,
             "protocol_version": NEWEST_VERSION,
@@ -339,6 +340,7 @@ class StatusReporter(msgspec.Struct):
             "warnings": self.warnings(),
             "statistics": self.node.statistics.report(),
         }
+        return with_old_status_fields(status)
 
     def _pending(self) -> dict[str, int]:
         """What waits on this node."""

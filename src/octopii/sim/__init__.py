@@ -29,6 +29,7 @@ in every process.
     trace            a digest of all events, and the last events of each node
 """
 
+from octopii.compat.names import add_old_names
 from octopii.sim.client import ClientCall, SimulatedClient
 from octopii.sim.combined_models import CompositeModel, StateMachineModel
 from octopii.sim.history import Operation, Query
@@ -85,3 +86,5 @@ __all__ = [
     "check_history",
     "shrink",
 ]
+
+add_old_names(__name__)

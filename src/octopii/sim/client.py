@@ -12,6 +12,7 @@ from octopii.client.lease_keeper import HeldLease
 from octopii.client.limits import ConnectionSettings
 from octopii.client.protocol import CallResult, ClientLimits, ClientProtocol, FailedCall, FinishedCalls
 from octopii.client.session import PendingBatch
+from octopii.compat.aliases import AcceptsOldFields
 from octopii.errors import OctopiiError
 from octopii.wire.entries import CommandBatch
 from octopii.wire.requests import Consistency, LeaderHint, Propose, ProposeMinVersion, Reply, Request
@@ -39,7 +40,7 @@ def patient_limits(request_timeout: float) -> ClientLimits:
     return msgspec.structs.replace(LIMITS, request_timeout=request_timeout, connection=connection)
 
 
-class ClientCall(msgspec.Struct, eq=False):
+class ClientCall(msgspec.Struct, metaclass=AcceptsOldFields, eq=False):
     """A call, and its outcome: a result, an error, or neither yet."""
 
     commands: list[bytes]

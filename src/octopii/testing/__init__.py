@@ -7,9 +7,12 @@ generates random commands for a typed state machine with hypothesis, which is im
 `LocalCluster` in `octopii.testing.cluster` runs real nodes, for tests of programs that use a cluster.
 """
 
+from octopii.compat.names import add_old_names
 from octopii.testing.clock import ManualClock
 from octopii.testing.determinism import NotDeterministic, check_determinism
 from octopii.testing.runs import Cause
 from octopii.testing.strategies import command_sequences
 
 __all__ = ["Cause", "ManualClock", "NotDeterministic", "check_determinism", "command_sequences"]
+
+add_old_names(__name__)

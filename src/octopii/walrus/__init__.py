@@ -23,6 +23,7 @@ programs that have their own event loop. The modules, from the bottom up: `files
 `async_walrus` (asyncio), `salvage` (copying what is intact).
 """
 
+from octopii.compat.names import add_old_names
 from octopii.durability import FsyncSchedule, Milliseconds, NoFsync, SyncEach
 from octopii.errors import (
     CorruptLogError,
@@ -78,3 +79,5 @@ __all__ = [
     "Walrus",
     "WalrusError",
 ]
+
+add_old_names(__name__)

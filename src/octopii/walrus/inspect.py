@@ -17,6 +17,7 @@ from typing import Final, Literal, TypeVar
 import msgspec
 from xxhash import xxh3_64_digest
 
+from octopii.compat.aliases import AcceptsOldFields
 from octopii.errors import CorruptLogError, LogInUse, OffsetTrimmedError, UnknownFormatError, WalrusError
 from octopii.paths import resolve_path
 from octopii.walrus import recovery, segments
@@ -198,7 +199,7 @@ class TopicCheck:
         return None
 
 
-class TopicStats(msgspec.Struct, frozen=True, kw_only=True):
+class TopicStats(msgspec.Struct, metaclass=AcceptsOldFields, frozen=True, kw_only=True):
     """Statistics of a topic: offsets, size in bytes with headers, blocks, and the positions of its cursors."""
 
     name: str

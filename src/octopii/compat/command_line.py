@@ -1,0 +1,25 @@
+"""The options and subcommands of 0.1. The help does not show them."""
+
+from typing import Any
+
+from octopii.compat.deprecation import warn
+
+_RENAMED = {
+    "serve": {"--wal-dir": "--data-dir", "--machine": "--state-machine", "--skip-index": "--skip-entry"},
+    "sim": {"--machine": "--state-machine", "--first": "--first-seed"},
+    "snapshot": {"now": "create"},
+}
+
+
+def accept_old_words(command: Any) -> None:
+    """Let the parser of a command translate names of options and subcommands. It leaves their values alone."""
+
+    def translate(word: str) -> str:
+        for old, new in _RENAMED[command.name].items():
+            if word == old.removeprefix("--"):
+                warn(f"octopii {command.name} {old}", f"use {new}")
+                return new.removeprefix("--")
+        return word
+
+    if command.name in _RENAMED:
+        command.context_settings = {**command.context_settings, "token_normalize_func": translate}
