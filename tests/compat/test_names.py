@@ -119,6 +119,8 @@ def test_old_names_of_the_log():
     ticket = log.begin_sync()
     with pytest.deprecated_call():
         assert (ticket.interrupted, log.is_closed) == (False, False)
+    with pytest.deprecated_call():
+        assert vfs.list_folder("/") == ["log"]
     vfs.faults.before = interrupt
     with pytest.raises(KeyboardInterrupt):
         ticket.run()
@@ -162,3 +164,11 @@ def test_the_old_module_runs_the_command_line():
     assert "--every-node" in ran.stdout
     assert "DeprecationWarning: python -m octopii.cli is deprecated" in ran.stderr
     assert "DeprecationWarning: octopii snapshot now is deprecated: use create" in ran.stderr
+
+
+@pytest.mark.parametrize("option", [["--log-format", "json"], ["--log-format=json"]])
+def test_no_warning_disturbs_json_log_output(option, monkeypatch, recwarn):
+    """Each line of it has to be a JSON object."""
+    monkeypatch.setattr(sys, "argv", ["octopii", "serve", "--wal-dir", "old", *option])
+    context = get_command(app).get_command(None, "serve").make_context("serve", sys.argv[2:])
+    assert (str(context.params["data_dir"]), recwarn.list) == ("old", [])

@@ -4,6 +4,7 @@ import pytest
 
 from octopii.machines import ImmutableStateMachine, KvStateMachine
 from octopii.sim import KvModel, KvWorkload, Simulation, SimulationFailed, Workload
+from octopii.state_machine import ClockDriver
 
 
 class Text(ImmutableStateMachine[bytes]):
@@ -109,3 +110,19 @@ def test_in_doubt_the_method_is_not_called_and_a_warning_says_so(other):
         unclear = type("Unclear", (Text,), {"compacted": lambda self, state: b"", **other})()
     unclear.compact()
     assert unclear.state == b" text "
+
+
+@pytest.mark.parametrize(
+    ("cluster_version", "monotonic", "state"), [(1, 5.0, b" text "), (2, 5.0, b"text"), (1, 1_800_000_000.0, b"text")]
+)
+def test_compactions_replay_as_they_ran(cluster_version, monotonic, state):
+    """1.0 did not call `compacted`. 0.1 did, and its migrated entries have a date as their monotonic time."""
+    with pytest.deprecated_call():
+        old = type("Old", (Text,), {"compacted": lambda self, state: state.strip()})()
+    new = type("New", (Text,), {"compact_state": lambda self, state: state.strip()})()
+    for state_machine in (old, new):
+        driver = ClockDriver(state_machine)
+        driver.set_cluster_version(cluster_version, frozenset())
+        driver.enter_entry(1, 1, 1_800_000_000.0, monotonic)
+        state_machine.compact()
+    assert (old.state, new.state) == (state, b"text")

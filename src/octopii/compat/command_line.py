@@ -1,5 +1,6 @@
 """The options and subcommands of 0.1. The help does not show them."""
 
+import sys
 from typing import Any
 
 from octopii.compat.deprecation import warn
@@ -11,13 +12,19 @@ _RENAMED = {
 }
 
 
+def warn_operator(old: str, remedy: str) -> None:
+    """Issue a `DeprecationWarning`, unless each line on standard error has to be JSON."""
+    if "--log-format=json" not in "=".join(sys.argv):
+        warn(old, remedy)
+
+
 def accept_old_words(command: Any) -> None:
     """Let the parser of a command translate names of options and subcommands. It leaves their values alone."""
 
     def translate(word: str) -> str:
         for old, new in _RENAMED[command.name].items():
             if word == old.removeprefix("--"):
-                warn(f"octopii {command.name} {old}", f"use {new}")
+                warn_operator(f"octopii {command.name} {old}", f"use {new}")
                 return new.removeprefix("--")
         return word
 

@@ -160,6 +160,15 @@ CHANGES: dict[str, dict[str, Changes]] = {
         "Workload": Changes(overrides={"check": "check_states", "judge": "check_history"}),
         "World": Changes(variables={"weather": "conditions"}),
     },
+    "octopii.sim.filesystem": {
+        "MemoryFileSystem": Changes(
+            attributes={
+                "make_folder": "make_directory",
+                "list_folder": "list_directory",
+                "sync_folder": "sync_directory",
+            }
+        ),
+    },
     "octopii.state_machine": {
         "Clock": Changes(attributes={"place": "context"}),
         "restore_snapshot": Changes(keywords=_MACHINE),

@@ -40,6 +40,11 @@ def accept_overrides(base: Any, names: Mapping[str, str]) -> None:
         setattr(base, old, OldAttribute(base, old, functools.partial(_inherited, new), f"use {new}"))
 
 
+def has_old_name(instance: object, method: str) -> bool:
+    """Whether the object's class overrides the method by its old name."""
+    return isinstance(inspect.getattr_static(instance, method), _Forward)
+
+
 def _inherited(new: str, instance: Any) -> Any:
     """Return what `super().old_name` means: the new method, but not one that leads back to the override."""
     for cls in reversed(type(instance).__mro__):

@@ -39,7 +39,9 @@ from typing import Any, Generic, TypeVar, cast
 
 import xxhash
 
+from octopii.compat.overrides import has_old_name
 from octopii.errors import QueryNotSupported
+from octopii.machines.migrated import is_migrated
 from octopii.state_machine import SnapshotBuffers, StateMachine
 
 K = TypeVar("K", str, bytes)
@@ -226,6 +228,8 @@ class ImmutableStateMachine(StateMachine, Generic[State]):
 
     def compact(self) -> None:
         """Replace the state with the compacted one."""
+        if self.clock._cluster_version < 2 and has_old_name(self, "compact_state") and not is_migrated(self.clock):
+            return  # 1.0 did not call such an override, so its entries still do not
         self.state = self.compact_state(self.state)
 
     def snapshot(self) -> Callable[[], SnapshotBuffers]:

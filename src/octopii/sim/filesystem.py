@@ -30,6 +30,7 @@ from typing import Any, Final, Literal, SupportsIndex, TypeAlias
 
 import msgspec
 
+from octopii.compat.names import add_old_names
 from octopii.walrus.filesystem import SECTOR_BYTES, Buffer, MappedBuffer
 
 OperationKind: TypeAlias = Literal[
@@ -661,3 +662,6 @@ def _absolute(path: str) -> str:
 def _directory(path: str) -> str | None:
     """Return the parent directory of a path, or None for the root."""
     return posixpath.dirname(path) if path != "/" else None
+
+
+add_old_names(__name__)
