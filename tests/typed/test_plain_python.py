@@ -168,7 +168,7 @@ FAULTS = {
     "an undo leaves keys at the end": (dicts.DictNode, "_restore_order", lambda *_: None),
     "a nested command keeps its changes to new values": (pending, "save", lambda _: []),
     "snapshots read the present values": (frozen.FrozenTree, "resolve", lambda _, value: value),
-    "the hash of a container ignores its items": (nodes.Node, "_credit", lambda *_: None),
+    "the hash of a container ignores its items": (nodes.Node, "_compute_hash", lambda _: 0),
     "removed values stay registered": (commit, "detach", lambda _: None),
 }
 

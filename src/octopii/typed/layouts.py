@@ -7,6 +7,7 @@ import dataclasses
 import enum
 import functools
 import types
+from collections.abc import Callable
 from typing import Any, Final
 
 import msgspec
@@ -102,6 +103,8 @@ class ObjectLayout(Layout):
         }
         self.bookkeeping = _BOOKKEEPING.intersection(self._slots)
         self._is_struct = issubclass(cls, msgspec.Struct)
+        self.force: Callable[..., None] = msgspec.structs.force_setattr if self._is_struct else object.__setattr__
+        """Sets an attribute without the `__setattr__` of the class."""
         if self._is_struct:
             self.names: tuple[str, ...] = cls.__struct_fields__
             self.is_frozen = cls.__struct_config__.frozen
@@ -148,10 +151,6 @@ class ObjectLayout(Layout):
         elif values:
             record.__dict__.update(values)
         return record
-
-    def set_dict(self, record: Any, attributes: Values) -> None:
-        """Replace the `__dict__`."""
-        (msgspec.structs.force_setattr if self._is_struct else object.__setattr__)(record, "__dict__", attributes)
 
     def is_undeclared(self, name: Any) -> bool:
         """Whether this is an attribute of the user that snapshots do not contain."""

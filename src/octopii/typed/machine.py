@@ -1,7 +1,9 @@
 """`TypedStateMachine`, which dispatches calls to methods and stores the declared state."""
 
+import contextlib
 import copy
 import functools
+import gc
 import typing
 from abc import ABCMeta
 from collections.abc import Callable, Iterable, Iterator
@@ -229,6 +231,19 @@ def _new_state(state_machine: TypedStateMachine) -> TrackedState:
     return TrackedState(state_machine, types, getattr(cls, _WATCHED))
 
 
+@contextlib.contextmanager
+def _collector_paused() -> Iterator[None]:
+    """Pause the garbage collector, which would visit a growing state again and again."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
+
+
+@_collector_paused()
 def _load(state_machine: TypedStateMachine, blocks: Iterable[SnapshotBlock]) -> None:
     """Replace the state with that of a snapshot, in the form that the cluster version asks for."""
     cls, old = type(state_machine), state_machine._tracker

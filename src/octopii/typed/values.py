@@ -5,8 +5,12 @@ import types
 import typing
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable
+from datetime import date
+from decimal import Decimal
+from enum import EnumType, Flag
 from functools import cached_property, lru_cache
 from typing import Any, Final
+from uuid import UUID
 
 import msgspec
 import xxhash
@@ -49,7 +53,8 @@ class DeclaredType:
         union       has `options`, its mutable members by class
 
     `container` is dict, list, set or deque if snapshots split the value into blocks. `digest_key` names a field of
-    the state when replicas compare their writes. A flat field `needs_no_commit`: its writes check and hash at once.
+    the state when replicas compare their writes. All types of a field are `is_rechecked` if some value in it has
+    rules that a change of its parts can break, such as a maximum length.
     """
 
     def __init__(self, hint: Any, where: str, label: str = "", outer: "tuple[DeclaredType, ...]" = ()) -> None:
@@ -65,18 +70,25 @@ class DeclaredType:
         self.lengths: range | None = None
         self.factory: Callable[[], Any] | None = None
         self.digest_key = ""
-        self.is_flat = self.is_recursive = self.has_post_init = self.is_variadic = self.allows_none = (
-            self.needs_no_commit
-        ) = False
+        self.is_flat = self.is_recursive = self.has_post_init = self.is_variadic = self.allows_none = False
         self.attributes: frozenset[Any] | None = None
         self.mutable_fields: dict[Any, DeclaredType] = {}
-        self.is_mutable = self.has_sets = self.has_children = True
+        self.immutable_fields: dict[Any, DeclaredType] = {}
+        self.is_mutable = self.has_sets = self.has_children = self.is_rechecked = True
+        self._family: list[DeclaredType] = outer[0]._family if outer else []  # all types of the field
+        self._family.append(self)
         self.convert: Callable[[Any], Any] = _quick_conversion(hint, self._by_codec)
         if hint is not _Unchecked:
             self._analyse()
             if not outer:
                 self.digest_key = f"{where.rpartition('.')[2]}/{fingerprint(hint)}"
-                self.needs_no_commit = self.is_flat and self.lengths is None
+                is_rechecked = any(each._has_rules for each in self._family)
+                for each in self._family:
+                    each.is_rechecked = is_rechecked
+
+    @property
+    def _has_rules(self) -> bool:
+        return self.has_post_init or self.lengths is not None or (self.layout is not None and self.fields is None)
 
     def _analyse(self) -> None:
         origin, arguments, metadata = hint = split_hint(self.hint)
@@ -129,6 +141,7 @@ class DeclaredType:
             }
             self.attributes = layout.bookkeeping.union(hints)
             self.mutable_fields = {key: field for key, field in self.fields.items() if field.is_mutable}
+            self.immutable_fields = {key: field for key, field in self.fields.items() if not field.is_mutable}
             self.has_children = bool(self.mutable_fields)
 
     def _inner(self, hint: Any, label: str = "") -> "DeclaredType":
@@ -216,7 +229,10 @@ def _quick_conversion(hint: Any, by_codec: Callable[[Any], Any]) -> Callable[[An
         return lambda value: value if type(value) is int and -(1 << 63) <= value < 1 << 64 else by_codec(value)
     if hint is str:  # text that is not ASCII may contain lone surrogates, which UTF-8 cannot encode
         return lambda value: value if type(value) is str and value.isascii() else by_codec(value)
-    if hint in (float, bytes, bool):
+    if typing.get_origin(hint) in (typing.Union, types.UnionType) and typing.get_args(hint)[1:] == (type(None),):
+        convert = _quick_conversion(typing.get_args(hint)[0], by_codec)
+        return lambda value: None if value is None else convert(value)
+    if hint in (float, bytes, bool, Decimal, UUID, date) or (isinstance(hint, EnumType) and not issubclass(hint, Flag)):
         return lambda value: value if type(value) is hint else by_codec(value)
     return (lambda value: value) if hint is _Unchecked else by_codec
 

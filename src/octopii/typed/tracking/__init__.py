@@ -7,6 +7,8 @@ type. Reads cost nothing extra. Every write first calls `Node._touch`, and then 
     records                      keep their class, whose `__setattr__` finds the node (records.py)
     `heapq`                      writes from C, so its functions are wrapped (heaps.py)
 
+A valid immutable value is *final* at once, and updates the hashes from its node up to the field.
+
 A mutable value that a command stores is *pending*: it stays the command's own object, which it may go on changing. When
 the command ends, a `Commit` (commit.py) checks the changed part of the tree. Only then it replaces pending values with
 tracked copies. A value that has merely moved keeps its node.

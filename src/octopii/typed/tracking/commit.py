@@ -8,7 +8,7 @@ from octopii.typed.sorted_sets import SCALARS
 from octopii.typed.tracking import pending
 from octopii.typed.tracking.adoption import Adoption, is_mutable
 from octopii.typed.tracking.conversion import Conversion, check_length
-from octopii.typed.tracking.nodes import HASH_MASK, Node, Tracker, children, detach, find_node, summarize
+from octopii.typed.tracking.nodes import Node, Tracker, children, detach, find_node
 from octopii.typed.tracking.sets import PendingSet
 from octopii.typed.values import DeclaredType, plain_class
 
@@ -16,7 +16,17 @@ from octopii.typed.values import DeclaredType, plain_class
 class Commit(Conversion):
     """Walks the changed part of the tree. `substitutes` replace pending values, by `id`."""
 
-    __slots__ = ("_complain", "_has_shared", "_incomplete", "_moved", "_removed", "_seen", "_substitutes", "_tracker")
+    __slots__ = (
+        "_checked",
+        "_complain",
+        "_has_shared",
+        "_incomplete",
+        "_moved",
+        "_removed",
+        "_seen",
+        "_substitutes",
+        "_tracker",
+    )
 
     def __init__(self, tracker: Tracker, complain: Callable[[str], None], substitutes: dict[int, Any]) -> None:
         self._tracker, self._complain, self._substitutes = tracker, complain, substitutes
@@ -25,6 +35,7 @@ class Commit(Conversion):
         self._incomplete: set[int] = set()  # nodes that have lost a descendant to a new place
         self._seen: set[int] = set()  # values that have been stored
         self._has_shared = False
+        self._checked: list[Any] = []  # changed nodes that stay in the state
 
     def complain(self, text: str) -> None:
         """Report something that would not behave as in plain Python."""
@@ -34,16 +45,11 @@ class Commit(Conversion):
         """Check and copy all new values. Raises `TypeError` for an invalid one."""
         for node in self._tracker.changed:
             change = node._change
-            if change.before is None:
-                change.added = []
-                continue
-            removed, change.added = node._difference(change.before)
-            change.removed = []
-            for key, value in removed:
-                if (child := find_node(value)) is not None:
-                    self._removed[id(child)] = child
-                    value = (child._hash if child._change is None else child._change.old_hash) & HASH_MASK
-                change.removed.append((key, value))
+            if change.before is not None:
+                change.removed, change.added = node._difference(change.before)
+                for _, value in change.removed:
+                    if (child := find_node(value)) is not None:
+                        self._removed[id(child)] = child
         self._check(self._tracker.root, 0)
 
     def _check(self, node: Any, depth: int) -> None:
@@ -51,14 +57,16 @@ class Commit(Conversion):
         if declared_type.layout is not None and self._needs_whole_check(node):
             self._removed.update((id(child), child) for child in children(node))
             change.replacement = self.convert_whole(node._value, declared_type)
+            self._checked.append(node)
             return
         if declared_type.lengths is not None:
             check_length(node._value, declared_type)
-        added = change.added
-        for at, (key, value) in enumerate(added):
-            if self._substitutes:
-                value = self._substitutes.get(id(value), value)
-            added[at] = key, self.convert(value, node._type_at(key), depth)
+        if change.before is not None:
+            self._checked.append(node)
+            for at, (key, value) in enumerate(change.added):
+                if self._substitutes:
+                    value = self._substitutes.get(id(value), value)
+                change.added[at] = key, self.convert(value, node._type_at(key), depth)
         for child in change.children:
             if id(child) not in self._removed:
                 self._check(child, depth + 1)
@@ -66,6 +74,8 @@ class Commit(Conversion):
     def _needs_whole_check(self, record: Any) -> bool:
         """Whether checking the new values of a record is not enough."""
         declared_type, layout = record._type, record._layout
+        if record._change.before is None and not declared_type.is_rechecked:
+            return False
         values = layout.read(record._value)
         if values.keys() != declared_type.attributes:
             return True
@@ -89,6 +99,8 @@ class Commit(Conversion):
         if node is None or id(node) in self._incomplete or node._type.hint != declared_type.hint:
             return False
         if declared_type.is_recursive:  # only a copy finds out how deep it is
+            return False
+        if declared_type.is_rechecked != node._type.is_rechecked:  # its parts would keep their types
             return False
         self._moved.add(id(node))
         if node._change is not None:
@@ -131,33 +143,32 @@ class Commit(Conversion):
 
     def apply(self) -> None:
         """Put the checked values in their places, update the hashes, and let go of what was removed."""
-        self._apply(self._tracker.root)
+        self._take_out_removed()
+        adopt = Adoption(self._tracker, self._moved).adopt
+        for node in self._checked:
+            change, is_record = node._change, node._type.layout is not None
+            if change.replacement is not None:
+                self._tracker.preserve(node)
+                change.added = node._overwrite(change.replacement)
+            for key, value in change.added:
+                declared_type = node._type_at(key)
+                if declared_type.is_mutable:
+                    value = adopt(value, declared_type, node, key)
+                node._replace(key, value)
+                if not is_record:
+                    node._count(key, value, 1)
+            if is_record:
+                node._add_hash(node._compute_hash() - node._hash)
         if self._removed:
             detach([node for key, node in self._removed.items() if key not in self._moved])
 
-    def _apply(self, node: Any) -> None:
-        change = node._change
-        if change is None:
-            return
-        is_record, added = node._type.layout is not None, change.added
-        if change.replacement is not None:
-            self._tracker.preserve(node)
-            added = node._overwrite(change.replacement)
-        for key, value in added:
-            declared_type = node._type_at(key)
-            if declared_type.is_mutable:
-                value = Adoption(self._tracker, self._moved, self._apply).adopt(value, declared_type, node, key)
-            node._replace(key, value)
-            if not is_record:
-                node._credit(key, node._term(key, summarize(value)))
-        for child in change.children:
-            if id(child) not in self._removed:
-                self._apply(child)
-                if not is_record:
-                    key, old_hash = child._key, child._change.old_hash & HASH_MASK
-                    node._credit(key, node._term(key, child._hash & HASH_MASK) - node._term(key, old_hash))
-        if is_record:
-            node._hash = node._compute_hash()
-        else:
-            for key, summary in change.removed:
-                node._credit(key, -node._term(key, summary))
+    def _take_out_removed(self) -> None:
+        """Subtract the removed values from the hashes of containers. From then on, their changes reach no parent."""
+        for node in self._checked:
+            if node._type.layout is None:
+                for key, value in node._change.removed:
+                    node._count(key, value, -1)
+                    if (child := find_node(value)) is not None:
+                        child._parent = None
+        for child in self._removed.values():
+            child._parent = None

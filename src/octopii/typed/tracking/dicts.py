@@ -70,17 +70,14 @@ class DictNode(Container, dict[Any, Any]):
             self._views.before_change(self, key)
         self._base.__setitem__(self, key, value)
 
-    def _term(self, key: Any, summary: Any) -> int:
-        return xxh3_64_intdigest(encode((key, summary)))
-
     def _compute_hash(self) -> int:
         return sum_hashes(self.items()) if self._type.is_flat else super()._compute_hash()
 
     # --- all writes go through these ---
 
     def _record(self, key: Any, old: Any, new: Any) -> None:
-        change = self._touch()
-        if self._type.is_flat:
+        change = self._touch(is_flat := self._type.is_flat)
+        if is_flat:
             added = 0 if new is MISSING else xxh3_64_intdigest(encode((key, new)))
             self._add_hash(added if old is MISSING else added - xxh3_64_intdigest(encode((key, old))))
         elif change.before is None:
@@ -105,7 +102,7 @@ class DictNode(Container, dict[Any, Any]):
     def _remember_order(self: Any) -> None:
         """Call this before a key loses its place."""
         if self._order is None or len(self._order) > 2 * len(self) + MIN_ORDER_KEYS:
-            self._touch()
+            self._touch(True)
             if self._order is not None:
                 self._tracker.journal.append((setattr, self, "_order", self._order))
             self._order = list(self)
@@ -143,7 +140,7 @@ class DictNode(Container, dict[Any, Any]):
         if old is value and not declared_type.is_flat:  # as after `+=`
             return
         value = declared_type.item.convert(value) if declared_type.is_flat else self._stored(value)
-        key = converted if old is MISSING or type(key) is str is type(converted) else stored_key(self, converted)
+        key = converted if old is MISSING or declared_type.key.hint in (str, int) else stored_key(self, converted)
         self._record(key, old, value)
         self._base.__setitem__(self, key, value)
         if old is MISSING:
@@ -252,7 +249,7 @@ class TrackedOrderedDict(DictNode, OrderedDict[Any, Any]):
 
     def move_to_end(self: Any, key: Any, last: bool = True) -> None:
         """Move a key to the end or to the front."""
-        self._touch()
+        self._touch(True)
         self._remember_order()
         OrderedDict.move_to_end(self, key, last)
         key = stored_key(self, key)

@@ -3,6 +3,7 @@
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
+from itertools import repeat
 from threading import get_ident
 from typing import Any, ClassVar, Final
 
@@ -96,15 +97,14 @@ DETACHED.journal = deque(maxlen=0)
 class Change(msgspec.Struct):
     """What the running command has done to a node, or to nodes below it."""
 
-    old_hash: int
     children: list["Node"] = []
     """The children that have a change too."""
     before: Any = None
     """What the node needs for `_difference`; None if only children have changed."""
-    added: Slots = []
+    added: Any = ()
     """During the commit: the new values."""
-    removed: Slots = []
-    """During the commit: the removed values, as `summarize` gave them before the command."""
+    removed: Any = ()
+    """During the commit: the removed values."""
     replacement: Any = None
     """During the commit: the copy of a record that was checked as a whole."""
 
@@ -113,7 +113,10 @@ NODE_SLOTS = ("_change", "_hash", "_key", "_parent", "_tracker", "_type")
 
 
 class Node:
-    """One mutable value of the state. `_key` is its key if `_parent` is a dict."""
+    """One mutable value of the state. `_key` is its key or name in `_parent`; None in a sequence.
+
+    Its hash is the sum of a term for each of its values. `_parent` and `_key` change only in a commit.
+    """
 
     __slots__ = ()
     _change: Any
@@ -123,6 +126,7 @@ class Node:
     _tracker: Tracker
     _type: DeclaredType
     _value: Any
+    _has_keys = True
 
     def _attach(self: Any, tracker: Tracker, declared_type: DeclaredType, parent: "Node | None", key: Any) -> None:
         self._tracker, self._type = tracker, declared_type
@@ -132,23 +136,21 @@ class Node:
     def _detach(self) -> None:
         self._attach(DETACHED, UNCHECKED, None, None)
 
-    def _touch(self) -> Any:
-        """Prepare for a write, or raise an error. Returns the node's `Change`, or None if it needs no commit."""
+    def _touch(self, is_final: bool = False) -> Any:
+        """Prepare for a write, or raise an error. Unless the write `is_final`, returns the node's `Change`."""
         tracker = self._tracker
         if not tracker.is_writable or (tracker.thread and tracker.thread != get_ident()):
             raise tracker.refusal()
         if tracker.snapshots:
             tracker.preserve(self)
-        if self._change is not None:
+        if self._change is not None or (is_final and not self._type.is_rechecked):
             return self._change
-        if self._type.needs_no_commit:
-            return None
         if tracker.root is None:
-            return Change(0)
+            return Change()
         node: Any = self
         children: list[Node] = []
         while node is not None and node._change is None:
-            node._change = Change(node._hash, children)
+            node._change = Change(children)
             tracker.changed.append(node)
             node, children = node._parent, [node]
         if node is not None:
@@ -161,11 +163,18 @@ class Node:
         return self._tracker.store(value, item) if item.is_mutable else item.convert(value)
 
     def _add_hash(self: Any, difference: int) -> None:
-        """Count a write to a container of immutable values."""
-        self._hash += difference
-        if self._change is None:
-            writes, key = self._tracker.writes, self._type.digest_key
-            writes[key] = writes.get(key, 0) + difference
+        """Change the hash of this node, and so those of all nodes above."""
+        node, tracker = self, self._tracker
+        while True:
+            old, parent, key = node._hash, node._parent, node._key
+            node._hash = new = (old + difference) & HASH_MASK
+            if parent is None:  # the commit has taken it out
+                return
+            if parent is tracker.root:
+                key, writes = parent.types[key].digest_key, tracker.writes
+                writes[key] = writes.get(key, 0) + difference
+                return
+            node, difference = parent, xxh3_64_intdigest(encode((key, new))) - xxh3_64_intdigest(encode((key, old)))
 
     def _copy(self) -> Any:
         """Return a shallow copy of the contents."""
@@ -191,16 +200,16 @@ class Node:
         """Replace a value with its tracked copy."""
         raise NotImplementedError
 
-    def _term(self, key: Any, summary: Any) -> int:
-        """Return what a value contributes to the hash. `summary` is the result of `summarize`."""
-        return 0
+    def _count(self, key: Any, value: Any, sign: int) -> None:
+        """Add the term of a value to the hash, or subtract it."""
+        self._add_hash(sign * xxh3_64_intdigest(encode((key if self._has_keys else None, summarize(value)))))
 
-    def _credit(self: Any, key: Any, difference: int) -> None:
-        """Count a change of the term of one value."""
-        self._hash += difference
+    def _compute_hash(self: Any) -> int:
+        keys, values = (self, self.values()) if self._has_keys else (repeat(None), self)
+        return sum_hashes(zip(keys, map(summarize, values)))
 
-    def _compute_hash(self) -> int:
-        return sum([self._term(key, summarize(value)) for key, value in self._slots()])
+
+_CONTAINER_CLASSES: set[type] = set()
 
 
 class Container(Node):
@@ -211,6 +220,7 @@ class Container(Node):
 
     def __init_subclass__(cls) -> None:
         if "_plain" in vars(cls):
+            _CONTAINER_CLASSES.add(cls)
             PLAIN_CLASSES[cls] = cls._plain
             cls.__name__ = cls._plain.__name__  # for `repr`, and the texts of built-in errors
 
@@ -232,13 +242,13 @@ RECORDS: Final[dict[int, Any]] = {}
 
 def find_node(value: Any) -> Any:
     """Return the node of a value, or None."""
-    return value if isinstance(value, Container) else RECORDS.get(id(value))
+    return value if type(value) in _CONTAINER_CLASSES else RECORDS.get(id(value))
 
 
 def summarize(value: Any) -> Any:
     """Return what stands for a value in the hash of its parent: its own hash, or itself if it is immutable."""
-    node = value if isinstance(value, Container) else RECORDS.get(id(value))
-    return value if node is None else node._hash & HASH_MASK
+    node = value if type(value) in _CONTAINER_CLASSES else RECORDS.get(id(value))
+    return value if node is None else node._hash
 
 
 def sum_hashes(values: Iterable[Any]) -> int:

@@ -5,6 +5,8 @@ for the object's node. Objects outside of a state have none, and behave as befor
 """
 
 import functools
+import inspect
+import types
 import weakref
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -13,7 +15,7 @@ from xxhash import xxh3_64_intdigest
 
 from octopii.typed.layouts import Layout, ObjectLayout, Values, find_layout, is_cached_property
 from octopii.typed.tracking.dicts import DictNode
-from octopii.typed.tracking.nodes import MISSING, NODE_SLOTS, RECORDS, Node, Slots, encode, summarize
+from octopii.typed.tracking.nodes import MISSING, NODE_SLOTS, RECORDS, Node, Slots, encode, sum_hashes, summarize
 from octopii.typed.values import PLAIN_CLASSES, UNCHECKED, DeclaredType
 
 
@@ -28,7 +30,8 @@ class Record(Node):
         if type(layout) is ObjectLayout:
             self._value = value
             _intercept_writes(layout)
-            self._guard_attributes()
+            if layout.has_dict:
+                self._guard_attributes()
         elif layout.is_frozen:
             self._value = value
         else:
@@ -40,25 +43,32 @@ class Record(Node):
 
     def _guard_attributes(self: Any) -> None:
         """Notice writes through `vars(record)` too."""
-        if self._layout.has_dict and type(self._value.__dict__) is not _GuardedDict:
-            attributes = dict.__new__(_GuardedDict)
-            dict.update(attributes, self._value.__dict__)
-            attributes.record = self
-            self._layout.set_dict(self._value, attributes)
+        attributes = dict.__new__(_GuardedDict)
+        dict.update(attributes, self._value.__dict__.items())  # pair by pair, which gives the smallest table
+        attributes.record = self
+        self._layout.force(self._value, "__dict__", attributes)
 
     def _detach(self) -> None:
         super()._detach()
         RECORDS.pop(id(self._value), None)
         guarded = getattr(self._value, "__dict__", self._value)
-        if isinstance(guarded, _GuardedDict | _GuardedBytes):
+        if type(guarded) in (_GuardedDict, _GuardedBytes):
             guarded.record = None
 
+    def _write_final(self, name: str, old: Any, new: Any) -> None:
+        """Replace a valid immutable value with another one."""
+        self._touch(True)
+        self._add_hash(xxh3_64_intdigest(encode((name, new))) - xxh3_64_intdigest(encode((name, old))))
+        self._layout.put(self._value, name, new)
+        self._tracker.journal.append((self._write_final, name, new, old))
+
     def _before_write(self, name: Any = None, value: Any = None) -> Any:
-        """Prepare for any write to the record. Returns what to store, if `value` is to be stored at `name`."""
+        """Prepare for a write that the commit checks. Returns what to store, if `value` is to be stored at `name`."""
         change, layout = self._touch(), self._layout
         values = layout.read(self._value)
         if change.before is None:
             change.before = values
+            self._tracker.journal.append((setattr, change, "before", None))
         self._tracker.journal.append((layout.write, self._value, values))
         field = UNCHECKED if self._type.fields is None else self._type.mutable_fields.get(name)
         return value if field is None else self._tracker.store(value, field)
@@ -78,7 +88,7 @@ class Record(Node):
     def _difference(self, before: Values) -> tuple[Slots, Slots]:
         removed, added, values = [], [], self._layout.read(self._value)
         for name, value in values.items():
-            if before.get(name, MISSING) is not value:
+            if before.get(name, MISSING) is not value and name not in self._layout.bookkeeping:
                 added.append((name, value))
         for name in before if self._type.fields is None else self._type.mutable_fields:
             if before.get(name) is not values.get(name):
@@ -102,9 +112,11 @@ class Record(Node):
         if declared_type.fields is None:
             return xxh3_64_intdigest(declared_type.codec.encode(self._value))
         values = self._layout.read(self._value)
+        if len(values) > len(declared_type.fields):
+            values = {name: value for name, value in values.items() if name in declared_type.fields}
         for name in declared_type.mutable_fields:
             values[name] = summarize(values.get(name))
-        return xxh3_64_intdigest(encode([*map(values.get, declared_type.fields)]))
+        return sum_hashes(values.items())
 
 
 _intercepted: weakref.WeakSet[type] = weakref.WeakSet()
@@ -118,10 +130,21 @@ def _intercept_writes(layout: ObjectLayout) -> None:
     _intercepted.add(cls)
     set_attribute, delete_attribute = cls.__setattr__, cls.__delattr__
     is_inherited = "__setattr__" not in vars(cls)
+    is_plain = _only_stores(layout)
 
+    @functools.wraps(set_attribute)
     def set_tracked(self: Any, name: str, value: Any) -> None:
         record = RECORDS.get(id(self))
         if record is not None:
+            field = record._type.immutable_fields.get(name) if is_plain and type(self) is cls else None
+            if field is not None and (record._change is None or record._change.before is None):
+                try:
+                    is_valid = field.convert(value) is value
+                except TypeError:  # the command may still correct it
+                    is_valid = False
+                if is_valid:
+                    record._write_final(name, getattr(self, name), value)
+                    return
             value = record._before_write(name, value)
         if type(self) is cls or not is_inherited:
             set_attribute(self, name, value)
@@ -129,7 +152,7 @@ def _intercept_writes(layout: ObjectLayout) -> None:
             raise AttributeError(f"immutable type: {type(self).__name__!r}")
         else:
             super(cls, self).__setattr__(name, value)
-        if record is not None and set_attribute is not object.__setattr__:
+        if record is not None and layout.has_dict and type(self.__dict__) is not _GuardedDict:
             record._guard_attributes()  # pydantic replaces the `__dict__`
 
     def delete_tracked(self: Any, name: str) -> None:
@@ -140,6 +163,15 @@ def _intercept_writes(layout: ObjectLayout) -> None:
         delete_attribute(self, name)
 
     cls.__setattr__, cls.__delattr__ = set_tracked, delete_tracked
+
+
+def _only_stores(layout: ObjectLayout) -> bool:
+    """Whether assigning a field runs no code of the user or of a library."""
+    setters = [inspect.unwrap(base.__setattr__) for base in layout.cls.__mro__]
+    attributes = [inspect.getattr_static(layout.cls, name, None) for name in layout.names]
+    return all(isinstance(each, types.WrapperDescriptorType) for each in setters) and all(
+        isinstance(each, types.MemberDescriptorType) or not hasattr(each, "__set__") for each in attributes
+    )
 
 
 class _GuardedDict(dict[Any, Any]):

@@ -25,6 +25,7 @@ class SequenceNode(Container):
     """The common part of lists and deques."""
 
     __slots__ = ()
+    _has_keys = False
 
     def _copy(self: Any) -> Any:
         return self.copy()
@@ -33,6 +34,9 @@ class SequenceNode(Container):
         return enumerate(self)
 
     def _difference(self, before: list[_Write]) -> tuple[Slots, Slots]:
+        indexes, old, new = before[0]
+        if len(before) == 1 and not (old and new):  # one insertion or removal: nothing has moved
+            return list(enumerate(old)), list(zip(indexes, new))
         counts: dict[int, int] = {}
         values: dict[int, Any] = {}
         last_indexes: dict[int, int] = {}
@@ -67,9 +71,6 @@ class SequenceNode(Container):
     def _replace(self, key: Any, value: Any) -> None:
         self._plain.__setitem__(self, key, value)
 
-    def _term(self, key: Any, summary: Any) -> int:
-        return xxh3_64_intdigest(encode(summary))
-
     def _compute_hash(self: Any) -> int:
         return sum_hashes(pairwise(chain((_START,), self))) if self._type.is_flat else super()._compute_hash()
 
@@ -77,7 +78,7 @@ class SequenceNode(Container):
 
     def _splice(self: Any, start: int, stop: int, new: list[Any]) -> None:
         """Replace a range with items that have been checked."""
-        change = self._touch()
+        change = self._touch(self._type.is_flat)
         old = self._read(start, stop) if start < stop else []
         if self._type.is_flat:
             left, right = self[start - 1] if start else _START, [self[stop]] if stop < len(self) else []
@@ -91,7 +92,7 @@ class SequenceNode(Container):
 
     def _assign(self: Any, indexes: Sequence[int], new: list[Any]) -> None:
         """Replace single items with ones that have been checked."""
-        change, put = self._touch(), self._plain.__setitem__
+        change, put = self._touch(self._type.is_flat), self._plain.__setitem__
         old = [self[index] for index in indexes]
         if self._type.is_flat:
             pairs = {*indexes, *[index + 1 for index in indexes]} - {len(self)}
@@ -207,7 +208,15 @@ class TrackedList(SequenceNode, list[Any]):
 
     def append(self, value: Any, /) -> None:
         """Store a value at the end."""
-        self._splice(len(self), len(self), [self._stored(value)])
+        length = len(self)
+        if not self._type.is_flat:
+            self._splice(length, length, [self._stored(value)])
+            return
+        value = self._type.item.convert(value)  # the most frequent write, at half the cost of `_splice`
+        self._touch(True)
+        self._add_hash(xxh3_64_intdigest(encode((self[-1] if length else _START, value))))
+        list.append(self, value)
+        self._tracker.journal.append((self._splice, length, length + 1, []))
 
     def extend(self, values: Iterable[Any], /) -> None:
         """Store many values at the end."""

@@ -95,7 +95,7 @@ class TrackedSet(Container, SortedSet):  # type: ignore[misc]
 
     def _write(self, item: Any, is_added: bool) -> None:
         """Add a checked item that is missing, or remove one of the items. All writes go through here."""
-        self._touch()
+        self._touch(True)
         if self._type.is_flat:
             term = xxh3_64_intdigest(encode(item))
             self._add_hash(term if is_added else -term)

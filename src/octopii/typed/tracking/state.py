@@ -5,7 +5,8 @@ import sys
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from decimal import DefaultContext, getcontext, setcontext
+from contextvars import Context, copy_context
+from decimal import DefaultContext, setcontext
 from itertools import chain
 from threading import get_ident
 from typing import Any
@@ -68,9 +69,9 @@ class _Root(Node):
         else:
             self._value[key] = self.owner().__dict__[key] = value
 
-    def _term(self, key: Any, summary: Any) -> int:
-        # A flat container reports its writes itself, so its hash has to count as it is.
-        return int(summary) if self.types[key].is_flat else xxh3_64_intdigest(encode(summary))
+    def _count(self, key: Any, value: Any, sign: int) -> None:
+        node = find_node(value)
+        self._credit(key, sign * (xxh3_64_intdigest(encode(value)) if node is None else node._hash))
 
     def _credit(self, key: Any, difference: int) -> None:
         writes, name = self._tracker.writes, self.types[key].digest_key
@@ -159,14 +160,13 @@ class TrackedState(Tracker):
             raise self.refusal()
         if self.journal:
             self.commit()
-        clock, context = state_machine.clock, getcontext()
+        clock = state_machine.clock
         self._is_transactional = is_active(state_machine)
         self.writes = {} if clock._writes is None else clock._writes
         self.is_running = self.is_writable = True
         self.thread = get_ident()
-        setcontext(DefaultContext)  # it sets a copy
         try:
-            result = function(argument)
+            result = _new_context().run(function, argument)
             if self._failure is not None:
                 raise self._failure
         except BaseException as error:
@@ -179,7 +179,6 @@ class TrackedState(Tracker):
                 self.journal.clear()
             return result
         finally:
-            setcontext(context)
             self.is_running, self.is_writable, self.thread = False, not clock._follows_log, 0
             if self._watched:
                 self._compare_constants(type(state_machine))
@@ -214,13 +213,11 @@ class TrackedState(Tracker):
         """Run a function that must not change the state."""
         if self.journal and not self.is_running:
             self.commit()
-        before, context = (self.is_writable, self.thread), getcontext()
+        before = self.is_writable, self.thread
         self.is_writable, self.thread = False, get_ident()
-        setcontext(DefaultContext)
         try:
-            return function(*arguments)
+            return _new_context().run(function, *arguments)
         finally:
-            setcontext(context)
             self.is_writable, self.thread = before
 
     def commit(self) -> None:
@@ -301,6 +298,14 @@ class TrackedState(Tracker):
         for value in self.root._value.values():
             if isinstance(value, dict | set) and hasattr(value, "_views"):
                 views.update_views(value)
+
+
+def _new_context() -> Context:
+    """Return a copy of the context variables, in which `decimal` begins with its `DefaultContext`."""
+    context = copy_context()
+    if context:  # otherwise `decimal` does that at its first use
+        context.run(setcontext, DefaultContext)
+    return context
 
 
 def _check_now(value: Any, declared_type: DeclaredType) -> Any:
