@@ -198,3 +198,25 @@ def test_an_intersection_does_not_copy_the_larger_set():
         assert tracemalloc.get_traced_memory()[1] < len(large)
     finally:
         tracemalloc.stop()
+
+
+@dataclass(frozen=True)
+class Line:
+    discount: int = 0
+    name: str = ""
+
+
+@pytest.mark.parametrize(
+    ("hint", "wrap"),
+    [
+        (Line | None, lambda line: line),
+        (dict[str, list[tuple[Line, int]]], lambda line: {"a": [(line, 1)]}),
+        (Box[Line], Box),
+        (frozenset[Line], lambda line: [line]),
+    ],
+)
+def test_a_field_that_the_data_lacks_is_encoded_afterwards(hint, wrap):
+    """So a record from an older snapshot has the digest of an equal new one. Version 1 leaves the field out."""
+    codec, old = Codec(hint, ""), plain(wrap({"name": "x"}))
+    assert codec.encode(codec.decode(old)) == plain(wrap(Line(0, "x")))
+    assert codec.encode(codec.decode_unsorted(old)) == old

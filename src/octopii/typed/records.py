@@ -10,6 +10,7 @@ import typing
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from enum import Enum
+from inspect import getattr_static
 from typing import Any, NotRequired, Required
 
 import msgspec
@@ -149,6 +150,41 @@ def record_from_class(cls: Any, arguments: tuple[Any, ...] = ()) -> Record | Non
         defaults = {one.name: getattr(one.default, "factory", _constant(one.default)) for one in optional}
         return _Attrs(cls, hints(one.name for one in cls.__attrs_attrs__), defaults)
     return None
+
+
+def default_filler(classes: list[Any]) -> Callable[[Any], Any] | None:
+    """Return what completes the dataclasses in a decoded value of these classes, in place; None if none needs it.
+
+    If the data lacks a field whose default is a class attribute, msgspec does not set it, and later does not encode
+    it. Equal records would then have different digests, depending on the program that wrote their snapshot.
+    """
+    defaults: dict[type, list[str]] = {}
+    fields: dict[type, tuple[str, ...]] = {}
+    for cls in classes:
+        if isinstance(cls, type) and not issubclass(cls, dict | tuple) and (record := record_from_class(cls)):
+            fields[cls] = tuple(name for name, hint in record.hints.items() if hint not in (int, str, float, bool))
+            if dataclasses.is_dataclass(cls) and cls.__dictoffset__:
+                own = [one for one in dataclasses.fields(cls) if not hasattr(one.default, "__get__")]
+                defaults[cls] = [one.name for one in own if getattr_static(cls, one.name, own) is one.default]
+
+    def fill(value: Any) -> Any:
+        values, seen = [value], set()
+        for each in values:  # it grows
+            if (cls := type(each)) in fields and id(each) not in seen:  # `__post_init__` may have made a cycle
+                seen.add(id(each))
+                for name in defaults.get(cls, ()):
+                    if name not in each.__dict__:
+                        each.__dict__[name] = getattr(cls, name)
+                for name in fields[cls]:
+                    values.append(getattr(each, name, None))
+            elif cls is dict:
+                values += each
+                values += each.values()
+            elif cls is list or isinstance(each, tuple):
+                values += each
+        return value
+
+    return fill if any(defaults.values()) else None
 
 
 def _constant(value: Any) -> Callable[[], Any]:

@@ -19,7 +19,7 @@ import msgspec
 from octopii.typed.factories import default_factory, require_factory
 from octopii.typed.hints import Conversion, Hint, annotate, hint_name, split_hint, union_members
 from octopii.typed.pydantic_models import Model, is_model, is_pydantic_dataclass, resolve_field_defaults
-from octopii.typed.records import Dataclass, Record, record_from_class
+from octopii.typed.records import Dataclass, Record, default_filler, record_from_class
 from octopii.typed.sorted_sets import SortedFrozenSet, SortedSet
 
 T = TypeVar("T")
@@ -143,7 +143,7 @@ class Translator:
         classes = self.classes(hint)
         dumps = any(map(self._needs_dump, classes))
         if not dumps and not any(cls in self._sets or is_pydantic_dataclass(cls) for cls in classes):
-            return StoredType(hint)
+            return StoredType(hint, load=default_filler(classes) if self._sets else None)
         stored = self._translate(split_hint(hint))
         return stored if dumps else stored._replace(dump=None)
 
