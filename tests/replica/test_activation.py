@@ -49,7 +49,7 @@ def parts(**factories):
 WRAPPERS = {
     "alone": (b"", lambda cls: cls),
     "composite": (b"a:b:", lambda cls: parts(a=parts(b=cls, c=Plain))),
-    "sharded": (b"", lambda cls: lambda: ShardedStateMachine(shards=2, factory=cls, key_of=bytes)),
+    "sharded": (b"", lambda cls: lambda: ShardedStateMachine(shards=2, factory=cls, key_of=lambda _: b"key")),
     "incremental": (b"", lambda cls: lambda: IncrementalStateMachine(cls)),
     "instrumented": (b"", lambda cls: lambda: InstrumentedStateMachine(cls(), timer=float)),
 }

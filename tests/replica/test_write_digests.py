@@ -1,15 +1,19 @@
 """Members compare what commands write, over the fields that their programs have in common."""
 
+import dataclasses
 import re
+import uuid
 from functools import partial
 
 import pytest
 
 from octopii.machines import IncrementalStateMachine
 from octopii.replica.suspects import MAX_READ_BYTES
+from octopii.typed import TypedStateMachine, command
 from octopii.wire.entries import MAX_BASELINES, MAX_COMPARED_FIELDS, MAX_SUSPECT_COMMANDS
 from tests.probe import Probe, call
 from tests.replica.deploys import deploy, halted, result, running, take_snapshots, warnings
+from tests.replica.test_activation import WRAPPERS
 
 ODD = partial(Probe, local="odd")
 ALL_DIFFERENT = [partial(Probe, local=local) for local in "abc"]
@@ -189,3 +193,53 @@ def test_commands_and_fields_of_a_report_are_limited(caplog):
     result(cluster, *[call(f"c{number:02}") for number in range(MAX_SUSPECT_COMMANDS + 1)])
     assert re.search(r"'f0009' and others; .*, c19 and possibly others\)", began(cluster))
     assert f"compare only {MAX_COMPARED_FIELDS} fields" in caplog.text
+
+
+def test_a_baseline_that_only_some_members_have_does_not_prevent_a_majority():
+    """Node 1 has lost the first baseline, in which nodes 2 and 3 differ too."""
+    cluster = running(partial(Probe, ("names/1",)), Probe, ODD)
+    result(cluster, call("set"))
+    assert not reports(cluster)
+    take_snapshots(cluster, 1)
+    deploy(cluster, 1, Probe)
+    result(cluster, call("stamp"))
+    assert began(cluster).startswith("field 'ids'")
+    assert list(halted(cluster)) == [3]
+
+
+def shop(*more_fields):
+    """Return a version of a typed program. The additional fields are in its orders."""
+    order = dataclasses.make_dataclass("Order", [("note", str), *[(name, int, 0) for name in more_fields]])
+
+    class Shop(TypedStateMachine, transactional=True):
+        orders: dict[int, order]
+        placed: int = 0
+
+        @command
+        def place(self) -> None:
+            self.placed += 1
+            self.orders[self.placed] = order("")
+            self.orders[1].note += "x"
+
+        @command
+        def stamp(self) -> None:
+            self.orders[1].note = str(uuid.uuid4())
+
+    return Shop
+
+
+@pytest.mark.parametrize("wrapper", WRAPPERS)
+def test_a_typed_class_changes_its_types_unreported_and_a_stored_uuid_is_found(wrapper):
+    """The nodes restart from snapshots at different entries."""
+    prefix, wrap = WRAPPERS[wrapper]
+    old, new = shop(), shop("discount")
+    cluster = running(*[wrap(old)] * 3)
+    for node_id in cluster.nodes:
+        for _ in range(2):  # the second incremental snapshot has a command to replay
+            result(cluster, prefix + old.place.encode())
+            take_snapshots(cluster, node_id)
+        deploy(cluster, node_id, wrap(new))
+        result(cluster, prefix + old.place.encode())
+        assert not reports(cluster)
+    result(cluster, prefix + new.stamp.encode())
+    assert re.fullmatch(rf"field 'orders'; .* \(commands: {prefix.decode()}stamp\)", began(cluster))

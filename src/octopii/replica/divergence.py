@@ -140,11 +140,7 @@ class DivergenceDetector:
         """Compare all known digests of one index."""
         conf, reports = self._node.raft.conf_state, self._digests[index]
         columns = _differing(reports.values())
-        # Only a member that has all the digests in question can be part of a majority.
-        values = {
-            member: [each.writes.get(key, {}).get(since) for key, since in columns] for member, each in reports.items()
-        }
-        votes = {member: (reports[member].digest, *own) for member, own in values.items() if None not in own}
+        votes = _votes(reports, columns)
         present = self._node.connected | {self._node.config.node_id}
         right = None
         for voters in (conf.voters, conf.voters_outgoing):  # in a joint membership, both majorities have to agree
@@ -156,7 +152,9 @@ class DivergenceDetector:
             if columns:  # different writes are reported without waiting for a member that is down
                 silent &= present
             if 2 * (count + len(silent)) <= len(voters):
-                self._report_undecided(index, columns, {member for member, own in values.items() if set(own) - {None}})
+                self._report_undecided(
+                    index, columns, {member for each in columns for member in _values(reports, each)}
+                )
                 return
             if 2 * count <= len(voters) or right not in (None, vote):
                 return
@@ -194,7 +192,7 @@ class DivergenceDetector:
             if own.digest != right.digest:
                 what = "results" if own.digest[:RESULTS_BYTES] != right.digest[:RESULTS_BYTES] else "state"
                 found.append(f"its {what} differ from those of nodes {agreeing}")
-            if columns := _differing([own, right]):
+            if columns := _differing([own, *(reports[each] for each in majority)]):
                 found.append(f"compared with nodes {agreeing}, it wrote {self._describe(member, index, columns)}")
             if found:
                 self._report_diverged(member, index, "; ".join(found))
@@ -230,6 +228,25 @@ def _differing(reports: Iterable[Comparison]) -> list[_Column]:
         for since, digest in digests.items()
         if first.setdefault((key, since), digest) != digest
     })  # fmt: skip
+
+
+def _values(reports: dict[int, Comparison], column: _Column) -> dict[int, int]:
+    """Return a digest of writes, for each member that has it."""
+    key, since = column
+    return {member: each.writes[key][since] for member, each in reports.items() if since in each.writes.get(key, ())}
+
+
+def _votes(reports: dict[int, Comparison], differing: list[_Column]) -> dict[int, tuple[object, ...]]:
+    """Return a value for each member, equal for those that agree in everything.
+
+    A member has none if it lacks a digest that is needed to tell two others apart: it cannot know which is right.
+    """
+    votes: dict[int, tuple[object, ...]] = {member: (each.digest,) for member, each in reports.items()}
+    for values in sorted((_values(reports, column) for column in differing), key=len, reverse=True):
+        refined = {member: (*vote, values.get(member)) for member, vote in votes.items()}
+        if len({refined[member] for member in values}) > len({votes[member] for member in values}):
+            votes = refined
+    return {member: vote for member, vote in votes.items() if None not in vote}
 
 
 def _share_baseline(digests: Iterable[dict[int, int]]) -> bool:
