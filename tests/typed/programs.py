@@ -121,7 +121,7 @@ SORTING = [
 OPERATIONS = {
     list: [*SEQUENCE, "keep(at.pop(index()))", "at[part()]", "setitem(at, part(), other())", "delitem(at, part())"],
     deque: [*SEQUENCE, "at.appendleft(item())", "at.extendleft(other())", "keep(at.popleft())", "at.rotate(index())"],
-    dict: MAPPING,
+    dict: [*MAPPING, "at.update((each, item()) for each in [key()] * 2 if each not in at)"],
     defaultdict: MAPPING,
     OrderedDict: [*MAPPING, *["at.move_to_end(key())", "at.move_to_end(key(), last=False)"] * 4, "at.popitem(False)"],
     Counter: [
@@ -260,7 +260,7 @@ class Program:
             "in_order": lambda items: self.in_order(items, in_state),
             "pop": lambda items: self.pop(items, in_state),
         }
-        return eval(_compiled(text), _NAMES, names)
+        return eval(_compiled(text), _NAMES | names)
 
     def in_order(self, items, in_state):
         """The sets of the state iterate in sorted order; the model has to sort them."""

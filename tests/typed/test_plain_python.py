@@ -47,7 +47,7 @@ class Base(TypedStateMachine):
 def run(program, fail=None):
     for _ in range(program.rng.randrange(1, 8)):
         program.step()
-        if program.rng.random() < 0.1 and fail and program.state.undoes:
+        if program.rng.random() < 0.25 and fail and program.state.undoes:
             with contextlib.suppress(CommandError):  # the model leaves this out
                 fail(Program(len(program.log), program.state, program.fields, is_model=False))
     if program.rng.random() < 0.25:
@@ -166,7 +166,7 @@ def test_state_behaves_as_plain_python(first_seed, seeds):
 FAULTS = {
     "new values are not copied when the command ends": (commit.Commit, "convert", lambda _, value, *rest: value),
     "an undo leaves keys at the end": (dicts.DictNode, "_restore_order", lambda *_: None),
-    "a nested command keeps its changes to new values": (pending, "save", lambda _: []),
+    "a nested command keeps its changes to new values": (pending.Savepoints, "save", lambda *_: []),
     "snapshots read the present values": (frozen.FrozenTree, "resolve", lambda _, value: value),
     "the hash of a container ignores its items": (nodes.Node, "_compute_hash", lambda _: 0),
     "removed values stay registered": (commit, "detach", lambda _: None),

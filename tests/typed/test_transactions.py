@@ -6,6 +6,7 @@ import dataclasses
 import decimal
 import functools
 import gc
+import itertools
 import sys
 import threading
 import uuid
@@ -19,6 +20,7 @@ import pytest
 from octopii.errors import CommandError
 from octopii.state_machine import ClockDriver, SnapshotChunks
 from octopii.typed import TypedStateMachine, command, query
+from octopii.typed.tracking import pending
 from octopii.typed.tracking.conversion import MAX_DEPTH
 from octopii.typed.tracking.nodes import RECORDS, StateIsReadOnly
 from octopii.typed.tracking.pending import MAX_SAVED_OBJECTS
@@ -118,7 +120,7 @@ FAILING = {
     "self.accounts['new'] = dataclasses.replace(ann)": "one list is stored in two places",
     "ann.nickname = 'a'": r"would lose Account\.nickname",
     "del ann.balance": "missing required field",
-    "self.basket.prices += [2, 3]": "too full",
+    "self.basket.prices += [2, 3]": "too full.*__post_init__",
     "self.short += [1, 2]": "may not have 2 items",
     "self.box.items.append('a')": r"Box\.items with 'a'",
     "self.patch.count = 1; self.patch.tags = [1]": r"Patch\.tags",
@@ -159,10 +161,12 @@ def test_a_class_without_the_keyword_is_warned(code, text):
     assert "class Shop(TypedStateMachine, transactional=True)" in warning
 
 
-@pytest.mark.parametrize("code", ["self.stock['b'] = []", "type(self).stock['a'].append(2)", "self.main.balance = 1"])
+@pytest.mark.parametrize(
+    "code", ["self.stock['b'] = []", "type(self).stock['a'].append(2)", "self.main.balance = 1", "type(self).last += 1"]
+)
 def test_an_attribute_without_an_annotation_is_a_constant(code):
     """Commands read it. A write is refused with the remedy, also in a subclass that has inherited the keyword."""
-    shop = type(Bank)("Shop", (Bank,), {"stock": {"a": [1]}, "main": Account(0)})()
+    shop = type(Bank)("Shop", (Bank,), {"stock": {"a": [1]}, "main": Account(0), "last": 0})()
     with pytest.raises(TypeError, match=r"has no annotation.*`\w+: <type>`"):
         shop.run(code)
     shop.run("self.orders = self.stock['a']")
@@ -317,3 +321,41 @@ def test_copies_and_removed_values_are_independent():
     del bank
     gc.collect()
     assert id(bob) not in RECORDS
+
+
+@pytest.mark.parametrize(
+    ("body", "text"),
+    [
+        ({"ids": itertools.count()}, "ids changes when it is used.*annotated int"),
+        ({"orders": dataclasses.field(default_factory=list)}, "write the default itself"),
+    ],
+)
+def test_habits_from_other_classes_are_refused_with_a_remedy(body, text):
+    """The first instance raises the error."""
+    with pytest.raises(TypeError, match=text):
+        type(Bank)("Shop", (Bank,), body)()
+
+
+def test_a_record_is_checked_at_the_end_without_the_keyword():
+    """Its lists may hold a value of another type in between."""
+    plain = Plain()
+    plain.run("ann.history[1] *= 1.6; ann.history[1] = round(ann.history[1])")
+    with pytest.raises(TypeError, match="Expected `int`"):
+        plain.run("ann.history.append(7); ann.history.append(0.5)")
+    plain.run("ann.history.append(4)")
+    assert plain.accounts["ann"].history == [1, 3, 4]
+
+
+def test_a_query_may_cache_in_an_undeclared_attribute():
+    """The attribute is gone when the query ends."""
+    plain = Plain()
+    assert plain.ask("ann.label = 'Ann'; result = ann.label") == "Ann"
+    assert not hasattr(plain.accounts["ann"], "label")
+
+
+def test_a_loop_of_nested_commands_saves_each_new_object_once(monkeypatch):
+    """Objects that have not changed since the last nested command are not copied again."""
+    bank, visits, slots = Bank(), [], pending.slots
+    monkeypatch.setattr(pending, "slots", lambda value: visits.append(value) or slots(value))
+    bank.run("for n in range(100):\n with contextlib.suppress(KeyError): self.run(f'self.groups[str({n})] = []')")
+    assert len(visits) <= 100

@@ -47,7 +47,12 @@ _WATCHED = "octopii.watched"
 
 
 class _Checked(ABCMeta):
-    """Checks each new instance for fields without a value."""
+    """Checks each new instance for fields without a value, and that commands assign no class attributes."""
+
+    def __setattr__(cls, name: str, value: Any) -> None:
+        if vars(cls).get("_fields") is not None:
+            constants.before_assignment(cls, name)
+        super().__setattr__(name, value)
 
     def __call__(cls, *args: Any, **kwargs: Any) -> Any:
         state_machine: TypedStateMachine = super().__call__(*args, **kwargs)

@@ -27,6 +27,10 @@ class StateField(msgspec.Struct, frozen=True):
 
     def initial(self) -> Any:
         """Return its value in a new instance."""
+        if type(self.default).__name__ in ("Field", "FieldInfo") and hasattr(self.default, "default_factory"):
+            raise TypeError(
+                f"{self.declared_type.where} takes no field(): write the default itself; each instance gets a copy"
+            )
         if self.default is not msgspec.UNSET:
             return deepcopy(self.default)
         return self.declared_type.empty()

@@ -194,6 +194,11 @@ class DeclaredType:
 
     def refusal(self, value: object, reason: str) -> TypeError:
         """Return the error for a value that does not match."""
+        if self.has_post_init and type(value) is self.cls:
+            return TypeError(
+                f"{self.where} cannot hold {shown(value)}: {reason}. The fields need their declared types, and "
+                "__post_init__, which runs again at each restore, has to accept them and leave them as they are"
+            )
         what = f"{self.label} with {shown(value)}" if self.label else shown(value)
         return TypeError(
             f"{self.where} cannot hold {what}: {reason}. Store a value of its declared type, {hint_name(self.hint)}"

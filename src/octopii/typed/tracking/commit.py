@@ -74,6 +74,8 @@ class Commit(Conversion):
     def _needs_whole_check(self, record: Any) -> bool:
         """Whether checking the new values of a record is not enough."""
         declared_type, layout = record._type, record._layout
+        if record._change.has_unchecked_items:
+            return True
         if record._change.before is None and not declared_type.is_rechecked:
             return False
         values = layout.read(record._value)
@@ -101,6 +103,8 @@ class Commit(Conversion):
         if declared_type.is_recursive:  # only a copy finds out how deep it is
             return False
         if declared_type.is_rechecked != node._type.is_rechecked:  # its parts would keep their types
+            return False
+        if node._change is not None and node._change.has_unchecked_items:
             return False
         self._moved.add(id(node))
         if node._change is not None:

@@ -4,6 +4,7 @@ import copy
 import inspect
 import sys
 from collections import deque
+from collections.abc import Iterator
 from typing import Any
 
 from octopii.typed.tracking.adoption import Adoption, is_mutable
@@ -18,7 +19,10 @@ def find_constants(cls: type, excluded: set[str]) -> dict[str, Any]:
     return {
         name: value
         for name, value in values.items()
-        if name.isidentifier() and name not in excluded and not name.startswith("__") and is_mutable(value)
+        if name.isidentifier()
+        and name not in excluded
+        and not name.startswith("__")
+        and (is_mutable(value) or isinstance(value, Iterator))
     }
 
 
@@ -32,14 +36,33 @@ def complaint(cls: type, name: str) -> str:
 
 def copy_constants(constants: dict[str, Any]) -> dict[str, Any]:
     """Return copies of those attributes that can be compared with them later."""
-    copies = {}
+    copies: dict[str, Any] = {}
     for name, value in constants.items():
         try:
-            if (copied := copy.deepcopy(value)) == value:
+            if isinstance(value, Iterator):
+                copies[name] = None  # each use changes it
+            elif (copied := copy.deepcopy(value)) == value:
                 copies[name] = copied
         except Exception:  # noqa: BLE001  (any object may be in there)
             continue
     return copies
+
+
+def before_assignment(cls: type, name: str) -> None:
+    """Complain if a command or query assigns a class attribute, unless that is a `ClassVar`."""
+    hints = [inspect.get_annotations(base).get(name) for base in cls.__mro__]
+    if not name.startswith("__") and "ClassVar" not in str(hints):
+        _complain_if_running(f"{complaint(cls, name)}, and assign to self.{name}")
+
+
+def _complain_if_running(text: str) -> None:
+    """All instances share a class attribute, so only the stack tells which of them is running."""
+    frame: Any = sys._getframe(1)
+    while frame is not None:
+        if frame.f_code.co_qualname in ("TrackedState.run", "TrackedState.query"):
+            frame.f_locals["self"].complain(text)
+            return
+        frame = frame.f_back
 
 
 class _Guard(Tracker):
@@ -51,13 +74,7 @@ class _Guard(Tracker):
 
     @property
     def is_writable(self) -> bool:
-        # All instances share the attribute, so only the stack tells which of them is running.
-        frame: Any = sys._getframe(1)
-        while frame is not None:
-            if frame.f_code.co_qualname in ("TrackedState.run", "TrackedState.query"):
-                frame.f_locals["self"].complain(self._text)
-                break
-            frame = frame.f_back
+        _complain_if_running(self._text)
         return True
 
     @is_writable.setter
@@ -68,6 +85,10 @@ class _Guard(Tracker):
 def guard_constants(cls: type, constants: dict[str, Any]) -> None:
     """Replace attributes of a class with copies that notice each write."""
     for name, value in constants.items():
+        if isinstance(value, Iterator):
+            raise TypeError(
+                f"{cls.__name__}.{name} changes when it is used, which snapshots would lose: count in an annotated int"
+            )
         if find_node(value) is None:
             adoption = Adoption(_Guard(complaint(cls, name)))
             setattr(cls, name, adoption.adopt(value, UNCHECKED, None, name))

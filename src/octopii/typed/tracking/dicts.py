@@ -2,6 +2,7 @@
 
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Iterable
+from itertools import chain
 from threading import get_ident
 from typing import Any, NamedTuple, Self
 
@@ -139,7 +140,7 @@ class DictNode(Container, dict[Any, Any]):
         old = self.get(converted, MISSING)
         if old is value and not declared_type.is_flat:  # as after `+=`
             return
-        value = declared_type.item.convert(value) if declared_type.is_flat else self._stored(value)
+        value = self._stored(value)
         key = converted if old is MISSING or declared_type.key.hint in (str, int) else stored_key(self, converted)
         self._record(key, old, value)
         self._base.__setitem__(self, key, value)
@@ -185,9 +186,9 @@ class DictNode(Container, dict[Any, Any]):
             self[key] = default
         return self[key]
 
-    def update(self, /, *args: Any, **kwargs: Any) -> None:
-        """Store many values."""
-        for key, value in dict(*args, **kwargs).items():
+    def update(self, other: Any = (), /, **kwargs: Any) -> None:
+        """Store many values. A generator may look at those so far."""
+        for key, value in chain(dict(other).items() if hasattr(other, "keys") else other, kwargs.items()):
             self[key] = value
 
     def __ior__(self, other: Any) -> Self:  # type: ignore[misc]

@@ -43,6 +43,9 @@ class Tracker:
         """Whether the state may be changed. In a cluster only commands may, otherwise everything except queries."""
         self.is_running = False
         """Whether a command is running."""
+        self.is_transactional = False
+        self.cleanup: list[tuple[Any, ...]] = []
+        """Functions with their arguments, to call when the command or query ends."""
         self.thread = 0
         """The thread of the running command or query, or 0."""
         self.journal: Any = []
@@ -62,6 +65,8 @@ class Tracker:
 
     def refusal(self) -> Exception:
         """Return the error for a write that is not allowed now."""
+        if self.is_writable:
+            return StateIsReadOnly("only a command can change the state, and only on its own thread")
         return StateIsReadOnly(
             "only a command can change the state, so that all nodes change alike: use `await node.call(...)`; "
             "in a query, work on a copy, such as sorted(items) or copy.deepcopy(item)"
@@ -101,6 +106,8 @@ class Change(msgspec.Struct):
     """The children that have a change too."""
     before: Any = None
     """What the node needs for `_difference`; None if only children have changed."""
+    has_unchecked_items: bool = False
+    """See `Node._defer_checks`."""
     added: Any = ()
     """During the commit: the new values."""
     removed: Any = ()
@@ -160,7 +167,29 @@ class Node:
     def _stored(self, value: Any) -> Any:
         """Return what to store for a new item of a container. Raises `TypeError` if it does not match."""
         item = self._type.item
-        return self._tracker.store(value, item) if item.is_mutable else item.convert(value)
+        if item.is_mutable:
+            return self._tracker.store(value, item)
+        try:
+            return item.convert(value)
+        except TypeError:
+            if self._tracker.is_transactional or not self._defer_checks():
+                raise
+            return value
+
+    def _defer_checks(self: Any) -> bool:
+        """Accept any item until the commit, which then checks the enclosing record as a whole. False without one."""
+        record = self._parent
+        while record is not None and (record._type.layout is None or isinstance(record._value, tuple)):
+            record = record._parent
+        if record is None or not self._tracker.is_running:
+            return False
+        self._touch()
+        node = self
+        while node is not record._parent:
+            node._change.has_unchecked_items, node = True, node._parent
+        self._tracker.journal.append((setattr, self, "_type", self._type))
+        self._type = UNCHECKED
+        return True
 
     def _add_hash(self: Any, difference: int) -> None:
         """Change the hash of this node, and so those of all nodes above."""

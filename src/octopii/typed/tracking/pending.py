@@ -1,8 +1,11 @@
 """Values that the running command has stored. They are still its own objects, so their writes are not tracked."""
 
+import gc
+import operator
 import sys
 from collections import deque
 from collections.abc import Callable, Iterable
+from itertools import chain
 from typing import Any
 
 from octopii.typed.layouts import find_layout
@@ -14,7 +17,7 @@ from octopii.typed.values import plain_class
 MAX_SAVED_OBJECTS = 1000
 """Pending objects that are copied before a nested command whose failure might be caught.
 
-Each such call copies all of them, so the cost of a loop grows with the square of this number.
+Each such call looks at all of them, so the cost of a loop grows with the square of this number.
 """
 
 Step = tuple[Any, ...]
@@ -31,22 +34,54 @@ def slots(value: Any) -> Iterable[tuple[Any, Any]]:
     return () if layout is None else layout.read(value).items()
 
 
-def save(values: list[Any]) -> list[Step] | None:
-    """Return the steps that reset pending values to what they are now, or None if they are too many."""
-    if len(values) > MAX_SAVED_OBJECTS:
-        return None
-    steps: dict[int, Step] = {}
-    waiting = values.copy()
-    while waiting and len(steps) <= MAX_SAVED_OBJECTS:
-        value = waiting.pop()
-        if type(value) in SCALARS or id(value) in steps or find_node(value) is not None:
-            continue
+class Savepoints:
+    """Copies the pending values of one command before its nested commands. It reuses copies while nothing changes."""
+
+    def __init__(self) -> None:
+        self._count = 0  # of the values that have been visited
+        self._steps: dict[int, Step] = {}
+        self._last: list[Step] | None = None
+        self._objects: list[Any] = []
+        self._containers: list[Any] = []
+        self._contents: tuple[list[int], list[Any]] = ([], [])
+
+    def save(self, values: list[Any]) -> list[Step] | None:
+        """Return the steps that reset pending values to what they are now, or None if they are too many."""
+        if len(values) > MAX_SAVED_OBJECTS:
+            return None
+        if not self._is_unchanged():
+            self._count, self._steps, self._objects, self._containers = 0, {}, [], []
+        waiting, self._count = values[self._count :], len(values)
+        while waiting and len(self._steps) <= MAX_SAVED_OBJECTS:
+            value = waiting.pop()
+            if type(value) not in SCALARS and id(value) not in self._steps and find_node(value) is None:
+                self._copy(value)
+                waiting += [item for _, item in slots(value)]
+        self._contents = self._read_contents()
+        self._last = list(self._steps.values()) if len(self._steps) <= MAX_SAVED_OBJECTS else None
+        return self._last
+
+    def is_current(self, steps: list[Step]) -> bool:
+        """Whether these steps are the last ones of `save`, and would change nothing."""
+        return steps is self._last and self._is_unchanged()
+
+    def _is_unchanged(self) -> bool:
+        lengths, references = self._read_contents()
+        return lengths == self._contents[0] and all(map(operator.is_, references, self._contents[1]))
+
+    def _copy(self, value: Any) -> None:
         if isinstance(value, dict | list | set | deque):
-            steps[id(value)] = (_refill, value, value.copy())
+            self._steps[id(value)] = (_refill, value, value.copy())
+            self._containers.append(value)
         elif (layout := find_layout(plain_class(value))) is not None and not layout.is_frozen:
-            steps[id(value)] = (layout.write, value, layout.read(value))
-        waiting += [item for _, item in slots(value)]
-    return list(steps.values()) if len(steps) <= MAX_SAVED_OBJECTS else None
+            self._steps[id(value)] = (layout.write, value, layout.read(value))
+            self._objects.append(value)
+            self._containers.append(value if isinstance(value, bytearray) else getattr(value, "__dict__", ()))
+
+    def _read_contents(self) -> tuple[list[int], list[Any]]:
+        """Return what the copied values refer to, without a line of Python for each. Iteration adds keys and order."""
+        references = [*gc.get_referents(*self._objects, *self._containers), *chain.from_iterable(self._containers)]
+        return [len(references), *map(len, self._containers)], references
 
 
 def _refill(container: Any, items: Any) -> None:

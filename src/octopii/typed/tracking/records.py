@@ -9,6 +9,7 @@ import inspect
 import types
 import weakref
 from collections.abc import Callable, Iterable
+from threading import get_ident
 from typing import Any
 
 from xxhash import xxh3_64_intdigest
@@ -64,7 +65,13 @@ class Record(Node):
 
     def _before_write(self, name: Any = None, value: Any = None) -> Any:
         """Prepare for a write that the commit checks. Returns what to store, if `value` is to be stored at `name`."""
-        change, layout = self._touch(), self._layout
+        tracker, layout = self._tracker, self._layout
+        if not tracker.is_writable and tracker.thread == get_ident() and self._is_cache(name):
+            attributes = self._value.__dict__  # a query may cache a value until it ends
+            reset = dict.__setitem__ if name in attributes else dict.pop
+            tracker.cleanup.append((reset, attributes, name, attributes.get(name)))
+            return value
+        change = self._touch()
         values = layout.read(self._value)
         if change.before is None:
             change.before = values
@@ -72,6 +79,10 @@ class Record(Node):
         self._tracker.journal.append((layout.write, self._value, values))
         field = UNCHECKED if self._type.fields is None else self._type.mutable_fields.get(name)
         return value if field is None else self._tracker.store(value, field)
+
+    def _is_cache(self, name: Any) -> bool:
+        layout: Any = self._layout
+        return name is not None and layout.is_undeclared(name) and layout.has_dict and not layout.bookkeeping
 
     def _copy(self) -> Any:
         return self._layout.read(self._value)

@@ -208,12 +208,11 @@ class TrackedList(SequenceNode, list[Any]):
 
     def append(self, value: Any, /) -> None:
         """Store a value at the end."""
-        length = len(self)
+        length, value = len(self), self._stored(value)
         if not self._type.is_flat:
-            self._splice(length, length, [self._stored(value)])
+            self._splice(length, length, [value])
             return
-        value = self._type.item.convert(value)  # the most frequent write, at half the cost of `_splice`
-        self._touch(True)
+        self._touch(True)  # the most frequent write, at half the cost of `_splice`
         self._add_hash(xxh3_64_intdigest(encode((self[-1] if length else _START, value))))
         list.append(self, value)
         self._tracker.journal.append((self._splice, length, length + 1, []))

@@ -86,11 +86,11 @@ class TrackedState(Tracker):
     def __init__(self, state_machine: Any, types: dict[str, DeclaredType], watched: dict[str, Any]) -> None:
         super().__init__()
         self.root = _Root(self, state_machine, types)
-        self._is_transactional = is_declared(type(state_machine))
+        self.is_transactional = is_declared(type(state_machine))
         self._watched, self._commands = watched, 0
         self._pending: list[Any] = []
         self._last_valid: list[tuple[Any, DeclaredType, Any]] = []
-        self._cleanup: list[pending.Step] = []
+        self._savepoints: pending.Savepoints | None = None
         self._failure: Exception | None = None
         weakref.finalize(state_machine, self.close).atexit = False
 
@@ -129,11 +129,11 @@ class TrackedState(Tracker):
     def store(self, value: Any, declared_type: DeclaredType) -> Any:
         """Return what to store for a value of a mutable type. It is pending until the commit."""
         # A transaction is checked at its end. So is a record, whose fields may depend on each other.
-        is_checked = not (self._is_transactional and self.is_running) and not declared_type.label
+        is_checked = not (self.is_transactional and self.is_running) and not declared_type.label
         valid = _check_now(value, declared_type) if is_checked else None
         if self.is_running:
             if declared_type.has_sets:
-                value = pending.sort_sets(value, self._cleanup, set())
+                value = pending.sort_sets(value, self.cleanup, set())
             self._pending.append(value)
         if is_checked:
             self._last_valid.append((value, declared_type, valid))
@@ -141,7 +141,7 @@ class TrackedState(Tracker):
 
     def complain(self, text: str) -> None:
         """Refuse what would not behave as in plain Python. Without `transactional=True`, only warn."""
-        if self._is_transactional:
+        if self.is_transactional:
             raise TypeError(text)
         self._warn(text, "refuses this")
 
@@ -155,13 +155,13 @@ class TrackedState(Tracker):
     def run(self, state_machine: Any, function: Callable[[Any], Any], argument: Any) -> Any:
         """Run a function that may change the state."""
         if self.is_running:
-            return self._run_nested(function, argument) if self._is_transactional else function(argument)
+            return self._run_nested(function, argument) if self.is_transactional else function(argument)
         if self.thread:  # a query has called it
             raise self.refusal()
         if self.journal:
             self.commit()
         clock = state_machine.clock
-        self._is_transactional = is_active(state_machine)
+        self.is_transactional = is_active(state_machine)
         self.writes = {} if clock._writes is None else clock._writes
         self.is_running = self.is_writable = True
         self.thread = get_ident()
@@ -184,7 +184,7 @@ class TrackedState(Tracker):
                 self._compare_constants(type(state_machine))
 
     def _on_failure(self, error: BaseException) -> None:
-        if self._is_transactional:
+        if self.is_transactional:
             self.undo()
             self._reset()
         elif not isinstance(error, MemoryError | OSError):  # these stop the replica, and must not be replaced
@@ -195,7 +195,10 @@ class TrackedState(Tracker):
     def _run_nested(self, function: Callable[[Any], Any], argument: Any) -> Any:
         """Run a command that another one has called. If that one catches its exception, only this one is undone."""
         length, count = len(self.journal), len(self._pending)
-        steps = pending.save(self._pending) if count and _may_be_caught() else []
+        steps: list[pending.Step] | None = []
+        if count and _may_be_caught():
+            self._savepoints = self._savepoints or pending.Savepoints()
+            steps = self._savepoints.save(self._pending)
         try:
             return function(argument)
         except BaseException as error:
@@ -204,7 +207,9 @@ class TrackedState(Tracker):
                     f"a nested command raised {type(error).__name__} after more than {pending.MAX_SAVED_OBJECTS} "
                     "objects were stored, so the whole command is undone: send smaller batches, or check first"
                 )
-            self.journal += steps or ()
+            elif self._savepoints is None or not self._savepoints.is_current(steps):
+                self.journal += steps
+                self._savepoints = None
             self.undo(length)
             del self._pending[count:]
             raise
@@ -219,6 +224,8 @@ class TrackedState(Tracker):
             return _new_context().run(function, *arguments)
         finally:
             self.is_writable, self.thread = before
+            if self.cleanup and not self.thread:
+                self._clean_up()
 
     def commit(self) -> None:
         """Make the writes so far final. Raises `TypeError` for an invalid value, which does not stay in the state."""
@@ -255,10 +262,15 @@ class TrackedState(Tracker):
     def _reset(self) -> None:
         for node in self.changed:
             node._change = None
-        while self._cleanup:
-            function, *arguments = self._cleanup.pop()
-            function(*arguments)
+        if self.cleanup:
+            self._clean_up()
+        self._savepoints = None
         self.changed, self.journal, self._pending, self._last_valid, self._failure = [], [], [], [], None
+
+    def _clean_up(self) -> None:
+        while self.cleanup:
+            function, *arguments = self.cleanup.pop()
+            function(*arguments)
 
     def _compare_constants(self, cls: type) -> None:
         self._commands += 1
@@ -272,7 +284,7 @@ class TrackedState(Tracker):
 
     def snapshot(self) -> Iterator[SnapshotBlock]:
         """Return the blocks of the state as it is now. Any thread may read them, while commands go on."""
-        if self.is_running and self._is_transactional:
+        if self.is_running and self.is_transactional:
             raise RuntimeError("a command of a transactional class cannot take a snapshot: call force_snapshot()")
         self.commit()
         frozen, values = FrozenTree(), self.root._value
