@@ -1,5 +1,7 @@
 """What one command costs, in numbers that are the same on every machine. Lower a limit when you have improved it."""
 
+import heapq
+
 import pytest
 
 from tests.counts import Cost, Measured, measure_all
@@ -32,7 +34,10 @@ LIMITS = {
 @pytest.fixture(scope="module")
 def measured() -> dict[str, Measured]:
     """The cost of each row today."""
-    return measure_all()
+    with pytest.MonkeyPatch.context() as patch:
+        for name, function in vars(heapq).items():  # a typed class of an earlier test may have wrapped them
+            patch.setattr(heapq, name, getattr(function, "__wrapped__", function))
+        return measure_all()
 
 
 @pytest.mark.parametrize("row", LIMITS)

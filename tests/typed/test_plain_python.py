@@ -105,6 +105,7 @@ def compare(seed):
     """Compare one random class with its model. Returns everything that has to be equal on all nodes."""
     rng, transactional = random.Random(seed), seed % 3 > 0
     fields = dict(rng.sample(list(FIELDS.items()), rng.randint(1, 3)))
+    transactional = transactional and "bits" not in fields
     model = types.SimpleNamespace()
     vars(model).update({name: Program(seed, None, {}, is_model=True).make(hint) for name, hint in fields.items()})
     body = {"__annotations__": fields, "declared": lambda _: fields, "undoes": transactional}

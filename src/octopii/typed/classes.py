@@ -21,7 +21,7 @@ from octopii.state_machine import StateMachine
 from octopii.typed.arguments import own_annotations
 from octopii.typed.machine import TypedStateMachine
 from octopii.typed.method import Method
-from octopii.typed.parts import find_parts
+from octopii.typed.parts import routed_parts
 from octopii.typed.transactional import is_declared
 
 logger: Final = logging.getLogger("octopii.client")
@@ -58,7 +58,7 @@ def describe_classes(state_machine: StateMachine, *, renamed_from: str = "") -> 
             fields=sorted(_field_names(bases[0])),
             snapshot_version=part.snapshot_version,
         )
-        for prefix, part in find_parts(state_machine)
+        for prefix, part in routed_parts(state_machine)
         if _is_typed(type(part)) and (bases := _own_classes(type(part)))
     ]
 

@@ -10,9 +10,9 @@ from msgspec.inspect import CustomType
 from octopii.typed.factories import default_factory
 from octopii.typed.hints import type_nodes
 from octopii.typed.pydantic_models import is_model
-from octopii.typed.stored_types import COLLECTIONS, StoredType, Translator, enc_hook, encode
+from octopii.typed.stored_types import COLLECTIONS, StoredType, Translator, encode
 
-__all__ = ["Codec", "Decode", "default_factory", "enc_hook"]
+__all__ = ["Codec", "Decode", "default_factory"]
 
 Decode = Callable[[bytes | msgspec.Raw], Any]
 

@@ -6,6 +6,7 @@ A layout reads and writes these values without running code of the user.
 import dataclasses
 import enum
 import functools
+import inspect
 import types
 from collections.abc import Callable
 from typing import Any, Final
@@ -190,7 +191,15 @@ def record_hints(hint: Hint) -> Values | None:
         return field_hints(cls)
     if (record := record_from_class(cls, arguments)) is None or hasattr(cls, "__attrs_attrs__"):
         return None
+    if not issubclass(cls, tuple) and any(
+        _is_computed(inspect.getattr_static(cls, name, None)) for name in record.hints
+    ):
+        return None
     return dict(enumerate(record.hints.values())) if issubclass(cls, tuple) else record.hints
+
+
+def _is_computed(attribute: object) -> bool:
+    return hasattr(attribute, "__set__") and not isinstance(attribute, types.MemberDescriptorType)
 
 
 def is_cached_property(cls: type, name: Any) -> bool:

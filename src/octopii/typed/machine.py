@@ -24,7 +24,7 @@ from octopii.typed.commands import (
     unknown,
 )
 from octopii.typed.method import Method
-from octopii.typed.parts import find_parts
+from octopii.typed.parts import routed_parts
 from octopii.typed.snapshot import SnapshotBlock, add_block, check_block
 from octopii.typed.state import StateField, state_fields
 from octopii.typed.tracking import constants, heaps
@@ -175,7 +175,8 @@ class TypedStateMachine(StateMachine, metaclass=_Checked):
     def use_clock(self, clock: Clock) -> None:
         """Use `clock`. Once a replica drives it, only commands can change the state."""
         super().use_clock(clock)
-        clock._fields.update(field.declared_type.digest_key for field in _fields_of(type(self)).values())
+        types = [field.declared_type for field in _fields_of(type(self)).values()]
+        clock._fields.update(each.digest_key for each in types if not each.untracked)
         if clock._follows_log and not self._tracker.is_running:
             self._tracker.commit()
         self._tracker.is_writable = self._tracker.is_running or not clock._follows_log
@@ -270,11 +271,13 @@ def _load(state_machine: TypedStateMachine, blocks: Iterable[SnapshotBlock]) -> 
         # Fields that this version has added get the values of a new instance.
         args, kwargs = state_machine._init_arguments
         new = cls(*args, **kwargs)
-        values |= {name: copy.deepcopy(getattr(new, name)) for name in fields if name not in values}
+        values |= {
+            name: copy.deepcopy(getattr(new, name)) for name in fields if name not in values and name in vars(new)
+        }
     if is_version_1 != old.is_version_1:
-        old.close()
         state_machine._tracker = Version1State(state_machine, fields) if is_version_1 else _new_state(state_machine)
         state_machine._tracker.is_writable = old.is_writable
+        old.close()
     state_machine._tracker.restore(values)
 
 
@@ -284,6 +287,8 @@ def _follow_cluster_version(state_machine: TypedStateMachine) -> None:
         return
     try:
         _load(state_machine, state_machine._tracker.snapshot())
+        if isinstance(state_machine._tracker, Version1State):
+            state_machine._tracker.restore_set_order(state_machine)
     except (TypeError, ValueError, OverflowError) as error:  # under version 1, `heapq` stores values without a check
         state_machine.clock._warn(
             f"{type(state_machine).__name__} keeps the rules of cluster version 1 and cannot be saved, because its "
@@ -317,7 +322,7 @@ def command_table(state_machine: StateMachine) -> CommandTable | None:
         prefix: CommandTable(part._methods, removed=part.removed_commands)
         if isinstance(part, TypedStateMachine) and type(part).apply is TypedStateMachine.apply
         else None
-        for prefix, part in find_parts(state_machine, through_wrappers=False)
+        for prefix, part in routed_parts(state_machine, through_wrappers=False)
     }
     return tables[""] if "" in tables else CompositeCommandTable(tables)
 
@@ -325,7 +330,7 @@ def command_table(state_machine: StateMachine) -> CommandTable | None:
 def typed_methods(state_machine: StateMachine) -> dict[str, Method[..., Any]]:
     """Return the typed methods by their stable names, as their classes have them; those of parts as "part:name"."""
     methods = {}
-    for prefix, part in find_parts(state_machine):
+    for prefix, part in routed_parts(state_machine):
         if isinstance(part, TypedStateMachine):
             for name, method in part._methods.items():
                 own = method.__get__(None, type(part))
@@ -401,6 +406,9 @@ def _fields_of(cls: type[TypedStateMachine]) -> dict[str, StateField]:
             heaps.install()
         found = constants.find_constants(cls, _reserved_names())
         if is_declared(cls):
+            for each in (field.declared_type for field in fields.values()):
+                if each.untracked:
+                    raise TypeError(f"{each.where} cannot be part of a transaction: {each.untracked}")
             constants.guard_constants(cls, found)
         setattr(cls, _WATCHED, constants.copy_constants(found) if _is_saved(cls) and not is_declared(cls) else {})
         cls._fields = fields

@@ -15,7 +15,7 @@ def inner_state_machines(_state_machine: StateMachine) -> Mapping[str, StateMach
     return {}
 
 
-def find_parts(state_machine: StateMachine, *, through_wrappers: bool = True) -> Iterator[tuple[str, StateMachine]]:
+def routed_parts(state_machine: StateMachine, *, through_wrappers: bool = True) -> Iterator[tuple[str, StateMachine]]:
     """Yield the innermost state machines with their prefixes. Wrappers are those that pass calls on without one."""
     state_machine = unwrap(state_machine)
     inner = inner_state_machines(state_machine)
@@ -23,5 +23,5 @@ def find_parts(state_machine: StateMachine, *, through_wrappers: bool = True) ->
         yield "", state_machine
         return
     for prefix, part in inner.items():
-        for rest, found in find_parts(part, through_wrappers=through_wrappers):
+        for rest, found in routed_parts(part, through_wrappers=through_wrappers):
             yield prefix + rest, found

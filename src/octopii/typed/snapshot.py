@@ -9,6 +9,7 @@ containers within containers are split, as far as the annotations declare them (
 struct or a tuple is written whole.
 """
 
+import contextlib
 import heapq
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator
@@ -185,7 +186,7 @@ def add_block(block: SnapshotBlock, root: Any, declared_type: DeclaredType, *, s
         for raw in block.path:
             key, at = _step(block, at, raw)
             into = into[key]
-        part = (at.block_codec.decode if sorts_sets else at.block_codec.decode_unsorted)(block.payload)
+        part = _decode(block, at) if sorts_sets else at.block_codec.decode_unsorted(block.payload)
     except msgspec.DecodeError as error:
         raise ValueError(f"the snapshot's field {block.field!r} does not match its type: {error}") from None
     except (LookupError, TypeError):
@@ -194,6 +195,16 @@ def add_block(block: SnapshotBlock, root: Any, declared_type: DeclaredType, *, s
         return part
     (into.update if at.container in (dict, set) else into.extend)(part)
     return root
+
+
+def _decode(block: SnapshotBlock, declared_type: DeclaredType) -> Any:
+    """Decode a block. Fields that its records lack get their defaults, as the next snapshot will restore them."""
+    codec = declared_type.block_codec
+    part = codec.decode(block.payload)
+    with contextlib.suppress(TypeError, ValueError, OverflowError):  # an invalid default: the next snapshot reports it
+        if len(complete := codec.encode(part)) != len(block.payload):
+            return codec.decode(complete)
+    return part
 
 
 def check_block(block: SnapshotBlock, declared_type: DeclaredType) -> None:

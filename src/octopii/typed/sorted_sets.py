@@ -7,6 +7,7 @@ bytes in ascending order, and all other items in the order of their MessagePack 
 import copy
 import dataclasses
 import functools
+import heapq
 from collections.abc import Callable, Iterable, Iterator
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
@@ -91,7 +92,9 @@ def _field_names(cls: Any) -> list[str] | None:
 class SortedSet(set[Any]):
     """A set that iterates in sorted order. So do the sets that are made from it."""
 
-    __slots__ = ()
+    __slots__ = ("_heap",)
+    _heap: Any
+    """After a `pop`, if all items have one type: that type, their sort key, and a heap that may have removed items."""
 
     def __iter__(self) -> Iterator[Any]:
         return iter(_sorted(self))
@@ -106,9 +109,39 @@ class SortedSet(set[Any]):
         """Remove and return the first item."""
         if not self:
             raise KeyError("pop from an empty set")
-        item = min(set.__iter__(self), key=sort_key(self))
+        if getattr(self, "_heap", None) is None:
+            kinds, key = set(map(type, set.__iter__(self))), sort_key(self) or (lambda item: item)
+            if kinds - {int, str, bytes, UUID} or len(kinds) > 1:  # then equal items may have different keys
+                self.remove(item := min(set.__iter__(self), key=key))
+                return item
+            self._heap = kinds.pop(), key, sorted((key(item), item) for item in set.__iter__(self))
+        while (item := heapq.heappop(self._heap[2])[1]) not in self:
+            pass
         self.remove(item)
         return item
+
+    def add(self, item: Any, /) -> None:
+        """Add an item."""
+        if getattr(self, "_heap", None) is not None and item not in self:
+            kind, key, heap = self._heap
+            if type(item) is kind:
+                heapq.heappush(heap, (key(item), item))
+            else:
+                self._heap = None
+        set.add(self, item)
+
+
+def _adding(method: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(method)
+    def adding(self: SortedSet, *others: Any) -> Any:
+        self._heap = None
+        return method(self, *others)
+
+    return adding
+
+
+for _name in ("update", "symmetric_difference_update", "__ior__", "__ixor__"):
+    setattr(SortedSet, _name, _adding(getattr(set, _name)))
 
 
 class SortedFrozenSet(frozenset[Any]):

@@ -18,7 +18,7 @@ from msgspec import inspect as declared
 
 from octopii.typed.arguments import shown
 from octopii.typed.codec import Codec, default_factory
-from octopii.typed.hints import Hint, class_hints, hint_name, split_hint
+from octopii.typed.hints import Hint, class_hints, hint_name, split_hint, type_nodes
 from octopii.typed.layouts import Layout, find_layout, record_hints
 from octopii.typed.pydantic_models import is_model
 
@@ -77,6 +77,7 @@ class DeclaredType:
         self.is_mutable = self.has_sets = self.has_children = self.is_rechecked = True
         self._family: list[DeclaredType] = outer[0]._family if outer else []  # all types of the field
         self._family.append(self)
+        self.regular = self  # the opposite of `whole`
         self.convert: Callable[[Any], Any] = _quick_conversion(hint, self._by_codec)
         if hint is not _Unchecked:
             self._analyse()
@@ -173,6 +174,26 @@ class DeclaredType:
         sized.fields = sized.mutable_fields = dict.fromkeys(range(length), self.mutable_fields[0])
         sized.attributes, sized.is_variadic = frozenset(sized.fields), False
         return sized
+
+    @cached_property
+    def whole(self) -> "DeclaredType":
+        """The type of a record whose `__post_init__` has added something, so that its fields do not tell it all."""
+        whole = copy.copy(self)
+        whole.fields = whole.attributes = None
+        whole.mutable_fields, whole.immutable_fields, whole.has_children = {}, {}, True
+        return whole
+
+    @cached_property
+    def untracked(self) -> str:
+        """If values of this type can be changed without a call of their methods, the reason and the remedy."""
+        for node in self.codec.types:
+            if isinstance(node, declared.ByteArrayType):
+                return "a bytearray can change unnoticed; use bytes or list[int]"
+            if isinstance(node, declared.DictType | declared.SetType | declared.FrozenSetType):
+                for part in type_nodes(node.key_type if isinstance(node, declared.DictType) else node.item_type):
+                    if isinstance(part, declared.DataclassType | declared.StructType) and not is_immutable(part):
+                        return f"as a key or set item, {part.cls.__name__} can change unnoticed; give it frozen=True"
+        return ""
 
     def empty(self, maxlen: int | None = None) -> Any:
         """Return a plain container without items."""

@@ -4,10 +4,12 @@ import copy
 from collections.abc import Container
 from typing import Any, Final
 
-from octopii.typed.layouts import TupleLayout, find_layout
+from octopii.typed.layouts import Layout, TupleLayout, find_layout
+from octopii.typed.sorted_sets import SCALARS
 from octopii.typed.tracking.dicts import TrackedCounter, TrackedDefaultDict, TrackedDict, TrackedOrderedDict
 from octopii.typed.tracking.nodes import HASH_MASK, Node, Tracker, find_node
-from octopii.typed.tracking.records import Record
+from octopii.typed.tracking.pending import slots
+from octopii.typed.tracking.records import RecordNode
 from octopii.typed.tracking.sequences import TrackedDeque, TrackedList
 from octopii.typed.tracking.sets import TrackedSet
 from octopii.typed.values import UNCHECKED, DeclaredType, plain_class
@@ -33,15 +35,31 @@ class Adoption:
     The values may contain the nodes in `moved`, by `id`. These keep their contents.
     """
 
-    __slots__ = ("_created", "_moved", "_tracker")
+    __slots__ = ("_copies", "_created", "_moved", "_tracker")
 
     def __init__(self, tracker: Tracker, moved: Container[int] = ()) -> None:
         self._tracker, self._moved = tracker, moved
+        self._created: list[Any] = []  # parents first
+        # Within a record that is checked as a whole, a derived attribute may refer to any other part of it.
+        self._copies: dict[tuple[int, int], tuple[Any, Any]] = {}
 
     def adopt(self, value: Any, declared_type: DeclaredType, parent: Node | None, key: Any) -> Any:
         """Return the tracked form of `value`, which nothing else may refer to."""
-        self._created: list[Any] = []  # parents first
         value = self._wrap(value, declared_type, parent, key if parent is None or parent._has_keys else None)
+        self._adopt_children()
+        return value
+
+    def overwrite(self, record: Any, value: Any) -> None:
+        """Give a record of the state the contents of `value`, which nothing else may refer to."""
+        record._layout.write(record._value, record._layout.read(value))
+        record._type, old_hash = _fitting(value, record._type.regular), record._hash
+        self._copies[id(record), id(value)] = value, record._value
+        self._created.append(record)
+        self._adopt_children()
+        record._hash, difference = old_hash, record._hash - old_hash
+        record._add_hash(difference)
+
+    def _adopt_children(self) -> None:
         for node in self._created:  # it grows
             if node._type.has_children and not isinstance(node._value, tuple):
                 item_type, has_keys = node._type.item, node._has_keys
@@ -52,9 +70,11 @@ class Adoption:
         for node in reversed(self._created):
             if node._type is not UNCHECKED:
                 node._hash = node._compute_hash() & HASH_MASK
-        return value
+        self._created.clear()
 
     def _wrap(self, value: Any, declared_type: DeclaredType, parent: Node | None, key: Any) -> Any:
+        if declared_type is UNCHECKED:
+            return self._wrap_unchecked(value, parent, key)
         if declared_type.options is not None:
             if plain_class(value) not in declared_type.options:
                 return value
@@ -66,17 +86,30 @@ class Adoption:
                 node._type, node._parent, node._key = declared_type, parent, key
                 return value
             value = copy.deepcopy(value)  # a default that several records share
-        layout, cls = declared_type.layout, type(value)
-        if cls is not declared_type.cls and (cls := plain_class(value)) is not declared_type.cls:
-            # UNCHECKED, or a default that does not match its annotation
-            if not is_mutable(value):
-                return value
-            declared_type, layout = UNCHECKED, find_layout(plain_class(value))
-            if layout is not None:
-                value = layout.create(value, layout.read(value))
+        if type(value) is not declared_type.cls and plain_class(value) is not declared_type.cls:
+            return self._wrap_unchecked(value, parent, key)  # a default that does not match its annotation
+        if declared_type.has_post_init:
+            declared_type = _fitting(value, declared_type)
+        return self._create(value, declared_type.layout, declared_type, parent, key)
+
+    def _wrap_unchecked(self, value: Any, parent: Node | None, key: Any) -> Any:
+        owner = parent
+        while owner is not None and owner._type is UNCHECKED:
+            owner = owner._parent
+        if not is_mutable(value) or (owner is not None and value is owner._value):
+            return value
+        if (place := (id(owner), id(value))) not in self._copies:
+            layout = find_layout(plain_class(value))
+            own = value if layout is None else layout.create(value, layout.read(value))
+            self._copies[place] = value, self._create(own, layout, UNCHECKED, parent, key)
+        return self._copies[place][1]
+
+    def _create(
+        self, value: Any, layout: Layout | None, declared_type: DeclaredType, parent: Node | None, key: Any
+    ) -> Any:
         if type(layout) is TupleLayout:
             return self._wrap_tuple(value, layout, declared_type, parent, key) if value else value
-        node = CONTAINERS[cls]._wrap(value) if layout is None else Record(value, layout)
+        node = CONTAINERS[plain_class(value)]._wrap(value) if layout is None else RecordNode(value, layout)
         node._attach(self._tracker, declared_type, parent, key)
         self._created.append(node)
         return node._value
@@ -85,7 +118,7 @@ class Adoption:
         self, value: Any, layout: TupleLayout, declared_type: DeclaredType, parent: Node | None, key: Any
     ) -> Any:
         """The items come first, because they cannot be replaced later."""
-        node: Any = Record.__new__(Record)
+        node: Any = RecordNode.__new__(RecordNode)
         node._attach(self._tracker, declared_type, parent, key)
         self._created.append(node)
         items = layout.read(value)
@@ -93,6 +126,29 @@ class Adoption:
             items[index] = self._wrap(items[index], node._type_at(index), node, index)
         node.__init__(layout.create(value, items), layout)
         return node._value
+
+
+def _fitting(record: Any, declared_type: DeclaredType) -> DeclaredType:
+    """Return the type by which a record is tracked."""
+    return (
+        declared_type if not declared_type.has_post_init or _is_regular(record, declared_type) else declared_type.whole
+    )
+
+
+def _is_regular(value: Any, declared_type: DeclaredType | None) -> bool:
+    """Whether all mutable parts of a value are declared, and of their declared classes."""
+    if declared_type is not None and declared_type.options is not None:
+        declared_type = declared_type.options.get(plain_class(value))
+    if declared_type is None or plain_class(value) is not declared_type.cls:
+        return not is_mutable(value)
+    if declared_type.is_flat or (declared_type.layout is not None and declared_type.fields is None):
+        return True
+    fields = declared_type.mutable_fields
+    for name, item in slots(value):
+        inner = declared_type.item or fields.get(0 if declared_type.is_variadic else name)
+        if type(item) not in SCALARS and not _is_regular(item, inner):
+            return False
+    return True
 
 
 def is_mutable(value: Any) -> bool:

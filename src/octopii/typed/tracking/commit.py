@@ -7,13 +7,13 @@ from octopii.typed.layouts import find_layout
 from octopii.typed.sorted_sets import SCALARS
 from octopii.typed.tracking import pending
 from octopii.typed.tracking.adoption import Adoption, is_mutable
-from octopii.typed.tracking.conversion import Conversion, check_length
+from octopii.typed.tracking.conversion import Converter, check_length
 from octopii.typed.tracking.nodes import Node, Tracker, children, detach, find_node
 from octopii.typed.tracking.sets import PendingSet
 from octopii.typed.values import DeclaredType, plain_class
 
 
-class Commit(Conversion):
+class Commit(Converter):
     """Walks the changed part of the tree. `substitutes` replace pending values, by `id`."""
 
     __slots__ = (
@@ -106,6 +106,8 @@ class Commit(Conversion):
             return False
         if node._change is not None and node._change.has_unchecked_items:
             return False
+        if node._type.has_post_init and node._type is not node._type.regular:
+            return False
         self._moved.add(id(node))
         if node._change is not None:
             self._check(node, depth + 1)
@@ -148,16 +150,17 @@ class Commit(Conversion):
     def apply(self) -> None:
         """Put the checked values in their places, update the hashes, and let go of what was removed."""
         self._take_out_removed()
-        adopt = Adoption(self._tracker, self._moved).adopt
+        adoption = Adoption(self._tracker, self._moved)
         for node in self._checked:
             change, is_record = node._change, node._type.layout is not None
             if change.replacement is not None:
                 self._tracker.preserve(node)
-                change.added = node._overwrite(change.replacement)
+                adoption.overwrite(node, change.replacement)
+                continue
             for key, value in change.added:
                 declared_type = node._type_at(key)
                 if declared_type.is_mutable:
-                    value = adopt(value, declared_type, node, key)
+                    value = adoption.adopt(value, declared_type, node, key)
                 node._replace(key, value)
                 if not is_record:
                     node._count(key, value, 1)

@@ -13,7 +13,7 @@ MAX_DEPTH = 250
 """Maximum levels of containers and records within each other. It keeps commands below Python's recursion limit."""
 
 
-class Conversion:
+class Converter:
     """Checks a value while its command is still running. `Commit` adds what can only be decided at the end."""
 
     __slots__ = ()

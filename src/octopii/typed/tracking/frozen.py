@@ -17,6 +17,7 @@ class FrozenTree:
         self.lock: Final = RLock()
         self._marked: dict[int, Node] = {}
         self._saved: dict[int, Any] = {}
+        self._encoded: dict[int, tuple[Any, bytes]] = {}  # records that are handled as a whole, with their codecs
 
     def preserve(self, node: Any, contents: Any = None) -> None:
         """Save the contents of a node, unless that has been done."""
@@ -26,6 +27,8 @@ class FrozenTree:
             self._saved[id(node._value)] = node._copy() if contents is None else contents
             while node is not None and id(node._value) not in self._marked:
                 self._marked[id(node._value)] = node
+                if node._type.layout is not None and node._type.fields is None:
+                    self._encoded[id(node._value)] = node._type.codec, node._type.codec.encode(node._value)
                 node = node._parent
 
     def contents(self, container: Any) -> Any:
@@ -40,4 +43,7 @@ class FrozenTree:
         node = self._marked.get(id(value))
         if node is None:
             return value
+        if id(value) in self._encoded:
+            codec, payload = self._encoded[id(value)]
+            return codec.decode(payload)
         return node._rebuild(self._saved[id(value)] if id(value) in self._saved else node._copy(), self.resolve)

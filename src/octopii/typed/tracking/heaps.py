@@ -87,20 +87,23 @@ def install() -> None:
             continue
         wrappers[id(original)] = _wrap(original, tracked)
     for name, module in list(sys.modules.items()):
-        is_standard = name.partition(".")[0] in sys.stdlib_module_names
-        if type(module) is types.ModuleType and (module is heapq or not is_standard):
+        package = name.partition(".")[0]
+        sees_state = package != "octopii" and package not in sys.stdlib_module_names
+        if type(module) is types.ModuleType and (module is heapq or sees_state):
             names = list(vars(module).values())
             if any(value is heapq or id(value) in wrappers for value in names):
                 _rebind(module, wrappers)
 
 
 def _rebind(owner: Any, wrappers: dict[int, Any]) -> None:
-    """Replace the originals in a module, in its classes, and in the default arguments of their functions."""
+    """Replace the originals in a module, in its classes and dicts, and in the default arguments of their functions."""
     for name, value in list(vars(owner).items()):
         if type(value) in (staticmethod, classmethod):
             value = value.__func__
         if id(value) in wrappers:
             setattr(owner, name, wrappers[id(value)])
+        elif type(value) is dict and not name.startswith("__"):
+            value.update({key: wrappers[id(each)] for key, each in list(value.items()) if id(each) in wrappers})
         elif type(value) is types.FunctionType:
             if value.__defaults__:
                 value.__defaults__ = tuple(wrappers.get(id(each), each) for each in value.__defaults__)

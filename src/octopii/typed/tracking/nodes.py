@@ -44,6 +44,8 @@ class Tracker:
         self.is_running = False
         """Whether a command is running."""
         self.is_transactional = False
+        self.depth = 0
+        """How many nested commands are running that can be undone by themselves."""
         self.cleanup: list[tuple[Any, ...]] = []
         """Functions with their arguments, to call when the command or query ends."""
         self.thread = 0

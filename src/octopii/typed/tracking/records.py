@@ -20,7 +20,7 @@ from octopii.typed.tracking.nodes import MISSING, NODE_SLOTS, RECORDS, Node, Slo
 from octopii.typed.values import PLAIN_CLASSES, UNCHECKED, DeclaredType
 
 
-class Record(Node):
+class RecordNode(Node):
     """The node of a record."""
 
     __slots__ = (*NODE_SLOTS, "_layout", "_value")
@@ -66,17 +66,17 @@ class Record(Node):
     def _before_write(self, name: Any = None, value: Any = None) -> Any:
         """Prepare for a write that the commit checks. Returns what to store, if `value` is to be stored at `name`."""
         tracker, layout = self._tracker, self._layout
-        if not tracker.is_writable and tracker.thread == get_ident() and self._is_cache(name):
+        if not tracker.is_running and tracker.thread == get_ident() and self._is_cache(name):
             attributes = self._value.__dict__  # a query may cache a value until it ends
             reset = dict.__setitem__ if name in attributes else dict.pop
             tracker.cleanup.append((reset, attributes, name, attributes.get(name)))
             return value
         change = self._touch()
-        values = layout.read(self._value)
         if change.before is None:
-            change.before = values
-            self._tracker.journal.append((setattr, change, "before", None))
-        self._tracker.journal.append((layout.write, self._value, values))
+            change.before = layout.read(self._value)
+            tracker.journal += [(setattr, change, "before", None), (layout.write, self._value, change.before)]
+        elif tracker.depth:
+            tracker.journal.append((layout.write, self._value, layout.read(self._value)))
         field = UNCHECKED if self._type.fields is None else self._type.mutable_fields.get(name)
         return value if field is None else self._tracker.store(value, field)
 
@@ -92,7 +92,7 @@ class Record(Node):
 
     def _slots(self) -> Iterable[tuple[Any, Any]]:
         if self._type.fields is None:
-            return [slot for slot in self._copy().items() if not self._layout.is_undeclared(slot[0])]
+            return list(self._copy().items())
         mutable = self._type.mutable_fields
         return [slot for slot in self._copy().items() if slot[0] in mutable] if mutable else ()
 
@@ -112,11 +112,6 @@ class Record(Node):
 
     def _replace(self, key: Any, value: Any) -> None:
         self._layout.put(self._value, key, value)
-
-    def _overwrite(self, other: Any) -> Slots:
-        """Take the values of a plain record. Returns those that may be mutable."""
-        self._layout.write(self._value, self._layout.read(other))
-        return [slot for slot in self._slots() if type(slot[1]) is not bytes]
 
     def _compute_hash(self) -> int:
         declared_type = self._type
@@ -141,7 +136,8 @@ def _intercept_writes(layout: ObjectLayout) -> None:
     _intercepted.add(cls)
     set_attribute, delete_attribute = cls.__setattr__, cls.__delattr__
     is_inherited = "__setattr__" not in vars(cls)
-    is_plain = _only_stores(layout)
+    # Whether assigning a field runs no code of the user or of a library.
+    is_plain = all(isinstance(inspect.unwrap(base.__setattr__), types.WrapperDescriptorType) for base in cls.__mro__)
 
     @functools.wraps(set_attribute)
     def set_tracked(self: Any, name: str, value: Any) -> None:
@@ -176,20 +172,11 @@ def _intercept_writes(layout: ObjectLayout) -> None:
     cls.__setattr__, cls.__delattr__ = set_tracked, delete_tracked
 
 
-def _only_stores(layout: ObjectLayout) -> bool:
-    """Whether assigning a field runs no code of the user or of a library."""
-    setters = [inspect.unwrap(base.__setattr__) for base in layout.cls.__mro__]
-    attributes = [inspect.getattr_static(layout.cls, name, None) for name in layout.names]
-    return all(isinstance(each, types.WrapperDescriptorType) for each in setters) and all(
-        isinstance(each, types.MemberDescriptorType) or not hasattr(each, "__set__") for each in attributes
-    )
-
-
 class _GuardedDict(dict[Any, Any]):
     """A TypedDict of the state, or the `__dict__` of a record."""
 
     __slots__ = ("record",)
-    record: Record | None
+    record: RecordNode | None
 
     def __new__(cls, *args: Any, **kwargs: Any) -> Any:
         return dict(*args, **kwargs)
@@ -213,7 +200,7 @@ class _GuardedBytes(bytearray):
     """A bytearray of the state."""
 
     __slots__ = ("record",)
-    record: Record | None
+    record: RecordNode | None
 
     def __new__(cls, *args: Any, **kwargs: Any) -> Any:
         return bytearray(*args, **kwargs)

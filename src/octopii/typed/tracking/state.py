@@ -18,7 +18,7 @@ from octopii.typed.snapshot import SnapshotBlock, iter_blocks
 from octopii.typed.tracking import constants, pending
 from octopii.typed.tracking.adoption import Adoption
 from octopii.typed.tracking.commit import Commit
-from octopii.typed.tracking.conversion import Conversion, wrong_class
+from octopii.typed.tracking.conversion import Converter, wrong_class
 from octopii.typed.tracking.frozen import FrozenTree
 from octopii.typed.tracking.nodes import MISSING, Node, Slots, Tracker, children, detach, encode, find_node
 from octopii.typed.transactional import is_active, is_declared
@@ -27,7 +27,7 @@ from octopii.typed.values import UNCHECKED, DeclaredType, plain_class
 MAX_UNCOMPARED_COMMANDS = 1024
 """Commands after which class attributes are compared with their copies. The first commands are compared more often."""
 
-_convert = Conversion().convert
+_convert = Converter().convert
 
 
 class _Root(Node):
@@ -199,6 +199,7 @@ class TrackedState(Tracker):
         if count and _may_be_caught():
             self._savepoints = self._savepoints or pending.Savepoints()
             steps = self._savepoints.save(self._pending)
+        self.depth += 1
         try:
             return function(argument)
         except BaseException as error:
@@ -213,6 +214,8 @@ class TrackedState(Tracker):
             self.undo(length)
             del self._pending[count:]
             raise
+        finally:
+            self.depth -= 1
 
     def query(self, function: Callable[..., Any], *arguments: Any) -> Any:
         """Run a function that must not change the state."""
@@ -290,11 +293,16 @@ class TrackedState(Tracker):
         frozen, values = FrozenTree(), self.root._value
         self.snapshots = [*(each for each in self.snapshots if each() is not None), weakref.ref(frozen)]
         self._update_views()
+        parts: list[Iterable[SnapshotBlock]] = []
         for name, declared_type in self.root.types.items():
+            if name not in values:  # a class with its own snapshots may set it later
+                continue
             if declared_type.container is not None:
                 large = getattr(values[name], "_views", None)
                 frozen.preserve(values[name], None if large is None else large.view(values[name]))
-        return chain(*[iter_blocks(name, values[name], each, frozen) for name, each in self.root.types.items()])
+            blocks = iter_blocks(name, values[name], declared_type, frozen)
+            parts.append(list(blocks) if declared_type.untracked else blocks)
+        return chain(*parts)
 
     def restore(self, values: dict[str, Any]) -> None:
         """Replace all fields with values that have been decoded."""

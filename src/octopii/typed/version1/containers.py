@@ -101,8 +101,6 @@ def wrap_container(
 
     `maxlen` is that of a deque.
     """
-    if hasattr(items, "_tracker"):
-        items = shallow_copy(items)  # its own methods would make working copies, as for a command
     if declared_type.container is deque:
         return TrackedDeque(declared_type, tracker, items, maxlen)
     if declared_type.container is set:

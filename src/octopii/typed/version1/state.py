@@ -98,6 +98,8 @@ class Version1State(ChangeTracker):
         self.canonicalize()
         parts: list[Iterable[SnapshotBlock]] = []
         for name, field in self._fields.items():
+            if name not in self._values:  # a class with its own snapshots may set it later
+                continue
             value = self._values[name] if self._types[name].container is None else shallow_copy(self._values[name])
             blocks = iter_blocks(name, value, field.declared_type, FrozenTree())
             parts.append(blocks if field.declared_type.is_flat else self.query(list, blocks))
@@ -109,3 +111,25 @@ class Version1State(ChangeTracker):
         self._values.update(values)
         for name, value in values.items():
             self._put(name, value, value)
+
+    def restore_set_order(self, state_machine: Any) -> None:
+        """Give the sets of a new instance their built-in order. They were sorted before its node told the version."""
+        types = {name: field.declared_type for name, field in self._fields.items()}
+        names = [name for name, each in types.items() if each.has_sets and self._values.get(name)]
+        if not names:
+            return
+        new = object.__new__(type(state_machine))
+        new._tracker = Version1State(new, self._fields)
+        for name, field in self._fields.items():
+            if field.has_default:
+                setattr(new, name, field.initial())
+        args, kwargs = state_machine._init_arguments
+        new.__init__(*args, **kwargs)
+        new._tracker.commit()
+        for name in names:
+            if (value := vars(new).get(name)) == self._values[name]:
+                if self._types[name].container is not None:
+                    value = wrap_container(
+                        self._types[name], self, shallow_copy(value), maxlen=getattr(value, "maxlen", None)
+                    )
+                self._values[name] = value

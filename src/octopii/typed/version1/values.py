@@ -9,7 +9,7 @@ import msgspec
 
 from octopii.typed.arguments import shown
 from octopii.typed.codec import Codec
-from octopii.typed.values import is_immutable
+from octopii.typed.values import is_immutable, plain_class
 
 encode: Final = msgspec.msgpack.Encoder().encode
 
@@ -67,7 +67,7 @@ def _by_codec(declared_type: DeclaredType) -> Callable[[Any], Any]:
 
 def _is_same(found: Any, value: Any) -> bool:
     """Whether a value is equal and no container of another type. NaN counts as equal to NaN."""
-    plain = getattr(type(value), "plain", type(value))  # containers of the state count as their built-in type
+    plain = getattr(type(value), "plain", plain_class(value))  # containers count as their built-in type
     if found == value:
         return plain is type(found) or not isinstance(found, dict | list | set)
     if plain is not type(found):
