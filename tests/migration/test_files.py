@@ -208,3 +208,15 @@ def test_every_refusal_names_the_command(tmp_path):
         assert f"run: octopii migrate '{old}/" in text
         assert "corrupt" not in text
     assert files(old) == before
+
+
+@pytest.mark.parametrize(("kind", "expected"), [("node-2", True), ("log", False), ("backup", False)])
+def test_typed_commands_that_run_again_are_announced(tmp_path, kind, expected):
+    """The migration verifies bytes. It cannot know what the class will do with the commands after the snapshot."""
+    assert ("typed commands" in migrate(stored(tmp_path, kind))) is expected
+
+
+def test_other_commands_are_not_announced(tmp_path):
+    """Only typed state has other rules than in 0.1."""
+    unpack("0.1", "ready-made", "killed", tmp_path)
+    assert "typed commands" not in migrate(tmp_path / "node-2")

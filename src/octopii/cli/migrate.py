@@ -1,7 +1,8 @@
 """`octopii migrate`: converts what release 0.1 has stored."""
 
+import textwrap
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Final
 
 import typer
 
@@ -9,8 +10,11 @@ from octopii.cli.common import fail, one_line_errors, parse_path
 from octopii.cli.exit_codes import EXIT_CORRUPT, EXIT_LOG, EXIT_USAGE
 from octopii.errors import CorruptLogError
 from octopii.migration.backup import migrate_backup
+from octopii.migration.contents import typed_commands
 from octopii.migration.directory import migrate_directory
 from octopii.wire.frames import MalformedMessage
+
+_MAX_NAMES_CHARACTERS: Final = 400  # 0.1 let clients write any name into the log
 
 
 def migrate(
@@ -37,3 +41,9 @@ def migrate(
         print(f"{path} has the current format; nothing to do")
     else:
         print(f"{path} is migrated and verified; the original is in {original}")
+        if path.is_dir() and (names := typed_commands(path)):
+            listed = textwrap.shorten(", ".join(map(repr, sorted(names))), _MAX_NAMES_CHARACTERS)
+            print(
+                f"The node will apply typed commands again, with the stricter rules of this release: {listed}. "
+                'Keep them in the class, and read "Commands after the last snapshot" in docs/versions.md.'
+            )

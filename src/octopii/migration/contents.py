@@ -16,14 +16,18 @@ from octopii.errors import CorruptLogError, OctopiiError
 from octopii.migration import records
 from octopii.migration.files import VFS, write_file
 from octopii.migration.old_log import READ_BYTES, OldLog
+from octopii.raft import EntryKind
 from octopii.replica.actions import SnapshotManifest
 from octopii.replica.data_directory import LOG_BLOCK_BYTES, LOG_SEGMENT_BLOCKS, TOPIC_PREFIX
 from octopii.replica.sessions import Session, encode_session
 from octopii.replica.snapshots import COPY_BYTES, encode_manifest, hash_payload
 from octopii.replica.storage import decode_entry_record
+from octopii.typed.commands import called_name, split_prefix
 from octopii.walrus import Log
 from octopii.walrus.filesystem import File
+from octopii.walrus.inspect import ReadOnlyLog
 from octopii.walrus.settings import MAX_ENTRY_BYTES
+from octopii.wire.entries import CommandBatch, decode_entry
 
 _LOG: Final = f"{TOPIC_PREFIX}/log"
 _IDENTITY: Final = f"{TOPIC_PREFIX}/identity"
@@ -86,6 +90,26 @@ def convert_contents(source: Path, target: Path) -> None:
             for name, topic in topics.items():
                 if not _has_topic(log, name, topic):
                     raise _read_back_error(f"topic {name!r} in {target}")
+
+
+def typed_commands(path: Path) -> set[str]:
+    """Return the names of the typed commands that a node applies when it starts on a migrated directory."""
+    with closing(ReadOnlyLog(str(path), vfs=VFS)) as log:
+        calls = map(split_prefix, _commands(log))
+        return {prefix + name for prefix, call in calls if (name := called_name(call))}
+
+
+def _commands(log: ReadOnlyLog) -> Iterator[bytes]:
+    offsets = {topic.name: topic.first_offset for topic in log.topics()}
+    if not offsets.keys() >= {_IDENTITY, _LOG}:
+        return
+    offset = offsets[_LOG]
+    while batch := log.read_from(_LOG, offset, READ_BYTES):
+        offset += len(batch)
+        for entry in (decode_entry_record(record.offset, record.data) for record in batch):
+            if entry.kind is EntryKind.NORMAL and entry.data:
+                items = decode_entry(entry.data).items
+                yield from chain.from_iterable(item.commands for item in items if isinstance(item, CommandBatch))
 
 
 def _copied_topic(old: OldLog, name: str, convert: Callable[[bytes], bytes] = bytes) -> NewTopic:
