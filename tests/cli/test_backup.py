@@ -81,3 +81,9 @@ def test_two_backups_with_one_name_do_not_mix(tmp_path):
     with pytest.raises(ConfigError, match="already exists"), new_file(tmp_path / "b"), new_file(tmp_path / "b") as fast:
         fast.write_at(b"fast", 0)
     assert {path.name: path.read_bytes() for path in tmp_path.iterdir()} == {"b": b"fast", "b.partial": b"mine"}
+
+
+def test_the_shell_refuses_an_empty_path(sql):
+    """A script has an unset variable."""
+    for line in (".backup ", '.backup ""', ".read"):
+        assert "needs a file name" in one_line(sql(line))

@@ -82,3 +82,13 @@ def test_a_wrong_line_is_named_and_not_imported(node):
         ran = kv(node, "import", data=b'\n{"key": "a", "value": "1", %s}\n' % field)
         assert (ran.returncode in (2, 5), "line 2" in one_line(ran)) == (True, True), field
     assert not node.kv.get_prefix("")
+
+
+def test_a_prefix_without_keys_is_reported(node):
+    """Whoever takes the argument for a file name must not believe that the keys are saved."""
+    assert kv(node, "export").stderr == b""
+    node.kv.put("a", "1")
+    ran = kv(node, "export", "keys.jsonl")
+    assert (ran.returncode, ran.stdout) == (0, b"")
+    assert b"no key begins with 'keys.jsonl'" in ran.stderr
+    assert kv(node, "export", "a").stderr == b""

@@ -186,6 +186,9 @@ def export_keys(
         start: str | None = ""
         while start is not None:
             page = _read_page(client, prefix, start, with_ttls=not without_ttls)
+            if prefix and not (start or page.items):
+                remedy = "to write a file, run: octopii kv export > FILE"
+                print(f"warning: no key begins with {prefix!r}, so nothing is exported; {remedy}", file=sys.stderr)
             for key, item in page.items.items():
                 expiry = {"format": EXPORT_FORMAT, "ttl": page.ttls[key]} if key in page.ttls else {}
                 print(_to_json({"key": key, "revision": item.revision, **expiry}, item.value))

@@ -161,10 +161,12 @@ class Shell:
                 print(statement)
         elif name == ".mode" and argument in ("table", "list", "csv", "json"):
             self._mode = argument
-        elif name == ".read" and argument:
+        elif name in (".read", ".backup") and not argument:
+            raise sqlite3.ProgrammingError(f"{name} needs a file name")
+        elif name == ".read":
             with open(resolve_path(argument), encoding="utf-8") as file:
                 self.run_lines(file)
-        elif name == ".backup" and argument:
+        elif name == ".backup":
             save_database(self._client, Path(resolve_path(argument)), self._timeout)
         elif name == ".dump":
             self._dump(argument)
