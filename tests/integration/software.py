@@ -17,6 +17,8 @@ PACKAGES = {
     "chromium": "chromium",
     "curl": "curl",
     "mkfs.btrfs": "btrfs-progs",
+    "mkfs.ext4": "e2fsprogs",
+    "mkfs.xfs": "xfsprogs",
     "pgrep": "procps",
 }
 """Debian package of each program."""

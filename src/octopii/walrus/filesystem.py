@@ -23,7 +23,7 @@ import mmap
 import os
 import struct
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final, Protocol, TypeAlias
 
 from octopii.fork import leave_at_fork
@@ -436,21 +436,52 @@ class RealFileSystem:
 _COPY_ON_WRITE: Final = {0x9123683E: "btrfs", 0x2FC12FC1: "zfs", 0xCA451A4E: "bcachefs", 0x3434: "nilfs"}
 """By `f_type` of Linux's statfs(2)."""
 _OVERLAY: Final = 0x794C7630
+_XFS: Final = 0x58465342
 _STATFS_WORDS: Final = 64  # more than `struct statfs` has; the first is `f_type`
 _statfs: Final = ctypes.CDLL(None).statfs if sys.platform == "linux" else None
 
 
-def is_copy_on_write(vfs: FileSystem, path: str) -> bool:
+def is_copy_on_write(vfs: FileSystem, path: str, names: Iterable[str] = ()) -> bool:
     """Return whether overwriting a file may need new space on the volume that has `path`.
 
     There, reserving space guarantees nothing, and a store into a mapping raises SIGBUS if the volume is full. On other
-    platforms than Linux, every volume counts: the usual ones are APFS and ZFS.
+    platforms than Linux, every volume counts: the usual ones are APFS and ZFS. XFS counts if one of the files `names`
+    in the directory `path` shares blocks with a copy, as after a plain `cp`.
     """
     if not isinstance(vfs, RealFileSystem):
         return False
     volume = (ctypes.c_uint32 * _STATFS_WORDS)()
     if _statfs is None or _statfs(os.fsencode(path), volume) != 0:
         return True
-    if volume[0] == _OVERLAY:  # it hides the type below it, but not that btrfs counts no inodes
-        return os.statvfs(path).f_files == 0
+    if volume[0] == _OVERLAY and os.statvfs(path).f_files == 0:
+        return True  # it hides the type below it, but not that btrfs counts no inodes
+    if volume[0] in (_XFS, _OVERLAY):
+        return any(_shares_blocks(f"{path}/{name}") for name in names)
     return volume[0] in _COPY_ON_WRITE
+
+
+_FS_IOC_FIEMAP: Final = 0xC020660B
+_FIEMAP: Final = struct.Struct("=QQ4xII4x")  # start, length, extents found, extents wanted
+_EXTENT: Final = struct.Struct("=Q8xQ16xI12x")  # start, length, flags
+_EXTENT_SHARED: Final = 0x2000
+_EXTENTS_AT_ONCE: Final = 16  # `fcntl.ioctl` takes up to 1,024 bytes
+
+
+def _shares_blocks(path: str) -> bool:
+    """Return whether a file has a reflink; False if Linux cannot tell."""
+    try:
+        with open(path, "r+b", buffering=0) as file:  # for writing, because an overlay then makes its copy
+            position, size = 0, os.fstat(file.fileno()).st_size
+            while position < size:
+                request = _FIEMAP.pack(position, size - position, 0, _EXTENTS_AT_ONCE)
+                reply = fcntl.ioctl(file, _FS_IOC_FIEMAP, request + bytes(_EXTENTS_AT_ONCE * _EXTENT.size))
+                _, _, found, _ = _FIEMAP.unpack_from(reply)
+                position = size
+                for start, length, flags in list(_EXTENT.iter_unpack(reply[_FIEMAP.size :]))[:found]:
+                    if flags & _EXTENT_SHARED:
+                        return True
+                    position = start + length
+    except OSError as error:  # recovery reports a file that is missing or cannot be opened
+        if error.errno is None:  # from a signal handler
+            raise
+    return False

@@ -268,7 +268,9 @@ class SegmentStore:
         self.directory = directory
         self.superblock: Superblock = block
         self.writable = writable
-        self.is_copy_on_write: Final = writable and is_copy_on_write(vfs, directory)
+        names = (segment_name(info.number) for info in block.segments)
+        self.is_copy_on_write: Final = writable and is_copy_on_write(vfs, directory, names)
+        self.unreserved: set[int] = set()  # segments that may have holes in blocks that are in use
         self.segments: dict[int, Segment] = {}
         self.free_blocks: int = 0  # without holes
         self._can_release = True  # whether the volume supports holes
@@ -325,8 +327,8 @@ class SegmentStore:
             pass
 
     def map(self, segment: Segment) -> MappedBuffer | None:
-        """Return the segment's mapping, and create it if necessary; None on a copy-on-write volume."""
-        if segment.map is None and not self.is_copy_on_write:
+        """Return the segment's mapping, and create it if necessary; None if a store into it might need new space."""
+        if segment.map is None and not self.is_copy_on_write and segment.number not in self.unreserved:
             segment.map = self.file(segment).map(segment.size)
         return segment.map
 
@@ -653,13 +655,14 @@ def fill_holes(store: SegmentStore, wanted: int) -> None:
 def fill_unknown_holes(store: SegmentStore) -> None:
     """Reserve all space that the log counts on. A program that copies files may have left holes where it read zeros.
 
-    Raises `LogFull` if the disk has no space for them.
+    Raises `LogFull` if the disk has no space for holes that certainly exist.
     """
     if store.is_copy_on_write:
         return
     for segment in store.segments.values():
         file = store.file(segment)
-        if file.allocated_bytes() >= segment.size - len(segment.holes) * segment.block_bytes:
+        missing = segment.size - file.allocated_bytes()
+        if missing <= 0:
             continue
         blocks = sorted(set(range(segment.blocks)).difference(segment.holes))
         while blocks:
@@ -670,6 +673,10 @@ def fill_unknown_holes(store: SegmentStore) -> None:
             except OSError as error:
                 if error.errno not in _NO_ROOM:
                     raise
+                if missing <= len(segment.holes) * segment.block_bytes:
+                    # Perhaps only free blocks lack space: a full XFS also refuses to reserve what a file already has.
+                    store.unreserved.add(segment.number)
+                    break
                 text = f"{segment.path}: the disk is full; a part of the file without space needs up to {size} bytes"
                 raise LogFull(text, path=segment.path, needed=size) from error
             del blocks[: len(run)]

@@ -1,0 +1,158 @@
+"""Logs and nodes on a real volume that becomes full."""
+
+import contextlib
+import os
+import subprocess
+import sys
+
+import pytest
+
+from octopii import BlockingClient
+from octopii.cli.exit_codes import EXIT_LOG
+from octopii.walrus import LogFull, Walrus
+from octopii.walrus.filesystem import RealFileSystem, is_copy_on_write
+from tests.cli.processes import Server, octopii, one_line
+from tests.integration.software import require
+from tests.node.cluster import free_addresses
+
+pytestmark = pytest.mark.integration
+
+
+@pytest.fixture
+def volume(request, tmp_path):
+    """An empty volume in an image file: btrfs, unless the test names another kind."""
+    kind = getattr(request, "param", "btrfs")
+    image, directory = tmp_path / "image", tmp_path / "volume"
+    directory.mkdir()
+    image.touch()
+    os.truncate(image, 400 << 20)
+    subprocess.run([require(f"mkfs.{kind}"), "-q", image], check=True, capture_output=True)
+    mounted = subprocess.run(["mount", "-o", "loop", image, directory], check=False, capture_output=True, text=True)
+    if mounted.returncode:
+        pytest.skip(f"needs root, and a kernel with {kind}: {mounted.stderr}")
+    yield directory
+    subprocess.run(["umount", "--lazy", directory], check=True)
+    image.unlink()
+
+
+def commit(volume):
+    """Wait until the space of deleted files is free."""
+    subprocess.run(["sync", "--file-system", volume], check=True)
+
+
+@contextlib.contextmanager
+def filled(volume):
+    """Take all free space for a while."""
+    with (volume / "filler").open("wb", buffering=0) as file:
+        for size in (1 << 20, 4096):
+            with contextlib.suppress(OSError):
+                while True:
+                    file.write(bytes(size))
+            commit(volume)
+    yield
+    (volume / "filler").unlink()
+    commit(volume)
+
+
+def test_a_log_continues_when_another_program_frees_the_volume(volume):
+    """The refused entry is not in it."""
+    with Walrus(volume / "log") as log:
+        log.append("orders", b"first")
+        with filled(volume), pytest.raises(LogFull):
+            log.append("orders", b"refused")
+        log.append("orders", b"second")
+    with Walrus(volume / "log") as log:
+        assert [entry.data for entry in log.read("orders")] == [b"first", b"second"]
+
+
+def test_a_log_that_has_filled_the_volume_can_be_trimmed(volume):
+    """It then has space again, each time."""
+    with Walrus(volume / "log") as log:
+        for _ in range(3):
+            offsets = []
+            with pytest.raises(LogFull):
+                offsets.extend(log.append("orders", bytes(300_000)) for _ in range(2000))
+            assert len(offsets) > 200
+            log.trim("orders", offsets[-1])
+            commit(volume)
+
+
+def test_a_node_may_be_started_again_after_a_full_volume(volume, tmp_path):
+    """Its exit status lets systemd do so, for an old data directory and a new one."""
+    (address,) = free_addresses(1)
+    options = ["--initial-leader", "--bind", address, "--data-dir"]
+    with contextlib.closing(Server([*options, volume / "node"], tmp_path / "log")) as server:
+        server.start()
+        with BlockingClient(address) as client:
+            client.kv.put("a", "1")
+        server.close()
+        with filled(volume):
+            for name in ("node", "new"):
+                ran = octopii("serve", *options, volume / name)
+                assert (ran.returncode, "the disk is full" in one_line(ran)) == (EXIT_LOG, True)
+        server.start()
+        with BlockingClient(address) as client:
+            assert client.kv.get("a").value == b"1"
+
+
+APPEND = """
+import sys
+from octopii.walrus import LogFull, LogPoisoned, Walrus
+try:
+    with Walrus(sys.argv[1]) as log:
+        print("open", flush=True)
+        sys.stdin.read()
+        for _ in range(500):
+            log.append("orders", b"x" * 100)
+except (LogFull, LogPoisoned):
+    pass
+"""
+
+
+@pytest.mark.parametrize("is_open", [True, False])
+@pytest.mark.parametrize(
+    ("volume", "option"), [("ext4", "--sparse=always"), ("xfs", "--reflink=always")], indirect=["volume"]
+)
+def test_a_copy_without_its_own_space_does_not_kill_the_process(volume, option, is_open):
+    """The volume becomes full after the copy is opened, or before. Its free blocks have more space than it lacks."""
+    with Walrus(volume / "log") as log:
+        log.append("orders", b"first")
+        log.trim("old", log.append("old", b"x" * (3 << 20)) + 1)
+    subprocess.run(["cp", "-r", option, volume / "log", volume / "copy"], check=True)
+    command = [sys.executable, "-c", APPEND, volume / "copy"]
+    with contextlib.ExitStack() as stack:
+        if not is_open:
+            stack.enter_context(filled(volume))
+        program = stack.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
+        if is_open:
+            assert program.stdout.readline() == b"open\n"
+            stack.enter_context(filled(volume))
+        program.communicate()
+    assert program.returncode == 0
+    with Walrus(volume / "copy") as log:
+        assert log.read_from("orders", 0, 1)[0].data == b"first"
+
+
+@pytest.mark.parametrize("volume", ["ext4", "xfs"], indirect=True)
+def test_a_log_that_has_given_back_space_can_be_trimmed_on_a_full_volume(volume):
+    """XFS then refuses to reserve even the space that a file has."""
+    with Walrus(volume / "log", segment_blocks=64) as log:
+        for _ in range(10):
+            last = log.append("old", b"x" * (3 << 20))
+            log.append("orders", b"x" * 70_000)
+        log.trim("old", last + 1)
+    assert any(each.stat().st_blocks * 512 < each.stat().st_size for each in (volume / "log").glob("*.wal"))
+    with filled(volume), Walrus(volume / "log") as log:
+        log.trim("orders", 9)
+        assert [entry.offset for entry in log.read("orders")] == [9]
+
+
+@pytest.mark.parametrize("volume", ["xfs"], indirect=True)
+def test_xfs_is_copy_on_write_only_for_shared_blocks(volume):
+    """One is enough, even after many extents."""
+    with (volume / "file").open("w+b", buffering=0) as file, (volume / "copy").open("wb") as copy:
+        for extent in range(100):
+            os.pwrite(file.fileno(), b"x" * 4096, (99 - extent) << 20)
+        assert not is_copy_on_write(RealFileSystem(), str(volume), ["missing", "file"])
+        os.copy_file_range(file.fileno(), copy.fileno(), 4096, 99 << 20)
+        assert is_copy_on_write(RealFileSystem(), str(volume), ["missing", "file"])
