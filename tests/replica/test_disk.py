@@ -4,7 +4,7 @@ from octopii.errors import DiskFull
 from octopii.raft import Message
 from octopii.sim.filesystem import survive_none
 from octopii.wire.entries import CommandBatch
-from octopii.wire.requests import Propose
+from octopii.wire.requests import Done, ForceSnapshot, Propose
 from tests.replica.clusters import KIB, Cluster, Node
 
 
@@ -64,6 +64,8 @@ def test_with_every_disk_full_writes_are_refused_and_reads_go_on() -> None:
     query = client.query()
     cluster.wait(query)
     assert query.result == [b"3"]
+    for node in cluster.nodes.values():  # the remedy of docs/operations.md
+        assert isinstance(cluster.reply(node, ForceSnapshot(1)), Done)
     for node in cluster.nodes.values():
         node.vfs.faults.capacity = None
     cluster.world.run(1.0)

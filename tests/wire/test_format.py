@@ -3,6 +3,7 @@
 import re
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from octopii.wire.entries import (
@@ -28,6 +29,7 @@ from tests.wire.samples import DECODERS
 
 HERE = Path(__file__).parent
 GOLDEN = HERE / "format_v1.txt"
+RELEASED = HERE / "format_1.0.txt"  # what 1.0 sends; it never changes
 PAGE = (HERE.parent.parent / "docs" / "wire-format.md").read_text()
 
 
@@ -43,7 +45,7 @@ def golden_lines() -> list[str]:
 
 
 def test_version_1_is_what_it_was() -> None:
-    """Every sample has the same bytes as before. If they change, the protocol needs a new version."""
+    """Every sample has the same bytes as before. Any change but a new last field needs a new version."""
     assert golden_lines() == GOLDEN.read_text().splitlines()
 
 
@@ -53,6 +55,23 @@ def test_bytes_of_version_1_are_understood(name: str) -> None:
     _, decode, samples = DECODERS[name]
     lines = [line.split() for line in GOLDEN.read_text().splitlines()]
     assert [decode(bytes.fromhex(line[1] if len(line) > 1 else "")) for line in lines if line[0] == name] == samples
+
+
+def extends(new, old):
+    """Whether a MessagePack value is the old one, except for further items at the ends of arrays."""
+    if isinstance(new, list) and isinstance(old, list):
+        return len(new) >= len(old) and all(map(extends, new, old))
+    return msgspec.msgpack.encode(new) == msgspec.msgpack.encode(old)
+
+
+def test_messages_of_1_0_keep_their_meaning_and_their_fields():
+    """Each one that is encoded differently now decodes to its sample, which has only gained last fields."""
+    for line in sorted(set(RELEASED.read_text().splitlines()) - set(golden_lines())):
+        name, digits = line.split()
+        assert name in DECODERS, line
+        (encode, decode, samples), old = DECODERS[name], bytes.fromhex(digits)
+        assert decode(old) in samples, line
+        assert extends(msgspec.msgpack.decode(encode(decode(old))), msgspec.msgpack.decode(old)), line
 
 
 def rows(title: str) -> dict[int, str]:
