@@ -83,6 +83,31 @@ def test_old_names_are_free_in_subclasses():
     assert (settings.wal_dir, settings.data_dir) == ("mine", None)
 
 
+def test_setting_an_encoded_error_by_its_old_name_warns():
+    """The value stays the program's own, as in 1.0, whose entries have to replay with the same results."""
+    error = CommandError("no")
+    with pytest.warns(RuntimeWarning, match="set encoded_error") as caught:
+        error.declared = ("OutOfStock", b"\x90")
+    assert (error.declared, error.encoded_error, caught[0].filename) == (("OutOfStock", b"\x90"), None, __file__)
+    del error.declared
+    with pytest.deprecated_call():
+        assert error.declared is None
+
+
+def test_a_property_of_a_mixin_may_have_an_old_name():
+    """It is also set, although `CommandError` comes first."""
+
+    class Priced:
+        declared = property(lambda self: self.cents / 100, lambda self, value: setattr(self, "cents", value * 100))
+
+    class Undervalued(CommandError, Priced):
+        pass
+
+    error = Undervalued()
+    error.declared = 3
+    assert (error.declared, error.cents) == (3, 300)
+
+
 def test_old_names_of_the_simulator():
     """Setting an old attribute changes the new one."""
     world = sim.World(1)

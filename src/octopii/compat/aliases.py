@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 import msgspec
 
-from octopii.compat.deprecation import is_ours, warn
+from octopii.compat.deprecation import is_ours, warn, warn_program
 
 Keywords: TypeAlias = Mapping[str, str | None]
 """The new name of each old keyword argument; None if it is ignored."""
@@ -47,6 +47,39 @@ class OldVariable(OldAttribute):
     def __set__(self, instance: object, value: object) -> None:
         self._warn()
         setattr(instance, self._new, value)
+
+
+class FreedVariable(OldAttribute):
+    """An old name that programs of 1.0 set for their own use. A value that looks like one of 0.1 causes a warning."""
+
+    def __init__(self, cls: type, name: str, new: str, looks_old: Callable[[object], bool]) -> None:
+        super().__init__(cls, name, lambda instance: getattr(instance, new), f"use {new}")
+        self._looks_old = looks_old
+        self._text = f"Octopii does not read {cls.__name__}.{name}, as 0.1 did; if it should, set {new}"
+
+    def __get__(self, instance: object, owner: type) -> Any:
+        if instance is not None and self._name in vars(instance) and self._property(instance) is None:
+            return vars(instance)[self._name]
+        return super().__get__(instance, owner)
+
+    def __set__(self, instance: object, value: object) -> None:
+        if (own := self._property(instance)) is not None:
+            own.__set__(instance, value)
+            return
+        if self._looks_old(value):
+            warn_program(self._text, RuntimeWarning)
+        vars(instance)[self._name] = value
+
+    def __delete__(self, instance: object) -> None:
+        if (own := self._property(instance)) is not None:
+            own.__delete__(instance)
+        elif vars(instance).pop(self._name, self) is self:
+            raise AttributeError(self._name)
+
+    def _property(self, instance: object) -> Any:
+        """Return the descriptor with which a later base class stores the attribute, or None."""
+        found = getattr(super(self._cls, type(instance)), self._name, None)
+        return found if hasattr(found, "__set__") else None
 
 
 def rename_keywords(where: str, given: Mapping[str, Any], keywords: Keywords) -> dict[str, Any]:

@@ -11,6 +11,7 @@ import msgspec
 
 from octopii.compat.aliases import (
     AcceptsOldFields,
+    FreedVariable,
     Keywords,
     OldAttribute,
     OldVariable,
@@ -35,6 +36,8 @@ class Changes(msgspec.Struct, frozen=True, kw_only=True):
     attributes: Mapping[str, str] = {}
     variables: Mapping[str, str] = {}
     """Attributes that programs also set."""
+    freed: Mapping[str, Callable[[object], bool]] = {}
+    """Those of `attributes` that programs of both releases set, with a test for a value of 0.1."""
     derived: Mapping[str, tuple[Callable[[Any], object], str]] = {}
     """Attributes without an exact successor: how to get the value, and the remedy."""
     overrides: Mapping[str, str] = {}
@@ -64,6 +67,10 @@ def _dial(network: Any) -> Callable[[Any, int, str], None]:
     return dial
 
 
+def _is_pair(first: type, second: type) -> Callable[[object], bool]:
+    return lambda value: type(value) is tuple and tuple(map(type, value)) == (first, second)
+
+
 _SETTINGS = {"wal_dir": "data_dir", "clock_skew_max": None}
 _ANSWER = {"answer": "result"}
 _MACHINE = {"machine": "state_machine"}
@@ -91,7 +98,10 @@ CHANGES: dict[str, dict[str, Changes]] = {
         ),
     },
     "octopii.errors": {
-        "CommandError": Changes(attributes={"declared": "encoded_error", "made_with": "init_arguments"}),
+        "CommandError": Changes(
+            attributes={"declared": "encoded_error", "made_with": "init_arguments"},
+            freed={"declared": _is_pair(str, bytes), "made_with": _is_pair(tuple, dict)},
+        ),
     },
     "octopii.machines": {
         "ImmutableStateMachine": Changes(overrides={"answer": "query_state", "compacted": "compact_state"}),
@@ -255,6 +265,8 @@ def _wrap_method(cls: type[object], name: str, keywords: Keywords) -> None:
 def _add_attributes(cls: type, changes: Changes) -> None:
     for old, new in changes.attributes.items():
         setattr(cls, old, OldAttribute(cls, old, attrgetter(new), f"use {new}"))
+    for old, looks_old in changes.freed.items():
+        setattr(cls, old, FreedVariable(cls, old, changes.attributes[old], looks_old))
     for old, new in changes.variables.items():
         setattr(cls, old, OldVariable(cls, old, new))
     for old, (read, remedy) in changes.derived.items():
