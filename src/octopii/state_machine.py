@@ -381,6 +381,11 @@ def find_parts(state_machine: StateMachine) -> list[tuple[str, StateMachine]]:
     return parts
 
 
+def cluster_version_of(clock: Clock) -> int:
+    """Return the active cluster version; that of 1.0 for a clock of a test's own making."""
+    return getattr(clock, "_cluster_version", 1)
+
+
 def pass_clock(clock: Clock, name: str, part: StateMachine) -> None:
     """Let a part of a state machine use the clock, so that `find_parts` learns the part's name."""
     parts = getattr(clock, "_parts", None) or []

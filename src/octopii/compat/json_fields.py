@@ -27,9 +27,9 @@ def with_old_verify_fields(summary: dict[str, Any]) -> dict[str, Any]:
     return _with_copies(summary, _VERIFY)
 
 
-def old_task_fields(task: Any, clock: Any) -> dict[str, float]:
+def old_task_fields(task: Any, clock: Any, cluster_version: int) -> dict[str, float]:
     """Return `lease_until` for DESCRIBE of the task queue: a date in UTC seconds, or 0 without a worker."""
-    if clock._cluster_version < _LEASE_UNTIL_VERSION:
+    if cluster_version < _LEASE_UNTIL_VERSION:
         return {}
     return {"lease_until": clock.now() + (task.lease_until - clock.monotonic()) if task.is_claimed else 0.0}
 

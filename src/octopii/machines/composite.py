@@ -35,7 +35,15 @@ import xxhash
 
 from octopii.errors import CommandError
 from octopii.machines.kv import KvStateMachine
-from octopii.state_machine import Buffer, Clock, SnapshotChunks, StateMachine, pass_clock, restore_snapshot
+from octopii.state_machine import (
+    Buffer,
+    Clock,
+    SnapshotChunks,
+    StateMachine,
+    cluster_version_of,
+    pass_clock,
+    restore_snapshot,
+)
 from octopii.typed.commands import (
     GUARDED_PARTS_VERSION,
     UnknownCommand,
@@ -169,7 +177,7 @@ class CompositeStateMachine(StateMachine):
         name, colon, rest = command.partition(b":")
         part = self._parts.get(name.decode("ascii", "replace")) if colon else None
         if part is None:
-            if self.clock._cluster_version >= GUARDED_PARTS_VERSION:
+            if cluster_version_of(self.clock) >= GUARDED_PARTS_VERSION:
                 _reject_typed_call(command, self.active_version)
             raise CommandError(f"no part is named {name[:32].decode('ascii', 'backslashreplace')!a}")
         return part, rest

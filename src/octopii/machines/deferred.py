@@ -32,7 +32,7 @@ from octopii.errors import CommandError, NotApplied, OutcomeUnknown
 from octopii.machines.migrated import is_migrated
 from octopii.machines.parsing import decode_text, parse_integer, unknown_command
 from octopii.snapshot_format import copy_references, read_blocks, split_ranges, write_blocks
-from octopii.state_machine import StateMachine
+from octopii.state_machine import StateMachine, cluster_version_of
 
 LEASE_SECONDS = 30.0
 """Default lease of a claimed request, in seconds."""
@@ -116,7 +116,7 @@ class DeferredWorkStateMachine(StateMachine):
                 raise CommandError(r"usage: REQUEST\t<payload>")
             return self._request(decode_text(rest))
         # TAKE is the word of 0.1. Release 1.0 rejected it, so its entries still do.
-        if verb == b"CLAIM" or (verb == b"TAKE" and (self.clock._cluster_version > 1 or is_migrated(self.clock))):
+        if verb == b"CLAIM" or (verb == b"TAKE" and (cluster_version_of(self.clock) > 1 or is_migrated(self.clock))):
             if not rest:
                 raise CommandError(r"usage: CLAIM\t<worker>")
             return self._claim(decode_text(rest))

@@ -42,7 +42,7 @@ import xxhash
 from octopii.compat.overrides import has_old_name
 from octopii.errors import QueryNotSupported
 from octopii.machines.migrated import is_migrated
-from octopii.state_machine import SnapshotBuffers, StateMachine
+from octopii.state_machine import SnapshotBuffers, StateMachine, cluster_version_of
 
 K = TypeVar("K", str, bytes)
 V = TypeVar("V")
@@ -228,7 +228,7 @@ class ImmutableStateMachine(StateMachine, Generic[State]):
 
     def compact(self) -> None:
         """Replace the state with the compacted one."""
-        if self.clock._cluster_version < 2 and has_old_name(self, "compact_state") and not is_migrated(self.clock):
+        if cluster_version_of(self.clock) < 2 and has_old_name(self, "compact_state") and not is_migrated(self.clock):
             return  # 1.0 did not call such an override, so its entries still do not
         self.state = self.compact_state(self.state)
 

@@ -21,6 +21,7 @@ from octopii.state_machine import (
     CommandContext,
     SnapshotChunks,
     StateMachine,
+    cluster_version_of,
     restore_snapshot,
 )
 from octopii.typed.parts import inner_state_machines
@@ -116,7 +117,7 @@ class IncrementalStateMachine(StateMachine):
     def snapshot(self) -> Callable[[], Iterator[memoryview | bytes]]:
         """Return the base and the commands since as a frozen view. Takes a new base first if there is none."""
         # `restore` replays under the rules that hold at the snapshot, so all commands must have run under them.
-        rules = self.clock._cluster_version, self.clock._transactional
+        rules = cluster_version_of(self.clock), getattr(self.clock, "_transactional", None)
         if rules != self._base_rules:
             self._base_rules = rules
             self._drop_base()

@@ -36,7 +36,7 @@ from octopii.errors import CommandError, QueueEmpty
 from octopii.machines.migrated import retention_start
 from octopii.machines.parsing import decode_text, parse_integer, unknown_command
 from octopii.snapshot_format import copy_references, read_blocks, split_ranges, write_blocks
-from octopii.state_machine import StateMachine
+from octopii.state_machine import StateMachine, cluster_version_of
 
 LEASE_SECONDS = 300
 """Default lease, in seconds, when CLAIM names none (five minutes)."""
@@ -171,7 +171,8 @@ class TaskQueueStateMachine(StateMachine):
         if verb == b"STATUS":
             return _encoder.encode(_shown(task, _SHORT_FIELDS))
         lease_left = max(0.0, round(task.lease_until - self.clock.monotonic(), 3))
-        return _encoder.encode(_shown(task, _FIELDS) | {"lease_left": lease_left} | old_task_fields(task, self.clock))
+        old_fields = old_task_fields(task, self.clock, cluster_version_of(self.clock))
+        return _encoder.encode(_shown(task, _FIELDS) | {"lease_left": lease_left} | old_fields)
 
     # --- commands -----------------------------------------------------------------------------------------------
 
