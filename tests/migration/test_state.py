@@ -9,8 +9,8 @@ import pytest
 from msgspec.msgpack import encode
 from msgspec.structs import replace
 
-from octopii import CommandError
-from octopii.machines import CounterStateMachine, DeferredWorkStateMachine, KvStateMachine
+from octopii import CommandError, TypedStateMachine, command
+from octopii.machines import CompositeStateMachine, CounterStateMachine, DeferredWorkStateMachine, KvStateMachine
 from octopii.migration import records
 from octopii.replica import applier as applier_module
 from octopii.replica import sessions
@@ -38,13 +38,67 @@ def batch(session, number, command):
     return [0, session, number, number, [command]]
 
 
-def replay(state_machine, *items):
-    """Convert and apply entries of 0.1 with one item each, from index 2 on."""
+def apply_old(state_machine, *items):
+    """Convert and apply entries of 0.1 with one item each, from index 2 on. Return the failure, if any."""
     old = [Entry(struct.pack("<QB", 1, 0) + encode([1, DATE_NS, [item]]), index) for index, item in enumerate(items, 2)]
     (converted,) = records.convert_entries([old], {})
     entries = [decode_entry_record(index, record) for index, record in enumerate(converted, 2)]
-    assert Applier(state_machine, timer=time.monotonic).run(ApplyJob(entries, {})).failure is None
+    return Applier(state_machine, timer=time.monotonic).run(ApplyJob(entries, {})).failure
+
+
+def replay(state_machine, *items):
+    assert apply_old(state_machine, *items) is None
     return state_machine
+
+
+class Account(TypedStateMachine):
+    cents: int = 0
+    history: dict[str, list[int]]
+
+    @command
+    def run(self, how: str) -> int:
+        self.cents += 1
+        if how == "float":
+            self.cents /= 2
+        elif how == "nested":
+            self.history["a"] = [0.5]
+        elif how == "undeclared":
+            self.last = how
+        elif how == "caught":
+            try:
+                self.cents = None
+            except TypeError:
+                raise CommandError("no") from None
+        elif how == "rejected":
+            raise CommandError("no")
+        elif how == "missing key":
+            del self.history["a"]
+        elif how == "own bug":
+            self.cents += how
+        return object() if how == "result" else 0
+
+
+@pytest.mark.parametrize(
+    ("call", "text"),
+    [
+        (["run", [1]], "run: the arguments do not match"),
+        (["run", ["float"]], "Account.cents cannot hold 0.5"),
+        (["run", ["nested"]], "Account.history cannot hold"),
+        (["run", ["undeclared"]], "does not declare last"),
+        (["run", ["caught"]], "Account.cents cannot hold None"),
+    ],
+)
+def test_a_member_stops_at_a_command_that_0_1_may_have_applied(call, text):
+    """To reject it now would lose an acknowledged write. The same holds in a part of a composite."""
+    for prefix, state_machine in {b"": Account(), b"a:": CompositeStateMachine({"a": Account})}.items():
+        failure = apply_old(state_machine, opening(b"a"), batch(2, 0, prefix + encode(call)))
+        assert (failure.index, text in failure.reason) == (3, True)
+
+
+def test_commands_that_failed_under_0_1_fail_again():
+    """They stop no member, and keep their changes as they did."""
+    calls = [b"no call", *map(Account.run.encode, ("rejected", "missing key", "own bug", "result"))]
+    assert replay(Account(), opening(b"a"), *(batch(2, n, call) for n, call in enumerate(calls))).cents == 4
 
 
 def test_commands_are_applied_as_often_as_under_0_1():

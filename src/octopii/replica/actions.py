@@ -177,7 +177,7 @@ class FailureCause(enum.Enum):
     """Why a replica has stopped applying; the value is the remedy.
 
     Only causes that are local to one node belong here. An entry that is invalid for all must not be one, or every
-    replica would stop.
+    replica would stop. `MIGRATED` stops them all on purpose; no client can write such an entry.
     """
 
     LOCAL_ERROR = (
@@ -185,6 +185,10 @@ class FailureCause(enum.Enum):
     )
     VERSION = "start a newer version of the program on this node"
     COMMAND = "start a program on this node that has the command; no data is lost in the meantime"
+    MIGRATED = (
+        "change the class so that it accepts the command, and restart every node; no data is lost in the meantime. If "
+        "0.1 rejected the command too, let the method raise CommandError"
+    )
     SNAPSHOT = "start the node with the state machine, and its version, that wrote the snapshot"
     DIVERGENCE = (
         "find out what differs between the nodes' state machines (do all run the same --state-machine?); see "

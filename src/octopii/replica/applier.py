@@ -12,6 +12,7 @@ What an exception from `apply` means:
     UnknownCommand                       This program lacks a command that is in the log. The replica stops applying.
     MemoryError, OSError, TimeoutError   An error that is local to this host. The replica stops applying.
     SQLite's errors of disk and locks    The same; see `is_local_error`.
+    a failed check in an entry of 0.1    The replica stops applying; see `migrated_failure`.
     SystemExit and other BaseExceptions  The replica stops applying.
 
 Any exception from `query` is a result, and ends nothing.
@@ -57,7 +58,7 @@ from octopii.replica.actions import (
 )
 from octopii.replica.membership import Members, members_from_info
 from octopii.replica.sessions import BatchVerdict, Session, SessionTable, decode_sessions, iter_sessions
-from octopii.replica.state_machine_errors import StateMachineErrorLog, exception_text, is_local_error
+from octopii.replica.state_machine_errors import StateMachineErrorLog, exception_text, is_local_error, migrated_failure
 from octopii.replica.transactional import TransactionalClasses
 from octopii.replica.write_digests import Comparison, SavedWrites, WriteDigests
 from octopii.state_machine import ClockDriver, SnapshotChunks, StateMachine, restore_snapshot, unwrap
@@ -303,6 +304,8 @@ class Applier:
                 room -= len(result)
                 append(result if room >= 0 else _NO_ROOM)
             except CommandError as refusal:
+                if self._stops_at_migrated(entry.index, refusal):
+                    break
                 table = self._commands
                 if type(refusal) is UnknownCommand and table and table.was_checked(command, self.store.version):
                     if not self.sessions.is_migrated_entry:
@@ -315,12 +318,19 @@ class Applier:
                 if is_local_error(error):
                     self._fail(entry.index, error)
                     break
+                if self._stops_at_migrated(entry.index, error):
+                    break
                 append(self._exception_result("apply", entry.index, error))
             now = timer()
             if now - before > slow:
                 self._report.slow.append((entry.index, len(command), now - before))
             before = now
         return results
+
+    def _stops_at_migrated(self, index: int, error: BaseException) -> bool:
+        if self.sessions.is_migrated_entry:
+            self._failure = migrated_failure(index, error)
+        return self._failure is not None
 
     def _apply_system(
         self, entry: Entry, item: codec.SystemCommand, changes: dict[int, AppliedMembershipChange]

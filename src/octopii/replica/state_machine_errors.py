@@ -9,7 +9,8 @@ replicated state.
 import traceback
 from typing import Final
 
-from octopii.replica.actions import StateMachineError
+from octopii.errors import CommandError
+from octopii.replica.actions import FailureCause, LocalFailure, StateMachineError
 from octopii.wire.entries import truncate_text
 
 SQLITE_RESULT_CODES: Final = frozenset({1, 18, 19, 20, 23, 25})
@@ -41,6 +42,29 @@ def exception_text(error: BaseException) -> str:
         return truncate_text(str(error))
     except Exception:  # noqa: BLE001  (a broken __str__ must not stop the replica)
         return ""
+
+
+_TYPED_CHECKS: Final = {
+    "octopii.typed.method": CommandError,  # arguments
+    "octopii.typed.machine": TypeError,  # undeclared attributes
+    "octopii.typed.version1.state": TypeError,  # the maxlen of a deque
+    "octopii.typed.version1.values": TypeError,  # stored values
+}
+"""Which module raises what for a failed check. A subclass would change the results, which have the type's name."""
+
+
+def migrated_failure(index: int, error: BaseException | None) -> LocalFailure | None:
+    """Return why a replica has to stop at this exception from an entry of 0.1; None if it is a result.
+
+    The log does not say whether 0.1 applied the command. If a check of Octopii rejects it now, a write may be lost.
+    """
+    while error is not None:
+        modules = [frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_tb(error.__traceback__)]
+        if modules and type(error) is _TYPED_CHECKS.get(modules[-1]):
+            reason = f"Octopii 0.1 may have applied a command that is rejected now: {exception_text(error)}"
+            return LocalFailure(index, reason, FailureCause.MIGRATED)
+        error = error.__context__  # the command may have caught it, and raised its own
+    return None
 
 
 # --- exceptions to log ------------------------------------------------------------------------------------------------
