@@ -81,6 +81,7 @@ class Account(TypedStateMachine):
 @pytest.mark.parametrize(
     ("call", "text"),
     [
+        (["removed", []], "no command 'removed'"),
         (["run", [1]], "run: the arguments do not match"),
         (["run", ["float"]], "Account.cents cannot hold 0.5"),
         (["run", ["nested"]], "Account.history cannot hold"),

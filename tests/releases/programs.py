@@ -115,9 +115,15 @@ class Shop(TypedStateMachine):
     def show(self, field: str) -> str:
         return _show(getattr(self, field))
 
+    if not IS_0_1:  # its log does not say that it rejected this call, so the class has to
+
+        @command
+        def refund(self) -> None:
+            raise CommandError("there is no command 'refund'")
+
 
 class LaterShop(Shop):
-    """A client with a command that the nodes lack."""
+    """A client with a command that the nodes lack or reject."""
 
     @command
     def refund(self) -> None:

@@ -308,11 +308,8 @@ class Applier:
                     break
                 table = self._commands
                 if type(refusal) is UnknownCommand and table and table.was_checked(command, self.store.version):
-                    if not self.sessions.is_migrated_entry:
-                        self._failure = _lost_command(entry.index, self.state_machine, refusal)
-                        break
-                    # Leaders of 0.1 let unknown commands into the log, and all members rejected them.
-                    self._errors.record("apply", entry.index, refusal, exception_text(refusal))
+                    self._failure = _lost_command(entry.index, self.state_machine, refusal)
+                    break
                 append(_command_error_result(refusal))
             except BaseException as error:  # noqa: BLE001  (SystemExit and the like must not end the apply thread)
                 if is_local_error(error):

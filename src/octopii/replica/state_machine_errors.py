@@ -11,6 +11,7 @@ from typing import Final
 
 from octopii.errors import CommandError
 from octopii.replica.actions import FailureCause, LocalFailure, StateMachineError
+from octopii.typed.commands import UnknownCommand
 from octopii.wire.entries import truncate_text
 
 SQLITE_RESULT_CODES: Final = frozenset({1, 18, 19, 20, 23, 25})
@@ -60,7 +61,7 @@ def migrated_failure(index: int, error: BaseException | None) -> LocalFailure | 
     """
     while error is not None:
         modules = [frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_tb(error.__traceback__)]
-        if modules and type(error) is _TYPED_CHECKS.get(modules[-1]):
+        if type(error) is UnknownCommand or (modules and type(error) is _TYPED_CHECKS.get(modules[-1])):
             reason = f"Octopii 0.1 may have applied a command that is rejected now: {exception_text(error)}"
             return LocalFailure(index, reason, FailureCause.MIGRATED)
         error = error.__context__  # the command may have caught it, and raised its own
