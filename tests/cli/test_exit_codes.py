@@ -56,7 +56,7 @@ CLUSTER_COMMANDS = {
 KEY = '{"key": "a", "value": "1"}\n'
 """A line for `kv import`."""
 
-WITHOUT_JSON = {"demo", "kv export", "lock", "serve", "wal demo"}
+WITHOUT_JSON = {"demo", "kv export", "lock", "migrate", "serve", "wal demo"}
 """Commands that print no data, or only JSON."""
 
 

@@ -9,6 +9,7 @@ import time
 import pytest
 
 from octopii import BlockingNode, Config, UnknownFormatError
+from octopii.migration import directory
 from octopii.migration.files import VFS
 from octopii.replica.snapshots import PayloadWriter
 from octopii.walrus import Log, Walrus
@@ -220,3 +221,20 @@ def test_other_commands_are_not_announced(tmp_path):
     """Only typed state has other rules than in 0.1."""
     unpack("0.1", "ready-made", "killed", tmp_path)
     assert "typed commands" not in migrate(tmp_path / "node-2")
+
+
+def test_the_leftover_of_an_interrupted_run_may_be_deleted(tmp_path):
+    """It holds nothing of the original, so the next run starts again."""
+    path = stored(tmp_path, "log")
+    before = {name: data for name, data in files(path).items() if name != "lock"}
+    (path / "lock").touch()
+    directory._prepare(path)
+    shutil.rmtree(path / "octopii-migrate.new")
+    migrate(path)
+    assert files(path / "original-0.1") == before
+
+
+def test_another_file_is_not_called_corrupt(tmp_path):
+    """It is a mistake in the command line."""
+    (tmp_path / "shop.py").write_text("print('shop')")
+    assert_fails(tmp_path / "shop.py", 2, "is no backup")

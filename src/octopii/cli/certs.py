@@ -149,6 +149,7 @@ def revoke(names: NamesArgument, directory: DirectoryOption = Path("certs"), as_
     themselves, and end the connections of these nodes and clients.
     """
     from octopii.net import certificates
+    from octopii.walrus.filesystem import RealFileSystem
 
     found = {name: [path for path in _issued(directory) if _read_certificate(path).name == name] for name in names}
     for name, paths in found.items():
@@ -161,8 +162,11 @@ def revoke(names: NamesArgument, directory: DirectoryOption = Path("certs"), as_
     except (ValueError, TypeError) as error:
         fail(f"cannot use the authority in {directory}: {error}", EXIT_USAGE)
     path = directory / "ca.pem"
-    with partial_file(path, replace=True) as partial:
-        Path(partial).write_bytes(revoked)
+    with partial_file(path, replace=True) as partial, open(partial, "wb") as file:
+        file.write(revoked)
+        file.flush()
+        os.fsync(file.fileno())
+    RealFileSystem().sync_directory(str(directory))
     for name in names:
         (directory / f"{name}.key").unlink(missing_ok=True)
         if (directory / f"{name}.pem").exists():

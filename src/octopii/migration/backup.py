@@ -10,7 +10,13 @@ from octopii.errors import ConfigError, LogInUse
 from octopii.migration.contents import ConvertedSnapshot
 from octopii.migration.files import ORIGINAL, UNFINISHED, VFS, move, write_file
 from octopii.migration.records import decode_old_manifest
-from octopii.replica.snapshot_transfer import encode_header, is_manifest_of_0_1, read_encoded_manifest, verify_file
+from octopii.replica.snapshot_transfer import (
+    MAGIC,
+    encode_header,
+    is_manifest_of_0_1,
+    read_encoded_manifest,
+    verify_file,
+)
 from octopii.replica.snapshots import COPY_BYTES, encode_manifest
 from octopii.walrus.filesystem import File
 
@@ -21,6 +27,8 @@ def migrate_backup(path: Path) -> Path | None:
     Raises `LogInUse`, `CorruptLogError`, `ConfigError` and `OSError`.
     """
     with path.open("rb") as locked:
+        if locked.read(len(MAGIC)) != MAGIC:
+            raise ConfigError(f"{path} is no backup; name a backup, or the directory of a log or node", field="path")
         try:
             fcntl.flock(locked, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:

@@ -26,7 +26,7 @@ from octopii.walrus.segments import SUPERBLOCK_NAME, Superblock, encode_superblo
 _NEW: Final = f"{UNFINISHED}.new"
 _READY: Final = f"{UNFINISHED}.ready"
 _NEXT_SUPERBLOCK: Final = f"{UNFINISHED}.superblock"
-_OLD_SUPERBLOCK: Final = "superblock.old"
+_OLD_SUPERBLOCK: Final = f"{SUPERBLOCK_NAME}.{ORIGINAL}"
 
 
 def migrate_directory(path: Path) -> Path | None:
@@ -41,6 +41,10 @@ def migrate_directory(path: Path) -> Path | None:
     except BlockingIOError:
         raise LogInUse(f"{path} is locked: stop the process that uses it", path=str(path)) from None
     try:
+        if _version(path) == MIGRATING_VERSION and not any(
+            (path / each).exists() for each in (_NEW, _READY, _NEXT_SUPERBLOCK)
+        ):
+            _go_back(path)
         if _version(path) == OLD_FORMAT_VERSION:
             _prepare(path)
         if _version(path) == MIGRATING_VERSION:
@@ -75,15 +79,31 @@ def _prepare(path: Path) -> None:
         (new / "lock").unlink()
         for file in [path / "lock", *new.iterdir()]:
             copy_access(superblock, file)
-        write_file(new / _OLD_SUPERBLOCK, [superblock.read_bytes()], like=superblock)
+        write_file(path / _OLD_SUPERBLOCK, [superblock.read_bytes()], like=superblock)
         marker = encode_superblock(Superblock(0, 0), MIGRATING_VERSION)
         write_file(new / _NEXT_SUPERBLOCK, [marker, marker], like=superblock)
         VFS.sync_directory(str(new))
         VFS.sync_directory(str(path))
     except BaseException:
         shutil.rmtree(new, ignore_errors=True)
+        (path / _OLD_SUPERBLOCK).unlink(missing_ok=True)
         raise
     move(new / _NEXT_SUPERBLOCK, superblock)
+
+
+def _go_back(path: Path) -> None:
+    """Return to step 1, because somebody has deleted the new files of an interrupted run."""
+    original = path / ORIGINAL
+    if not (path / _OLD_SUPERBLOCK).exists():
+        raise ConfigError(
+            f"the files of an interrupted migration were deleted from {path}; {original} has all data: "
+            f"put it in the place of {path}, and migrate that",
+            field="path",
+        )
+    if original.exists():
+        _move_data(original, path)
+        original.rmdir()
+    move(path / _OLD_SUPERBLOCK, path / SUPERBLOCK_NAME)
 
 
 def _exchange(path: Path) -> None:
@@ -93,8 +113,8 @@ def _exchange(path: Path) -> None:
         VFS.make_directory(str(original))
         copy_access(path, original)
         _move_data(path, original)
-        if (new / _OLD_SUPERBLOCK).exists():
-            move(new / _OLD_SUPERBLOCK, original / SUPERBLOCK_NAME)
+        if (path / _OLD_SUPERBLOCK).exists():
+            move(path / _OLD_SUPERBLOCK, original / SUPERBLOCK_NAME)
         move(new, ready)
     if ready.exists():
         _move_data(ready, path)

@@ -25,6 +25,11 @@ def copy_access(source: Path, target: Path) -> None:
     with suppress(PermissionError):  # only root can give a file away
         os.chown(target, found.st_uid, found.st_gid)
     target.chmod(stat.S_IMODE(found.st_mode))
+    descriptor = os.open(target, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)  # `fdatasync` would leave out the owner
+    finally:
+        os.close(descriptor)
 
 
 def write_file(path: Path, chunks: Iterable[bytes], *, like: Path) -> None:
