@@ -10,6 +10,7 @@ from octopii.machines import KvStateMachine
 from octopii.raft import Entry, EntryKind
 from octopii.replica.actions import ApplyJob
 from octopii.replica.applier import Applier
+from octopii.replica.sessions import new_session_id
 from octopii.wire.entries import (
     CommandBatch,
     CommandResult,
@@ -104,10 +105,12 @@ def rows(effort: Effort) -> Iterator[Row]:
 
 def _entries(commands: list[bytes]) -> list[Entry]:
     """A log of one session that sends commands in groups, and acknowledges each group with the next."""
-    items: list[EntryItem] = [OpenSession(nonce=b"n" * 16, ttl_ns=1 << 60)]
+    items: list[EntryItem] = [OpenSession(nonce=b"n" * 16, ttl_ns=1 << 60, max_sessions=1)]
     for first in range(0, len(commands), GROUP):
         group = commands[first : first + GROUP]
-        items.append(CommandBatch(session=2, base_sequence=first, acked=first, commands=group))
+        items.append(
+            CommandBatch(session=new_session_id(b"n" * 16, 2), base_sequence=first, acked=first, commands=group)
+        )
     return [
         Entry(
             term=1,

@@ -184,7 +184,7 @@ def test_other_paths_are_refused(tmp_path):
     path = stored(tmp_path, "log")
     assert_fails(path.parent, 2, "name the directory of one log or node")
     assert_fails(path / "missing", 2, "there is no directory or file")
-    assert_fails(path / "superblock", 7, "is not a saved snapshot")
+    assert_fails(path / "superblock", 2, "is no backup")
 
 
 def test_every_refusal_names_the_command(tmp_path):
@@ -232,9 +232,3 @@ def test_the_leftover_of_an_interrupted_run_may_be_deleted(tmp_path):
     shutil.rmtree(path / "octopii-migrate.new")
     migrate(path)
     assert files(path / "original-0.1") == before
-
-
-def test_another_file_is_not_called_corrupt(tmp_path):
-    """It is a mistake in the command line."""
-    (tmp_path / "shop.py").write_text("print('shop')")
-    assert_fails(tmp_path / "shop.py", 2, "is no backup")

@@ -9,6 +9,7 @@ from datetime import date
 from decimal import Decimal
 from enum import EnumType, Flag
 from functools import cached_property, lru_cache
+from operator import attrgetter
 from typing import Any, Final
 from uuid import UUID
 
@@ -19,7 +20,7 @@ from msgspec import inspect as declared
 from octopii.typed.arguments import shown
 from octopii.typed.codec import Codec, default_factory
 from octopii.typed.hints import Hint, class_hints, hint_name, split_hint, type_nodes
-from octopii.typed.layouts import Layout, find_layout, record_hints
+from octopii.typed.layouts import Layout, ObjectLayout, find_layout, record_hints
 from octopii.typed.pydantic_models import is_model
 
 _EXAMPLES: Final[dict[Any, str]] = {
@@ -73,6 +74,8 @@ class DeclaredType:
         self.is_flat = self.is_recursive = self.has_post_init = self.is_variadic = self.allows_none = False
         self.attributes: frozenset[Any] | None = None
         self.mutable_fields: dict[Any, DeclaredType] = {}
+        self.get_values: Any = None
+        """For an object that consists of several immutable fields: the function that returns their values."""
         self.immutable_fields: dict[Any, DeclaredType] = {}
         self.is_mutable = self.has_sets = self.has_children = self.is_rechecked = True
         self._family: list[DeclaredType] = outer[0]._family if outer else []  # all types of the field
@@ -144,6 +147,8 @@ class DeclaredType:
             self.mutable_fields = {key: field for key, field in self.fields.items() if field.is_mutable}
             self.immutable_fields = {key: field for key, field in self.fields.items() if not field.is_mutable}
             self.has_children = bool(self.mutable_fields)
+            if type(layout) is ObjectLayout and len(hints) > 1 and not self.has_children and not self.has_post_init:
+                self.get_values = attrgetter(*hints)
 
     def _inner(self, hint: Any, label: str = "") -> "DeclaredType":
         outer = (*self._outer, self)

@@ -9,7 +9,7 @@ from octopii.typed.sorted_sets import SCALARS
 from octopii.typed.tracking.dicts import TrackedCounter, TrackedDefaultDict, TrackedDict, TrackedOrderedDict
 from octopii.typed.tracking.nodes import HASH_MASK, Node, Tracker, find_node
 from octopii.typed.tracking.pending import slots
-from octopii.typed.tracking.records import RecordNode
+from octopii.typed.tracking.records import RecordNode, track_objects
 from octopii.typed.tracking.sequences import TrackedDeque, TrackedList
 from octopii.typed.tracking.sets import TrackedSet
 from octopii.typed.values import UNCHECKED, DeclaredType, plain_class
@@ -45,6 +45,9 @@ class Adoption:
 
     def adopt(self, value: Any, declared_type: DeclaredType, parent: Node | None, key: Any) -> Any:
         """Return the tracked form of `value`, which nothing else may refer to."""
+        if declared_type.get_values and parent is not None:
+            track_objects([(key, value)], declared_type, parent)
+            return value
         value = self._wrap(value, declared_type, parent, key if parent is None or parent._has_keys else None)
         self._adopt_children()
         return value
@@ -63,6 +66,9 @@ class Adoption:
         for node in self._created:  # it grows
             if node._type.has_children and not isinstance(node._value, tuple):
                 item_type, has_keys = node._type.item, node._has_keys
+                if item_type is not None and item_type.get_values and not item_type.is_rechecked:
+                    track_objects(node._slots(), item_type, node)
+                    continue
                 for name, item in list(node._slots()):
                     tracked = self._wrap(item, item_type or node._type_at(name), node, name if has_keys else None)
                     if tracked is not item:

@@ -16,7 +16,17 @@ from xxhash import xxh3_64_intdigest
 
 from octopii.typed.layouts import Layout, ObjectLayout, Values, find_layout, is_cached_property
 from octopii.typed.tracking.dicts import DictNode
-from octopii.typed.tracking.nodes import MISSING, NODE_SLOTS, RECORDS, Node, Slots, encode, sum_hashes, summarize
+from octopii.typed.tracking.nodes import (
+    HASH_MASK,
+    MISSING,
+    NODE_SLOTS,
+    RECORDS,
+    Node,
+    Slots,
+    encode,
+    sum_hashes,
+    summarize,
+)
 from octopii.typed.values import PLAIN_CLASSES, UNCHECKED, DeclaredType
 
 
@@ -123,6 +133,22 @@ class RecordNode(Node):
         for name in declared_type.mutable_fields:
             values[name] = summarize(values.get(name))
         return sum_hashes(values.items())
+
+
+def track_objects(slots: Iterable[tuple[Any, Any]], declared_type: Any, parent: Node) -> None:
+    """Give nodes to objects that have `get_values`, in their places. This loop is most of the time of a restore."""
+    layout, names, get_values = declared_type.layout, tuple(declared_type.fields), declared_type.get_values
+    tracker, has_keys = parent._tracker, parent._has_keys
+    _intercept_writes(layout)
+    for key, value in slots:
+        if (node := RECORDS.get(id(value))) is None:  # otherwise it has moved here
+            node = RECORDS[id(value)] = object.__new__(RecordNode)
+            node._value, node._layout = value, layout
+            node._tracker, node._change = tracker, None
+            node._hash = sum(map(xxh3_64_intdigest, map(encode, zip(names, get_values(value))))) & HASH_MASK
+            if layout.has_dict:
+                node._guard_attributes()
+        node._type, node._parent, node._key = declared_type, parent, key if has_keys else None
 
 
 _intercepted: weakref.WeakSet[type] = weakref.WeakSet()
