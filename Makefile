@@ -97,7 +97,7 @@ check: $(VENV)/.ready
 
 integration: $(VENV)/.ready-integration
 	$(BIN)/python -m tests.integration.software
-	$(BIN)/python -m pytest -m integration $(seed_option) --timeout=900 tests/integration $(ARGS)
+	$(BIN)/python -m pytest -m integration $(seed_option) --timeout=900 tests/integration tests/cli tests/chaos $(ARGS)
 
 format: $(VENV)/.ready
 	$(BIN)/ruff format .

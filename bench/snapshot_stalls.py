@@ -82,7 +82,8 @@ def main() -> None:
     print(f"longest work {max(works) * 1e3:.0f} ms of processor time, which a busy computer does not lengthen")
     data = memoryview(b"".join(chunks))
     before = time.perf_counter()
-    Stock().restore(data)
+    restored = Stock()  # kept, so that freeing it is not measured
+    restored.restore(data)
     print(f"restored in {time.perf_counter() - before:.1f} s")
 
 

@@ -24,6 +24,8 @@ from octopii.cli.exit_codes import FINAL
 from tests.cli.processes import OCTOPII, TIMEOUT_SECONDS, Server, invoke, octopii, one_line
 from tests.node.cluster import free_addresses
 
+pytestmark = pytest.mark.integration
+
 PAGE = (Path(__file__).resolve().parent.parent.parent / "docs" / "operations.md").read_text(encoding="utf-8")
 
 

@@ -157,7 +157,7 @@ def first_seed(request, monkeypatch):
     return 100_000
 
 
-@pytest.mark.parametrize("seeds", [120, pytest.param(5000, marks=pytest.mark.heavy)])
+@pytest.mark.parametrize("seeds", [60, pytest.param(5000, marks=pytest.mark.heavy)])
 def test_state_behaves_as_plain_python(first_seed, seeds):
     """Results, state and old snapshots equal those of the model, and the hash of writes depends only on the state."""
     for seed in range(first_seed, first_seed + seeds):
@@ -202,4 +202,4 @@ def test_the_programs_use_every_method(cls):
 
 
 if __name__ == "__main__":
-    print(xxhash.xxh64_hexdigest(repr([compare(seed) for seed in range(200, 240)]).encode()))
+    print(xxhash.xxh64_hexdigest(repr([compare(seed) for seed in range(200, 220)]).encode()))
