@@ -141,6 +141,13 @@ OPERATIONS = {
 }  # fmt: skip
 
 _NAMES = vars(operator) | {"copy": copy, "heapq": heapq, "bisect": bisect}
+for _name, _symbol in {
+    "ior": "|",
+    "iand": "&",
+    "isub": "-",
+    "ixor": "^",
+}.items():  # as statements, as people write them
+    exec(f"def {_name}(left, right): left {_symbol}= right; return left", _NAMES)
 _compiled = functools.cache(lambda text: compile(text, text, "eval"))
 _hints = functools.cache(typing.get_type_hints)
 RECORDS = (Job, Room, Validated, Sealed, Tree, Team, User)

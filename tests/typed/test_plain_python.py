@@ -182,6 +182,11 @@ def test_the_comparison_finds_known_faults(fault, monkeypatch):
         list(map(compare, range(120)))
 
 
+def test_a_nested_command_restores_the_very_keys():
+    """In this program, it replaces the key 2.0 of a new dict with the equal key 2, and then fails."""
+    compare(4904)
+
+
 def test_all_hash_seeds_give_the_same_snapshots_and_digests():
     """Processes with different hash seeds agree byte for byte."""
     root = Path(__file__).parents[2]

@@ -202,6 +202,7 @@ def test_reads_that_would_write_leave_no_trace():
         "self.accounts['n'] = Account(0, [], {8, 1}); found = self.accounts['n'].seats; msgspec.json.encode(found)",
         "own = {8}; self.accounts['n'] = Account(0, [], own); own.add(1); found = self.accounts['n'].seats",
         "found = self.tagged.tags",
+        "own = ann.seats = {8}; self.seats = {1}; own |= self.seats; found = ann.seats",
     ],
 )
 def test_a_set_is_sorted_as_soon_as_it_is_stored(code):

@@ -85,17 +85,15 @@ class Savepoints:
 
 
 def _refill(container: Any, items: Any) -> None:
-    if isinstance(container, deque | list):
-        is_same = len(container) == len(items) and all(left is right for left, right in zip(container, items))
-    else:
-        is_same = _identities(container) == _identities(items)
-    if not is_same:  # the outer command may be iterating over it
+    if _identities(container) != _identities(items):  # the outer command may be iterating over it
         container.clear()
         (container.extend if isinstance(container, deque | list) else container.update)(items)
 
 
 def _identities(container: Any) -> Any:
-    return [(key, id(value)) for key, value in container.items()] if isinstance(container, dict) else container
+    if isinstance(container, set):
+        return set(map(id, container))
+    return list(map(id, chain(container, container.values()) if isinstance(container, dict) else container))
 
 
 def sort_sets(value: Any, cleanup: list[Step], seen: set[int]) -> Any:

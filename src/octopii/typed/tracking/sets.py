@@ -1,5 +1,7 @@
 """The sets of the state. They iterate in sorted order, which is the same on every node."""
 
+import dis
+import sys
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Set
 from itertools import chain, islice
@@ -223,6 +225,25 @@ def _forward(name: str) -> Any:
     return forwarded
 
 
+def _reflect(name: str) -> Any:
+    """Return the method that Python calls for `other | pending`, but also for `other |= pending`."""
+    forwarded = _forward(f"__r{name}__")
+    code = compile(f"a {_SYMBOLS[name]}= b", "", "exec")
+    in_place = next(each for each in dis.get_instructions(code) if each.opname == "BINARY_OP")
+    instruction = bytes([in_place.opcode, in_place.arg or 0])
+
+    def reflected(self: PendingSet, other: Any) -> Any:
+        caller = sys._getframe(1)
+        if isinstance(other, set) and caller.f_code.co_code.startswith(instruction, caller.f_lasti):
+            return getattr(other, f"__i{name}__")(self.target)
+        return forwarded(self, other)
+
+    return reflected
+
+
+_SYMBOLS = {"or": "|", "and": "&", "sub": "-", "xor": "^"}
+for _name in _SYMBOLS:
+    setattr(PendingSet, f"__r{_name}__", _reflect(_name))
 for _name in vars(set).keys() - vars(PendingSet).keys() - {"__new__", "__init__", "__getattribute__"}:
     setattr(PendingSet, _name, None if _name == "__hash__" else _forward(_name))
 PLAIN_CLASSES[PendingSet] = set
