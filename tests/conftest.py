@@ -1,6 +1,7 @@
 """What all tests share: fixed random data, so that a failure seen once is seen again, and processes that start fast."""
 
 import gc
+import logging
 import os
 import signal
 import sys
@@ -28,6 +29,11 @@ for _name in ("OCTOPII_CLUSTER", "OCTOPII_TLS_CA", "OCTOPII_TLS_CERT", "OCTOPII_
 # A shell that starts the suite in the background has it ignore SIGINT, and so would the programs that tests interrupt.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+def pytest_runtest_setup() -> None:
+    """Let each test see log output, even if an earlier one has run `octopii sim`, which silences its process."""
+    logging.disable(logging.NOTSET)
 
 
 def pytest_collection_finish() -> None:

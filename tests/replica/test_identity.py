@@ -1,5 +1,7 @@
 """Who may join: bootstrap, wiped disks, other clusters, and removed members."""
 
+from unittest import mock
+
 import pytest
 
 from octopii.errors import ConfigError, NoLeader, RefusedError, RemovedNode, WipedNode
@@ -408,6 +410,13 @@ def test_a_founder_that_is_lost_after_the_first_call_is_not_needed(seed: int) ->
     cluster.wait_for_leader(among=(2, 3))
     cluster.world.run_until(lambda: call.done, what="the call is answered by the others")
     assert call.error is None
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_calls_wait_for_the_initial_members_without_an_activation_too(seed):
+    """Usually they also wait for cluster version 2, which would hide it if they did not."""
+    with mock.patch("octopii.replica.upgrades.ClusterUpgrades.prepare_entry", return_value=True):
+        test_a_founder_that_is_lost_after_the_first_call_is_not_needed(seed)
 
 
 def test_a_new_cluster_that_takes_calls_survives_the_loss_of_its_leader() -> None:
