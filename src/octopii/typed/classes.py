@@ -19,7 +19,7 @@ import msgspec
 from octopii.errors import ConfigError
 from octopii.state_machine import StateMachine
 from octopii.typed.arguments import own_annotations
-from octopii.typed.machine import TypedStateMachine
+from octopii.typed.machine import SETTINGS, TypedStateMachine
 from octopii.typed.method import Method
 from octopii.typed.parts import routed_parts
 from octopii.typed.transactional import is_declared
@@ -77,7 +77,7 @@ def _field_names(cls: type) -> set[str]:
     for base in _own_classes(cls):
         with contextlib.suppress(NameError):  # a caller need not have the types of the state
             names.update(own_annotations(base))
-    return names - {"errors", "removed_commands", "snapshot_version", "command_version"}
+    return names - SETTINGS
 
 
 def _hidden_methods(cls: Any) -> dict[str, str]:

@@ -36,7 +36,7 @@ _KIND = "typed/1"
 
 _block_decoder = msgspec.msgpack.Decoder(SnapshotBlock)
 
-_SETTINGS = frozenset({"errors", "removed_commands", "snapshot_version", "command_version"})
+SETTINGS = frozenset({"errors", "removed_commands", "snapshot_version", "command_version"})
 """Class attributes that configure the class, and are not part of the state."""
 
 _OWN_ATTRIBUTES = frozenset({"clock", "_init_arguments", "_tracker"})
@@ -398,7 +398,7 @@ def _fields_of(cls: type[TypedStateMachine]) -> dict[str, StateField]:
     """Return the declared state. Raises `TypeError` for an invalid declaration."""
     if cls._fields is None:
         bases = [base for base in reversed(cls.__mro__) if issubclass(base, TypedStateMachine)]
-        fields = state_fields(cls, bases[1:], settings=_SETTINGS)
+        fields = state_fields(cls, bases[1:], settings=SETTINGS)
         for name in fields.keys() & _reserved_names():
             raise TypeError(f"{cls.__name__}.{name}: this is a name of StateMachine; choose another one for the field")
         nodes = (node for field in fields.values() for node in field.declared_type.codec.types)

@@ -94,8 +94,7 @@ class Adoption:
             value = copy.deepcopy(value)  # a default that several records share
         if type(value) is not declared_type.cls and plain_class(value) is not declared_type.cls:
             return self._wrap_unchecked(value, parent, key)  # a default that does not match its annotation
-        if declared_type.has_post_init:
-            declared_type = _fitting(value, declared_type)
+        declared_type = _fitting(value, declared_type)
         return self._create(value, declared_type.layout, declared_type, parent, key)
 
     def _wrap_unchecked(self, value: Any, parent: Node | None, key: Any) -> Any:
@@ -134,11 +133,11 @@ class Adoption:
         return node._value
 
 
-def _fitting(record: Any, declared_type: DeclaredType) -> DeclaredType:
-    """Return the type by which a record is tracked."""
-    return (
-        declared_type if not declared_type.has_post_init or _is_regular(record, declared_type) else declared_type.whole
-    )
+def _fitting(value: Any, declared_type: DeclaredType) -> DeclaredType:
+    """Return the type by which a value is tracked."""
+    if declared_type.has_post_init and not _is_regular(value, declared_type):
+        return declared_type.whole
+    return declared_type
 
 
 def _is_regular(value: Any, declared_type: DeclaredType | None) -> bool:
