@@ -9,11 +9,13 @@
 The package needs `pip install 'octopii[sql]'`. Its exceptions are those of the module `sqlite3`.
 
 state_machine    the database on a member: transactions, reads and snapshots
+reads            statements that only read, on committed state
 database         a connection to SQLite with the same results on every host
 refusals         statements that could differ between hosts
 tokens           splits SQL into tokens and statements
 messages         commands, queries and results
 transactions     the transactions of one connection
+cursors          parameters and rows of a statement
 connection       `connect` and `connect_async`
 dialect          the dialect for SQLAlchemy
 """
@@ -27,7 +29,8 @@ except ModuleNotFoundError as error:
         f"octopii.sql needs {error.name}, which is not installed; run: pip install 'octopii[sql]'", name=error.name
     ) from None
 
-from octopii.sql.connection import AsyncConnection, AsyncCursor, Connection, Cursor, connect, connect_async
+from octopii.sql.connection import AsyncConnection, Connection, connect, connect_async
+from octopii.sql.cursors import AsyncCursor, Cursor
 from octopii.sql.state_machine import SqliteStateMachine
 from octopii.sql.transactions import SerializationFailure
 

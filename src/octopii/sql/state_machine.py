@@ -32,10 +32,8 @@ from octopii.sql.messages import (
     Expected,
     Failure,
     NeedsTry,
-    NeedsWrite,
     Read,
     Result,
-    Statement,
     Transaction,
     Tried,
     Try,
@@ -43,6 +41,7 @@ from octopii.sql.messages import (
     decode_query,
     encode,
 )
+from octopii.sql.reads import Reader
 from octopii.state_machine import StateMachine
 
 _COPIED_PAGES = 256
@@ -71,9 +70,9 @@ class SqliteStateMachine(StateMachine):
         return Database(self._path)
 
     @cached_property
-    def _reader(self) -> Database:
+    def _reader(self) -> Reader:
         self._writer  # noqa: B018  (creates the file)
-        return Database(self._path, read_only=True)
+        return Reader(self._path)
 
     def _new_path(self) -> str:
         return os.path.join(self.scratch_dir, f"{next(self._file_numbers)}.db")
@@ -98,7 +97,7 @@ class SqliteStateMachine(StateMachine):
             return encode(reply)
         failure = self._writer.commit()
         if self._writer.is_schema_stale:
-            self._reader.is_schema_stale = True
+            self._reader.on_schema_change()
         return encode(failure or (reply if isinstance(message, Execute) else Committed(row_ids)))
 
     def compact(self) -> None:
@@ -147,7 +146,7 @@ class SqliteStateMachine(StateMachine):
         except msgspec.DecodeError as error:
             raise CommandError(f"not a query of octopii.sql, which programs send by connect(): {error}") from None
         if isinstance(message, Read):
-            return encode(self._read(message.statement))
+            return encode(self._reader.read(message.statement, time=self.clock.now(), seed=self.rng.getrandbits(63)))
         return encode(self._try(message.transaction) if isinstance(message, Try) else self._continue(message))
 
     def _try(self, transaction: Transaction) -> Tried | Conflict:
@@ -179,20 +178,6 @@ class SqliteStateMachine(StateMachine):
     def _end_trial(self) -> None:
         self._trial = None
         self._writer.roll_back()
-
-    def _read(self, statement: Statement) -> Result | Failure | NeedsWrite:
-        reader, seed = self._reader, self.rng.getrandbits(63)
-        for counts_steps in (False, True):
-            reader.begin(time=self.clock.now(), seed=seed, counts_steps=counts_steps)
-            try:
-                result = reader.run(statement)
-            except TooManySteps:
-                continue
-            finally:
-                reader.roll_back()
-            is_write = isinstance(result, Failure) and result.code & 0xFF == apsw.SQLITE_READONLY
-            return NeedsWrite() if is_write else result
-        raise AssertionError("steps that are counted have a limit")
 
     # --- snapshots ----------------------------------------------------------------------------------------------------
 

@@ -1,0 +1,231 @@
+"""Cursors: they convert the parameters of a statement, and return its rows."""
+
+import sqlite3
+from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
+from contextlib import closing
+from typing import Any, Final, Self, TypeAlias
+
+from octopii.client.api.calls import blocking
+from octopii.sql.messages import (
+    Expected,
+    Parameters,
+    Row,
+)
+from octopii.sql.tokens import first_word, split_statements
+from octopii.sql.transactions import OpenTransaction, RowFactory, TransactionRunner
+
+Values: TypeAlias = Sequence[Any] | Mapping[str, Any]
+"""Values for the placeholders of a statement: `?` by position, or `:name` by name."""
+
+DescriptionItem: TypeAlias = tuple[str, str | None, None, None, None, None, None]
+_INSERTS: Final = frozenset({"insert", "replace", "with"})
+
+
+# --- parameters -------------------------------------------------------------------------------------------------------
+
+
+def _encode_parameters(values: Values) -> Parameters:
+    if isinstance(values, Mapping):
+        return {name: _encode_value(value, name) for name, value in values.items()}
+    if isinstance(values, str | bytes) or not isinstance(values, Sequence):
+        raise sqlite3.ProgrammingError("parameters are of unsupported type")
+    return [_encode_value(value, position) for position, value in enumerate(values, 1)]
+
+
+def _encode_value(value: object, place: object) -> int | float | str | bytes | None:
+    """Convert a value as the module `sqlite3` does, with the adapters that are registered there."""
+    if type(value) not in (int, float, str, bytes, type(None)):
+        value = sqlite3.adapt(value, sqlite3.PrepareProtocol, value)
+    if value is None:
+        return None
+    if isinstance(value, int):
+        if not -(2**63) <= value < 2**63:
+            raise OverflowError("Python int too large to convert to SQLite INTEGER")
+        return int(value)
+    if isinstance(value, float):
+        return float(value)
+    if isinstance(value, str):
+        return str.__str__(value)  # str() of an enum is its name
+    if isinstance(value, bytes | bytearray | memoryview):
+        return bytes(value)
+    raise sqlite3.ProgrammingError(f"Error binding parameter {place}: type {type(value).__name__!r} is not supported")
+
+
+# --- cursors ----------------------------------------------------------------------------------------------------------
+
+
+def _sqlite_cursor(columns: list[str]) -> sqlite3.Cursor:
+    """Return a cursor with these column names, because `sqlite3.Row` accepts none of ours."""
+    quoted = (name.replace('"', '""') for name in columns)
+    with closing(sqlite3.connect(":memory:")) as db:
+        return db.execute("SELECT " + ", ".join(f'0 AS "{name}"' for name in quoted) + " LIMIT 0")
+
+
+class CursorState:
+    """The result of the last statement of a cursor."""
+
+    def __init__(self, row_factory: RowFactory | None) -> None:
+        self.row_factory: RowFactory | None = row_factory
+        """That of the connection, unless you set another one before `execute`."""
+        self.arraysize: int = 1
+        self.description: tuple[DescriptionItem, ...] | None = None
+        """Name and declared type of each column; None if the statement returns no rows."""
+        self.rowcount: int = -1
+        """Number of changed rows; -1 for statements that change none."""
+        self._rows: Iterator[Row] = iter(())
+        self._row_id: int | None = None
+        self._transaction: OpenTransaction | None = None
+        self._position = 0
+        self._is_closed = False
+
+    @property
+    def lastrowid(self) -> int | None:
+        """Row id of the last inserted row.
+
+        Two transactions that insert into one table and read this number before their commits conflict with each other.
+        """
+        if self._transaction is not None and self._transaction.committed_row_ids:
+            return self._transaction.committed_row_ids[self._position]
+        if self._transaction is not None and self._row_id is not None:
+            expected = self._transaction.expected
+            expected[self._position] = Expected(expected[self._position].digest, self._row_id)
+        return self._row_id
+
+    def _check_open(self) -> None:
+        if self._is_closed:
+            raise sqlite3.ProgrammingError("Cannot operate on a closed cursor.")
+
+    async def _execute(self, runner: TransactionRunner, sql: str, parameters: list[Parameters]) -> None:
+        self._check_open()
+        self.description, self.rowcount, self._rows = None, -1, iter(())
+        result, transaction = await runner._run(sql, parameters)
+        if result.columns is not None and len(parameters) == 1:
+            self.description = tuple((name, kind, None, None, None, None, None) for name, kind in result.columns)
+            self._rows = iter(result.rows)
+            if (factory := self.row_factory) is not None:
+                is_row = isinstance(factory, type) and issubclass(factory, sqlite3.Row)
+                cursor = _sqlite_cursor([name for name, _ in result.columns]) if is_row else self
+                self._rows = (factory(cursor, row) for row in result.rows)
+        self.rowcount = result.row_count
+        if result.row_count >= 0 and first_word(sql) in _INSERTS:
+            self._row_id = result.last_row_id
+            self._transaction = transaction
+            self._position = 0 if transaction is None else len(transaction.expected) - 1
+
+    async def _execute_many(self, runner: TransactionRunner, sql: str, values: Iterable[Values]) -> None:
+        parameters = [_encode_parameters(one) for one in values]
+        if parameters:
+            await self._execute(runner, sql, parameters)
+        else:
+            self.rowcount = 0
+        self.description, self._rows = None, iter(())
+
+    def _fetch(self, count: int | None) -> list[Row]:
+        self._check_open()
+        if count is None:
+            return list(self._rows)
+        return [row for _, row in zip(range(count), self._rows, strict=False)]
+
+    def setinputsizes(self, sizes: object, /) -> None:
+        """Do nothing, as PEP 249 allows."""
+
+    def setoutputsize(self, size: object, column: object = None, /) -> None:
+        """Do nothing, as PEP 249 allows."""
+
+
+_execute_blocking: Final = blocking(CursorState._execute)
+
+
+class Cursor(CursorState):
+    """Runs statements and returns their rows, which are in memory after `execute`."""
+
+    def __init__(self, connection: TransactionRunner) -> None:
+        super().__init__(connection.row_factory)
+        self.connection: Any = connection
+        """The `Connection` that created the cursor."""
+
+    def execute(self, sql: str, parameters: Values = (), /) -> Self:
+        """Run one statement. Raises the exceptions of PEP 249."""
+        _execute_blocking(self, self.connection, sql, [_encode_parameters(parameters)])
+        return self
+
+    def executemany(self, sql: str, parameters: Iterable[Values], /) -> Self:
+        """Run one statement for each set of parameters, in one call to the cluster."""
+        blocking(CursorState._execute_many)(self, self.connection, sql, parameters)
+        return self
+
+    def executescript(self, script: str, /) -> Self:
+        """Run several statements, separated by semicolons."""
+        for sql in split_statements(script):
+            self.execute(sql)
+        return self
+
+    def fetchone(self) -> Row | None:
+        """Return the next row, or None."""
+        self._check_open()
+        return next(self._rows, None)
+
+    def fetchmany(self, size: int | None = None) -> list[Row]:
+        """Return the next rows, by default `arraysize`."""
+        return self._fetch(self.arraysize if size is None else size)
+
+    def fetchall(self) -> list[Row]:
+        """Return all rows that are left."""
+        return self._fetch(None)
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Row:
+        self._check_open()
+        return next(self._rows)
+
+    def close(self) -> None:
+        """Drop the rows that are left."""
+        self._is_closed = True
+
+
+class AsyncCursor(CursorState):
+    """The same for asyncio."""
+
+    def __init__(self, connection: TransactionRunner) -> None:
+        super().__init__(connection.row_factory)
+        self.connection: Any = connection
+        """The `AsyncConnection` that created the cursor."""
+
+    async def execute(self, sql: str, parameters: Values = (), /) -> Self:
+        """Run one statement. Raises the exceptions of PEP 249."""
+        await self._execute(self.connection, sql, [_encode_parameters(parameters)])
+        return self
+
+    async def executemany(self, sql: str, parameters: Iterable[Values], /) -> Self:
+        """Run one statement for each set of parameters, in one call to the cluster."""
+        await self._execute_many(self.connection, sql, parameters)
+        return self
+
+    async def executescript(self, script: str, /) -> Self:
+        """Run several statements, separated by semicolons."""
+        for sql in split_statements(script):
+            await self.execute(sql)
+        return self
+
+    async def fetchone(self) -> Row | None:
+        """Return the next row, or None."""
+        self._check_open()
+        return next(self._rows, None)
+
+    async def fetchmany(self, size: int | None = None) -> list[Row]:
+        """Return the next rows, by default `arraysize`."""
+        return self._fetch(self.arraysize if size is None else size)
+
+    async def fetchall(self) -> list[Row]:
+        """Return all rows that are left."""
+        return self._fetch(None)
+
+    async def __aiter__(self) -> AsyncIterator[Row]:
+        for row in self._rows:
+            yield row
+
+    async def close(self) -> None:
+        """Drop the rows that are left."""
+        self._is_closed = True
