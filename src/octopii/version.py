@@ -15,3 +15,6 @@ TRANSACTIONS_VERSION = 2
 
 CONDITIONS_VERSION = 2
 """The cluster version from which commands can have conditions, such as an idempotency key."""
+
+LOCK_ROOM_VERSION = 2
+"""The cluster version from which a full store has room for locks, and for putting a key with a ttl again."""

@@ -35,10 +35,12 @@ from octopii.store.messages import (
     decode_turn,
     decode_written,
     encode,
+    query_subject,
     queue_name,
 )
 from octopii.store.store import EPOCH_SECONDS, Changes, Compacted, Store, StoreLimits
 from octopii.testing import check_determinism
+from octopii.version import LOCK_ROOM_VERSION
 
 NOW = 1_798_000_000.0
 LEASE = FIRST_CLIENT_LEASE + 7
@@ -393,3 +395,80 @@ def test_the_first_of_a_queue_hold_the_lock() -> None:
             turn(each, attempts[3][0], 3)
         each.end_leases([LEASE + number for number in (5, 9, 1)])
         assert not each._queues
+
+
+def test_the_store_reports_each_query_about_a_lock_that_has_another_result() -> None:
+    """Attempts come, go and are replaced, some with another limit. The first ones hold the lock, as in a list."""
+    rng, store, limits, name = random.Random(5), Store(), dict[str, int](), queue_name("semaphore", "api")
+    keys = [attempt_key(name, number) for number in range(8)]
+    queries = [encode(GetHolders(name, 2)), *(encode(GetTurn(key, limit)) for key in keys for limit in (2, 3))]
+
+    def result(query: bytes) -> bytes | None:
+        try:
+            return store.query(query)
+        except CommandError:
+            return None
+
+    for _ in range(400):
+        before, key = {query: result(query) for query in queries}, rng.choice(keys)
+        if rng.random() < 0.4:
+            limits.pop(key, None)
+            write(store, {key: None})
+        else:
+            limits[key] = rng.choice([2, 2, 2, 3])
+            write(store, {key: encode(Attempt(limits[key], "client"))})
+        changed = {query_subject(query) for query in queries if result(query) != before[query]}
+        assert changed <= set(store.take_changed_subjects())
+        limit = next(iter(limits.values()), 0)
+        assert [key for key in limits if turn(store, key, limit).holds] == list(limits)[:limit]
+
+
+def test_a_release_concerns_only_the_next_attempt() -> None:
+    """The other holders and waiters are not reported, and a change of a user's key reports nothing."""
+    store = Store()
+    keys = [enter(store, number, 3)[0] for number in range(20)]
+    store.take_changed_subjects()
+    write(store, {"a": b"1"})
+    assert store.has_lease(LEASE + 1)
+    store.end_leases([LEASE + 1])
+    assert not store.has_lease(LEASE + 1)
+    assert store.take_changed_subjects() == [queue_name("lock", "report"), keys[1], keys[3]]
+
+
+def test_an_attempt_with_any_value_is_applied() -> None:
+    """A log of 1.0 may have one. The next attempt gets the lock when it is gone."""
+    store, odd = Store(), attempt_key(queue_name("lock", "report"), 1)
+    assert write(store, {odd: b"\xc1"}) == Written(1, 1)
+    key, token = enter(store, 1)
+    write(store, {odd: None})
+    assert turn(store, key) == Turn(token, True)
+
+
+@pytest.mark.parametrize("full", [{"keys": 1}, {"size_bytes": 210}, {"leases": 1}])
+def test_locks_have_room_of_their_own_in_a_full_store(full: dict[str, int]) -> None:
+    """Nothing else may use it, and it has a limit. Under cluster version 1, the store refuses what 1.0 refused."""
+    store = Store(StoreLimits(lock_attempts=2, lock_bytes=600, **full))
+    store.apply(encode(Write([KeyChange("a", b"", ttl=15.0)])))
+    with pytest.raises(StoreFull):
+        enter(store, 0)
+    store.version = LOCK_ROOM_VERSION
+    key, token = enter(store, 0)
+    assert turn(store, key) == Turn(token, True)
+    with pytest.raises(StoreFull):
+        store.apply(encode(Write([KeyChange(key, b"", LEASE), KeyChange("b", b"", ttl=15.0)])))
+    enter(store, 1)
+    with pytest.raises(StoreFull) as error:
+        enter(store, 2)
+    assert error.value.limit in full
+
+
+def test_a_full_store_lets_a_key_with_a_ttl_be_put_again() -> None:
+    """Its new lease replaces the old one. A lease without an attempt gets no room."""
+    store, put = Store(StoreLimits(leases=1)), encode(Write([KeyChange("a", b"", ttl=15.0)]))
+    store.apply(put)
+    with pytest.raises(StoreFull):
+        store.apply(put)
+    store.version = LOCK_ROOM_VERSION
+    assert decode_written(store.apply(put)) == Written(2, 1)
+    with pytest.raises(StoreFull):
+        store.apply(encode(Write([], leases=[NewLease(LEASE, 15.0)])))

@@ -254,6 +254,15 @@ def decode_query(query: bytes) -> Query:
         raise CommandError(f"not a query of the store: {error}") from None
 
 
+def query_subject(query: bytes) -> str | None:
+    """Return the attempt or the queue that a query asks about; None if any change may affect its result."""
+    try:
+        decoded = decode_query(query)
+    except CommandError:
+        return None
+    return decoded.key if isinstance(decoded, GetTurn) else decoded.queue if isinstance(decoded, GetHolders) else None
+
+
 def queue_name(kind: str, name: str) -> str:
     """The queue of a lock, a semaphore or an election: the beginning of the keys of all attempts to get it."""
     return f"{RESERVED}{kind}{RESERVED}{name}"

@@ -11,6 +11,7 @@ from octopii.errors import CommandError, Conflict, LeaseEnded, StoreFull, TtlToo
 from octopii.snapshot_format import copy_references, read_blocks, split_ranges, write_blocks
 from octopii.state_machine import StateMachine
 from octopii.store.idempotency import IdempotencyTable, KeyRecord
+from octopii.store.lock_queue import LockQueue
 from octopii.store.messages import (
     FIRST_CLIENT_LEASE,
     MAX_CHANGES,
@@ -46,7 +47,7 @@ from octopii.store.messages import (
     rejection,
 )
 from octopii.store.sorted_keys import SortedKeys
-from octopii.version import CLUSTER_VERSION
+from octopii.version import CLUSTER_VERSION, LOCK_ROOM_VERSION
 
 EPOCH_SECONDS = 1_735_689_600
 """2025-01-01 in Unix seconds. The revisions of a new cluster begin at (seconds since then) * 2^22."""
@@ -78,6 +79,12 @@ class StoreLimits(msgspec.Struct, frozen=True, kw_only=True):
 
     history_bytes: int = 16 << 20
     """Maximum bytes of these changes. The newest transaction is always kept."""
+
+    lock_attempts: int = 50_000
+    """Keys, and leases, beyond the limits above that only attempts to get a lock may use."""
+
+    lock_bytes: int = 64 << 20
+    """The same for bytes: enough for that many attempts with the longest names."""
 
 
 class StoreUsage(msgspec.Struct, frozen=True):
@@ -154,7 +161,9 @@ class Store(StateMachine):
         self._keys = SortedKeys()
         self._size = 0
         self._leases: dict[int, Lease] = {}
-        self._queues: dict[str, dict[str, None]] = {}  # the attempts for each lock, the first one first
+        self._queues: dict[str, LockQueue] = {}
+        self.changed_subjects: dict[str, None] = {}
+        """The attempts and queues whose queries may have another result since `take_changed_subjects`."""
         self._history: deque[Transaction] = deque()
         self._history_changes = self._history_bytes = 0
 
@@ -171,6 +180,15 @@ class Store(StateMachine):
     def usage(self) -> StoreUsage:
         """How much the store holds."""
         return StoreUsage(len(self._items), self._size, len(self._leases), self._limits)
+
+    def has_lease(self, lease: int) -> bool:
+        """Whether a lease was created, and has not ended."""
+        return lease in self._leases
+
+    def take_changed_subjects(self) -> list[str]:
+        """Return `changed_subjects`, and begin to collect new ones. See `query_subject`."""
+        subjects, self.changed_subjects = self.changed_subjects, {}
+        return list(subjects)
 
     # --- commands -----------------------------------------------------------------------------------------------------
 
@@ -232,8 +250,6 @@ class Store(StateMachine):
             if value is None:
                 del items[key]
                 self._keys.remove(key)
-                if key[0] == RESERVED:
-                    self._leave_queue(key)
             else:
                 lease = change.lease
                 if change.ttl:
@@ -243,10 +259,10 @@ class Store(StateMachine):
                     self._leases[lease].keys.add(key)
                 if old is None:
                     self._keys.add(key)
-                    if key[0] == RESERVED:
-                        self._queues.setdefault(_queue_of(key), {})[key] = None
                 items[key] = Item(value, self.revision, self.revision if old is None else old.created, lease)
                 self._size += _item_size(key, value)
+            if key[0] == RESERVED:
+                self._change_queue(key, value)
             done.append(Change(self.revision, key, value))
             size += _item_size(key, value or b"")
         if done:
@@ -267,11 +283,13 @@ class Store(StateMachine):
             del self._leases[number]
             self.lease_changes.append((number, 0.0))
 
-    def _leave_queue(self, key: str) -> None:
-        queue = self._queues[_queue_of(key)]
-        del queue[key]
+    def _change_queue(self, key: str, value: bytes | None) -> None:
+        name = _queue_of(key)
+        queue = self._queues[name] = self._queues.get(name) or LockQueue()
+        others = queue.remove(key) if value is None else queue.put(key, value)
+        self.changed_subjects.update(dict.fromkeys([name, key, *others]))
         if not queue:
-            del self._queues[_queue_of(key)]
+            del self._queues[name]
 
     def _record(self, transaction: Transaction) -> None:
         """Keep a transaction for watches, and drop the oldest ones beyond the limits."""
@@ -318,7 +336,9 @@ class Store(StateMachine):
         for change in write.changes:
             old = self._items.get(change.key)
             keys -= old is not None
-            growth -= 0 if old is None else _item_size(change.key, old.value)
+            if old is not None:
+                growth -= _item_size(change.key, old.value)
+                own_leases -= 0 < old.lease < FIRST_CLIENT_LEASE and self.version >= LOCK_ROOM_VERSION
             if change.value is None:
                 continue
             _check_put(change, minimum_ttl)
@@ -327,7 +347,7 @@ class Store(StateMachine):
             keys += 1
             growth += _item_size(change.key, change.value)
             own_leases += change.ttl > 0
-        self._check_room(keys, growth, own_leases + len(new_leases))
+        self._check_room(write, keys, growth, own_leases + len(new_leases))
 
     def _check_joining(self, change: KeyChange, joining: dict[int, int]) -> None:
         """Raise an exception if a lease has ended, or has too many keys. `joining` counts those of this write."""
@@ -341,7 +361,7 @@ class Store(StateMachine):
                 text = f"the lease {change.lease} has {MAX_LEASE_KEYS:,} keys, the maximum: use another one for more"
                 raise rejection(StoreFull(text, limit="lease_keys"))
 
-    def _check_room(self, keys: int, size: int, leases: int) -> None:
+    def _check_room(self, write: Write, keys: int, size: int, leases: int) -> None:
         """Raise `StoreFull` if there is no room for this many more."""
         limits = self._limits
         if (
@@ -350,10 +370,12 @@ class Store(StateMachine):
             and len(self._leases) + leases <= limits.leases
         ):
             return
+        is_for_lock = self.version >= LOCK_ROOM_VERSION and _is_attempt(write)
+        attempts, attempt_bytes = (limits.lock_attempts, limits.lock_bytes) if is_for_lock else (0, 0)
         for name, used, more, maximum in (
-            ("keys", len(self._items), keys, limits.keys),
-            ("size_bytes", self._size, size, limits.size_bytes),
-            ("leases", len(self._leases), leases, limits.leases),
+            ("keys", len(self._items), keys, limits.keys + attempts),
+            ("size_bytes", self._size, size, limits.size_bytes + attempt_bytes),
+            ("leases", len(self._leases), leases, limits.leases + attempts),
         ):
             if more > 0 and used + more > maximum:
                 raise rejection(StoreFull(f"the store is full: {_describe_use(name, used, maximum)}", limit=name))
@@ -391,7 +413,7 @@ class Store(StateMachine):
         first = decode_attempt(self._items[next(iter(queue))].value)
         if first.limit != query.limit:
             raise CommandError(f"{first.holder} uses it with limit {first.limit}, and this client with {query.limit}")
-        return Turn(item.created, query.key in islice(queue, query.limit))
+        return Turn(item.created, queue.holds(query.key))
 
     def read_prefix(self, prefix: str, start: str = "", limit: int = MAX_PAGE_KEYS) -> Page:
         """Return up to `limit` keys that begin with `prefix` and are not below `start`, in sorted order."""
@@ -516,10 +538,10 @@ class Store(StateMachine):
         self._size = sum(_item_size(key, item.value) for key, item in items.items())
         attempts = [(item.created, key) for key, item in items.items() if key[0] == RESERVED]
         for _, key in sorted(attempts):
-            self._queues.setdefault(_queue_of(key), {})[key] = None
+            self._change_queue(key, items[key].value)
         self._history_changes = sum(len(transaction.changes) for transaction in history)
         self._history_bytes = sum(transaction.size for transaction in history)
-        self.lease_changes = []
+        self.lease_changes, self.changed_subjects = [], {}
 
     def verify_snapshot(self, data: memoryview) -> Iterator[None]:
         """Decode a snapshot, without restoring it."""
@@ -579,6 +601,14 @@ def _item_size(key: str, value: bytes) -> int:
 def _queue_of(key: str) -> str:
     """The queue that a reserved key belongs to."""
     return key.rpartition(RESERVED)[0]
+
+
+def _is_attempt(write: Write) -> bool:
+    """Whether a write only enters the queues of locks, with no leases but those of its attempts."""
+    used = {change.lease for change in write.changes}
+    return all(each.key.startswith(RESERVED) for each in write.changes) and all(
+        new.lease in used for new in write.leases
+    )
 
 
 def _matches(key: str, wanted: str | None, *, is_prefix: bool) -> bool:
