@@ -14,6 +14,7 @@ from rich.table import Table
 
 from octopii.cli.common import JsonOption, fail, parse_path, print_json, table_console
 from octopii.cli.exit_codes import EXIT_USAGE
+from octopii.cli.terminal import escape_controls
 from octopii.net.tls import AUTHORITY_DAYS, CERTIFICATE_DAYS, PeerCertificate, read_certificate, read_revoked
 from octopii.paths import partial_file
 from octopii.wire.access import ClientRole
@@ -199,7 +200,7 @@ def show(directory: DirectoryOption = Path("certs"), as_json: JsonOption = False
         return
     table = Table("NAME", "ROLE", "STATE", "VALID UNTIL", "DAYS", "FILE", box=None, pad_edge=False)
     for row in rows:
-        table.add_row(*map(str, row.values()))
+        table.add_row(*(escape_controls(str(value)) for value in row.values()))
     table_console().print(table)
 
 

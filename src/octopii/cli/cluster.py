@@ -14,6 +14,7 @@ from octopii.cli.common import (
     print_json,
     print_result,
 )
+from octopii.cli.terminal import print_json_text, print_text
 from octopii.cli.typed_calls import load_method, parse_arguments, printable_result, with_key
 from octopii.errors import ConfigError
 from octopii.typed import ConsistencyName
@@ -59,8 +60,10 @@ def call(
     result = printable_result(chosen, result)
     if as_json:
         print_json({"result": msgspec.to_builtins(result)})
+    elif isinstance(result, str):
+        print_text(result)
     elif result is not None:
-        print(result if isinstance(result, str) else msgspec.json.encode(result).decode())
+        print_json_text(msgspec.json.encode(result).decode())
 
 
 @cluster_command()

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Annotated, Any, NoReturn, TypeVar, cast
 import typer
 
 from octopii.cli.exit_codes import EXIT_INTERRUPTED, exit_code_for
+from octopii.cli.terminal import escape_controls, print_json_text, write_bytes
 from octopii.client.client import BlockingClient
 from octopii.client.core.limits import ClientLimits, ConnectionSettings
 from octopii.errors import (
@@ -49,7 +50,7 @@ _ADVICE: tuple[tuple[type[OctopiiError], str], ...] = (
 
 def fail(text: str, code: int) -> NoReturn:
     """Print an error in one line and exit."""
-    print(f"octopii: {' '.join(text.split())}", file=sys.stderr)
+    print(f"octopii: {escape_controls(' '.join(text.split()))}", file=sys.stderr)
     raise typer.Exit(code)
 
 
@@ -87,7 +88,7 @@ def file_option(text: str, *, metavar: str = "FILE") -> Any:
 
 def print_json(value: object) -> None:
     """Print a value as one line of JSON."""
-    sys.stdout.write(json.dumps(value, ensure_ascii=False) + "\n")
+    print_json_text(json.dumps(value, ensure_ascii=False))
 
 
 def print_change(text: str, record: dict[str, object], *, as_json: bool) -> None:
@@ -106,7 +107,7 @@ def table_console() -> "Console":
     from rich.console import Console  # a sixth of the start of a command, and most print no table
 
     width = None if sys.stdout.isatty() else _PIPE_COLUMNS
-    return Console(highlight=False, markup=False, soft_wrap=True, width=width)
+    return Console(highlight=False, markup=False, emoji=False, soft_wrap=True, width=width)
 
 
 # --- the cluster that a command talks to ------------------------------------------------------------------------------
@@ -194,7 +195,7 @@ def argument_bytes(argument: str) -> bytes:
 
 
 def print_result(result: bytes, *, as_json: bool = False) -> None:
-    """Write the bytes of the result and nothing else; on a terminal, add a newline before the prompt.
+    """Write the bytes of the result and nothing else; a terminal gets escapes, and a newline before the prompt.
 
     In JSON, a result that is not text is in `result_hex`.
     """
@@ -204,7 +205,7 @@ def print_result(result: bytes, *, as_json: bool = False) -> None:
         except UnicodeDecodeError:
             print_json({"result_hex": result.hex()})
         return
-    sys.stdout.buffer.write(result)
+    write_bytes(result)
     if sys.stdout.isatty() and not result.endswith(b"\n"):
         sys.stdout.buffer.write(b"\n")
     sys.stdout.buffer.flush()

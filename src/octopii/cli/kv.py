@@ -12,6 +12,7 @@ import typer
 
 from octopii.cli.common import Cluster, JsonOption, argument_bytes, cluster_command, fail, print_json, print_result
 from octopii.cli.exit_codes import EXIT_FAILED, EXIT_USAGE, exit_code_for
+from octopii.cli.terminal import print_json_text, write_bytes
 from octopii.client.api.calls import blocking
 from octopii.client.api.store_calls import StoreCalls
 from octopii.client.client import BlockingClient
@@ -114,7 +115,7 @@ def get(cluster: Cluster, key: KeyArgument, as_json: JsonOption = False) -> None
     if item is None:
         fail(f"there is no key {key!r}", EXIT_FAILED)
     if as_json:
-        print(*_items_as_json({key: item}))
+        print_json_text(*_items_as_json({key: item}))
     else:
         print_result(item.value)
 
@@ -161,10 +162,11 @@ def key_range(cluster: Cluster, prefix: PrefixArgument = "", as_json: JsonOption
     with cluster.connect() as client:
         items = client.kv.get_prefix(prefix)
     if as_json:
-        print(*_items_as_json(items), sep="\n", end="\n" if items else "")
+        for line in _items_as_json(items):
+            print_json_text(line)
         return
     for key, item in items.items():
-        sys.stdout.buffer.write(key.encode() + b" " + item.value + b"\n")
+        write_bytes(key.encode() + b" " + item.value + b"\n")
 
 
 @kv.command("export")
@@ -191,7 +193,7 @@ def export_keys(
                 print(f"warning: no key begins with {prefix!r}, so nothing is exported; {remedy}", file=sys.stderr)
             for key, item in page.items.items():
                 expiry = {"format": EXPORT_FORMAT, "ttl": page.ttls[key]} if key in page.ttls else {}
-                print(_to_json({"key": key, "revision": item.revision, **expiry}, item.value))
+                print_json_text(_to_json({"key": key, "revision": item.revision, **expiry}, item.value))
             start = page.next or None
 
 
@@ -248,8 +250,8 @@ def watch(
         with suppress(BrokenPipeError):
             for event in events:
                 if as_json:
-                    print(_as_json(event), flush=True)
+                    print_json_text(_as_json(event))
                 else:
                     value = b"" if event.value is None else b" " + event.value
-                    sys.stdout.buffer.write(f"{event.revision} {event.type} {event.key}".encode() + value + b"\n")
-                    sys.stdout.buffer.flush()
+                    write_bytes(f"{event.revision} {event.type} {event.key}".encode() + value + b"\n")
+                sys.stdout.flush()

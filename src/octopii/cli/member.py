@@ -13,6 +13,7 @@ from rich.table import Table
 
 from octopii.cli.common import Cluster, JsonOption, cluster_command, fail, print_change, print_json, table_console
 from octopii.cli.exit_codes import EXIT_FAILED, EXIT_NOT_APPLIED, EXIT_USAGE
+from octopii.cli.terminal import escape_controls
 from octopii.client.api.operations import promote_learner, remove_node
 from octopii.client.client import BlockingClient
 from octopii.errors import NotApplied, OctopiiError, OutcomeUnknown
@@ -52,7 +53,7 @@ def member_list(cluster: Cluster, as_json: JsonOption = False) -> None:
     for heading in ("id", "address", "role"):
         table.add_column(heading)
     for one in listed:
-        table.add_row(str(one["id"]), one["address"], one["role"])
+        table.add_row(str(one["id"]), escape_controls(one["address"]), one["role"])
     table_console().print(table)
 
 
@@ -257,7 +258,7 @@ class _Change:
             text = f"not complete within {self._timeout:g} s: {reason}; run the same command again to continue"
             fail(text, EXIT_NOT_APPLIED)
         if reason != self._reported:
-            print(f"waiting: {reason}", file=sys.stderr, flush=True)
+            print(f"waiting: {escape_controls(reason)}", file=sys.stderr, flush=True)
             self._reported = reason
         time.sleep(_LOOK_AGAIN_SECONDS)
 

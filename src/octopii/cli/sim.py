@@ -25,6 +25,7 @@ from rich.table import Table
 
 from octopii.cli.common import JsonOption, load_class, one_line_errors, print_json
 from octopii.cli.exit_codes import EXIT_FAILED, EXIT_INTERRUPTED
+from octopii.cli.terminal import escape_controls
 from octopii.errors import ConfigError
 from octopii.machines import KvStateMachine
 from octopii.sim.checks.linearizability import Outcome
@@ -174,7 +175,7 @@ class Summary:
         console.print(self._profiles())
         console.print(self._faults())
         for failure in self.failures[:MAX_REPORTS_SHOWN]:
-            console.print(failure.text, markup=False, highlight=False, soft_wrap=True)
+            console.print(escape_controls(failure.text), markup=False, highlight=False, soft_wrap=True)
         unknown = undecided([run for runs in self.outcomes.values() for run in runs])
         if unknown:
             seeds = ", ".join(f"{run.profile} {run.seed}" for run in unknown[:MAX_SEEDS_LISTED])
@@ -190,7 +191,7 @@ class Summary:
             console.print(f"{format_count(len(self.failures), 'seed')} failed:")
             for failure in self.failures:
                 line = f"  {failure.headline.splitlines()[0]}\n    {failure.command}"
-                console.print(line, markup=False, highlight=False, soft_wrap=True)
+                console.print(escape_controls(line), markup=False, highlight=False, soft_wrap=True)
         for kind in self.missing:
             console.print(
                 f"{kind!r} never occurred, although it was planned {self.planned[kind]} times", soft_wrap=True
@@ -374,8 +375,8 @@ def _print_summary(summary: Summary, following: str, *, as_json: bool) -> None:
     if as_json:
         print_json(summary.report() | {"continue": following})
         return
-    console = Console()
-    summary.print(console if console.is_terminal else Console(width=max(console.width, TABLE_COLUMNS)))
+    console = Console(emoji=False)
+    summary.print(console if console.is_terminal else Console(emoji=False, width=max(console.width, TABLE_COLUMNS)))
     if following:
         print(f"to continue: {following}")
 

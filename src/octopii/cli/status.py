@@ -16,6 +16,7 @@ from rich.text import Text
 
 from octopii.cli.common import Cluster, JsonOption, cluster_command, fail, print_json, table_console
 from octopii.cli.exit_codes import EXIT_FAILED, EXIT_NOT_APPLIED, EXIT_REFUSED
+from octopii.cli.terminal import escape_controls
 from octopii.client.client import BlockingClient
 from octopii.config import parse_address
 from octopii.errors import ConfigError, NoLeader, OctopiiError, RefusedError, WrongCluster
@@ -262,7 +263,7 @@ def _page(nodes: list[Node], rates: dict[int, float] | None = None) -> Renderabl
     With `rates`, the commands per second by node, the table also has the round trips from the leader.
     """
     halted = next((node["cluster_halted"] for node in nodes if node.get("cluster_halted")), None)
-    lines = [Text(line, "bold red") for line in ([halted] if halted else [])]
+    lines = [Text(escape_controls(line), "bold red") for line in ([halted] if halted else [])]
     return Group(*lines, _table(nodes, rates), *_notes(nodes))
 
 
@@ -283,12 +284,12 @@ def _table(nodes: list[Node], rates: dict[int, float] | None) -> Table:
         table.add_column(heading, justify="left" if heading in ("address", "role") else "right", no_wrap=True)
     for node in nodes:
         if "error" in node:
-            table.add_row(str(node.get("id", "?")), node["address"], Text("no reply", "bold red"))
+            table.add_row(str(node.get("id", "?")), escape_controls(node["address"]), Text("no reply", "bold red"))
             continue
         role = node["role"].replace("_", "-") + (", stopped" if node["failure"] is not None else "")
-        cells = [
+        cells: list[RenderableType] = [
             str(node["id"]),
-            node["address"],
+            escape_controls(node["address"]),
             Text(role, "bold green" if role == "leader" else ""),
             str(node["term"]),
             str(node["leader"] or "-"),
@@ -320,7 +321,7 @@ def _notes(nodes: list[Node]) -> list[Text]:
     reserve = [Text(text, "yellow") for text in quorum_warning(nodes)]
     return [
         *reserve,
-        *map(Text, errors),
+        *(Text(escape_controls(text)) for text in errors),
         *map(Text, schedules),
-        *(Text(text, "yellow") for text in dict.fromkeys(warnings)),
+        *(Text(escape_controls(text), "yellow") for text in dict.fromkeys(warnings)),
     ]

@@ -8,20 +8,20 @@ import base64
 import os
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Annotated, Final
 
 import typer
 from rich.console import Console
-from rich.progress import BarColumn, DownloadColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 from rich.table import Table
 from rich.text import Text
 
 from octopii.cli.common import print_json
 from octopii.cli.demo import wal_demo
 from octopii.cli.exit_codes import EXIT_FAILED
+from octopii.cli.terminal import progress_bar
 from octopii.compat.json_fields import with_old_verify_fields
 from octopii.errors import CorruptLogError, OffsetTrimmedError
 from octopii.paths import is_empty_directory, resolve_path
@@ -102,7 +102,7 @@ def dump(
     with _open(path) as log:
         chosen = _chosen(log.topics(), topic)
         count = sum(_span(info, start, limit) for info in chosen)
-        with _progress("dumping", hidden=sys.stdout.isatty()) as report:
+        with progress_bar("dumping", hidden=sys.stdout.isatty()) as report:
             shown, is_intact = 0, True
             for info in chosen:
                 for entry in _entries(log, info, start, limit):
@@ -150,7 +150,7 @@ def verify(path: PathArgument, as_json: JsonOption = False) -> None:
     Prints each corrupt place, and exits with 1 if there is one.
     """
     with _open(path, as_json=as_json) as log:
-        with _progress("verifying", hidden=False) as report:
+        with progress_bar("verifying", in_bytes=True) as report:
             corruption = log.verify(report)
         info = log.topics()
     for item in corruption:
@@ -331,17 +331,3 @@ def _report_corruption(corruption: Corruption, *, as_json: bool) -> None:
         print_json({**place, "problem": corruption.problem})
         return
     print(f"corrupt: {_visible(corruption.problem)}", file=sys.stderr)
-
-
-@contextmanager
-def _progress(what: str, *, hidden: bool) -> Iterator[Callable[[int, int], None]]:
-    """Show a progress bar if standard error is a terminal; yields a function that takes (done, total)."""
-    console = Console(stderr=True)
-    if hidden or not console.is_terminal:
-        yield lambda _done, _in_all: None
-        return
-    amount = DownloadColumn() if what == "verifying" else MofNCompleteColumn()
-    columns = (TextColumn("{task.description}"), BarColumn(), amount, TimeRemainingColumn())
-    with Progress(*columns, console=console, transient=True) as bar:
-        task = bar.add_task(what, total=None)
-        yield lambda done, in_all: bar.update(task, completed=done, total=in_all)

@@ -1,0 +1,55 @@
+"""What only a terminal gets: escapes in place of control characters, and progress bars.
+
+Stored text could otherwise move the cursor, hide other lines or set the clipboard. Pipes and files get it unchanged.
+"""
+
+import json
+import re
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Final
+
+# All control characters but tab and newline; those that break or reorder a line; and halves of surrogate pairs.
+_CONTROLS: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
+
+
+def escape_controls(text: str) -> str:
+    """Return text with Python's escapes for its control characters, except for tab and newline."""
+    return _CONTROLS.sub(lambda found: found[0].encode("unicode_escape").decode(), text)
+
+
+def print_text(text: str) -> None:
+    """Print stored text and a newline."""
+    sys.stdout.write((escape_controls(text) if sys.stdout.isatty() else text) + "\n")
+
+
+def print_json_text(text: str) -> None:
+    """Print one line of JSON. The escapes for a terminal are those of JSON, so they change no value."""
+    if sys.stdout.isatty():
+        text = _CONTROLS.sub(lambda found: json.dumps(found[0])[1:-1], text)
+    sys.stdout.write(text + "\n")
+
+
+def write_bytes(data: bytes) -> None:
+    """Write stored bytes to the buffer of standard output."""
+    if sys.stdout.isatty():
+        data = escape_controls(data.decode("utf-8", "backslashreplace")).encode()
+    sys.stdout.buffer.write(data)
+
+
+@contextmanager
+def progress_bar(what: str, *, in_bytes: bool = False, hidden: bool = False) -> Iterator[Callable[[int, int], None]]:
+    """Show a progress bar if standard error is a terminal; yields a function that takes (done, total)."""
+    from rich.console import Console  # a sixth of the start of a command, and most show no bar
+    from rich.progress import BarColumn, DownloadColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
+
+    console = Console(stderr=True)
+    if hidden or not console.is_terminal:
+        yield lambda _done, _in_all: None
+        return
+    amount = DownloadColumn() if in_bytes else MofNCompleteColumn()
+    columns = (TextColumn("{task.description}"), BarColumn(), amount, TimeRemainingColumn())
+    with Progress(*columns, console=console, transient=True, redirect_stdout=False) as bar:
+        task = bar.add_task(what, total=None)
+        yield lambda done, in_all: bar.update(task, completed=done, total=in_all)
