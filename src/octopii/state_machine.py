@@ -86,6 +86,7 @@ class Clock:
         "_may_change_code",
         "_methods",
         "_monotonic",
+        "_on_slow_query",
         "_on_warning",
         "_parts",
         "_position",
@@ -114,6 +115,7 @@ class Clock:
         self._seeded_at = (-1, -1)
         self._cluster_version = CLUSTER_VERSION  # the one that is active at `index`
         self._on_warning: Callable[[str], None] | None = None
+        self._on_slow_query: Callable[[float, float, str], None] | None = None  # see `background.watch_query`
         # Whether `transactional=True` is in effect, by class. None: as declared. It is replaced, never changed.
         self._transactional: dict[tuple[str, str], bool] | None = None
         self._parts: list[tuple[str, StateMachine]] | None = None  # only while `find_parts` runs

@@ -26,14 +26,14 @@ from octopii.sql.messages import (
     decode_query,
     encode,
 )
-from octopii.sql.state_machine import _digest
+from octopii.sql.replay import digest
 
 COUNTERS = 4
 
 CREATE = Statement("CREATE TABLE IF NOT EXISTS counter (id INTEGER PRIMARY KEY, n INTEGER, luck, at) WITHOUT ROWID")
 ADD = """INSERT INTO counter (n, id) VALUES (?, ?)
     ON CONFLICT DO UPDATE SET n = n + excluded.n, luck = random(), at = CURRENT_TIMESTAMP"""
-CREATED, ADDED = Expected(_digest(Result())), Expected(_digest(Result(row_count=1)))
+CREATED, ADDED = Expected(digest(Result())), Expected(digest(Result(row_count=1)))
 TIME = 1e9
 
 
@@ -53,7 +53,7 @@ class CounterTableModel(Model):
         value: int = state + _values(request)[0]
         result = Result([("n", "INTEGER")], [(value,)], 1)
         if isinstance(request, Query):
-            return state, encode(Tried(result, _digest(result), TIME, only_reads=False))
+            return state, encode(Tried(result, digest(result), TIME, only_reads=False))
         return value, encode(result if isinstance(decode_command(request), Execute) else Committed([0, 0]))
 
 

@@ -33,6 +33,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 import msgspec
 import xxhash
 
+from octopii.background import BackgroundQuery, background_queries, begin_query
 from octopii.errors import CommandError
 from octopii.machines.kv import KvStateMachine
 from octopii.state_machine import (
@@ -200,10 +201,11 @@ class CompositeStateMachine(StateMachine):
         part, rest = self._route(command)
         return part.apply(rest)
 
-    def query(self, command: bytes) -> bytes:
+    @background_queries
+    def query(self, command: bytes) -> bytes | BackgroundQuery:
         """Pass the query to its part. Raises the same errors as `apply`."""
         part, rest = self._route(command)
-        return part.query(rest)
+        return begin_query(part)(rest)
 
     def compact(self) -> None:
         """Compact every part."""
@@ -309,9 +311,10 @@ class ShardedStateMachine(StateMachine):
         """Pass the command to the shard of its key. Raises `CommandError` if the command names no key."""
         return self._shards[self.shard_of(self._key_of(command))].apply(command)
 
-    def query(self, command: bytes) -> bytes:
+    @background_queries
+    def query(self, command: bytes) -> bytes | BackgroundQuery:
         """Pass the query to the shard of its key. Raises the same errors as `apply`."""
-        return self._shards[self.shard_of(self._key_of(command))].query(command)
+        return begin_query(self._shards[self.shard_of(self._key_of(command))])(command)
 
     def compact(self) -> None:
         """Compact every shard."""

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable, Iterator
 import msgspec
 import xxhash
 
+from octopii.background import BackgroundQuery, background_queries, begin_query
 from octopii.machines.composite import read_nested, write_nested
 from octopii.snapshot_format import read_blocks, split_ranges, write_blocks
 from octopii.state_machine import (
@@ -107,9 +108,10 @@ class IncrementalStateMachine(StateMachine):
         finally:
             self._record(command, outcome if cluster_version_of(self.clock) >= SHAPES_VERSION else 0)
 
-    def query(self, command: bytes) -> bytes:
+    @background_queries
+    def query(self, command: bytes) -> bytes | BackgroundQuery:
         """Pass the query on."""
-        return self._inner.query(command)
+        return begin_query(self._inner)(command)
 
     def compact(self) -> None:
         """Compact the wrapped state machine."""

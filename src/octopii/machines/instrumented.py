@@ -12,6 +12,7 @@ deterministic.
 from collections.abc import Callable, Iterable
 from typing import Final
 
+from octopii.background import BackgroundQuery, background_queries, begin_query
 from octopii.state_machine import Buffer, Clock, Snapshot, StateMachine
 
 BUCKETS = 36
@@ -83,11 +84,12 @@ class InstrumentedStateMachine(StateMachine):
         finally:
             self.apply_latency.record(self._timer() - before)
 
-    def query(self, command: bytes) -> bytes:
+    @background_queries
+    def query(self, command: bytes) -> bytes | BackgroundQuery:
         """Pass the query on and record its duration."""
         before = self._timer()
         try:
-            return self.inner.query(command)
+            return begin_query(self.inner)(command)
         finally:
             self.query_latency.record(self._timer() - before)
 

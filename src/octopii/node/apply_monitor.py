@@ -93,8 +93,15 @@ class ApplyMonitor:
             overdue = replica.queries.on_slow_query(job.token, results, position, self._since, notifies=notifies)
         else:
             overdue = replica.subscriptions.on_slow_query(job, self._since, notifies=notifies)
+        self._tell_query(results, position, "" if overdue is None else overdue.reason)
         if overdue is not None:
             self._thread.interrupter.interrupt(Interruption(results, position, overdue.reason, overdue.ends_job))
+
+    def _tell_query(self, results: list[CommandResult], position: int, overdue: str) -> None:
+        """Report to a query that has asked for it with `watch_query`."""
+        on_slow = self._applier.state_machine.clock._on_slow_query
+        if on_slow is not None and len(results) == position:  # in this order, or it could be that of the next query
+            on_slow(self._replica.clock.now - self._since, self._max_seconds, overdue)
 
     def end_queries(self) -> None:
         """Interrupt all queries until `close`: the node is stopping, and their callers are gone."""
@@ -102,6 +109,7 @@ class ApplyMonitor:
         self._thread.abandoned = self._replica.queries.abandoned_jobs(everything=True)
         if (queries := self._applier.running.queries) is not None:
             results = queries[1]
+            self._tell_query(results, len(results), _STOPPING)
             self._thread.interrupter.interrupt(Interruption(results, len(results), _STOPPING, ends_job=True))
         self._timer = self._loop.call_later(CHECK_SECONDS, self.end_queries)
 

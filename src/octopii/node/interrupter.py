@@ -18,7 +18,8 @@ from typing import Any, Final
 
 import msgspec
 
-from octopii.replica.apply.running_call import QueryInterrupted, RunningCall
+from octopii.background import QueryInterrupted
+from octopii.replica.apply.running_call import RunningCall
 from octopii.typed.machine import _follow_cluster_version
 from octopii.typed.tracking.state import TrackedState
 from octopii.wire.entries import CommandResult

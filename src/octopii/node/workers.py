@@ -8,10 +8,12 @@ from collections.abc import Callable
 from typing import Final
 
 from octopii.errors import ShuttingDown
+from octopii.node.background import BackgroundThreads
 from octopii.node.interrupter import Interrupter
 from octopii.node.watchdog import describe_stack
 from octopii.replica.apply.applier import Applier
 from octopii.replica.apply.jobs import (
+    BackgroundJob,
     CapturedSnapshot,
     Job,
     JobResult,
@@ -61,6 +63,7 @@ class ApplyThread:
         self._next_pause = 0.0
         self._name = name
         self._background: threading.Thread | None = None
+        self._queries = BackgroundThreads(name=name, on_result=on_result)
         self._is_in_snapshot = False  # whether the apply thread captures or writes one
         self.job: Job | None = None
         """The job that is running. The driver reads this to notice one that takes too long."""
@@ -74,7 +77,7 @@ class ApplyThread:
         self.ident: Final = self._thread.ident or 0
 
     def submit(self, jobs: list[Job]) -> None:
-        """Queue jobs. Their results are delivered in the same order."""
+        """Queue jobs. Their results are delivered in the same order, except for those of a `BackgroundJob`."""
         self._queue.put(jobs)
 
     @property
@@ -95,6 +98,7 @@ class ApplyThread:
             before, call = call, self._current_call()
             waited = waited + ABANDON_SECONDS if call is not None and call == before else 0.0
             self.is_left_behind = (was_in_snapshot and self._is_in_snapshot) or waited >= STOP_CALL_SECONDS
+        self._queries.stop()
         if self._background is not None:
             self._background.join(ABANDON_SECONDS)
 
@@ -117,6 +121,9 @@ class ApplyThread:
                             continue
                         if self.is_left_behind:
                             return
+                        if isinstance(job, BackgroundJob):
+                            self._queries.start(job)
+                            continue
                         self.job, self._is_in_snapshot = job, type(job) is SnapshotJob
                         result = self._applier.run(job)
                         self.job = None

@@ -24,7 +24,7 @@ the actions that `poll` returns:
         poll again at the `next_wake` of `append_scheduler`, `subscriptions` and `outbox`, unless an event comes earlier
 
 If the result of a job is a `CapturedSnapshot`, the driver first writes it with `snapshots.write`, and passes the result
-of that to `on_job_done`.
+of that to `on_job_done`. It runs a `BackgroundJob` on another thread, in parallel with later jobs.
 
 Ordering rules:
 
@@ -53,6 +53,7 @@ from octopii.errors import OctopiiError, RefusedError, RemovedNode, ShuttingDown
 from octopii.raft import Message, MessageType, RawNode, Ready, SoftState
 from octopii.replica.apply.jobs import (
     ApplyResult,
+    BackgroundResult,
     DigestResult,
     FailureCause,
     JobResult,
@@ -492,6 +493,9 @@ class Replica:
             self.snapshotter.on_written(result.manifest)
         elif isinstance(result, SnapshotFailed):
             self.snapshotter.on_failed(result)
+        elif isinstance(result, BackgroundResult):
+            self.pipeline.log_errors(result.errors)
+            self.queries.background.on_result(result)
 
     def _on_applied(self, result: ApplyResult) -> None:
         self.statistics.on_applied(result.index, result.commands, self.clock.now)

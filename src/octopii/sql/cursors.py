@@ -1,16 +1,20 @@
 """Cursors: they convert the parameters of a statement, and return its rows."""
 
 import sqlite3
-from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
+from functools import partial
+from itertools import islice
 from typing import Any, Final, Self, TypeAlias
 
 from octopii.client.api.calls import blocking
 from octopii.sql.messages import (
     Expected,
+    PagedResult,
     Parameters,
     Row,
 )
+from octopii.sql.results import PageReader
 from octopii.sql.tokens import first_word, split_statements
 from octopii.sql.transactions import OpenTransaction, RowFactory, TransactionRunner
 
@@ -73,6 +77,8 @@ class CursorState:
         self.rowcount: int = -1
         """Number of changed rows; -1 for statements that change none."""
         self._rows: Iterator[Row] = iter(())
+        self._pages: PageReader | None = None  # the rows after `_rows`, if there are any
+        self._convert: Callable[[Row], Row] | None = None
         self._row_id: int | None = None
         self._transaction: OpenTransaction | None = None
         self._position = 0
@@ -97,15 +103,20 @@ class CursorState:
 
     async def _execute(self, runner: TransactionRunner, sql: str, parameters: list[Parameters]) -> None:
         self._check_open()
-        self.description, self.rowcount, self._rows = None, -1, iter(())
+        self.description, self.rowcount = None, -1
+        self._drop_rows()
+        runner._large_results.discard_unused()
         result, transaction = await runner._run(sql, parameters)
         if result.columns is not None and len(parameters) == 1:
             self.description = tuple((name, kind, None, None, None, None, None) for name, kind in result.columns)
-            self._rows = iter(result.rows)
+            self._convert = None
             if (factory := self.row_factory) is not None:
                 is_row = isinstance(factory, type) and issubclass(factory, sqlite3.Row)
                 cursor = _sqlite_cursor([name for name, _ in result.columns]) if is_row else self
-                self._rows = (factory(cursor, row) for row in result.rows)
+                self._convert = partial(factory, cursor)
+            self._set_rows(result.rows)
+            if isinstance(result, PagedResult):
+                self._pages = runner._large_results.open(result)
         self.rowcount = result.row_count
         if result.row_count >= 0 and first_word(sql) in _INSERTS:
             self._row_id = result.last_row_id
@@ -118,13 +129,27 @@ class CursorState:
             await self._execute(runner, sql, parameters)
         else:
             self.rowcount = 0
-        self.description, self._rows = None, iter(())
+        self.description = None
+        self._drop_rows()
 
-    def _fetch(self, count: int | None) -> list[Row]:
+    def _set_rows(self, rows: list[Row]) -> None:
+        self._rows = iter(rows) if self._convert is None else map(self._convert, rows)
+
+    def _drop_rows(self) -> None:
+        pages, self._pages, self._rows = self._pages, None, iter(())
+        if pages is not None:
+            pages.close()
+
+    async def _fetch(self, count: int | None) -> list[Row]:
+        """Return up to `count` rows, or all, and read as many pages as that takes."""
         self._check_open()
-        if count is None:
-            return list(self._rows)
-        return [row for _, row in zip(range(count), self._rows, strict=False)]
+        rows = list(islice(self._rows, None if count is None else max(0, count)))
+        while (pages := self._pages) is not None and (count is None or len(rows) < count):
+            self._set_rows(await pages.read())
+            if pages.is_done:
+                self._pages = None
+            rows += islice(self._rows, None if count is None else count - len(rows))
+        return rows
 
     def setinputsizes(self, sizes: object, /) -> None:
         """Do nothing, as PEP 249 allows."""
@@ -134,10 +159,11 @@ class CursorState:
 
 
 _execute_blocking: Final = blocking(CursorState._execute)
+_fetch_blocking: Final = blocking(CursorState._fetch)
 
 
 class Cursor(CursorState):
-    """Runs statements and returns their rows, which are in memory after `execute`."""
+    """Runs statements and returns their rows, which are in memory after `execute`, or else come in pages."""
 
     def __init__(self, connection: TransactionRunner) -> None:
         super().__init__(connection.row_factory)
@@ -162,27 +188,29 @@ class Cursor(CursorState):
 
     def fetchone(self) -> Row | None:
         """Return the next row, or None."""
-        self._check_open()
-        return next(self._rows, None)
+        return next(self, None)
 
     def fetchmany(self, size: int | None = None) -> list[Row]:
         """Return the next rows, by default `arraysize`."""
-        return self._fetch(self.arraysize if size is None else size)
+        return _fetch_blocking(self, self.arraysize if size is None else size)
 
     def fetchall(self) -> list[Row]:
         """Return all rows that are left."""
-        return self._fetch(None)
+        return _fetch_blocking(self, None)
 
     def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> Row:
         self._check_open()
-        return next(self._rows)
+        for row in self._rows:
+            return row
+        return next(iter(_fetch_blocking(self, 1)))
 
     def close(self) -> None:
         """Drop the rows that are left."""
         self._is_closed = True
+        self._drop_rows()
 
 
 class AsyncCursor(CursorState):
@@ -211,21 +239,21 @@ class AsyncCursor(CursorState):
 
     async def fetchone(self) -> Row | None:
         """Return the next row, or None."""
-        self._check_open()
-        return next(self._rows, None)
+        return next(iter(await self._fetch(1)), None)
 
     async def fetchmany(self, size: int | None = None) -> list[Row]:
         """Return the next rows, by default `arraysize`."""
-        return self._fetch(self.arraysize if size is None else size)
+        return await self._fetch(self.arraysize if size is None else size)
 
     async def fetchall(self) -> list[Row]:
         """Return all rows that are left."""
-        return self._fetch(None)
+        return await self._fetch(None)
 
     async def __aiter__(self) -> AsyncIterator[Row]:
-        for row in self._rows:
-            yield row
+        while rows := await self._fetch(1):
+            yield rows[0]
 
     async def close(self) -> None:
         """Drop the rows that are left."""
         self._is_closed = True
+        self._drop_rows()

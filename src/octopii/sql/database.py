@@ -12,20 +12,19 @@ Whatever else may differ between hosts is refused when a statement is prepared (
 import random
 import threading
 from collections.abc import Callable
-from itertools import count, islice
+from itertools import count
 from typing import Any, Final
 
 import apsw
 
-from octopii.sql.messages import Failure, Parameters, Result, Row, Statement, Value, encode
+from octopii.sql.messages import Failure, PagedResult, Parameters, Result, Statement, Value
+from octopii.sql.pages import ResultTooLarge, collect_rows, drop_frames
 from octopii.sql.refusals import MAX_ROW_ID, Refusals
 from octopii.sql.tokens import first_word
+from octopii.sql.watch import Watch
 
 MAX_VALUE_BYTES = 8 << 20
 """Maximum bytes of a text, a blob or a row."""
-
-MAX_RESULT_BYTES = 8 << 20
-"""Maximum bytes of a result, which has to fit into one message."""
 
 MAX_STEPS = 200_000_000
 """Maximum steps of SQLite's virtual machine in one transaction: several seconds of work."""
@@ -33,7 +32,6 @@ MAX_STEPS = 200_000_000
 STEPS_PER_CHECK = 10_000
 """The unit in which the steps of a statement are counted. Each check needs the interpreter lock."""
 
-_ROWS_PER_CHECK = 16  # so that a result above the limit never fills the memory
 _MILLISECONDS_TO_1970 = 210_866_760_000_000  # from day 0 of SQLite's calendar
 
 WRITE_CACHE_KIB = 64 << 10
@@ -42,6 +40,9 @@ READ_CACHE_KIB = 16 << 10
 
 WAL_FILE_BYTES = 64 << 20
 """Size to which SQLite's own log shrinks after a snapshot, during which it grows."""
+
+BUSY_MILLISECONDS = 30_000
+"""How long a connection waits for a lock. A reader on another thread may hold one for a moment."""
 
 # First words of statements.
 _CHANGES_ROWS = frozenset({"insert", "update", "delete", "replace", "with"})
@@ -106,22 +107,26 @@ class TooManySteps(Exception):
     """
 
 
-class _ResultTooLarge(Exception):
-    pass
-
-
 class Database:
     """Runs the statements of one transaction at a time. Every method raises `OSError` for an error of this host."""
 
-    def __init__(self, path: str, *, read_only: bool = False) -> None:
+    def __init__(self, path: str, *, read_only: bool = False, is_replicated: bool = True) -> None:
+        """Unless it `is_replicated`, its statements may use what differs between hosts."""
         self._path = path
         self._is_read_only = read_only
-        self._refusals = Refusals(is_replicated=not read_only)
+        self._is_replicated = is_replicated
+        self._refusals = Refusals(is_replicated=is_replicated)
         self._seed = 0
         self._generator: random.Random | None = None
         self._total_before = 0
         self._counts_steps = False
         self._steps_left = 0
+        self.commits: int = 0
+        """Counts commits, each before another connection can see it."""
+        self.watch: Watch | None = None
+        """What may stop the statements of a query. None while a command is applied."""
+        self.allows_pages: bool = False
+        """Whether a statement that accepts pages may have a result above `MAX_RESULT_BYTES`."""
         self.only_reads: bool = True
         """Whether no statement of the transaction can have changed anything."""
         self.is_schema_stale: bool = False
@@ -140,6 +145,7 @@ class Database:
 
     def _configure(self, connection: apsw.Connection) -> None:
         cache_kib = READ_CACHE_KIB if self._is_read_only else WRITE_CACHE_KIB
+        connection.set_busy_timeout(BUSY_MILLISECONDS)
         for setting in (
             "synchronous=off",  # the file is built again at each start
             "journal_mode=wal",  # a snapshot reads while transactions go on
@@ -150,7 +156,7 @@ class Database:
             connection.execute(f"PRAGMA {setting}").fetchall()
         connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 1)  # statements cannot make the file corrupt
         # A plan, and so the order of rows, must not depend on the values that a cached statement had before.
-        connection.config(apsw.SQLITE_DBCONFIG_ENABLE_QPSG, int(not self._is_read_only))
+        connection.config(apsw.SQLITE_DBCONFIG_ENABLE_QPSG, int(self._is_replicated))
         connection.limit(apsw.SQLITE_LIMIT_LENGTH, MAX_VALUE_BYTES)
         connection.set_progress_handler(self._stop_at_limit, STEPS_PER_CHECK)
         self._define("random", 0, lambda: self._random().getrandbits(64) - 2**63)
@@ -168,6 +174,11 @@ class Database:
             self._generator = random.Random(self._seed)
         return self._generator
 
+    @property
+    def used_random(self) -> bool:
+        """Whether the transaction has drawn random numbers."""
+        return self._generator is not None
+
     def _random_blob(self, size: Value) -> bytes:
         try:
             wanted = float(size)
@@ -181,8 +192,16 @@ class Database:
     def _stop_at_limit(self) -> bool:
         if self._refusals.is_lifted:  # FTS5 runs statements during COMMIT, where an interrupt would be no result
             return False
+        if (watch := self.watch) is not None and (watch.on_steps() or watch.has_deadline):
+            return watch.is_stopped
         self._steps_left -= STEPS_PER_CHECK
         return self._steps_left < 0
+
+    def reconnect(self) -> None:
+        """Replace the connection. That undoes its transaction, in whatever state it is."""
+        old = self._connection
+        self._connect()
+        old.close(True)  # second, because the last connection to close a file checkpoints it
 
     def close(self) -> None:
         """Close the file."""
@@ -199,9 +218,7 @@ class Database:
         """Begin a transaction at `time` (UTC seconds), with random numbers from `seed`."""
         self.resume(time)
         if self.is_schema_stale:
-            old = self._connection
-            self._connect()
-            old.close(True)  # second, because the last connection to close a file checkpoints it
+            self.reconnect()
         if foreign_keys != self._foreign_keys:
             self._connection.config(apsw.SQLITE_DBCONFIG_ENABLE_FKEY, int(foreign_keys))
             self._foreign_keys = foreign_keys
@@ -211,7 +228,12 @@ class Database:
         self._counts_steps = counts_steps
         self._steps_left = MAX_STEPS if counts_steps else MAX_STEPS // 4
         self.only_reads = True
-        self._control("BEGIN")
+        # SQLite waits for the lock of a writer only at the beginning of a transaction.
+        self._control("BEGIN" if self._is_read_only else "BEGIN IMMEDIATE")
+
+    def freeze(self) -> None:
+        """Let the open transaction see the present state and schema from now on, whatever is committed later."""
+        self._control("SELECT 1 FROM sqlite_schema WHERE 0")
 
     def resume(self, time: float) -> None:
         """Continue the open transaction, after others have run on this thread."""
@@ -220,6 +242,7 @@ class Database:
 
     def commit(self) -> Failure | None:
         """Commit the transaction; or roll it back and return the error, which is that of a deferred constraint."""
+        self.commits += 1
         failure = self._control("COMMIT")
         return None if failure is None else self._end(failure.code, failure.message)
 
@@ -245,11 +268,23 @@ class Database:
 
         Raises `TooManySteps` unless the steps are counted.
         """
+        watch = self.watch
+        if watch is None:
+            return self._run(statement)
+        try:
+            if watch.begin(statement, self._connection.interrupt):
+                return self._run(statement)
+            return Failure(apsw.SQLITE_INTERRUPT, "interrupted")
+        finally:
+            watch.end()
+
+    def _run(self, statement: Statement) -> Result | Failure:
         word = first_word(statement.sql)
         self.is_schema_stale = self.is_schema_stale or word not in _KEEPS_SCHEMA
         result, row_count = Result(), 0
+        is_paged = self.allows_pages and statement.accepts_pages and len(statement.parameters) == 1
         for parameters in statement.parameters:
-            outcome = self._run_once(statement.sql, word, parameters)
+            outcome = self._run_once(statement.sql, word, parameters, is_paged)
             if self._steps_left < 0 and not self._counts_steps:
                 raise TooManySteps
             if self._refusals.wrote_max_row_id:
@@ -263,14 +298,13 @@ class Database:
             result, row_count = outcome, row_count + max(0, outcome.row_count)
         return result if len(statement.parameters) == 1 else Result(None, [], row_count, result.last_row_id)
 
-    def _run_once(self, sql: str, word: str, parameters: Parameters) -> Result | Failure:
+    def _run_once(self, sql: str, word: str, parameters: Parameters, is_paged: bool) -> Result | Failure:
         try:
-            return self._execute(sql, word, parameters)
+            return self._execute(sql, word, parameters, is_paged)
         except apsw.Error as error:
             return self._failure(error)
-        except _ResultTooLarge:
-            text = f"the result has more than {MAX_RESULT_BYTES:,} bytes (MAX_RESULT_BYTES); read it in parts"
-            return self._end(apsw.SQLITE_TOOBIG, text)
+        except ResultTooLarge as error:
+            return self._end(apsw.SQLITE_TOOBIG, str(error))
         except UnicodeDecodeError as error:
             return self._end(apsw.SQLITE_ERROR, f"a text is not valid UTF-8: {error}")
         except (TypeError, OverflowError, ValueError) as error:  # no value of SQLite, or a zero in the statement
@@ -278,7 +312,7 @@ class Database:
         except KeyError as error:
             return Failure(apsw.SQLITE_MISUSE, f"You did not supply a value for binding parameter :{error.args[0]}.")
 
-    def _execute(self, sql: str, word: str, parameters: Parameters) -> Result:
+    def _execute(self, sql: str, word: str, parameters: Parameters, is_paged: bool) -> Result:
         columns: list[tuple[str, str | None]] = []
         only_reads: bool | None = None
 
@@ -302,13 +336,16 @@ class Database:
             # SQLite does not ask before it runs a cached statement, such as the COMMIT of `_control`.
             can_cache = word in _CACHEABLE and not self._counts_steps and not self.is_schema_stale
             cursor.execute(sql, parameters, can_cache=can_cache)
-            rows = _fetch(cursor)
+            create_file = drop_frames if self.watch is None else self.watch.create_file
+            rows = collect_rows(cursor, create_file if is_paged else None)
         finally:
             cursor.close(True)
         row_count = -1
         if word in _CHANGES_ROWS and not only_reads:
             row_count = connection.changes() if self._total_changes() else 0
-        return Result(columns or None, rows, row_count, connection.last_insert_rowid())
+        if isinstance(rows, list):
+            return Result(columns or None, rows, row_count, connection.last_insert_rowid())
+        return PagedResult(columns, [], row_count, connection.last_insert_rowid(), rows.name, rows.size, rows.digest)
 
     def _end(self, code: int, message: str) -> Failure:
         self.roll_back()
@@ -327,15 +364,3 @@ class Database:
         if code & 0xFF not in _RESULT_CODES and code not in _EXTENDED_RESULT_CODES:
             raise OSError(f"SQLite: {message} ({apsw.mapping_extended_result_codes.get(code, code)})")
         return Failure(code, message, ends_transaction=not self._connection.in_transaction)
-
-
-def _fetch(cursor: apsw.Cursor) -> list[Row]:
-    """Return all rows. Raises `_ResultTooLarge`."""
-    rows: list[Row] = []
-    size = 0
-    while some := list(islice(cursor, _ROWS_PER_CHECK)):
-        size += len(encode(some))
-        if size > MAX_RESULT_BYTES:
-            raise _ResultTooLarge
-        rows += some
-    return rows

@@ -5,9 +5,11 @@
     Try          query     runs the next statement of a transaction, after those before it, and rolls all of them back
     Continue     query     does the same without repeating those before it, if they are still there
     Read         query     runs one statement that only reads
+    Fetch        query     reads a page of a result that the node keeps
+    Discard      query     lets the node delete such results
 
-A reply is a result (`Result`, `Failure`, `Tried`, `Committed`), or says why there is none (`Conflict`,
-`NeedsWrite`, `NeedsTry`).
+A reply is a result (`Result`, `PagedResult`, `Page`, `Failure`, `Tried`, `Committed`), or says why there is none
+(`Conflict`, `NeedsWrite`, `NeedsTry`).
 """
 
 from typing import Annotated, Any, TypeAlias
@@ -34,10 +36,14 @@ Row: TypeAlias = tuple[Value, ...]
 
 
 class Statement(Struct, array_like=True, frozen=True):
-    """An SQL statement. It runs once for each set of parameters; with more than one, its rows are dropped."""
+    """An SQL statement. It runs once for each set of parameters; with more than one, its rows are dropped.
+
+    `accepts_pages` says that the client understands a `PagedResult`. Nodes of 1.0 ignore it.
+    """
 
     sql: Annotated[str, Meta(max_length=MAX_STATEMENT_CHARACTERS)]
     parameters: list[Parameters] = msgspec.field(default_factory=lambda: [[]])
+    accepts_pages: bool = False
 
 
 Statements: TypeAlias = Annotated[list[Statement], Meta(max_length=MAX_TRANSACTION_STATEMENTS)]
@@ -98,6 +104,19 @@ class Read(Struct, array_like=True, frozen=True, tag=4):
     statement: Statement
 
 
+class Fetch(Struct, array_like=True, frozen=True, tag=20):
+    """Read the rows of a `PagedResult` from byte `position` on."""
+
+    name: str
+    position: Annotated[int, Meta(ge=0)]
+
+
+class Discard(Struct, array_like=True, frozen=True, tag=21):
+    """Delete the rows of these `PagedResult`s. The reply is an empty `Result`."""
+
+    names: list[str]
+
+
 class Result(Struct, array_like=True, frozen=True, tag=1):
     """The result of a statement.
 
@@ -110,6 +129,23 @@ class Result(Struct, array_like=True, frozen=True, tag=1):
     rows: list[Row] = []
     row_count: int = -1
     last_row_id: int = 0
+
+
+class PagedResult(Result, array_like=True, frozen=True, tag=20):
+    """A result without its rows, which are too many for one reply. The node keeps their `size` bytes under `name`.
+
+    `digest` is that of these bytes. `name` is empty if the statement was only repeated.
+    """
+
+    name: str = ""
+    size: int = 0
+    digest: bytes = b""
+
+
+class Page(Struct, array_like=True, frozen=True, tag=21):
+    """The result of a `Fetch`: some bytes. A row may continue in the next page."""
+
+    data: bytes
 
 
 class Failure(Struct, array_like=True, frozen=True, tag=2):
@@ -156,8 +192,8 @@ class NeedsTry(Struct, array_like=True, frozen=True, tag=6):
 
 
 Command: TypeAlias = Execute | Commit
-Query: TypeAlias = Try | Continue | Read
-Reply: TypeAlias = Result | Failure | Tried | Committed | Conflict | NeedsWrite | NeedsTry
+Query: TypeAlias = Try | Continue | Read | Fetch | Discard
+Reply: TypeAlias = Result | PagedResult | Page | Failure | Tried | Committed | Conflict | NeedsWrite | NeedsTry
 
 encode = msgspec.msgpack.Encoder().encode
 decode_command = msgspec.msgpack.Decoder[Command](Command).decode

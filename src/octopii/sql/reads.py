@@ -1,36 +1,319 @@
-"""Statements that only read. They have a connection of their own, which sees only what is committed."""
+"""Where the statements of queries run, so that a slow one holds up nobody else.
+
+Every query begins on the apply thread: most take microseconds, and so need no other thread and wait for none. What
+happens to a slow one depends on what it is:
+
+    a `Read`, or a statement of a     is stopped after `QUICK_CHECKS`, or when the node notices it. It runs again in the
+    transaction that only reads       background, on a connection of its own, until its caller's deadline.
+
+    a read in a transaction that      fails when the node would report it as stuck. It needs the one connection that
+    writes                            writes, and at the commit it would hold up every member.
+
+    a write                           is interrupted at its caller's deadline.
+
+A background read sees the state that is committed when it starts. That is never older than the state in which it began.
+
+A transaction whose reads went to the background keeps no connection. The node remembers after which commit it ran, and
+while there is no further one, its next statement needs no repetition of the earlier ones.
+"""
+
+import os
+import threading
+import weakref
+from collections.abc import Callable, Iterable
+from contextlib import closing, suppress
+from functools import partial
+from itertools import pairwise
+from typing import Final, TypeAlias
 
 import apsw
+import msgspec
 
-from octopii.sql.database import Database, TooManySteps
-from octopii.sql.messages import Failure, NeedsWrite, Result, Statement
+from octopii.background import BackgroundQuery, QueryInterrupted, watch_query
+from octopii.sql.database import Database
+from octopii.sql.messages import (
+    Conflict,
+    Continue,
+    Failure,
+    NeedsTry,
+    NeedsWrite,
+    Reply,
+    Statement,
+    Transaction,
+    Tried,
+    Try,
+    encode,
+)
+from octopii.sql.pages import ResultFiles, ResultTooLarge
+from octopii.sql.replay import digest, replay
+from octopii.sql.tokens import first_word, tokens
+from octopii.sql.watch import Watch
+from octopii.state_machine import Clock
+
+QUICK_CHECKS = 3
+"""Checks of its steps that a read may reach on the apply thread: a few milliseconds, and more than a thread costs."""
+
+MAX_READ_TRIALS = 1024
+"""Maximum transactions that only read and are remembered. One that was forgotten repeats its statements."""
+
+_SAVEPOINTS: Final = frozenset({"savepoint", "release", "rollback"})
+_WRITES: Final = frozenset({"insert", "update", "delete", "replace"})
+_SETTINGS: Final = frozenset({"application_id", "defer_foreign_keys", "user_version"})
+
+_ReadFunction: TypeAlias = Callable[[Database], Reply]
+
+
+def only_reads(statement: Statement) -> bool:
+    """Whether the text of a statement shows that it changes nothing, neither in the file nor in its connection."""
+    word = first_word(statement.sql)
+    if word == "with":  # replace() is a function
+        pairs = pairwise(token.lower() for token in tokens(statement.sql))
+        return not any(token in _WRITES and after != "(" for token, after in pairs)
+    if word == "pragma":
+        words = {token.lower().strip("'\"`[]") for token in tokens(statement.sql)}
+        return words.isdisjoint(_SETTINGS) or words.isdisjoint(("=", "("))
+    return word in ("select", "values", "explain")
+
+
+class _ApplyThreadWatch(Watch):
+    """Watches a query on the apply thread. `may_move` tells whether it could run in the background."""
+
+    def __init__(self, results: ResultFiles, last: Statement | None, may_move: Callable[[], bool]) -> None:
+        super().__init__(results, last)
+        self._find_may_move = may_move
+        self._is_movable: bool | None = None
+        self._checks = 0
+        self._seen: tuple[Statement | None, float] = None, 0.0  # which statement was running, and since when
+
+    def _may_move(self) -> bool:
+        if self._is_movable is None:
+            self._is_movable = self._find_may_move()
+        return self._is_movable
+
+    def on_steps(self) -> bool:
+        self._checks += 1
+        if self._checks == QUICK_CHECKS and self._may_move():
+            self.is_stopped = True
+        return self.is_stopped
+
+    def create_file(self, frames: Iterable[bytes]) -> str:
+        if self._may_move():
+            self.is_stopped = True
+            raise ResultTooLarge
+        return super().create_file(frames)
+
+    def on_slow(self, seconds: float, max_seconds: float, overdue: str) -> None:
+        """See `watch_query`. The node's thread calls this."""
+        statement = self.statement
+        if overdue:
+            self.stop(overdue)
+        elif statement is not self._seen[0]:
+            self._seen = statement, seconds
+            if statement is not None and self._may_move():
+                self.stop()
+        elif statement is not None and seconds - self._seen[1] > max_seconds and only_reads(statement):
+            self._seen = statement, seconds
+            self.stop(
+                f"{statement.sql!r:.100} takes more than {max_seconds:g} s in a transaction that writes, so every "
+                "member would stop for it at the commit; read in a transaction of its own, or add an index"
+            )
+
+    def run(self, database: Database, clock: Clock, function: Callable[[], Reply]) -> Reply | None:
+        """Return the reply of a function that uses `database`; None if it was stopped."""
+        database.watch, reply = self, None
+        watch_query(clock, self.on_slow)
+        try:
+            reply = function()
+        except OSError:
+            if not self.is_stopped:
+                raise
+        finally:
+            watch_query(clock, None)
+            database.watch = None
+            if self.has_interrupted:
+                database.reconnect()
+        return None if self.is_stopped else reply
+
+    def raise_if_failed(self) -> None:
+        """Raise `QueryInterrupted` if the query was not only stopped to run elsewhere."""
+        if self.reason:
+            raise _interruption(self.reason)
+
+
+def _interruption(reason: str) -> QueryInterrupted:
+    return QueryInterrupted(f"the query was interrupted: {reason}", ends_job=False)
+
+
+class _BackgroundRead(BackgroundQuery):
+    def __init__(self, connect: Callable[[], Database], function: _ReadFunction, watch: Watch) -> None:
+        self._connect = connect
+        self._function = function
+        self._watch = watch
+
+    def run(self, *, has_deadline: bool) -> bytes:
+        watch = self._watch
+        watch.has_deadline = has_deadline
+        if not watch.is_stopped:
+            with closing(self._connect()) as database:
+                database.watch = watch
+                reply = self._function(database)
+        if watch.is_stopped:
+            raise _interruption(watch.reason)
+        return encode(reply)
+
+    def interrupt(self, reason: str) -> None:
+        self._watch.stop(reason)
+
+
+class _ReadTrial(msgspec.Struct, frozen=True):
+    """A transaction whose first `position` statements have only read, all in the state after `commits` commits."""
+
+    position: int
+    commits: int
+    foreign_keys: bool
 
 
 class Reader:
-    """Runs the statements of `Read` on a database file that exists."""
+    """Runs the queries on one database file, which `writer` changes. Call the methods on the apply thread."""
 
-    def __init__(self, path: str) -> None:
-        self._database = Database(path, read_only=True)
+    def __init__(self, path: str, writer: Database, results: ResultFiles) -> None:
+        self._path = path
+        self._writer = writer
+        self._results = results
+        self._quick: dict[bool, Database] = {}  # the connections of the apply thread, by `is_replicated`
+        self._trials: dict[int, _ReadTrial] = {}  # by seed, the oldest first
+        self._trials_lock = threading.Lock()
 
-    def read(self, statement: Statement, *, time: float, seed: int) -> Result | Failure | NeedsWrite:
-        """Run a statement at `time` (UTC seconds), with random numbers from `seed`."""
-        database = self._database
-        for counts_steps in (False, True):
-            database.begin(time=time, seed=seed, counts_steps=counts_steps)
-            try:
-                result = database.run(statement)
-            except TooManySteps:
-                continue
-            finally:
-                database.roll_back()
-            is_write = isinstance(result, Failure) and result.code & 0xFF == apsw.SQLITE_READONLY
-            return NeedsWrite() if is_write else result
-        raise AssertionError("steps that are counted have a limit")
+    def read(self, statement: Statement, clock: Clock, *, time: float, seed: int) -> bytes | BackgroundQuery:
+        """Run the statement of a `Read` at `time` (UTC seconds), with random numbers from `seed`."""
+        function = partial(self._read, Transaction(time, seed, [statement], []))
+        return self._begin(function, statement, clock, is_replicated=False)
+
+    def _read(self, transaction: Transaction, database: Database) -> Reply:
+        is_quick = database is self._quick.get(False)  # then nothing is committed meanwhile
+        try:
+            result, _ = replay(database, transaction, on_frozen=None if is_quick else lambda: True)
+        finally:
+            database.roll_back()
+        is_write = isinstance(result, Failure) and result.code & 0xFF == apsw.SQLITE_READONLY
+        return NeedsWrite() if is_write else result
+
+    def run_trial(
+        self,
+        query: Try | Continue,
+        clock: Clock,
+        *,
+        on_writer: Callable[[Try | Continue], Reply],
+        end_trial: Callable[[], None],
+    ) -> bytes | BackgroundQuery:
+        """Run a statement of a transaction: with `on_writer`, unless the transaction only reads and is slow."""
+        writer = self._writer
+        if isinstance(query, Try):
+            last = next(reversed(query.transaction.statements), None)
+        elif self._trials and (trial := self._find_trial(query)) is not None:
+            return self._begin(partial(self._continue, query, trial), query.statement, clock, is_replicated=True)
+        else:
+            last = query.statement
+        watch = _ApplyThreadWatch(self._results, last, partial(self._may_move, query))
+        if (reply := watch.run(writer, clock, partial(on_writer, query))) is not None:
+            return encode(reply)
+        end_trial()
+        watch.raise_if_failed()
+        if isinstance(query, Continue):
+            return encode(NeedsTry())
+        function = partial(self._try, query.transaction, writer.commits)
+        return _BackgroundRead(self._connector(is_replicated=True), function, Watch(self._results, last))
+
+    def _may_move(self, query: Try | Continue) -> bool:
+        if isinstance(query, Continue):
+            return self._writer.only_reads and only_reads(query.statement)
+        return all(only_reads(each) or first_word(each.sql) in _SAVEPOINTS for each in query.transaction.statements)
+
+    def _begin(
+        self, function: _ReadFunction, statement: Statement, clock: Clock, *, is_replicated: bool
+    ) -> bytes | BackgroundQuery:
+        """Run a read on the apply thread if it is quick."""
+        database = self._quick.get(is_replicated)
+        if database is None:
+            database = self._quick[is_replicated] = self._connector(is_replicated)()
+        database.allows_pages = self._writer.allows_pages or not is_replicated
+        watch = _ApplyThreadWatch(self._results, statement, lambda: True)
+        if (reply := watch.run(database, clock, partial(function, database))) is not None:
+            return encode(reply)
+        watch.raise_if_failed()
+        return _BackgroundRead(self._connector(is_replicated), function, Watch(self._results, statement))
+
+    def _connector(self, is_replicated: bool) -> Callable[[], Database]:
+        """Return a function that opens a connection. The file stays as long as that function exists."""
+        allows_pages = self._writer.allows_pages or not is_replicated
+
+        def connect() -> Database:
+            database = Database(self._path, read_only=True, is_replicated=is_replicated)
+            database.allows_pages = allows_pages
+            return database
+
+        return connect
+
+    # --- transactions that only read; `_try` and `_continue` run on any thread ----------------------------------------
+
+    def _find_trial(self, query: Continue) -> _ReadTrial | None:
+        trial = self._trials.get(query.seed)
+        if trial is None or (trial.position, trial.commits) != (query.position, self._writer.commits):
+            return None
+        return trial if only_reads(query.statement) else None
+
+    def _continue(self, query: Continue, trial: _ReadTrial, database: Database) -> Reply:
+        transaction = Transaction(query.time, query.seed, [query.statement], [], trial.foreign_keys)
+        return self._try(transaction, trial.commits, database, earlier=query.position)
+
+    def _try(self, transaction: Transaction, commits: int, database: Database, *, earlier: int = 0) -> Reply:
+        """Run the statements of a transaction that follow `earlier` others, which ran after `commits` commits."""
+        is_same_state = False
+
+        def on_frozen() -> bool:
+            nonlocal is_same_state
+            is_same_state = self._writer.commits == commits
+            return is_same_state or not earlier
+
+        try:
+            result, _ = replay(database, transaction, on_frozen=on_frozen)
+            is_open = database.in_transaction
+        finally:
+            database.roll_back()
+        if earlier and not is_same_state:
+            return NeedsTry()
+        if isinstance(result, Conflict):
+            return result
+        is_stopped = database.watch is not None and database.watch.is_stopped
+        leaves_nothing = not database.used_random and all(map(only_reads, transaction.statements))
+        if is_same_state and is_open and leaves_nothing and not is_stopped:
+            position = earlier + len(transaction.statements)
+            self._remember(transaction.seed, _ReadTrial(position, commits, transaction.foreign_keys))
+        return Tried(result, digest(result), transaction.time, only_reads=True)
+
+    def _remember(self, seed: int, trial: _ReadTrial) -> None:
+        with self._trials_lock:
+            self._trials.pop(seed, None)
+            self._trials[seed] = trial
+            if len(self._trials) > MAX_READ_TRIALS:
+                del self._trials[next(iter(self._trials))]
+
+    # --- changes of the file ------------------------------------------------------------------------------------------
 
     def on_schema_change(self) -> None:
         """Read the schema again before the next statement."""
-        self._database.is_schema_stale = True
+        for database in self._quick.values():
+            database.is_schema_stale = True
 
-    def close(self) -> None:
-        """Close the file."""
-        self._database.close()
+    def retire(self) -> None:
+        """Close the file, because a snapshot replaces it. It is deleted when no background read needs it any more."""
+        for database in (self._writer, *self._quick.values()):
+            database.close()
+        weakref.finalize(self, delete_database, self._path)
+
+
+def delete_database(path: str) -> None:
+    """Delete a database with the files that SQLite keeps beside it."""
+    for suffix in ("", "-wal", "-shm", "-journal"):
+        with suppress(FileNotFoundError):
+            os.unlink(path + suffix)

@@ -9,28 +9,30 @@ the client has seen. Every member runs them again, at the same replicated time a
 commits only if every result is the same. So a committed transaction had the effect of running alone.
 
 A tried transaction stays open until anything else runs. While its client is the only one, each statement thus runs once
-before the commit. Plain reads have a connection of their own, which sees only what is committed.
+before the commit. Plain reads have a connection of their own, which sees only what is committed. Slow reads
+continue on another thread (`reads.py`).
 """
 
 import os
+import time
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from functools import cached_property
 from itertools import count
 
 import apsw
 import msgspec
-import xxhash
 
+from octopii.background import BackgroundQuery, background_queries
 from octopii.errors import CommandError
 from octopii.sql.database import Database, TooManySteps
 from octopii.sql.messages import (
     Committed,
     Conflict,
     Continue,
+    Discard,
     Execute,
-    Expected,
     Failure,
+    Fetch,
     NeedsTry,
     Read,
     Result,
@@ -41,8 +43,11 @@ from octopii.sql.messages import (
     decode_query,
     encode,
 )
-from octopii.sql.reads import Reader
-from octopii.state_machine import StateMachine
+from octopii.sql.pages import ResultFiles
+from octopii.sql.reads import Reader, delete_database
+from octopii.sql.replay import digest, replay
+from octopii.state_machine import StateMachine, cluster_version_of
+from octopii.version import TRANSACTIONS_VERSION
 
 _COPIED_PAGES = 256
 """Pages of a snapshot that are copied in one call, which takes about a millisecond."""
@@ -71,8 +76,16 @@ class SqliteStateMachine(StateMachine):
 
     @cached_property
     def _reader(self) -> Reader:
-        self._writer  # noqa: B018  (creates the file)
-        return Reader(self._path)
+        return Reader(self._path, self._writer, self._results)
+
+    @cached_property
+    def _results(self) -> ResultFiles:
+        return ResultFiles(self.scratch_dir)
+
+    @property
+    def _commits_pages(self) -> bool:
+        """Whether a transaction may have a `PagedResult`. A node of 1.0 would find a conflict at its commit."""
+        return cluster_version_of(self.clock) >= TRANSACTIONS_VERSION
 
     def _new_path(self) -> str:
         return os.path.join(self.scratch_dir, f"{next(self._file_numbers)}.db")
@@ -91,7 +104,8 @@ class SqliteStateMachine(StateMachine):
             transaction = Transaction(self.clock.now(), seed, message.statements, [], message.foreign_keys)
         else:
             transaction = message.transaction
-        reply, row_ids = self._replay(transaction)
+        self._writer.allows_pages = self._commits_pages and not isinstance(message, Execute)
+        reply, row_ids = replay(self._writer, transaction)
         if isinstance(reply, Conflict) or (isinstance(message, Execute) and isinstance(reply, Failure)):
             self._writer.roll_back()
             return encode(reply)
@@ -101,59 +115,35 @@ class SqliteStateMachine(StateMachine):
         return encode(failure or (reply if isinstance(message, Execute) else Committed(row_ids)))
 
     def compact(self) -> None:
-        """Do nothing. Its log entry moves the time of reads and transactions on, also without writes."""
-
-    def _replay(self, transaction: Transaction) -> tuple[Result | Failure | Conflict, list[int]]:
-        """Run statements in a new transaction, up to an unexpected failure, and leave it open.
-
-        Returns the result of the last one, and the `last_row_id` of each.
-        """
-        for counts_steps in (False, True):
-            self._writer.begin(
-                time=transaction.time,
-                seed=transaction.seed,
-                counts_steps=counts_steps,
-                foreign_keys=transaction.foreign_keys,
-            )
-            try:
-                return self._run_all(transaction)
-            except TooManySteps:
-                self._writer.roll_back()
-            except BaseException:
-                self._writer.roll_back()
-                raise
-        raise AssertionError("steps that are counted have a limit")
-
-    def _run_all(self, transaction: Transaction) -> tuple[Result | Failure | Conflict, list[int]]:
-        result: Result | Failure = Result()
-        row_ids: list[int] = []
-        for position, statement in enumerate(transaction.statements):
-            result = self._writer.run(statement)
-            was_tried = position < len(transaction.expected)
-            if was_tried and not _is_expected(result, transaction.expected[position]):
-                return Conflict(position), []
-            if isinstance(result, Failure) and (result.ends_transaction or not was_tried):
-                break
-            row_ids.append(result.last_row_id if isinstance(result, Result) else 0)
-        return result, row_ids
+        """Delete the large results that nobody reads. They are no part of the state."""
+        if "_results" in self.__dict__:
+            self._results.expire(self.clock.monotonic())
 
     # --- queries ------------------------------------------------------------------------------------------------------
 
-    def query(self, command: bytes) -> bytes:
-        """Run a `Try` or a `Read`. Raises `CommandError` if it is neither."""
+    @background_queries
+    def query(self, command: bytes) -> bytes | BackgroundQuery:
+        """Run a query of `messages`. Raises `CommandError` if it is none."""
         try:
             message = decode_query(command)
         except msgspec.DecodeError as error:
             raise CommandError(f"not a query of octopii.sql, which programs send by connect(): {error}") from None
+        if isinstance(message, Fetch | Discard):
+            return encode(self._results.handle(message))
         if isinstance(message, Read):
-            return encode(self._reader.read(message.statement, time=self.clock.now(), seed=self.rng.getrandbits(63)))
-        return encode(self._try(message.transaction) if isinstance(message, Try) else self._continue(message))
+            now = max(self.clock.now(), time.time())  # replicated time stands still between log entries
+            return self._reader.read(message.statement, self.clock, time=now, seed=self.rng.getrandbits(63))
+        if isinstance(message, Try) and not message.transaction.expected:
+            message = Try(msgspec.structs.replace(message.transaction, time=self.clock.now()))
+        self._writer.allows_pages = self._commits_pages
+        return self._reader.run_trial(message, self.clock, on_writer=self._run_trial, end_trial=self._end_trial)
+
+    def _run_trial(self, query: Try | Continue) -> Tried | Conflict | NeedsTry:
+        return self._try(query.transaction) if isinstance(query, Try) else self._continue(query)
 
     def _try(self, transaction: Transaction) -> Tried | Conflict:
         self._end_trial()
-        if not transaction.expected:
-            transaction = msgspec.structs.replace(transaction, time=self.clock.now())
-        result, _ = self._replay(transaction)
+        result, _ = replay(self._writer, transaction)
         if isinstance(result, Conflict):
             self._end_trial()
             return result
@@ -173,7 +163,7 @@ class SqliteStateMachine(StateMachine):
 
     def _tried(self, result: Result | Failure, time: float, trial: tuple[int, int]) -> Tried:
         self._trial = trial if self._writer.in_transaction else None
-        return Tried(result, _digest(result), time, self._writer.only_reads)
+        return Tried(result, digest(result), time, self._writer.only_reads)
 
     def _end_trial(self) -> None:
         self._trial = None
@@ -210,27 +200,11 @@ class SqliteStateMachine(StateMachine):
             for start in range(0, len(data), _CHUNK_BYTES):
                 file.write(data[start : start + _CHUNK_BYTES])
         writer = Database(path)
-        for name in ("_writer", "_reader"):
-            old = self.__dict__.pop(name, None)
-            if old is not None:
-                old.close()
-        if "_path" in self.__dict__:
-            _delete(self._path)
+        if "_writer" in self.__dict__:
+            self._reader.retire()
+            del self._reader
         self._trial = None
         self._path, self._writer = path, writer
-
-
-def _is_expected(result: Result | Failure, expected: Expected) -> bool:
-    if expected.last_row_id is not None and isinstance(result, Result) and result.last_row_id != expected.last_row_id:
-        return False
-    return _digest(result) == expected.digest
-
-
-def _digest(result: Result | Failure) -> bytes:
-    """Return a digest of a result without its row id, which few programs read and every insert changes."""
-    if isinstance(result, Result):
-        result = Result(result.columns, result.rows, result.row_count)
-    return xxhash.xxh3_64_digest(encode(result))
 
 
 def _copy_pages(source: apsw.Connection, path: str) -> Iterator[bytes]:
@@ -248,11 +222,4 @@ def _copy_pages(source: apsw.Connection, path: str) -> Iterator[bytes]:
                 yield chunk
     finally:
         source.close(True)
-        _delete(path)
-
-
-def _delete(path: str) -> None:
-    """Delete a database with the files that SQLite keeps beside it."""
-    for suffix in ("", "-wal", "-shm", "-journal"):
-        with suppress(FileNotFoundError):
-            os.unlink(path + suffix)
+        delete_database(path)

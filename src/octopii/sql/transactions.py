@@ -39,6 +39,7 @@ from octopii.sql.messages import (
     decode_reply,
     encode,
 )
+from octopii.sql.results import LargeResults, query_alone
 from octopii.sql.tokens import first_word, tokens
 from octopii.typed import ConsistencyName
 
@@ -108,9 +109,11 @@ class TransactionRunner:
         """Whether each statement outside of BEGIN and COMMIT is a transaction of its own."""
         self._calls = calls
         self._foreign_keys = foreign_keys
-        self._consistency = query_kind(consistency)
+        query_kind(consistency)  # raises for an unknown name
+        self._consistency = consistency
         self._timeout = timeout
         self._closes_client = closes
+        self._large_results = LargeResults(calls, timeout)
         self._transaction: OpenTransaction | None = None
         self._is_closed = False
         self.row_factory: RowFactory | None = None
@@ -141,7 +144,7 @@ class TransactionRunner:
                 return Result(), None
             if match := _FOREIGN_KEYS.fullmatch(text):
                 return self._pragma_foreign_keys(bool(match[1]) if match[1] or match[2] else None), None
-        statement = Statement(sql, parameters)
+        statement = Statement(sql, parameters, accepts_pages=True)
         if self._transaction is None:
             if self.autocommit and first == "savepoint":
                 raise sqlite3.NotSupportedError("SAVEPOINT is refused outside of a transaction: run BEGIN first")
@@ -221,8 +224,7 @@ class TransactionRunner:
 
     async def _query(self, query: Query) -> Reply:
         try:
-            result = await self._calls._begin_one(self._consistency, encode(query), self._timeout)
-            reply: Reply = decode_reply(result_bytes(result))
+            reply: Reply = decode_reply(await query_alone(self._calls, self._consistency, query, self._timeout))
         except (CommandError, QueryNotSupported, msgspec.DecodeError) as error:
             raise _wrong_state_machine(error) from None
         except OctopiiError as error:

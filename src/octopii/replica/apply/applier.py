@@ -27,12 +27,14 @@ from typing import Final
 import msgspec
 import xxhash
 
+from octopii.background import BackgroundQuery, BeginQuery, begin_query
 from octopii.errors import CommandError, ConfigError, FutureRevision, QueryNotSupported, RevisionCompacted
 from octopii.raft import ConfState, Entry
 from octopii.raft.messages import MEMBERSHIP
 from octopii.replica.apply.conditions import check_conditions, keep_result
 from octopii.replica.apply.jobs import (
     AppliedMembershipChange,
+    ApplierJob,
     ApplyJob,
     ApplyResult,
     BatchResult,
@@ -42,7 +44,6 @@ from octopii.replica.apply.jobs import (
     FailureCause,
     FoundChanges,
     HistoryRead,
-    Job,
     JobResult,
     LocalFailure,
     ObserveJob,
@@ -153,6 +154,7 @@ class Applier:
         self.store: Store = create_store()
         """The built-in store. A restored snapshot replaces it."""
         self._apply_command = state_machine.apply if apply is None else apply
+        self._whole_query, self._begin_query = state_machine.query, begin_query(state_machine)
         # For typed state machines, leaders remove unknown commands before they enter the log.
         self._commands, self._methods = command_table(state_machine), typed_methods(state_machine)
         self.sessions: Final = SessionTable(max_session_bytes=MAX_SESSION_CACHED_BYTES, max_bytes=MAX_CACHED_BYTES)
@@ -190,7 +192,7 @@ class Applier:
         self.paused_at: int = 0
         """The entry that has paused the user's commands; 0 while they are applied."""
 
-    def run(self, job: Job) -> JobResult:
+    def run(self, job: ApplierJob) -> JobResult:
         """Run one job. Exceptions of the user's code are part of the result."""
         if isinstance(job, ApplyJob):
             return self._apply(job)
@@ -248,6 +250,7 @@ class Applier:
             store_revision=store.revision,
             cluster_version=store.version,
             store_usage=store.usage if has_changed else None,
+            store_subjects=store.take_changed_subjects() if store.changed_subjects else (),
             pending_classes=self.transactional.pending,
             is_uncompared=report.commands > report.compared_commands or bool(self._clock._writes),
             last_command_index=self._last_command_index,
@@ -518,8 +521,10 @@ class Applier:
         results: list[CommandResult] = []
         if self._failure is not None:
             return QueryResult(job.token, results, self._failure)
-        query = self.store.query if job.for_store else self.state_machine.query
-        total, running = 0, self.running
+        query: BeginQuery = self.store.query if job.for_store else self.state_machine.query
+        if job.token and query == self._whole_query:  # an observed query stays on this thread
+            query = self._begin_query
+        total, running, background = 0, self.running, None
         running.queries = job, results
         for command in job.commands:
             if total > self.max_query_bytes:
@@ -530,9 +535,13 @@ class Applier:
                 finally:
                     if running.interruption is not None:
                         raise running.interruption
-                data = result if type(result) is bytes else _as_bytes(result)
-                total += len(data)
-                results.append(data)
+                if type(result) is not bytes:
+                    if isinstance(result, BackgroundQuery):
+                        background = result
+                        break
+                    result = _as_bytes(result)
+                total += len(result)
+                results.append(result)
             except QueryNotSupported as refusal:
                 results.append(ApplyFailedResult("QueryNotSupported", str(refusal)))
             except CommandError as refusal:
@@ -543,7 +552,7 @@ class Applier:
                 if interruption is not None and interruption.ends_job:
                     break
         running.queries = None
-        return QueryResult(job.token, results, None, self._errors.take_due())
+        return QueryResult(job.token, results, None, self._errors.take_due(), background)
 
     def _observe(self, job: ObserveJob) -> ObserveResult:
         results: list[CommandResult] = []

@@ -1,15 +1,17 @@
 """The jobs of the apply thread, and their results.
 
 The replica never calls the user's code itself: the driver runs jobs one at a time, in order, with `Applier.run`. Only
-the `CapturedSnapshot` that a snapshot job returns may be written in parallel with later jobs.
+the `CapturedSnapshot` that a snapshot job returns may be written in parallel with later jobs. A `BackgroundJob` is not
+for the `Applier`: the driver runs it in parallel, with `run_background_job`.
 """
 
 import enum
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import TypeAlias
 
 import msgspec
 
+from octopii.background import BackgroundQuery
 from octopii.raft import ConfState, Entry
 from octopii.replica.apply.members import Members
 from octopii.replica.apply.sessions import BatchVerdict, Session
@@ -64,6 +66,14 @@ class QueryJob(msgspec.Struct, frozen=True):
     for_store: bool = False
 
 
+class BackgroundJob(msgspec.Struct, frozen=True):
+    """Finish a query that began after entry `index`, beside the apply thread. The result has the same token."""
+
+    token: int
+    query: BackgroundQuery
+    index: int
+
+
 class ObserveJob(msgspec.Struct, frozen=True):
     """Run queries that clients observe, each in turn, and begin none after `seconds`."""
 
@@ -116,7 +126,8 @@ class RestoreJob(msgspec.Struct, frozen=True):
     data: memoryview
 
 
-Job: TypeAlias = ApplyJob | QueryJob | ObserveJob | WatchJob | WakeupJob | DigestJob | SnapshotJob | RestoreJob
+ApplierJob: TypeAlias = ApplyJob | QueryJob | ObserveJob | WatchJob | WakeupJob | DigestJob | SnapshotJob | RestoreJob
+Job: TypeAlias = ApplierJob | BackgroundJob
 
 
 class SnapshotManifest(msgspec.Struct, array_like=True, kw_only=True, frozen=True):
@@ -240,6 +251,7 @@ class ApplyResult(msgspec.Struct, frozen=True):
     - `lease_changes` says what happened to leases; see `Store`.
     - `store_revision` is the revision of the built-in store, and `cluster_version` the active cluster version.
     - `store_usage` is how much it holds; None if that has not changed.
+    - `store_subjects` are the attempts and queues of locks whose queries may have another result; see `Store`.
     - `pending_classes` have `transactional=True`, which is not in effect yet.
     - `is_uncompared` tells whether the last comparison was followed by a command, or by a compaction that wrote.
     - `last_command_index` is the last entry for which this process has run the user's code.
@@ -276,14 +288,24 @@ class ApplyResult(msgspec.Struct, frozen=True):
     paused_at: int = 0
     has_pause_entry: bool = False
     seconds: float = 0.0
+    store_subjects: Sequence[str] = ()
 
 
 class QueryResult(msgspec.Struct, frozen=True):
-    """Result of a `QueryJob`: one result per query."""
+    """Result of a `QueryJob`: one result per query that has run. `background` is the rest of the query after those."""
 
     token: int
     results: list[CommandResult]
     failure: LocalFailure | None
+    errors: list[StateMachineError] = []
+    background: BackgroundQuery | None = None
+
+
+class BackgroundResult(msgspec.Struct, frozen=True):
+    """Result of a `BackgroundJob`."""
+
+    token: int
+    result: CommandResult
     errors: list[StateMachineError] = []
 
 
@@ -378,6 +400,7 @@ class RestoreResult(msgspec.Struct, frozen=True):
 JobResult: TypeAlias = (
     ApplyResult
     | QueryResult
+    | BackgroundResult
     | ObserveResult
     | WatchResult
     | WakeupResult

@@ -2,17 +2,9 @@
 
 import msgspec
 
+from octopii.background import QueryInterrupted
 from octopii.replica.apply.jobs import QueryJob
 from octopii.wire.entries import CommandResult
-
-
-class QueryInterrupted(BaseException):
-    """Raised inside a query that has run out of time. It is no `Exception`, so that the query does not catch it."""
-
-    def __init__(self, text: str, *, ends_job: bool) -> None:
-        super().__init__(text)
-        self.ends_job = ends_job
-        """Whether the later queries of the job go back to the replica, because their caller may have left too."""
 
 
 class RunningCall(msgspec.Struct):

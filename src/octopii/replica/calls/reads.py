@@ -20,18 +20,24 @@ turns, one job at a time, and only while they read their results. So a client th
 The queries of a job run in the order of their deadlines. While one is slow, those before it get their results, and its
 client gets replies without results, so that it does not ask another node. At its deadline the driver interrupts it, and
 those after it run. A query without a deadline may run for `call_timeout`.
+
+A job also ends at a query that continues in the background (`background.py`). The other queries of its request are
+postponed when it has ended, and those of other requests at once.
 """
 
 from collections import Counter
 from collections.abc import Iterator
+from functools import partial
 from itertools import takewhile
 from operator import attrgetter
 from typing import Final
 
 import msgspec
 
+from octopii.background import BackgroundQuery
 from octopii.errors import CallTimeout, NoLeader, OctopiiError, Overloaded, TooLarge
-from octopii.replica.apply.jobs import QueryJob, QueryResult
+from octopii.replica.apply.jobs import LocalFailure, QueryJob, QueryResult
+from octopii.replica.calls.background import BackgroundQueue, PendingBackgroundQuery
 from octopii.replica.core.actions import Origin
 from octopii.replica.core.apply_pipeline import ApplyPipeline
 from octopii.replica.core.local_node import REPLY_MARGIN, LocalNode
@@ -123,6 +129,7 @@ class QueryQueue:
         self._postponed: dict[Origin, list[DispatchedQueries]] = {}  # the client whose turn is next comes first
         self._postponed_job = 0  # token of the newest job with postponed queries
         self._dispatched: dict[int, DispatchedQueries] = {}
+        self.background: Final = BackgroundQueue(node)
         self._count = 0
         self._reserved: Counter[Origin] = Counter()
         self._pending = 0
@@ -281,16 +288,17 @@ class QueryQueue:
         batch = self._dispatched.pop(result.token)
         failure = self._node.availability.failure or result.failure
         if failure is not None:  # this state must not reach a caller
-            text = f"node {self._node.config.node_id} has stopped applying: {failure.reason}"
-            for pending in batch.queries:
-                self._fail(pending, Failure(request_id=0, kind=FailureKind.SHUTTING_DOWN, text=text))
+            self._fail_halted(batch.queries, failure)
             return
         found = result.results[batch.replied :] if batch.replied else result.results
         if batch.needs_lease and not self.lease_holds:
             self._start_again(batch.queries, found)
             return
         unfinished: dict[Origin, list[PendingQuery]] = {}
-        for rest in self._reply(batch.queries, found):
+        left = self._reply(batch.queries, found)
+        if result.background is not None:
+            self._continue_in_background(left.pop(0), result.background, batch.needs_lease)
+        for rest in left:
             if (not result.results or is_interrupted(result.results[-1])) and self._is_abandoned(rest):
                 self._fail(rest, self._node.leadership.failure(CallTimeout("the query did not run in time"), 0))
             else:
@@ -301,6 +309,11 @@ class QueryQueue:
             )
         if self._postponed:
             self.run_postponed()
+
+    def _fail_halted(self, queries: list[PendingQuery], failure: LocalFailure) -> None:
+        text = f"node {self._node.config.node_id} has stopped applying: {failure.reason}"
+        for pending in queries:
+            self._fail(pending, Failure(request_id=0, kind=FailureKind.SHUTTING_DOWN, text=text))
 
     def _reply(self, queries: list[PendingQuery], found: list[CommandResult]) -> list[PendingQuery]:
         """Send the results of the first queries, and return what is left of the queries."""
@@ -354,17 +367,48 @@ class QueryQueue:
             return QueryOverdue("its caller has stopped waiting", ends_job=True)
         if notifies and not node.connections.is_full(pending.origin):
             node.outbox.reply(pending.origin, QueryReply(pending.request_id, [], more=True))
-        seconds = pending.expiry - pending.since
+        end, overdue = self._time_limit(pending, began)
+        return None if node.clock.now < end else overdue
+
+    def _time_limit(self, pending: PendingQuery, began: float) -> tuple[float, QueryOverdue]:
+        """Return when to interrupt a query that has run since `began`, and why."""
+        seconds, call_timeout = pending.expiry - pending.since, self._node.config.call_timeout
         if seconds > NO_DEADLINE_SECONDS:
-            end = began + node.config.call_timeout
-            limit = f"call_timeout = {node.config.call_timeout:g} s, the limit of a query without a timeout"
+            end = began + call_timeout
+            limit = f"call_timeout = {call_timeout:g} s, the limit of a query without a timeout"
         else:  # one that has waited behind another gets half of the time that is left
             end = max(pending.deadline, (began + pending.expiry) / 2)
             limit = f"its timeout of {seconds:.3g} s"
-        if node.clock.now < end:
-            return None
         reason = f"it did not return within {limit}; correct the query, or pass a longer timeout"
-        return QueryOverdue(reason, ends_job=seconds > NO_DEADLINE_SECONDS)
+        return end, QueryOverdue(reason, ends_job=seconds > NO_DEADLINE_SECONDS)
+
+    def _continue_in_background(self, pending: PendingQuery, query: BackgroundQuery, needs_lease: bool) -> None:
+        """Let another thread finish the first query of a request."""
+        node = self._node
+        if self.background.is_full:
+            text = f"node {node.config.node_id} is overloaded: {len(self.background.pending)} slow queries are waiting"
+            self._fail(pending, node.leadership.failure(Overloaded(text, limit="background_queries"), 0))
+            return
+        deadline, overdue = self._time_limit(pending, node.clock.now)
+        self.background.add(
+            PendingBackgroundQuery(
+                query=query,
+                index=self._pipeline.applied_index,
+                origin=pending.origin,
+                request_id=pending.request_id,
+                deadline=deadline,
+                overdue=overdue.reason,
+                on_result=partial(self._on_background_result, pending, needs_lease),
+            )
+        )
+
+    def _on_background_result(self, pending: PendingQuery, needs_lease: bool, result: CommandResult) -> None:
+        if (failure := self._node.availability.failure) is not None:  # it may have read a later state
+            self._fail_halted([pending], failure)
+        elif rest := self._reply([pending], [result]):
+            self._postponed.setdefault(pending.origin, []).append(DispatchedQueries(rest, needs_lease, False))
+            if not is_interrupted(result):  # otherwise the next tick decides whether its caller still waits
+                self.run_postponed()
 
     def abandoned_jobs(self, *, everything: bool = False) -> frozenset[int]:
         """Return the tokens of the jobs whose callers have all stopped waiting; with `everything`, of all jobs."""
@@ -413,6 +457,8 @@ class QueryQueue:
             else:
                 del self._rounds[context]
         self.waiting = self._fail_late(self.waiting)
+        if self.background.pending:
+            self.background.tick()
         if self._postponed:
             for origin, batches in list(self._postponed.items()):
                 if self._node.connections.has_left(origin) or all(
@@ -442,6 +488,7 @@ class QueryQueue:
     def close(self, error: OctopiiError) -> None:
         """Refuse the waiting queries; the node is shutting down."""
         self.on_leadership_change()
+        self.background.close(str(error))
         batches = [batch for _, batch in self.confirmed]
         batches += [batch for of_client in self._postponed.values() for batch in of_client]
         waiting = self.waiting + [pending for batch in batches for pending in batch.queries]

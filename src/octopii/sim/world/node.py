@@ -17,7 +17,8 @@ import msgspec
 from octopii.config import Config
 from octopii.errors import OctopiiError
 from octopii.replica.apply.applier import MAX_QUERY_BYTES, Applier
-from octopii.replica.apply.jobs import CapturedSnapshot, Job, JobResult
+from octopii.replica.apply.background import run_background_job
+from octopii.replica.apply.jobs import BackgroundJob, CapturedSnapshot, Job, JobResult
 from octopii.replica.core.actions import Actions, Origin
 from octopii.replica.core.local_node import Connections
 from octopii.replica.disk.data_directory import DataDirectory
@@ -39,6 +40,9 @@ from octopii.wire.requests import LeaderHint, Reply, Request, decode_reply, deco
 
 VIEW_TIME = (0.001, 0.02)
 """Seconds (minimum, maximum) for writing a frozen snapshot while commands go on."""
+
+BACKGROUND_QUERY_TIME = (0.001, 0.4)
+"""Seconds (minimum, maximum) until a background query reads the state: long enough for commands, restores and ticks."""
 
 
 class ApplyThread:
@@ -68,6 +72,11 @@ class ApplyThread:
         if node.paused:
             node.postpone(lambda: self._run(job))
             return
+        if isinstance(job, BackgroundJob):
+            node.later(node.world.between(BACKGROUND_QUERY_TIME), partial(self._finish_query, job))
+            self._busy = False
+            self._next()
+            return
         result: JobResult = node.applier.run(job)
         node.world.observer.on_job_done(node, job, result)
         if isinstance(result, CapturedSnapshot) and result.source.is_frozen:
@@ -81,6 +90,10 @@ class ApplyThread:
             self._busy = False
             node.enter(lambda: node.replica.on_job_done(result))
         self._next()
+
+    def _finish_query(self, job: BackgroundJob) -> None:
+        node = self._node
+        node.enter(lambda: node.replica.on_job_done(run_background_job(job, has_deadline=False)))
 
     def _write(self, view: CapturedSnapshot) -> None:
         node = self._node

@@ -1,0 +1,42 @@
+"""The threads that finish background queries: one for each job. The replica limits their number."""
+
+import threading
+from collections.abc import Callable
+
+from octopii.background import BackgroundQuery
+from octopii.replica.apply.background import failed_background_job, run_background_job
+from octopii.replica.apply.jobs import BackgroundJob, JobResult
+
+STOP_SECONDS = 1.0
+"""Seconds that a stop waits for each interrupted query."""
+
+
+class BackgroundThreads:
+    """Call `start` on one thread, and `stop` when that has ended."""
+
+    def __init__(self, *, name: str, on_result: Callable[[JobResult], None]) -> None:
+        self._name = name
+        self._on_result = on_result
+        self._running: dict[threading.Thread, BackgroundQuery] = {}
+
+    def start(self, job: BackgroundJob) -> None:
+        """Run a job on a new thread, which delivers its result."""
+        thread = threading.Thread(target=self._run, args=(job,), name=f"{self._name}-query", daemon=True)
+        self._running[thread] = job.query
+        try:
+            thread.start()
+        except RuntimeError as error:  # the process has too many threads, or is ending
+            del self._running[thread]
+            self._on_result(failed_background_job(job, error))
+
+    def _run(self, job: BackgroundJob) -> None:
+        self._on_result(run_background_job(job, has_deadline=True))
+        del self._running[threading.current_thread()]
+
+    def stop(self) -> None:
+        """Interrupt all queries, and wait for them."""
+        running = self._running.copy()
+        for query in running.values():
+            query.interrupt("the node is shutting down")
+        for thread in running:
+            thread.join(STOP_SECONDS)

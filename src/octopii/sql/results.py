@@ -1,0 +1,137 @@
+"""The client's side of slow queries and of results that come in pages (`pages.py` describes them)."""
+
+import sqlite3
+import weakref
+from collections import deque
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+
+from octopii.client.api.calls import Calls, Operation, query_kind, result_bytes
+from octopii.errors import OctopiiError
+from octopii.sql.messages import Discard, Failure, Fetch, Page, PagedResult, Query, Row, decode_reply, encode
+from octopii.sql.pages import LENGTH_BYTES
+from octopii.typed import ConsistencyName
+
+DISCARD_SECONDS = 5.0
+"""How long a client tries to discard results. Their node deletes them later in any case."""
+
+_STALE: Final = query_kind("stale")
+_decode_rows: Final = msgspec.msgpack.Decoder(list[Row]).decode
+
+
+async def query_alone(calls: Calls, consistency: ConsistencyName, query: Query, timeout: float | None) -> bytes:
+    """Send a query in a request of its own. Those that share one get their results together, after the slowest."""
+    commands, kind = [encode(query)], query_kind(consistency)
+    operation = Operation[bytes](
+        lambda protocol, deadline: protocol.query(commands, consistency=kind, deadline=deadline),
+        lambda results: result_bytes(results[0]),
+    )
+    return await calls._run(operation, timeout)
+
+
+class LargeResults:
+    """The results that nodes keep for one connection."""
+
+    def __init__(self, calls: Calls, timeout: float | None) -> None:
+        self._calls = calls
+        self._timeout = timeout
+        self._readers: weakref.WeakSet[PageReader] = weakref.WeakSet()
+        self._unused: deque[str] = deque()  # the garbage collector adds names, at any time and on any thread
+
+    def open(self, result: PagedResult) -> "PageReader":
+        """Return a reader of the rows. They are discarded when it is closed, or soon after it was dropped."""
+        reader = PageReader(self, result)
+        self._readers.add(reader)
+        return reader
+
+    def discard_unused(self) -> None:
+        """Tell the node which results it can delete, without waiting."""
+        if not self._unused:
+            return
+        names = []
+        with suppress(IndexError):
+            while True:
+                names.append(self._unused.popleft())
+        commands = [encode(Discard(names))]
+        operation = Operation[object](
+            lambda protocol, now: protocol.query(commands, consistency=_STALE, deadline=now + DISCARD_SECONDS),
+            lambda results: results,
+            finishes_before_close=True,
+        )
+        with suppress(OctopiiError):  # the client or node is closed
+            self._calls._start(operation, lambda _result: None)
+
+    def close(self) -> None:
+        """Discard all results."""
+        for reader in list(self._readers):
+            reader.fail(sqlite3.ProgrammingError("Cannot operate on a closed database."))
+        self.discard_unused()
+
+
+class PageReader:
+    """Reads the rows of one result. After an error it only raises that, so no caller can miss rows unawares."""
+
+    def __init__(self, results: LargeResults, result: PagedResult) -> None:
+        self._results = results
+        self._result = result
+        self._position = 0
+        self._buffer = bytearray()  # the beginning of a frame
+        self._error: sqlite3.Error | None = None
+        self._release = weakref.finalize(self, results._unused.append, result.name)
+
+    @property
+    def is_done(self) -> bool:
+        """Whether `read` has returned all rows."""
+        return self._position >= self._result.size
+
+    async def read(self) -> list[Row]:
+        """Return the rows that end in the next page; there may be none."""
+        if self._error is not None:
+            raise self._error
+        try:
+            page = await self._fetch()
+        except BaseException as error:
+            text = (
+                f"the rest of a large result is lost after {self._position:,} of {self._result.size:,} bytes; run the "
+                f"statement again: {str(error) or type(error).__name__}"
+            )
+            self.fail(failure := sqlite3.OperationalError(text))
+            if isinstance(error, OctopiiError | LookupError):
+                raise failure from error
+            raise
+        self._position += len(page)
+        self._buffer += page
+        if self.is_done:
+            self.close()
+        return self._take_rows()
+
+    async def _fetch(self) -> bytes:
+        results, query = self._results, Fetch(self._result.name, self._position)
+        reply = decode_reply(await query_alone(results._calls, "stale", query, results._timeout))
+        if not isinstance(reply, Page) or not reply.data:
+            raise LookupError(reply.message if isinstance(reply, Failure) else "the node has no such page")
+        return reply.data
+
+    def _take_rows(self) -> list[Row]:
+        buffer, start = self._buffer, 0
+        rows: list[Row] = []
+        while (body := start + LENGTH_BYTES) <= len(buffer):
+            end = body + int.from_bytes(buffer[start:body], "big")
+            if end > len(buffer):
+                break
+            rows += _decode_rows(buffer[body:end])
+            start = end
+        del buffer[:start]
+        return rows
+
+    def fail(self, error: sqlite3.Error) -> None:
+        """Let every further `read` raise an error."""
+        self._error = self._error or error
+        self._release()
+
+    def close(self) -> None:
+        """Let the node delete the result."""
+        self._release()
+        self._results.discard_unused()
