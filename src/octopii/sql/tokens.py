@@ -1,12 +1,23 @@
 """Splits SQL into tokens and statements, in linear time. Parsing is left to SQLite."""
 
 import re
-import sqlite3
 from collections.abc import Iterator
 
 _SPACE = r"[ \t\n\f\r\ufeff]++|--[^\n]*+|/\*.*?(?:\*/|\Z)"
 _QUOTED = r"""(?:'[^']*+'?)++|(?:"[^"]*+"?)++|(?:`[^`]*+`?)++|\[[^\]]*+\]?"""
 _TOKEN = re.compile(rf"{_SPACE}|({_QUOTED}|\?[0-9]*+|[:@]?[\w$]++|.)", re.DOTALL)
+_GAP = re.compile(rf"(?:{_SPACE})*+", re.DOTALL)
+
+# Everything up to a semicolon, or to a quote or comment that the text does not close.
+_BODY = re.compile(
+    r"""(?:[^;'"`\[/-]++|'[^']*+'|"[^"]*+"|`[^`]*+`|\[[^\]]*+\]|--[^\n]*+|/\*.*?\*/|/(?!\*)|-)*+""", re.DOTALL
+)
+_CLOSERS = {"'": "'", '"': '"', "`": "`", "[": "]", "/": "*/"}
+_TRIGGER = re.compile(
+    r"_(?:explain\b_(?:query\b_plan\b_)?)?create\b_(?:temp(?:orary)?\b_)?trigger\b".replace("_", _GAP.pattern),
+    re.DOTALL | re.IGNORECASE,
+)
+_END_OF_TRIGGER = re.compile(rf"{_GAP.pattern}end{_GAP.pattern};", re.DOTALL | re.IGNORECASE)
 
 
 def tokens(sql: str) -> Iterator[str]:
@@ -22,14 +33,86 @@ def first_word(sql: str) -> str:
     return ""
 
 
+def token_matches(sql: str) -> Iterator[re.Match[str]]:
+    """Yield the same as `tokens`, each with its place."""
+    return (match for match in _TOKEN.finditer(sql) if match[1])
+
+
+def strip_leading_comments(sql: str) -> str:
+    """Return a statement from its first token on."""
+    gap = _GAP.match(sql)
+    assert gap is not None
+    return sql[gap.end() :]
+
+
+def unquote(token: str) -> str:
+    """Return the name or text that a token stands for."""
+    if token[0] in "'\"`":
+        return token[1:-1].replace(token[0] * 2, token[0])
+    return token[1:-1] if token[0] == "[" else token
+
+
+class StatementSplitter:
+    """Finds the statements of a script that arrives in lines. No line is read again."""
+
+    def __init__(self) -> None:
+        self._trigger: list[str] = []  # a trigger up to its last semicolon, which does not end it
+        self._pieces: list[str] = []  # the text after the last semicolon
+        self._closer = ""  # what ends the quote or comment that is open
+        self._has_begun = False  # whether a token has come since the last statement
+
+    @property
+    def is_between_statements(self) -> bool:
+        """Whether only spaces and closed comments have come since the last statement."""
+        return not self._has_begun and not self._closer
+
+    @property
+    def in_quotes(self) -> bool:
+        """Whether the last line has ended within a quoted text or name."""
+        return self._closer not in ("", "*/")
+
+    def feed(self, lines: str) -> Iterator[str]:
+        """Take whole lines, and yield the statements that they complete, without those that are empty."""
+        start = position = 0
+        while position < len(lines):
+            if self._closer:
+                position = lines.find(self._closer, position)
+                if position < 0:
+                    break
+                position, self._closer = position + len(self._closer), ""
+            body = _BODY.match(lines, position)
+            assert body is not None
+            self._has_begun = self._has_begun or not _GAP.fullmatch(lines, position, body.end())
+            sign = lines[body.end() : body.end() + 1]
+            position = body.end() + (2 if sign == "/" else 1)
+            if sign == ";":
+                self._pieces.append(lines[start:position])
+                start = position
+                if statement := self._on_semicolon():
+                    yield statement
+            elif sign:
+                self._closer, self._has_begun = _CLOSERS[sign], self._has_begun or sign != "/"
+        self._pieces.append(lines[start:])
+
+    def finish(self) -> str:
+        """Return the last statement if it lacks its semicolon, or else nothing; and begin anew."""
+        rest = "".join(self._trigger + self._pieces)
+        self._trigger, self._pieces, self._closer, self._has_begun = [], [], "", False
+        return rest if first_word(rest) else ""
+
+    def _on_semicolon(self) -> str:
+        part = "".join(self._pieces)
+        continues = not _END_OF_TRIGGER.match(part) if self._trigger else _TRIGGER.match(part)
+        if continues:
+            self._trigger.append(part)
+            self._pieces = []
+            return ""
+        return self.finish()
+
+
 def split_statements(script: str) -> Iterator[str]:
     """Yield the statements of a script, without those that are empty."""
-    start = 0
-    for match in _TOKEN.finditer(script):
-        # The semicolons inside a trigger do not end it.
-        if match[1] == ";" and sqlite3.complete_statement(statement := script[start : match.end()]):
-            start = match.end()
-            if first_word(statement):
-                yield statement
-    if first_word(script[start:]):
-        yield script[start:]
+    splitter = StatementSplitter()
+    yield from splitter.feed(script)
+    if rest := splitter.finish():
+        yield rest

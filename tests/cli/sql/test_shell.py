@@ -51,7 +51,7 @@ def test_the_shell_for_sql(octopii_cluster: Callable[..., LocalCluster], tmp_pat
     assert run(text="BEGIN; DELETE FROM run;\nnonsense;\nCOMMIT;") == (
         EXIT_REJECTED,
         "",
-        'octopii: near "nonsense": syntax error\n',
+        'octopii: line 2: near "nonsense": syntax error\n',
     )
     assert run("SELECT count(*) FROM run")[1] == "1\n"
     assert run(text="\n-- a comment\n.tables\n") == (0, "job\nrun\n", "")

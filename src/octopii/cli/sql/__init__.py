@@ -1,0 +1,18 @@
+"""octopii sql: a shell for the replicated SQLite database, like `sqlite3`. It never changes a value.
+
+command          the options and exit codes; the only module that loads without `octopii[sql]`
+shell            dot commands, and the prompt
+rows             prints results as a table, a list, CSV or JSON
+script           decodes a script, and splits it into statements and dot commands
+runner           sends the statements of a script in few calls, and names the line of an error
+foreign_dumps    translates what dumps write into SQLite's own tables, which a cluster refuses
+restore          copies an SQLite file into the cluster
+dump             prints an SQLite file as SQL
+contents         the steps that create the contents of an SQLite file again, for both of these
+virtual_tables   the same for full-text indexes and R-trees
+steps            statements and rows on their way from one database to another
+"""
+
+from octopii.cli.sql.command import sql
+
+__all__ = ["sql"]

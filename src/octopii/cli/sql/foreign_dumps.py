@@ -1,0 +1,149 @@
+"""Translates what the dumps of `sqlite3`, `iterdump` and Octopii 1.0 write into SQLite's own tables.
+
+They create a virtual table by inserting into `sqlite_schema` and filling its shadow tables, and they insert statistics
+into `sqlite_stat1`. A cluster refuses all of that, and `PRAGMA writable_schema` never reaches it:
+
+    virtual and shadow tables    go to a temporary file; before the commit, their rows are read from it and inserted
+    statistics                   are dropped; before the commit, ANALYZE computes them again
+
+After VACUUM, shadow tables precede their virtual table. So a table is held back as soon as it looks like one.
+"""
+
+import contextlib
+import os
+import re
+import tempfile
+from collections.abc import Iterator
+from functools import cached_property
+from typing import Final
+
+import apsw
+
+from octopii.cli.sql.contents import table_rows
+from octopii.cli.sql.steps import Step, quote, reading
+from octopii.cli.sql.virtual_tables import VirtualTable, shadow_table_owner
+from octopii.sql.tokens import first_word, tokens, unquote
+
+NAME: Final = r"""(?:(?:"[^"]*+")++|(?:'[^']*+')++|(?:`[^`]*+`)++|\[[^\]]*+\]|[\w$]++)"""
+"""The pattern of a name, with or without quotes."""
+
+_TARGET: Final = re.compile(
+    rf"(insert into|delete from|create table|drop table|analyze|pragma) (?:if (?:not )?exists )?(?:main\.)?({NAME})",
+    re.IGNORECASE,
+)
+_SCHEMA_TABLES: Final = ("sqlite_schema", "sqlite_master")
+_DECLARATION: Final = re.compile(r"[^(]*\(type,name,tbl_name,rootpage,sql\) ?VALUES ?(\('table',.*\))", re.DOTALL)
+_DELETION: Final = re.compile(rf"DELETE FROM sqlite_schema WHERE name=({NAME}) AND type='table';")
+
+
+class DumpTranslator:
+    """Translates the statements of one script. Its methods raise `sqlite3.Error`."""
+
+    def __init__(self) -> None:
+        self._cleanup = contextlib.ExitStack()
+        self._is_schema_writable = False
+        self._has_statistics = False
+        self._virtual: dict[str, tuple[str, str]] = {}  # name and statement, by name in lower case
+        self._held: dict[str, tuple[str, str]] = {}  # the same for tables that look like shadow tables
+
+    @cached_property
+    def _scratch(self) -> apsw.Connection:
+        directory = self._cleanup.enter_context(tempfile.TemporaryDirectory())
+        scratch = apsw.Connection(os.path.join(directory, "virtual.db"))
+        self._cleanup.callback(scratch.close, True)
+        scratch.execute("PRAGMA journal_mode=off; PRAGMA synchronous=off; BEGIN").fetchall()
+        return scratch
+
+    def close(self) -> None:
+        """Drop what is held back."""
+        self._cleanup.close()
+        self.__dict__.pop("_scratch", None)
+        self._virtual, self._held, self._has_statistics = {}, {}, False
+
+    def translate(self, sql: str, *, in_transaction: bool) -> tuple[Iterator[Step] | None, bool]:
+        """Return the steps to run first, if any, and whether the statement itself goes to the cluster."""
+        found = _TARGET.match(sql)
+        verb, name = (found[1].lower(), unquote(found[2])) if found else (first_word(sql), "")
+        key = name.lower()
+        if verb == "pragma" and key == "writable_schema":
+            self._is_schema_writable = bool(re.search(r"[=(]\s*'?(on|1|true|yes)\b", sql, re.IGNORECASE))
+            return (None if self._is_schema_writable else self._tables()), False
+        if key.startswith("sqlite_") and (steps := self._translate_internal(sql, verb, key)) is not None:
+            return iter(steps), False
+        if verb == "create table" and (owner := shadow_table_owner(sql)) and (in_transaction or owner in self._virtual):
+            self._run_locally(sql)
+            self._held[key] = (name, sql)
+            return None, False
+        if verb == "insert into" and key in self._held:
+            self._run_locally(sql)
+            return None, False
+        if verb == "insert into":
+            return None, key not in self._virtual  # `iterdump` has these rows twice, and here without their row ids
+        if verb == "analyze" and key in self._held:
+            return None, False
+        if verb in ("commit", "end"):
+            return self.finish(), True
+        if verb == "rollback" and "to" not in map(str.lower, tokens(sql)):
+            self.close()
+        return self._release(sql) if self._held else None, True
+
+    def finish(self) -> Iterator[Step]:
+        """Yield the steps for all that is held back."""
+        has_statistics = self._has_statistics
+        yield from self._tables()
+        self.close()
+        if has_statistics:
+            yield "ANALYZE"
+
+    def _translate_internal(self, sql: str, verb: str, key: str) -> list[Step] | None:
+        """Return what replaces a statement on one of SQLite's own tables; None if it is none that dumps have."""
+        if verb == "analyze" and key in _SCHEMA_TABLES:  # a dump creates `sqlite_stat1` so
+            self._has_statistics = True
+            return []
+        if verb == "insert into" and key.startswith("sqlite_stat") and self._has_statistics:
+            return []
+        if not self._is_schema_writable:
+            return None
+        if verb == "create table" and key == "sqlite_sequence":
+            return [
+                "CREATE TABLE octopii_sequence (id INTEGER PRIMARY KEY AUTOINCREMENT)",
+                "DROP TABLE octopii_sequence",
+            ]
+        if found := _DELETION.match(sql):
+            return [f"DROP TABLE IF EXISTS {quote(unquote(found[1]))}"]
+        if verb == "insert into" and key in _SCHEMA_TABLES and (found := _DECLARATION.match(sql)):
+            with reading("the virtual table"):
+                row = self._scratch.execute(f"VALUES {found[1]}").fetchall()[0]
+            if re.match(r"create virtual table .* using\b", str(row[-1]), re.IGNORECASE | re.DOTALL):
+                self._run_locally(f"PRAGMA writable_schema=ON; {sql}")
+                self._virtual[str(row[1]).lower()] = (str(row[1]), str(row[-1]))
+                return []
+        return None
+
+    def _run_locally(self, sql: str) -> None:
+        with reading("the virtual table"):
+            self._scratch.execute(sql, can_cache=False).fetchall()
+
+    def _tables(self) -> Iterator[Step]:
+        """Yield the steps for the virtual tables, and for the tables that only looked like their shadow tables."""
+        if not self._virtual:
+            yield from self._release(None)
+            return
+        self._run_locally("COMMIT; PRAGMA writable_schema=RESET; BEGIN")
+        yield from self._release(None)
+        for name, sql in self._virtual.values():
+            with reading(f"the virtual table {quote(name)}"):
+                yield from VirtualTable(self._scratch, name, sql).steps()
+        has_statistics = self._has_statistics
+        self.close()
+        self._has_statistics = has_statistics
+
+    def _release(self, mentioned_in: str | None) -> Iterator[Step]:
+        """Yield the steps for held tables without a virtual table: all, or those that a statement mentions."""
+        names = None if mentioned_in is None else {unquote(token).lower() for token in tokens(mentioned_in)}
+        for key, (name, sql) in list(self._held.items()):
+            if shadow_table_owner(sql) not in self._virtual and (names is None or key in names):
+                del self._held[key]
+                yield sql
+                yield table_rows(self._scratch, name)
+                self._run_locally(f"DROP TABLE {quote(name)}")

@@ -1,0 +1,58 @@
+"""Copies an SQLite file into a cluster, as one transaction."""
+
+import os
+import sqlite3
+
+from octopii.cli.sql.contents import SCHEMA_QUERY, Contents, SchemaEntry, drop_statements, open_file
+from octopii.cli.sql.steps import quote, send
+from octopii.cli.terminal import progress_bar
+from octopii.sql import Connection
+
+_NAMES_SHOWN = 3
+
+
+def restore(db: Connection, path: str, *, replaces: bool) -> None:
+    """Give the cluster the contents of a file, or change nothing. Raises `sqlite3.Error` and `OSError`.
+
+    The database has to be empty, unless it `replaces` everything in it.
+    """
+    if db.in_transaction:
+        raise sqlite3.OperationalError(".restore is a transaction of its own: run COMMIT or ROLLBACK first")
+    with open(path, "rb"):  # names the cause, where SQLite says "unable to open database file"
+        if os.path.getsize(path) == 0:
+            raise sqlite3.DatabaseError(f"{path} is empty, so it is no database")
+    with open_file(path, path) as source:
+        contents = Contents(source)
+        ((foreign_keys,),) = db.execute("PRAGMA foreign_keys").fetchall()
+        db.execute("PRAGMA foreign_keys=OFF")  # rows arrive table by table
+        try:
+            db.execute("BEGIN IMMEDIATE")
+            _clear(db, path, replaces=replaces)
+            _copy(db, contents)
+        finally:
+            db.rollback()
+            db.execute(f"PRAGMA foreign_keys={foreign_keys}")
+
+
+def _clear(db: Connection, path: str, *, replaces: bool) -> None:
+    drops = list(drop_statements(schema := [SchemaEntry(*row) for row in db.execute(SCHEMA_QUERY)]))
+    if drops and not replaces:
+        names = sorted({quote(entry.table) for entry in schema})
+        shown = ", ".join(names[:_NAMES_SHOWN]) + (", ..." if len(names) > _NAMES_SHOWN else "")
+        raise sqlite3.OperationalError(
+            f"the database has tables that would be lost ({shown}); to drop all of them, run: .restore --replace {path}"
+        )
+    send(db, [*drops, "PRAGMA user_version=0", "PRAGMA application_id=0"])
+
+
+def _copy(db: Connection, contents: Contents) -> None:
+    done, total = 0, contents.count_rows()
+    with progress_bar("restoring rows") as report:
+
+        def on_rows(count: int) -> None:
+            nonlocal done
+            done += count
+            report(min(done, total), total)
+
+        send(db, contents.steps(), on_rows)
+        db.commit()
