@@ -92,6 +92,12 @@ def test_a_dump_may_create_the_table_of_counters(shell: Shell) -> None:
     assert shell.output("SELECT name FROM sqlite_schema") == "sqlite_sequence\n"
 
 
+def test_a_dump_may_have_a_word_for_infinity(shell: Shell) -> None:
+    """Some versions of `sqlite3` and `iterdump` write `Inf`, although SQLite does not read it."""
+    shell.output("CREATE TABLE t (Inf, b, c); INSERT INTO t(Inf,b,c) VALUES(Inf,-Inf,'it''s Inf');")
+    assert shell.output("SELECT * FROM t") == "inf|-inf|it's Inf\n"
+
+
 def test_no_script_writes_the_schema_or_a_shadow_table(shell: Shell, tmp_path: Path) -> None:
     """`writable_schema` never reaches a node, and the bytes of a corrupt index stay in the shell."""
     script = "CREATE VIRTUAL TABLE t USING fts5 (x); INSERT INTO t VALUES ('fox');"

@@ -19,9 +19,10 @@ from octopii.sql import Connection, Cursor
 # An INSERT whose rows depend on nothing in the database, as dumps write them.
 _CONSTANT_INSERT: Final = re.compile(
     rf"""(insert\ into\ {NAME}\s*+(?:\((?:{NAME}|[\s,])*+\)\s*+)?values)\s*+
-    (\((?:'[^']*+'|[-+.,|()\s\d]++|(?:null|x|e|replace|char|unistr|cast|as|text)(?![a-z_]))*+);?""",
+    (\((?:'[^']*+'|[-+.,|()\s\d]++|(?:null|inf|x|e|replace|char|unistr|cast|as|text)(?![a-z_]))*+);?""",
     re.IGNORECASE | re.VERBOSE,
 )
+_INFINITY: Final = re.compile(r"('[^']*+')|Inf")  # some dumps have this word, which SQLite does not read
 
 
 class ScriptRunner:
@@ -51,8 +52,12 @@ class ScriptRunner:
             self._send(steps, piece)
         if not is_sent:
             return
-        may_merge = self._merges and self._has_begun and self._db.in_transaction
-        if may_merge and (found := _CONSTANT_INSERT.fullmatch(piece.text)):
+        found = _CONSTANT_INSERT.fullmatch(piece.text)
+        if found and "Inf" in found[2]:
+            rows = _INFINITY.sub(lambda match: match[1] or "9e999", found[2])
+            piece = Piece(piece.text[: found.start(2)] + rows, piece.last_line)
+            found = _CONSTANT_INSERT.fullmatch(piece.text)
+        if found and self._merges and self._has_begun and self._db.in_transaction:
             if found[1] != self._insert or self._pending_characters + len(piece.text) > BATCH_BYTES:
                 self._send_pending()
             self._insert = found[1]
