@@ -36,6 +36,7 @@ ROWS = (
     "cluster_tls",
     "cluster_query",
     "cluster_store",
+    "cluster_locks",
     "cluster_failover",
     "cluster_idle",
     "cluster_slow_links",

@@ -99,9 +99,9 @@ def serve_the_last_first(right: Function) -> Function:
 def lose_wake_ups(right: Function) -> Function:
     """Who observes the store learns of nothing that happens later."""
 
-    def wrong(queries: Any) -> None:
+    def wrong(queries: Any, *subjects: Any) -> None:
         if not queries._for_store:
-            right(queries)
+            right(queries, *subjects)
 
     return wrong
 

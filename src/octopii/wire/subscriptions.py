@@ -11,6 +11,8 @@ it sends nothing more for this subscription, and stores nothing either: when the
 again. So a slow client costs the node nothing.
 """
 
+from typing import Annotated
+
 import msgspec
 
 from octopii.wire.entries import Address, CommandResult, Number, Text
@@ -72,9 +74,14 @@ class SubscriptionsAlive(msgspec.Struct, array_like=True, tag=10, frozen=True, g
     """The node serves the subscriptions of this connection.
 
     Its watches have got all changes up to `revision`. 0 says nothing about them.
+
+    Those that have begun, except the request ids in `behind`, have got every change that was acknowledged more than
+    `age` seconds ago. A node of 1.0 sends neither field.
     """
 
     revision: Number = 0
+    age: Annotated[float, msgspec.Meta(ge=0)] | None = None
+    behind: list[Number] = []
 
 
 class MemberAddresses(msgspec.Struct, array_like=True, tag=11, frozen=True, gc=False):

@@ -3,10 +3,20 @@
 import pytest
 
 from octopii.errors import ShuttingDown
-from octopii.replica.apply.jobs import BatchResult, LocalFailure, ObserveJob, ObserveResult
+from octopii.replica.apply.jobs import (
+    BatchResult,
+    FoundChanges,
+    HistoryRead,
+    LocalFailure,
+    ObserveJob,
+    ObserveResult,
+    RestoreResult,
+    WatchResult,
+)
 from octopii.replica.apply.members import Member
 from octopii.replica.calls import observed_queries, subscriptions
 from octopii.replica.calls.subscriptions import Subscriptions
+from octopii.store.messages import GetHolders, GetKey, GetTurn, encode
 from octopii.wire.entries import ApplyFailedResult, CommandErrorResult, CommandResult
 from octopii.wire.peer_messages import MemberStatus
 from octopii.wire.requests import FailureKind, Reply, SubscriptionEnded
@@ -18,6 +28,7 @@ from octopii.wire.subscriptions import (
     Observe,
     SubscriptionsAlive,
     Unsubscribe,
+    Watch,
 )
 from tests.replica.parts import Parts
 from tests.replica.test_parts import applied
@@ -36,9 +47,9 @@ class Served:
         self.replies: list[tuple[object, Reply]] = []
         self.jobs: list[ObserveJob] = []
 
-    def subscribe(self, client: str, request_id: int = 1, query: bytes = b"q") -> None:
+    def subscribe(self, client: str, request_id: int = 1, query: bytes = b"q", *, for_store: bool = False) -> None:
         """Observe, and request the read index as the replica does."""
-        self.part.handle_request(client, Observe(request_id, query))
+        self.part.handle_request(client, Observe(request_id, query, for_store))
         if self.part.has_new:
             self.part.request_read_index()
 
@@ -261,7 +272,7 @@ def test_clients_hear_from_a_quiet_node_and_learn_the_addresses() -> None:
     served.turn()
     sent = [reply for _, reply in served.replies]
     before, after = MemberAddresses(["a:1", "b:1"]), MemberAddresses(["a:1", "b:1", "c:1"])
-    alive = SubscriptionsAlive()
+    alive = SubscriptionsAlive(age=0.5)
     assert sent == [before, before, alive, alive, after, alive]
 
 
@@ -327,3 +338,63 @@ def test_a_node_that_has_stopped_applying_sends_nothing_and_can_recover() -> Non
     served.turn()
     served.finish(b"right")
     assert served.events("ann") == [b"right"]
+
+
+def test_a_query_about_a_lock_runs_only_when_its_subject_has_changed() -> None:
+    """Other queries of the store run after any change, and all run after a snapshot was restored."""
+    served, queries = Served(), [encode(each) for each in (GetTurn("a", 1), GetHolders("q", 1), GetKey("k"))]
+
+    def run() -> set[bytes]:
+        served.parts.clock.now += 1.0
+        served.turn()
+        job = served.jobs.pop()
+        served.part.on_result(ObserveResult([b""] * len(job.queries), 0.0, True, None))
+        return set(job.queries)
+
+    for number, query in enumerate(queries):
+        served.subscribe("ann", number, query, for_store=True)
+    served.confirm_reads()
+    assert run() == set(queries)
+    for revision, (subjects, expected) in enumerate([([], [2]), (["a", "b"], [0, 2]), (["q"], [1, 2])], start=1):
+        served.part.on_applied(applied(revision, store_revision=revision, store_subjects=subjects))
+        assert run() == {queries[at] for at in expected}
+    served.part.on_restored(RestoreResult(None, None, store_revision=9))
+    assert run() == set(queries)
+    served.part.on_client_disconnected("ann")
+    assert not served.part._store_queries._queries
+
+
+def test_waiters_for_locks_have_limits_of_their_own(monkeypatch: pytest.MonkeyPatch) -> None:
+    """They leave room for watches and observed queries, and those for them."""
+    for name, limit in (("", 1), ("CLIENT_", 1), ("LOCK_", 3), ("CLIENT_LOCK_", 2)):
+        monkeypatch.setattr(subscriptions, f"MAX_{name}SUBSCRIPTIONS", limit)
+    served = Served()
+    for number, client in enumerate(("ann", "ann", "ann", "bob", "bob"), start=2):
+        served.subscribe(client, number, encode(GetTurn(str(number), 1)), for_store=True)
+        if number == 2:
+            served.subscribe("ann")
+    served.part.handle_request("bob", Unsubscribe(5))
+    served.subscribe("eve", 1, encode(GetTurn("eve", 1)), for_store=True)
+    served.turn()
+    assert served.ends() == [("ann", FailureKind.OVERLOADED), ("bob", FailureKind.OVERLOADED)]
+
+
+def test_a_node_says_how_current_its_watches_are() -> None:
+    """Their age grows while the apply thread does not read the history, although the node follows its leader."""
+    served = Served()
+
+    def sign_of_life() -> Reply:
+        served.parts.clock.now += 0.5
+        served.part.tick()
+        served.confirm_reads()
+        served.turn()
+        return served.replies[-1][1]
+
+    served.part.handle_request("ann", Watch(request_id=7, key="a", is_prefix=False, after=0))
+    sign_of_life()
+    assert sign_of_life() == SubscriptionsAlive(0, 0.5, [7])
+    served.part.on_history(WatchResult(1, [], {HistoryRead("a", False, 0): FoundChanges(b"", 1)}))
+    served.part.on_applied(applied(1, store_revision=2))
+    assert [sign_of_life() for _ in range(3)] == [SubscriptionsAlive(1, age) for age in (0.5, 1.0, 1.5)]
+    served.part.on_history(WatchResult(2, [], {}))
+    assert sign_of_life() == SubscriptionsAlive(2, 0.5)

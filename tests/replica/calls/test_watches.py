@@ -124,7 +124,7 @@ def test_changes_of_other_keys_cost_a_watch_nothing() -> None:
         history.settle()
     assert history.got["ann"] == []
     assert watch.unacknowledged < 10
-    assert history.part.sent_revision([watch]) == 3
+    assert (history.part.sent_revision, history.part.not_current()) == (3, {})
 
 
 def test_a_slow_client_continues_where_it_was() -> None:
@@ -137,7 +137,7 @@ def test_a_slow_client_continues_where_it_was() -> None:
         history.settle()
         fast.acknowledge(1 << 20)
     assert (history.revisions("slow"), history.revisions("fast")) == ([1, 2], [1, 2, 3, 4, 5, 6])
-    assert history.part.sent_revision([slow]) == 0
+    assert history.part.not_current() == {"slow": [slow.request_id]}
     while slow.unacknowledged:
         if slow.acknowledge(1 << 20):
             history.part.on_room(slow)

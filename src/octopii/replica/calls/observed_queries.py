@@ -4,6 +4,9 @@ Equal queries run once for all their subscriptions. Commands come first: there a
 and all of them together get at most `MAX_SHARE` of the apply thread's time. A run ends after `RUN_SECONDS`; the queries
 that are left go first in the next one.
 
+A query about a lock has a subject, an attempt or a queue, and runs only when the store reports a change of that. So
+those who wait cost nothing until it is their turn.
+
 Nothing is stored for a subscription but a digest of the last result that was sent. So a subscription may skip results,
 and always reaches the newest one.
 
@@ -11,6 +14,7 @@ A query that was interrupted does not run again for the same subscriptions: the 
 """
 
 from collections.abc import Iterable
+from itertools import islice
 
 import xxhash
 
@@ -37,6 +41,8 @@ class Observation(Subscription):
 
     query: bytes
     for_store: bool = False
+    subject: str | None = None
+    """See `query_subject`."""
     sent: bytes = b""
     """Digest of the last result that was sent."""
     first_run: int = 0
@@ -51,6 +57,7 @@ class ObservedQueries:
         self._for_store = for_store
         self._interval = 1 / (MAX_STORE_RUNS_PER_SECOND if for_store else MAX_RUNS_PER_SECOND)
         self._subscriptions: dict[bytes, dict[Observation, None]] = {}  # by query
+        self._queries: dict[str | None, dict[bytes, None]] = {}  # by subject
         self._due: dict[bytes, None] = {}  # queries to run, the oldest first
         self._has_changed = False  # the state, since the last run began
         self._runs = 0
@@ -65,6 +72,7 @@ class ObservedQueries:
         """Begin to serve a subscription, with the state from now on."""
         subscription.first_run = self._runs + 1
         self._subscriptions.setdefault(subscription.query, {})[subscription] = None
+        self._queries.setdefault(subscription.subject, {})[subscription.query] = None
         self._due.setdefault(subscription.query)
 
     def remove(self, subscription: Observation) -> None:
@@ -75,15 +83,20 @@ class ObservedQueries:
             if not others:
                 del self._subscriptions[subscription.query]
                 self._due.pop(subscription.query, None)
+                del self._queries[subscription.subject][subscription.query]
+                if not self._queries[subscription.subject]:
+                    del self._queries[subscription.subject]
 
     def on_room(self, subscription: Observation) -> None:
         """The client has acknowledged enough to get more. It may have missed a result."""
         if subscription.query in self._subscriptions:
             self._due.setdefault(subscription.query)
 
-    def on_state_change(self) -> None:
-        """Commands were applied, or a snapshot was restored."""
+    def on_state_change(self, subjects: Iterable[str | None] | None = ()) -> None:
+        """Commands have changed the state, and these subjects. None stands for all: a snapshot was restored."""
         self._has_changed = True
+        for subject in self._queries if subjects is None else subjects:
+            self._due.update(self._queries.get(subject, ()))
 
     def maybe_run(self, now: float) -> None:
         """Run what is due, unless it is too early."""
@@ -92,12 +105,11 @@ class ObservedQueries:
             return
         if self._has_changed:
             self._has_changed = False
-            for query in self._subscriptions:
-                self._due.setdefault(query)
+            self._due.update(self._queries.get(None, ()))
         self.next_run = self._not_before if self._due else None
         if not self._due or now < self._not_before:
             return
-        self._running = list(self._due)[:MAX_QUERIES_PER_RUN]
+        self._running = list(islice(self._due, MAX_QUERIES_PER_RUN))
         for query in self._running:
             del self._due[query]
         self._runs += 1

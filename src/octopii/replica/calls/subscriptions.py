@@ -12,7 +12,8 @@ The subscriptions of a query that is running stay, because it would hold up the 
 """
 
 import math
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -27,6 +28,7 @@ from octopii.replica.core.actions import Origin
 from octopii.replica.core.apply_pipeline import ApplyPipeline
 from octopii.replica.core.local_node import REPLY_MARGIN, LocalNode
 from octopii.replica.core.peer_health import PeerHealthTable
+from octopii.store.messages import query_subject
 from octopii.wire.requests import Failure, FailureKind, SubscriptionEnded
 from octopii.wire.subscriptions import (
     ALIVE_SECONDS,
@@ -43,6 +45,12 @@ MAX_SUBSCRIPTIONS = 20_000
 
 MAX_CLIENT_SUBSCRIPTIONS = 2_000
 """Maximum number of subscriptions of one connection, so that one client cannot use up the limit above."""
+
+MAX_LOCK_SUBSCRIPTIONS = 200_000
+"""Maximum number of subscriptions of a node that wait for a lock or observe its holders, beside the others."""
+
+MAX_CLIENT_LOCK_SUBSCRIPTIONS = 65_536
+"""The same for one connection: as many leases as a client can keep alive."""
 
 SMALL_QUERY_BYTES = 1024
 """Bytes of a query that can be observed even if larger ones have used up `max_pending_bytes`."""
@@ -86,8 +94,12 @@ class Subscriptions:
         """Whether subscriptions have arrived since the last read index was requested."""
         self._confirmed_at = 0.0  # when the newest confirmed read index was requested
         self._fresh_at = 0.0  # the same for the newest one that this node has applied
+        self._fresh_revision = 0  # of the store, when this node had applied that one
+        self._sent_at = 0.0  # the newest `_fresh_at` whose changes the watches have got
         self._next_read = 0.0
         self._count = 0
+        self._lock_count = 0  # those of `_count` that are about locks
+        self._lock_counts: Counter[Origin] = Counter()
         self._query_bytes = 0
         self._store_revision = 0
         self._announced: list[str] = []  # the addresses that all clients have
@@ -117,7 +129,8 @@ class Subscriptions:
 
     def _subscribe(self, origin: Origin, request: Observe | Watch) -> None:
         known = self.by_client.get(origin, {})
-        error = self._check(request, len(known))
+        subscription = _new_subscription(origin, request)
+        error = self._check(subscription)
         if error is not None:
             self._end(origin, request.request_id, self._node.leadership.failure(error, request.request_id))
             return
@@ -125,21 +138,27 @@ class Subscriptions:
             self._remove(known[request.request_id])
         if not self.by_client:
             # Nothing was requested while nobody subscribed.
-            self._fresh_at = self._confirmed_at = self._next_read = self._node.clock.now
+            self._sent_at = self._fresh_at = self._confirmed_at = self._next_read = self._node.clock.now
         if origin not in self.by_client:
             self.by_client[origin] = {}
             self._node.outbox.reply(origin, MemberAddresses(self._member_addresses()))
-        subscription = _new_subscription(origin, request)
         self.by_client[origin][request.request_id] = subscription
-        self._count += 1
-        self._query_bytes += len(subscription.query) if isinstance(subscription, Observation) else 0
+        self._add_to_counts(subscription, 1)
         self._arrived += 1
         self._starting[subscription] = self._arrived
         self.has_new = True
 
-    def _check(self, request: Observe | Watch, of_client: int) -> OctopiiError | None:
+    def _add_to_counts(self, subscription: Subscription, change: int) -> None:
+        self._count += change
+        if isinstance(subscription, Observation):
+            self._query_bytes += change * len(subscription.query)
+            if subscription.subject is not None:
+                self._lock_count += change
+                self._lock_counts[subscription.origin] += change
+
+    def _check(self, new: Subscription) -> OctopiiError | None:
         node, limit = self._node, self._node.config.max_command_bytes
-        size = len(request.query) if isinstance(request, Observe) else 0
+        size = len(new.query) if isinstance(new, Observation) else 0
         if node.availability.refusal is not None:
             return node.availability.refusal
         if node.leadership.has_no_cluster:
@@ -149,9 +168,14 @@ class Subscriptions:
         if size > SMALL_QUERY_BYTES and self._query_bytes + size > node.config.max_pending_bytes:
             text = f"clients observe {self._query_bytes} bytes of queries on node {node.config.node_id}"
             return Overloaded(f"{text}; use shorter queries, or raise max_pending_bytes", limit="max_pending_bytes")
-        if of_client >= MAX_CLIENT_SUBSCRIPTIONS or self._count >= MAX_SUBSCRIPTIONS:
-            text = f"node {node.config.node_id} has {self._count} subscriptions, {of_client} of them of this client"
-            limits = f"the limits are {MAX_SUBSCRIPTIONS} and {MAX_CLIENT_SUBSCRIPTIONS}"
+        count, of_client = self._lock_count, self._lock_counts[new.origin]
+        what, maximum, client_maximum = "waiters for locks", MAX_LOCK_SUBSCRIPTIONS, MAX_CLIENT_LOCK_SUBSCRIPTIONS
+        if not isinstance(new, Observation) or new.subject is None:
+            count, of_client = self._count - count, len(self.by_client.get(new.origin, ())) - of_client
+            what, maximum, client_maximum = "subscriptions", MAX_SUBSCRIPTIONS, MAX_CLIENT_SUBSCRIPTIONS
+        if of_client >= client_maximum or count >= maximum:
+            text = f"node {node.config.node_id} has {count} {what}, {of_client} of them of this client"
+            limits = f"the limits are {maximum} and {client_maximum}"
             return Overloaded(f"{text}; {limits}", limit="max_subscriptions")
         return None
 
@@ -163,9 +187,9 @@ class Subscriptions:
     def _remove(self, subscription: Subscription) -> None:
         of_client = self.by_client[subscription.origin]
         del of_client[subscription.request_id]
-        self._count -= 1
-        self._query_bytes -= len(subscription.query) if isinstance(subscription, Observation) else 0
+        self._add_to_counts(subscription, -1)
         if not of_client:
+            del self._lock_counts[subscription.origin]
             del self.by_client[subscription.origin]
         self._starting.pop(subscription, None)
         self._source(subscription).remove(subscription)
@@ -179,18 +203,20 @@ class Subscriptions:
 
     def on_applied(self, result: ApplyResult) -> None:
         """Entries were applied. Also a command that raised may have changed the state."""
-        self._on_state(has_changed=bool(result.results or result.compacted), store_revision=result.store_revision)
+        self._on_state(
+            result.store_revision, result.store_subjects, has_changed=bool(result.results or result.compacted)
+        )
 
     def on_restored(self, result: RestoreResult) -> None:
         """A snapshot was restored."""
-        self._on_state(has_changed=True, store_revision=result.store_revision)
+        self._on_state(result.store_revision, None, has_changed=True)
 
-    def _on_state(self, *, has_changed: bool, store_revision: int) -> None:
+    def _on_state(self, store_revision: int, subjects: Sequence[str] | None, *, has_changed: bool) -> None:
         if has_changed:
             self._queries.on_state_change()
         if store_revision != self._store_revision:
             self._store_revision = store_revision
-            self._store_queries.on_state_change()
+            self._store_queries.on_state_change(subjects)
             self._watches.on_store_change(store_revision)
         self._finish_reads()
 
@@ -213,6 +239,7 @@ class Subscriptions:
                 arrived = max(arrived, read.arrived)
         if not arrived:
             return
+        self._fresh_revision = self._store_revision
         self._confirmed = [read for read in self._confirmed if read.index > applied]
         ready = [subscription for subscription, number in self._starting.items() if number <= arrived]
         for subscription in ready:
@@ -286,11 +313,14 @@ class Subscriptions:
     def _send_signs_of_life(self) -> None:
         addresses = self._member_addresses()
         has_changed, self._announced = addresses != self._announced, addresses
-        for origin, subscriptions in self.by_client.items():
+        if self._watches.has_sent(self._fresh_revision):
+            self._sent_at = self._fresh_at
+        age, behind = max(0.0, self._node.clock.now - self._sent_at), self._watches.not_current()
+        for origin in self.by_client:
             if has_changed:
                 self._node.outbox.reply(origin, MemberAddresses(addresses))
-            revision = 0 if self._starting else self._watches.sent_revision(subscriptions.values())
-            self._node.outbox.reply(origin, SubscriptionsAlive(revision))
+            revision = 0 if self._starting or origin in behind else self._watches.sent_revision
+            self._node.outbox.reply(origin, SubscriptionsAlive(revision, age, behind.get(origin, [])))
 
     def _member_addresses(self) -> list[str]:
         members = self._node.directory.membership.members.by_id
@@ -317,8 +347,10 @@ class Subscriptions:
 
 def _new_subscription(origin: Origin, request: Observe | Watch) -> Subscription:
     if isinstance(request, Observe):
+        query, for_store = request.query, request.for_store
+        subject = query_subject(query) if for_store else None
         return Observation(
-            origin=origin, request_id=request.request_id, query=request.query, for_store=request.for_store
+            origin=origin, request_id=request.request_id, query=query, for_store=for_store, subject=subject
         )
     target = HistoryRead(request.key, request.is_prefix, request.after)
     return WatchSubscription(origin=origin, request_id=request.request_id, target=target)

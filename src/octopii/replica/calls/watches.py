@@ -13,13 +13,12 @@ A result is encoded once for all watches that get the same changes.
 """
 
 from collections import Counter
-from collections.abc import Iterable
 
 import msgspec
 
 from octopii.replica.apply.jobs import HistoryRead, WatchJob, WatchResult
 from octopii.replica.calls.subscription import Subscription
-from octopii.replica.core.actions import ActionQueue
+from octopii.replica.core.actions import ActionQueue, Origin
 from octopii.store.messages import RESERVED, Change, WatchedChanges, encode
 
 MAX_READS_PER_JOB = 100
@@ -73,10 +72,21 @@ class Watches:
         """The store has this revision now."""
         self._newest = revision
 
-    def sent_revision(self, subscriptions: Iterable[Subscription]) -> int:
-        """Return the revision up to which all these subscriptions have got everything; 0 if one of them is behind."""
-        waiting = (self._behind, self._stalled, self._read)
-        return 0 if any(each in group for each in subscriptions for group in waiting) else self._revision
+    @property
+    def sent_revision(self) -> int:
+        """The revision up to which all watches have got everything, except those of `not_current`."""
+        return self._revision
+
+    def has_sent(self, revision: int) -> bool:
+        """Whether no current watch waits for changes up to this revision, or will when the job in progress ends."""
+        return self._revision >= revision or not (self._keys or self._prefixes or self._is_reading)
+
+    def not_current(self) -> dict[Origin, list[int]]:
+        """Return the request ids of the watches that are behind or stalled, by client."""
+        found: dict[Origin, list[int]] = {}
+        for watch in (*self._behind, *self._stalled, *self._read):
+            found.setdefault(watch.origin, []).append(watch.request_id)
+        return found
 
     # --- reading the history ------------------------------------------------------------------------------------------
 
