@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import math
 import threading
 from collections.abc import (
     AsyncGenerator,
@@ -18,6 +19,7 @@ from typing import Any, Final
 
 from octopii.client.api.calls import blocking, blocking_iterator, unsubscribe
 from octopii.client.api.store_calls import StoreCalls
+from octopii.client.api.versioned_dict import Snapshot, VersionedDict
 from octopii.client.core.subscriptions import PendingWatch
 from octopii.errors import (
     FutureRevision,
@@ -30,7 +32,8 @@ from octopii.errors import (
     ShuttingDown,
 )
 from octopii.fork import leave_at_fork
-from octopii.store.messages import CheckReads, WatchedChanges, decode_written
+from octopii.net.clock import boot_time
+from octopii.store.messages import Change, CheckReads, WatchedChanges, decode_written
 
 BeginWatch = Callable[[int | None, float | None], tuple[PendingWatch, AsyncGenerator[WatchedChanges, None]]]
 """Takes `after` and `timeout` of `kv.watch_prefix`; returns a new watch, and its groups of changes."""
@@ -39,16 +42,18 @@ BeginWatch = Callable[[int | None, float | None], tuple[PendingWatch, AsyncGener
 class MirroredValues(Mapping[str, bytes]):
     """The values of all keys that begin with a prefix, as a read-only mapping.
 
-    Reads never wait, and see all changes of a transaction or none. After a failure, the values stay as they are until a
-    node has sent what is new. If the watch has ended, reads raise its error: `WrongCluster` after a restore of the
-    cluster, or `ShuttingDown` after `close`, also that of the client.
+    Reads never wait for the cluster, and see all changes of a transaction or none. After a failure, the values stay as
+    they are until a node has sent what is new. If the watch has ended, reads raise its error: `WrongCluster` after a
+    restore of the cluster, or `ShuttingDown` after `close`, also that of the client.
     """
 
     def __init__(self, prefix: str) -> None:
         self._prefix = prefix
-        self._values: dict[str, bytes] = {}
+        self._values = VersionedDict()
+        self._length = 0  # after the last whole update
+        self._is_updating = False
         self._error: OctopiiError | None = None
-        self._lock = threading.Lock()  # for updates, which `catch_up` makes on the threads of its callers
+        self._lock = threading.RLock()  # `catch_up` updates on its caller's thread, and a signal handler may read
         self.revision: int = 0
         """The revision of the store that the values belong to."""
         leave_at_fork(self)
@@ -56,53 +61,76 @@ class MirroredValues(Mapping[str, bytes]):
     def leave_to_parent(self) -> None:
         """Refuse reads in a forked process, where nothing keeps the values current."""
         self._error = OpenedBeforeFork("the mirror was created before this process was forked; create another one here")
+        self._lock = threading.RLock()
 
     def _update(self, group: WatchedChanges, *, replaces_all: bool = False) -> None:
-        """Replace the dict, so that nobody sees half of a group, and iteration works during an update.
+        """Apply a group of changes. Reads that begin meanwhile wait for its end, so that nobody sees half of it.
 
-        Groups of the watch and of `catch_up` overlap. A group has all changes up to its revision, so repeating some of
-        them does no harm, unless the values are newer than the whole group.
+        Groups of the watch and of `catch_up` overlap. A group has all changes up to its revision.
         """
+        replacement = _changed(VersionedDict(), group.changes) if replaces_all else None
         with self._lock:
             if group.revision < self.revision:
                 return
-            values = {} if replaces_all else dict(self._values)
-            for change in group.changes:
-                if change.value is None:
-                    values.pop(change.key, None)
+            self._is_updating = True
+            try:
+                if replacement is None:  # only what is new: a read in progress must not see an older value
+                    _changed(self._values, [change for change in group.changes if change.revision > self.revision])
                 else:
-                    values[change.key] = change.value
-            self._values, self.revision = values, group.revision
+                    self._values = replacement
+                self._length, self.revision = len(self._values), group.revision
+            finally:
+                self._is_updating = False
 
-    def _current(self) -> dict[str, bytes]:
+    def _current(self) -> VersionedDict:
         if self._error is not None:
             raise self._error.with_traceback(None)  # or each read would add to it
+        if self._is_updating:  # taking the lock each time would make threads that only read wait for each other
+            with self._lock:
+                pass
         return self._values
 
+    def _snapshot(self) -> Snapshot:
+        with self._lock:
+            return self._current().snapshot()
+
     def __getitem__(self, key: str) -> bytes:
-        return self._current()[key]
+        value = self._current().get(key)
+        if value is None:
+            raise KeyError(key)
+        return value
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._current())
+        return iter(self._snapshot())
 
     def __len__(self) -> int:
-        return len(self._current())
+        self._current()
+        return self._length
 
     def keys(self) -> KeysView[str]:
         """Return the keys of this moment."""
-        return self._current().keys()
+        return self._snapshot().keys()
 
     def values(self) -> ValuesView[bytes]:
         """Return the values of this moment."""
-        return self._current().values()
+        return self._snapshot().values()
 
     def items(self) -> ItemsView[str, bytes]:
         """Return the keys and values of this moment. Later changes do not affect the result."""
-        return self._current().items()
+        return self._snapshot().items()
 
     def __repr__(self) -> str:
         state = f"ended: {self._error}" if self._error else f"at revision {self.revision}"
         return f"<{type(self).__name__} of {self._prefix!r}, {len(self._values)} values, {state}>"
+
+
+def _changed(values: VersionedDict, changes: list[Change]) -> VersionedDict:
+    for change in changes:
+        if change.value is None:
+            values.delete(change.key)
+        else:
+            values.set(change.key, change.value)
+    return values
 
 
 class MirrorBase(MirroredValues):
@@ -112,24 +140,35 @@ class MirrorBase(MirroredValues):
         super().__init__(prefix)
         self._store = store
         self._begin = begin
+        self._source: PendingWatch | None = None  # the last watch that has filled the mirror
+        self._read_at = -math.inf  # when the last linearizable read began whose state the mirror has reached
+
+    @property
+    def age(self) -> float:
+        """Seconds for which changes may be missing: the mirror has all that were acknowledged before then.
+
+        It is about a second or less while a node serves the mirror, also if nothing changes, and grows while none does.
+        """
+        assert self._source is not None
+        return boot_time() - max(self._read_at, self._source.current_at)
 
     async def _updates(self, timeout: float | None) -> AsyncGenerator[None, None]:
         """Follow the keys, and yield after each update. Read them again if the changes are no longer kept."""
-        has_values = False
         while True:
+            began = boot_time()
             self._watch, groups = self._begin(None, timeout)
             if self._error is not None:  # closed by another thread, which may have seen only the watch before
                 return
             try:
                 async with contextlib.aclosing(groups):
                     self._update(await anext(groups), replaces_all=True)
-                    has_values = True
+                    self._source, self._read_at = self._watch, began
                     yield
                     async for group in groups:
                         self._update(group)
                         yield
             except (RevisionCompacted, NoLeader, OutcomeUnknown) as error:
-                if not has_values or isinstance(error, NoCluster):
+                if self._source is None or isinstance(error, NoCluster):
                     raise
 
     async def _fetch(self, after: int | None, timeout: float | None) -> None:
@@ -152,6 +191,7 @@ class Mirror(MirrorBase):
         self._current()
         if revision is not None and revision <= self.revision:
             return
+        began = boot_time()
         newest = decode_written(await self._store._query(CheckReads([], []), "linearizable", timeout)).revision
         if revision is None:
             revision = newest
@@ -164,6 +204,8 @@ class Mirror(MirrorBase):
             except RevisionCompacted:
                 await self._fetch(None, timeout)
             self._current()  # raises if the mirror was closed meanwhile
+        if self.revision >= newest:
+            self._read_at = max(self._read_at, began)
 
     async def _start(self, timeout: float | None) -> None:
         """Wait for the present values, and follow the changes in the background."""

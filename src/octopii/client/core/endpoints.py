@@ -309,10 +309,14 @@ class EndpointSelector:
     def _known(self) -> list[str]:
         """The addresses to try.
 
-        The members' own addresses may not be reachable from here, so they count only if no other one helps.
+        The members' own addresses may not be reachable from here, so they count only if no other one helps: all
+        have failed, or their nodes keep refusing, as a minority does that is cut off.
         """
         known = self._configured + list(self._discovered)
-        if self._dialled_in_vain >= set(self._configured) or known == [self.current]:
+        is_stuck = self.current is not None and (
+            self._refusals >= REFUSALS_BEFORE_MOVING or self.unreachable.keys() >= set(known) - {self.current}
+        )
+        if is_stuck or self._dialled_in_vain >= set(self._configured):
             known += [address for address in self.members if address not in known]
         return known
 

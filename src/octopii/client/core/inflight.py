@@ -10,7 +10,7 @@ so it is not overdue. One that is overdue waits on its node, or that node is cut
 
 import math
 import random
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import starmap
 from typing import Final, TypeAlias
 
@@ -19,7 +19,7 @@ import msgspec
 from octopii.client.core.endpoints import MAX_DISCOVERED_ADDRESSES, ConnectionAction, EndpointSelector
 from octopii.client.core.limits import ConnectionSettings
 from octopii.client.core.session import PendingSend, too_large, too_new
-from octopii.client.core.subscriptions import ACKNOWLEDGE_BYTES, PendingSubscription, PendingWatch
+from octopii.client.core.subscriptions import ACKNOWLEDGE_BYTES, OutageWarning, PendingSubscription, PendingWatch
 from octopii.errors import RefusedError
 from octopii.wire.handshake import SharedSettings
 from octopii.wire.requests import Failure, LeaderHint, ProposeReply, QueryReply, Reply, Request, SubscriptionEnded
@@ -46,7 +46,13 @@ class InflightRequests:
     """The requests in flight on a client's connections, by request id."""
 
     def __init__(
-        self, addresses: Sequence[str], *, rng: random.Random, settings: ConnectionSettings, try_timeout: float
+        self,
+        addresses: Sequence[str],
+        *,
+        rng: random.Random,
+        settings: ConnectionSettings,
+        try_timeout: float,
+        warn: Callable[[str], None] | None = None,
     ) -> None:
         """`try_timeout` is the number of seconds after which a missing reply counts as lost."""
         self.endpoints: Final = EndpointSelector(addresses, rng=rng, settings=settings)
@@ -59,6 +65,7 @@ class InflightRequests:
         """By request id, the subscriptions that a node serves."""
         self.overdue: Final[set[int]] = set()
         """The request ids of the queries that move as soon as the client uses another node."""
+        self._outage = OutageWarning(warn)
         self._next_request = 1
         self._silent_since: dict[str, float] = {}
         """By address: when the first request was sent since the last reply, even if its call has ended."""
@@ -106,9 +113,11 @@ class InflightRequests:
         self.unsent.pop(pending, None)
         if pending.request_id:
             self._outstanding.pop(pending.request_id, None)
-            self.subscriptions.pop(pending.request_id, None)
+            was_served = self.subscriptions.pop(pending.request_id, None) is not None
             self._sends.setdefault(pending.address, []).append(Unsubscribe(pending.request_id))
             pending.request_id = 0
+            if was_served and not self.subscriptions and not self._outstanding:
+                self._silent_since.pop(pending.address, None)  # the node owes no more signs of life
 
     def acknowledge(self, pending: PendingSubscription) -> None:
         """Tell the node that results were used, if there are enough of them."""
@@ -225,14 +234,16 @@ class InflightRequests:
         elif isinstance(reply, MemberAddresses):
             self.endpoints.members = reply.addresses[:MAX_DISCOVERED_ADDRESSES]
         elif isinstance(reply, SubscriptionsAlive):
-            for subscription in self.subscriptions.values() if reply.revision else ():
+            if self.subscriptions:
+                self._outage.on_alive(address, reply)
+            for subscription in self.subscriptions.values():
                 if isinstance(subscription, PendingWatch) and subscription.address == address:
-                    subscription.on_progress(reply.revision)
+                    subscription.on_alive(reply, now)
         else:
-            return self._receive_event(address, reply)
+            return self._receive_event(address, reply, now)
         return None
 
-    def _receive_event(self, address: str, reply: Event | SubscriptionEnded) -> PendingSend | None:
+    def _receive_event(self, address: str, reply: Event | SubscriptionEnded, now: float) -> PendingSend | None:
         request_id = reply.request_id
         pending = self._outstanding.get(request_id) or self.subscriptions.get(request_id)
         if not isinstance(pending, PendingSubscription) or pending.address != address:
@@ -243,9 +254,13 @@ class InflightRequests:
         self.overdue.discard(request_id)
         if isinstance(reply, Event):
             self.subscriptions[request_id] = pending
+            self._silent_since[address] = now  # also after the first event, the node has to show that it is alive
+            pending.has_begun = True
         else:
             self.subscriptions.pop(request_id, None)
             pending.request_id = 0
+            if pending.has_begun:
+                self._outage.on_ended(reply.failure, now)
         return pending
 
     def tick(self, now: float) -> list[PendingSend]:
@@ -257,6 +272,8 @@ class InflightRequests:
         self.endpoints.tick(now)
         lost: list[PendingSend] = []
         for address in [address for address in self._silent_since if now >= self._silence_ends(address)]:
+            if any(each.address == address for each in self.subscriptions.values()):
+                self._outage.on_outage(f"{address} has sent nothing for {now - self._silent_since[address]:.1f} s")
             lost += self.abandon_connection(address, now)
         for pending in list(self._outstanding.values()):
             if now < pending.sent_at + self._try_timeout:
@@ -271,6 +288,8 @@ class InflightRequests:
             else:
                 pending.mark_lost()
                 lost.append(pending)
+            if isinstance(pending, PendingSubscription) and pending.has_begun:
+                self._outage.on_outage(f"{pending.address} has sent no result for {self._try_timeout:g} s")
             if pending.address == self.endpoints.current:
                 self.endpoints.try_other_nodes(now)
         return lost

@@ -5,6 +5,8 @@ A subscription is sent again, to any node, until its user ends it. A call takes 
 of which the node sends only as many as fit in its window.
 """
 
+import math
+from collections.abc import Callable
 from typing import Final, TypeAlias
 
 import msgspec
@@ -14,10 +16,13 @@ from octopii.store.messages import Change, WatchedChanges, decode_watched
 from octopii.wire.entries import CommandResult
 from octopii.wire.failures import NOT_APPLIED_KINDS
 from octopii.wire.requests import Failure, FailureKind, Reply, Request, SubscriptionEnded, result_size
-from octopii.wire.subscriptions import WINDOW_BYTES, Event, Observe, Watch
+from octopii.wire.subscriptions import WINDOW_BYTES, Event, Observe, SubscriptionsAlive, Watch
 
 ACKNOWLEDGE_BYTES: Final = WINDOW_BYTES // 2
 """Bytes of results after which the client acknowledges them: early enough that the node need not wait."""
+
+PATIENCE_SECONDS = 5.0
+"""Seconds for which nodes may refuse subscriptions, or serve them late, without a warning: enough for an election."""
 
 _FINAL_KINDS = frozenset({FailureKind.TOO_LARGE, FailureKind.VERSION_NOT_ACTIVE, FailureKind.PERMISSION_DENIED})
 
@@ -37,6 +42,8 @@ class PendingSubscription(PendingSend, kw_only=True):
     """Whether another thread has ended it for good, so that the next call must not begin it again."""
     unacknowledged: int = 0
     """Bytes of results that were used and that the node does not know of."""
+    has_begun: bool = False
+    """Whether any node has sent a result. Until then, the call that waits has a timeout to report trouble."""
 
     @property
     def callers(self) -> list[PendingCall]:
@@ -116,11 +123,17 @@ class PendingWatch(PendingSubscription, kw_only=True):
     _error: CommandResult | None = None
     _is_served: bool = False
     """Whether the node has sent changes for the last request, and no error."""
+    current_at: float = -math.inf
+    """The user has handled every change that was acknowledged before this time. Any thread may read it."""
+    _taken_at: float = -math.inf
+    """The same for what calls have got, and below for what has arrived."""
+    _received_at: float = -math.inf
 
     def request(self) -> Request:
         """Return the request to send, which continues after what the user has got."""
         self.unacknowledged = self._size = 0
         self._changes, self._received, self._is_served = [], None, False
+        self._received_at = self._taken_at
         return Watch(request_id=self.request_id, key=self.key, is_prefix=self.is_prefix, after=self.after)
 
     def receive(self, event: Event) -> None:
@@ -134,6 +147,16 @@ class PendingWatch(PendingSubscription, kw_only=True):
         else:
             self._error = event.result
 
+    def on_alive(self, alive: SubscriptionsAlive, now: float) -> None:
+        """The node has said how current its watches are. One of 1.0 does so only by naming a revision."""
+        if alive.revision:
+            self.on_progress(alive.revision)
+        is_current = bool(alive.revision) if alive.age is None else self.request_id not in alive.behind
+        if is_current and self._is_served:
+            self._received_at = max(self._received_at, now - (alive.age or 0.0))
+            if self.waiter is not None:
+                self.current_at = self._taken_at = self._received_at
+
     def on_progress(self, revision: int) -> None:
         """The node has sent everything up to this revision, to the watches that it served at that moment."""
         if not self._is_served:
@@ -145,6 +168,8 @@ class PendingWatch(PendingSubscription, kw_only=True):
 
     def take(self) -> SubscriptionResult | None:
         """Return all changes that have arrived. The first result may be empty, and tells the revision."""
+        self.current_at = self._received_at if self._received is None else self._taken_at
+        self._taken_at = self._received_at
         if self._received is None:
             error, self._error = self._error, None  # the watch may begin again, with newer items
             return None if error is None else [error]
@@ -152,3 +177,31 @@ class PendingWatch(PendingSubscription, kw_only=True):
         self.unacknowledged += self._size
         self._changes, self._received, self._size = [], None, 0
         return WatchedChanges(self.after, changes)
+
+
+class OutageWarning:
+    """Warns when the subscriptions of a client may miss changes, once until they are served again."""
+
+    def __init__(self, warn: Callable[[str], None] | None) -> None:
+        self._warn = warn
+        self._refused_since = math.inf
+        self._has_warned = False
+
+    def on_outage(self, reason: str) -> None:
+        """Subscriptions have not been current for a while."""
+        if self._warn is not None and not self._has_warned:
+            self._warn(f"watches, mirrors and observed queries are stale until a node serves them again: {reason}")
+        self._has_warned = True
+
+    def on_ended(self, failure: Failure, now: float) -> None:
+        """A node has ended or refused a subscription. One that merely stops is no reason to warn at once."""
+        self._refused_since = min(self._refused_since, now)
+        if failure.kind is FailureKind.CONNECTION_LOST or now >= self._refused_since + PATIENCE_SECONDS:
+            self.on_outage(failure.text)
+
+    def on_alive(self, address: str, alive: SubscriptionsAlive) -> None:
+        """A node that serves subscriptions has said how current they are."""
+        if alive.age is not None and alive.age > PATIENCE_SECONDS:
+            self.on_outage(f"{address} lags {alive.age:.0f} s behind the cluster")
+        else:
+            self._refused_since, self._has_warned = math.inf, False
