@@ -53,6 +53,13 @@ def test_a_dump_of_some_tables(shell: Shell, tmp_path: Path) -> None:
     assert "sqlitely\n" in shell.output(".tables")
 
 
+def test_a_dump_deletes_no_rows_of_other_tables(shell: Shell) -> None:
+    """It drops its tables while foreign keys are off, and turns them on again."""
+    shell.output("CREATE TABLE a (id PRIMARY KEY); CREATE TABLE b (a REFERENCES a ON DELETE CASCADE)")
+    dump = shell.output("INSERT INTO a VALUES (1); INSERT INTO b VALUES (1);\n.dump a")
+    assert shell.output(f"PRAGMA foreign_keys=ON; {dump} SELECT * FROM b; PRAGMA foreign_keys") == "1\n1\n"
+
+
 def dump_of_iterdump(path: Path) -> bytes:
     """Return the dump of Python's module."""
     with contextlib.closing(sqlite3.connect(path)) as db:

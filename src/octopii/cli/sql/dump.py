@@ -26,11 +26,15 @@ def print_dump(path: str, patterns: Sequence[str]) -> None:
         if patterns and not contents.schema:
             print(f"warning: no table or view matches {escape_controls(' '.join(patterns))}", file=sys.stderr)
             return
-        write_bytes(b"PRAGMA foreign_keys=OFF;\nBEGIN TRANSACTION;\n")
+        # Also for a table that only others refer to: dropping it would delete their rows.
+        has_foreign_keys = source.execute(
+            "SELECT EXISTS (SELECT 1 FROM sqlite_schema WHERE sql LIKE '%references%')"
+        ).get
+        write_bytes(b"PRAGMA foreign_keys=OFF;\n" * has_foreign_keys + b"BEGIN TRANSACTION;\n")
         for step in chain(drop_statements(contents.schema), contents.steps()):
             for statement in _statements(step):
                 write_bytes(statement.encode() + b"\n")
-        write_bytes(b"COMMIT TRANSACTION;\n")
+        write_bytes(b"COMMIT TRANSACTION;\n" + b"PRAGMA foreign_keys=ON;\n" * has_foreign_keys)
     sys.stdout.flush()
 
 
@@ -74,7 +78,8 @@ class _DumpedContents(Contents):
         try:
             yield from super()._virtual_table(entry)
         except IndexNotRebuildable as error:
-            print(f"warning: only sqlite3 can load this dump: {escape_controls(str(error))}", file=sys.stderr)
+            warning = f"only sqlite3 can load this dump, after .dbconfig defensive off: {error}"
+            print(f"warning: {escape_controls(warning)}", file=sys.stderr)
             values = ",".join(map(_literal, ("table", entry.name, entry.name, 0, entry.sql)))
             yield "PRAGMA writable_schema=ON"
             yield f"INSERT INTO sqlite_schema(type,name,tbl_name,rootpage,sql) VALUES({values})"
