@@ -28,6 +28,7 @@ import random
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator
 from functools import cached_property
+from typing import Protocol
 
 import msgspec
 import xxhash
@@ -65,6 +66,22 @@ class CommandContext(msgspec.Struct, frozen=True, array_like=True, gc=False):
     active_version: int = 0
 
 
+class ReplicatedLocks(Protocol):
+    """The locks of the built-in store, for the state machines of this package. All replicas get the same results."""
+
+    def holder(self, kind: str, name: str) -> str:
+        """Return what the holder of a lock calls itself; empty if the lock is free."""
+        ...
+
+    def is_held_by(self, kind: str, name: str, lease: int) -> bool:
+        """Whether the attempt with this lease holds the lock."""
+        ...
+
+    def end_leases(self, leases: list[int]) -> object:
+        """End the leases of attempts, and so release their locks. Only a command may do this."""
+        ...
+
+
 class Clock:
     """Replicated time and log position of the command that is being applied.
 
@@ -83,6 +100,7 @@ class Clock:
         "_fields",
         "_follows_log",
         "_index",
+        "_locks",
         "_may_change_code",
         "_methods",
         "_monotonic",
@@ -114,6 +132,7 @@ class Clock:
         self._random: random.Random | None = None
         self._seeded_at = (-1, -1)
         self._cluster_version = CLUSTER_VERSION  # the one that is active at `index`
+        self._locks: ReplicatedLocks | None = None
         self._on_warning: Callable[[str], None] | None = None
         self._on_slow_query: Callable[[float, float, str], None] | None = None  # see `background.watch_query`
         # Whether `transactional=True` is in effect, by class. None: as declared. It is replaced, never changed.

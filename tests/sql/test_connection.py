@@ -131,9 +131,7 @@ def test_nothing_of_a_statement_is_dropped(client: BlockingClient) -> None:
     with pytest.raises(sql.OperationalError, match="syntax error"):
         db.executescript("(nonsense);")
     with pytest.raises(sql.DataError, match="MAX_STATEMENT_CHARACTERS"):
-        db.execute("SELECT 1" + " " * 2**20)
-    with pytest.raises(sql.OperationalError, match=r"nothing was committed.*max_command_bytes"):
-        db.execute("INSERT INTO t VALUES (?)", (bytes(2**20),))
+        db.execute("SELECT 1" + " " * 2**25)
 
 
 def test_errors_are_those_of_sqlite(db: sql.Connection) -> None:
@@ -218,7 +216,7 @@ def test_a_commit_without_a_reply_has_an_unknown_outcome(octopii_cluster: StartC
     db = sql.connect(cluster.client)
     db.execute("INSERT INTO t VALUES (1)")
     cluster.pause(1)
-    db._timeout = 0.3  # only the commit may time out on a busy host
+    db._channel.timeout = 0.3  # only the commit may time out on a busy host
     with pytest.raises(sql.OperationalError, match="the outcome is unknown") as caught:
         db.commit()
     assert not isinstance(caught.value, sql.SerializationFailure)

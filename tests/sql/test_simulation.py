@@ -26,7 +26,7 @@ from octopii.sql.messages import (
     decode_query,
     encode,
 )
-from octopii.sql.replay import digest
+from octopii.sql.trial import digest
 
 COUNTERS = 4
 

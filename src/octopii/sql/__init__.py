@@ -10,11 +10,20 @@ The package needs `pip install 'octopii[sql]'`. Its exceptions are those of the 
 
 state_machine    the database on a member: transactions, reads and snapshots
 reads            statements that only read, on committed state
+trial            a transaction that is open on one member
+uploads          the part of a large transaction that is in the log before its commit
+watch            stops the statements of a query
+pages, results   results that are too large for one reply: on the node, and in the client
 database         a connection to SQLite with the same results on every host
 refusals         statements that could differ between hosts
 tokens           splits SQL into tokens and statements
 messages         commands, queries and results
 transactions     the transactions of one connection
+open_transaction what a connection keeps of its transaction
+control          statements that concern only the connection
+channel          sends the messages of one connection
+turn             the lock that writers wait for
+exceptions       errors as those of the module `sqlite3`
 cursors          parameters and rows of a statement
 connection       `connect` and `connect_async`
 dialect          the dialect for SQLAlchemy
@@ -31,8 +40,8 @@ except ModuleNotFoundError as error:
 
 from octopii.sql.connection import AsyncConnection, Connection, connect, connect_async
 from octopii.sql.cursors import AsyncCursor, Cursor
+from octopii.sql.exceptions import SerializationFailure
 from octopii.sql.state_machine import SqliteStateMachine
-from octopii.sql.transactions import SerializationFailure
 
 Binary = sqlite3.Binary
 Date = sqlite3.Date

@@ -6,8 +6,9 @@
     async with octopii.sql.connect_async("10.0.0.1:5001,10.0.0.2:5001") as db:
         await db.execute("INSERT INTO job (name) VALUES (?)", ("report",))
 
-A transaction begins with its first statement, and nothing of it is in the log before `commit`. If another transaction
-has changed by then what this one has read, `SerializationFailure` is raised: repeat the whole transaction.
+With `transactions="locking"`, a transaction begins when the module `sqlite3` begins one, and writers wait for their
+turn. Otherwise it is optimistic: it begins with its first statement, and if another transaction has changed before its
+commit what it has read, `SerializationFailure` is raised. Repeat the whole transaction then.
 """
 
 import sqlite3
@@ -18,7 +19,7 @@ from typing import Any, Self
 from octopii import BlockingClient, BlockingNode, Client, OctopiiNode
 from octopii.client.api.calls import blocking
 from octopii.sql.cursors import AsyncCursor, Cursor, Values
-from octopii.sql.transactions import TransactionRunner
+from octopii.sql.transactions import TransactionMode, TransactionRunner
 from octopii.typed import ConsistencyName
 
 
@@ -67,10 +68,15 @@ class Connection(TransactionRunner):
 
     def close(self) -> None:
         """Drop the transaction and close the connection."""
-        self._is_closed, self._transaction = True, None
-        if self._closes_client:
-            assert isinstance(self._calls, BlockingClient)
-            self._calls.close()
+        try:
+            blocking(TransactionRunner._close)(self)
+        finally:
+            if self._closes_client:
+                assert isinstance(self._calls, BlockingClient)
+                self._calls.close()
+
+    def _commit_for_autocommit(self) -> None:
+        self.commit()
 
     def __enter__(self) -> Self:
         return self
@@ -79,10 +85,14 @@ class Connection(TransactionRunner):
         self, kind: type[BaseException] | None, _error: BaseException | None, _at: TracebackType | None
     ) -> None:
         """Commit; or roll back after an exception. As with `sqlite3`, the connection stays open."""
-        if kind is None:
-            self.commit()
-        else:
+        if kind is not None:
             self.rollback()
+            return
+        try:
+            self.commit()
+        except sqlite3.IntegrityError:
+            self.rollback()
+            raise
 
 
 class AsyncConnection(TransactionRunner):
@@ -115,10 +125,12 @@ class AsyncConnection(TransactionRunner):
 
     async def close(self) -> None:
         """Drop the transaction and close the connection."""
-        self._is_closed, self._transaction = True, None
-        if self._closes_client:
-            assert isinstance(self._calls, Client)
-            await self._calls.close()
+        try:
+            await self._close()
+        finally:
+            if self._closes_client:
+                assert isinstance(self._calls, Client)
+                await self._calls.close()
 
     async def __aenter__(self) -> Self:
         return self
@@ -136,6 +148,11 @@ class AsyncConnection(TransactionRunner):
 def connect(
     cluster: str | Sequence[str] | BlockingClient | BlockingNode | None = None,
     *,
+    transactions: TransactionMode = "optimistic",
+    isolation_level: str | None = "",
+    busy_timeout: float | None = None,
+    check_same_thread: bool = True,
+    cached_statements: int = 128,
     autocommit: bool = False,
     foreign_keys: bool = False,
     consistency: ConsistencyName = "linearizable",
@@ -143,6 +160,10 @@ def connect(
     **client_settings: Any,
 ) -> Connection:
     """Connect to the database of a cluster: "host:port" of one or more nodes, or a client or node that exists.
+
+    With `transactions="locking"`, writers wait up to `busy_timeout` seconds for their turn, by default 30 or `timeout`.
+    `isolation_level` is that of `sqlite3`, or "SERIALIZABLE", with which a SELECT begins a transaction, too.
+    `check_same_thread` and `cached_statements` have no effect.
 
     With `autocommit`, each statement is a transaction of its own, unless it stands between BEGIN and COMMIT.
     `foreign_keys` enforces them, as `PRAGMA foreign_keys=ON` does. `timeout` is that of each call, in seconds.
@@ -154,13 +175,26 @@ def connect(
     )
     is_own = calls is not cluster
     return Connection(
-        calls, autocommit=autocommit, foreign_keys=foreign_keys, consistency=consistency, timeout=timeout, closes=is_own
+        calls,
+        transactions=transactions,
+        isolation_level=isolation_level,
+        busy_timeout=busy_timeout,
+        autocommit=autocommit,
+        foreign_keys=foreign_keys,
+        consistency=consistency,
+        timeout=timeout,
+        closes=is_own,
     )
 
 
 def connect_async(
     cluster: str | Sequence[str] | Client | OctopiiNode | None = None,
     *,
+    transactions: TransactionMode = "optimistic",
+    isolation_level: str | None = "",
+    busy_timeout: float | None = None,
+    check_same_thread: bool = True,
+    cached_statements: int = 128,
     autocommit: bool = False,
     foreign_keys: bool = False,
     consistency: ConsistencyName = "linearizable",
@@ -171,5 +205,13 @@ def connect_async(
     calls = cluster if isinstance(cluster, Client | OctopiiNode) else Client(cluster, **client_settings)
     is_own = calls is not cluster
     return AsyncConnection(
-        calls, autocommit=autocommit, foreign_keys=foreign_keys, consistency=consistency, timeout=timeout, closes=is_own
+        calls,
+        transactions=transactions,
+        isolation_level=isolation_level,
+        busy_timeout=busy_timeout,
+        autocommit=autocommit,
+        foreign_keys=foreign_keys,
+        consistency=consistency,
+        timeout=timeout,
+        closes=is_own,
     )

@@ -9,14 +9,15 @@ from typing import Any, Final, Self, TypeAlias
 
 from octopii.client.api.calls import blocking
 from octopii.sql.messages import (
-    Expected,
     PagedResult,
     Parameters,
+    Result,
     Row,
 )
+from octopii.sql.open_transaction import OpenTransaction
 from octopii.sql.results import PageReader
 from octopii.sql.tokens import first_word, split_statements
-from octopii.sql.transactions import OpenTransaction, RowFactory, TransactionRunner
+from octopii.sql.transactions import RowFactory, TransactionRunner
 
 Values: TypeAlias = Sequence[Any] | Mapping[str, Any]
 """Values for the placeholders of a statement: `?` by position, or `:name` by name."""
@@ -88,26 +89,28 @@ class CursorState:
     def lastrowid(self) -> int | None:
         """Row id of the last inserted row.
 
-        Two transactions that insert into one table and read this number before their commits conflict with each other.
+        Two optimistic transactions conflict if both insert into one table, and read this number before their commits.
         """
-        if self._transaction is not None and self._transaction.committed_row_ids:
-            return self._transaction.committed_row_ids[self._position]
         if self._transaction is not None and self._row_id is not None:
-            expected = self._transaction.expected
-            expected[self._position] = Expected(expected[self._position].digest, self._row_id)
+            return self._transaction.row_id(self._position, self._row_id)
         return self._row_id
 
     def _check_open(self) -> None:
         if self._is_closed:
             raise sqlite3.ProgrammingError("Cannot operate on a closed cursor.")
 
-    async def _execute(self, runner: TransactionRunner, sql: str, parameters: list[Parameters]) -> None:
+    def _clear(self, runner: TransactionRunner) -> None:
         self._check_open()
         self.description, self.rowcount = None, -1
         self._drop_rows()
         runner._large_results.discard_unused()
-        result, transaction = await runner._run(sql, parameters)
-        if result.columns is not None and len(parameters) == 1:
+
+    async def _execute(
+        self, runner: TransactionRunner, sql: str, parameters: list[Parameters], *, is_script: bool = False
+    ) -> None:
+        self._clear(runner)
+        result, transaction = await runner._run(sql, parameters, is_script=is_script)
+        if result.columns is not None:
             self.description = tuple((name, kind, None, None, None, None, None) for name, kind in result.columns)
             self._convert = None
             if (factory := self.row_factory) is not None:
@@ -117,20 +120,25 @@ class CursorState:
             self._set_rows(result.rows)
             if isinstance(result, PagedResult):
                 self._pages = runner._large_results.open(result)
+        self._count_rows(sql, result, transaction)
+
+    def _count_rows(self, sql: str, result: Result, transaction: OpenTransaction | None) -> None:
         self.rowcount = result.row_count
         if result.row_count >= 0 and first_word(sql) in _INSERTS:
             self._row_id = result.last_row_id
             self._transaction = transaction
-            self._position = 0 if transaction is None else len(transaction.expected) - 1
+            self._position = 0 if transaction is None else transaction.position - 1
 
     async def _execute_many(self, runner: TransactionRunner, sql: str, values: Iterable[Values]) -> None:
-        parameters = [_encode_parameters(one) for one in values]
-        if parameters:
-            await self._execute(runner, sql, parameters)
-        else:
+        self._clear(runner)
+        if (last := await runner._run_many(sql, map(_encode_parameters, values))) is None:
             self.rowcount = 0
-        self.description = None
-        self._drop_rows()
+        else:
+            self._count_rows(sql, *last)
+
+    async def _execute_script(self, runner: TransactionRunner, script: str) -> None:
+        self._clear(runner)
+        await runner._run_script(split_statements(script), lambda sql: self._execute(runner, sql, [[]], is_script=True))
 
     def _set_rows(self, rows: list[Row]) -> None:
         self._rows = iter(rows) if self._convert is None else map(self._convert, rows)
@@ -176,14 +184,13 @@ class Cursor(CursorState):
         return self
 
     def executemany(self, sql: str, parameters: Iterable[Values], /) -> Self:
-        """Run one statement for each set of parameters, in one call to the cluster."""
+        """Run one statement for each set of parameters, with many sets in one call to the cluster."""
         blocking(CursorState._execute_many)(self, self.connection, sql, parameters)
         return self
 
     def executescript(self, script: str, /) -> Self:
-        """Run several statements, separated by semicolons."""
-        for sql in split_statements(script):
-            self.execute(sql)
+        """Run several statements, separated by semicolons. A locking connection commits first, as `sqlite3` does."""
+        blocking(CursorState._execute_script)(self, self.connection, script)
         return self
 
     def fetchone(self) -> Row | None:
@@ -227,14 +234,13 @@ class AsyncCursor(CursorState):
         return self
 
     async def executemany(self, sql: str, parameters: Iterable[Values], /) -> Self:
-        """Run one statement for each set of parameters, in one call to the cluster."""
+        """Run one statement for each set of parameters, with many sets in one call to the cluster."""
         await self._execute_many(self.connection, sql, parameters)
         return self
 
     async def executescript(self, script: str, /) -> Self:
-        """Run several statements, separated by semicolons."""
-        for sql in split_statements(script):
-            await self.execute(sql)
+        """Run several statements, separated by semicolons. A locking connection commits first, as `sqlite3` does."""
+        await self._execute_script(self.connection, script)
         return self
 
     async def fetchone(self) -> Row | None:
@@ -248,6 +254,12 @@ class AsyncCursor(CursorState):
     async def fetchall(self) -> list[Row]:
         """Return all rows that are left."""
         return await self._fetch(None)
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_error: object) -> None:
+        await self.close()
 
     async def __aiter__(self) -> AsyncIterator[Row]:
         while rows := await self._fetch(1):

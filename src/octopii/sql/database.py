@@ -1,8 +1,8 @@
 """One connection to an SQLite file. The same statements give the same results on every host.
 
-    time                       is set for each transaction, and comes from the replicated clock; the time zone is UTC
+    time                       is set for each statement, and comes from the log; the time zone is UTC
     random(), randomblob()     come from a seed that belongs to the transaction
-    changes(), last_insert_rowid(), total_changes()    start at 0 in each transaction
+    changes(), last_insert_rowid(), total_changes()    start at what the client sends with a transaction
     steps of SQLite's machine  are limited, and counted in a way that does not depend on earlier statements
     schema and statistics      are read from the file again after a change, also after one that was rolled back
 
@@ -17,7 +17,7 @@ from typing import Any, Final
 
 import apsw
 
-from octopii.sql.messages import Failure, PagedResult, Parameters, Result, Statement, Value
+from octopii.sql.messages import Counters, Failure, PagedResult, Parameters, Result, Statement, Value
 from octopii.sql.pages import ResultTooLarge, collect_rows, drop_frames
 from octopii.sql.refusals import MAX_ROW_ID, Refusals
 from octopii.sql.tokens import first_word
@@ -27,7 +27,10 @@ MAX_VALUE_BYTES = 8 << 20
 """Maximum bytes of a text, a blob or a row."""
 
 MAX_STEPS = 200_000_000
-"""Maximum steps of SQLite's virtual machine in one transaction: several seconds of work."""
+"""Maximum steps of SQLite's virtual machine in one statement: several seconds of work.
+
+For a client of 1.0, it limits the whole transaction.
+"""
 
 STEPS_PER_CHECK = 10_000
 """The unit in which the steps of a statement are counted. Each check needs the interpreter lock."""
@@ -56,6 +59,8 @@ _RESULT_CODES = frozenset({
     apsw.SQLITE_AUTH, apsw.SQLITE_MISUSE, apsw.SQLITE_READONLY, apsw.SQLITE_INTERRUPT,
 })  # fmt: skip
 _EXTENDED_RESULT_CODES = frozenset({apsw.SQLITE_CORRUPT_VTAB})
+
+_NO_COUNTERS: Final = Counters()
 
 
 class _HostState(threading.local):
@@ -119,6 +124,8 @@ class Database:
         self._seed = 0
         self._generator: random.Random | None = None
         self._total_before = 0
+        self._inherited = _NO_COUNTERS  # from before this transaction
+        self._limits_each_statement = False
         self._counts_steps = False
         self._steps_left = 0
         self.commits: int = 0
@@ -161,8 +168,8 @@ class Database:
         connection.set_progress_handler(self._stop_at_limit, STEPS_PER_CHECK)
         self._define("random", 0, lambda: self._random().getrandbits(64) - 2**63)
         self._define("randomblob", 1, self._random_blob)
-        self._define("changes", 0, lambda: connection.changes() if self._total_changes() else 0)
-        self._define("total_changes", 0, self._total_changes)
+        self._define("changes", 0, lambda: self.counters.changes)
+        self._define("total_changes", 0, lambda: self.counters.total_changes)
         self._refusals.install(connection)
 
     def _define(self, name: str, arguments: int, function: Callable[..., Any]) -> None:
@@ -189,6 +196,18 @@ class Database:
     def _total_changes(self) -> int:
         return self._connection.total_changes() - self._total_before
 
+    @property
+    def counters(self) -> Counters:
+        """Those of the client's connection."""
+        own, connection = self._total_changes(), self._connection
+        changes = connection.changes() if own else self._inherited.changes
+        return Counters(connection.last_insert_rowid(), changes, min(own + self._inherited.total_changes, MAX_ROW_ID))
+
+    def inherit(self, counters: Counters) -> None:
+        """Go on with the counters of a client's connection."""
+        self._inherited, self._total_before = counters, self._connection.total_changes()
+        self._connection.set_last_insert_rowid(counters.last_row_id)
+
     def _stop_at_limit(self) -> bool:
         if self._refusals.is_lifted:  # FTS5 runs statements during COMMIT, where an interrupt would be no result
             return False
@@ -214,7 +233,15 @@ class Database:
         """Whether a transaction is open. `ON CONFLICT ROLLBACK`, for example, ends it."""
         return self._connection.in_transaction
 
-    def begin(self, *, time: float, seed: int, counts_steps: bool, foreign_keys: bool = False) -> None:
+    def begin(
+        self,
+        *,
+        time: float,
+        seed: int,
+        counts_steps: bool,
+        foreign_keys: bool = False,
+        limits_each_statement: bool = False,
+    ) -> None:
         """Begin a transaction at `time` (UTC seconds), with random numbers from `seed`."""
         self.resume(time)
         if self.is_schema_stale:
@@ -225,7 +252,8 @@ class Database:
         self._seed, self._generator = seed, None
         self._connection.set_last_insert_rowid(0)
         self._total_before = self._connection.total_changes()
-        self._counts_steps = counts_steps
+        self._inherited = _NO_COUNTERS
+        self._counts_steps, self._limits_each_statement = counts_steps, limits_each_statement
         self._steps_left = MAX_STEPS if counts_steps else MAX_STEPS // 4
         self.only_reads = True
         # SQLite waits for the lock of a writer only at the beginning of a transaction.
@@ -281,22 +309,33 @@ class Database:
     def _run(self, statement: Statement) -> Result | Failure:
         word = first_word(statement.sql)
         self.is_schema_stale = self.is_schema_stale or word not in _KEEPS_SCHEMA
+        if statement.counters is not None:
+            self.inherit(statement.counters)
+        is_exact = self._counts_steps
+        if self._limits_each_statement:
+            is_exact = not self._can_cache(word)
+            self._steps_left = MAX_STEPS if is_exact else MAX_STEPS // 4
         result, row_count = Result(), 0
         is_paged = self.allows_pages and statement.accepts_pages and len(statement.parameters) == 1
         for parameters in statement.parameters:
             outcome = self._run_once(statement.sql, word, parameters, is_paged)
-            if self._steps_left < 0 and not self._counts_steps:
+            if self._steps_left < 0 and not is_exact:
                 raise TooManySteps
             if self._refusals.wrote_max_row_id:
                 text = f"the row id {MAX_ROW_ID} is refused, because none is after it: use a smaller one"
                 return self._end(apsw.SQLITE_CONSTRAINT, text)
             if self._steps_left < 0:
-                text = f"the transaction takes more than {MAX_STEPS:,} steps (MAX_STEPS): split it, or add an index"
+                what = "statement" if self._limits_each_statement else "transaction"
+                text = f"the {what} takes more than {MAX_STEPS:,} steps (MAX_STEPS): split it, or add an index"
                 return self._end(apsw.SQLITE_INTERRUPT, text)
             if isinstance(outcome, Failure):
                 return outcome
             result, row_count = outcome, row_count + max(0, outcome.row_count)
         return result if len(statement.parameters) == 1 else Result(None, [], row_count, result.last_row_id)
+
+    def _can_cache(self, word: str) -> bool:
+        # SQLite does not ask before it runs a cached statement, such as the COMMIT of `_control`.
+        return word in _CACHEABLE and not self._counts_steps and not self.is_schema_stale
 
     def _run_once(self, sql: str, word: str, parameters: Parameters, is_paged: bool) -> Result | Failure:
         try:
@@ -333,13 +372,13 @@ class Database:
         cursor = connection.cursor()
         cursor.exec_trace = on_start
         try:
-            # SQLite does not ask before it runs a cached statement, such as the COMMIT of `_control`.
-            can_cache = word in _CACHEABLE and not self._counts_steps and not self.is_schema_stale
-            cursor.execute(sql, parameters, can_cache=can_cache)
+            cursor.execute(sql, parameters, can_cache=self._can_cache(word))
             create_file = drop_frames if self.watch is None else self.watch.create_file
             rows = collect_rows(cursor, create_file if is_paged else None)
         finally:
             cursor.close(True)
+            if self._inherited.changes and word in _CHANGES_ROWS and only_reads is False:
+                self._inherited = Counters(0, 0, self._inherited.total_changes)
         row_count = -1
         if word in _CHANGES_ROWS and not only_reads:
             row_count = connection.changes() if self._total_changes() else 0

@@ -2,6 +2,7 @@
 
     Execute      command   runs statements as one transaction, without having tried them
     Commit       command   runs the statements of a transaction again, and commits it if all results are the same
+    Upload       command   adds bytes to the large transaction that holds the turn (`uploads.py`)
     Try          query     runs the next statement of a transaction, after those before it, and rolls all of them back
     Continue     query     does the same without repeating those before it, if they are still there
     Read         query     runs one statement that only reads
@@ -9,19 +10,32 @@
     Discard      query     lets the node delete such results
 
 A reply is a result (`Result`, `PagedResult`, `Page`, `Failure`, `Tried`, `Committed`), or says why there is none
-(`Conflict`, `NeedsWrite`, `NeedsTry`).
+(`Conflict`, `NeedsWrite`, `NeedsTry`, `Busy`).
+
+Release 1.0 has no `Upload`, and ignores the fields `turn`, `uploaded_bytes`, `counters` and `more`, and the time of an
+`Expected`. So do later nodes under cluster version 1.
 """
 
-from typing import Annotated, Any, TypeAlias
+from typing import Annotated, Any, Final, TypeAlias
 
 import msgspec
 from msgspec import Meta, Struct
 
-MAX_STATEMENT_CHARACTERS = 1 << 20
-"""Maximum length of an SQL statement."""
+MAX_STATEMENT_CHARACTERS = 32 << 20
+"""Maximum length of an SQL statement. It has room for the largest blob as a literal."""
 
-MAX_TRANSACTION_STATEMENTS = 10_000
-"""Maximum number of statements in a transaction. `executemany` counts as one."""
+MAX_INLINE_CHARACTERS = 1 << 20
+"""Maximum length of a statement in a command or query. A longer one is uploaded."""
+
+MAX_INLINE_STATEMENTS = 10_000
+"""Maximum number of statements in a command or query. Those before them are uploaded."""
+
+TURN: Final = ("sql", "writer")
+"""Kind and name of the lock that writers wait for (`turn.py`)."""
+
+FOR_TRANSACTION: Final = "transaction"
+FOR_STATEMENT: Final = "statement"
+"""What a holder of the turn calls itself. Other writers give way only to a transaction, so the queue drains."""
 
 Value: TypeAlias = Any
 """None, int, float, str or bytes. (msgspec has no type for a choice between str and bytes.)"""
@@ -35,32 +49,65 @@ Time: TypeAlias = Annotated[float, Meta(ge=0, lt=253_402_300_800)]
 Row: TypeAlias = tuple[Value, ...]
 
 
+Int64: TypeAlias = Annotated[int, Meta(ge=-(2**63), le=2**63 - 1)]
+
+
+class Counters(Struct, array_like=True, frozen=True, gc=False):
+    """What `last_insert_rowid()`, `changes()` and `total_changes()` return on a connection."""
+
+    last_row_id: Int64 = 0
+    changes: Int64 = 0
+    total_changes: Int64 = 0
+
+
 class Statement(Struct, array_like=True, frozen=True):
     """An SQL statement. It runs once for each set of parameters; with more than one, its rows are dropped.
 
-    `accepts_pages` says that the client understands a `PagedResult`. Nodes of 1.0 ignore it.
+    `accepts_pages` says that the client understands a `PagedResult`. Nodes of 1.0 ignore it. The first statement
+    of a transaction has the `counters` of its connection.
     """
 
-    sql: Annotated[str, Meta(max_length=MAX_STATEMENT_CHARACTERS)]
+    sql: Annotated[str, Meta(max_length=MAX_INLINE_CHARACTERS)]
     parameters: list[Parameters] = msgspec.field(default_factory=lambda: [[]])
     accepts_pages: bool = False
+    counters: Counters | None = None
 
 
-Statements: TypeAlias = Annotated[list[Statement], Meta(max_length=MAX_TRANSACTION_STATEMENTS)]
+class LongStatement(Statement, array_like=True, frozen=True):
+    """A statement as it is decoded from an upload."""
+
+    sql: str
+
+
+Statements: TypeAlias = Annotated[list[Statement], Meta(max_length=MAX_INLINE_STATEMENTS)]
 
 
 class Expected(Struct, array_like=True, frozen=True):
-    """What a statement has returned before: the digest of its result, and the row id if the program has read it."""
+    """What a statement has returned before: the digest of its result, and the row id if the program has read it.
+
+    `time` is when it ran; None for the time of its transaction.
+    """
 
     digest: bytes
     last_row_id: int | None = None
+    time: Time | None = None
+
+
+class Block(Struct, array_like=True, frozen=True):
+    """The next statements and results of an upload. The result of a statement may come in a later block."""
+
+    statements: list[LongStatement]
+    expected: list[Expected]
 
 
 class Transaction(Struct, array_like=True, frozen=True):
     """Statements that have been tried, with what is needed to repeat them.
 
-    `time` is the replicated time of the first trial, in UTC seconds, and `seed` that of the random numbers. `expected`
-    has the results of the first statements, or of all.
+    `time` is in UTC seconds, and `seed` that of the random numbers. `expected` has the results of the first statements,
+    or of all. They continue the `uploaded_bytes` that the log has already.
+
+    `turn` is the lease of the client's place in the queue of writers, or 0 if it has none. With None, as from a client
+    of 1.0, the transaction ignores the turn, has one time, and its steps are limited as a whole.
     """
 
     time: Time
@@ -68,13 +115,16 @@ class Transaction(Struct, array_like=True, frozen=True):
     statements: Statements
     expected: list[Expected]
     foreign_keys: bool = False
+    turn: int | None = None
+    uploaded_bytes: int = 0
 
 
 class Execute(Struct, array_like=True, frozen=True, tag=1):
-    """Run statements as one transaction. The reply is the result of the last one."""
+    """Run statements as one transaction. The reply is the result of the last one. See `Transaction` for `turn`."""
 
     statements: Statements
     foreign_keys: bool = False
+    turn: int | None = None
 
 
 class Commit(Struct, array_like=True, frozen=True, tag=2):
@@ -83,19 +133,30 @@ class Commit(Struct, array_like=True, frozen=True, tag=2):
     transaction: Transaction
 
 
+class Upload(Struct, array_like=True, frozen=True, tag=10):
+    """Add `data` to the `offset` bytes that the holder of the turn has uploaded. The reply is an empty `Result`."""
+
+    seed: Int64
+    foreign_keys: bool
+    offset: int
+    data: bytes
+    turn: Int64
+
+
 class Try(Struct, array_like=True, frozen=True, tag=3):
-    """Run the last statement of a transaction, after the others. The first one gets the present time."""
+    """Run the statements of a transaction that have no result yet, after the others, up to the first failure."""
 
     transaction: Transaction
 
 
 class Continue(Struct, array_like=True, frozen=True, tag=5):
-    """Run the next statement of the transaction with this seed, of which `position` statements have been tried."""
+    """Run the next statement, and `more`, of the transaction with this seed, which has `position` results."""
 
     time: Time
     seed: int
     position: int
     statement: Statement
+    more: Statements = []
 
 
 class Read(Struct, array_like=True, frozen=True, tag=4):
@@ -160,19 +221,22 @@ class Failure(Struct, array_like=True, frozen=True, tag=2):
 
 
 class Tried(Struct, array_like=True, frozen=True, tag=5):
-    """The result of a `Try`, its digest, and the time of the transaction.
+    """The result of a `Try`, its digest, and its time.
 
-    `only_reads` says that no statement of the transaction can have changed anything.
+    `only_reads` says that no statement of the transaction can have changed anything. `counters` is None if the node
+    has ignored the turn. `earlier` has the results of the statements that this query has run before its last one.
     """
 
-    result: Result | Failure
+    result: Result | PagedResult | Failure
     digest: bytes
     time: float
     only_reads: bool
+    counters: Counters | None = None
+    earlier: list[Expected] = []
 
 
 class Committed(Struct, array_like=True, frozen=True, tag=7):
-    """The result of a `Commit`: the `last_row_id` of each statement, which may differ from that of its trial."""
+    """The result of a `Commit`: the `last_row_id` of each of its statements, which may differ from that of a trial."""
 
     last_row_ids: list[int]
 
@@ -191,11 +255,27 @@ class NeedsTry(Struct, array_like=True, frozen=True, tag=6):
     """The node has dropped the transaction of a `Continue`, or never had it: send all of its statements."""
 
 
-Command: TypeAlias = Execute | Commit
+class Busy(Struct, array_like=True, frozen=True, tag=11):
+    """Another connection holds the turn, so nothing was done: wait for the turn, and send the message again."""
+
+
+class Applied(Struct, array_like=True, frozen=True, tag=10):
+    """The reply to an `Execute` or a `Commit` with a `turn`, and the counters of the connection after it."""
+
+    reply: Result | Failure | Committed | Conflict
+    counters: Counters | None
+    has_released_turn: bool
+
+
+Command: TypeAlias = Execute | Commit | Upload
 Query: TypeAlias = Try | Continue | Read | Fetch | Discard
-Reply: TypeAlias = Result | PagedResult | Page | Failure | Tried | Committed | Conflict | NeedsWrite | NeedsTry
+Reply: TypeAlias = (
+    Result | PagedResult | Page | Failure | Tried | Committed | Conflict | NeedsWrite | NeedsTry | Busy | Applied
+)
 
 encode = msgspec.msgpack.Encoder().encode
 decode_command = msgspec.msgpack.Decoder[Command](Command).decode
+decode_command_of_1_0 = msgspec.msgpack.Decoder[Execute | Commit](Execute | Commit).decode
+decode_block = msgspec.msgpack.Decoder(Block).decode
 decode_query = msgspec.msgpack.Decoder[Query](Query).decode
 decode_reply = msgspec.msgpack.Decoder[Reply](Reply).decode

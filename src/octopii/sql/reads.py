@@ -34,19 +34,19 @@ from octopii.sql.database import Database
 from octopii.sql.messages import (
     Conflict,
     Continue,
+    Counters,
     Failure,
     NeedsTry,
     NeedsWrite,
     Reply,
     Statement,
     Transaction,
-    Tried,
     Try,
     encode,
 )
 from octopii.sql.pages import ResultFiles, ResultTooLarge
-from octopii.sql.replay import digest, replay
 from octopii.sql.tokens import first_word, tokens
+from octopii.sql.trial import Trial
 from octopii.sql.watch import Watch
 from octopii.state_machine import Clock
 
@@ -171,6 +171,7 @@ class _ReadTrial(msgspec.Struct, frozen=True):
     position: int
     commits: int
     foreign_keys: bool
+    counters: Counters | None
 
 
 class Reader:
@@ -192,7 +193,7 @@ class Reader:
     def _read(self, transaction: Transaction, database: Database) -> Reply:
         is_quick = database is self._quick.get(False)  # then nothing is committed meanwhile
         try:
-            result, _ = replay(database, transaction, on_frozen=None if is_quick else lambda: True)
+            result = Trial(database, None if is_quick else lambda: True).execute(transaction)
         finally:
             database.roll_back()
         is_write = isinstance(result, Failure) and result.code & 0xFF == apsw.SQLITE_READONLY
@@ -203,6 +204,7 @@ class Reader:
         query: Try | Continue,
         clock: Clock,
         *,
+        time: float,
         on_writer: Callable[[Try | Continue], Reply],
         end_trial: Callable[[], None],
     ) -> bytes | BackgroundQuery:
@@ -211,7 +213,7 @@ class Reader:
         if isinstance(query, Try):
             last = next(reversed(query.transaction.statements), None)
         elif self._trials and (trial := self._find_trial(query)) is not None:
-            return self._begin(partial(self._continue, query, trial), query.statement, clock, is_replicated=True)
+            return self._begin(partial(self._continue, query, trial, time), query.statement, clock, is_replicated=True)
         else:
             last = query.statement
         watch = _ApplyThreadWatch(self._results, last, partial(self._may_move, query))
@@ -221,12 +223,21 @@ class Reader:
         watch.raise_if_failed()
         if isinstance(query, Continue):
             return encode(NeedsTry())
-        function = partial(self._try, query.transaction, writer.commits)
+        function = partial(self._try, query.transaction, writer.commits, time)
         return _BackgroundRead(self._connector(is_replicated=True), function, Watch(self._results, last))
+
+    def try_beside_writer(self, query: Try, clock: Clock, *, time: float) -> bytes | BackgroundQuery | None:
+        """Run a transaction without ending the trial of the writer. Returns None unless it only reads."""
+        if not query.transaction.statements or not self._may_move(query):
+            return None
+        function = partial(self._try, query.transaction, self._writer.commits, time)
+        return self._begin(function, query.transaction.statements[-1], clock, is_replicated=True)
 
     def _may_move(self, query: Try | Continue) -> bool:
         if isinstance(query, Continue):
-            return self._writer.only_reads and only_reads(query.statement)
+            return self._writer.only_reads and only_reads(query.statement) and not query.more
+        if query.transaction.uploaded_bytes:
+            return False
         return all(only_reads(each) or first_word(each.sql) in _SAVEPOINTS for each in query.transaction.statements)
 
     def _begin(
@@ -260,23 +271,35 @@ class Reader:
         trial = self._trials.get(query.seed)
         if trial is None or (trial.position, trial.commits) != (query.position, self._writer.commits):
             return None
-        return trial if only_reads(query.statement) else None
+        return trial if only_reads(query.statement) and not query.more else None
 
-    def _continue(self, query: Continue, trial: _ReadTrial, database: Database) -> Reply:
-        transaction = Transaction(query.time, query.seed, [query.statement], [], trial.foreign_keys)
-        return self._try(transaction, trial.commits, database, earlier=query.position)
+    def _continue(self, query: Continue, trial: _ReadTrial, time: float, database: Database) -> Reply:
+        turn = None if trial.counters is None else 0
+        transaction = Transaction(query.time, query.seed, [query.statement], [], trial.foreign_keys, turn)
+        return self._try(transaction, trial.commits, time, database, earlier=query.position, counters=trial.counters)
 
-    def _try(self, transaction: Transaction, commits: int, database: Database, *, earlier: int = 0) -> Reply:
+    def _try(
+        self,
+        transaction: Transaction,
+        commits: int,
+        time: float,
+        database: Database,
+        *,
+        earlier: int = 0,
+        counters: Counters | None = None,
+    ) -> Reply:
         """Run the statements of a transaction that follow `earlier` others, which ran after `commits` commits."""
         is_same_state = False
 
         def on_frozen() -> bool:
             nonlocal is_same_state
             is_same_state = self._writer.commits == commits
+            if counters is not None:
+                database.inherit(counters)
             return is_same_state or not earlier
 
         try:
-            result, _ = replay(database, transaction, on_frozen=on_frozen)
+            result = Trial(database, on_frozen).run(transaction, None, time)
             is_open = database.in_transaction
         finally:
             database.roll_back()
@@ -288,8 +311,8 @@ class Reader:
         leaves_nothing = not database.used_random and all(map(only_reads, transaction.statements))
         if is_same_state and is_open and leaves_nothing and not is_stopped:
             position = earlier + len(transaction.statements)
-            self._remember(transaction.seed, _ReadTrial(position, commits, transaction.foreign_keys))
-        return Tried(result, digest(result), transaction.time, only_reads=True)
+            self._remember(transaction.seed, _ReadTrial(position, commits, transaction.foreign_keys, result.counters))
+        return msgspec.structs.replace(result, only_reads=True)
 
     def _remember(self, seed: int, trial: _ReadTrial) -> None:
         with self._trials_lock:

@@ -1,22 +1,25 @@
 """`SqliteStateMachine`: an SQLite database as replicated state.
 
 The database is a file in `scratch_dir`, so it may be larger than memory. It is built again from the newest snapshot and
-the log at each start, and a snapshot is the SQLite file itself.
+the log at each start, and a snapshot is the SQLite file itself, followed by the upload if there is one.
 
-Transactions are optimistic and serializable. A client sends each statement as a `Try`, together with those before it.
-They run on one member and are rolled back. `Commit` sends all of them through the log, with digests of the results that
-the client has seen. Every member runs them again, at the same replicated time and with the same random numbers, and
-commits only if every result is the same. So a committed transaction had the effect of running alone.
+A client sends each statement as a `Try`, together with those before it. They run on one member, and are not committed.
+`Commit` sends all of them through the log, with digests of the results that the client has seen. Every member runs them
+again, at the same times and with the same random numbers, and commits only if every result is the same. So a committed
+transaction had the effect of running alone. A large one sends its statements ahead (`uploads.py`).
 
-A tried transaction stays open until anything else runs. While its client is the only one, each statement thus runs once
-before the commit. Plain reads have a connection of their own, which sees only what is committed. Slow reads
+While a transaction holds the turn (`turn.py`), other writers get `Busy`, so its results stay the same. Only clients of
+1.0 ignore the turn.
+
+A tried transaction stays open until another one writes (`trial.py`). Until then, each statement runs once
+on its member. Plain reads have a connection of their own, which sees only what is committed. Slow reads
 continue on another thread (`reads.py`).
 """
 
 import os
 import time
-from collections.abc import Callable, Iterator
-from functools import cached_property
+from collections.abc import Callable, Iterable, Iterator
+from functools import cached_property, partial
 from itertools import count
 
 import apsw
@@ -24,30 +27,47 @@ import msgspec
 
 from octopii.background import BackgroundQuery, background_queries
 from octopii.errors import CommandError
-from octopii.sql.database import Database, TooManySteps
+from octopii.sql import uploads
+from octopii.sql.database import Database
 from octopii.sql.messages import (
+    FOR_TRANSACTION,
+    MAX_INLINE_STATEMENTS,
+    TURN,
+    Applied,
+    Busy,
+    Commit,
     Committed,
     Conflict,
     Continue,
+    Counters,
     Discard,
     Execute,
+    Expected,
     Failure,
     Fetch,
     NeedsTry,
     Read,
+    Reply,
     Result,
+    Statement,
     Transaction,
     Tried,
     Try,
+    Upload,
     decode_command,
+    decode_command_of_1_0,
     decode_query,
     encode,
 )
 from octopii.sql.pages import ResultFiles
 from octopii.sql.reads import Reader, delete_database
-from octopii.sql.replay import digest, replay
-from octopii.state_machine import StateMachine, cluster_version_of
+from octopii.sql.trial import Trial
+from octopii.sql.uploads import UploadFile
+from octopii.state_machine import ReplicatedLocks, StateMachine, cluster_version_of
 from octopii.version import TRANSACTIONS_VERSION
+
+LONG_TRIAL_STATEMENTS = 32
+"""Statements from which a trial is worth keeping: optimistic writers then wait if it holds the turn."""
 
 _COPIED_PAGES = 256
 """Pages of a snapshot that are copied in one call, which takes about a millisecond."""
@@ -59,8 +79,7 @@ _HEADER = b"SQLite format 3\x00"
 class SqliteStateMachine(StateMachine):
     """An SQLite database on every member. Use it with `octopii.sql.connect`, not with bytes."""
 
-    _trial: tuple[int, int] | None = None
-    """Seed and number of statements of the tried transaction that is still open."""
+    _upload: UploadFile | None = None
 
     @cached_property
     def _file_numbers(self) -> Iterator[int]:
@@ -75,6 +94,10 @@ class SqliteStateMachine(StateMachine):
         return Database(self._path)
 
     @cached_property
+    def _trial(self) -> Trial:
+        return Trial(self._writer)
+
+    @cached_property
     def _reader(self) -> Reader:
         return Reader(self._path, self._writer, self._results)
 
@@ -83,39 +106,111 @@ class SqliteStateMachine(StateMachine):
         return ResultFiles(self.scratch_dir)
 
     @property
-    def _commits_pages(self) -> bool:
-        """Whether a transaction may have a `PagedResult`. A node of 1.0 would find a conflict at its commit."""
+    def _has_version_2(self) -> bool:
+        """Whether all members know the turn, uploads, and transactions with a `PagedResult`."""
         return cluster_version_of(self.clock) >= TRANSACTIONS_VERSION
 
     def _new_path(self) -> str:
         return os.path.join(self.scratch_dir, f"{next(self._file_numbers)}.db")
 
+    # --- the turn -----------------------------------------------------------------------------------------------------
+
+    @property
+    def _locks(self) -> ReplicatedLocks | None:
+        """None outside a cluster."""
+        return getattr(self.clock, "_locks", None)
+
+    def _holds_turn(self, turn: int | None) -> bool:
+        return turn is not None and (locks := self._locks) is not None and locks.is_held_by(*TURN, turn)
+
+    def _is_turn_of_transaction(self) -> bool:
+        return (locks := self._locks) is not None and locks.holder(*TURN) == FOR_TRANSACTION
+
+    def _drop_abandoned_upload(self) -> None:
+        if self._upload is not None and not self._holds_turn(self._upload.turn):
+            self._upload = None
+            self._trial.end()
+
+    def _find_upload(self, turn: int | None, seed: int, size: int) -> UploadFile | None:
+        upload = self._upload
+        return upload if upload is not None and (upload.turn, upload.seed, upload.size) == (turn, seed, size) else None
+
     # --- commands -----------------------------------------------------------------------------------------------------
 
     def apply(self, command: bytes) -> bytes:
-        """Run an `Execute` or a `Commit`. Raises `CommandError` if it is neither."""
+        """Run a command of `messages`. Raises `CommandError` if it is none."""
+        has_version_2 = self._has_version_2
         try:
-            message = decode_command(command)
+            message = decode_command(command) if has_version_2 else decode_command_of_1_0(command)
         except msgspec.DecodeError as error:
             raise CommandError(f"not a command of octopii.sql, which programs send by connect(): {error}") from None
-        self._end_trial()
+        self._drop_abandoned_upload()
+        self._writer.allows_pages = has_version_2 and not isinstance(message, Execute)
+        if isinstance(message, Upload):
+            return encode(self._add_to_upload(message))
         if isinstance(message, Execute):
             seed = self.rng.getrandbits(63)
-            transaction = Transaction(self.clock.now(), seed, message.statements, [], message.foreign_keys)
+            transaction = Transaction(
+                self.clock.now(), seed, message.statements, [], message.foreign_keys, message.turn
+            )
         else:
             transaction = message.transaction
-        self._writer.allows_pages = self._commits_pages and not isinstance(message, Execute)
-        reply, row_ids = replay(self._writer, transaction)
-        if isinstance(reply, Conflict) or (isinstance(message, Execute) and isinstance(reply, Failure)):
-            self._writer.roll_back()
-            return encode(reply)
-        failure = self._writer.commit()
+        run = self._execute if isinstance(message, Execute) else self._commit
+        if transaction.turn is None or not has_version_2:
+            return encode(run(_as_in_1_0(transaction))[0])
+        holds_turn = self._holds_turn(transaction.turn)
+        if not holds_turn and not transaction.uploaded_bytes and self._is_turn_of_transaction():
+            return encode(Busy())
+        reply, counters = run(transaction)
+        # After a deferred constraint has failed, the transaction may go on.
+        releases_turn = holds_turn and not (isinstance(message, Commit) and isinstance(reply, Failure))
+        if releases_turn and self._locks is not None:
+            self._locks.end_leases([transaction.turn])
+            self._drop_abandoned_upload()
+        return encode(Applied(reply, counters, releases_turn))
+
+    def _execute(self, transaction: Transaction) -> tuple[Result | Failure | Conflict, Counters]:
+        result = self._trial.execute(transaction)
+        counters = self._writer.counters
+        if not isinstance(result, Result):
+            self._trial.end()
+            return result, counters
+        return self._commit_trial(transaction) or result, counters
+
+    def _commit(self, transaction: Transaction) -> tuple[Committed | Failure | Conflict, Counters | None]:
+        upload = self._find_upload(transaction.turn, transaction.seed, transaction.uploaded_bytes)
+        if transaction.uploaded_bytes and upload is None:
+            return Conflict(0), None
+        tried = self._trial.run(transaction, upload, self.clock.now())
+        if isinstance(tried, Conflict):
+            return tried, None
+        row_ids = self._trial.row_ids
+        committed = Committed(row_ids[:-1] if isinstance(tried.result, Failure) else row_ids)
+        return self._commit_trial(transaction) or committed, tried.counters
+
+    def _commit_trial(self, transaction: Transaction) -> Failure | None:
+        failure = self._trial.commit(transaction.time)
         if self._writer.is_schema_stale:
             self._reader.on_schema_change()
-        return encode(failure or (reply if isinstance(message, Execute) else Committed(row_ids)))
+        return failure
+
+    def _add_to_upload(self, part: Upload) -> Reply:
+        if not part.offset and self._upload is None:
+            if not self._holds_turn(part.turn):
+                return Busy()
+            self._upload = UploadFile(self.scratch_dir, turn=part.turn, seed=part.seed, foreign_keys=part.foreign_keys)
+        upload = self._find_upload(part.turn, part.seed, part.offset)
+        if upload is None:
+            return Conflict(0) if part.offset or self._holds_turn(part.turn) else Busy()
+        if upload.size + len(part.data) > uploads.MAX_TRANSACTION_BYTES:
+            return Failure(apsw.SQLITE_FULL, uploads.too_large())
+        upload.append(part.data)
+        self._trial.catch_up(upload)
+        return Result()
 
     def compact(self) -> None:
-        """Delete the large results that nobody reads. They are no part of the state."""
+        """Delete an upload without a turn, and the large results that nobody reads, which are no part of the state."""
+        self._drop_abandoned_upload()
         if "_results" in self.__dict__:
             self._results.expire(self.clock.monotonic())
 
@@ -130,44 +225,51 @@ class SqliteStateMachine(StateMachine):
             raise CommandError(f"not a query of octopii.sql, which programs send by connect(): {error}") from None
         if isinstance(message, Fetch | Discard):
             return encode(self._results.handle(message))
+        now = max(self.clock.now(), time.time())  # replicated time stands still between log entries
         if isinstance(message, Read):
-            now = max(self.clock.now(), time.time())  # replicated time stands still between log entries
             return self._reader.read(message.statement, self.clock, time=now, seed=self.rng.getrandbits(63))
-        if isinstance(message, Try) and not message.transaction.expected:
-            message = Try(msgspec.structs.replace(message.transaction, time=self.clock.now()))
-        self._writer.allows_pages = self._commits_pages
-        return self._reader.run_trial(message, self.clock, on_writer=self._run_trial, end_trial=self._end_trial)
+        self._writer.allows_pages = self._has_version_2
+        if isinstance(message, Try):
+            transaction = message.transaction
+            if not transaction.expected:
+                transaction = msgspec.structs.replace(transaction, time=self.clock.now())
+            message = Try(
+                transaction if self._has_version_2 and transaction.turn is not None else _as_in_1_0(transaction)
+            )
+            if (reply := self._keep_other_trial(message, now)) is not None:
+                return reply
+        on_writer = partial(self._run_trial, now)
+        return self._reader.run_trial(message, self.clock, time=now, on_writer=on_writer, end_trial=self._trial.end)
 
-    def _run_trial(self, query: Try | Continue) -> Tried | Conflict | NeedsTry:
-        return self._try(query.transaction) if isinstance(query, Try) else self._continue(query)
+    def _keep_other_trial(self, query: Try, now: float) -> bytes | BackgroundQuery | None:
+        """Return the reply to a `Try`, unless it may have the connection that writes."""
+        transaction, other = query.transaction, self._trial.transaction
+        if transaction.turn:
+            if self._holds_turn(transaction.turn):
+                return None
+            return encode(Conflict(0) if transaction.uploaded_bytes else Busy())
+        if other is None or other.seed == transaction.seed:
+            return None
+        is_long = self._trial.position >= LONG_TRIAL_STATEMENTS or self._upload is not None
+        if not is_long and self._writer.only_reads:
+            return None
+        if (reply := self._reader.try_beside_writer(query, self.clock, time=now)) is not None:
+            return reply
+        return encode(Busy()) if is_long and transaction.turn == 0 and self._holds_turn(other.turn) else None
 
-    def _try(self, transaction: Transaction) -> Tried | Conflict:
-        self._end_trial()
-        result, _ = replay(self._writer, transaction)
-        if isinstance(result, Conflict):
-            self._end_trial()
-            return result
-        return self._tried(result, transaction.time, (transaction.seed, len(transaction.statements)))
-
-    def _continue(self, query: Continue) -> Tried | NeedsTry:
-        if self._trial != (query.seed, query.position):
+    def _run_trial(self, now: float, query: Try | Continue) -> Tried | Conflict | NeedsTry:
+        trial = self._trial
+        if isinstance(query, Try):
+            transaction = query.transaction
+            upload = self._find_upload(transaction.turn, transaction.seed, transaction.uploaded_bytes)
+            if transaction.uploaded_bytes and upload is None:
+                return Conflict(0)
+            return trial.run(transaction, upload, now)
+        if trial.transaction is None or (trial.transaction.seed, trial.position) != (query.seed, query.position):
             return NeedsTry()
-        self._trial = None  # until the statement has a result
-        self._writer.resume(query.time)
-        try:
-            result = self._writer.run(query.statement)
-        except TooManySteps:
-            self._end_trial()
+        if trial.unconfirmed >= MAX_INLINE_STATEMENTS:
             return NeedsTry()
-        return self._tried(result, query.time, (query.seed, query.position + 1))
-
-    def _tried(self, result: Result | Failure, time: float, trial: tuple[int, int]) -> Tried:
-        self._trial = trial if self._writer.in_transaction else None
-        return Tried(result, digest(result), time, self._writer.only_reads)
-
-    def _end_trial(self) -> None:
-        self._trial = None
-        self._writer.roll_back()
+        return trial.run_more([query.statement, *query.more], now) or NeedsTry()
 
     # --- snapshots ----------------------------------------------------------------------------------------------------
 
@@ -178,23 +280,17 @@ class SqliteStateMachine(StateMachine):
         source.execute("BEGIN")
         source.execute("SELECT 1 FROM sqlite_schema").fetchall()  # from here on, this connection sees this state
         copy = self._new_path()
-        return lambda: _copy_pages(source, copy)
+        upload = () if self._upload is None else self._upload.snapshot(self._upload.size)
+        return lambda: _copy_pages(source, copy, upload)
 
     def verify_snapshot(self, data: memoryview) -> None:
         """Check the size of a snapshot against its header. Raises `ValueError`."""
-        if not data:
-            return
-        if bytes(data[: len(_HEADER)]) != _HEADER:
-            raise ValueError("not an SQLite database")
-        page_bytes = int.from_bytes(data[16:18], "big")
-        page_bytes = 65_536 if page_bytes == 1 else page_bytes
-        pages = int.from_bytes(data[28:32], "big")
-        if len(data) != page_bytes * pages:
-            raise ValueError(f"the SQLite database has {len(data):,} bytes instead of {page_bytes * pages:,}")
+        _split_snapshot(data)
 
     def restore(self, data: memoryview) -> None:
         """Replace the database by a snapshot, or by any other SQLite file."""
-        self.verify_snapshot(data)
+        data, rest = _split_snapshot(data)
+        upload = UploadFile.from_snapshot(self.scratch_dir, rest) if rest else None
         path = self._new_path()
         with open(path, "wb") as file:
             for start in range(0, len(data), _CHUNK_BYTES):
@@ -203,12 +299,32 @@ class SqliteStateMachine(StateMachine):
         if "_writer" in self.__dict__:
             self._reader.retire()
             del self._reader
-        self._trial = None
-        self._path, self._writer = path, writer
+        self._path, self._writer, self._trial, self._upload = path, writer, Trial(writer), upload
 
 
-def _copy_pages(source: apsw.Connection, path: str) -> Iterator[bytes]:
-    """Copy the state that `source` sees to a file, yield its bytes, and delete it."""
+def _as_in_1_0(transaction: Transaction) -> Transaction:
+    """Return a transaction without the fields that release 1.0 ignores."""
+    statements = [Statement(each.sql, each.parameters, each.accepts_pages) for each in transaction.statements]
+    expected = [Expected(each.digest, each.last_row_id) for each in transaction.expected]
+    return Transaction(transaction.time, transaction.seed, statements, expected, transaction.foreign_keys)
+
+
+def _split_snapshot(data: memoryview) -> tuple[memoryview, memoryview]:
+    """Return the database and the upload of a snapshot. Raises `ValueError`."""
+    if not data:
+        return data, data
+    if bytes(data[: len(_HEADER)]) != _HEADER:
+        raise ValueError("not an SQLite database")
+    page_bytes = int.from_bytes(data[16:18], "big")
+    page_bytes = 65_536 if page_bytes == 1 else page_bytes
+    size = page_bytes * int.from_bytes(data[28:32], "big")
+    if len(data) != size and not UploadFile.is_snapshot(data[size:]):
+        raise ValueError(f"the SQLite database has {len(data):,} bytes instead of {size:,}")
+    return data[:size], data[size:]
+
+
+def _copy_pages(source: apsw.Connection, path: str, rest: Iterable[bytes]) -> Iterator[bytes]:
+    """Copy the state that `source` sees to a file, yield its bytes, and delete it. Then yield `rest`."""
     try:
         target = apsw.Connection(path)
         target.execute("PRAGMA synchronous=off").fetchall()
@@ -223,3 +339,4 @@ def _copy_pages(source: apsw.Connection, path: str) -> Iterator[bytes]:
     finally:
         source.close(True)
         delete_database(path)
+    yield from rest

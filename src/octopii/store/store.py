@@ -9,7 +9,7 @@ import xxhash
 
 from octopii.errors import CommandError, Conflict, LeaseEnded, StoreFull, TtlTooShort
 from octopii.snapshot_format import copy_references, read_blocks, split_ranges, write_blocks
-from octopii.state_machine import StateMachine
+from octopii.state_machine import Clock, StateMachine
 from octopii.store.idempotency import IdempotencyTable, KeyRecord
 from octopii.store.lock_queue import LockQueue
 from octopii.store.messages import (
@@ -40,10 +40,12 @@ from octopii.store.messages import (
     Turn,
     Write,
     Written,
+    attempt_key,
     decode_attempt,
     decode_command,
     decode_query,
     encode,
+    queue_name,
     rejection,
 )
 from octopii.store.sorted_keys import SortedKeys
@@ -305,6 +307,24 @@ class Store(StateMachine):
             self._history_changes -= len(oldest.changes)
             self._history_bytes -= oldest.size
             self._compacted, self._restored = oldest.changes[-1].revision, 0
+
+    # --- `ReplicatedLocks`, for the state machine that shares the clock -----------------------------------------------
+
+    def use_clock(self, clock: Clock) -> None:
+        """Use the clock of the user's state machine, and let that see the locks."""
+        super().use_clock(clock)
+        if isinstance(clock, Clock):
+            clock._locks = self
+
+    def holder(self, kind: str, name: str) -> str:
+        """Return what the holder of a lock calls itself; empty if the lock is free."""
+        key = next(iter(self._queues.get(queue_name(kind, name), ())), None)
+        return "" if key is None else decode_attempt(self._items[key].value).holder
+
+    def is_held_by(self, kind: str, name: str, lease: int) -> bool:
+        """Whether the attempt with this lease holds the lock."""
+        queue = queue_name(kind, name)
+        return next(iter(self._queues.get(queue, ())), None) == attempt_key(queue, lease)
 
     # --- checks -------------------------------------------------------------------------------------------------------
 

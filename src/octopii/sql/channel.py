@@ -1,0 +1,174 @@
+"""Sends the messages of one connection to its cluster, and waits for the turn when a node says so."""
+
+import sqlite3
+import time
+from collections.abc import Awaitable, Callable
+
+import apsw
+import msgspec
+
+from octopii.client.api.calls import Calls, query_kind, result_bytes
+from octopii.errors import ApplyFailed, CommandError, OctopiiError, OutcomeUnknown, QueryNotSupported, TooLarge
+from octopii.sql.exceptions import error_from_failure, wrong_state_machine
+from octopii.sql.messages import (
+    FOR_STATEMENT,
+    Applied,
+    Busy,
+    Command,
+    Failure,
+    Query,
+    Reply,
+    Transaction,
+    Tried,
+    Try,
+    decode_reply,
+    encode,
+)
+from octopii.sql.results import query_alone
+from octopii.sql.turn import Turn
+from octopii.typed import ConsistencyName
+
+MAX_MESSAGE_BYTES = 12 << 20
+"""A larger message is not sent: a node closes the connection at a frame above its limit, by default 16 MiB."""
+
+
+class Oversized(sqlite3.OperationalError):
+    """A message is above the cluster's `max_command_bytes`, so nothing was done."""
+
+
+class Channel:
+    """Its methods raise the exceptions of the module `sqlite3`."""
+
+    def __init__(
+        self, calls: Calls, *, consistency: ConsistencyName, timeout: float | None, busy_timeout: float
+    ) -> None:
+        self._calls = calls
+        query_kind(consistency)  # raises for an unknown name
+        self._consistency = consistency
+        self._turn: Turn | None = None
+        self.timeout: float | None = timeout
+        self.busy_timeout: float = busy_timeout
+        self.max_bytes: int = MAX_MESSAGE_BYTES
+        """The largest message that the cluster may accept, as far as it has said."""
+
+    # --- single messages ----------------------------------------------------------------------------------------------
+
+    async def query(self, query: Query, consistency: ConsistencyName | None = None) -> Reply:
+        """Return the reply to a query, by default with the consistency of the connection."""
+        try:
+            self._encode(query)  # raises if it is too large
+            result = await query_alone(self._calls, consistency or self._consistency, query, self.timeout)
+            reply: Reply = decode_reply(result)
+        except (CommandError, QueryNotSupported, msgspec.DecodeError) as error:
+            raise wrong_state_machine(error) from None
+        except OctopiiError as error:
+            raise self._refusal(error, str(error)) from error
+        return reply
+
+    async def _propose(self, command: Command) -> Reply:
+        try:
+            result = await self._calls._begin_one(None, self._encode(command), self.timeout)
+            reply: Reply = decode_reply(result_bytes(result))
+        except (CommandError, msgspec.DecodeError) as error:
+            raise wrong_state_machine(error) from None
+        except OutcomeUnknown as error:
+            text = (
+                f"the outcome is unknown, so check whether the transaction was committed before you repeat it: {error}"
+            )
+            raise sqlite3.OperationalError(text) from error
+        except ApplyFailed as error:
+            raise sqlite3.InternalError(str(error)) from error
+        except OctopiiError as error:
+            raise self._refusal(error, f"nothing was committed: {error}") from error
+        if isinstance(reply, Applied) and reply.has_released_turn and self._turn is not None:
+            turn, self._turn = self._turn, None
+            await turn.on_released()
+        return reply
+
+    def _encode(self, message: Command | Query) -> bytes:
+        data = encode(message)
+        if len(data) > self.max_bytes:
+            text = f"a message has {len(data):,} bytes, more than {self.max_bytes:,} (max_command_bytes)"
+            raise TooLarge(text, size=len(data), limit=self.max_bytes)
+        return data
+
+    def _refusal(self, error: OctopiiError, text: str) -> sqlite3.OperationalError:
+        if not isinstance(error, TooLarge):
+            return sqlite3.OperationalError(text)
+        self.max_bytes = min(self.max_bytes, error.limit)
+        return Oversized(text)
+
+    # --- messages that may need the turn ------------------------------------------------------------------------------
+
+    async def propose(self, create: Callable[[int], Command], holder: str = FOR_STATEMENT) -> Reply:
+        """Return the reply to a command, which `create` returns for the id of this connection's turn, or for 0."""
+        return await self._send(lambda: self._propose(create(self._turn_id)), holder)
+
+    async def try_statements(self, create: Callable[[int], Transaction], holder: str) -> Reply:
+        """Return the reply to a `Try`."""
+
+        async def send() -> Reply:
+            turn, query = self._turn, Try(create(self._turn_id))
+            if turn is None:
+                return await self.query(query)
+            if turn.is_granted:
+                return await self.query(query, "linearizable")
+            # A node that sees this connection as the holder has applied all earlier transactions.
+            reply = await self.query(query, "stale")
+            turn.is_granted = isinstance(reply, Tried) and reply.counters is not None  # release 1.0 does not look
+            return reply if turn.is_granted else Busy()
+
+        return await self._send(send, holder)
+
+    async def _send(self, send: Callable[[], Awaitable[Reply]], holder: str) -> Reply:
+        deadline = None
+        while isinstance(reply := await send(), Busy):
+            if deadline is None:
+                deadline = time.monotonic() + self.busy_timeout
+            elif time.monotonic() >= deadline:
+                raise self._locked()
+            await self.take_turn(holder, deadline - time.monotonic())
+        return reply
+
+    # --- the turn -----------------------------------------------------------------------------------------------------
+
+    @property
+    def _turn_id(self) -> int:
+        return 0 if self._turn is None else self._turn.id
+
+    async def request_turn(self, holder: str) -> Turn:
+        """Enter the queue of writers, unless this connection is in it."""
+        if self._turn is None:
+            turn = Turn(self._calls, holder, self.timeout)
+            try:
+                await turn.request()
+            except OctopiiError as error:
+                raise sqlite3.OperationalError(f"nothing was committed: {error.__cause__ or error}") from error
+            self._turn = turn
+        return self._turn
+
+    async def take_turn(self, holder: str, seconds: float) -> None:
+        """Wait until this connection holds the turn. After an exception, it is not in the queue."""
+        turn = await self.request_turn(holder)
+        try:
+            if not await turn.wait(seconds):
+                raise self._locked()
+        except BaseException as error:
+            await self.release_turn(error)
+            if isinstance(error, OctopiiError):
+                raise sqlite3.OperationalError(f"nothing was committed: {error}") from error
+            raise
+
+    async def release_turn(self, error: BaseException | None = None) -> None:
+        """Leave the queue of writers. After a cancellation or a timeout, this does not wait for the cluster."""
+        turn, self._turn = self._turn, None
+        if turn is not None:
+            has_reply = isinstance(error, sqlite3.Error) and not isinstance(error.__cause__, OctopiiError)
+            await turn.release(waits=error is None or has_reply)
+
+    def _locked(self) -> sqlite3.Error:
+        text = (
+            f"database is locked: other transactions have held the turn for {self.busy_timeout:g} s (busy_timeout); "
+            "commit or roll back each one soon"
+        )
+        return error_from_failure(Failure(apsw.SQLITE_BUSY, text))

@@ -1,0 +1,49 @@
+"""Converts the replies and errors of a cluster to the exceptions of the module `sqlite3`."""
+
+import sqlite3
+from typing import Final
+
+import apsw
+
+from octopii.sql.messages import Failure, Reply, Result
+
+
+class SerializationFailure(sqlite3.OperationalError):
+    """Another transaction has changed what this one has read, and nothing was committed. Repeat the transaction."""
+
+
+_ERRORS: Final[dict[int, type[sqlite3.Error]]] = {
+    apsw.SQLITE_CONSTRAINT: sqlite3.IntegrityError,
+    apsw.SQLITE_MISMATCH: sqlite3.IntegrityError,
+    apsw.SQLITE_TOOBIG: sqlite3.DataError,
+    apsw.SQLITE_MISUSE: sqlite3.ProgrammingError,
+    apsw.SQLITE_RANGE: sqlite3.ProgrammingError,
+    apsw.SQLITE_AUTH: sqlite3.NotSupportedError,
+}
+"""The exception for SQLite's result codes, as in the module `sqlite3`; `OperationalError` for all others."""
+
+
+def error_from_failure(failure: Failure) -> sqlite3.Error:
+    """Return the exception for the error of a statement."""
+    error = _ERRORS.get(failure.code & 0xFF, sqlite3.OperationalError)(failure.message)
+    names = apsw.mapping_extended_result_codes if failure.code > 0xFF else apsw.mapping_result_codes
+    error.sqlite_errorcode = failure.code
+    error.sqlite_errorname = str(names.get(failure.code))
+    return error
+
+
+def result_from_reply(reply: Reply) -> Result:
+    """Return the result of a statement, or raise its error."""
+    if isinstance(reply, Failure):
+        raise error_from_failure(reply)
+    if not isinstance(reply, Result):
+        raise wrong_state_machine("it returned no result of SQLite")
+    return reply
+
+
+def wrong_state_machine(error: object) -> sqlite3.InterfaceError:
+    """Return the exception for a cluster that does not understand a message."""
+    return sqlite3.InterfaceError(
+        "the cluster does not run SqliteStateMachine of the same version; start its nodes with octopii serve "
+        f"--state-machine octopii.sql:SqliteStateMachine ({error})"
+    )

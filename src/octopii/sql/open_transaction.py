@@ -1,0 +1,112 @@
+"""What a connection keeps of its transaction."""
+
+import secrets
+import sqlite3
+import warnings
+import weakref
+from collections.abc import Sequence
+from typing import Final
+
+from octopii.sql.control import savepoint_name
+from octopii.sql.messages import Block, Expected, Result, Statement, Transaction, Tried, encode
+
+_DROPPED: Final = (
+    "an optimistic connection of octopii.sql has ended without commit(), so its changes of the schema or its script "
+    'are dropped; call commit() or rollback(), or connect with transactions="locking", which commits them at once'
+)
+
+
+class OpenTransaction:
+    """The statements of a transaction that are not uploaded yet, and what they returned."""
+
+    def __init__(self, *, takes_turn: bool, is_savepoint: bool = False) -> None:
+        self.takes_turn: bool = takes_turn
+        """Whether it holds the turn up to its end."""
+        self.time: float = 0.0
+        self.seed: Final = secrets.randbits(63)
+        self.statements: list[Statement] = []
+        self.size: int = 0
+        """Bytes of `statements`."""
+        self.uploaded_statements: int = 0
+        self.uploaded_bytes: int = 0
+        self.only_reads: bool = True
+        self.may_continue: bool = False
+        """Whether a node may have a trial with exactly these statements."""
+        self.failure: BaseException | None = None
+        """What has interrupted an upload. Only a rollback can follow."""
+        self.is_begun_in_sqlite3: bool = False
+        """Whether the module `sqlite3` would be in a transaction, too."""
+        self.committed_row_ids: list[int] = []
+        self._tried: list[Expected] = []  # with their row ids
+        self._expected: list[Expected] = []  # with those that the program has read
+        self._savepoints: list[bytes] | None = [] if is_savepoint else None
+        self._warning: weakref.finalize[..., OpenTransaction] | None = None
+
+    @property
+    def position(self) -> int:
+        """The number of statements that have been tried."""
+        return self.uploaded_statements + len(self._expected)
+
+    def check(self) -> None:
+        """Raise `OperationalError` if the transaction cannot go on."""
+        if self.failure is not None:
+            text = f"nothing of this transaction can be committed, so roll it back and repeat it: {self.failure!r}"
+            raise sqlite3.OperationalError(text) from self.failure
+
+    def message(self, foreign_keys: bool, turn: int, untried: Sequence[Statement] = ()) -> Transaction:
+        """Return what a member needs to run the transaction."""
+        statements = [*self.statements, *untried]
+        return Transaction(self.time, self.seed, statements, self._expected, foreign_keys, turn, self.uploaded_bytes)
+
+    def add(self, statements: Sequence[Statement], tried: Tried) -> None:
+        """Keep the statements that have run, with their results. `statements` lacks one that is uploaded already."""
+        row_id = tried.result.last_row_id if isinstance(tried.result, Result) else None
+        results = [*tried.earlier, Expected(tried.digest, row_id, tried.time)]
+        statements = statements[: len(results)]
+        self.statements += statements
+        self.size += len(encode(statements))
+        self._tried += results
+        self._expected += [Expected(result.digest, None, result.time) for result in results]
+        self.time, self.only_reads, self.may_continue = tried.time, tried.only_reads, True
+
+    def take_block(self) -> Block:
+        """Return the statements for an upload, and forget them. Their row ids cannot change any more."""
+        block = Block(self.statements, self._tried)  # type: ignore[arg-type]
+        self.uploaded_statements = self.position
+        self.statements, self._tried, self._expected, self.size = [], [], [], 0
+        return block
+
+    def row_id(self, position: int, tried: int) -> int:
+        """Return the row id after a statement whose trial returned `tried`. A commit then has to get the same one."""
+        number = position - self.uploaded_statements
+        if number < 0:
+            return tried
+        if self.committed_row_ids:
+            return self.committed_row_ids[number]
+        expected = self._expected[number]
+        self._expected[number] = Expected(expected.digest, tried, expected.time)
+        return tried
+
+    def is_ended_by(self, word: str, sql: str) -> bool:
+        """Follow the savepoints, if one has begun the transaction. Return whether a statement has released that one."""
+        names = self._savepoints
+        if names is None or word not in ("savepoint", "release", "rollback"):
+            return False
+        name = savepoint_name(sql)
+        if word == "savepoint":
+            names.append(name)
+            return False
+        place = len(names) - 1 - names[::-1].index(name)
+        if place or word == "rollback":
+            del names[place + (word == "rollback") :]
+        return not place and word == "release"
+
+    def warn_if_dropped(self) -> None:
+        """Warn if the transaction ends without a commit or a rollback, be it at the exit of the program."""
+        if self._warning is None:
+            self._warning = weakref.finalize(self, warnings.warn, _DROPPED, RuntimeWarning)
+
+    def on_end(self, *, is_dropped: bool = False) -> None:
+        """The transaction has ended."""
+        if self._warning is not None and self._warning.detach() and is_dropped:
+            warnings.warn(_DROPPED, RuntimeWarning, stacklevel=2)

@@ -1,0 +1,144 @@
+"""The turn: the lock that a connection holds while its transaction may write.
+
+It is a lock of the built-in store, with a queue and a lease. A connection enters the queue and sends its first
+statement at once. It waits only if the node replies `Busy`. The log entry of its commit releases the lock.
+
+The turn is also released if its connection is garbage collected, or if the program or its event loop ends. Only a
+holder that is killed or cut off makes the others wait for the ttl.
+"""
+
+import _thread
+import atexit
+import os
+import weakref
+from collections.abc import AsyncGenerator
+from contextlib import suppress
+from typing import Any, Final
+
+from octopii import BlockingClient, BlockingNode
+from octopii.client.api.calls import Calls, blocking
+from octopii.client.api.leases import LeaseHandle
+from octopii.client.api.locks import LockHandle
+from octopii.errors import LockTimeout, OctopiiError
+from octopii.sql.messages import TURN
+
+EXIT_SECONDS = 2.0
+"""Maximum seconds that releasing a turn adds to the exit of a program."""
+
+_UNRELEASED: Final[set[LeaseHandle]] = set()
+"""The leases of the turns of blocking connections."""
+
+
+class Turn(LockHandle):
+    """One place in the queue of writers. Its methods raise `OctopiiError`."""
+
+    def __init__(self, calls: Calls, holder: str, call_timeout: float | None) -> None:
+        super().__init__(calls, *TURN, limit=1, ttl=None, timeout=0.0, holder=holder)
+        self._call_timeout = call_timeout
+        self._finalizer: weakref.finalize[..., Turn] | None = None
+        self._guard: AsyncGenerator[None, None] | None = None
+        self._guarded: list[LeaseHandle] = []
+        self.is_granted: bool = False
+        """Whether a node has said that this place is the first one."""
+
+    @property
+    def id(self) -> int:
+        """The id of the lease, by which nodes know the holder."""
+        return self._held_lease().id
+
+    async def request(self) -> None:
+        """Enter the queue."""
+        await self._acquire()
+        lease = self._held_lease()
+        if isinstance(self._calls, BlockingClient | BlockingNode):
+            _UNRELEASED.add(lease)
+            self._finalizer = weakref.finalize(self, _end_in_thread, lease)
+            self._finalizer.atexit = False
+        else:
+            self._guarded = [lease]
+            self._guard = _end_when_closed(self._guarded)
+            await anext(self._guard)
+
+    async def wait(self, seconds: float) -> bool:
+        """Wait until this place is the first one; return False if that takes longer. A lost place is replaced."""
+        deadline = self._clock() + seconds
+        while True:
+            lease = self._held_lease()
+            try:
+                self.is_granted = not lease.is_lost and await super()._wait_for_turn(lease, deadline)
+            except LockTimeout:
+                return False
+            if self.is_granted:
+                return True
+            await self.release()
+            await self.request()
+
+    async def release(self, *, waits: bool = True) -> None:
+        """Leave the queue, if this place is in it. Raises no `OctopiiError`."""
+        if self._lease is None:
+            return
+        lease = await self._detach()
+        with suppress(OctopiiError):  # the client or node is closed, and the lease runs out
+            if waits:
+                await _end(lease)
+            elif lease in _UNRELEASED:
+                _end_in_thread(lease)
+            else:
+                lease.end_soon()
+
+    async def on_released(self) -> None:
+        """A command has ended the lease."""
+        lease = await self._detach()
+        _UNRELEASED.discard(lease)
+        lease._release()
+
+    async def _detach(self) -> LeaseHandle:
+        """Return the lease, which the caller has to end. This never suspends."""
+        if self._finalizer is not None:
+            self._finalizer.detach()
+        if self._guard is not None and self._guarded:
+            self._guarded.clear()
+            await self._guard.aclose()
+        return self._take_lease()
+
+    # --- what differs from other locks --------------------------------------------------------------------------------
+
+    def _new_lease(self) -> LeaseHandle:
+        return LeaseHandle(self._calls, self._ttl, self._call_timeout)
+
+    async def _propose(self, command: Any, timeout: float | None) -> Any:
+        return await super()._propose(command, self._call_timeout)
+
+    async def _wait_for_turn(self, lease: LeaseHandle, deadline: float) -> bool:
+        return True
+
+
+async def _end(lease: LeaseHandle) -> None:
+    with suppress(OctopiiError):
+        await lease._end()
+    _UNRELEASED.discard(lease)
+
+
+async def _end_when_closed(leases: list[LeaseHandle]) -> AsyncGenerator[None, None]:
+    """An event loop closes a generator when it is garbage collected, on whatever thread, and before the loop ends."""
+    try:
+        yield
+    finally:
+        if leases:
+            await _end(leases.pop())
+
+
+def _end_in_thread(lease: LeaseHandle) -> None:
+    """The garbage collector may have interrupted code that holds a lock of the client, or of the module `threading`."""
+    with suppress(RuntimeError):  # the interpreter is ending
+        _thread.start_new_thread(blocking(_end), (lease,))
+
+
+def _end_all() -> None:
+    for lease in list(_UNRELEASED):
+        lease._timeout = EXIT_SECONDS
+        blocking(_end)(lease)
+
+
+atexit.register(_end_all)  # runs before the sessions of clients are closed, which was registered earlier
+os.register_at_fork(after_in_child=_UNRELEASED.clear)
