@@ -88,7 +88,9 @@ def types_in(hint: object) -> Iterator[type]:
         yield from types_in(part)
 
 
-CREATED_BY_CLIENTS = {f"octopii.client.api.{name}" for name in ("elections", "kv", "leases", "locks", "mirror")}
+CREATED_BY_CLIENTS = {
+    f"octopii.client.api.{name}" for name in ("elections", "kv", "leases", "locks", "mirror", "registration")
+}
 
 
 @pytest.mark.parametrize("package", ["octopii", "octopii.testing", "octopii.walrus"])

@@ -53,11 +53,14 @@ WORLD_EXCEPTIONS: dict[str, frozenset[str]] = {
     "src/octopii/client/api/mirror.py": frozenset({"asyncio", "threading"}),
     "src/octopii/client/client.py": frozenset({"asyncio", "concurrent", "os", "secrets", "ssl", "threading", "uvloop"}),
     "src/octopii/client/driver.py": frozenset({"asyncio", "secrets"}),
-    "src/octopii/client/api/elections.py": frozenset({"asyncio", "threading"}),
-    "src/octopii/client/api/leases.py": frozenset({"secrets"}),  # ids that nobody else draws
-    "src/octopii/client/api/locks.py": frozenset(
-        {"asyncio", "os", "socket"}
-    ),  # cancels the body; says who holds a lock
+    "src/octopii/client/api/closing.py": frozenset({"asyncio", "time"}),
+    "src/octopii/client/api/elections.py": frozenset({"asyncio", "threading", "time"}),
+    "src/octopii/client/api/leases.py": frozenset({"asyncio", "secrets"}),  # callbacks; ids that nobody else draws
+    "src/octopii/client/api/locks.py": frozenset({"asyncio", "os", "socket", "threading"}),  # who holds a lock
+    "src/octopii/client/api/loop_watcher.py": frozenset({"asyncio", "os", "threading"}),
+    "src/octopii/client/api/registration.py": frozenset({"asyncio", "threading"}),
+    "src/octopii/client/api/terms.py": frozenset({"asyncio", "threading"}),
+    "src/octopii/client/api/threads.py": frozenset({"_thread", "concurrent", "threading"}),
     "src/octopii/testing/scratch.py": frozenset({"shutil", "tempfile"}),
     "src/octopii/client/open_sessions.py": frozenset({"os", "socket", "ssl", "time"}),
 }

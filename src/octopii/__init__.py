@@ -30,9 +30,12 @@ from octopii.errors import (
     FutureRevision,
     IdempotencyKeyReused,
     InvalidTopic,
+    LeadershipLost,
     LeaseEnded,
     LockLost,
+    LockNotHeld,
     LockTimeout,
+    LockUnavailable,
     LogClosed,
     LogFull,
     LogInUse,
@@ -73,6 +76,7 @@ if TYPE_CHECKING:
     from octopii.client.api.locks import BlockingLock, Lock
     from octopii.client.api.mirror import BlockingMirror, Mirror, StartingMirror
     from octopii.client.api.operations import add_learner, promote_learner, remove_node
+    from octopii.client.api.registration import BlockingRegistration, Registration
     from octopii.client.client import BlockingClient, Client
     from octopii.client.core.limits import ClientLimits, ConnectionSettings
     from octopii.config import Config
@@ -82,6 +86,7 @@ if TYPE_CHECKING:
     from octopii.state_machine import Clock, CommandContext, StateMachine
     from octopii.store.messages import Change, Item
     from octopii.typed import ConsistencyName, Method, TypedStateMachine, command, migrates, query
+    from octopii.typed.method import Fence
     from octopii.version import __version__
     from octopii.wire.requests import MemberChange, MemberOperation, SnapshotPart
 
@@ -95,6 +100,7 @@ __all__ = [
     "BlockingLock",
     "BlockingMirror",
     "BlockingNode",
+    "BlockingRegistration",
     "BlockingTransaction",
     "CallTimeout",
     "Change",
@@ -114,6 +120,7 @@ __all__ = [
     "DiskFull",
     "Election",
     "EntryTooLarge",
+    "Fence",
     "FsyncSchedule",
     "FutureRevision",
     "IdempotencyKeyReused",
@@ -121,11 +128,14 @@ __all__ = [
     "Item",
     "Items",
     "KeyValueStore",
+    "LeadershipLost",
     "Lease",
     "LeaseEnded",
     "Lock",
     "LockLost",
+    "LockNotHeld",
     "LockTimeout",
+    "LockUnavailable",
     "LogClosed",
     "LogFull",
     "LogInUse",
@@ -151,6 +161,7 @@ __all__ = [
     "QueryNotSupported",
     "QueueEmpty",
     "RefusedError",
+    "Registration",
     "Rejected",
     "RemovedNode",
     "ResultNotKept",
@@ -207,6 +218,7 @@ _MODULES = {
         "BlockingElection",
         "Election",
     ),
+    "octopii.client.api.registration": ("BlockingRegistration", "Registration"),
     "octopii.client.api.operations": ("add_learner", "promote_learner", "remove_node"),
     "octopii.client.core.limits": ("ClientLimits", "ConnectionSettings"),
     "octopii.config": ("Config",),
@@ -215,6 +227,7 @@ _MODULES = {
     "octopii.raft": ("ConfState",),
     "octopii.state_machine": ("Clock", "CommandContext", "StateMachine"),
     "octopii.typed": ("ConsistencyName", "Method", "TypedStateMachine", "command", "migrates", "query"),
+    "octopii.typed.method": ("Fence",),
     "octopii.version": ("__version__",),
     "octopii.wire.requests": ("MemberChange", "MemberOperation", "SnapshotPart"),
 }

@@ -18,7 +18,7 @@ Only a call with an idempotency key can also raise `ResultNotKept`.
 Each exception has its details as typed attributes, so that programs need not parse the message.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, Self
 
 from octopii.compat.names import add_old_names
@@ -219,7 +219,15 @@ class QueryNotSupported(Rejected):
 
 
 class LockTimeout(NotApplied, TimeoutError):
-    """The lock was not free within the timeout, and this client has left its queue."""
+    """The lock was not free within the timeout, and this client has left its queue. `holders` says who had it."""
+
+    def __init__(self, *args: object, holders: Iterable[str] = ()) -> None:
+        super().__init__(*args)
+        self.holders: tuple[str, ...] = tuple(holders)
+
+
+class LockUnavailable(LockTimeout):
+    """The cluster did not say within the timeout whether the lock is free. Perhaps nobody holds it."""
 
 
 class LockLost(OctopiiError):
@@ -232,6 +240,14 @@ class LockLost(OctopiiError):
         super().__init__(message)
         self.name = name
         self.token = token
+
+
+class LockNotHeld(LockLost, NotApplied):
+    """A write with `fence` was not applied, because that lock was lost or released before it."""
+
+
+class LeadershipLost(LockLost, RuntimeError):
+    """The term of an election in which this code began is over, or is ending. The code has to stop."""
 
 
 # --- the built-in store returned an error -----------------------------------------------------------------------

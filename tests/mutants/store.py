@@ -148,6 +148,11 @@ def keep_rejected_changes(right: Function) -> Function:
     return wrong
 
 
+def ignore_fences(_right: Function) -> Function:
+    """A write with a fence is sent as one without."""
+    return lambda kv, message, _fence, timeout: kv._send(message, timeout)
+
+
 LEASES = "octopii.replica.calls.leases:LeaseTimers."
 STORE = "octopii.store.store:Store."
 
@@ -165,4 +170,5 @@ STORE_MUTANTS = [
     Mutant("lock kept after its lease", 25, STORE + "end_leases", keep_locks_of_ended_leases),
     Mutant("cancelled attempt stays", 25, "octopii.client.api.leases:LeaseHandle.end_soon", stay_in_the_queue),
     Mutant("event of a rejected command", 25, STORE + "apply", keep_rejected_changes),
+    Mutant("fence ignored", 25, "octopii.client.api.kv:KeyReads._send_fenced", ignore_fences),
 ]

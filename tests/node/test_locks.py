@@ -1,6 +1,7 @@
 """Locks, semaphores and elections on real nodes."""
 
 import asyncio
+import ctypes
 import threading
 import time
 from collections.abc import Callable
@@ -10,6 +11,7 @@ import pytest
 
 from octopii import BlockingClient, Client, LockLost, LockTimeout, ShuttingDown, TtlTooShort
 from octopii.client.api import elections
+from octopii.client.api.locks import default_holder
 from octopii.machines import CounterStateMachine
 from octopii.testing.cluster import LocalCluster
 from tests.node.cluster import until
@@ -56,13 +58,16 @@ def test_one_at_a_time_in_the_order_of_asking(octopii_cluster: StartCluster) -> 
 def test_a_lock_that_is_not_free_in_time(octopii_cluster: StartCluster) -> None:
     """The error is a `TimeoutError`; the client leaves the queue, and can get the lock later."""
     client = octopii_cluster(CounterStateMachine, nodes=1).client
-    with client.lock("a"):
-        for _ in range(2):
-            with pytest.raises(LockTimeout, match=r"lock 'a' was not free within 0.1 s") as error:
-                client.lock("a", timeout=0.1).acquire()
-            assert isinstance(error.value, TimeoutError)
-        with client.lock("b", timeout=5.0):
-            pass
+    held = client.lock("a")
+    assert held.acquire() is True
+    for _ in range(2):
+        with pytest.raises(LockTimeout, match=r"lock 'a' was not free within 0.1 s: it is held by '.*:\d+'") as error:
+            client.lock("a", timeout=0.1).acquire()
+        assert isinstance(error.value, TimeoutError)
+        assert (type(error.value), error.value.holders) == (LockTimeout, (default_holder(),))
+    with client.lock("b", timeout=5.0):
+        pass
+    held.release()
     with client.lock("a", timeout=5.0) as lock:
         lock.check()
 
@@ -144,7 +149,7 @@ def test_a_process_that_was_paused_learns_of_the_loss(octopii_cluster: StartClus
 
     async def pause() -> None:
         async with cluster.async_client() as client, client.lock("a", ttl=TTL) as lock:
-            time.sleep(0.95 * TTL)  # noqa: ASYNC251
+            ctypes.PyDLL(None).usleep(int(0.95 * TTL * 1e6))  # keeps the interpreter lock, so no thread runs
             with pytest.raises(LockLost):
                 lock.check()
 
@@ -377,10 +382,8 @@ def test_an_election_that_cannot_work_says_so(octopii_cluster: StartCluster, cap
 
     with pytest.raises(TtlTooShort):
         asyncio.run(main(asyncio.Event().wait, ttl=0.1))
-    with pytest.raises(TypeError, match=r"asyncio\.to_thread"):
-        asyncio.run(main(lambda: None))
     with pytest.raises(TypeError, match=r"run\(job\), not run\(job\(\)\)"):
         asyncio.run(main(None))
     with pytest.raises(TypeError, match="use a Client"):
         cluster.client.election("jobs").run(asyncio.Event().wait)
-    assert caplog.text.count("the election 'jobs' has ended for this instance") == 4
+    assert caplog.text.count("the election 'jobs' has ended for this instance") == 3

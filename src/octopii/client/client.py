@@ -16,6 +16,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
+import msgspec
 import uvloop
 
 from octopii.client.api.batcher import (
@@ -26,10 +27,13 @@ from octopii.client.api.batcher import (
     wait_for_result,
 )
 from octopii.client.api.calls import CallKind, Operation
-from octopii.client.api.locks import wait_for_cancelled_tasks
+from octopii.client.api.closing import leave_locks, leave_locks_blocking
+from octopii.client.api.lock_users import LockUsers
 from octopii.client.api.operations import AsyncOperations, BlockingOperations, check_timeout
 from octopii.client.api.routing import Router
-from octopii.client.core.protocol import ClientLimits
+from octopii.client.api.threads import new_future, start_native_thread
+from octopii.client.core.lease_keeper import HeldLease
+from octopii.client.core.protocol import ClientLimits, ClientProtocol
 from octopii.client.driver import (
     CLOSE_SECONDS,
     ClientDriver,
@@ -39,9 +43,11 @@ from octopii.compat.names import add_old_names
 from octopii.config import parse_address
 from octopii.errors import ConfigError, OpenedBeforeFork, ShuttingDown
 from octopii.fork import leave_at_fork
+from octopii.net.clock import boot_time
 from octopii.net.tls import TlsContext, TlsFiles
 from octopii.paths import resolve_path
 from octopii.wire.entries import CommandResult
+from octopii.wire.requests import Done, KeepAlive
 
 T = TypeVar("T")
 
@@ -123,6 +129,7 @@ class ClientBase:
         self._settings = ClientSettings(checked, tls, timeout, limits or ClientLimits())
         self._driver: ClientDriver | None = None
         self._typed_router = Router()
+        self._lock_users = LockUsers()
         self._closed = False
         self._lock = threading.Lock()
         """Guards the two attributes above in a `BlockingClient`, which threads may share."""
@@ -151,6 +158,8 @@ class ClientBase:
 
 class Client(ClientBase, AsyncOperations):
     """A client for asyncio. It runs on the event loop that uses it, and on another one once that loop has ended."""
+
+    _standby: "BlockingClient | None" = None
 
     def _started(self) -> ClientDriver:
         self._check_usable()
@@ -187,15 +196,38 @@ class Client(ClientBase, AsyncOperations):
         driver = self._started()
         return partial(driver.cancel, driver.begin(operation, 0.0, on_end))
 
+    def _renew(self, leases: list[HeldLease]) -> None:
+        """Renew leases from another thread, with a second client of the same cluster."""
+        with self._lock:
+            driver = self._driver
+            if self._closed or driver is None or not driver.cluster_id:
+                return
+            if self._standby is None:
+                self._standby = self._create_standby(driver)
+            self._standby._renew_for_another(leases)
+
+    def _create_standby(self, driver: ClientDriver) -> "BlockingClient":
+        addresses = [*filter(None, [driver.protocol.connected_to]), *self._settings.addresses]
+        standby = BlockingClient(addresses)
+        standby._settings = msgspec.structs.replace(self._settings, addresses=addresses)
+        standby._submit(lambda own: setattr(own, "cluster_id", driver.cluster_id))  # no other cluster may confirm them
+        return standby
+
     async def close(self) -> None:
-        """End all calls in progress, the session and the connections. Cancelled tasks first release their locks."""
+        """End all calls in progress, the session and the connections.
+
+        First, cancelled tasks release their locks, and the client leaves all queues and elections.
+        """
         try:
-            await wait_for_cancelled_tasks(self)
+            await leave_locks(self)
         finally:
             await self._close()
 
     async def _close(self) -> None:
-        self._closed = True
+        with self._lock:
+            self._closed = True
+        if self._standby is not None:
+            self._standby._begin_close()
         driver = None if self._is_inherited else self._driver
         if driver is not None and driver.loop is asyncio.get_running_loop():
             await driver.close()
@@ -214,19 +246,26 @@ class BlockingClient(ClientBase, BlockingOperations):
 
     async def _begin_one(self, kind: CallKind, command: bytes, timeout: float | None) -> CommandResult:
         seconds = self._seconds(timeout)
-        future: concurrent.futures.Future[CommandResult] = concurrent.futures.Future()
+        future: concurrent.futures.Future[CommandResult] = new_future()
         self._submit(lambda driver: driver.push((kind, seconds, _THREAD_SINK, command, future)))
         return wait_for_result(future, seconds, grace=CLOSE_SECONDS, where="the client's thread")
 
     async def _run(self, operation: Operation[T], timeout: float | None) -> T:
         seconds = self._seconds(timeout)
-        future: concurrent.futures.Future[object] = concurrent.futures.Future()
-        self._submit(lambda driver: driver.begin(operation, seconds, partial(set_result, _THREAD_SINK, future)))
-        return operation.convert(wait_for_result(future, seconds, grace=CLOSE_SECONDS, where="the client's thread"))
+        future: concurrent.futures.Future[object] = new_future()
+        cancel = self._begin(operation, seconds, partial(set_result, _THREAD_SINK, future))
+        try:
+            return operation.convert(wait_for_result(future, seconds, grace=CLOSE_SECONDS, where="the client's thread"))
+        finally:
+            if future.cancelled():
+                cancel()
 
     def _start(self, operation: Operation[Any], on_end: Callable[[object], None]) -> Callable[[], None]:
+        return self._begin(operation, 0.0, on_end)
+
+    def _begin(self, operation: Operation[Any], seconds: float, on_end: Callable[[object], None]) -> Callable[[], None]:
         started: list[int | None] = []
-        self._submit(lambda driver: started.append(driver.begin(operation, 0.0, on_end)))
+        self._submit(lambda driver: started.append(driver.begin(operation, seconds, on_end)))
 
         def cancel() -> None:
             with suppress(ShuttingDown):  # closing the client has ended the call
@@ -234,37 +273,62 @@ class BlockingClient(ClientBase, BlockingOperations):
 
         return cancel
 
+    def _renew_for_another(self, leases: list[HeldLease]) -> None:
+        """Send one keep-alive for the leases of another client, and extend them if it is answered in time."""
+        request, sent_at = KeepAlive(0, [held.lease for held in leases]), boot_time()
+        deadline = max(held.trusted_until for held in leases)
+
+        def start(protocol: ClientProtocol, _now: float) -> int:
+            return protocol.request(request, deadline=deadline)
+
+        def on_end(reply: object) -> None:
+            for held in leases if isinstance(reply, Done) else ():
+                if boot_time() < held.trusted_until:
+                    held.confirm(sent_at)
+
+        self._start(Operation(start, lambda _: None), on_end)
+
     def _submit(self, start: Callable[[ClientDriver], object]) -> None:
         """Start a call on the client's thread, which the first call starts; raises `ShuttingDown` after `close`."""
         with self._lock:  # so that `close` comes after the calls that were accepted, and ends them
             self._check_usable()
             if self._driver is None:
-                ready: concurrent.futures.Future[ClientDriver] = concurrent.futures.Future()
-                threading.Thread(target=self._run_thread, args=(ready,), name="octopii-client", daemon=True).start()
-                self._driver = ready.result()
+                self._driver = start_native_thread(self._run_thread, "octopii-client")
             self._driver.loop.call_soon_threadsafe(start, self._driver)
 
-    def _run_thread(self, ready: "concurrent.futures.Future[ClientDriver]") -> None:
+    def _run_thread(self, ready: Callable[[ClientDriver], None]) -> None:
         async def main() -> None:
             driver = ClientDriver(self._settings, self._typed_router)
-            ready.set_result(driver)
+            ready(driver)
             await driver.closed.wait()
 
-        try:
-            with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-                runner.run(main())
-        except BaseException as error:
-            if ready.done():
-                raise
-            ready.set_exception(error)  # for example, there was no free file descriptor
+        with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+            runner.run(main())
 
     def close(self) -> None:
-        """End all calls in progress, the session and the connections."""
+        """End all calls in progress, the session and the connections. First, leave all queues and elections."""
+        try:
+            leave_locks_blocking(self)
+        finally:
+            self._begin_close().result(3 * CLOSE_SECONDS)
+
+    def _begin_close(self) -> "concurrent.futures.Future[None]":
+        closed: concurrent.futures.Future[None] = new_future()
+
+        async def close(driver: ClientDriver) -> None:
+            try:
+                await driver.close()
+            finally:
+                closed.set_result(None)
+
         with self._lock:
             driver = None if self._closed or self._is_inherited else self._driver
             self._closed = True
-        if driver is not None:
-            asyncio.run_coroutine_threadsafe(driver.close(), driver.loop).result(3 * CLOSE_SECONDS)
+        if driver is None:
+            closed.set_result(None)
+        else:
+            driver.loop.call_soon_threadsafe(driver.loop.create_task, close(driver))
+        return closed
 
     def __enter__(self) -> "BlockingClient":
         return self

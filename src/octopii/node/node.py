@@ -9,7 +9,8 @@ from collections.abc import Callable, Mapping
 from typing import Any, NoReturn, TypeVar
 
 from octopii.client.api.calls import CallKind, Operation
-from octopii.client.api.locks import wait_for_cancelled_tasks
+from octopii.client.api.closing import leave_locks, leave_locks_blocking
+from octopii.client.api.lock_users import LockUsers
 from octopii.client.api.operations import AsyncOperations, BlockingOperations
 from octopii.client.api.routing import Router
 from octopii.compat.names import add_old_names
@@ -64,6 +65,7 @@ class NodeBase:
 
             state_machine = KvStateMachine()
         self._thread = NodeThread(config, state_machine, skip_entries=skip_entries, renamed_from=renamed_from)
+        self._lock_users = LockUsers()
         self._typed_router = router(describe_classes(state_machine, renamed_from=renamed_from))
 
     def __repr__(self) -> str:
@@ -139,7 +141,7 @@ class OctopiiNode(NodeBase, AsyncOperations):
     async def shutdown(self) -> None:
         """Transfer leadership, finish the work in progress, sync and close."""
         try:
-            await wait_for_cancelled_tasks(self)
+            await leave_locks(self)
         finally:
             self._thread.request_stop()
         await asyncio.get_running_loop().run_in_executor(None, self._thread.join)
@@ -181,13 +183,16 @@ class BlockingNode(NodeBase, BlockingOperations):
 
     def shutdown(self) -> None:
         """Transfer leadership, finish the work in progress, sync and close."""
-        self._thread.request_stop()
+        try:
+            leave_locks_blocking(self)
+        finally:
+            self._thread.request_stop()
         self._thread.join()
 
     def for_asyncio(self) -> OctopiiNode:
         """Return the same node with methods for asyncio, for those threads of the program that have an event loop."""
         node = OctopiiNode.__new__(OctopiiNode)
-        node._thread, node._typed_router = self._thread, self._typed_router
+        node._thread, node._typed_router, node._lock_users = self._thread, self._typed_router, self._lock_users
         return node
 
     def __enter__(self) -> "BlockingNode":

@@ -26,9 +26,10 @@ from octopii.client.api.batcher import (
 )
 from octopii.client.api.calls import CallKind, Operation
 from octopii.client.api.operations import check_timeout
+from octopii.client.api.threads import uses_gevent
 from octopii.client.core.protocol import ClientProtocol
 from octopii.config import Config
-from octopii.errors import OpenedBeforeFork, ShuttingDown
+from octopii.errors import ConfigError, OpenedBeforeFork, ShuttingDown
 from octopii.fork import leave_at_fork
 from octopii.node.driver import NodeDriver
 from octopii.node.local_client import SubmittedOperation
@@ -95,6 +96,11 @@ class NodeThread:
             raise RuntimeError(
                 f"node {self.config.node_id} has ended and cannot be started again: "
                 "create a new node with a new state machine"
+            )
+        if uses_gevent():
+            raise ConfigError(
+                "a node needs threads, and gevent has replaced them in this process; run the node in a process of its "
+                "own with octopii serve, and use a BlockingClient here"
             )
         if self._thread is None:
             name = f"octopii-{self.config.node_id}"
@@ -250,8 +256,12 @@ class NodeThread:
     def run_blocking(self, operation: Operation[T], timeout: float | None) -> T:
         """Run an operation for a plain thread."""
         future: concurrent.futures.Future[object] = concurrent.futures.Future()
-        self._submit(operation, timeout, partial(set_result, self._thread_sink, future))
-        return operation.convert(self._wait(future, timeout))
+        started = self._submit(operation, timeout, partial(set_result, self._thread_sink, future))
+        try:
+            return operation.convert(self._wait(future, timeout))
+        finally:
+            if future.cancelled():
+                self._cancel(started)
 
     def begin_one(self, kind: CallKind, command: bytes, timeout: float | None, future: Any = None) -> Any:
         """Start one command, and return its future: a new one of the running event loop, or that of a plain thread."""

@@ -24,6 +24,12 @@ class MethodOwner(Protocol):
     def _call_locally(self, method: "Method[..., Any]", /, *args: Any, **kwargs: Any) -> Any: ...
 
 
+class Fence(Protocol):
+    """A lock, a semaphore or an election that a write depends on."""
+
+    def _grant(self) -> Any: ...
+
+
 P = ParamSpec("P")
 R = TypeVar("R", covariant=True)  # covariant, so that `print(await node.call(...))` is accepted
 M = TypeVar("M", bound=MethodOwner)
@@ -49,13 +55,20 @@ def check_idempotency_key(key: str) -> str:
         raise ValueError(f"an idempotency key has to be valid Unicode, not {key!a}") from None
 
 
+def check_fence(fence: Fence) -> Fence:
+    """Return a valid fence; raises `TypeError`."""
+    if not hasattr(fence, "_grant"):
+        raise TypeError(f"fence has to be a lock or an election itself, as in fence=lock, not {fence!r:.100}")
+    return fence
+
+
 class Method(Generic[P, R]):
     """One `@command` or `@query`.
 
     On an instance, it is an ordinary method. On the class, it encodes calls and decodes their results. `name` is the
     name in the log. `since` is the first `command_version` that has the method. `options` sets `consistency` and
-    `timeout` (in seconds; None means the caller's default), `idempotency_key`, and `prefix`: "name:" for a part of a
-    composite.
+    `timeout` (in seconds; None means the caller's default), `idempotency_key`, `fence`, and `prefix`: "name:" for a
+    part of a composite.
     """
 
     def __init__(self, function: Callable[..., R], *, is_query: bool, name: str | None = None, since: int = 1) -> None:
@@ -72,6 +85,7 @@ class Method(Generic[P, R]):
         self.timeout: float | None = None
         self.prefix: str = ""
         self.idempotency_key: str | None = None
+        self.fence: Fence | None = None
         self._key_source: tuple[str, bytes] = ("", b"")
         self.__doc__ = function.__doc__
         label = function.__name__
@@ -135,6 +149,7 @@ class Method(Generic[P, R]):
         timeout: float | msgspec.UnsetType | None = msgspec.UNSET,
         part: str | None = None,
         idempotency_key: str | None = None,
+        fence: Fence | None = None,
     ) -> "Method[P, R]":
         """Return the same method with another timeout (in seconds), or another consistency for a query.
 
@@ -143,6 +158,9 @@ class Method(Generic[P, R]):
 
         With `idempotency_key`, any process may repeat a command for `idempotency_ttl`: it is applied once, and each
         call gets the first result. The same key with other arguments raises `IdempotencyKeyReused`.
+
+        With `fence`, a lock or an election, the command is applied only if that is still held; otherwise the call
+        raises `LockNotHeld`.
 
         Options that are not given stay as they are. These are not arguments of `call`, because all of those belong to
         the method.
@@ -160,6 +178,10 @@ class Method(Generic[P, R]):
                     f"{self.name} is a query, which is safe to repeat; only commands have an idempotency key"
                 )
             chosen.idempotency_key = check_idempotency_key(idempotency_key)
+        if fence is not None:
+            if self.is_query:
+                raise ValueError(f"{self.name} is a query, which changes nothing; only commands have a fence")
+            chosen.fence = check_fence(fence)
         if part is not None:
             if not isinstance(part, str) or not part or not part.isascii():
                 raise ValueError(f"part has to be the name of a part, in ASCII, not {part!r}")
@@ -172,6 +194,8 @@ class Method(Generic[P, R]):
             raise ValueError(
                 "the bytes of a call have no idempotency key; pass it to propose(..., idempotency_key=...)"
             )
+        if self.fence is not None:
+            raise ValueError("the bytes of a call have no fence; pass it to propose(..., fence=...)")
         return self.prefix.encode() + self.encode_call(args, kwargs)
 
     def encode_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:

@@ -15,7 +15,7 @@ from octopii.errors import (
     Overloaded,
     ResultNotKept,
 )
-from octopii.wire.entries import ApplyFailedResult, Principal, ShortHash
+from octopii.wire.entries import ApplyFailedResult, Number, Principal, ShortHash
 
 KEY_REUSED = "octopii.IdempotencyKeyReused"
 
@@ -24,6 +24,9 @@ KEYS_FULL = "octopii.IdempotencyKeysFull"
 
 RESULT_NOT_KEPT = "octopii.ResultNotKept"
 """The text is "applied" or "rejected"."""
+
+LOCK_NOT_HELD = "octopii.LockNotHeld"
+"""The caller makes the exception, because only it knows the lock."""
 
 
 class IdempotencyKey(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -41,10 +44,11 @@ class IdempotencyKey(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 class Conditions(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """What has to hold for a command to run. A node ignores fields that it does not know, so a new one needs a new
-    cluster version.
+    cluster version. `fence` is the lease of a lock that has to exist, or 0.
     """
 
     key: IdempotencyKey | None = None
+    fence: Number = 0
 
 
 def error_from_condition(result: ApplyFailedResult) -> OctopiiError | None:

@@ -170,10 +170,12 @@ class HashedKey(msgspec.Struct, array_like=True, frozen=True, gc=False):
 class ConditionalBatch(CommandBatch, array_like=True, tag=16, frozen=True, kw_only=True, gc=False):
     """Commands for the user's state machine that run only if conditions hold. It needs cluster version 2.
 
-    With `key`, it has one command, which runs only if no earlier one had the key.
+    With `key`, it has one command, which runs only if no earlier one had the key. With `fence`, its commands
+    run only if that lease exists: the lease of a lock, which is held for as long.
     """
 
     key: HashedKey | None = None
+    fence: Number = 0
 
 
 USER_BATCHES = frozenset({CommandBatch, ConditionalBatch})

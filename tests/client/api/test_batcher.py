@@ -31,6 +31,16 @@ from octopii.wire.requests import (
 KINDS: list[CallKind] = [None, proposal_kind(2), query_kind("linearizable"), query_kind("stale")]
 
 
+class Caller(int):
+    """Stands for the future of a command. It is its number."""
+
+    is_cancelled = False
+
+    def cancelled(self) -> bool:
+        """Whether the caller has stopped waiting."""
+        return self.is_cancelled
+
+
 class Heard:
     """Records the outcomes of all waiting callers."""
 
@@ -98,7 +108,9 @@ class Bench:
 
 
 def _commands(ways: Sequence[tuple[CallKind, float]], sink: Heard) -> list[Command]:
-    return [(kind, seconds, sink, b"command %d" % number, number) for number, (kind, seconds) in enumerate(ways)]
+    return [
+        (kind, seconds, sink, b"command %d" % number, Caller(number)) for number, (kind, seconds) in enumerate(ways)
+    ]
 
 
 def test_alike_commands_are_one_call() -> None:
@@ -128,7 +140,7 @@ def test_each_sink_gets_its_own() -> None:
     """Commands of different event loops never share a call."""
     bench, sinks = Bench(), [Heard(), Heard()]
     for number in range(6):
-        bench.batcher.push((None, 1.0, sinks[number // 3], b"%d" % number, number))
+        bench.batcher.push((None, 1.0, sinks[number // 3], b"%d" % number, Caller(number)))
     assert bench.start() == [3, 3]
     bench.finish()
     assert [sink.results for sink in sinks] == [{n: b"%d" % n for n in half} for half in (range(3), range(3, 6))]
@@ -138,7 +150,7 @@ def test_calls_keep_to_the_bytes_of_a_group() -> None:
     """A call has at most the bytes of a batch, but always at least one command."""
     bench, sink = Bench(group_bytes=100), Heard()
     for number, size in enumerate([40, 60, 1, 99, 300, 50, 50, 50]):
-        bench.batcher.push((None, 1.0, sink, bytes(size), number))
+        bench.batcher.push((None, 1.0, sink, bytes(size), Caller(number)))
     assert bench.start() == [2, 2, 1, 2, 1]
 
 
@@ -155,7 +167,7 @@ def test_commands_that_are_too_large_together_are_taken_apart() -> None:
     bench, sink = Bench(), Heard()
     bench.max_batch = 1000
     for number in range(20):
-        bench.batcher.push((None, 1.0, sink, bytes(300), number))
+        bench.batcher.push((None, 1.0, sink, bytes(300), Caller(number)))
     begun = [bench.start()]
     bench.finish()
     while bench.batcher.waiting:
@@ -164,7 +176,7 @@ def test_commands_that_are_too_large_together_are_taken_apart() -> None:
     assert begun == [[20], [10, 10], [5, 5, 5, 5], [2, 3, 2, 3, 2, 3, 2, 3]]
     assert sink.results == dict.fromkeys(range(20), bytes(300))
     for number in range(20, 26):
-        bench.batcher.push((None, 1.0, sink, bytes(300), number))
+        bench.batcher.push((None, 1.0, sink, bytes(300), Caller(number)))
     assert bench.start() == [3, 3]
 
 
@@ -173,7 +185,7 @@ def test_only_the_command_that_is_too_large_fails() -> None:
     bench, sink = Bench(), Heard()
     bench.max_command = 100
     for number in range(8):
-        bench.batcher.push((None, 1.0, sink, bytes(200 if number == 5 else 10), number))
+        bench.batcher.push((None, 1.0, sink, bytes(200 if number == 5 else 10), Caller(number)))
     bench.start()
     bench.finish()
     while bench.batcher.waiting:
@@ -184,7 +196,7 @@ def test_only_the_command_that_is_too_large_fails() -> None:
     assert (error.size, error.limit) == (200, 100)
     assert sink.results == {number: bytes(10) for number in range(8) if number != 5}
     for number in range(50):
-        bench.batcher.push((None, 1.0, sink, bytes(10), number))
+        bench.batcher.push((None, 1.0, sink, bytes(10), Caller(number)))
     assert bench.start() == [50]
 
 
@@ -193,7 +205,7 @@ def test_what_was_taken_apart_fails_with_the_rest() -> None:
     bench, sink = Bench(), Heard()
     bench.max_batch = 1000
     for number in range(4):
-        bench.batcher.push((None, 1.0, sink, bytes(300), number))
+        bench.batcher.push((None, 1.0, sink, bytes(300), Caller(number)))
     bench.start()
     bench.finish()
     bench.batcher.fail_all(ShuttingDown("it stops"))
@@ -292,3 +304,43 @@ def test_a_closed_loop_is_let_go_with_what_was_to_come() -> None:
     del loop, sink
     gc.collect()
     assert gone() is None
+
+
+@pytest.mark.parametrize("cancelled", [{0}, {1, 3}, {0, 1, 2, 3}])
+def test_a_cancelled_command_that_was_never_sent_is_dropped(cancelled) -> None:
+    """It waited for a connection. The other commands of its call are sent, and get their own results."""
+    bench, sink = Bench(max_pending=4), Heard()
+    commands = _commands([(None, 1.0)] * 4, sink)
+    for command in commands:
+        bench.batcher.push(command)
+    bench.start()
+    for number in cancelled:
+        commands[number][4].is_cancelled = True
+    bench.finish()
+    expected = {number: b"command %d" % number for number in range(4) if number not in cancelled}
+    assert sink.results == expected
+    assert [each for sent in bench.requests if isinstance(sent, Propose) for each in sent.batch.commands] == [
+        *expected.values()
+    ]
+    assert (bench.protocol.pending, bench.protocol.pending_bytes, bench.batcher._pending) == (0, 0, 0)
+
+
+@pytest.mark.parametrize(("cancelled", "tries"), [({0}, 1), ({0, 1}, 0)])
+def test_a_lost_try_is_repeated_only_while_a_caller_waits(cancelled, tries) -> None:
+    """Then it is repeated unchanged, because it may have been applied."""
+    bench, sink = Bench(), Heard()
+    bench.batcher.push((None, 1.0, sink, b"opens the session", Caller(9)))
+    bench.start()
+    bench.finish()
+    commands = _commands([(None, 1.0)] * 2, sink)
+    for command in commands:
+        bench.batcher.push(command)
+    bench.start()
+    assert [type(action) for action in bench.protocol.poll(0.0)] == [SendRequests]
+    bench.protocol.disconnected("node", now=-100.0)  # long ago, so that no delay is left
+    for number in cancelled:
+        commands[number][4].is_cancelled = True
+    bench.requests.clear()
+    bench.finish()
+    assert [sent.batch.commands for sent in bench.requests] == [[b"command 0", b"command 1"]] * tries
+    assert bench.protocol.pending == 0

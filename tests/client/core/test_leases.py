@@ -4,10 +4,11 @@ import random
 
 import pytest
 
+from octopii.client.core.endpoints import Connect
 from octopii.client.core.inflight import SendRequests
 from octopii.client.core.lease_keeper import MAX_LEASES, HeldLease
 from octopii.client.core.protocol import ClientProtocol, FailedCall
-from octopii.errors import LeaseEnded, Overloaded, ShuttingDown
+from octopii.errors import LeaseEnded, Overloaded, ShuttingDown, WrongCluster
 from octopii.wire.requests import Done, KeepAlive
 
 TTL = 10.0
@@ -80,3 +81,21 @@ def test_a_client_has_a_limited_number_of_leases() -> None:
         driver.protocol.hold_lease(HeldLease(number, TTL), now=0.0)
     with pytest.raises(Overloaded, match="use one lease for several keys"):
         driver.protocol.hold_lease(HeldLease(MAX_LEASES, TTL), now=0.0)
+
+
+@pytest.mark.parametrize("addresses", [["n1"], ["n1", "down"]])
+def test_another_cluster_ends_all_leases(addresses) -> None:
+    """The client dials as soon as its connection breaks, not only for the next keep-alive."""
+    protocol = ClientProtocol(addresses, rng=random.Random(1))
+    calls = {protocol.hold_lease(HeldLease(lease, 600.0), now=0.0) for lease in (7, 8)}
+    protocol.disconnected("n1", now=0.0)
+    failed = {}
+    for tick in range(300):
+        protocol.tick(now := tick / 10)
+        for action in protocol.poll(now):
+            if isinstance(action, Connect):
+                refusal = WrongCluster("another cluster") if action.address == "n1" else None
+                protocol.disconnected(action.address, now=now, refusal=refusal)
+            elif isinstance(action, FailedCall):
+                failed[action.call_id] = type(action.error)
+    assert failed == dict.fromkeys(calls, WrongCluster)

@@ -104,7 +104,7 @@ class Batcher:
             count -= len(taken) // _FIELDS
             if len(taken) == _FIELDS:
                 kind, timeout, sink, command, waiter = taken
-                self._begin(protocol, _Batch(sink, [command], (waiter,)), kind, now + timeout, expect)
+                self._begin(protocol, _Batch(sink, [command], [waiter]), kind, now + timeout, expect)
                 continue
             kinds, timeouts, sinks = taken[_KINDS], taken[_TIMEOUTS], taken[_SINKS]
             commands, waiters = taken[_COMMANDS], taken[_WAITERS]
@@ -146,15 +146,16 @@ class Batcher:
         self, protocol: ClientProtocol, batch: "_Batch", kind: CallKind, deadline: float, expect: OnResult
     ) -> None:
         try:
+            commands, waiters = batch.commands, batch.waiters
             if kind is None:
-                call_id = protocol.propose(batch.commands, deadline=deadline)
+                call_id = protocol.propose(commands, deadline=deadline, waiters=waiters)
             elif isinstance(kind, MinVersion):
                 call_id = protocol.propose(
-                    batch.commands, deadline=deadline, min_version=kind.version, for_store=kind.for_store
+                    commands, deadline=deadline, min_version=kind.version, for_store=kind.for_store, waiters=waiters
                 )
             elif isinstance(kind, Conditional):
                 call_id = protocol.propose(
-                    batch.commands, deadline=deadline, min_version=kind.version, conditions=kind.conditions
+                    commands, deadline=deadline, min_version=kind.version, conditions=kind.conditions, waiters=waiters
                 )
             elif isinstance(kind, StoreRead):
                 call_id = protocol.query(
@@ -174,7 +175,7 @@ class Batcher:
 
         def finished(result: object) -> None:
             self._pending -= count
-            if isinstance(result, TooLarge) and count > 1:
+            if isinstance(result, TooLarge) and len(waiters) > 1:
                 self._split_batch(batch, kind, deadline, result)
             else:
                 deliver_results(batch.sink, batch.waiters, result)
@@ -198,7 +199,7 @@ class _Batch(msgspec.Struct, frozen=True):
 
     sink: ResultSink
     commands: list[bytes]
-    waiters: Sequence[object]
+    waiters: list[Any]
 
 
 def _all_equal(column: Sequence[object]) -> bool:
@@ -336,3 +337,6 @@ def wait_for_result(future: "concurrent.futures.Future[T]", seconds: float, *, g
             raise  # the call's own `CallTimeout`, which is also a `TimeoutError`
         future.cancel()
         raise CallTimeout(f"{where} did not respond within {seconds:g} s") from None
+    except BaseException:  # for example KeyboardInterrupt: a call that was not sent yet is dropped
+        future.cancel()
+        raise

@@ -11,6 +11,7 @@ from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeAlias, Ty
 
 import msgspec
 
+from octopii.client.api.lock_users import LockUsers
 from octopii.client.core.protocol import ClientProtocol, unwrap_result
 from octopii.client.core.subscriptions import PendingSubscription
 from octopii.errors import OctopiiError, ShuttingDown
@@ -74,6 +75,12 @@ class Operation(msgspec.Struct, Generic[T], frozen=True, gc=False):
 
 class Calls(Protocol):
     """What a group of calls needs of its client or node. A blocking one blocks where the others suspend."""
+
+    _lock_users: LockUsers
+
+    def _hold_lease(self, lease: Any, operation: Operation[None]) -> Callable[[], None]:
+        """Start the operation that renews a `LeaseHandle`, and tell that of its end. Returns as `_start` does."""
+        ...
 
     @property
     def _begin_one(self) -> Callable[[CallKind, bytes, float | None], Awaitable[CommandResult]]:

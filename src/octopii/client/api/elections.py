@@ -2,20 +2,28 @@
 
     job = asyncio.create_task(client.election("invoices").run(send_invoices))
 
-The leader holds a lock. When it is gone, the instance that has waited longest leads.
+The leader holds a lock. When it is gone, the instance that has waited longest leads. Each time that an instance
+leads is a term (`terms.py`), which ends only when its code has stopped.
 """
 
 import asyncio
-import inspect
+import atexit
+import contextvars
 import logging
 import threading
-from collections.abc import AsyncGenerator, Awaitable, Callable
+import time
+from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
+from functools import partial
 from typing import Any, Final, NoReturn
 
 from octopii.client.api.calls import Calls, blocking, blocking_generator, result_bytes, subscribe
-from octopii.client.api.locks import BlockingLock, Lock, LockHandle, check_name
+from octopii.client.api.closing import LEAVE_SECONDS, POLL_SECONDS, leave_locks_blocking, note_task
+from octopii.client.api.grants import Grant
+from octopii.client.api.leases import LeaseHandle
+from octopii.client.api.locks import LockHandle, check_name
 from octopii.client.api.store_calls import StoreCalls
+from octopii.client.api.terms import AsyncTerm, BlockingTerm, Term, is_on_loop
 from octopii.client.core.subscriptions import PendingObservation
 from octopii.errors import LockLost, NotApplied, OutcomeUnknown, RefusedError, ShuttingDown, StoreFull
 from octopii.store.messages import GetHolders, decode_holders, encode, queue_name
@@ -25,26 +33,133 @@ logger: Final = logging.getLogger("octopii.client")
 PAUSE_SECONDS = 1.0
 """Seconds between a failure of the function, or of the cluster, and the next campaign."""
 
+_TERMS: Final[contextvars.ContextVar[tuple[tuple["ElectionHandle", Term], ...]]] = contextvars.ContextVar(
+    "octopii_terms", default=()
+)
+"""The terms in which the present task or thread began."""
+
 
 class ElectionHandle(StoreCalls):
     """What elections for asyncio and for threads have in common."""
 
-    _lock: LockHandle
-
-    def __init__(self, calls: Calls, name: str, value: str) -> None:
+    def __init__(
+        self, calls: Calls, name: str, value: str, ttl: float | None, max_blocked: float | None = None
+    ) -> None:
         super().__init__(calls)
         if not isinstance(value, str):
             raise TypeError(f"the value of an election has to be a str, not {value!r:.100}")
         self.name: str = check_name(name)
+        self._lock = LockHandle(
+            calls, "election", name, limit=1, ttl=ttl, timeout=None, holder=value, max_blocked=max_blocked
+        )
+        self._term: Term | None = None  # while this instance leads
+        self._callbacks: list[tuple[Callable[[], object], bool]] = []  # for every term, and whether on the loop
+        self._seen = threading.local()  # `term`: the one that a thread without a context has last used
 
     @property
     def token(self) -> int:
-        """The fencing token: higher than that of every earlier leader. Raises `RuntimeError` unless this one leads."""
-        return self._lock.token
+        """The fencing token: higher than that of every earlier leader.
+
+        Code that began in a term always gets the token of that term. Other code gets `RuntimeError` unless this
+        instance leads.
+        """
+        return self._grant().token
 
     def check(self) -> None:
-        """Raise `LockLost` if this instance no longer leads. In a thread, the function has to call it often."""
-        self._lock.check()
+        """Raise `LockLost` if the term in which this code began is over.
+
+        A function on a thread has to call it often. There, it also raises when `run` was cancelled, or the client is
+        being closed.
+        """
+        term = self._own_term()
+        error = term.error(can_be_cancelled=isinstance(term, AsyncTerm) and is_on_loop(term.loop))
+        if error is not None:
+            raise error
+
+    def on_lost(self, callback: Callable[[], object]) -> None:
+        """Have a function called when this instance stops leading, for whatever reason. The release waits for it.
+
+        Use it to stop what the function of `run` has started. If that function calls this, it holds for its term;
+        otherwise for every term. A callback that was given on an event loop runs there, any other on a new thread.
+        """
+        if not callable(callback):
+            raise TypeError(f"on_lost takes a function: on_lost(stop), not on_lost(stop()); it got {callback!r}")
+        on_loop = isinstance(self, Election) and is_on_loop()
+        term = self._term_from_context()
+        if term is None:
+            self._callbacks.append((callback, on_loop))
+        if (term := term or self._term) is not None:
+            term.add_callback(callback, is_on_loop=on_loop)
+
+    def _grant(self) -> Grant:
+        return self._own_term().grant
+
+    def _term_from_context(self) -> Term | None:
+        return next((term for election, term in _TERMS.get() if election is self), None)
+
+    def _own_term(self) -> Term:
+        """Return the term of the code that asks.
+
+        A plain thread inherits no context. If it has used an earlier term, it is told once that this one is over.
+        """
+        if (term := self._term_from_context()) is not None:
+            return term
+        term = self._term
+        if not is_on_loop() and threading.current_thread() is not threading.main_thread():
+            seen, self._seen.term = getattr(self._seen, "term", None), term
+            if seen not in (None, term) and (error := seen.error(can_be_cancelled=False)):
+                raise error
+        if term is None:
+            raise RuntimeError(f"this instance does not lead {self.name!r}: ask inside the function that run() calls")
+        return term
+
+    def _begin_term(self, term: Term) -> contextvars.Context:
+        """Begin to lead, and return the context for the function."""
+        context = contextvars.copy_context()
+        context.run(_TERMS.set, ((self, term), *_TERMS.get()))
+        for callback, on_loop in self._callbacks:
+            context.run(term.add_callback, callback, is_on_loop=on_loop)
+        self._term = term
+        self._calls._lock_users.leading.add(term)
+        self._lock.on_lost(term.stop)
+        if self._is_closing:
+            term.stop()
+        else:
+            logger.info("this instance leads the election %r with token %d", self.name, term.grant.token)
+        return context
+
+    def _note_running(self, polls: int) -> None:
+        if polls == int(LEAVE_SECONDS / POLL_SECONDS):
+            logger.warning(
+                "this instance stops leading %r, and waits for its function to return; in a thread, the function has "
+                "to call election.check() often, or use election.on_lost()",
+                self.name,
+            )
+
+    def _end_term(self, term: Term) -> LeaseHandle:
+        """Stop leading. Returns the lease, which the caller has to end."""
+        self._term = None
+        self._calls._lock_users.leading.discard(term)
+        term.was_lost = term.grant.lease.is_lost
+        if term.has_returned and not term.has_callbacks and not self._is_closing:
+            logger.log(
+                logging.WARNING if term.was_lost else logging.INFO,
+                "this instance no longer leads %r; if its function has started something that goes on, such as a "
+                "scheduler, stop that with election.on_lost()",
+                self.name,
+            )
+        return self._lock._take_lease()
+
+    @property
+    def _is_closing(self) -> bool:
+        return self._calls._lock_users.is_closing
+
+    def _raise_reason(self, term: Term) -> None:
+        """Raise the error that has ended a term, if any."""
+        if self._is_closing:
+            raise ShuttingDown("the client or node is closed")
+        if term.was_lost:
+            raise term.grant.lost_error()
 
     async def _leader(self, *, timeout: float | None = None) -> str | None:
         """Return the value of the instance that leads, or None."""
@@ -78,54 +193,64 @@ class Election(ElectionHandle):
     leader: Final = ElectionHandle._leader
     observe: Final = ElectionHandle._observe
 
-    def __init__(self, calls: Calls, name: str, value: str, ttl: float | None) -> None:
-        super().__init__(calls, name, value)
-        self._lock: Lock = Lock(calls, "election", name, limit=1, ttl=ttl, timeout=None, holder=value)
-        self._resigned = asyncio.Event()
+    _ending: "asyncio.Task[None] | None" = None  # the loop keeps only a weak reference
 
-    async def run(self, function: Callable[[], Awaitable[Any]]) -> NoReturn:
-        """Campaign, call the function when elected, and cancel it when the leadership is lost; then campaign again.
+    async def run(self, function: Callable[[], Any]) -> NoReturn:
+        """Campaign, call the function when elected, and stop it when the leadership is lost; then campaign again.
+
+        An async function is cancelled. A plain one runs on a thread, and has to call `check` often: this instance
+        neither releases the leadership nor campaigns again before the function has returned.
 
         If the function returns, this instance keeps leading, or the next one would run the same job again. If it
         raises, this instance resigns, and campaigns again after a pause. `run` ends only when it is cancelled, when the
         client is closed, or with `WrongCluster` after the cluster was restored from a backup.
         """
+        task = note_task(self._calls)
         while True:
             try:
                 _check_function(function)
-                async with self._lock:
-                    self._resigned.clear()
-                    logger.info("this instance leads the election %r with token %d", self.name, self._lock.token)
-                    await self._lead(function)
+                await self._lead(function, task)
             except Exception as error:  # noqa: BLE001  (raised again, unless it may pass)
                 self._on_error(error)
             await asyncio.sleep(PAUSE_SECONDS)
 
-    async def _lead(self, function: Callable[[], Awaitable[Any]]) -> None:
-        """Run the function, and lead until this instance resigns."""
+    async def _lead(self, function: Callable[[], Any], task: "asyncio.Task[Any]") -> None:
+        """Campaign, and lead for one term."""
+        term = AsyncTerm(await self._lock._acquire())
         try:
-            work = function()
-        except Exception:
-            logger.exception("%r has failed, and this instance resigns", self.name)
-            return
-        if not inspect.isawaitable(work):
-            raise TypeError("run needs an async function; for a plain one, use run(lambda: asyncio.to_thread(job))")
-        job, resigned = asyncio.ensure_future(work), asyncio.ensure_future(self._resigned.wait())
-        try:
-            await asyncio.wait((job, resigned), return_when=asyncio.FIRST_COMPLETED)
-            if job.done() and (job.cancelled() or job.exception() is not None):
-                error = None if job.cancelled() else job.exception()
-                logger.error("%r has failed, and this instance resigns", self.name, exc_info=error)
-                return
-            await resigned
+            context = self._begin_term(term)
+            if not term.is_stopping:
+                context.run(term.begin, function)
+            await term.is_over.wait()
         finally:
-            for each in (job, resigned):
-                each.cancel()
-            await asyncio.gather(job, resigned, return_exceptions=True)
+            term.stop()
+            self._ending = asyncio.create_task(self._end(term, task))
+            await asyncio.shield(self._ending)  # after another cancellation, the release still waits for the function
+        self._raise_reason(term)
+
+    async def _end(self, term: AsyncTerm, task: "asyncio.Task[Any]") -> None:
+        """Release the leadership once its code has ended."""
+        lease, polls = term.grant.lease, 0
+        try:
+            while term.tasks:
+                await asyncio.wait(term.tasks)
+            # There is no reason to wait for a thread if the leadership is gone, and no campaign follows.
+            while not term.is_idle and not (lease.is_lost and (task.cancelling() or self._is_closing)):
+                await asyncio.sleep(POLL_SECONDS)
+                self._note_running(polls := polls + 1)
+        except asyncio.CancelledError:  # the loop is ending
+            self._end_term(term)._release()
+            raise
+        self._end_term(term)
+        if term.is_idle:
+            await lease._end()
+        else:
+            lease._release()
 
     def resign(self) -> None:
-        """Let another instance lead, if this one does: cancel the function, and campaign again after a pause."""
-        self._resigned.set()
+        """Let another instance lead, if this one does: stop the function, and campaign again after a pause."""
+        if (term := self._term_from_context() or self._term) is not None:
+            term.stop()
 
 
 class BlockingElection(ElectionHandle):
@@ -134,11 +259,6 @@ class BlockingElection(ElectionHandle):
     leader: Final = blocking(ElectionHandle._leader)
     observe: Final = blocking_generator(ElectionHandle._observe)
 
-    def __init__(self, calls: Calls, name: str, value: str, ttl: float | None) -> None:
-        super().__init__(calls, name, value)
-        self._lock: BlockingLock = BlockingLock(calls, "election", name, limit=1, ttl=ttl, timeout=None, holder=value)
-        self._changed = threading.Event()  # resigned, or lost the leadership
-
     def run(self, function: Callable[[], Any]) -> NoReturn:
         """Campaign, and call the function when elected; again and again.
 
@@ -146,37 +266,45 @@ class BlockingElection(ElectionHandle):
         raises, this instance resigns, and campaigns again after a pause. `run` ends only when the client is closed, or
         with `WrongCluster` after the cluster was restored from a backup.
         """
-        pause = threading.Event()
-        while True:
-            try:
-                _check_function(function)
-                with self._lock:
-                    self._changed.clear()
-                    self._lock.on_lost(self._changed.set)
-                    logger.info("this instance leads the election %r with token %d", self.name, self._lock.token)
+        leave = partial(leave_locks_blocking, self._calls)
+        atexit.register(leave)  # often the thread is a daemon, and nobody closes the client
+        try:
+            while True:
+                try:
+                    _check_function(function)
                     self._lead(function)
-            except Exception as error:  # noqa: BLE001  (raised again, unless it may pass)
-                self._on_error(error)
-            pause.wait(PAUSE_SECONDS)
+                except Exception as error:  # noqa: BLE001  (raised again, unless it may pass)
+                    self._on_error(error)
+                time.sleep(PAUSE_SECONDS)
+        finally:
+            atexit.unregister(leave)
 
     def _lead(self, function: Callable[[], Any]) -> None:
-        """Run the function, and lead until this instance resigns or is no longer the leader."""
+        """Campaign, and lead for one term."""
+        term = BlockingTerm(blocking(LockHandle._acquire)(self._lock))
         try:
-            result = function()
-        except LockLost:
+            self._begin_term(term).run(term.lead, function)
+        finally:
+            self._end(term)
+        self._raise_reason(term)
+
+    def _end(self, term: BlockingTerm) -> None:
+        """Release the leadership once the callbacks have ended."""
+        polls = 0
+        try:
+            term.stop()
+            while not term.is_idle:
+                time.sleep(POLL_SECONDS)
+                self._note_running(polls := polls + 1)
+        except BaseException:  # for example KeyboardInterrupt
+            self._end_term(term)._release()
             raise
-        except Exception:
-            logger.exception("%r has failed, and this instance resigns", self.name)
-            return
-        if inspect.iscoroutine(result):
-            result.close()
-            raise TypeError("a blocking election cannot run an async function: use a Client or an OctopiiNode")
-        if not self._lock._held_lease().is_lost:
-            self._changed.wait()
+        blocking(LeaseHandle._end)(self._end_term(term))
 
     def resign(self) -> None:
         """Let another instance lead, if this one does, once the function has returned."""
-        self._changed.set()
+        if isinstance(term := self._term_from_context() or self._term, BlockingTerm):
+            term.is_over.set()
 
 
 def _check_function(function: object) -> None:

@@ -14,12 +14,14 @@ from functools import partial
 from typing import Final
 
 from octopii.client.api.calls import Calls, blocking, blocking_generator
+from octopii.client.api.grants import grant_from_fence
 from octopii.client.api.leases import BlockingLease, Lease, LeaseHandle, check_ttl
 from octopii.client.api.mirror import BlockingMirror, Mirror, StartingMirror
+from octopii.client.api.registration import BlockingRegistration, Registration
 from octopii.client.api.store_calls import StoreCalls
 from octopii.client.api.watch import watch_changes, watch_groups
 from octopii.client.core.subscriptions import PendingWatch
-from octopii.errors import TooLarge
+from octopii.errors import Conflict, TooLarge
 from octopii.state_machine import as_bytes
 from octopii.store.messages import (
     MAX_KEY_CHARACTERS,
@@ -37,11 +39,13 @@ from octopii.store.messages import (
     PrefixRead,
     WatchedChanges,
     Write,
+    Written,
     decode_item,
     decode_page,
     decode_written,
 )
 from octopii.typed import ConsistencyName
+from octopii.typed.method import Fence, check_fence
 
 MAX_REVISION = (1 << 63) - 1
 """The highest revision that a message can contain."""
@@ -75,6 +79,22 @@ class Items(Mapping[str, Item]):
 class KeyReads(StoreCalls):
     """Reads keys."""
 
+    async def _send_fenced(self, message: Write | CheckReads, fence: Fence, timeout: float | None) -> Written:
+        """Send a message that also expects the key of a lock, which exists for as long as the lock is held."""
+        grant = grant_from_fence(fence)
+        message.keys.insert(0, grant.key_read)  # first, so that a loss is not taken for a conflict, and tried again
+        try:
+            return await self._send(message, timeout)
+        except Conflict as error:
+            if error.key == grant.key:
+                raise grant.not_held_error() from None
+            raise
+
+    async def _send(self, message: Write | CheckReads, timeout: float | None) -> Written:
+        if isinstance(message, Write):
+            return await self._propose(message, timeout)
+        return decode_written(await self._query(message, "linearizable", timeout))
+
     async def _get(self, key: str, consistency: ConsistencyName, timeout: float | None) -> Item | None:
         return decode_item(await self._query(GetKey(_check_key(key)), consistency, timeout))
 
@@ -102,9 +122,10 @@ class KeyReads(StoreCalls):
 class TransactionChanges(KeyReads):
     """Collects the reads and changes of a transaction."""
 
-    def __init__(self, calls: Calls, timeout: float | None) -> None:
+    def __init__(self, calls: Calls, timeout: float | None, fence: Fence | None = None) -> None:
         super().__init__(calls)
         self._timeout = timeout
+        self._fence = None if fence is None else check_fence(fence)
         self._changes: dict[str, KeyChange] = {}
         self._items: dict[str, Item | None] = {}
         self._prefixes: dict[str, Items] = {}
@@ -168,10 +189,11 @@ class Transaction(TransactionChanges):
         self._forget()
         if self.revision and not (changes or keys or prefixes):
             return  # the block has called this itself
-        if changes:
-            written = await self._propose(Write(changes, keys, prefixes), self._timeout)
+        message = Write(changes, keys, prefixes) if changes else CheckReads(keys, prefixes)
+        if self._fence is None:
+            written = await self._send(message, self._timeout)
         else:
-            written = decode_written(await self._query(CheckReads(keys, prefixes), "linearizable", self._timeout))
+            written = await self._send_fenced(message, self._fence, self._timeout)
         self.revision = written.revision
 
     async def __aenter__(self) -> "Transaction":
@@ -216,6 +238,7 @@ class KeyValueStore(KeyReads):
         if_revision: int | None = None,
         ttl: float | None = None,
         lease: Lease | BlockingLease | None = None,
+        fence: Fence | None = None,
         timeout: float | None = None,
     ) -> int:
         """Set a key's value; returns the revision of this change.
@@ -223,15 +246,27 @@ class KeyValueStore(KeyReads):
         With `if_revision`, the call raises `Conflict` unless this is the key's revision; 0 means that it must not
         exist. With `ttl`, the key is deleted that many seconds after its last put, or later after a change of leader.
         With `lease`, it is deleted when the lease ends. Raises `LeaseEnded` if that has happened already.
+        With `fence`, a lock or an election, the call raises `LockNotHeld` unless that is still held when it is applied.
         """
-        change = _create_put(key, value, ttl, lease)
-        written = await self._propose(Write([change], _key_reads(key, if_revision)), timeout)
+        write = Write([_create_put(key, value, ttl, lease)], _key_reads(key, if_revision))
+        written = await (self._propose(write, timeout) if fence is None else self._send_fenced(write, fence, timeout))
         return written.revision
 
-    async def delete(self, key: str, *, if_revision: int | None = None, timeout: float | None = None) -> bool:
-        """Delete a key; returns whether it existed. Raises `Conflict` if its revision is not `if_revision`."""
-        change = KeyChange(_check_key(key), None)
-        return bool((await self._propose(Write([change], _key_reads(key, if_revision)), timeout)).changed)
+    async def delete(
+        self, key: str, *, if_revision: int | None = None, fence: Fence | None = None, timeout: float | None = None
+    ) -> bool:
+        """Delete a key; returns whether it existed. `if_revision` and `fence` work as for `put`."""
+        write = Write([KeyChange(_check_key(key), None)], _key_reads(key, if_revision))
+        written = await (self._propose(write, timeout) if fence is None else self._send_fenced(write, fence, timeout))
+        return bool(written.changed)
+
+    def register(self, key: str, value: bytes | str, *, ttl: float, timeout: float | None = None) -> Registration:
+        """Keep a key for the length of a block: `async with kv.register(key, value, ttl=15)`.
+
+        The key is deleted at the end, or `ttl` seconds after this program has ended or lost the cluster. Unlike a key
+        under a `lease`, it is put again when the cluster is back.
+        """
+        return Registration(self._calls, _create_put(key, value, None, None), ttl, timeout)
 
     async def get_prefix(
         self,
@@ -299,9 +334,12 @@ class KeyValueStore(KeyReads):
 
         return StartingMirror(start())
 
-    def transaction(self, *, timeout: float | None = None) -> Transaction:
-        """Return a transaction: `async with kv.transaction() as tx`. `timeout` is that of each of its calls."""
-        return Transaction(self._calls, timeout)
+    def transaction(self, *, fence: Fence | None = None, timeout: float | None = None) -> Transaction:
+        """Return a transaction: `async with kv.transaction() as tx`. `timeout` is that of each of its calls.
+
+        With `fence`, it raises `LockNotHeld` unless that lock or election is still held when it is applied.
+        """
+        return Transaction(self._calls, timeout, fence)
 
 
 class BlockingKeyValueStore(KeyReads):
@@ -321,9 +359,18 @@ class BlockingKeyValueStore(KeyReads):
         mirror._start(timeout)
         return mirror
 
-    def transaction(self, *, timeout: float | None = None) -> BlockingTransaction:
-        """Return a transaction: `with kv.transaction() as tx`. `timeout` is that of each of its calls."""
-        return BlockingTransaction(self._calls, timeout)
+    def transaction(self, *, fence: Fence | None = None, timeout: float | None = None) -> BlockingTransaction:
+        """Return a transaction: `with kv.transaction() as tx`. `timeout` is that of each of its calls.
+
+        With `fence`, it raises `LockNotHeld` unless that lock or election is still held when it is applied.
+        """
+        return BlockingTransaction(self._calls, timeout, fence)
+
+    def register(
+        self, key: str, value: bytes | str, *, ttl: float, timeout: float | None = None
+    ) -> BlockingRegistration:
+        """Keep a key for the length of a block, also after an outage: `with kv.register(key, value, ttl=15)`."""
+        return BlockingRegistration(self._calls, _create_put(key, value, None, None), ttl, timeout)
 
 
 # --- arguments --------------------------------------------------------------------------------------------------------

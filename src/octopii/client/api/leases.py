@@ -7,6 +7,8 @@ The client keeps the lease alive in the background, with one message for all of 
 keys are deleted. If the program ends without that, or cannot reach the cluster, the leader deletes them after `ttl`.
 """
 
+import asyncio
+import inspect
 import logging
 import secrets
 from collections.abc import Callable
@@ -16,11 +18,24 @@ from typing import Final
 from octopii.client.api.calls import Calls, Operation, blocking
 from octopii.client.api.store_calls import StoreCalls
 from octopii.client.core.lease_keeper import HeldLease, lost_error
-from octopii.errors import NotApplied, OctopiiError, OutcomeUnknown
+from octopii.errors import NotApplied, OctopiiError, OutcomeUnknown, ShuttingDown
 from octopii.net.clock import boot_time
-from octopii.store.messages import FIRST_CLIENT_LEASE, EndLeases, NewLease, Write, encode
+from octopii.store.messages import FIRST_CLIENT_LEASE, EndLeases, KeyChange, NewLease, Write, encode
 
 logger: Final = logging.getLogger("octopii.client")
+
+MAX_BLOCKED_TTLS = 10
+"""By default, a lease outlasts a blocked event loop for this many times its ttl."""
+
+_CALLBACK_TASKS: Final[set["asyncio.Future[object]"]] = set()
+"""Callbacks that are coroutines, while they run. The loop keeps only weak references."""
+
+
+def check_max_blocked(seconds: float | None) -> float | None:
+    """Return a valid `max_blocked`; raises `ValueError`."""
+    if seconds is not None and (isinstance(seconds, bool) or not isinstance(seconds, int | float) or not seconds > 0):
+        raise ValueError(f"max_blocked has to be a number of seconds above 0, or math.inf, not {seconds!r}")
+    return seconds
 
 
 def check_ttl(ttl: float) -> float:
@@ -41,6 +56,7 @@ class LeaseHandle(StoreCalls):
         *,
         lease_id: int = 0,
         clock: Callable[[], float] = boot_time,
+        max_blocked: float | None = None,
     ) -> None:
         super().__init__(calls)
         self.id: int = lease_id or FIRST_CLIENT_LEASE + secrets.randbelow(FIRST_CLIENT_LEASE)
@@ -50,7 +66,12 @@ class LeaseHandle(StoreCalls):
         self._timeout = timeout
         self._error: OctopiiError | None = None
         self._cancel: Callable[[], None] | None = None
-        self.on_lost: list[Callable[[], None]] = []
+        self._is_released = False
+        self._subject = f"lease {self.id}"  # in messages
+        self._consequence = ""  # of a loss, for the warning; empty if there is none
+        self._max_blocked = check_max_blocked(max_blocked) or MAX_BLOCKED_TTLS * self.ttl
+        self._start_thread: Callable[[Callable[[], None]], None] | None = None  # for the callbacks of blocking code
+        self.on_lost: list[Callable[[], object]] = []
         """Functions to call when the lease is lost."""
 
     def __repr__(self) -> str:
@@ -72,34 +93,65 @@ class LeaseHandle(StoreCalls):
         if self.is_lost:
             raise self.error
 
+    @property
+    def _is_renewed(self) -> bool:
+        return not self._is_released and not self.is_lost
+
     def _on_end(self, error: object) -> None:
+        """Handle the loss, on the client's or node's thread if the program has no event loop."""
         assert isinstance(error, OctopiiError)
-        self._error = error
-        for callback in list(self.on_lost):
+        self._error = self._error or error
+        consequence, self._consequence = self._consequence, ""
+        if consequence and not isinstance(self._error, ShuttingDown):
+            logger.warning("%s was lost, %s: %s", self._subject, consequence, self._error)
+        callbacks: list[Callable[[], object]] = []
+        with suppress(IndexError):  # another thread may add or remove some; each is called once
+            while True:
+                callbacks.append(self.on_lost.pop(0))
+        if self._start_thread is None:
+            self._call(callbacks)
+        elif callbacks:
+            self._start_thread(lambda: self._call(callbacks))  # they may block, or make calls
+
+    def _call(self, callbacks: list[Callable[[], object]]) -> None:
+        for callback in callbacks:
             try:
-                callback()
-            except Exception:  # it must not stop the client or node, whose thread this may be
-                logger.exception("a callback for the loss of lease %d has failed", self.id)
+                result = callback()
+                if inspect.iscoroutine(result) and self._start_thread is not None:
+                    result.close()
+                    raise TypeError("a blocking client cannot run an async callback")
+                if inspect.iscoroutine(result):
+                    _CALLBACK_TASKS.add(task := asyncio.ensure_future(result))
+                    task.add_done_callback(_CALLBACK_TASKS.discard)
+            except Exception:  # it must not stop the client, whose loop this may be
+                logger.exception("a callback for the loss of %s has failed", self._subject)
 
     def _hold(self) -> None:
         """Keep the lease alive from now on."""
         if self._cancel is not None:
             raise RuntimeError("a lease can be used once: call lease() again")
         operation = Operation(lambda protocol, now: protocol.hold_lease(self._held, now=now), lambda _: None)
-        self._cancel = self._calls._start(operation, self._on_end)
+        self._cancel = self._calls._hold_lease(self, operation)
 
-    async def _create(self) -> None:
-        """Create the lease in the store."""
+    async def _create(self, *puts: KeyChange) -> None:
+        """Create the lease in the store, with its first keys."""
         self._hold()
         try:
-            await self._propose(Write([], leases=[NewLease(self.id, self.ttl)]), self._timeout)
+            await self._propose(Write(list(puts), leases=[NewLease(self.id, self.ttl)]), self._timeout)
             self.check()
         except BaseException:
             self._release()
             raise
+        self._consequence = "so the cluster deletes its keys"
+
+    def _withdraw(self) -> int:
+        """Give the lease up because the client or node is being closed, and return its id."""
+        self._error = self._error or ShuttingDown("the client or node is being closed")
+        return self.id
 
     def _release(self) -> None:
         """Never renew the lease again."""
+        self._is_released = True
         if self._cancel is not None:
             self._cancel()
 

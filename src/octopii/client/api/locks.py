@@ -12,16 +12,19 @@ stop. A program that was paused learns of the loss too late, and only the token 
 """
 
 import asyncio
+import logging
 import math
 import os
 import socket
-import weakref
+import threading
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 from octopii.client.api.calls import Calls, Operation, blocking, result_bytes, unsubscribe
-from octopii.client.api.leases import LeaseHandle, check_ttl
+from octopii.client.api.closing import note_task
+from octopii.client.api.grants import Grant, Holding, find_holdings, forget_holding, record_holding
+from octopii.client.api.leases import MAX_BLOCKED_TTLS, LeaseHandle, check_max_blocked, check_ttl
 from octopii.client.api.store_calls import StoreCalls
 from octopii.client.core.subscriptions import PendingObservation
 from octopii.errors import (
@@ -29,10 +32,12 @@ from octopii.errors import (
     Conflict,
     LockLost,
     LockTimeout,
+    LockUnavailable,
     NoCluster,
     NoLeader,
     OctopiiError,
     OutcomeUnknown,
+    ShuttingDown,
     TtlTooShort,
 )
 from octopii.net.clock import boot_time
@@ -40,17 +45,22 @@ from octopii.store.messages import (
     MAX_KEY_CHARACTERS,
     RESERVED,
     Attempt,
+    GetHolders,
     GetTurn,
+    Holder,
     KeyChange,
     KeyRead,
     NewLease,
     Turn,
     Write,
     attempt_key,
+    decode_holders,
     decode_turn,
     encode,
     queue_name,
 )
+
+logger: Final = logging.getLogger("octopii.client")
 
 DEFAULT_TTL = 15.0
 """Default seconds after which a lock is free if its holder is gone; more if the cluster's minimum is higher."""
@@ -58,22 +68,11 @@ DEFAULT_TTL = 15.0
 TRY_SECONDS = 2.0
 """Minimum seconds in which the cluster may say whether a lock is free, however short the timeout is."""
 
-LEAVE_SECONDS = 2.0
-"""Maximum seconds that closing a client or node waits for cancelled tasks to release their locks."""
+MAX_NAMED_HOLDERS = 3
+"""Maximum holders of a semaphore that the text of a `LockTimeout` names."""
 
 MAX_NAME_CHARACTERS = MAX_KEY_CHARACTERS - 50
 """Maximum characters of the name of a lock, which is a part of a key."""
-
-_TASKS: "weakref.WeakKeyDictionary[Calls, weakref.WeakSet[asyncio.Task[Any]]]" = weakref.WeakKeyDictionary()
-"""The tasks that have used a lock of each client or node."""
-
-
-async def wait_for_cancelled_tasks(calls: Calls) -> None:
-    """Let tasks that were just cancelled release their locks, so that the next client need not wait for the ttl."""
-    users = _TASKS.get(calls, ())
-    others = asyncio.all_tasks() - {asyncio.current_task()}
-    if leaving := [task for task in others if task in users and task.cancelling()]:
-        await asyncio.wait(leaving, timeout=LEAVE_SECONDS)
 
 
 def check_name(name: str) -> str:
@@ -103,6 +102,7 @@ class LockHandle(StoreCalls):
         ttl: float | None,
         timeout: float | None,
         holder: str = "",
+        max_blocked: float | None = None,
     ) -> None:
         super().__init__(calls)
         if type(limit) is not int or limit < 1:
@@ -116,20 +116,23 @@ class LockHandle(StoreCalls):
         self._has_default_ttl = ttl is None
         self._timeout = timeout
         self._holder = holder or default_holder()
+        self._max_blocked = check_max_blocked(max_blocked)
+        self._subject = f"{kind} {name!r}"  # in messages
         self._lease: LeaseHandle | None = None  # while the lock is held
-        self._token = 0
+        self._last: Grant | None = None  # the newest grant, also after its release
         self._in_use = False  # from the request to the release
         self._clock: Callable[[], float] = boot_time
 
     def __repr__(self) -> str:
-        state = "not held" if self._lease is None else "lost" if self._lease.is_lost else f"held, token {self._token}"
-        return f"<{self._kind} {self.name!r}: {state}>"
+        grant = None if self._lease is None else self._last
+        state = "not held" if grant is None else "lost" if grant.lease.is_lost else f"held, token {grant.token}"
+        return f"<{self._subject}: {state}>"
 
     @property
     def token(self) -> int:
         """The fencing token: higher than that of every earlier holder. Raises `RuntimeError` if it is not held."""
         self._held_lease()
-        return self._token
+        return self._grant().token
 
     @property
     def ttl(self) -> float:
@@ -138,50 +141,76 @@ class LockHandle(StoreCalls):
 
     def check(self) -> None:
         """Raise `LockLost` if the lock was lost, or `RuntimeError` if it was never acquired."""
-        lease = self._held_lease()
-        if lease.is_lost:
-            raise self._lost_error(lease)
+        self._held_lease()
+        grant = self._grant()
+        if grant.is_released:
+            text = f"{self._subject} was released and acquired again since this code began with token {grant.token}"
+            raise LockLost(text, name=self.name, token=grant.token)
+        if grant.lease.is_lost:
+            raise grant.lost_error()
 
-    def on_lost(self, callback: Callable[[], None]) -> None:
-        """Have a function called when the lock that is held now is lost, on the thread that notices it."""
+    def on_lost(self, callback: Callable[[], object]) -> None:
+        """Have a function called when the lock that is held now is lost.
+
+        With asyncio, it runs on the event loop and may be async. Otherwise it runs on a new thread, and may make calls.
+        """
         lease = self._held_lease()
         lease.on_lost.append(callback)
         if lease.is_lost:
-            callback()
+            try:
+                lease.on_lost.remove(callback)
+            except ValueError:  # the client's thread has taken it
+                return
+            lease._call([callback])
 
     def _held_lease(self) -> LeaseHandle:
-        if self._lease is None and self._kind == "election":
-            raise RuntimeError(f"this instance does not lead {self.name!r}: ask inside the function that run() calls")
         if self._lease is None:
-            raise RuntimeError(f"{self._kind} {self.name!r} is not held: use it in a with block, or call acquire()")
+            raise RuntimeError(f"{self._subject} is not held: use it in a with block, or call acquire()")
         return self._lease
 
-    def _lost_error(self, lease: LeaseHandle) -> LockLost:
-        text = f"{self._kind} {self.name!r} with token {self._token} was lost: {lease.error}"
-        error = LockLost(text, name=self.name, token=self._token)
-        error.__cause__ = lease.error
-        return error
+    def _grant(self) -> Grant:
+        """Return the grant of the with block in which the present task or thread began; otherwise the newest one."""
+        blocks = find_holdings(lambda each: each.handle is self and each.is_block)
+        return blocks[0].grant if blocks else self._newest_grant()
 
-    async def _acquire(self) -> None:
+    def _newest_grant(self) -> Grant:
+        if self._last is None:
+            self._held_lease()
+        assert self._last is not None
+        return self._last
+
+    async def _acquire(self) -> Grant:
         """Wait until this client holds the lock. Raises `LockTimeout` if that takes longer than its timeout."""
         if self._in_use:
             remedy = f"call client.{self._kind}() in each task or thread"
-            raise RuntimeError(f"this handle of {self._kind} {self.name!r} is in use already: {remedy}")
+            raise RuntimeError(f"this handle of {self._subject} is in use already: {remedy}")
         self._in_use = True
         try:
-            self._lease, self._token = await self._wait_in_queue()
+            lease, token = await self._wait_in_queue()
         except BaseException:
             self._in_use = False
             raise
+        lease._max_blocked = self._max_blocked or MAX_BLOCKED_TTLS * self._ttl
+        self._last = Grant(self._subject, self.name, token, self._key(lease), lease)
+        self._lease = lease
+        return self._last
 
     async def _wait_in_queue(self) -> tuple[LeaseHandle, int]:
         """Return the lease and the token of the attempt that has got the lock."""
         deadline = math.inf if self._timeout is None else self._clock() + self._timeout
+        waiting = self._calls._lock_users.waiting
         while True:
             lease = self._new_lease()
+            lease._subject, lease._max_blocked = self._subject, self._ttl  # a waiter that hangs must not get the lock
+            waiting[lease] = True
             try:
-                token = await self._enter_queue(lease, deadline)
-                holds = await self._wait_for_turn(lease, deadline)
+                try:
+                    token = await self._enter_queue(lease, deadline)
+                    holds = await self._wait_for_turn(lease, deadline)
+                finally:
+                    is_withdrawn = not waiting.pop(lease, False)
+                if is_withdrawn:
+                    raise ShuttingDown("the client or node is being closed")
             except TtlTooShort as error:
                 lease.end_soon()
                 if not self._has_default_ttl:
@@ -202,6 +231,7 @@ class LockHandle(StoreCalls):
     def _take_lease(self) -> LeaseHandle:
         """Return the lease, which the caller has to end. The handle can be used again."""
         lease, self._lease = self._held_lease(), None
+        self._newest_grant().is_released = True
         lease.on_lost.clear()
         self._in_use = False
         return lease
@@ -226,7 +256,7 @@ class LockHandle(StoreCalls):
                 raise
             except (NoLeader, OutcomeUnknown) as error:
                 if self._clock() >= deadline:
-                    raise LockTimeout(f"{self._kind} {self.name!r} could not be requested in time: {error}") from error
+                    raise self._unavailable(error) from error
 
     async def _wait_for_turn(self, lease: LeaseHandle, deadline: float) -> bool:
         """Wait until the attempt holds the lock, and return True; or False if its lease has ended."""
@@ -234,53 +264,142 @@ class LockHandle(StoreCalls):
         take = Operation[Turn](
             lambda protocol, call_deadline: protocol.next_result(observation, deadline=call_deadline), self._turn
         )
-        minimum = TRY_SECONDS
+        token = 0
+        taken_at: float | None = None  # when the cluster has last said that others hold the lock
         try:
             while True:
                 try:
+                    minimum = TRY_SECONDS if taken_at is None else 0.0
                     turn = await self._calls._run(take, max(minimum, deadline - self._clock()))
                 except (NoLeader, OutcomeUnknown) as error:
-                    if self._clock() >= deadline:
-                        text = f"{self._kind} {self.name!r} was not free within {self._timeout:g} s"
-                        raise LockTimeout(text) from error
-                    continue
+                    if self._clock() < deadline:
+                        continue
+                    if taken_at is None:
+                        raise self._unavailable(error) from error
+                    await self._check_at_timeout(token, taken_at)
+                    return True
                 if turn.holds or not turn.token:
                     return turn.holds
-                minimum = 0.0
+                if taken_at is None:
+                    await self._on_waiting()
+                token, taken_at = turn.token, self._clock()
         finally:
             with suppress(OctopiiError):  # the client or node is closed, and so is the subscription
                 await unsubscribe(self._calls, observation)
+
+    async def _on_waiting(self) -> None:
+        """Handle the news that others hold the lock."""
+
+    async def _holders(self) -> list[Holder]:
+        query = GetHolders(queue_name(self._kind, self.name), self._limit)
+        return decode_holders(await self._query(query, "linearizable", TRY_SECONDS))
+
+    async def _check_at_timeout(self, token: int, taken_at: float) -> None:
+        """Raise the error of a timeout, unless the attempt has just got the lock. Silence may also mean an outage."""
+        is_recent = self._clock() - taken_at < TRY_SECONDS
+        try:
+            holders = await self._holders()
+        except (NoLeader, OutcomeUnknown) as error:
+            if not is_recent:
+                raise self._unavailable(error) from error
+            holders = []
+        if all(each.token != token for each in holders):
+            names = [each.name for each in holders]
+            named = ", ".join(map(repr, names[:MAX_NAMED_HOLDERS])) + (", ..." if names[MAX_NAMED_HOLDERS:] else "")
+            text = f"{self._subject} was not free within {self._timeout:g} s"
+            raise LockTimeout(f"{text}: it is held by {named}" if names else text, holders=names)
+
+    def _unavailable(self, error: OctopiiError) -> LockUnavailable:
+        """Return the error, and log it too: many programs take any `LockTimeout` to mean that another one works."""
+        text = f"{self._subject} could not be requested in time, because the cluster is unavailable: {error}"
+        logger.warning("%s", text)
+        return LockUnavailable(text)
 
     def _turn(self, results: Any) -> Turn:
         try:
             return decode_turn(result_bytes(results[0]))
         except CommandError as error:
-            raise ValueError(f"{self._kind} {self.name!r} has another limit: {error}") from None
+            raise ValueError(f"{self._subject} has another limit: {error}") from None
 
     def _key(self, lease: LeaseHandle) -> str:
         return attempt_key(queue_name(self._kind, self.name), lease.id)
 
 
-class Lock(LockHandle):
+class OwnedLock(LockHandle):
+    """A lock that knows which task or thread holds it, so that this one does not wait for itself."""
+
+    def _owner(self) -> object:
+        raise NotImplementedError
+
+    async def _acquire_owned(self, *, is_block: bool) -> Grant:
+        grant = await self._acquire()
+        grant.lease._consequence = "and another client may get it"
+        record_holding(Holding(self, self._owner(), grant, is_block))
+        return grant
+
+    async def _acquire_plain(self) -> Literal[True]:
+        """Wait until this client holds the lock, and return True.
+
+        Raises `LockTimeout` if others hold it for longer than the timeout, and its subclass `LockUnavailable` if the
+        cluster does not say.
+        """
+        await self._acquire_owned(is_block=False)
+        return True
+
+    def _take_lease(self) -> LeaseHandle:
+        forget_holding(self)
+        return super()._take_lease()
+
+    async def _on_waiting(self) -> None:
+        """Raise an error if the caller waits for its own with block, and warn if it may be waiting for itself."""
+        own = find_holdings(lambda each: each.grant.subject == self._subject and each.grant.lease._is_renewed)
+        if len(own) < self._limit:
+            return
+        try:
+            holders = await self._holders()  # those of the context may belong to another cluster
+        except (NoLeader, OutcomeUnknown):
+            return
+        tokens = {each.token for each in holders}
+        own = [each for each in own if each.grant.token in tokens]
+        if len(own) < self._limit:
+            return
+        if all(each.is_block and each.owner == self._owner() for each in own):
+            text = (
+                f"{self._subject} is held by the task or thread that asks for it, which would wait for itself; "
+                "locks are not reentrant: pass the one that is held to the inner code"
+            )
+            if self._timeout is None:
+                raise RuntimeError(text)
+            raise LockTimeout(text, holders=[each.name for each in holders])
+        if self._timeout is None and self._limit == 1:
+            logger.warning(
+                "%s is held by the task or thread that waits for it, or by the one that has started this one; unless "
+                "the lock is released meanwhile, this is a deadlock",
+                self._subject,
+            )
+
+
+class Lock(OwnedLock):
     """A lock for asyncio; see the module's docstring.
 
     `async with` cancels its body when the lock is lost, in the way of `asyncio.timeout`. After `acquire`, call `check`.
     """
 
-    acquire: Final = LockHandle._acquire
+    acquire: Final = OwnedLock._acquire_plain
     release: Final = LockHandle._release
 
     _task: "asyncio.Task[Any] | None" = None
     _cancelling = 0  # requests to cancel the task that were there before the block
     _was_cancelled = False  # by this lock
 
+    def _owner(self) -> object:
+        return id(asyncio.current_task())
+
     async def __aenter__(self) -> "Lock":
-        task = asyncio.current_task()
-        assert task is not None
-        _TASKS.setdefault(self._calls, weakref.WeakSet()).add(task)
-        await self.acquire()
+        task = note_task(self._calls)
+        grant = await self._acquire_owned(is_block=True)
         self._task, self._cancelling, self._was_cancelled = task, task.cancelling(), False
-        self._held_lease().on_lost.append(self._cancel_body)
+        grant.lease.on_lost.append(self._cancel_body)
         return self
 
     def _cancel_body(self) -> None:
@@ -289,15 +408,16 @@ class Lock(LockHandle):
         self._task.cancel()
 
     async def __aexit__(self, kind: type[BaseException] | None, *_error: object) -> None:
-        lease = self._held_lease()
+        grant = self._newest_grant()
         if not self._was_cancelled:
-            error = self._lost_error(lease) if lease.is_lost else None  # the whole process may have been paused
+            error = grant.lost_error() if grant.lease.is_lost else None  # the whole process may have been paused
             await self.release()
             if error is not None and kind is None:
                 raise error
             return
         task = self._task
-        self._take_lease().end_soon()
+        if not grant.is_released:  # by a callback
+            self._take_lease().end_soon()
         assert task is not None
         is_cancelled_by_others = task.uncancel() > self._cancelling
         if kind is None or not issubclass(kind, asyncio.CancelledError):
@@ -307,23 +427,26 @@ class Lock(LockHandle):
         if is_cancelled_by_others:
             raise asyncio.CancelledError
         if kind is None or issubclass(kind, asyncio.CancelledError):
-            raise self._lost_error(lease)
+            raise grant.lost_error()
 
 
-class BlockingLock(LockHandle):
+class BlockingLock(OwnedLock):
     """The same for plain threads: `with client.lock("report") as lock`. Long code under it calls `lock.check()`."""
 
-    acquire: Final = blocking(LockHandle._acquire)
+    acquire: Final = blocking(OwnedLock._acquire_plain)
     release: Final = blocking(LockHandle._release)
 
+    def _owner(self) -> object:
+        return threading.get_ident()
+
     def __enter__(self) -> "BlockingLock":
-        self.acquire()
+        blocking(OwnedLock._acquire_owned)(self, is_block=True)
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_error: object) -> None:
-        lease, error = self._held_lease(), None
-        if lease.is_lost:
-            error = self._lost_error(lease)
-        self.release()
+        grant = self._newest_grant()
+        error = grant.lost_error() if grant.lease.is_lost else None
+        if error is None or not grant.is_released:  # a callback may have released a lost lock
+            self.release()
         if kind is None and error is not None:
             raise error

@@ -26,17 +26,21 @@ from octopii.client.api.calls import (
     subscribe,
 )
 from octopii.client.api.elections import BlockingElection, Election
+from octopii.client.api.grants import Grant, grant_from_fence
 from octopii.client.api.kv import BlockingKeyValueStore, KeyValueStore
-from octopii.client.api.leases import BlockingLease, Lease
+from octopii.client.api.leases import BlockingLease, Lease, LeaseHandle
+from octopii.client.api.lock_users import LockUsers
 from octopii.client.api.locks import BlockingLock, Lock
+from octopii.client.api.loop_watcher import Renew, watch_loop
 from octopii.client.api.routing import READ_CLASSES, Router
+from octopii.client.api.threads import thread_starter
 from octopii.client.core.protocol import unwrap_result
 from octopii.client.core.subscriptions import PendingObservation
 from octopii.compat.names import add_old_names, min_version_from_since
 from octopii.errors import ApplyFailed, CallTimeout, CommandError, OctopiiError, QueryNotSupported
 from octopii.state_machine import as_bytes
 from octopii.typed import ConsistencyName, Method
-from octopii.typed.method import check_idempotency_key
+from octopii.typed.method import Fence, check_idempotency_key
 from octopii.wire import requests
 from octopii.wire.conditions import Conditions, IdempotencyKey
 from octopii.wire.entries import CommandResult
@@ -83,29 +87,45 @@ def proposal_kind(min_version: int) -> MinVersion | None:
 
 
 def propose_batch_operation(
-    commands: Sequence[bytes | str], min_version: int
+    commands: Sequence[bytes | str], min_version: int, grant: Grant | None = None
 ) -> Operation[list[bytes | CommandError | ApplyFailed]]:
     """Replicate commands in one log entry."""
     batch = [as_bytes(command) for command in commands]
     proposal_kind(min_version)
+    conditions = None if grant is None else Conditions(fence=grant.lease.id)
+
+    def convert(results: list[CommandResult]) -> list[bytes | CommandError | ApplyFailed]:
+        if grant is not None and results:
+            grant.check_result(results[0])
+        return [_unwrap_applied(result) for result in results]
+
     return Operation(
-        lambda protocol, deadline: protocol.propose(batch, deadline=deadline, min_version=min_version),
-        lambda results: [_unwrap_applied(result) for result in results],
+        lambda protocol, deadline: protocol.propose(
+            batch, deadline=deadline, min_version=min_version, conditions=conditions
+        ),
+        convert,
     )
 
 
-def call_kind(method: Method[..., Any]) -> CallKind:
-    """Return the kind of a typed method's call: a query or a proposal."""
+def _conditional(key: IdempotencyKey | None, fence: Fence | None, version: int) -> tuple[Conditional, Grant | None]:
+    """Return the kind of a proposal with conditions, and the grant of its fence."""
+    grant = None if fence is None else grant_from_fence(fence, may_be_repetition=key is not None)
+    return Conditional(Conditions(key, 0 if grant is None else grant.lease.id), version), grant
+
+
+def call_kind(method: Method[..., Any]) -> tuple[CallKind, Grant | None]:
+    """Return the kind of a typed method's call, a query or a proposal; and the grant of its fence."""
     if not isinstance(method, Method):
         raise TypeError(
             f"call takes a @command or a @query of a class, as in `Inventory.reserve`, not {method!r}; "
             "send bytes or text with propose or query"
         )
     if method.is_query:
-        return query_kind(method.consistency)
-    if method.idempotency_key is not None:
-        return Conditional(Conditions(IdempotencyKey(method.idempotency_key, *method._key_source)), method.since)
-    return MinVersion(method.since) if method.since > 1 else None
+        return query_kind(method.consistency), None
+    if method.idempotency_key is not None or method.fence is not None:
+        key = None if method.idempotency_key is None else IdempotencyKey(method.idempotency_key, *method._key_source)
+        return _conditional(key, method.fence, method.since)
+    return MinVersion(method.since) if method.since > 1 else None, None
 
 
 def typed_result(method: Method[..., T], result: CommandResult) -> T:
@@ -174,6 +194,15 @@ class AsyncOperations:
     """Starts one proposal or query. Those that start together share a log entry, or a read."""
 
     _typed_router: Router
+    _lock_users: LockUsers
+
+    _renew: Renew | None = None
+    """Renews leases while the event loop is blocked; None if their renewal does not depend on it."""
+
+    def _hold_lease(self, lease: LeaseHandle, operation: Operation[None]) -> Callable[[], None]:
+        cancel = self._start(operation, lease._on_end)
+        watch_loop(lease, self._renew)
+        return cancel
 
     async def _run(self, operation: Operation[T], timeout: float | None) -> T:
         raise NotImplementedError
@@ -189,6 +218,7 @@ class AsyncOperations:
         timeout: float | None = None,
         since: int | None = None,
         idempotency_key: str | None = None,
+        fence: Fence | None = None,
     ) -> bytes:
         """Replicate one command and return what `apply` returned. The command is applied exactly once.
 
@@ -198,15 +228,20 @@ class AsyncOperations:
         still be, at most once. Cancelling leaves the outcome unknown.
 
         With `idempotency_key`, any process may repeat the call for `idempotency_ttl`, and gets the first result. The
-        same key with another command raises `IdempotencyKeyReused`.
+        same key with another command raises `IdempotencyKeyReused`. With `fence`, a lock or an election, the call
+        raises `LockNotHeld` unless that is still held when the command is applied.
         """
         if since is not None:
             min_version = min_version_from_since(since, min_version)
         data = command if type(command) is bytes else as_bytes(command)
         kind: CallKind = None if type(min_version) is int and min_version == 1 else proposal_kind(min_version)
-        if idempotency_key is not None:
-            kind = Conditional(Conditions(IdempotencyKey(check_idempotency_key(idempotency_key))), min_version)
+        grant = None
+        if idempotency_key is not None or fence is not None:
+            key = None if idempotency_key is None else IdempotencyKey(check_idempotency_key(idempotency_key))
+            kind, grant = _conditional(key, fence, min_version)
         result = await self._begin_one(kind, data, timeout)
+        if grant is not None:
+            grant.check_result(result)
         return result if type(result) is bytes else result_bytes(result)
 
     async def propose_batch(
@@ -216,11 +251,13 @@ class AsyncOperations:
         min_version: int = 1,
         timeout: float | None = None,
         since: int | None = None,
+        fence: Fence | None = None,
     ) -> list[bytes | CommandError | ApplyFailed]:
         """Replicate commands in one log entry: all or none, applied in a row. Returns one result each; raises alike."""
         if since is not None:
             min_version = min_version_from_since(since, min_version)
-        return await self._run(propose_batch_operation(commands, min_version), timeout)
+        grant = None if fence is None else grant_from_fence(fence)
+        return await self._run(propose_batch_operation(commands, min_version, grant), timeout)
 
     async def query(
         self, command: bytes | str, *, consistency: ConsistencyName = "linearizable", timeout: float | None = None
@@ -235,15 +272,19 @@ class AsyncOperations:
 
         Raises `TypeError` for wrong arguments (before anything is sent), the errors that the class declares,
         `VersionNotActive`, `ConfigError` if the cluster runs another class, and what `propose` and `query` raise. Set
-        timeout, consistency, an idempotency key and the part of a composite with `method.options(...)`.
+        timeout, consistency, an idempotency key, a fence and the part of a composite with `method.options(...)`.
         """
         is_plain = type(method) is Method and method.since == 1 and not method.is_query
-        kind = None if is_plain and method.idempotency_key is None else call_kind(method)
+        is_plain = is_plain and method.idempotency_key is None and method.fence is None
+        kind, grant = (None, None) if is_plain else call_kind(method)
         data, router = method.encode_call(args, kwargs), self._typed_router
         prefix = router.prefixes.get((method.owner, method.name, method.prefix))  # saves a function call
         if prefix is None and (prefix := router.find(method)) is None:
             kind, prefix = Unrouted(kind, functools.partial(router.find, method)), b""
-        return typed_result(method, await self._begin_one(kind, prefix + data, method.timeout))
+        result = await self._begin_one(kind, prefix + data, method.timeout)
+        if grant is not None:
+            grant.check_result(result)
+        return typed_result(method, result)
 
     @overload
     def observe(self, query: Method[P, T], /, *args: P.args, **kwargs: P.kwargs) -> AsyncGenerator[T, None]: ...
@@ -271,37 +312,52 @@ class AsyncOperations:
         """The keys of the built-in store, which every cluster has beside the user's state machine."""
         return KeyValueStore(self)
 
-    def lease(self, ttl: float, *, timeout: float | None = None) -> Lease:
+    def lease(self, ttl: float, *, timeout: float | None = None, max_blocked: float | None = None) -> Lease:
         """Return a lease, which keeps keys while this client lives: `async with client.lease(ttl=15) as lease`.
 
         A key that was put with `lease=lease` is deleted at the end of the block, or `ttl` seconds after this program
-        has ended or lost its connection. The minimum is 10 election timeouts of the cluster.
+        has ended or lost its connection. The minimum is 10 election timeouts of the cluster. `max_blocked` works as for
+        `lock`. The keys do not come back after an outage; those of `kv.register` do.
         """
-        return Lease(self, ttl, timeout)
+        return Lease(self, ttl, timeout, max_blocked=max_blocked)
 
-    def lock(self, name: str, *, ttl: float | None = None, timeout: float | None = None) -> Lock:
+    def lock(
+        self, name: str, *, ttl: float | None = None, timeout: float | None = None, max_blocked: float | None = None
+    ) -> Lock:
         """Return a lock that one client of the cluster holds at a time: `async with client.lock("report") as lock`.
 
         Clients get it in the order in which they asked. `LockTimeout` means that it was not free within `timeout`
         seconds; 0 means to try once. If the client loses the cluster for nearly `ttl` seconds, by default 15, the body
         is cancelled, and `LockLost` raised.
         `lock.token` increases with each holder: have a database or device that you write to refuse lower ones.
+        While the event loop is blocked, the lock is kept for `max_blocked` seconds, by default 10 times the ttl.
         """
-        return Lock(self, "lock", name, limit=1, ttl=ttl, timeout=timeout)
+        return Lock(self, "lock", name, limit=1, ttl=ttl, timeout=timeout, max_blocked=max_blocked)
 
-    def semaphore(self, name: str, *, limit: int, ttl: float | None = None, timeout: float | None = None) -> Lock:
+    def semaphore(
+        self,
+        name: str,
+        *,
+        limit: int,
+        ttl: float | None = None,
+        timeout: float | None = None,
+        max_blocked: float | None = None,
+    ) -> Lock:
         """Return a lock that `limit` clients of the cluster hold at a time; otherwise like `lock`.
 
         All clients have to use the same limit. The tokens do not fence, because several holders are valid at once.
         """
-        return Lock(self, "semaphore", name, limit=limit, ttl=ttl, timeout=timeout)
+        return Lock(self, "semaphore", name, limit=limit, ttl=ttl, timeout=timeout, max_blocked=max_blocked)
 
-    def election(self, name: str, *, value: str = "", ttl: float | None = None) -> Election:
+    def election(
+        self, name: str, *, value: str = "", ttl: float | None = None, max_blocked: float | None = None
+    ) -> Election:
         """Return an election: `await client.election("invoices").run(send_invoices)` runs on one instance at a time.
 
-        `value` is what the others see of this instance, by default its host and process.
+        `value` is what the others see of this instance, by default its host and process. `ttl` and `max_blocked` work
+        as for `lock`.
         """
-        return Election(self, name, value, ttl)
+        return Election(self, name, value, ttl, max_blocked)
 
     async def read_index(self, *, timeout: float | None = None) -> int:
         """Return a log index that covers every call acknowledged before, cluster-wide (Raft thesis, section 6.4)."""
@@ -389,6 +445,12 @@ class AsyncOperations:
 
 class BlockingOperations:
     """The same calls for plain threads. Each blocks until its result arrives."""
+
+    _lock_users: LockUsers
+
+    def _hold_lease(self, lease: LeaseHandle, operation: Operation[None]) -> Callable[[], None]:
+        lease._start_thread = thread_starter()
+        return self._start(operation, lease._on_end)
 
     async def _begin_one(self, kind: CallKind, command: bytes, timeout: float | None) -> CommandResult:
         """Block until one command has its result."""

@@ -19,8 +19,8 @@ KEEP_ALIVES_PER_TTL = 5
 TRUSTED_PART = 0.9
 """Part of the ttl for which a client relies on a lease. The rest allows for clocks that run at different speeds."""
 
-MAX_LEASES = 10_000
-"""Maximum leases of one client. A program needs only one, however many keys it has."""
+MAX_LEASES = 50_000
+"""Maximum leases of one client. Each attempt to get a lock has one; keys can share theirs."""
 
 
 class HeldLease(msgspec.Struct):
@@ -32,6 +32,10 @@ class HeldLease(msgspec.Struct):
     lease: int
     ttl: float
     trusted_until: float = math.inf
+
+    def confirm(self, sent_at: float) -> None:
+        """Note the answer to a keep-alive that was first sent at this time."""
+        self.trusted_until = max(self.trusted_until, sent_at + TRUSTED_PART * self.ttl)
 
 
 def lost_error(held: HeldLease) -> LeaseEnded:
@@ -78,6 +82,11 @@ class LeaseKeeper:
         held, self._held, self.next_wake = list(self._held), {}, math.inf
         return held
 
+    def renew_now(self, now: float) -> None:
+        """Make a keep-alive due, unless one is on its way."""
+        if self._held and not self.rounds:
+            self._next_round = self.next_wake = now
+
     def take_lost(self, now: float) -> list[tuple[int, LeaseEnded]]:
         """Forget the leases that the client can no longer rely on; return their calls, each with its error."""
         if now < self._first_loss:
@@ -111,4 +120,4 @@ class LeaseKeeper:
         for number in answered.held:
             held = self._held.get(number)
             if held is not None:
-                held.trusted_until = max(held.trusted_until, answered.sent_at + TRUSTED_PART * held.ttl)
+                held.confirm(answered.sent_at)

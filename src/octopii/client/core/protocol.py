@@ -47,6 +47,8 @@ from octopii.client.core.session import (
     PendingRequest,
     PendingSend,
     PendingSessionOpen,
+    Waiter,
+    is_cancelled,
 )
 from octopii.client.core.subscriptions import PendingSubscription
 from octopii.errors import (
@@ -61,6 +63,7 @@ from octopii.errors import (
     Rejected,
     ShuttingDown,
     TooLarge,
+    WrongCluster,
 )
 from octopii.store.messages import WatchedChanges
 from octopii.wire.conditions import Conditions
@@ -167,6 +170,7 @@ class ClientProtocol:
         self._next_call = 1
         self._first_deadline = math.inf
         self._waiting: deque[PendingCall] = deque()  # proposals without sequence numbers
+        self._has_retries = False  # whether a batch may be waiting for another try
         self._paused = PausedCommands()
         self._session: ClientSession | None = None
         self._pending_session: PendingSessionOpen | None = None
@@ -186,19 +190,23 @@ class ClientProtocol:
         min_version: int = 1,
         for_store: bool = False,
         conditions: Conditions | None = None,
+        waiters: list[Waiter] | None = None,
     ) -> int:
         """Replicate commands in one log entry, all or none; returns the call's id.
 
         They are for the user's state machine, or for the built-in store. `min_version` is the version of it that they
         need; the call fails with `VersionNotActive` until that version is active. Raises `Overloaded` if too many calls
         are in progress, `TooLarge` for a batch that exceeds the session's window, and `ShuttingDown` after `close`.
+
+        `waiters` has the future of each command, if they have callers of their own. A command whose future is cancelled
+        before it is sent is removed from both lists, and has no result.
         """
         limits = self._limits
         if len(commands) > limits.session_window_calls:
             text = f"a batch of {len(commands)} commands exceeds session_window_calls = {limits.session_window_calls}"
             raise TooLarge(text, size=len(commands), limit=limits.session_window_calls)
         call = self._new_call(commands, sum(map(len, commands)), deadline)
-        call.min_version, call.for_store = min_version, for_store
+        call.min_version, call.for_store, call.waiters = min_version, for_store, waiters
         if conditions is not None:
             call.conditions, call.needs_own_batch = conditions, True
         if commands and self._paused.calls and not for_store:
@@ -322,6 +330,10 @@ class ClientProtocol:
         """
         self._retry(self._inflight.disconnected(address, now, reason=reason, refusal=refusal))
         endpoints = self._inflight.endpoints
+        if endpoints.current is None:
+            self._leases.renew_now(now)  # so that a holder finds out at once if the cluster was replaced
+        if endpoints.is_exhausted or endpoints.replaced is not None:
+            self._lose_leases(endpoints.replaced or endpoints.refusal)
         if endpoints.is_exhausted:
             for call in list(self._calls.values()):
                 certain = call.certainly_not_applied
@@ -378,6 +390,11 @@ class ClientProtocol:
             request, deadline = due
             self._leases.sent(self.request(request, deadline=deadline, is_limited=False), now)
 
+    def _lose_leases(self, error: OctopiiError | None) -> None:
+        """After `WrongCluster`, give up all leases. The new cluster may not know them, and grant their locks."""
+        if isinstance(error, WrongCluster):
+            self._failed += [FailedCall(call_id, WrongCluster(str(error))) for call_id in self._leases.take_all()]
+
     def close(self, reason: str = "the client was closed") -> None:
         """End all calls, the session and the connections. Call `poll` once more afterwards."""
         for call in list(self._calls.values()):
@@ -432,6 +449,8 @@ class ClientProtocol:
         elif self._waiting or self._inflight.unsent:
             endpoints.maybe_connect(now)
             while endpoints.ready(now):
+                if self._has_retries:
+                    self._drop_cancelled_retries()
                 self._batch_waiting(now)
                 refused = self._inflight.flush(now)
                 for pending, failure in refused:
@@ -470,6 +489,9 @@ class ClientProtocol:
         count = size = 0
         while waiting:
             call = waiting[0]
+            if call.waiters and any(map(is_cancelled, call.waiters)) and not self._drop_cancelled(call):
+                self._resolve(waiting.popleft(), [])
+                continue
             count += len(call.commands)
             size += call.size
             if calls and (
@@ -485,6 +507,23 @@ class ClientProtocol:
                 break  # an empty window accepts one call of any size, which could otherwise never be sent
             calls.append(waiting.popleft())
         return calls
+
+    def _drop_cancelled(self, call: PendingCall) -> bool:
+        """Remove the cancelled commands of a call without sequence numbers; returns whether any are left."""
+        assert call.waiters is not None
+        kept = [pair for pair in zip(call.commands, call.waiters, strict=True) if not is_cancelled(pair[1])]
+        call.commands[:], call.waiters[:] = [command for command, _ in kept], [waiter for _, waiter in kept]
+        size = sum(map(len, call.commands))
+        self.pending_bytes, call.size = self.pending_bytes - call.size + size, size
+        return bool(kept)
+
+    def _drop_cancelled_retries(self) -> None:
+        """End the cancelled calls that wait for another try. Their batch is not sent again if no other is left."""
+        batches = [pending for pending in self._inflight.unsent if isinstance(pending, PendingBatch)]
+        self._has_retries = bool(batches)
+        for call in [call for batch in batches for call in batch.calls if call.id in self._calls]:
+            if call.waiters and all(map(is_cancelled, call.waiters)):
+                self._fail(call, ConnectionLost("the call was cancelled after a try that may have been applied"))
 
     # --- results ------------------------------------------------------------------------------------------------
 
@@ -574,6 +613,7 @@ class ClientProtocol:
                 self._fail(pending.call, ConnectionLost("the connection was lost before the reply arrived"))
             elif not isinstance(pending, PendingSessionOpen):  # `_batch_waiting` resends it when a call needs a session
                 self._inflight.submit(pending)
+                self._has_retries = True
 
     def _handle_failure(self, pending: PendingSend, failure: Failure, now: float) -> None:
         kind, endpoints = failure.kind, self._inflight.endpoints
@@ -659,6 +699,7 @@ class ClientProtocol:
 
     def _fail(self, call: PendingCall, error: OctopiiError) -> None:
         self._forget(call)
+        self._lose_leases(error)
         if self._leases.rounds.pop(call.id, None) is None:
             self._failed.append(FailedCall(call.id, error))
 

@@ -12,6 +12,8 @@ Otherwise a call could time out first, be reported as not applied, and then be a
 
 import math
 from collections.abc import Callable
+from operator import methodcaller
+from typing import Protocol
 
 import msgspec
 
@@ -49,6 +51,17 @@ _REPEATABLE = (Query, StatusRequest, PeerProgressRequest, ReadIndex, KeepAlive, 
 """Requests that change nothing, or nothing more the second time, so that they can always be repeated."""
 
 
+class Waiter(Protocol):
+    """The future of one command."""
+
+    def cancelled(self) -> bool:
+        """Whether its caller has stopped waiting."""
+        ...
+
+
+is_cancelled: Callable[[Waiter], bool] = methodcaller("cancelled")
+
+
 class PendingCall(msgspec.Struct, eq=False):
     """A call that the user waits for. `commands` is empty for anything but `propose`."""
 
@@ -61,6 +74,8 @@ class PendingCall(msgspec.Struct, eq=False):
     for_store: bool = False
     """Whether the commands are for the built-in store."""
     conditions: Conditions | None = None
+    waiters: list[Waiter] | None = None
+    """The future of each command, if they have callers of their own."""
     needs_own_batch: bool = False
     """Whether it needs a batch of its own, because it has conditions or was too large together with others."""
     pending_send: "PendingSend | None" = None
@@ -264,11 +279,10 @@ class PausedCommands:
 
 def too_new(pending: PendingSend) -> Failure | None:
     """Return the failure of a request that a node of 1.0 cannot decode, or None. It would close the connection."""
-    if not isinstance(pending, PendingBatch) or pending.calls[0].conditions is None:
+    if not isinstance(pending, PendingBatch) or (conditions := pending.calls[0].conditions) is None:
         return None
-    text = (
-        f"an idempotency key needs cluster version {CONDITIONS_VERSION}, but a node runs Octopii 1.0; upgrade all nodes"
-    )
+    what = "an idempotency key" if conditions.key else "a fence"
+    text = f"{what} needs cluster version {CONDITIONS_VERSION}, but a node runs Octopii 1.0; upgrade all nodes"
     return Failure(request_id=0, kind=FailureKind.VERSION_NOT_ACTIVE, text=text, size=CONDITIONS_VERSION, limit=1)
 
 

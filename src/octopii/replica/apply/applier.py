@@ -328,7 +328,7 @@ class Applier:
             batch_results.append(BatchResult(batch.session, batch.base_sequence, []))
             return
         keys, now_ns = self.store.idempotency, self.time.monotonic
-        if type(batch) is ConditionalBatch and (instead := check_conditions(batch, keys, now_ns, self._methods)):
+        if type(batch) is ConditionalBatch and (instead := check_conditions(batch, self.store, now_ns, self._methods)):
             self.sessions.record(batch.session, first=batch.base_sequence, results=instead)
             batch_results.append(BatchResult(batch.session, batch.base_sequence, instead))
             return

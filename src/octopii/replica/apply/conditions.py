@@ -13,11 +13,12 @@ from typing import Any
 import msgspec
 
 from octopii.store.idempotency import IdempotencyTable, KeyRecord
+from octopii.store.store import Store
 from octopii.typed import Method
 from octopii.typed.commands import called_name, split_prefix
 from octopii.typed.shape_changes import harmful_changes
 from octopii.typed.shapes import decode_shape, encode_shape, shape_from_type
-from octopii.wire.conditions import KEY_REUSED, KEYS_FULL, RESULT_NOT_KEPT
+from octopii.wire.conditions import KEY_REUSED, KEYS_FULL, LOCK_NOT_HELD, RESULT_NOT_KEPT
 from octopii.wire.entries import ApplyFailedResult, CommandResult, ConditionalBatch
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -28,9 +29,21 @@ Methods = Mapping[str, Method[..., Any]]
 
 
 def check_conditions(
+    batch: ConditionalBatch, store: Store, now_ns: int, methods: Methods
+) -> list[CommandResult] | None:
+    """Return None if the batch has to run. Otherwise return its results: that of an earlier call, or a refusal.
+
+    The repetition of a call that has run gets its result, even if its lock is no longer held.
+    """
+    results = _check_key(batch, store.idempotency, now_ns, methods)
+    if results is None and batch.fence and not store.has_lease(batch.fence):
+        return [ApplyFailedResult(LOCK_NOT_HELD)] * len(batch.commands)
+    return results
+
+
+def _check_key(
     batch: ConditionalBatch, table: IdempotencyTable, now_ns: int, methods: Methods
 ) -> list[CommandResult] | None:
-    """Return None if the batch has to run. Otherwise return its results: that of an earlier call, or a refusal."""
     key = batch.key
     if key is None:
         return None

@@ -50,7 +50,7 @@ class ConditionalProposals:
             hashed = HashedKey(_hash(_encode((principal, key.key)), 16), _hash(command, 8), key.request_hash)
         batch = ConditionalBatch(
             session=given.session, base_sequence=given.base_sequence, acked=given.acked, commands=given.commands,
-            key=hashed,
+            key=hashed, fence=request.conditions.fence,
         )  # fmt: skip
         accept = partial(self._upgrades.propose, min_version=request.min_version)
         self._cluster_upgrades.propose(

@@ -61,7 +61,7 @@ from octopii.wire.requests import (
 ITEM_OVERHEAD_BYTES = 64
 """Bytes that an item of an entry counts in addition to its commands."""
 
-CONDITIONS_BYTES = 64
+CONDITIONS_BYTES = 80
 """Bytes that the conditions of a batch count."""
 
 COMMAND_OVERHEAD_BYTES = 5

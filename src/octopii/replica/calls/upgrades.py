@@ -249,8 +249,9 @@ class ClusterUpgrades(UpgradeCoordinator):
         if not isinstance(request.batch, ConditionalBatch):
             return super()._refusal(request, min_version)
         node = self._node
+        what = "an idempotency key" if request.batch.key else "a fence"
         text = (
-            f"an idempotency key needs cluster version {min_version}, which becomes active when all members run a "
+            f"{what} needs cluster version {min_version}, which becomes active when all members run a "
             f"release of Octopii that has it{self._lagging_members(min_version)}"
         )
         versions = [self.own_version, *(self.reported[peer] for peer in self._others & self.reported.keys())]

@@ -6,6 +6,7 @@ The programs run the client's own code for locks, leases and transactions. What 
 
     locks           never more holders than the limit, by the clocks of their clients; each holder has a higher token;
                     nobody passes an earlier attempt; a program that has given up gets the lock again
+    fences          a fenced write is applied only while its writer holds the lock
     leases          no lease ends while its client relies on it, and those of dead clients end in time
     transactions    the accounts have the same sum after each one
     revisions       none is used twice, also after the cluster was restored from a backup
@@ -14,12 +15,14 @@ The programs run the client's own code for locks, leases and transactions. What 
 import random
 import types
 from collections.abc import Callable, Coroutine, Generator
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeVar, cast
 
 from octopii.client.api.calls import CallKind, MinVersion, Operation, StoreRead
 from octopii.client.api.kv import KeyValueStore
 from octopii.client.api.leases import LeaseHandle
+from octopii.client.api.lock_users import LockUsers
 from octopii.client.api.locks import LockHandle
 from octopii.errors import OctopiiError
 from octopii.replica.calls.proposals import MINIMUM_TTL_ELECTIONS
@@ -34,6 +37,9 @@ T = TypeVar("T")
 
 QUEUES: Final = (("lock", "report", 1), ("lock", "backup", 1), ("semaphore", "api", 2))
 """Kind, name and limit of the locks that the programs use."""
+
+FENCED: Final = "fenced/"
+"""Prefix of the keys that holders write. The value is the key of the writer's attempt."""
 
 ACCOUNTS = 4
 INITIAL_BALANCE = 10
@@ -85,6 +91,7 @@ class Program:
         """The lock that the program uses or waits for."""
         self._coroutine: Coroutine[Any, Any, None] | None = None
         self._steps = 0
+        self._lock_users = LockUsers()
 
     @property
     def is_idle(self) -> bool:
@@ -173,6 +180,9 @@ class Program:
         call.on_end = lambda ended: on_end(ended.error or ended.result)
         return lambda: self.client.protocol.cancel(call.id)
 
+    def _hold_lease(self, lease: LeaseHandle, operation: Operation[None]) -> Callable[[], None]:
+        return self._start(operation, lease._on_end)
+
     async def _result_of(self, call: ClientCall) -> Any:
         try:
             await _wait(call)
@@ -254,12 +264,15 @@ class Programs:
             if rng.random() < IMPATIENT_SHARE:  # while its request is in flight, or in the queue
                 self._world.at(rng.choice((0.01, 1.0)) * rng.random(), partial(program.cancel_attempt, lock))
             try:
-                await lock._acquire()
+                grant = await lock._acquire()
             except (OctopiiError, Cancelled):
                 self.given_up += 1
                 continue
             self._check_grant(lock, limit)
             await program.sleep(rng.choice((0.05, 0.3, 1.0)) * self._ttl * rng.random())
+            if limit == 1:
+                with suppress(OctopiiError):  # its timeout outlasts the lock
+                    await KeyValueStore(program).put(f"{FENCED}{name}", grant.key, fence=lock, timeout=3 * self._ttl)
             if rng.random() < 0.2:
                 program.leave_silently()
                 self._world.at(PAUSE_SECONDS, self._replace_program)
@@ -304,9 +317,9 @@ class Programs:
         if key in queue[limit:]:
             raise Violation("locks", f"{lock} was granted although {queue.index(key)} attempts are before it")
         if limit == 1:
-            if lock._token <= self._tokens.get(lock.name, 0):
+            if lock.token <= self._tokens.get(lock.name, 0):
                 raise Violation("locks", f"{lock} follows a holder with token {self._tokens[lock.name]}")
-            self._tokens[lock.name] = lock._token
+            self._tokens[lock.name] = lock.token
 
     def on_applied(self, store: Store) -> None:
         """Check what the reference has applied."""
@@ -327,6 +340,8 @@ class Programs:
                 self._check_deletion(change.key)
             elif change.key[0] == RESERVED:
                 self._attempts[change.key] = None
+            elif change.key.startswith(FENCED) and change.value.decode() not in self._attempts:
+                raise Violation("fences", f"{change.key} was written by a program that no longer held the lock")
         self._check_accounts(store)
 
     def _check_deletion(self, key: str) -> None:

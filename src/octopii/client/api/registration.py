@@ -1,0 +1,138 @@
+"""`kv.register`: a key that exists while its program lives and reaches the cluster, and comes back after an outage.
+
+    async with client.kv.register(f"alive/{host}", address, ttl=15):
+        await serve()
+
+The key has a lease. When that is lost, the registration puts the key again under a new one, as soon as it can.
+"""
+
+import asyncio
+import logging
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+from octopii.client.api.calls import Calls, blocking
+from octopii.client.api.leases import LeaseHandle, check_ttl
+from octopii.client.api.store_calls import StoreCalls
+from octopii.errors import OctopiiError, ShuttingDown, WrongCluster
+from octopii.store.messages import KeyChange
+
+logger: Final = logging.getLogger("octopii.client")
+
+RETRY_SECONDS = 0.5
+"""Seconds between two tries to put the key again."""
+
+
+class RegistrationHandle(StoreCalls):
+    """What registrations for asyncio and for threads have in common."""
+
+    def __init__(self, calls: Calls, put: KeyChange, ttl: float, timeout: float | None) -> None:
+        super().__init__(calls)
+        self.key: str = put.key
+        self._value = put.value
+        self._ttl = check_ttl(ttl)
+        self._timeout = timeout
+        self._lease: LeaseHandle | None = None
+        self._has_ended = False
+
+    def __repr__(self) -> str:
+        return f"<registration of {self.key!r}: {'registered' if self.is_registered else 'not registered'}>"
+
+    @property
+    def is_registered(self) -> bool:
+        """Whether the program can rely on the key at the moment."""
+        return self._lease is not None and self._lease._is_renewed
+
+    async def _register(self, on_lost: Callable[[], None]) -> None:
+        """Put the key under a new lease."""
+        lease = LeaseHandle(self._calls, self._ttl, self._timeout)
+        lease._subject = f"the registration of {self.key!r}"
+        lease.on_lost.append(on_lost)
+        await lease._create(KeyChange(self.key, self._value, lease.id))
+        self._lease = lease
+
+    async def _begin(self, on_lost: Callable[[], None]) -> None:
+        if self._lease is not None:
+            raise RuntimeError("a registration can be used once: call register() again")
+        await self._register(on_lost)
+
+    async def _keep(self, on_lost: Callable[[], None]) -> None:
+        """Register again after each loss, until the end of the block or of the client."""
+        last_error = ""
+        while await self._wait(None if self.is_registered else RETRY_SECONDS):
+            if self.is_registered:
+                continue
+            try:
+                await self._register(on_lost)
+            except ShuttingDown:
+                return
+            except WrongCluster as error:
+                logger.error("the key %r cannot be registered again: %s", self.key, error)
+                return
+            except OctopiiError as error:
+                if last_error != type(error).__name__:
+                    logger.warning("the key %r is not registered, and the client keeps trying: %s", self.key, error)
+                last_error = type(error).__name__
+            else:
+                last_error = ""
+                logger.warning("the key %r is registered again", self.key)
+
+    async def _wait(self, seconds: float | None) -> bool:
+        """Wait for the loss of the lease, or for some seconds. Returns False at the end of the block."""
+        raise NotImplementedError
+
+    async def _end(self) -> None:
+        assert self._lease is not None
+        await self._lease._end()
+
+
+class Registration(RegistrationHandle):
+    """A registration for asyncio; see the module's docstring."""
+
+    async def __aenter__(self) -> "Registration":
+        self._lost = asyncio.Event()
+        await self._begin(self._lost.set)
+        self._task = asyncio.create_task(self._keep(self._lost.set))
+        return self
+
+    async def _wait(self, seconds: float | None) -> bool:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await self._lost.wait()
+        self._lost.clear()
+        return True
+
+    async def __aexit__(self, *_error: object) -> None:
+        self._task.cancel()
+        try:
+            await asyncio.wait([self._task])
+        finally:
+            await self._end()
+
+
+class BlockingRegistration(RegistrationHandle):
+    """The same for plain threads: `with client.kv.register(key, value, ttl=15)`."""
+
+    def __enter__(self) -> "BlockingRegistration":
+        self._changed = threading.Event()  # the lease was lost, or the block has ended
+        blocking(RegistrationHandle._begin)(self, self._changed.set)
+        threading.Thread(target=self._run, name="octopii-registration", daemon=True).start()
+        return self
+
+    def _run(self) -> None:
+        blocking(RegistrationHandle._keep)(self, self._changed.set)
+        if self._has_ended and self.is_registered:  # by a try that the end of the block has overtaken
+            blocking(RegistrationHandle._end)(self)
+
+    async def _wait(self, seconds: float | None) -> bool:
+        if not self._has_ended:
+            self._changed.wait(seconds)
+            self._changed.clear()
+        return not self._has_ended
+
+    def __exit__(self, *_error: object) -> None:
+        self._has_ended = True
+        self._changed.set()
+        blocking(RegistrationHandle._end)(self)

@@ -1,0 +1,116 @@
+"""The threads and futures of blocking calls, also in a program that gevent has patched.
+
+There, a `threading.Thread` is a greenlet, and an event loop in it would stop all others. So the client's loop gets a
+native thread, and everything that it passes to the program goes through the hub of the greenlet that asked for it.
+"""
+
+import _thread
+import concurrent.futures
+import sys
+import threading
+from collections.abc import Callable
+from functools import partial
+from importlib import import_module
+from typing import Any, TypeVar, cast
+
+T = TypeVar("T")
+
+
+def uses_gevent() -> bool:
+    """Whether gevent has replaced threads by greenlets."""
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey is not None and bool(monkey.is_module_patched("threading"))
+
+
+def start_native_thread(run: Callable[[Callable[[T], None]], None], name: str) -> T:
+    """Run `run(ready)` on a thread of the system. Return what it passes to `ready`, or raise what it raises before.
+
+    No other greenlet runs meanwhile, so the caller may hold a lock from before gevent's patches.
+    """
+    native = partial(import_module("gevent.monkey").get_original, "_thread") if uses_gevent() else None
+    started = _thread.allocate_lock() if native is None else native("allocate_lock")()
+    values, errors = list[T](), list[BaseException]()
+
+    def ready(value: T) -> None:
+        values.append(value)
+        started.release()
+
+    def main() -> None:
+        try:
+            run(ready)
+        except BaseException as error:
+            if values:
+                raise
+            errors.append(error)  # for example, there was no free file descriptor
+            started.release()
+
+    started.acquire()
+    if native is None:
+        threading.Thread(target=main, name=name, daemon=True).start()
+    else:
+        native("start_new_thread")(main, ())
+    started.acquire()
+    if errors:
+        raise errors[0]
+    return values[0]
+
+
+def start_thread(function: Callable[[], object]) -> None:
+    """Run code of the user on a new thread, which does not keep the process alive."""
+    try:
+        threading.Thread(target=function, name="octopii-callback", daemon=True).start()
+    except RuntimeError:  # the interpreter is exiting, or has no more threads
+        function()
+
+
+def thread_starter() -> Callable[[Callable[[], object]], None]:
+    """Return a `start_thread` that the client's thread can call for the present thread."""
+    if not uses_gevent():
+        return start_thread
+    gevent = import_module("gevent")
+    return partial(gevent.get_hub().loop.run_callback_threadsafe, gevent.spawn)
+
+
+class GreenletFuture:
+    """The part of `concurrent.futures.Future` that a call needs: a native thread sets it, and a greenlet waits."""
+
+    def __init__(self) -> None:
+        self._call_in_hub = import_module("gevent").get_hub().loop.run_callback_threadsafe
+        self._result = import_module("gevent.event").AsyncResult()
+        self._is_cancelled = False
+
+    def result(self, timeout: float) -> object:
+        """Wait for the result. Raises its exception, or `TimeoutError`."""
+        self._result.wait(timeout)
+        if not self.done():
+            raise TimeoutError
+        return self._result.get()
+
+    def done(self) -> bool:
+        """Whether the result has arrived."""
+        return bool(self._result.ready())
+
+    def cancel(self) -> None:
+        """Note that nobody waits any more."""
+        self._is_cancelled = not self.done()
+
+    def cancelled(self) -> bool:
+        """Whether nobody waits any more."""
+        return self._is_cancelled
+
+    def set_running_or_notify_cancel(self) -> bool:
+        """Whether the result is still wanted."""
+        return not self._is_cancelled
+
+    def set_result(self, result: object) -> None:
+        """Wake the greenlet with a result."""
+        self._call_in_hub(self._result.set, result)
+
+    def set_exception(self, error: BaseException) -> None:
+        """Wake the greenlet with an exception."""
+        self._call_in_hub(self._result.set_exception, error)
+
+
+def new_future() -> "concurrent.futures.Future[Any]":
+    """Return a future that the client's thread sets, and the present thread waits for."""
+    return cast("concurrent.futures.Future[Any]", GreenletFuture()) if uses_gevent() else concurrent.futures.Future()

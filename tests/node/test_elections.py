@@ -1,0 +1,294 @@
+"""The terms of elections: functions on threads, their tokens, and how they are told to stop."""
+
+import asyncio
+import subprocess
+import sys
+import threading
+from functools import partial
+
+import pytest
+
+from octopii import BlockingClient, LeadershipLost, LockNotHeld, ShuttingDown
+from octopii.client.api import elections
+from tests.node.cluster import until
+from tests.node.test_lock_mistakes import wait_until
+from tests.node.test_locks import FAST, TTL
+
+
+@pytest.fixture(autouse=True)
+def _short_pauses(monkeypatch):
+    monkeypatch.setattr(elections, "PAUSE_SECONDS", 0.01)
+
+
+async def stop(*tasks):
+    """Cancel tasks, and wait for them."""
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
+
+
+async def in_a_step(job):
+    """An async function that waits for a thread."""
+    await asyncio.to_thread(job)
+
+
+ON_A_THREAD = {
+    "def": lambda job: job,
+    "lambda": lambda job: lambda: job(),
+    "to_thread": lambda job: lambda: asyncio.to_thread(job),
+    "awaited": lambda job: partial(in_a_step, job),
+}
+
+
+def test_a_plain_function_runs_on_one_instance(octopii_cluster):
+    """It runs on a thread, and its instance keeps leading after it has returned."""
+    cluster, threads = octopii_cluster(None, nodes=1), []
+
+    async def main():
+        async with cluster.async_client() as client:
+            jobs = [client.election("a").run(lambda: threads.append(threading.current_thread())) for _ in range(3)]
+            tasks = [asyncio.create_task(job) for job in jobs]
+            await until(lambda: threads and cluster.leader.status["store"]["keys"] == 3, "all campaign")
+            await asyncio.sleep(0.1)
+            assert len(threads) == 1
+            assert not any(task.done() for task in tasks)
+            await stop(*tasks)
+
+    asyncio.run(main())
+    assert threads[0] is not threading.main_thread()
+
+
+@pytest.mark.parametrize("form", ON_A_THREAD)
+def test_the_release_waits_for_the_thread(octopii_cluster, form):
+    """After a cancellation, `check` raises there, but the thread may still write under the leadership."""
+    cluster, began, may_end, errors = octopii_cluster(None, nodes=1), threading.Event(), threading.Event(), []
+
+    async def main():
+        async with cluster.async_client() as client:
+            election = client.election("a")
+
+            def job():
+                began.set()
+                may_end.wait(20.0)
+                cluster.client.kv.put("last words", "", fence=election)
+                with pytest.raises(LeadershipLost) as error:
+                    election.check()
+                errors.append(error)
+
+            task = asyncio.create_task(election.run(ON_A_THREAD[form](job)))
+            await until(began.is_set, "the job runs")
+            task.cancel()
+            assert not (await asyncio.wait([task], timeout=0.1))[0]
+            assert await election.leader() is not None
+            may_end.set()
+            await asyncio.wait([task])
+            assert task.cancelled()
+            assert await election.leader() is None
+
+    asyncio.run(main())
+    assert errors
+
+
+def test_no_second_thread_begins_after_an_outage(octopii_cluster):
+    """The instance campaigns again only when the first has returned, which keeps its own token."""
+    cluster, may_end, seen = octopii_cluster(None, nodes=1, **FAST), threading.Event(), []
+
+    async def main():
+        async with cluster.async_client() as client:
+            election, lost = client.election("a", ttl=TTL), asyncio.Event()
+            election.on_lost(lost.set)
+
+            def job():
+                seen.append(election.token)
+                may_end.wait(20.0)
+                seen.append(election.token)
+                election.check()
+
+            task = asyncio.create_task(election.run(job))
+            await until(lambda: seen, "the job runs")
+            cluster.pause(1)
+            await lost.wait()
+            cluster.resume()
+            await until(lambda: cluster.leader.status["store"]["keys"] == 0, "the lease has ended")
+            await asyncio.sleep(0.1)
+            assert (len(seen), cluster.leader.status["store"]["keys"]) == (1, 0)
+            may_end.set()
+            await until(lambda: len(seen) == 4, "it leads again")
+            await stop(task)
+
+    asyncio.run(main())
+    assert seen[0] == seen[1] < seen[2] == seen[3]
+
+
+def test_what_a_term_has_started_belongs_to_it(octopii_cluster):
+    """A task or thread that outlives its term passes no check and no fence in the next one."""
+    cluster, tokens, left, errors = octopii_cluster(None, nodes=1), [], [], []
+    has_asked, again = threading.Event(), threading.Event()
+
+    async def main():
+        async with cluster.async_client() as client:
+            election = client.election("a")
+
+            async def task():
+                await until(lambda: len(tokens) == 2, "it leads again")
+                assert election.token == tokens[0]
+                with pytest.raises(LeadershipLost):
+                    election.check()
+                with pytest.raises(LockNotHeld):
+                    await client.kv.put("key", "", fence=election)
+
+            def thread():
+                election.check()
+                has_asked.set()
+                again.wait(20.0)
+                with pytest.raises(LeadershipLost) as error:
+                    election.check()
+                errors.append(error)
+
+            async def job():
+                tokens.append(election.token)
+                if len(tokens) == 1:
+                    left.extend([asyncio.create_task(task()), asyncio.get_running_loop().run_in_executor(None, thread)])
+                    await until(has_asked.is_set, "the thread runs")
+                    election.resign()
+                else:
+                    again.set()
+
+            running = asyncio.create_task(election.run(job))
+            await until(lambda: left, "the job runs")
+            await asyncio.gather(*left)
+            assert election.token == tokens[1]
+            await stop(running)
+
+    asyncio.run(main())
+    assert errors
+
+
+def test_a_plain_function_may_need_the_loop(octopii_cluster):
+    """It returns something to await, which only the loop's thread can create."""
+    cluster, ran = octopii_cluster(None, nodes=1), []
+
+    async def job(name):
+        ran.append(name)
+
+    async def main():
+        async with cluster.async_client() as client:
+            loop = asyncio.get_running_loop()
+
+            def start():
+                return asyncio.get_running_loop().create_task(job("def"))
+
+            forms = [
+                start,
+                lambda: job("call"),
+                lambda: asyncio.gather(job("gather")),
+                lambda: asyncio.create_task(job("task")),
+                lambda: loop.run_in_executor(None, ran.append, "executor"),
+            ]
+            tasks = [asyncio.create_task(client.election(str(at)).run(form)) for at, form in enumerate(forms)]
+            await until(lambda: len(ran) >= 5, "all have run")
+            await stop(*tasks)
+
+    asyncio.run(main())
+    assert sorted(ran) == ["call", "def", "executor", "gather", "task"]
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_scheduler_is_stopped_before_the_release(octopii_cluster, is_async):
+    """The function has returned long before. Its callback holds for its own term."""
+    cluster, events = octopii_cluster(None, nodes=1), []
+
+    async def main():
+        async with cluster.async_client() as client:
+            election = client.election("a")
+
+            def shut_down():
+                events.append(("stop", cluster.client.election("a").leader() is not None))
+
+            async def shut_down_async():
+                events.append(("stop", await election.leader() is not None))
+
+            def start():
+                election.on_lost(shut_down_async if is_async else shut_down)
+                events.append("start")
+
+            task = asyncio.create_task(election.run(start))
+            await until(lambda: events, "it has started")
+            election.resign()
+            await until(lambda: len(events) == 3, "it has started again")
+        with pytest.raises(ShuttingDown):
+            await task
+
+    asyncio.run(main())
+    assert events == ["start", ("stop", True)] * 2
+    assert cluster.client.election("a").leader() is None
+
+
+@pytest.mark.parametrize("is_embedded", [False, True])
+@pytest.mark.parametrize("has_returned", [False, True])
+def test_closing_ends_a_blocking_election_at_once(octopii_cluster, is_embedded, has_returned):
+    """The leader and a waiter both leave, so that nobody waits for their ttl."""
+    cluster = octopii_cluster(None, nodes=3 if is_embedded else 1)
+    leader = cluster.leader
+    caller = cluster.nodes[3] if is_embedded else BlockingClient(cluster.addresses[1])
+    began, ended = [], []
+
+    def run():
+        election, told = caller.election("a", ttl=300), threading.Event()
+
+        def job():
+            election.on_lost(told.set)
+            began.append(told)
+            if not has_returned:
+                told.wait(20.0)
+                election.check()
+
+        with pytest.raises(ShuttingDown):
+            election.run(job)
+        ended.append(True)
+
+    threads = [threading.Thread(target=run) for _ in range(2)]
+    for thread in threads:
+        thread.start()
+    wait_until(lambda: began and leader.status["store"]["keys"] == 2)
+    caller.shutdown() if is_embedded else caller.close()
+    assert cluster.client.election("a").leader() is None
+    for thread in threads:
+        thread.join()
+    assert ([told.is_set() for told in began], len(ended)) == ([True], 2)
+
+
+def test_a_function_that_goes_on_keeps_its_leadership(octopii_cluster, monkeypatch):
+    """Closing the client does not end the lease under it."""
+    monkeypatch.setattr("octopii.client.api.closing.LEAVE_SECONDS", 0.05)
+    cluster, began, may_end = octopii_cluster(None, nodes=1), threading.Event(), threading.Event()
+    client = BlockingClient(cluster.addresses[1])
+
+    def run():
+        with pytest.raises(ShuttingDown):
+            client.election("a", ttl=300).run(lambda: (began.set(), may_end.wait(20.0)))
+
+    thread = threading.Thread(target=run)
+    thread.start()
+    assert began.wait(20.0)
+    client.close()
+    assert cluster.client.election("a").leader() is not None
+    may_end.set()
+    thread.join()
+
+
+PROGRAM = """
+import sys, threading
+from octopii import BlockingClient
+
+leads = threading.Event()
+threading.Thread(target=BlockingClient(sys.argv[1]).election("a", ttl=300).run, args=[leads.set], daemon=True).start()
+leads.wait()
+"""
+
+
+def test_a_program_that_exits_resigns(octopii_cluster):
+    """It has closed nothing."""
+    cluster = octopii_cluster(None, nodes=1)
+    subprocess.run([sys.executable, "-c", PROGRAM, cluster.addresses[1]], check=True, timeout=60)
+    assert cluster.client.election("a").leader() is None

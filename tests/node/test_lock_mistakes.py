@@ -1,0 +1,241 @@
+"""Locks and leases in programs as people write them: blocked loops, nested locks, callbacks, outages."""
+
+import asyncio
+import contextvars
+import threading
+
+import pytest
+
+from octopii import BlockingClient, LockLost, LockTimeout, LockUnavailable, ShuttingDown
+from octopii.client.api import locks, registration
+from octopii.client.api.calls import Operation
+from octopii.testing.cluster import ReservedAddresses
+from octopii.wire.requests import ReadIndex
+from tests.node.cluster import until
+from tests.node.test_locks import FAST, TTL
+
+
+def wait_until(condition):
+    """Wait on a plain thread."""
+    asyncio.run(until(condition, "the condition holds"))
+
+
+def caller_for_asyncio(cluster, is_embedded):
+    """Return a node, or a new client."""
+    return cluster.leader.for_asyncio() if is_embedded else cluster.async_client()
+
+
+def test_a_blocked_loop_keeps_its_lock(octopii_cluster, caplog):
+    """Nobody else gets it, and the warning shows the line that blocks."""
+    cluster = octopii_cluster(None, nodes=1, **FAST)
+
+    async def main():
+        async with cluster.async_client() as client, client.lock("a", ttl=TTL) as lock:
+            with pytest.raises(LockTimeout, match="it is held by"):
+                contextvars.Context().run(cluster.client.lock("a", timeout=1.4 * TTL).acquire)  # blocks the loop
+            lock.check()
+            await client.kv.put("report", "done", fence=lock)
+
+    asyncio.run(main())
+    assert caplog.text.count("the event loop has been blocked") == 1
+    assert "lock 'a' is kept for up to 20 s" in caplog.text
+    assert "no node" not in caplog.text
+
+
+@pytest.mark.parametrize("is_embedded", [False, True])
+def test_a_loop_that_hangs_gives_way(octopii_cluster, is_embedded, caplog):
+    """After `max_blocked`, the lock runs out. The error names the loop, not the nodes."""
+    cluster = octopii_cluster(None, nodes=1, **FAST)
+
+    async def main():
+        caller = caller_for_asyncio(cluster, is_embedded)
+        try:
+            async with caller.lock("a", ttl=TTL, max_blocked=0.4):
+                contextvars.Context().run(cluster.client.lock("a", timeout=5 * TTL).acquire)
+                await asyncio.sleep(60.0)
+        finally:
+            if not is_embedded:
+                await caller.close()
+
+    with pytest.raises(LockLost, match=r"the event loop was blocked for more than max_blocked = 0\.4 s"):
+        asyncio.run(main())
+    assert "lock 'a' is given up" in caplog.text
+
+
+def test_an_outage_is_not_taken_for_another_holder(octopii_cluster, monkeypatch, caplog):
+    """Neither if no node is there, nor if the cluster goes away during the wait."""
+    monkeypatch.setattr(locks, "TRY_SECONDS", 0.3)
+    nobody = ReservedAddresses(1)
+    with BlockingClient(nobody.addresses) as client, pytest.raises(LockUnavailable, match=nobody.addresses[0]):
+        client.lock("a", timeout=0).acquire()
+    nobody.close()
+    assert "because the cluster is unavailable" in caplog.text
+
+    cluster = octopii_cluster(None, nodes=1)
+    cluster.leader.lock("a").acquire()
+    waiter = cluster.client.lock("a", timeout=1.5)
+    cluster.client.kv.get("connected")
+
+    async def pause():
+        cluster.pause(1)
+
+    monkeypatch.setattr(waiter, "_on_waiting", pause)
+    with pytest.raises(LockUnavailable):
+        waiter.acquire()
+
+
+def test_a_thread_does_not_wait_for_itself(octopii_cluster):
+    """Also through another client, and for the last place of a semaphore. Another cluster has other locks."""
+    cluster, other = octopii_cluster(None, nodes=1), octopii_cluster(None, nodes=1)
+    client = cluster.client
+    with client.lock("a"):
+        for caller in (client, cluster.leader):
+            with pytest.raises(RuntimeError, match="lock 'a' is held by the task or thread that asks for it"):
+                caller.lock("a").acquire()
+        with pytest.raises(LockTimeout, match="not reentrant"):
+            client.lock("a", timeout=600).acquire()
+        contextvars.Context().run(other.leader.lock("a").acquire)
+        with pytest.raises(LockTimeout, match="it is held by"):
+            other.client.lock("a", timeout=0).acquire()
+    with client.semaphore("s", limit=2), client.semaphore("s", limit=2), pytest.raises(RuntimeError, match="itself"):
+        client.semaphore("s", limit=2).acquire()
+    with client.lock("a", timeout=5):
+        pass
+
+
+def test_a_task_does_not_wait_for_itself(octopii_cluster, caplog):
+    """A task that the holder has started may wait for good reasons, so it only gets a warning."""
+    cluster = octopii_cluster(None, nodes=1)
+
+    async def inner(client):
+        async with client.lock("a"):
+            pass
+
+    async def main():
+        async with cluster.async_client() as client:
+            async with client.lock("a"):
+                with pytest.raises(RuntimeError, match="not reentrant"):
+                    await inner(client)
+                child = asyncio.create_task(inner(client))
+                await until(lambda: "this is a deadlock" in caplog.text, "it has warned")
+            await child
+
+    asyncio.run(main())
+
+
+def test_a_lock_may_be_released_by_another_thread(octopii_cluster, caplog):
+    """So a second `acquire` waits, with a warning."""
+    client = octopii_cluster(None, nodes=1).client
+    first = client.lock("a")
+    first.acquire()
+    worker = threading.Thread(target=lambda: (wait_until(lambda: "deadlock" in caplog.text), first.release()))
+    worker.start()
+    assert client.lock("a").acquire()
+    worker.join()
+
+
+def test_code_of_an_earlier_block_does_not_get_the_next_token(octopii_cluster):
+    """One handle is used in a loop, and a thread has outlived its block."""
+    lock = octopii_cluster(None, nodes=1).client.lock("a")
+    with lock:
+        old, token = contextvars.copy_context(), lock.token
+    with lock:
+        assert old.run(lambda: lock.token) == token < lock.token
+        with pytest.raises(LockLost, match="was released and acquired again"):
+            old.run(lock.check)
+
+
+@pytest.mark.parametrize("is_embedded", [False, True])
+def test_a_callback_may_make_calls(octopii_cluster, is_embedded):
+    """It does not run on the thread that has to serve them. It may also release the lock."""
+    cluster = octopii_cluster(None, nodes=1)
+    caller, done = cluster.leader if is_embedded else cluster.client, threading.Event()
+
+    def on_lost():
+        caller.kv.put("told", "yes")
+        lock.release()
+        done.set()
+
+    with pytest.raises(LockLost), caller.lock("a") as lock:  # noqa: PT012
+        lock.on_lost(on_lost)
+        lock._lease._held.trusted_until = 0.0
+        caller._start(lose_leases(), lambda _: None)
+        assert done.wait(5.0)
+
+
+def lose_leases():
+    """Return an operation that lets a protocol find the leases whose time is over."""
+
+    def start(protocol, now):
+        protocol._leases._first_loss = protocol._leases.next_wake = 0.0
+        return protocol.request(ReadIndex(0), deadline=now + 5)
+
+    return Operation(start, lambda _: None)
+
+
+def test_an_async_callback_is_awaited(octopii_cluster):
+    """It would otherwise do nothing."""
+    cluster = octopii_cluster(None, nodes=1)
+
+    async def main():
+        told = asyncio.Event()
+
+        async def on_lost():
+            told.set()
+
+        async with cluster.async_client() as client:
+            lock = client.lock("a")
+            await lock.acquire()
+            lock.on_lost(on_lost)
+        await asyncio.wait_for(told.wait(), 5.0)
+
+    asyncio.run(main())
+
+
+def test_closing_a_client_leaves_its_queues(octopii_cluster):
+    """Otherwise the lock would go to a waiter that is gone, for its ttl."""
+    cluster = octopii_cluster(None, nodes=1)
+    client, errors = BlockingClient(cluster.addresses[1]), []
+
+    def wait():
+        with pytest.raises(ShuttingDown) as error:
+            client.lock("a", ttl=300).acquire()
+        errors.append(error)
+
+    with cluster.client.lock("a"):
+        waiter = threading.Thread(target=wait)
+        waiter.start()
+        wait_until(lambda: cluster.leader.status["store"]["keys"] == 2)
+        client.close()
+    waiter.join()
+    assert errors
+    with cluster.client.lock("a", timeout=0):
+        pass
+
+
+def test_a_registration_comes_back_after_an_outage(octopii_cluster, monkeypatch, caplog):
+    """For asyncio and for threads. A plain lease does not, and says so. The end of each block deletes its key."""
+    monkeypatch.setattr(registration, "RETRY_SECONDS", 0.05)
+    cluster = octopii_cluster(None, nodes=1, **FAST)
+    kv = cluster.client.kv
+
+    async def main():
+        async with cluster.async_client() as client, client.kv.register("a", "1", ttl=TTL) as first:
+            with kv.register("b", "2", ttl=TTL) as second, cluster.client.lease(TTL) as lease:
+                kv.put("c", "3", lease=lease)
+                before = kv.get_prefix("")
+                cluster.pause(1)
+                await until(lambda: caplog.text.count("so the cluster deletes its keys") == 3, "all have warned")
+                assert not first.is_registered
+                assert not second.is_registered
+                cluster.resume()
+                await until(lambda: first.is_registered and second.is_registered, "both are back")
+                after = kv.get_prefix("")
+                assert [(after[key].value, after[key].lease != before[key].lease) for key in "ab"] == [
+                    (b"1", True),
+                    (b"2", True),
+                ]
+        assert (kv.get("a"), kv.get("b")) == (None, None)
+
+    asyncio.run(main())
+    assert "the registration of 'a' was lost" in caplog.text
