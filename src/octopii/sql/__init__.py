@@ -16,6 +16,7 @@ watch            stops the statements of a query
 pages, results   results that are too large for one reply: on the node, and in the client
 database         a connection to SQLite with the same results on every host
 refusals         statements that could differ between hosts
+ranking          the rank of FTS5, with the same digits on every host
 tokens           splits SQL into tokens and statements
 messages         commands, queries and results
 transactions     the transactions of one connection

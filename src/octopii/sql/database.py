@@ -241,11 +241,13 @@ class Database:
         counts_steps: bool,
         foreign_keys: bool = False,
         limits_each_statement: bool = False,
+        allows_rank: bool = False,
     ) -> None:
         """Begin a transaction at `time` (UTC seconds), with random numbers from `seed`."""
         self.resume(time)
-        if self.is_schema_stale:
+        if self.is_schema_stale or (self._refusals.has_prepared_rank and not allows_rank):
             self.reconnect()
+        self._refusals.allows_rank = allows_rank
         if foreign_keys != self._foreign_keys:
             self._connection.config(apsw.SQLITE_DBCONFIG_ENABLE_FKEY, int(foreign_keys))
             self._foreign_keys = foreign_keys

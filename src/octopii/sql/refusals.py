@@ -11,6 +11,7 @@ from typing import Final, NoReturn
 import apsw
 
 from octopii.sql.messages import Parameters, Value
+from octopii.sql.ranking import bm25
 from octopii.sql.tokens import tokens
 
 MAX_ROW_ID: Final = 2**63 - 1
@@ -64,15 +65,20 @@ class Refusals:
         """Whether everything is permitted, for statements of this program."""
         self.wrote_max_row_id: bool = False
         """Whether the statement has written `MAX_ROW_ID`, after which SQLite chooses row ids at random."""
+        self.allows_rank: bool = False
+        """Whether the transaction may call `bm25`, which release 1.0 refuses."""
+        self.has_prepared_rank: bool = False
+        """Whether the connection may have cached a statement with `bm25`, for which SQLite will not ask again."""
 
     def install(self, connection: apsw.Connection) -> None:
         """Watch the statements of a connection."""
+        self.has_prepared_rank = False
         # Without a function, SQLite would not ask, and say "no such function".
         names = {"regexp"}
         if self._is_replicated:
             # SQLite does not ask for functions in a column that ALTER TABLE has added, nor for the `rank` of FTS5.
             names |= _INEXACT_FUNCTIONS - {"bm25"}
-            connection.register_fts5_function("bm25", partial(self._refuse_call, "bm25"))
+            connection.register_fts5_function("bm25", self._rank)
             connection.set_update_hook(self._on_row)
         for name in names:
             connection.create_scalar_function(
@@ -101,6 +107,11 @@ class Refusals:
 
     def _refuse_call(self, name: str, *_arguments: object) -> NoReturn:
         self._refuse(self._check_function(name))
+
+    def _rank(self, api: apsw.FTS5ExtensionApi, *weights: Value) -> float:
+        if not self.allows_rank:
+            self._refuse_call("bm25")
+        return bm25(api, *weights)
 
     def _on_row(self, action: int, _database: str, _table: str, row_id: int) -> None:
         if row_id == MAX_ROW_ID and action != apsw.SQLITE_DELETE:
@@ -144,6 +155,9 @@ class Refusals:
         if name == "fts3_tokenizer":
             return "fts3_tokenizer() is refused: it reads and sets addresses in memory; use a built-in tokenizer"
         if not self._is_replicated:
+            return ""
+        if name == "bm25" and self.allows_rank:
+            self.has_prepared_rank = True
             return ""
         if name in _INEXACT_FUNCTIONS:
             return (

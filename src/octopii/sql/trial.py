@@ -162,6 +162,7 @@ class Trial:
             counts_steps=counts_steps,
             foreign_keys=transaction.foreign_keys,
             limits_each_statement=transaction.turn is not None,
+            allows_rank=transaction.turn is not None,
         )
         if self._on_frozen is None:
             return True

@@ -46,7 +46,10 @@ def sql(
         raise ConfigError(f"--json and {'--csv' if as_csv else '--spreadsheet'} exclude each other")
     modes = {"json": as_json, "spreadsheet": for_spreadsheet, "csv": as_csv, "table": sys.stdout.isatty()}
     mode = next((name for name, is_chosen in modes.items() if is_chosen), "list")
-    with cluster.connect() as client, contextlib.closing(connect(client, autocommit=True)) as db:
+    with (
+        cluster.connect() as client,
+        contextlib.closing(connect(client, transactions="locking", autocommit=True, timeout=cluster.timeout)) as db,
+    ):
         shell = Shell(client, db, mode, cluster.timeout)
         try:
             if statements is not None:
