@@ -8,6 +8,7 @@ import apsw
 import msgspec
 
 from octopii.client.api.calls import Calls, query_kind, result_bytes
+from octopii.client.core.pins import Pin
 from octopii.errors import ApplyFailed, CommandError, OctopiiError, OutcomeUnknown, QueryNotSupported, TooLarge
 from octopii.sql.exceptions import error_from_failure, wrong_state_machine
 from octopii.sql.messages import (
@@ -45,6 +46,8 @@ class Channel:
         self._calls = calls
         query_kind(consistency)  # raises for an unknown name
         self._consistency = consistency
+        self.pin: Pin = Pin()
+        """That of the last query, whose node has the pages of its result."""
         self._turn: Turn | None = None
         self.timeout: float | None = timeout
         self.busy_timeout: float = busy_timeout
@@ -57,7 +60,8 @@ class Channel:
         """Return the reply to a query, by default with the consistency of the connection."""
         try:
             self._encode(query)  # raises if it is too large
-            result = await query_alone(self._calls, consistency or self._consistency, query, self.timeout)
+            self.pin = Pin()
+            result = await query_alone(self._calls, consistency or self._consistency, query, self.timeout, self.pin)
             reply: Reply = decode_reply(result)
         except (CommandError, QueryNotSupported, msgspec.DecodeError) as error:
             raise wrong_state_machine(error) from None

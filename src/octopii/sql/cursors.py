@@ -119,7 +119,7 @@ class CursorState:
                 self._convert = partial(factory, cursor)
             self._set_rows(result.rows)
             if isinstance(result, PagedResult):
-                self._pages = runner._large_results.open(result)
+                self._pages = runner._large_results.open(result, runner._channel.pin)
         self._count_rows(sql, result, transaction)
 
     def _count_rows(self, sql: str, result: Result, transaction: OpenTransaction | None) -> None:

@@ -155,7 +155,7 @@ class ResultFiles:
             if query.name not in self._idle_since:
                 return Failure(
                     apsw.SQLITE_ABORT,
-                    "the node has restarted, the client has moved to another node, or the result was not read for "
+                    "the node has restarted or cannot be reached, or the result was not read for "
                     f"{IDLE_SECONDS:g} s (IDLE_SECONDS) or beside {MAX_OPEN_RESULTS:,} others (MAX_OPEN_RESULTS)",
                 )
             del self._idle_since[query.name]

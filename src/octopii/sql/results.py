@@ -9,6 +9,7 @@ from typing import Final
 import msgspec
 
 from octopii.client.api.calls import Calls, Operation, query_kind, result_bytes
+from octopii.client.core.pins import Pin
 from octopii.errors import OctopiiError
 from octopii.sql.messages import Discard, Failure, Fetch, Page, PagedResult, Query, Row, decode_reply, encode
 from octopii.sql.pages import LENGTH_BYTES
@@ -21,11 +22,13 @@ _STALE: Final = query_kind("stale")
 _decode_rows: Final = msgspec.msgpack.Decoder(list[Row]).decode
 
 
-async def query_alone(calls: Calls, consistency: ConsistencyName, query: Query, timeout: float | None) -> bytes:
+async def query_alone(
+    calls: Calls, consistency: ConsistencyName, query: Query, timeout: float | None, pin: Pin | None = None
+) -> bytes:
     """Send a query in a request of its own. Those that share one get their results together, after the slowest."""
     commands, kind = [encode(query)], query_kind(consistency)
     operation = Operation[bytes](
-        lambda protocol, deadline: protocol.query(commands, consistency=kind, deadline=deadline),
+        lambda protocol, deadline: protocol.query(commands, consistency=kind, deadline=deadline, pin=pin),
         lambda results: result_bytes(results[0]),
     )
     return await calls._run(operation, timeout)
@@ -38,25 +41,24 @@ class LargeResults:
         self._calls = calls
         self._timeout = timeout
         self._readers: weakref.WeakSet[PageReader] = weakref.WeakSet()
-        self._unused: deque[str] = deque()  # the garbage collector adds names, at any time and on any thread
+        self._unused: deque[tuple[str, Pin]] = deque()  # the garbage collector adds to it, on any thread
 
-    def open(self, result: PagedResult) -> "PageReader":
-        """Return a reader of the rows. They are discarded when it is closed, or soon after it was dropped."""
-        reader = PageReader(self, result)
+    def open(self, result: PagedResult, pin: Pin) -> "PageReader":
+        """Return a reader of the rows at the node of `pin`. They are discarded when it is closed or dropped."""
+        reader = PageReader(self, result, pin)
         self._readers.add(reader)
         return reader
 
     def discard_unused(self) -> None:
         """Tell the node which results it can delete, without waiting."""
-        if not self._unused:
-            return
-        names = []
-        with suppress(IndexError):
-            while True:
-                names.append(self._unused.popleft())
-        commands = [encode(Discard(names))]
+        while self._unused:
+            with suppress(IndexError):  # a cursor on another thread has taken the last one
+                self._discard(*self._unused.popleft())
+
+    def _discard(self, name: str, pin: Pin) -> None:
+        commands = [encode(Discard([name]))]
         operation = Operation[object](
-            lambda protocol, now: protocol.query(commands, consistency=_STALE, deadline=now + DISCARD_SECONDS),
+            lambda protocol, now: protocol.query(commands, consistency=_STALE, deadline=now + DISCARD_SECONDS, pin=pin),
             lambda results: results,
             finishes_before_close=True,
         )
@@ -73,13 +75,14 @@ class LargeResults:
 class PageReader:
     """Reads the rows of one result. After an error it only raises that, so no caller can miss rows unawares."""
 
-    def __init__(self, results: LargeResults, result: PagedResult) -> None:
+    def __init__(self, results: LargeResults, result: PagedResult, pin: Pin) -> None:
         self._results = results
         self._result = result
+        self._pin: Pin | None = pin
         self._position = 0
         self._buffer = bytearray()  # the beginning of a frame
         self._error: sqlite3.Error | None = None
-        self._release = weakref.finalize(self, results._unused.append, result.name)
+        self._release = weakref.finalize(self, results._unused.append, (result.name, pin))
 
     @property
     def is_done(self) -> bool:
@@ -109,7 +112,7 @@ class PageReader:
 
     async def _fetch(self) -> bytes:
         results, query = self._results, Fetch(self._result.name, self._position)
-        reply = decode_reply(await query_alone(results._calls, "stale", query, results._timeout))
+        reply = decode_reply(await query_alone(results._calls, "stale", query, results._timeout, self._pin))
         if not isinstance(reply, Page) or not reply.data:
             raise LookupError(reply.message if isinstance(reply, Failure) else "the node has no such page")
         return reply.data
@@ -128,10 +131,11 @@ class PageReader:
 
     def fail(self, error: sqlite3.Error) -> None:
         """Let every further `read` raise an error."""
-        self._error = self._error or error
+        self._error, self._pin = self._error or error, None
         self._release()
 
     def close(self) -> None:
         """Let the node delete the result."""
+        self._pin = None
         self._release()
         self._results.discard_unused()

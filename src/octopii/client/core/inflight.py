@@ -13,11 +13,13 @@ import random
 from collections.abc import Callable, Sequence
 from itertools import starmap
 from typing import Final, TypeAlias
+from weakref import WeakSet
 
 import msgspec
 
 from octopii.client.core.endpoints import MAX_DISCOVERED_ADDRESSES, ConnectionAction, EndpointSelector
 from octopii.client.core.limits import ConnectionSettings
+from octopii.client.core.pins import Pin, PinnedQuery
 from octopii.client.core.session import PendingSend, too_large, too_new
 from octopii.client.core.subscriptions import ACKNOWLEDGE_BYTES, OutageWarning, PendingSubscription, PendingWatch
 from octopii.errors import RefusedError
@@ -66,6 +68,7 @@ class InflightRequests:
         self.overdue: Final[set[int]] = set()
         """The request ids of the queries that move as soon as the client uses another node."""
         self._outage = OutageWarning(warn)
+        self._pins: WeakSet[Pin] = WeakSet()  # those whose connection is open
         self._next_request = 1
         self._silent_since: dict[str, float] = {}
         """By address: when the first request was sent since the last reply, even if its call has ended."""
@@ -95,6 +98,10 @@ class InflightRequests:
                 failure = failure or too_new(pending)
             if failure is not None:
                 refused.append((pending, failure))
+            elif type(pending) is PinnedQuery and pending.pin in self._pins:
+                self._sends.setdefault(pending.pin.address, []).append(
+                    self.begin_try(pending, now, pending.pin.address)
+                )
             elif pending.address == current and self.endpoints.is_trying_others:
                 self.unsent[pending] = None
             else:
@@ -146,9 +153,9 @@ class InflightRequests:
                 pending.mark_lost()
                 self.submit(pending)
 
-    def begin_try(self, pending: PendingSend, now: float) -> Request:
-        """Count a request as sent to the node in use, and return it."""
-        address = self.endpoints.current
+    def begin_try(self, pending: PendingSend, now: float, address: str | None = None) -> Request:
+        """Count a request as sent to an address, by default that of the node in use, and return it."""
+        address = address or self.endpoints.current
         assert address is not None
         pending.request_id = self.new_request_id()
         pending.address = address
@@ -215,6 +222,12 @@ class InflightRequests:
             self._outstanding[reply.request_id] = pending
             return None
         pending.request_id = 0
+        if type(pending) is PinnedQuery and type(reply) is QueryReply:
+            pin, pending.pin = pending.pin, Pin()  # a finished request lives on until the garbage collector runs
+            pin.address = address
+            self._pins.add(pin)
+        elif type(pending) is PinnedQuery:
+            self._pins.discard(pending.pin)  # its node refuses it, so waiting for that node is in vain
         return pending
 
     def _on_query_running(self, address: str, request_id: int, now: float) -> PendingSend | None:
@@ -318,6 +331,7 @@ class InflightRequests:
         self._silent_since.pop(address, None)
         self._progress_at.pop(address, None)
         self._sends.pop(address, None)
+        self._pins -= {pin for pin in self._pins if pin.address == address}
         in_flight = [*self._outstanding.values(), *self.subscriptions.values()]
         lost = [pending for pending in in_flight if pending.address == address]
         for pending in lost:
@@ -330,7 +344,8 @@ class InflightRequests:
         """Return the actions to execute, in this order: send, dial, close."""
         endpoints = self.endpoints
         if endpoints.draining:
-            for address in endpoints.close_drained({pending.address for pending in self._outstanding.values()}):
+            busy = {pending.address for pending in self._outstanding.values()} | {pin.address for pin in self._pins}
+            for address in endpoints.close_drained(busy):
                 self._silent_since.pop(address, None)
         actions: list[SendRequests | ConnectionAction] = []
         if self._sends:

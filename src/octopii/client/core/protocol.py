@@ -39,6 +39,7 @@ from octopii.client.core.failures import are_too_large_together, format_reasons,
 from octopii.client.core.inflight import InflightRequests, SendRequests
 from octopii.client.core.lease_keeper import HeldLease, LeaseKeeper
 from octopii.client.core.limits import ClientLimits, ConnectionSettings
+from octopii.client.core.pins import Pin, PinnedQuery
 from octopii.client.core.session import (
     ClientSession,
     PausedCommands,
@@ -224,22 +225,28 @@ class ClientProtocol:
         consistency: Consistency,
         deadline: float,
         for_store: bool = False,
+        pin: Pin | None = None,
     ) -> int:
         """Query the state machine, or the built-in store, all commands on the same state; returns the call's id.
 
-        Raises as `propose` does.
+        Queries with the same `pin` go to one node. Raises as `propose` does.
         """
         kind = StoreQuery if for_store else Query
         request = kind(request_id=0, consistency=consistency, commands=commands)
-        return self.request(request, deadline=deadline, size=sum(map(len, commands)))
+        return self.request(request, deadline=deadline, size=sum(map(len, commands)), pin=pin)
 
-    def request(self, request: Request, *, deadline: float, size: int = 0, is_limited: bool = True) -> int:
+    def request(
+        self, request: Request, *, deadline: float, size: int = 0, is_limited: bool = True, pin: Pin | None = None
+    ) -> int:
         """Send any other request, with a new request id; returns the call's id. Raises as `query` does.
 
         A request that is not limited is sent even if too many calls are in progress.
         """
         call = self._new_call([], size, deadline, is_limited)
-        call.pending_send = PendingRequest(call=call, template=request)
+        if pin is None:
+            call.pending_send = PendingRequest(call=call, template=request)
+        else:
+            call.pending_send = PinnedQuery(call=call, template=request, pin=pin)
         self._inflight.submit(call.pending_send)
         return call.id
 
