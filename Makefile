@@ -47,10 +47,14 @@ $(VENV)/.ready: pyproject.toml constraints.txt
 	$(BIN)/python -m compileall -q -j 0 src
 	@touch $@
 
-# A browser driver and a fuzzer, for `make integration`.
+# A browser driver, a fuzzer, and the oldest and the newest SQLAlchemy 2.0, for `make integration`.
 $(VENV)/.ready-integration: $(VENV)/.ready
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --only-binary :all: -c constraints.txt \
 		--no-build-isolation -e '.[dev,http,sql,integration]'
+	set -e; for version in 2.0.40 2.0.59; do \
+		$(BIN)/python -m pip install --quiet --disable-pip-version-check --only-binary :all: --no-deps --upgrade \
+			--target $(VENV)/sqlalchemy/$$version sqlalchemy==$$version; \
+	done
 	@touch $@
 
 # The peers that the benchmarks measure beside us. PySyncObj is the one package without a wheel: plain Python.

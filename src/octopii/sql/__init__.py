@@ -3,7 +3,7 @@
     octopii serve --state-machine octopii.sql:SqliteStateMachine ...          a member
     octopii.sql.connect("10.0.0.1:5001,10.0.0.2:5001,10.0.0.3:5001")          DB-API 2.0, like the module `sqlite3`
     octopii.sql.connect_async(...)                                            the same for asyncio
-    create_engine("sqlite+octopii:///10.0.0.1:5001,10.0.0.2:5001")            SQLAlchemy
+    create_engine("octopii:///10.0.0.1:5001,10.0.0.2:5001")                   SQLAlchemy, also create_async_engine
     octopii sql --cluster 10.0.0.1:5001                                       a shell
 
 The package needs `pip install 'octopii[sql]'`. Its exceptions are those of the module `sqlite3`.
@@ -27,7 +27,8 @@ turn             the lock that writers wait for
 exceptions       errors as those of the module `sqlite3`
 cursors          parameters and rows of a statement
 connection       `connect` and `connect_async`
-dialect          the dialect for SQLAlchemy
+async_adapter    an asynchronous connection in a pool of SQLAlchemy
+dialect          the dialects for SQLAlchemy
 """
 
 import sqlite3

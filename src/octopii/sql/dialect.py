@@ -1,26 +1,44 @@
-"""The SQLAlchemy dialect `sqlite+octopii`, which SQLAlchemy finds by itself.
+"""The dialects for SQLAlchemy, which finds them by itself.
 
-    create_engine("sqlite+octopii://10.0.0.1:5001")                       one address is enough to reach a cluster
-    create_engine("sqlite+octopii:///10.0.0.1:5001,10.0.0.2:5001")        several: three slashes, as for a file
-    create_engine(..., connect_args={"timeout": 5, "tls_ca_file": ...})   the arguments of `octopii.sql.connect`
+    create_engine("octopii://10.0.0.1:5001")                       one address is enough to reach a cluster
+    create_engine("octopii:///10.0.0.1:5001,10.0.0.2:5001")        several: three slashes, as for a file
+    create_async_engine("octopii://10.0.0.1:5001")                 the same URL for asyncio
+    create_engine(..., connect_args={"tls_ca_file": ...})          the arguments of `octopii.sql.connect`
 
-Everything else is what SQLAlchemy does for SQLite. `Session.commit` may raise `OperationalError` with "serialization
-failure": repeat the whole transaction then.
+With `octopii://`, writers wait for their turn, as they do on a file. With `sqlite+octopii://`, transactions are
+optimistic: `Session.commit` may raise `OperationalError` with "serialization failure", and the program repeats the
+transaction. Both have the name "sqlite", so SQLAlchemy, Alembic and pandas do everything else as for SQLite.
 """
 
 import os
 from types import ModuleType
-from typing import Any
+from typing import Any, Final
 
-from sqlalchemy import URL, exc, pool, util
+from sqlalchemy import URL, Engine, event, exc, pool, util
+from sqlalchemy.dialects.sqlite.base import SQLiteExecutionContext
 from sqlalchemy.dialects.sqlite.pysqlite import SQLiteDialect_pysqlite
 
+from octopii.sql.async_adapter import AsyncAdapter
+from octopii.sql.connection import connect_async
 
-class OctopiiDialect(SQLiteDialect_pysqlite):
-    """SQLite on a cluster. The isolation level is SERIALIZABLE, or AUTOCOMMIT for single statements."""
+_ISOLATION_LEVELS: Final = {"READ COMMITTED": "", "SERIALIZABLE": "SERIALIZABLE", "AUTOCOMMIT": None}
+"""For each isolation level of SQLAlchemy, the `isolation_level` of the connection."""
+
+_URL_OPTIONS: Final = {
+    "timeout": float,
+    "busy_timeout": float,
+    "foreign_keys": bool,
+    "autocommit": bool,
+    "check_same_thread": bool,
+    "cached_statements": int,
+}
+"""The arguments of `connect` that are not text."""
+
+
+class _ClusterDialect(SQLiteDialect_pysqlite):
+    """What does not depend on the kind of transactions."""
 
     driver = "octopii"
-    supports_statement_cache = True
 
     @classmethod
     def import_dbapi(cls) -> ModuleType:
@@ -39,9 +57,9 @@ class OctopiiDialect(SQLiteDialect_pysqlite):
         host = f"[{url.host}]" if ":" in (url.host or "") else url.host
         addresses = f"{host}:{url.port or 5001}" if host else url.database
         if not addresses and not os.environ.get("OCTOPII_CLUSTER"):
-            raise exc.ArgumentError(f"{url} names no node: use sqlite+octopii://HOST:PORT, or set OCTOPII_CLUSTER")
+            raise exc.ArgumentError(f"{url} names no node: use {url.drivername}://HOST:PORT, or set OCTOPII_CLUSTER")
         options: dict[str, Any] = dict(url.query)
-        for name, kind in (("timeout", float), ("foreign_keys", bool), ("autocommit", bool)):
+        for name, kind in _URL_OPTIONS.items():
             util.coerce_kw_type(options, name, kind)
         return [addresses or None], options
 
@@ -51,6 +69,18 @@ class OctopiiDialect(SQLiteDialect_pysqlite):
     def get_schema_names(self, connection: Any, **kw: Any) -> list[str]:
         """Return the name of the one database."""
         return ["main"]
+
+
+class OctopiiDialect(_ClusterDialect):
+    """`sqlite+octopii://`: optimistic transactions. The isolation level is SERIALIZABLE, or AUTOCOMMIT."""
+
+    supports_statement_cache = True
+
+    def connect(self, *cargs: Any, **cparams: Any) -> Any:
+        """Return a connection. Raises `ArgumentError` for locking transactions, which are not always serializable."""
+        if cparams.get("transactions") == "locking":
+            raise exc.ArgumentError("sqlite+octopii:// has optimistic transactions; for locking ones, use octopii://")
+        return super().connect(*cargs, **cparams)
 
     def get_isolation_level_values(self, dbapi_conn: Any) -> list[Any]:
         """Return the isolation levels."""
@@ -71,3 +101,104 @@ class OctopiiDialect(SQLiteDialect_pysqlite):
     def detect_autocommit_setting(self, dbapi_conn: Any) -> bool:
         """Whether each statement is a transaction of its own."""
         return bool(dbapi_conn.autocommit)
+
+
+class LockingDialect(_ClusterDialect):
+    """`octopii://`: transactions begin when the module `sqlite3` begins them, and writers wait for their turn.
+
+    So a SELECT before the first write runs alone, which is READ COMMITTED. With SERIALIZABLE, it begins one.
+    """
+
+    supports_statement_cache = True
+
+    @classmethod
+    def get_async_dialect_cls(cls, url: URL) -> type["AsyncLockingDialect"]:
+        """Return the dialect of `create_async_engine`."""
+        return AsyncLockingDialect
+
+    @classmethod
+    def engine_created(cls, engine: Engine) -> None:
+        """Let a forked process, such as a worker of gunicorn, replace the connections that it has inherited."""
+        event.listen(engine, "checkout", _refuse_inherited_connection)
+
+    def create_connect_args(self, url: URL) -> Any:
+        """Return the arguments of `octopii.sql.connect`. Raises `ArgumentError` for parts that would be ignored."""
+        if url.host and url.database:
+            raise exc.ArgumentError(
+                f"{url} names a database, but a cluster has only one: use octopii://HOST:PORT, or "
+                "octopii:///HOST:PORT,HOST:PORT for several nodes"
+            )
+        if url.username or url.password:
+            raise exc.ArgumentError(
+                f"{url} names a user, but clients are known by their certificates: pass tls_ca_file, "
+                "tls_certificate_file and tls_key_file instead"
+            )
+        return super().create_connect_args(url)
+
+    def connect(self, *cargs: Any, **cparams: Any) -> Any:
+        """Return a connection with locking transactions."""
+        if cparams.setdefault("transactions", "locking") != "locking":
+            raise exc.ArgumentError("octopii:// has locking transactions; for optimistic ones, use sqlite+octopii://")
+        if cparams.get("autocommit") is False:  # for `sqlite3`, this means that reads begin a transaction, too
+            cparams["isolation_level"] = "SERIALIZABLE"
+        return self._connect(*cargs, **cparams)
+
+    def _connect(self, *cargs: Any, **cparams: Any) -> Any:
+        return super().connect(*cargs, **cparams)
+
+    def do_ping(self, dbapi_connection: Any) -> bool:
+        """Check a connection without beginning a transaction, which would wait for the turn and keep it."""
+        level, dbapi_connection.isolation_level = dbapi_connection.isolation_level, None
+        try:
+            return super().do_ping(dbapi_connection)
+        finally:
+            dbapi_connection.isolation_level = level
+
+    def get_isolation_level_values(self, dbapi_conn: Any) -> list[Any]:
+        """Return the isolation levels."""
+        return list(_ISOLATION_LEVELS)
+
+    def get_isolation_level(self, dbapi_connection: Any) -> Any:
+        """Return the isolation level of a connection."""
+        names = (name for name, level in _ISOLATION_LEVELS.items() if level == dbapi_connection.isolation_level)
+        return next(names, "READ COMMITTED")
+
+    def set_isolation_level(self, dbapi_connection: Any, level: str) -> None:
+        """Set the isolation level of a connection."""
+        dbapi_connection.isolation_level = _ISOLATION_LEVELS[level]
+
+
+def _refuse_inherited_connection(_connection: Any, record: pool.ConnectionPoolEntry, _proxy: Any) -> None:
+    if record.info.setdefault("octopii_pid", os.getpid()) != os.getpid():
+        raise exc.DisconnectionError("the connection belongs to the parent process")  # the pool opens another one
+
+
+class _AsyncExecutionContext(SQLiteExecutionContext):
+    def create_server_side_cursor(self) -> Any:
+        return self._dbapi_connection.cursor(server_side=True)
+
+
+class AsyncLockingDialect(LockingDialect):
+    """`octopii://` for asyncio."""
+
+    supports_statement_cache = True
+    is_async = True
+    has_terminate = True
+    supports_server_side_cursors = True
+    execution_ctx_cls = _AsyncExecutionContext
+
+    @classmethod
+    def get_pool_class(cls, url: URL) -> type[pool.Pool]:
+        """Return a pool that tasks share."""
+        return pool.AsyncAdaptedQueuePool
+
+    def _connect(self, *cargs: Any, **cparams: Any) -> AsyncAdapter:
+        return AsyncAdapter(self.loaded_dbapi, connect_async(*cargs, **cparams))
+
+    def get_driver_connection(self, connection: Any) -> Any:
+        """Return the `AsyncConnection`."""
+        return connection.driver_connection
+
+    def do_terminate(self, dbapi_connection: Any) -> None:
+        """Close the connection of a task that was cancelled, or that has not returned it to the pool."""
+        dbapi_connection.terminate()

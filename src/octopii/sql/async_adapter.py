@@ -1,0 +1,57 @@
+"""Presents an `AsyncConnection` as the blocking connection that SQLAlchemy's core calls from its greenlets."""
+
+import asyncio
+from contextlib import suppress
+from typing import Any, Final
+
+from sqlalchemy.connectors.asyncio import AsyncAdapt_dbapi_connection
+from sqlalchemy.util import await_only
+
+from octopii.sql.connection import AsyncConnection
+
+_CLOSING: Final[set["asyncio.Task[None]"]] = set()
+"""The tasks that close a connection, one for each. An event loop does not keep its tasks alive."""
+
+
+class AsyncAdapter(AsyncAdapt_dbapi_connection):
+    """A connection in the pool of an `AsyncEngine`."""
+
+    __slots__ = ("_loop",)
+
+    def __init__(self, dbapi: Any, connection: AsyncConnection) -> None:
+        super().__init__(dbapi, connection)  # type: ignore[arg-type]
+        self._loop = asyncio.get_running_loop()
+
+    @property
+    def isolation_level(self) -> Any:
+        """That of the connection, as in the module `sqlite3`."""
+        return self._connection.isolation_level
+
+    @isolation_level.setter
+    def isolation_level(self, level: str | None) -> None:
+        self._connection.isolation_level = level
+
+    @property
+    def in_transaction(self) -> bool:
+        """Whether a transaction has begun."""
+        return bool(self._connection.in_transaction)
+
+    def cursor(self, server_side: bool = False) -> Any:
+        """Return a cursor. Only one that is `server_side` fetches its rows when they are asked for."""
+        self._loop = asyncio.get_running_loop()  # a pool may outlive a loop
+        return super().cursor(server_side)
+
+    def close(self) -> None:
+        """Close the connection. This goes on if the caller is cancelled, so that other writers get their turn."""
+        await_only(asyncio.shield(self._start_closing()))
+
+    def terminate(self) -> None:
+        """Close the connection soon, without waiting. The garbage collector may call this, on any thread."""
+        with suppress(RuntimeError):  # the loop has ended
+            self._loop.call_soon_threadsafe(self._start_closing)
+
+    def _start_closing(self) -> "asyncio.Task[None]":
+        task = asyncio.create_task(self._connection.close())
+        _CLOSING.add(task)
+        task.add_done_callback(_CLOSING.discard)
+        return task

@@ -1,0 +1,373 @@
+"""The URL `octopii://` of SQLAlchemy, with `create_engine` and `create_async_engine`."""
+
+import asyncio
+import gc
+import itertools
+import os
+import warnings
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+
+import anyio
+import pytest
+from sqlalchemy import create_engine, event, exc, func, insert, select, text, update
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
+from sqlalchemy.util import greenlet_spawn
+
+from octopii import sql
+from octopii.testing.cluster import LocalCluster
+
+
+class Base(DeclarativeBase):
+    """The tables of these tests."""
+
+
+class Job(Base):
+    """A row whose key SQLite assigns."""
+
+    __tablename__ = "job"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    runs: Mapped[int] = mapped_column(default=0)
+
+
+COUNT = select(func.count()).select_from(Job)
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    """One node for all tests."""
+    directory = tmp_path_factory.mktemp("dialect")
+    with LocalCluster(sql.SqliteStateMachine, nodes=1, directory=directory) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def url(cluster: LocalCluster) -> str:
+    """The URL of a database with one job. A writer gives up before the turn of a dead holder would expire."""
+    with closing(sql.connect(cluster.client, autocommit=True)) as db:
+        db.execute("DROP TABLE IF EXISTS job")
+        db.execute("CREATE TABLE job (id INTEGER PRIMARY KEY, runs INTEGER NOT NULL)")
+        db.execute("INSERT INTO job VALUES (1, 0)")
+    return f"octopii://{cluster.addresses[1]}?busy_timeout=5"
+
+
+@pytest.fixture(params=["blocking", "asyncio"])
+def run(request: pytest.FixtureRequest, url: str) -> Callable[..., None]:
+    """`run(program, **options)` calls a blocking program with an engine, which may be the core of an `AsyncEngine`."""
+
+    def run(program, **options):
+        is_async = request.param == "asyncio"
+        engine = create_async_engine(url, **options).sync_engine if is_async else create_engine(url, **options)
+
+        def run_and_dispose():
+            try:
+                program(engine)
+            finally:
+                engine.dispose()
+
+        asyncio.run(greenlet_spawn(run_and_dispose)) if is_async else run_and_dispose()
+
+    return run
+
+
+def assert_locked(url: str) -> None:
+    engine = create_engine(url, connect_args={"busy_timeout": 0.01})
+    with engine.connect() as connection, pytest.raises(exc.OperationalError, match="database is locked"):
+        connection.execute(insert(Job))
+    engine.dispose()
+
+
+def test_the_orm_stores_and_loads(run) -> None:
+    """The dialect is SQLite for other libraries. A session commits what it has flushed, or drops it when closed."""
+
+    def program(engine):
+        assert engine.dialect.name == "sqlite"
+        Base.metadata.drop_all(engine)
+        Base.metadata.create_all(engine)
+        with Session(engine) as session:
+            session.add_all(jobs := [Job(runs=5), Job(runs=6)])
+            session.commit()
+            assert [(job.id, job.runs) for job in jobs] == [(1, 5), (2, 6)]
+            with pytest.raises(exc.IntegrityError, match="UNIQUE"):
+                session.execute(insert(Job).values(id=1))
+        with Session(engine) as session:
+            session.add(Job())
+            assert session.scalar(COUNT) == 3
+        with Session(engine) as session:
+            assert session.scalar(COUNT) == 2
+
+    run(program, pool_pre_ping=True, connect_args={"check_same_thread": False})
+
+
+def test_only_writers_wait_for_each_other(run, url: str) -> None:
+    """A connection that has read holds nothing and sees each commit. One that has written holds the turn."""
+
+    def program(engine):
+        with engine.connect() as reader, engine.connect() as writer:
+            assert reader.get_isolation_level() == "READ COMMITTED"
+            assert reader.scalar(COUNT) == 1
+            writer.execute(insert(Job))
+            assert reader.scalar(COUNT) == 1
+            assert_locked(url)
+            writer.commit()
+            assert reader.scalar(COUNT) == 2
+
+    run(program)
+
+
+@pytest.mark.parametrize("options", [{"isolation_level": "SERIALIZABLE"}, {"connect_args": {"autocommit": False}}])
+def test_serializable_begins_before_the_first_read(run, url: str, options) -> None:
+    """Nobody writes between the SELECT and the end of the transaction, and DDL is part of it."""
+
+    def program(engine):
+        with engine.connect() as one, engine.connect().execution_options(isolation_level="AUTOCOMMIT") as other:
+            assert one.get_isolation_level() == "SERIALIZABLE"
+            one.scalar(COUNT)
+            assert_locked(url)
+            one.rollback()
+            one.exec_driver_sql("DROP TABLE job")
+            one.rollback()
+            assert other.scalar(COUNT) == 1
+
+    run(program, **options)
+
+
+def test_a_ping_does_not_wait_for_the_turn(run) -> None:
+    """With SERIALIZABLE, the SELECT of `pool_pre_ping` begins no transaction."""
+
+    def program(engine):
+        with engine.begin() as writer:
+            writer.execute(insert(Job))
+            for _ in range(2):  # a new connection is not checked
+                with engine.connect() as other:
+                    assert other.get_isolation_level() == "SERIALIZABLE"
+                    assert not other.connection.in_transaction
+
+    run(program, isolation_level="SERIALIZABLE", pool_pre_ping=True)
+
+
+@pytest.mark.parametrize("default", [None, "SERIALIZABLE", "AUTOCOMMIT"])
+def test_the_pool_resets_the_isolation_level(run, default: str | None) -> None:
+    """A level holds for one use of a connection. Only with AUTOCOMMIT does a write last without a commit."""
+
+    def program(engine):
+        count = 1
+        for level in ("AUTOCOMMIT", None, "SERIALIZABLE", None, "READ COMMITTED", None):
+            with engine.connect() as connection:
+                if level:
+                    connection.execution_options(isolation_level=level)
+                assert connection.get_isolation_level() == (level or default or "READ COMMITTED")
+                assert connection.scalar(COUNT) == count
+                connection.execute(insert(Job))
+                count += (level or default) == "AUTOCOMMIT"
+
+    run(program, isolation_level=default, pool_size=1, max_overflow=0)
+
+
+@pytest.mark.parametrize("level", [None, "SERIALIZABLE"])
+def test_the_usual_listeners_for_sqlite(run, level: str | None) -> None:
+    """Programs set pragmas when they connect, and send BEGIN themselves so that savepoints nest."""
+
+    def on_connect(connection, _record):
+        if level is None:
+            connection.isolation_level = None
+        cursor = connection.cursor()
+        cursor.execute("PRAGMA journal_mode=WAL")
+        cursor.execute("PRAGMA foreign_keys=ON")
+        cursor.close()
+
+    def program(engine):
+        event.listen(engine, "connect", on_connect)
+        event.listen(engine, "begin", lambda connection: connection.exec_driver_sql("BEGIN IMMEDIATE"))
+        with Session(engine) as session:
+            assert session.scalar(text("PRAGMA foreign_keys")) == 1
+            with session.begin_nested():
+                session.add(Job())
+            with pytest.raises(exc.IntegrityError), session.begin_nested():
+                session.execute(insert(Job), [{"id": 7}, {"id": 1}])
+            assert session.scalar(COUNT) == 2
+            session.rollback()
+            assert session.scalar(COUNT) == 1
+
+    run(program, isolation_level=level)
+
+
+def test_threads_and_tasks_lose_no_update(url: str) -> None:
+    """More callers than the pool has connections read a row and write it back, without a retry."""
+    options = {"isolation_level": "SERIALIZABLE", "pool_size": 2, "max_overflow": 1}
+
+    def increment(session: Session) -> int:
+        with session.begin():
+            job = session.get_one(Job, 1)
+            job.runs += 1
+            return job.runs
+
+    async def in_tasks() -> list[int]:
+        engine = create_async_engine(url, **options)
+        results = await asyncio.gather(*(AsyncSession(engine).run_sync(increment) for _ in range(8)))
+        await engine.dispose()
+        return results
+
+    engine = create_engine(url, **options)
+    with ThreadPoolExecutor(8) as pool:
+        in_threads = pool.map(increment, [Session(engine) for _ in range(8)])
+        assert sorted([*asyncio.run(in_tasks()), *in_threads]) == list(range(1, 17))
+    engine.dispose()
+
+
+async def _cancel_after(steps: int, request, *, repeatedly: bool) -> bool:
+    """Cancel a request after it has been suspended `steps` times; returns whether it had finished before."""
+    scope = anyio.CancelScope()  # as in Starlette: each further `await` is cancelled, too
+
+    class Counted:
+        def __await__(self):
+            inner, error = request.__await__(), None
+            for step in itertools.count():
+                try:
+                    awaited = inner.send(None) if error is None else inner.throw(error)
+                except StopIteration:
+                    return step <= steps
+                if step == steps:
+                    asyncio.get_running_loop().call_soon(scope.cancel if repeatedly else task.cancel)
+                try:
+                    error = yield awaited
+                except asyncio.CancelledError as cancelled:
+                    error = cancelled
+
+    async def serve() -> bool:
+        with scope:
+            return await Counted()
+        return False
+
+    task = asyncio.create_task(serve())
+    await asyncio.wait([task])
+    return not task.cancelled() and task.result()
+
+
+@pytest.mark.parametrize("repeatedly", [False, True])
+def test_a_request_may_be_cancelled_at_any_point(url: str, repeatedly: bool) -> None:
+    """Its transaction is committed whole or not at all, and the next request gets the connection and the turn."""
+
+    async def request(engine) -> None:
+        async with AsyncSession(engine) as session:
+            await session.execute(insert(Job))
+            await session.execute(update(Job).where(Job.id == 1).values(runs=Job.runs + 1))
+            await session.commit()
+
+    async def main() -> None:
+        engine = create_async_engine(url, pool_size=1, max_overflow=0, pool_timeout=5)
+        for steps in itertools.count():
+            has_finished = await _cancel_after(steps, request(engine), repeatedly=repeatedly)
+            await request(engine)
+            async with engine.connect() as connection:
+                assert await connection.scalar(select(func.count() - func.sum(Job.runs))) == 1
+            if has_finished:
+                break
+        assert steps >= 4  # the turn, two statements and the commit
+        await engine.dispose()
+
+    asyncio.run(main())
+
+
+def test_a_request_that_is_cancelled_while_it_waits_leaves_the_queue(url: str) -> None:
+    """It writes nothing, and the writer after it gets the turn."""
+
+    async def main() -> None:
+        engine = create_async_engine(url)
+        async with engine.begin() as holder, engine.connect() as waiter:
+            await holder.execute(insert(Job))
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(waiter.execute(insert(Job)), 0.1)
+        async with engine.begin() as connection:
+            await connection.execute(insert(Job))
+            assert await connection.scalar(COUNT) == 3
+        await engine.dispose()
+
+    asyncio.run(main())
+
+
+def test_a_forgotten_connection_releases_the_turn(run) -> None:
+    """The garbage collector drops its transaction."""
+
+    def program(engine):
+        with warnings.catch_warnings(action="ignore", category=exc.SAWarning):
+            engine.connect().execute(insert(Job))
+            gc.collect()
+        with engine.begin() as connection:
+            connection.execute(insert(Job))
+            assert connection.scalar(COUNT) == 2
+
+    run(program)
+
+
+def test_rows_are_streamed(url: str) -> None:
+    """`stream` of asyncio works, also beside other statements of its connection."""
+
+    async def main() -> None:
+        engine = create_async_engine(url)
+        async with AsyncSession(engine) as session:
+            await session.execute(insert(Job), [{"runs": 1}] * 9)
+            jobs = await session.stream_scalars(select(Job).order_by(Job.id).execution_options(yield_per=4))
+            sizes = [(len(part), await session.scalar(COUNT)) async for part in jobs.partitions()]
+            assert sizes == [(4, 10), (4, 10), (2, 10)]
+        await engine.dispose()
+
+    asyncio.run(main())
+
+
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+def test_a_forked_process_opens_its_own_connections(url: str) -> None:
+    """An engine that was used before the fork works in both processes."""
+    engine = create_engine(url)
+
+    def add() -> int:
+        with engine.begin() as connection:
+            connection.execute(insert(Job))
+            return connection.scalar(COUNT)
+
+    assert add() == 2
+    if (child := os.fork()) == 0:
+        status = 0
+        try:
+            status = add()
+            engine.dispose()
+        finally:
+            os._exit(status)
+    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 3
+    assert add() == 4
+    engine.dispose()
+
+
+def test_both_urls_work_on_one_cluster(cluster: LocalCluster, url: str) -> None:
+    """An optimistic transaction does not stop a locking one, and fails if that has changed what it has read."""
+    addresses = f"{cluster.addresses[1]},{cluster.addresses[1]}"
+    optimistic, locking = (create_engine(f"{scheme}:///{addresses}") for scheme in ("sqlite+octopii", "octopii"))
+    with Session(optimistic) as session:
+        session.get_one(Job, 1).runs += 1
+        session.flush()
+        with locking.begin() as connection:
+            connection.execute(update(Job).values(runs=7))
+        with pytest.raises(exc.OperationalError, match="serialization failure"):
+            session.commit()
+        session.rollback()
+        assert session.get_one(Job, 1).runs == 7
+    optimistic.dispose()
+    locking.dispose()
+
+
+@pytest.mark.parametrize(
+    ("wrong", "remedy"),
+    [
+        ("octopii://", "use octopii://HOST:PORT, or set OCTOPII_CLUSTER"),
+        ("octopii://{}/shop", "a cluster has only one"),
+        ("octopii://ann:secret@{}", r"ann:\*\*\*@.* tls_ca_file"),
+        ("octopii://{}?transactions=optimistic", r"use sqlite\+octopii://"),
+        ("sqlite+octopii://{}?transactions=locking", "use octopii://"),
+    ],
+)
+def test_no_part_of_a_url_is_ignored(cluster: LocalCluster, wrong: str, remedy: str) -> None:
+    """The error names the remedy, and no password."""
+    with pytest.raises(exc.ArgumentError, match=remedy):
+        create_engine(wrong.format(cluster.addresses[1])).connect()
