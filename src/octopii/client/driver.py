@@ -110,7 +110,7 @@ class ClientDriver:
         self.settings = settings
         self.loop: Final = asyncio.get_running_loop()
         self.protocol: Final = ClientProtocol(
-            settings.addresses, rng=random.Random(secrets.randbits(128)), limits=settings.limits
+            settings.addresses, rng=random.Random(secrets.randbits(128)), limits=settings.limits, warn=logger.warning
         )
         self._nodes: dict[str, _RemoteNode] = {}
         self._tasks: set[asyncio.Task[None]] = set()

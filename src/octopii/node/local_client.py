@@ -4,10 +4,12 @@ The calls use a `ClientProtocol` with one session, as a remote client's do, but 
 All calls that arrive while the node is busy are handled in the next turn.
 """
 
+import logging
 import math
 import random
 from collections import deque
 from collections.abc import Callable
+from typing import Final
 
 import msgspec
 
@@ -19,6 +21,8 @@ from octopii.client.core.protocol import ClientLimits, ClientProtocol, FailedCal
 from octopii.config import Config
 from octopii.errors import NotApplied, OctopiiError
 from octopii.wire.requests import Failure, Reply, Request
+
+logger: Final = logging.getLogger("octopii.client")
 
 LOCAL = "this node"
 """The protocol's address of this node, and the replica's name for the origin of these calls."""
@@ -39,7 +43,7 @@ class LocalClient:
         self._node_id = config.node_id
         self._request = request
         limits = _limits(config)
-        self._protocol = ClientProtocol([LOCAL], rng=rng, limits=limits)
+        self._protocol = ClientProtocol([LOCAL], rng=rng, limits=limits, warn=logger.warning)
         self._batcher = Batcher(
             max_batch_commands=limits.max_batch_commands,
             max_batch_bytes=limits.max_batch_bytes,

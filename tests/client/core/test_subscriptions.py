@@ -1,7 +1,11 @@
 """A client's subscriptions: they outlive connections and nodes, and their results neither repeat nor go back."""
 
 import math
+import random
 
+import pytest
+
+from octopii.client.core.protocol import ClientProtocol
 from octopii.client.core.subscriptions import PendingObservation, PendingSubscription, PendingWatch
 from octopii.errors import NoLeader, ShuttingDown, TooLarge, WrongCluster
 from octopii.store.messages import Change, WatchedChanges, encode
@@ -17,7 +21,7 @@ from octopii.wire.subscriptions import (
     Unsubscribe,
     Watch,
 )
-from tests.client.model_cluster import Silent, cluster, silent
+from tests.client.model_cluster import LIMITS, Silent, cluster, silent
 
 
 class Observer:
@@ -284,3 +288,104 @@ def test_progress_counts_only_while_a_node_serves_the_watch() -> None:
     watch.receive(Event(0, CommandErrorResult("no longer kept")))
     watch.on_progress(9)
     assert watch.request() == first
+
+
+def warned(addresses: list[str] | None = None, nodes: int = 3) -> tuple[Observer, list[str]]:
+    """Return an observer that has just got its first result, and the list of its client's warnings."""
+    model, warnings = silent(nodes=nodes), list[str]()
+    model.leader = 0
+    addresses = addresses or model.addresses
+    model.protocol = ClientProtocol(addresses, rng=random.Random(1), limits=LIMITS, warn=warnings.append)
+    observer = Observer(model)
+    model.reply(observer.subscribed[-1][0], MemberAddresses(model.addresses))
+    observer.push(b"1")
+    observer.next()
+    return observer, warnings
+
+
+def end_last(observer: Observer, kind: FailureKind) -> None:
+    """The node that got the last subscription ends it."""
+    address, request = observer.subscribed[-1]
+    failure = Failure(request_id=request.request_id, kind=kind, text="the reason")
+    observer.model.reply(address, SubscriptionEnded(request.request_id, failure))
+
+
+def test_a_node_that_freezes_after_the_first_result_is_left() -> None:
+    """It has not sent a single sign of life. The client warns once for each outage."""
+    observer, warnings = warned()
+    for outages in (1, 2):
+        frozen = observer.model.frozen = observer.subscribed[-1][0]
+        observer.run(0.9)
+        assert observer.subscribed[-1][0] != frozen
+        assert len(warnings) == outages
+        assert f"{frozen} has sent nothing" in warnings[-1]
+        observer.push(b"2")
+        observer.model.reply(observer.subscribed[-1][0], SubscriptionsAlive())
+        observer.run(0.2)
+
+
+def test_a_node_may_be_silent_after_the_last_subscription() -> None:
+    """The client keeps its connection."""
+    observer, warnings = warned()
+    address, _ = observer.subscribed[-1]
+    observer.model.reply(address, SubscriptionsAlive())
+    observer.run(0.2)
+    observer.model.protocol.unsubscribe(observer.subscription)
+    observer.run(10.0)
+    assert (observer.model.protocol.connected_to, warnings) == (address, [])
+
+
+@pytest.mark.parametrize("other_is_down", [False, True])
+def test_a_subscription_leaves_a_minority_that_is_cut_off(other_is_down: bool) -> None:
+    """The client was given only addresses of that minority, and finds another member."""
+    observer, warnings = warned(["n1", "n2"], nodes=5)
+    if other_is_down:
+        observer.model.down |= {"n1", "n2"} - {observer.subscribed[-1][0]}
+    for _ in range(8):
+        if observer.subscribed[-1][0] in ("n1", "n2"):
+            end_last(observer, FailureKind.CONNECTION_LOST)
+            observer.run(0.9)
+    assert observer.subscribed[-1][0] in ("n3", "n4", "n5")
+    assert len(warnings) == 1
+
+
+def test_a_node_that_stops_is_no_reason_to_warn() -> None:
+    """It is one if no node serves the subscription for long, or if its node lags far behind."""
+    observer, warnings = warned()
+    end_last(observer, FailureKind.SHUTTING_DOWN)
+    observer.run(0.5)
+    assert not warnings
+    while observer.model.now < 8.0:
+        end_last(observer, FailureKind.SHUTTING_DOWN)
+        observer.run(0.5)
+    assert len(warnings) == 1
+    assert warnings[0].endswith("the reason")
+    observer, warnings = warned()
+    observer.model.reply(observer.subscribed[-1][0], SubscriptionsAlive(0, 60.0))
+    observer.run(0.2)
+    assert "lags 60 s" in warnings[0]
+
+
+def test_a_watch_is_as_current_as_what_its_user_has_handled() -> None:
+    """A sign of life counts once the user has come back for more, and not if the node says that the watch is behind."""
+    watch = PendingWatch(key="a", is_prefix=False, after=5, request_id=7)
+    watch.on_alive(SubscriptionsAlive(5, 0.5), 10.0)
+    watch.receive(Event(7, encode(WatchedChanges(6, [Change(6, "a", b"")]))))
+    watch.on_alive(SubscriptionsAlive(0, 0.5), 20.0)
+    assert watch.take() is not None
+    assert watch.current_at == -math.inf
+    assert watch.take() is None
+    assert watch.current_at == 19.5
+    for alive, expected in (
+        (SubscriptionsAlive(0, 0.5, [7]), 19.5),
+        (SubscriptionsAlive(0), 19.5),  # this and the next one are from a node of 1.0
+        (SubscriptionsAlive(6), 30.0),
+    ):
+        watch.on_alive(alive, 30.0)
+        watch.take()
+        assert watch.current_at == expected
+    watch.receive(Event(7, encode(WatchedChanges(7, [Change(7, "a", b"")]))))
+    watch.on_alive(SubscriptionsAlive(7, 0.0), 40.0)
+    watch.request()  # drops the change
+    watch.take()
+    assert watch.current_at == 30.0

@@ -29,7 +29,7 @@ call then fails with `SessionExpired`.
 import math
 import random
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TypeAlias
 
 import msgspec
@@ -159,12 +159,22 @@ _LOST_KINDS = frozenset({FailureKind.CONNECTION_LOST, FailureKind.CALL_TIMEOUT})
 class ClientProtocol:
     """The calls of one client; see the module's docstring. Times are in seconds, of a clock that the driver chooses."""
 
-    def __init__(self, addresses: Sequence[str], *, rng: random.Random, limits: ClientLimits | None = None) -> None:
-        """Start idle: the first call opens a connection. Raises `ConfigError` if there is no address."""
+    def __init__(
+        self,
+        addresses: Sequence[str],
+        *,
+        rng: random.Random,
+        limits: ClientLimits | None = None,
+        warn: Callable[[str], None] | None = None,
+    ) -> None:
+        """Start idle: the first call opens a connection. Raises `ConfigError` if there is no address.
+
+        `warn` gets a line for the log output when subscriptions have become stale.
+        """
         self._limits = limits or ClientLimits()
         self._rng = rng
         self._inflight = InflightRequests(
-            addresses, rng=rng, settings=self._limits.connection, try_timeout=self._limits.request_timeout
+            addresses, rng=rng, settings=self._limits.connection, try_timeout=self._limits.request_timeout, warn=warn
         )
         self._calls: dict[int, PendingCall] = {}
         self.pending_bytes: int = 0
