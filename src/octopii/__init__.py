@@ -73,6 +73,7 @@ if TYPE_CHECKING:
     from octopii.client.api.elections import BlockingElection, Election
     from octopii.client.api.kv import BlockingKeyValueStore, BlockingTransaction, Items, KeyValueStore, Transaction
     from octopii.client.api.leases import BlockingLease, Lease
+    from octopii.client.api.lock_list import LockInfo
     from octopii.client.api.locks import BlockingLock, Lock
     from octopii.client.api.mirror import BlockingMirror, Mirror, StartingMirror
     from octopii.client.api.operations import add_learner, promote_learner, remove_node
@@ -132,6 +133,7 @@ __all__ = [
     "Lease",
     "LeaseEnded",
     "Lock",
+    "LockInfo",
     "LockLost",
     "LockNotHeld",
     "LockTimeout",
@@ -210,6 +212,7 @@ _MODULES = {
         "Mirror",
         "StartingMirror",
     ),
+    "octopii.client.api.lock_list": ("LockInfo",),
     "octopii.client.api.locks": (
         "BlockingLock",
         "Lock",

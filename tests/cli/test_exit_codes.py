@@ -16,6 +16,7 @@ from octopii.cli.exit_codes import (
     EXIT_FAILED,
     EXIT_INTERRUPTED,
     EXIT_NOT_APPLIED,
+    EXIT_UNAVAILABLE,
     EXIT_USAGE,
     FINAL,
     MEANINGS,
@@ -39,6 +40,7 @@ CLUSTER_COMMANDS = {
     "kv range": [],
     "kv watch": ["a"],
     "lock": ["--wait", "0.2", "name", "--", "true"],
+    "locks": [],
     "member add": ["4", "127.0.0.1:5004"],
     "member leave": ["4"],
     "member list": [],
@@ -102,12 +104,12 @@ def test_every_command_of_a_cluster_is_tested() -> None:
 
 @pytest.mark.parametrize("name", CLUSTER_COMMANDS)
 def test_no_reachable_node_means_not_applied(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """If no node replies, every command exits with 3, and says so with the address."""
+    """If no node replies, every command exits with 3, and says so with the address. For `lock`, 3 means "held"."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("octopii.client.api.locks.TRY_SECONDS", 0.2)
     [address] = free_addresses(1)
     ran = run(name, "--cluster", address, "--timeout", 0.2, *CLUSTER_COMMANDS[name], data=KEY)
-    assert ran.exit_code == EXIT_NOT_APPLIED, ran.stderr
+    assert ran.exit_code == (EXIT_UNAVAILABLE if name == "lock" else EXIT_NOT_APPLIED), ran.stderr
     assert ran.stdout == ""
     assert address in ran.stderr
     assert len([line for line in ran.stderr.splitlines() if line.startswith("octopii: ")]) == 1

@@ -1,10 +1,13 @@
 """`octopii kv` and `octopii lock`: the real executable, with real nodes."""
 
 import json
+import os
 import signal
 import subprocess
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -12,9 +15,11 @@ from typer.testing import CliRunner
 
 from octopii import BlockingClient
 from octopii.cli.app import app
+from octopii.cli.processes import Process, running_processes
+from octopii.client.api.locks import BlockingLock, default_holder
 from octopii.machines import KvStateMachine
 from octopii.testing.cluster import LocalCluster
-from tests.cli.processes import OCTOPII, Servers, octopii, one_line
+from tests.cli.processes import OCTOPII, Servers, invoke, octopii, one_line
 
 
 @pytest.fixture(scope="module")
@@ -80,7 +85,7 @@ def test_a_program_runs_under_a_lock(servers: Servers, tmp_path: Path) -> None:
         time.sleep(0.01)
     busy = octopii("lock", "--cluster", servers.cluster, "job", "--wait", 0.2, "--", "true")
     assert busy.returncode == 3
-    assert "lock 'job' was not free within 0.2 s" in one_line(busy)
+    assert "lock 'job' was not free within 0.2 s: it is held by" in one_line(busy)
     second = subprocess.Popen(lock(servers, "job", "--", "sh", "-c", script), stdin=subprocess.PIPE)
     for process in (first, second):
         process.communicate(b"go\n", timeout=30)
@@ -143,3 +148,102 @@ def test_the_default_ttl_fits_a_slow_cluster(octopii_cluster: Callable[..., Loca
     cluster = octopii_cluster(KvStateMachine, nodes=1, election_timeout=2.0)
     ran = octopii("lock", "--cluster", cluster.addresses[1], "job", "--", "true")
     assert ran.returncode == 0, ran.stderr
+
+
+def start_script(command: list[str]) -> "subprocess.Popen[bytes]":
+    """Start a command without a terminal, and wait for its first line. Its input and output are pipes."""
+    process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True)
+    assert process.stdout is not None
+    assert process.stdout.readline() == b"runs\n"
+    return process
+
+
+@pytest.mark.integration
+def test_a_signal_that_is_ignored_stays_so(servers: Servers) -> None:
+    """Under `nohup`, neither the command nor its program ends at a logout."""
+    script = "echo runs; read line; kill -s HUP $$; echo finished"
+    with start_script(["nohup", *lock(servers, "nohup", "--", "sh", "-c", script)]) as holder:
+        holder.send_signal(signal.SIGHUP)
+        assert holder.communicate(b"\n", timeout=30)[0] == b"finished\n"
+    assert holder.returncode == 0
+
+
+CLEANS_UP = "trap 'echo cleans; read line; echo finished; exit' TERM; echo runs; while :; do sleep 0.05; done"
+
+
+@pytest.mark.parametrize(
+    ("script", "status"),
+    [
+        ('sh -c "$0"; true', 128 + signal.SIGTERM),
+        pytest.param('trap "exit 9" TERM; exec 3<&0; sh -c "$0" <&3 & wait', 9, marks=pytest.mark.integration),
+    ],
+)
+def test_children_clean_up_under_the_lock(servers: Servers, script: str, status: int) -> None:
+    """The script has ended at SIGTERM. Its child is not killed, and the lock is free only when that has ended."""
+    with start_script(lock(servers, "clean-up", "--", "sh", "-c", script, CLEANS_UP)) as holder:
+        holder.terminate()
+        assert holder.stdout is not None
+        assert holder.stdout.readline() == b"cleans\n"
+        busy = invoke("lock", "--cluster", servers.cluster, "clean-up", "--wait", 0.3, "--", "true")
+        assert holder.communicate(b"\n", timeout=30)[0] == b"finished\n"
+    assert (busy.returncode, holder.returncode) == (3, status)
+
+
+@pytest.mark.integration
+def test_children_of_a_killed_program_are_asked_to_end(servers: Servers) -> None:
+    """The signal has not come through the command, so they have not got it."""
+    script = 'exec 3<&0; sh -c "$0" <&3 & wait'
+    child = CLEANS_UP.replace("echo runs;", "echo runs; kill -s KILL $PPID;")
+    with start_script(lock(servers, "killed", "--", "sh", "-c", script, child)) as holder:
+        assert holder.stdout is not None
+        assert holder.stdout.readline() == b"cleans\n"
+        assert holder.communicate(b"\n", timeout=30)[0] == b"finished\n"
+    assert holder.returncode == 128 + signal.SIGKILL
+
+
+@pytest.mark.parametrize("platform", ["linux", "darwin"])
+def test_a_zombie_is_not_running(monkeypatch: pytest.MonkeyPatch, platform: str) -> None:
+    """The lock would be kept for ever where nobody removes zombies. Without /proc, `ps` gives the same result."""
+    if not Path("/proc/self" if platform == "linux" else "/bin/ps").exists():
+        pytest.skip("this host lacks that source")
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE, process_group=0) as child:
+        monkeypatch.setattr("sys.platform", platform)
+        assert running_processes({child.pid}) == [Process(child.pid, os.getpid(), child.pid)]
+        child.kill()
+        while running_processes({child.pid}):
+            time.sleep(0.01)
+
+
+def test_locks_are_listed_with_holders_and_waiters(octopii_cluster: Callable[..., LocalCluster]) -> None:
+    """Every kind is listed. The table names the first waiters in one line, and JSON has all in their order."""
+    cluster = octopii_cluster(KvStateMachine, nodes=1)
+    client, me, command = cluster.client, default_holder(), ("locks", "--cluster", cluster.addresses[1])
+    client.kv.put("a", "1")
+    assert json.loads(invoke(*command, "--json").stdout) == []
+
+    def wait() -> int:
+        with client.lock("report") as waited:
+            return waited.token
+
+    with ThreadPoolExecutor(7) as pool, ExitStack() as stack:
+        token = stack.enter_context(client.lock("report")).token
+        for _ in range(2):
+            stack.enter_context(client.semaphore("api", limit=3))
+        stack.enter_context(BlockingLock(client, "election", "a\nb", limit=1, ttl=None, timeout=0, holder="\x1b[2J"))
+        waiters = [pool.submit(wait) for _ in range(7)]
+        while len(cluster.leader.list_locks()[1].waiters) < len(waiters):
+            time.sleep(0.01)
+        table, listed = invoke(*command).stdout.decode(), json.loads(invoke(*command, "--json").stdout)
+    assert [" ".join(line.split()) for line in table.splitlines()] == [
+        "kind name limit holders waiters",
+        r"election a\nb 1 \x1b[2J -",
+        f"lock report 1 {me} {', '.join([me] * 5)} and 2 more",
+        f"semaphore api 3 {me}, {me} -",
+    ]
+    assert listed[1] == {
+        "kind": "lock",
+        "name": "report",
+        "limit": 1,
+        "holders": [{"name": me, "token": token}],
+        "waiters": [{"name": me, "token": each} for each in sorted(waiter.result() for waiter in waiters)],
+    }

@@ -30,6 +30,7 @@ _COMMANDS = {
     "member": ("member", "member"),
     "kv": ("kv", "kv"),
     "lock": ("lock", "lock"),
+    "locks": ("locks", "locks"),
     "sql": ("sql", "sql"),
     "snapshot": ("snapshot", "snapshot"),
     "state": ("state", "state"),

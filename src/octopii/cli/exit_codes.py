@@ -5,6 +5,7 @@ from typing import Final
 from octopii.errors import (
     ConfigError,
     CorruptLogError,
+    LockUnavailable,
     NotApplied,
     OctopiiError,
     OutcomeUnknown,
@@ -24,12 +25,14 @@ EXIT_CORRUPT = 7
 EXIT_NETWORK = 8
 EXIT_LOG = 9
 EXIT_SLOW_STOP = 10
+EXIT_UNAVAILABLE = 11
 EXIT_INTERRUPTED = 130
 
 EXCEPTIONS: Final[tuple[tuple[type[OctopiiError], int], ...]] = (
     (ConfigError, EXIT_USAGE),
     (OutcomeUnknown, EXIT_UNKNOWN),
     (RefusedError, EXIT_REFUSED),
+    (LockUnavailable, EXIT_UNAVAILABLE),
     (NotApplied, EXIT_NOT_APPLIED),
     (Rejected, EXIT_REJECTED),
     (CorruptLogError, EXIT_CORRUPT),
@@ -43,7 +46,7 @@ MEANINGS: Final = {
     EXIT_FAILED: "`status`: the cluster has no leader. `wal`: data is corrupt or lost. `kv`: there is no such key. "
     "Otherwise an error without a code of its own",
     EXIT_USAGE: "the command line or a setting is wrong; nothing was done",
-    EXIT_NOT_APPLIED: "the call was not applied and never will be; it is safe to retry",
+    EXIT_NOT_APPLIED: "the call was not applied and never will be; it is safe to retry. `lock`: the lock is held",
     EXIT_UNKNOWN: "the call may or may not have been applied",
     EXIT_REJECTED: "the state machine returned an error",
     EXIT_REFUSED: "a node refused: wrong certificate, role or cluster, or a removed or wiped node",
@@ -52,6 +55,7 @@ MEANINGS: Final = {
     EXIT_LOG: "the node's log cannot be used at the moment: it is locked, its disk is full, a read or write failed, or "
     "corrupt data was found while the node was running. Another start may help",
     EXIT_SLOW_STOP: "the node did not stop in time and was ended; no acknowledged data is lost",
+    EXIT_UNAVAILABLE: "`lock`: the cluster is unreachable or has no leader, so perhaps no host runs the program",
     EXIT_INTERRUPTED: "Ctrl-C ended a command",
 }
 

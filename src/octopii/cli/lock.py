@@ -1,9 +1,12 @@
 """`octopii lock`: runs a program under a lock of the cluster."""
 
+import math
 import os
 import signal
 import subprocess
+import sys
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from types import FrameType
@@ -12,12 +15,22 @@ from typing import Annotated
 import typer
 
 from octopii.cli.common import Cluster, cluster_command, fail
-from octopii.cli.exit_codes import EXIT_FAILED, EXIT_USAGE
+from octopii.cli.exit_codes import EXIT_FAILED, EXIT_UNAVAILABLE, EXIT_USAGE
+from octopii.cli.processes import running_processes
 from octopii.client.api.locks import DEFAULT_TTL, BlockingLock
-from octopii.errors import LockLost
+from octopii.errors import LockLost, LockUnavailable
 
 FORWARDED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
 """Signals that the program gets, too."""
+
+STOPPING = (signal.SIGINT, signal.SIGQUIT, signal.SIGTERM)
+"""Those of them that ask for its end. Its children get them as well."""
+
+POLL_SECONDS = 0.1
+"""Time between two looks at the children that a program has left."""
+
+QUIET_SECONDS = 5.0
+"""Time after which this command says that it waits for them."""
 
 TIME_TO_STOP = 0.05
 """Part of the ttl after which a program that has lost its lock is killed. Another one may get it after a tenth."""
@@ -48,7 +61,10 @@ def lock(
     """Run a program while this host holds a lock, on one host of the cluster at a time.
 
     The exit status is that of the program. It gets the signals that this command gets, and OCTOPII_TOKEN in its
-    environment: a number that increases with each holder. If the lock is lost, the program is ended.
+    environment: a number that increases with each holder. If the lock is lost, the program is ended. After a signal,
+    the lock is kept until the program's children have ended, too.
+
+    With --wait, the exit status is 3 if another host has the lock, and 11 if the cluster is unavailable.
 
     \b
     Example:
@@ -59,7 +75,10 @@ def lock(
             held = client.lock(name, ttl=ttl, timeout=wait)
         except ValueError as error:
             fail(str(error), EXIT_USAGE)
-        held.acquire()
+        try:
+            held.acquire()
+        except LockUnavailable as error:
+            fail(f"{error}; the program was not started: check the nodes with octopii status", EXIT_UNAVAILABLE)
         try:
             status = _run(command, held)
         finally:
@@ -69,19 +88,23 @@ def lock(
 
 def _run(command: list[str], held: BlockingLock) -> int:
     """Run a program for as long as the lock is held; returns its exit status."""
-    try:
-        program = Program(command, os.environ | {"OCTOPII_TOKEN": str(held.token)})
-    except OSError as error:
-        fail(f"{command[0]} cannot be started: {error.strerror}", COMMAND_NOT_FOUND)
-    with _forward_signals(program):
-        held.on_lost(lambda: program.end(TIME_TO_STOP * held.ttl))
-        status = program.process.wait()
+    early: list[int] = []  # the program may be at work before its start has returned here
+    with _handler(lambda number, _frame: early.append(number), FORWARDED):
+        try:
+            program = Program(command, os.environ | {"OCTOPII_TOKEN": str(held.token)})
+        except OSError as error:
+            fail(f"{command[0]} cannot be started: {error.strerror}", COMMAND_NOT_FOUND)
+        with _handler(lambda number, _frame: program.forward(number), FORWARDED):
+            for number in early:
+                program.forward(number)
+            held.on_lost(lambda: program.end(TIME_TO_STOP * held.ttl))
+            status = program.wait()
     try:
         held.check()
     except LockLost as error:
         program.close(kill_children=True)
         fail(f"{error}; the program was ended", EXIT_FAILED)
-    program.close(kill_children=status < 0)
+    program.close(kill_children=False)
     return status
 
 
@@ -95,29 +118,69 @@ class Program:
         self.uses_terminal = _is_in_foreground()
         self._guard = None if self.uses_terminal else _start_guard()
         group = None if self._guard is None else self._guard.pid
+        self._groups = {group or os.getpgrp()}
+        self._others = {group} if group else {process.pid for process in running_processes(self._groups)}
+        self._was_stopped = False  # whether its children were asked to end
+        self._waits_for_children = True
         try:
             self.process = subprocess.Popen(command, env=environment, process_group=group)
         except OSError:
             self.close(kill_children=False)
             raise
+        self._groups.add(self.process.pid)  # it may make another group, as `timeout` does
+
+    def wait(self) -> int:
+        """Return the program's exit status. After a signal, wait for its children too, which may be cleaning up."""
+        status = self.process.wait()
+        if status < 0 and not self._was_stopped and not self.uses_terminal:
+            self.signal_all(signal.SIGTERM)
+        warn_at = time.monotonic() + QUIET_SECONDS
+        while (status < 0 or self._was_stopped) and self._waits_for_children and (orphans := self._orphans()):
+            if time.monotonic() >= warn_at:
+                warn_at, names = math.inf, ", ".join(map(str, orphans))
+                print(f"octopii: keeping the lock until the program's children have ended: {names}", file=sys.stderr)
+            time.sleep(POLL_SECONDS)
+        return status
+
+    def _orphans(self) -> list[int]:
+        """Return the processes that the program has left, without their own children."""
+        found = running_processes(self._groups)
+        if all(process.group != self.process.pid for process in found):
+            self._groups = self._groups - {self.process.pid}  # another process may get this id
+        parents = {process.pid for process in found} - {os.getpid(), 1}  # those two may have adopted them
+        return [process.pid for process in found if process.pid not in self._others and process.parent not in parents]
+
+    def forward(self, number: int) -> None:
+        """Pass a signal on to the program; one that asks for its end also to its children."""
+        if number not in STOPPING:
+            self.process.send_signal(number)
+            return
+        if self.uses_terminal and self._was_stopped and self.process.returncode is not None:
+            self._waits_for_children = False  # the user insists, and this process cannot signal them
+        self._was_stopped = True
+        if number == signal.SIGTERM or not self.uses_terminal:  # a terminal sends the others by itself
+            self.signal_all(number)
 
     def signal_all(self, number: int) -> None:
         """Send a signal to the program and its children."""
         if self._guard is None:
             self.process.send_signal(number)
         elif self._guard.returncode is None:
-            with suppress(ProcessLookupError):
-                if self.process.returncode is None and os.getpgid(self.process.pid) != self._guard.pid:
-                    os.killpg(self.process.pid, number)  # it has made another group, as `timeout` does
-            with suppress(ProcessLookupError):
-                os.killpg(self._guard.pid, number)
+            for group in self._groups:
+                with suppress(ProcessLookupError, PermissionError):
+                    os.killpg(group, number)
 
     def end(self, seconds: float) -> None:
         """Ask the program to end, and kill it after some seconds."""
+        self._was_stopped = True
         self.signal_all(signal.SIGTERM)
-        timer = threading.Timer(seconds, self.signal_all, [signal.SIGKILL])
+        timer = threading.Timer(seconds, self._kill)
         timer.daemon = True
         timer.start()
+
+    def _kill(self) -> None:
+        self.signal_all(signal.SIGKILL)
+        self._waits_for_children = False
 
     def close(self, *, kill_children: bool) -> None:
         """End the guard, after the program has ended."""
@@ -152,22 +215,10 @@ def _exit_at_signals() -> Iterator[None]:
 
 
 @contextmanager
-def _forward_signals(program: Program) -> Iterator[None]:
-    """Pass signals on to a program; those that ask for its end also to its children."""
-
-    def forward(number: int, _frame: FrameType | None) -> None:
-        if number not in (signal.SIGINT, signal.SIGQUIT, signal.SIGTERM):
-            program.process.send_signal(number)
-        elif number == signal.SIGTERM or not program.uses_terminal:  # a terminal sends the others by itself
-            program.signal_all(number)
-
-    with _handler(forward, FORWARDED):
-        yield
-
-
-@contextmanager
 def _handler(handle: "signal._HANDLER", numbers: tuple[signal.Signals, ...]) -> Iterator[None]:
-    before = {number: signal.signal(number, handle) for number in numbers}
+    """Handle signals, except those that are ignored, as under `nohup`. The program then inherits that."""
+    handled = [number for number in numbers if signal.getsignal(number) != signal.SIG_IGN]
+    before = {number: signal.signal(number, handle) for number in handled}
     try:
         yield
     finally:

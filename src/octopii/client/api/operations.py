@@ -29,6 +29,7 @@ from octopii.client.api.elections import BlockingElection, Election
 from octopii.client.api.grants import Grant, grant_from_fence
 from octopii.client.api.kv import BlockingKeyValueStore, KeyValueStore
 from octopii.client.api.leases import BlockingLease, Lease, LeaseHandle
+from octopii.client.api.lock_list import LockInfo, read_locks
 from octopii.client.api.lock_users import LockUsers
 from octopii.client.api.locks import BlockingLock, Lock
 from octopii.client.api.loop_watcher import Renew, watch_loop
@@ -359,6 +360,10 @@ class AsyncOperations:
         """
         return Election(self, name, value, ttl, max_blocked)
 
+    async def list_locks(self, *, timeout: float | None = None) -> list[LockInfo]:
+        """Return the locks, semaphores and elections that are in use, with their holders and waiters at one moment."""
+        return await read_locks(self, timeout)
+
     async def read_index(self, *, timeout: float | None = None) -> int:
         """Return a log index that covers every call acknowledged before, cluster-wide (Raft thesis, section 6.4)."""
         return await self._run(_request(requests.ReadIndex(0), _index), timeout)
@@ -516,6 +521,7 @@ class BlockingOperations:
         """Do the same as `AsyncOperations.observe`, whose docstring replaces this one."""
         return blocking_iterator(AsyncOperations.observe(cast(AsyncOperations, self), query, *args, **kwargs))
 
+    list_locks: Final = blocking(AsyncOperations.list_locks)
     read_index: Final = blocking(AsyncOperations.read_index)
     transfer_leader: Final = blocking(AsyncOperations.transfer_leader)
     add_learner: Final = blocking(AsyncOperations.add_learner)

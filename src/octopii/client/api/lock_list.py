@@ -1,0 +1,39 @@
+"""`client.list_locks`: who holds each lock, semaphore and election, and who waits for it."""
+
+import contextlib
+
+import msgspec
+
+from octopii.client.api.calls import Calls
+from octopii.client.api.kv import KeyReads
+from octopii.store.messages import RESERVED, Holder, decode_attempt
+
+
+class LockInfo(msgspec.Struct, frozen=True):
+    """A lock in use. `kind` is "lock", "semaphore", "election", or "sql" for the lock of SQL's writers.
+
+    `holders` and `waiters` are in the order in which they asked. Each has a `name` and a `token`.
+    """
+
+    kind: str
+    name: str
+    limit: int
+    holders: list[Holder]
+    waiters: list[Holder]
+
+
+async def read_locks(calls: Calls, timeout: float | None) -> list[LockInfo]:
+    """Return all locks as of one revision, sorted by kind and name."""
+    _, groups = KeyReads(calls)._watch(RESERVED, None, timeout, is_prefix=True)
+    async with contextlib.aclosing(groups):
+        present = await anext(groups)  # unlike the pages of a long list, it belongs to one revision
+    locks: dict[tuple[str, str], LockInfo] = {}
+    for change in present.changes:
+        assert change.value is not None
+        _, kind, name, _ = change.key.split(RESERVED)
+        attempt = decode_attempt(change.value)
+        lock = locks.setdefault((kind, name), LockInfo(kind, name, attempt.limit, [], []))
+        (lock.holders if len(lock.holders) < lock.limit else lock.waiters).append(
+            Holder(attempt.holder, change.revision)
+        )
+    return [locks[key] for key in sorted(locks)]
