@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 
 from octopii import BlockingClient, sql
-from octopii.background import BackgroundQuery, begin_query
+from octopii.background import BackgroundQuery, QueryInterrupted, begin_query
 from octopii.client.core.limits import ClientLimits
 from octopii.machines import InstrumentedStateMachine
 from octopii.node import apply_monitor
 from octopii.replica.calls.background import MAX_RUNNING
-from octopii.sql import database, reads
+from octopii.sql import database, reads, wal_limit
 from octopii.sql.messages import (
     Commit,
     Committed,
@@ -83,6 +83,25 @@ def test_a_restore_leaves_the_file_to_a_background_read(member: Member) -> None:
         assert not os.path.exists(old)
     finally:
         gc.enable()
+
+
+def test_reads_that_overlap_let_the_log_start_again(member: Member, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Once it has grown, new reads wait for the running ones. They can be interrupted meanwhile."""
+    monkeypatch.setattr(wal_limit, "MAX_WAL_GROWTH_BYTES", 100_000)
+    endless, patient, hurried = (begin(member, Read(Statement(text))) for text in (ENDLESS, SLOW, SLOW))
+    with ThreadPoolExecutor() as pool:
+        try:
+            pool.submit(finish, endless)
+            wait_until(lambda: endless._watch.statement)
+            member.execute("CREATE TABLE large AS SELECT zeroblob(200000)")
+            waiting, interrupted = pool.submit(finish, patient), pool.submit(finish, hurried)
+            hurried.interrupt("it is late")
+            assert isinstance(interrupted.exception(), QueryInterrupted)
+            assert not waiting.done()
+        finally:
+            endless.interrupt("it is late")
+    assert waiting.result().rows == [(10_000, 1)]
+    assert os.path.getsize(f"{member.state_machine._path}-wal") == 0
 
 
 def test_steps_are_limited_only_without_a_deadline(member: Member, monkeypatch: pytest.MonkeyPatch) -> None:

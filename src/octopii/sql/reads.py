@@ -47,6 +47,7 @@ from octopii.sql.messages import (
 from octopii.sql.pages import ResultFiles, ResultTooLarge
 from octopii.sql.tokens import first_word, tokens
 from octopii.sql.trial import Trial
+from octopii.sql.wal_limit import WalLimit
 from octopii.sql.watch import Watch
 from octopii.state_machine import Clock
 
@@ -145,7 +146,8 @@ def _interruption(reason: str) -> QueryInterrupted:
 
 
 class _BackgroundRead(BackgroundQuery):
-    def __init__(self, connect: Callable[[], Database], function: _ReadFunction, watch: Watch) -> None:
+    def __init__(self, connect: Callable[[], Database], function: _ReadFunction, watch: Watch, wal: WalLimit) -> None:
+        self._wal = wal
         self._connect = connect
         self._function = function
         self._watch = watch
@@ -153,10 +155,11 @@ class _BackgroundRead(BackgroundQuery):
     def run(self, *, has_deadline: bool) -> bytes:
         watch = self._watch
         watch.has_deadline = has_deadline
-        if not watch.is_stopped:
-            with closing(self._connect()) as database:
-                database.watch = watch
-                reply = self._function(database)
+        with self._wal.reading(lambda: watch.is_stopped):
+            if not watch.is_stopped:
+                with closing(self._connect()) as database:
+                    database.watch = watch
+                    reply = self._function(database)
         if watch.is_stopped:
             raise _interruption(watch.reason)
         return encode(reply)
@@ -181,6 +184,7 @@ class Reader:
         self._path = path
         self._writer = writer
         self._results = results
+        self._wal = WalLimit(path)
         self._quick: dict[bool, Database] = {}  # the connections of the apply thread, by `is_replicated`
         self._trials: dict[int, _ReadTrial] = {}  # by seed, the oldest first
         self._trials_lock = threading.Lock()
@@ -224,7 +228,7 @@ class Reader:
         if isinstance(query, Continue):
             return encode(NeedsTry())
         function = partial(self._try, query.transaction, writer.commits, time)
-        return _BackgroundRead(self._connector(is_replicated=True), function, Watch(self._results, last))
+        return _BackgroundRead(self._connector(is_replicated=True), function, Watch(self._results, last), self._wal)
 
     def try_beside_writer(self, query: Try, clock: Clock, *, time: float) -> bytes | BackgroundQuery | None:
         """Run a transaction without ending the trial of the writer. Returns None unless it only reads."""
@@ -252,7 +256,7 @@ class Reader:
         if (reply := watch.run(database, clock, partial(function, database))) is not None:
             return encode(reply)
         watch.raise_if_failed()
-        return _BackgroundRead(self._connector(is_replicated), function, Watch(self._results, statement))
+        return _BackgroundRead(self._connector(is_replicated), function, Watch(self._results, statement), self._wal)
 
     def _connector(self, is_replicated: bool) -> Callable[[], Database]:
         """Return a function that opens a connection. The file stays as long as that function exists."""
