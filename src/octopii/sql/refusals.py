@@ -3,7 +3,6 @@
 SQLite asks for each table, function and setting of a statement when it prepares it.
 """
 
-import re
 from collections.abc import Iterator
 from functools import partial
 from typing import Final, NoReturn
@@ -44,7 +43,6 @@ _READABLE_PRAGMAS: Final = frozenset({
 _FILE_PRAGMAS: Final = frozenset({"freelist_count", "page_count", "schema_version"})
 
 _DATE_FUNCTIONS: Final = frozenset({"date", "datetime", "julianday", "strftime", "time", "unixepoch"})
-_MAY_USE_DATES: Final = re.compile(r"(?<!up)date|time|julianday|unixepoch", re.IGNORECASE)
 _LOCAL_MODIFIERS: Final = ("localtime", "utc")
 _QUOTES: Final = "'\"`[]"
 
@@ -93,7 +91,7 @@ class Refusals:
         self.wrote_max_row_id = False
         if word == "vacuum":
             self._refuse("VACUUM is refused: SQLite uses free pages again, and a backup can be compacted")
-        if _MAY_USE_DATES.search(sql) and _uses_local_time(sql, parameters):
+        if _may_use_dates(sql) and _uses_local_time(sql, parameters):
             self._refuse("the modifiers 'localtime' and 'utc' are refused: use UTC, and convert it in your program")
 
     def check_prepared(self, cursor: apsw.Cursor) -> None:
@@ -182,6 +180,14 @@ class Refusals:
 
 def _only_in_autocommit(what: str) -> str:
     return f"{what} is refused in a transaction, because members may differ in it: read it in autocommit mode"
+
+
+def _may_use_dates(sql: str) -> bool:
+    """Whether the name of a date function may be in a statement. A regular expression takes seconds for a long one."""
+    lower = sql.lower()
+    return (
+        "time" in lower or "julianday" in lower or "unixepoch" in lower or lower.count("date") > lower.count("update")
+    )
 
 
 def _uses_local_time(sql: str, parameters: Parameters) -> bool:

@@ -13,7 +13,7 @@ import pytest
 
 from octopii.cli.exit_codes import EXIT_FAILED, EXIT_REJECTED
 from octopii.cli.sql import steps
-from octopii.sql import Connection
+from octopii.sql import Connection, connect
 from tests.cli.processes import one_line
 from tests.cli.screen import on_terminal
 from tests.cli.sql.databases import PLAIN, SEARCHES, VALUES, VIRTUAL, Shell, create, describe
@@ -171,3 +171,31 @@ def test_restore_sends_batches_and_shows_progress(
     assert sizes == [10, 10, 5]
     assert "25/25" in screen
     assert shell.output("SELECT count(*), x FROM t GROUP BY x") == f"25|{'é' * 91}\n"
+
+
+@pytest.mark.integration
+def test_a_database_above_the_size_of_a_command(shell: Shell, tmp_path: Path) -> None:
+    """It has more rows than 1.0 allowed statements, and values near their limit. A late error loads nothing."""
+    rows = """CREATE TABLE t (id INTEGER PRIMARY KEY, name TEXT); CREATE INDEX names ON t (name);
+        WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 50000) INSERT INTO t SELECT i, hex(i * i) FROM n;"""
+    foreign = dump_of_iterdump(create(tmp_path / "rows.db", rows))
+    assert "line 50004: no such table" in one_line(shell.run(data=foreign.replace(b"COMMIT;", b"DROP TABLE u;")))
+    assert shell.output(".tables") == ""
+    shell.output(data=foreign)
+    assert shell.describe() == describe(tmp_path / "rows.db")
+    expected = describe(create(tmp_path / "old.db", rows, [b"\xff" * 8_000_000, "\r" * 5_000_000]))
+    dump = shell.output(".restore --replace old.db\n.dump")
+    assert shell.describe() == expected
+    shell.output("DELETE FROM t; DELETE FROM value")
+    shell.output(data=dump.encode())
+    assert shell.describe() == expected
+
+
+def test_a_backup_has_nothing_of_an_open_upload(shell: Shell, tmp_path: Path) -> None:
+    """The file ends after its last page."""
+    shell.output("CREATE TABLE t (x)")
+    with contextlib.closing(connect(shell.address, transactions="locking")) as writer:
+        writer.execute("INSERT INTO t VALUES (?)", (bytes(1 << 20),))
+        writer.execute("INSERT INTO t VALUES (1)")
+        assert shell.describe()["t"] == "[]"
+    assert (tmp_path / "described.db").stat().st_size == 2 * 4096

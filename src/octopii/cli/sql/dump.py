@@ -17,6 +17,8 @@ from octopii.sql.tokens import StatementSplitter
 # SQL cannot contain NUL, `sqlite3` drops a carriage return at the end of a line, and terminals obey the others.
 _CONTROLS: Final = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f]")
 
+_MAX_ESCAPED_CHARACTERS = 1 << 20  # escapes make a text longer, and it has to stay below the limit of a value
+
 
 def print_dump(path: str, patterns: Sequence[str]) -> None:
     """Print the tables that match a pattern of LIKE, or all, in UTF-8. Raises `sqlite3.DatabaseError`."""
@@ -65,7 +67,7 @@ def _literal(value: Value) -> str:
 
 
 def _text_literal(text: str) -> str:
-    if _CONTROLS.search(text) or ("\r" in text and r"\r" in text):
+    if _CONTROLS.search(text) or ("\r" in text and (r"\r" in text or len(text) > _MAX_ESCAPED_CHARACTERS)):
         return _literal(RawText(text.encode()))
     quoted = "'" + text.replace("'", "''") + "'"
     return "replace(" + quoted.replace("\r", r"\r") + r",'\r',char(13))" if "\r" in text else quoted
