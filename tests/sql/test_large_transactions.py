@@ -139,6 +139,20 @@ def test_a_large_transaction_that_has_lost_its_turn_fails(connect):
     assert count(connect) == 1
 
 
+def test_an_optimistic_transaction_may_have_more_statements_than_a_command(cluster, monkeypatch):
+    """Unless it only reads. A statement that is too long has a limit, too."""
+    monkeypatch.setattr(transactions, "MAX_INLINE_STATEMENTS", 3)
+    monkeypatch.setattr(transactions, "MAX_STATEMENT_CHARACTERS", 100)
+    db = sql.connect(cluster.client)
+    with pytest.raises(sql.OperationalError, match="has 3 statements"):
+        db.executescript("SELECT 1;" * 4)
+    with pytest.raises(sql.DataError, match="MAX_STATEMENT_CHARACTERS"):
+        db.execute("SELECT 1" + " " * 100)
+    db.executescript("ANALYZE; PRAGMA user_version = 1; PRAGMA user_version = 2")
+    db.commit()
+    assert db.execute("PRAGMA user_version").fetchall() == [(2,)]
+
+
 def test_an_optimistic_reader_never_takes_the_turn(cluster):
     """It may never commit, so it gets an error when it is too large."""
     with pytest.raises(sql.OperationalError, match="max_command_bytes"):

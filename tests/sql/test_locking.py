@@ -14,13 +14,14 @@ from functools import partial
 
 import pytest
 
-from octopii import Config, OctopiiNode, sql
+from octopii import BlockingClient, Config, OctopiiNode, sql
 from octopii.client.api.calls import blocking, query_kind
 from octopii.client.core.protocol import ClientProtocol
 from octopii.sql import database, messages
 from octopii.store.messages import GetHolders, decode_holders, queue_name
 from octopii.testing.cluster import LocalCluster
 from tests.releases.stored import wait_until
+from tests.sql.test_state_machine import numbers
 
 
 @pytest.fixture(scope="module")
@@ -115,6 +116,16 @@ def test_every_end_of_a_transaction_frees_the_turn(cluster, connect):
     gc.collect()
     connect(autocommit=True, busy_timeout=10).execute("INSERT INTO t VALUES (2, 0)")
     assert rows(connect) == [(2, 0)]
+
+
+def test_closing_the_client_frees_the_turn(cluster, connect):
+    """Its connection may still be open. Nothing is committed."""
+    with BlockingClient(cluster.addresses[1]) as client:
+        db = sql.connect(client, transactions="locking")
+        db.execute("INSERT INTO t VALUES (1, 0)")
+    assert queue(cluster) == []
+    with pytest.raises(sql.OperationalError, match="nothing was committed"):
+        db.commit()
 
 
 EXITS = """
@@ -295,6 +306,18 @@ def test_an_optimistic_writer_waits_for_a_long_transaction(connect, runs):
         connect(transactions="optimistic", busy_timeout=0).execute("DELETE FROM t")
     db.commit()
     assert runs == {"INSERT INTO t (n) VALUES (0)": 40}
+
+
+def test_a_long_statement_does_not_repeat_its_transaction(connect, runs, monkeypatch):
+    """Its steps are counted at once, up to the limit."""
+    monkeypatch.setattr(database, "MAX_STEPS", 400_000)
+    with connect() as db:
+        for count in (1, 10_000, 10_001):
+            db.execute(f"INSERT INTO t (n) SELECT count(*) FROM {numbers(count)}")
+    assert list(runs.values()) == [1, 1, 1]
+    with pytest.raises(sql.OperationalError, match="the statement takes more than 400,000 steps"):
+        db.execute(f"INSERT INTO t (n) SELECT count(*) FROM {numbers(100_000)}")
+    assert not db.in_transaction
 
 
 # --- habits -----------------------------------------------------------------------------------------------------------

@@ -126,6 +126,7 @@ class Database:
         self._total_before = 0
         self._inherited = _NO_COUNTERS  # from before this transaction
         self._limits_each_statement = False
+        self._can_cache = False  # the statement that runs
         self._counts_steps = False
         self._steps_left = 0
         self.commits: int = 0
@@ -314,8 +315,12 @@ class Database:
         if statement.counters is not None:
             self.inherit(statement.counters)
         is_exact = self._counts_steps
+        # SQLite does not ask before it runs a cached statement, such as the COMMIT of `_control`.
+        self._can_cache = word in _CACHEABLE and not self._counts_steps and not self.is_schema_stale
         if self._limits_each_statement:
-            is_exact = not self._can_cache(word)
+            # The long statements of a migration have no parameters. Counting at once saves repeating the transaction.
+            self._can_cache = self._can_cache and statement.parameters != [[]]
+            is_exact = not self._can_cache
             self._steps_left = MAX_STEPS if is_exact else MAX_STEPS // 4
         result, row_count = Result(), 0
         is_paged = self.allows_pages and statement.accepts_pages and len(statement.parameters) == 1
@@ -334,10 +339,6 @@ class Database:
                 return outcome
             result, row_count = outcome, row_count + max(0, outcome.row_count)
         return result if len(statement.parameters) == 1 else Result(None, [], row_count, result.last_row_id)
-
-    def _can_cache(self, word: str) -> bool:
-        # SQLite does not ask before it runs a cached statement, such as the COMMIT of `_control`.
-        return word in _CACHEABLE and not self._counts_steps and not self.is_schema_stale
 
     def _run_once(self, sql: str, word: str, parameters: Parameters, is_paged: bool) -> Result | Failure:
         try:
@@ -374,7 +375,7 @@ class Database:
         cursor = connection.cursor()
         cursor.exec_trace = on_start
         try:
-            cursor.execute(sql, parameters, can_cache=self._can_cache(word))
+            cursor.execute(sql, parameters, can_cache=self._can_cache)
             create_file = drop_frames if self.watch is None else self.watch.create_file
             rows = collect_rows(cursor, create_file if is_paged else None)
         finally:

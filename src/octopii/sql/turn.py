@@ -3,7 +3,7 @@
 It is a lock of the built-in store, with a queue and a lease. A connection enters the queue and sends its first
 statement at once. It waits only if the node replies `Busy`. The log entry of its commit releases the lock.
 
-The turn is also released if its connection is garbage collected, or if the program or its event loop ends. Only a
+The turn is also released if its connection is garbage collected, or if its client, event loop or program ends. Only a
 holder that is killed or cut off makes the others wait for the ttl.
 """
 
@@ -19,7 +19,7 @@ from octopii import BlockingClient, BlockingNode
 from octopii.client.api.calls import Calls, blocking
 from octopii.client.api.leases import LeaseHandle
 from octopii.client.api.locks import LockHandle
-from octopii.errors import LockTimeout, OctopiiError
+from octopii.errors import LockTimeout, LockUnavailable, OctopiiError
 from octopii.sql.messages import TURN
 
 EXIT_SECONDS = 2.0
@@ -50,6 +50,7 @@ class Turn(LockHandle):
         """Enter the queue."""
         await self._acquire()
         lease = self._held_lease()
+        self._calls._lock_users.waiting[lease] = True  # closing the client or node ends it
         if isinstance(self._calls, BlockingClient | BlockingNode):
             _UNRELEASED.add(lease)
             self._finalizer = weakref.finalize(self, _end_in_thread, lease)
@@ -66,6 +67,8 @@ class Turn(LockHandle):
             lease = self._held_lease()
             try:
                 self.is_granted = not lease.is_lost and await super()._wait_for_turn(lease, deadline)
+            except LockUnavailable:
+                raise
             except LockTimeout:
                 return False
             if self.is_granted:
@@ -99,6 +102,7 @@ class Turn(LockHandle):
         if self._guard is not None and self._guarded:
             self._guarded.clear()
             await self._guard.aclose()
+        self._calls._lock_users.waiting.pop(self._held_lease(), None)
         return self._take_lease()
 
     # --- what differs from other locks --------------------------------------------------------------------------------
@@ -114,6 +118,7 @@ class Turn(LockHandle):
 
 
 async def _end(lease: LeaseHandle) -> None:
+    lease._calls._lock_users.waiting.pop(lease, None)
     with suppress(OctopiiError):
         await lease._end()
     _UNRELEASED.discard(lease)
