@@ -38,7 +38,7 @@ def test_both_modes_work_during_an_upgrade(tmp_path, releases):  # noqa: F811
         write(9)
         start(cluster, 1, releases["present"])
         start(cluster, 2, releases["present"])
-        client.transfer_leadership(1)
+        client.transfer_leader(1)
         write(18)
         for db in (locking, sql.connect(client, autocommit=True)):
             with pytest.raises(sql.OperationalError, match="upgrade all members"), db:
