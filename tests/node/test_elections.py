@@ -4,7 +4,9 @@ import asyncio
 import subprocess
 import sys
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from multiprocessing.pool import ThreadPool
 
 import pytest
 
@@ -87,6 +89,58 @@ def test_the_release_waits_for_the_thread(octopii_cluster, form):
 
     asyncio.run(main())
     assert errors
+
+
+@pytest.mark.parametrize("is_timeout", [False, True])
+def test_the_release_waits_for_a_thread_whose_task_others_have_cancelled(octopii_cluster, is_timeout, caplog):
+    """The end of `asyncio.run` cancels all tasks in any order, and a timeout cancels the function alone."""
+    cluster, began, may_end, handles = octopii_cluster(None, nodes=1), threading.Event(), threading.Event(), []
+
+    async def job():
+        async with asyncio.timeout(None) as timeout:
+            handles.extend([asyncio.current_task(), timeout])
+            await asyncio.to_thread(lambda: (began.set(), may_end.wait(20.0)))
+
+    async def main():
+        async with cluster.async_client() as client:
+            election = client.election("a")
+            task = asyncio.create_task(election.run(job))
+            await until(began.is_set, "the job runs")
+            token = election.token
+            if is_timeout:
+                handles[1].reschedule(0)
+            else:
+                handles[0].cancel()
+                task.cancel()
+            await asyncio.sleep(0.1)
+            try:
+                assert election.token == token
+            finally:
+                may_end.set()
+            await stop(task)
+
+    asyncio.run(main())
+    assert ("has failed" in caplog.text) == is_timeout
+
+
+@pytest.mark.parametrize(("pool_type", "failures"), [(ThreadPoolExecutor, 0), (ThreadPool, 1)])
+def test_a_thread_of_a_pool_serves_later_terms(octopii_cluster, pool_type, failures):
+    """An executor's new work belongs to the present term. Where work cannot be told apart, one term fails, not all."""
+    election, tokens = octopii_cluster(None, nodes=1).client.election("a"), []
+
+    def job():
+        tokens.append(None)
+        (tokens[-1],) = pool.map(lambda _: election.token, [0])
+        election.resign()
+
+    def twice():
+        if len(tokens) == 2 + failures:
+            raise SystemExit
+        job()
+
+    with pool_type(1) as pool, pytest.raises(SystemExit):
+        election.run(twice)
+    assert tokens[0] < tokens[-1]
 
 
 def test_no_second_thread_begins_after_an_outage(octopii_cluster):
@@ -193,6 +247,35 @@ def test_a_plain_function_may_need_the_loop(octopii_cluster):
     assert sorted(ran) == ["call", "def", "executor", "gather", "task"]
 
 
+def test_a_plain_function_that_needs_the_loop_is_not_repeated_silently(octopii_cluster, monkeypatch, caplog):
+    """What it has done before it needs the loop, such as adding a job to a scheduler, would be done twice."""
+    monkeypatch.setattr(elections, "PAUSE_SECONDS", 60.0)
+    cluster, ran = octopii_cluster(None, nodes=1), []
+
+    def start():
+        return asyncio.get_running_loop().create_task(asyncio.sleep(0))
+
+    def returns_nothing():
+        ran.append("nothing")
+        start()
+
+    def returns_a_task():
+        ran.append("task")
+        return asyncio.create_task(asyncio.sleep(0))
+
+    async def main():
+        async with cluster.async_client() as client:
+            forms = [returns_nothing, returns_a_task, lambda: start()]
+            tasks = [asyncio.create_task(client.election(str(at)).run(form)) for at, form in enumerate(forms)]
+            await until(lambda: len(ran) > 2 or (len(ran) == 2 == caplog.text.count("with async def")), "all have run")
+            await stop(*tasks)
+
+    asyncio.run(main())
+    assert sorted(ran) == ["nothing", "task"]
+    assert "'0' has failed" in caplog.text
+    assert "the function of '2' needs the event loop, and is called again" in caplog.text
+
+
 @pytest.mark.parametrize("is_async", [False, True])
 def test_a_scheduler_is_stopped_before_the_release(octopii_cluster, is_async):
     """The function has returned long before. Its callback holds for its own term."""
@@ -278,9 +361,10 @@ def test_a_function_that_goes_on_keeps_its_leadership(octopii_cluster, monkeypat
 
 
 PROGRAM = """
-import sys, threading
+import atexit, sys, threading, time
 from octopii import BlockingClient
 
+atexit.register(time.sleep, 0.2)
 leads = threading.Event()
 threading.Thread(target=BlockingClient(sys.argv[1]).election("a", ttl=300).run, args=[leads.set], daemon=True).start()
 leads.wait()
@@ -288,7 +372,8 @@ leads.wait()
 
 
 def test_a_program_that_exits_resigns(octopii_cluster):
-    """It has closed nothing."""
+    """It has closed nothing, and its thread ends without a traceback."""
     cluster = octopii_cluster(None, nodes=1)
-    subprocess.run([sys.executable, "-c", PROGRAM, cluster.addresses[1]], check=True, timeout=60)
+    command = [sys.executable, "-c", PROGRAM, cluster.addresses[1]]
+    assert subprocess.run(command, check=True, timeout=60, capture_output=True, text=True).stderr == ""
     assert cluster.client.election("a").leader() is None

@@ -2,7 +2,11 @@
 
 import asyncio
 import contextvars
+import gc
+import subprocess
+import sys
 import threading
+import weakref
 
 import pytest
 
@@ -121,6 +125,40 @@ def test_a_task_does_not_wait_for_itself(octopii_cluster, caplog):
             await child
 
     asyncio.run(main())
+
+
+FORKING_PROGRAM = """
+import os, sys
+from octopii import BlockingClient
+
+with BlockingClient(sys.argv[1]).lock("a"):
+    if not os.fork():
+        try:
+            BlockingClient(sys.argv[1]).lock("a", timeout=0).acquire()
+        except TimeoutError as error:
+            print(error, flush=True)
+        os._exit(0)
+    os.wait()
+"""
+
+
+def test_a_forked_process_waits_for_its_parent(octopii_cluster):
+    """Its thread has the id and the context of the holder, but is another one."""
+    command = [sys.executable, "-c", FORKING_PROGRAM, octopii_cluster(None, nodes=1).addresses[1]]
+    assert "was not free" in subprocess.run(command, check=True, timeout=60, capture_output=True, text=True).stdout
+
+
+@pytest.mark.parametrize("is_released", [False, True])
+def test_a_thread_does_not_keep_the_client_of_its_lock(octopii_cluster, is_released):
+    """Neither if another thread has released the lock, nor if nobody has."""
+    with BlockingClient(octopii_cluster(None, nodes=1).addresses[1]) as client:
+        lock = client.lock("a")
+        lock.acquire()
+        if is_released:
+            contextvars.Context().run(lock.release)
+    reference = weakref.ref(client)
+    del client, lock
+    wait_until(lambda: gc.collect() >= 0 and reference() is None)
 
 
 def test_a_lock_may_be_released_by_another_thread(octopii_cluster, caplog):

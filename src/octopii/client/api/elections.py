@@ -8,13 +8,16 @@ leads is a term (`terms.py`), which ends only when its code has stopped.
 
 import asyncio
 import atexit
+import concurrent.futures.thread
 import contextvars
+import inspect
 import logging
 import threading
 import time
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from functools import partial
+from types import FrameType
 from typing import Any, Final, NoReturn
 
 from octopii.client.api.calls import Calls, blocking, blocking_generator, result_bytes, subscribe
@@ -38,6 +41,9 @@ _TERMS: Final[contextvars.ContextVar[tuple[tuple["ElectionHandle", Term], ...]]]
 )
 """The terms in which the present task or thread began."""
 
+_IS_EXITING: Final = threading.Event()
+"""Set when the program exits while a blocking election runs."""
+
 
 class ElectionHandle(StoreCalls):
     """What elections for asyncio and for threads have in common."""
@@ -54,7 +60,7 @@ class ElectionHandle(StoreCalls):
         )
         self._term: Term | None = None  # while this instance leads
         self._callbacks: list[tuple[Callable[[], object], bool]] = []  # for every term, and whether on the loop
-        self._seen = threading.local()  # `term`: the one that a thread without a context has last used
+        self._seen = threading.local()  # `use`: the work of a thread without a context, and the term it has last used
 
     @property
     def token(self) -> int:
@@ -100,14 +106,17 @@ class ElectionHandle(StoreCalls):
     def _own_term(self) -> Term:
         """Return the term of the code that asks.
 
-        A plain thread inherits no context. If it has used an earlier term, it is told once that this one is over.
+        A plain thread inherits no context. If it has used an earlier term, it is told once that this one is over;
+        unless that was for other work of an executor.
         """
         if (term := self._term_from_context()) is not None:
             return term
         term = self._term
         if not is_on_loop() and threading.current_thread() is not threading.main_thread():
-            seen, self._seen.term = getattr(self._seen, "term", None), term
-            if seen not in (None, term) and (error := seen.error(can_be_cancelled=False)):
+            work, seen = getattr(self._seen, "use", (None, None))
+            self._seen.use = (present_work := _executor_work(), term)
+            if work is present_work and seen not in (None, term) and (error := seen.error(can_be_cancelled=False)):
+                del self._seen.use  # the error may end the present term, and must not do the same to the next
                 raise error
         if term is None:
             raise RuntimeError(f"this instance does not lead {self.name!r}: ask inside the function that run() calls")
@@ -216,7 +225,7 @@ class Election(ElectionHandle):
 
     async def _lead(self, function: Callable[[], Any], task: "asyncio.Task[Any]") -> None:
         """Campaign, and lead for one term."""
-        term = AsyncTerm(await self._lock._acquire())
+        term = AsyncTerm(await self._lock._acquire(), task)
         try:
             context = self._begin_term(term)
             if not term.is_stopping:
@@ -266,7 +275,7 @@ class BlockingElection(ElectionHandle):
         raises, this instance resigns, and campaigns again after a pause. `run` ends only when the client is closed, or
         with `WrongCluster` after the cluster was restored from a backup.
         """
-        leave = partial(leave_locks_blocking, self._calls)
+        leave = partial(_leave_at_exit, self._calls)
         atexit.register(leave)  # often the thread is a daemon, and nobody closes the client
         try:
             while True:
@@ -276,6 +285,10 @@ class BlockingElection(ElectionHandle):
                 except Exception as error:  # noqa: BLE001  (raised again, unless it may pass)
                     self._on_error(error)
                 time.sleep(PAUSE_SECONDS)
+        except ShuttingDown:
+            if _IS_EXITING.is_set():
+                raise SystemExit from None  # ends a daemon thread without a traceback
+            raise
         finally:
             atexit.unregister(leave)
 
@@ -305,6 +318,19 @@ class BlockingElection(ElectionHandle):
         """Let another instance lead, if this one does, once the function has returned."""
         if isinstance(term := self._term_from_context() or self._term, BlockingTerm):
             term.is_over.set()
+
+
+def _leave_at_exit(calls: Calls) -> None:
+    _IS_EXITING.set()
+    leave_locks_blocking(calls)
+
+
+def _executor_work() -> FrameType | None:
+    """On a thread of a `ThreadPoolExecutor`, return the frame that stands for its present piece of work."""
+    frame = inspect.currentframe()
+    while frame is not None and frame.f_globals is not vars(concurrent.futures.thread):
+        frame = frame.f_back
+    return frame
 
 
 def _check_function(function: object) -> None:

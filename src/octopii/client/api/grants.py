@@ -4,6 +4,7 @@ A handle of a lock or election can be granted many times. Code that began under 
 so the context of each task or thread records its own.
 """
 
+import weakref
 from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Final
@@ -65,27 +66,46 @@ def grant_from_fence(fence: Fence, *, may_be_repetition: bool = False) -> Grant:
 
 
 class Holding(msgspec.Struct, eq=False):
-    """A grant as a context records it. `owner` is the task or thread that got it through `handle`."""
+    """A grant as a context records it. `owner` is the task or thread that got it through `handle`.
 
-    handle: object
+    After `acquire`, another task or thread may be the one that releases it, or none. So only the record of a with
+    block, which its end removes, keeps the lock and its client alive.
+    """
+
+    handle: "weakref.ref[object]"
     owner: object
-    grant: Grant
-    is_block: bool
-    """Whether a with block holds it. After `acquire`, another task or thread may be the one that releases it."""
+    subject: str
+    token: int
+    lease: "weakref.ref[LeaseHandle]"
+    block: Grant | None
+    """The grant, if a with block holds it."""
+
+    @property
+    def is_held(self) -> bool:
+        """Whether the lock is neither released nor lost."""
+        lease = self.lease()
+        return lease is not None and lease._is_renewed
+
+    @property
+    def is_needed(self) -> bool:
+        """Whether the lock is held, or code of its with block may still ask for the grant."""
+        return self.is_held if self.block is None else self.handle() is not None
 
 
 _HOLDINGS: Final[ContextVar[tuple[Holding, ...]]] = ContextVar("octopii_holdings", default=())
 
 
-def record_holding(holding: Holding) -> None:
+def record_holding(handle: object, owner: object, grant: Grant, *, is_block: bool) -> None:
     """Note a new grant in the present context, in place of earlier ones of its handle."""
-    others = [each for each in _HOLDINGS.get() if each.handle is not holding.handle and not each.grant.is_released]
+    others = find_holdings(lambda each: each.handle() is not handle and each.is_needed)
+    block = grant if is_block else None
+    holding = Holding(weakref.ref(handle), owner, grant.subject, grant.token, weakref.ref(grant.lease), block)
     _HOLDINGS.set((*others, holding))
 
 
 def forget_holding(handle: object) -> None:
     """Remove a grant from the present context. Tasks and threads that began under it keep their copies."""
-    _HOLDINGS.set(tuple(each for each in _HOLDINGS.get() if each.handle is not handle))
+    _HOLDINGS.set(tuple(find_holdings(lambda each: each.handle() is not handle)))
 
 
 def find_holdings(matches: Callable[[Holding], bool]) -> list[Holding]:

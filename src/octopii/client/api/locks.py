@@ -23,7 +23,7 @@ from typing import Any, Final, Literal
 
 from octopii.client.api.calls import Calls, Operation, blocking, result_bytes, unsubscribe
 from octopii.client.api.closing import note_task
-from octopii.client.api.grants import Grant, Holding, find_holdings, forget_holding, record_holding
+from octopii.client.api.grants import Grant, find_holdings, forget_holding, record_holding
 from octopii.client.api.leases import MAX_BLOCKED_TTLS, LeaseHandle, check_max_blocked, check_ttl
 from octopii.client.api.store_calls import StoreCalls
 from octopii.client.core.subscriptions import PendingObservation
@@ -170,8 +170,8 @@ class LockHandle(StoreCalls):
 
     def _grant(self) -> Grant:
         """Return the grant of the with block in which the present task or thread began; otherwise the newest one."""
-        blocks = find_holdings(lambda each: each.handle is self and each.is_block)
-        return blocks[0].grant if blocks else self._newest_grant()
+        found = find_holdings(lambda each: each.handle() is self)
+        return (found[0].block if found else None) or self._newest_grant()
 
     def _newest_grant(self) -> Grant:
         if self._last is None:
@@ -334,7 +334,7 @@ class OwnedLock(LockHandle):
     async def _acquire_owned(self, *, is_block: bool) -> Grant:
         grant = await self._acquire()
         grant.lease._consequence = "and another client may get it"
-        record_holding(Holding(self, self._owner(), grant, is_block))
+        record_holding(self, self._owner(), grant, is_block=is_block)
         return grant
 
     async def _acquire_plain(self) -> Literal[True]:
@@ -352,7 +352,7 @@ class OwnedLock(LockHandle):
 
     async def _on_waiting(self) -> None:
         """Raise an error if the caller waits for its own with block, and warn if it may be waiting for itself."""
-        own = find_holdings(lambda each: each.grant.subject == self._subject and each.grant.lease._is_renewed)
+        own = find_holdings(lambda each: each.subject == self._subject and each.is_held)
         if len(own) < self._limit:
             return
         try:
@@ -360,10 +360,10 @@ class OwnedLock(LockHandle):
         except (NoLeader, OutcomeUnknown):
             return
         tokens = {each.token for each in holders}
-        own = [each for each in own if each.grant.token in tokens]
+        own = [each for each in own if each.token in tokens]
         if len(own) < self._limit:
             return
-        if all(each.is_block and each.owner == self._owner() for each in own):
+        if all(each.block is not None and each.owner == self._owner() for each in own):
             text = (
                 f"{self._subject} is held by the task or thread that asks for it, which would wait for itself; "
                 "locks are not reentrant: pass the one that is held to the inner code"
@@ -437,7 +437,7 @@ class BlockingLock(OwnedLock):
     release: Final = blocking(LockHandle._release)
 
     def _owner(self) -> object:
-        return threading.get_ident()
+        return os.getpid(), threading.get_ident()  # a forked process inherits the id of its thread
 
     def __enter__(self) -> "BlockingLock":
         blocking(OwnedLock._acquire_owned)(self, is_block=True)

@@ -6,12 +6,16 @@ until it has returned.
 
 import asyncio
 import contextvars
+import dis
 import inspect
 import logging
 import threading
-from collections.abc import Awaitable, Callable
+import traceback
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from functools import partial
+from itertools import pairwise
+from types import FrameType
 from typing import Any, Final
 
 from octopii.client.api.grants import Grant
@@ -146,19 +150,20 @@ class BlockingTerm(Term):
 class AsyncTerm(Term):
     """A term whose function is a task, or runs on a thread for which a task waits."""
 
-    def __init__(self, grant: Grant) -> None:
+    def __init__(self, grant: Grant, campaign: "asyncio.Task[Any]") -> None:
         super().__init__(grant)
         self.is_over: Final = asyncio.Event()
         self.loop: Final = asyncio.get_running_loop()
         self.tasks: Final[set[asyncio.Task[None]]] = set()
         """The function and the callbacks, while they run."""
+        self._campaign = campaign  # the task that has called `run`
         self._job: asyncio.Task[None] | None = None
-        self._thread_context: contextvars.Context | None = None  # of the `to_thread` in which the job was cancelled
+        self._thread_contexts: list[contextvars.Context] = []  # of each `to_thread` in which the job was cancelled
 
     @property
     def is_idle(self) -> bool:
         """Whether the term is over, and no code of the user runs under it any more."""
-        return super().is_idle and not self.tasks and not _is_entered(self._thread_context)
+        return super().is_idle and not self.tasks and not any(map(_is_entered, self._thread_contexts))
 
     def begin(self, function: Callable[[], Any]) -> None:
         """Start the function."""
@@ -172,7 +177,7 @@ class AsyncTerm(Term):
         elif not self.is_stopping:
             self.is_stopping = True
             if self._job is not None:
-                self._thread_context = _context_of_thread(self._job)
+                self._thread_contexts += _contexts_of_threads(_waiting_frames(self._job))
                 self._job.cancel()
             self._start_callbacks()
             self.is_over.set()
@@ -184,15 +189,17 @@ class AsyncTerm(Term):
                 await work
             self.has_returned = True
         except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001  (logged)
-            if isinstance(error, Exception) or not self.is_stopping:
+            if isinstance(error, Exception) or not (self.is_stopping or self._campaign.cancelling()):
                 self._on_failure(error)
+            self._thread_contexts += _contexts_of_threads(_failed_frames(error))  # others may have cancelled it
             self._job = None
             self.stop()
 
     async def _call_plain(self, function: Callable[[], Any]) -> Any:
         """Call a function on a thread. It may block; or return an awaitable, as `lambda: job(1)` does.
 
-        One that turns out to need the loop, for example to start a scheduler for asyncio, is called again there.
+        One that turns out to need the loop has failed. But if it may return an awaitable, it is called again on the
+        loop, where Octopii 1.0 called it.
         """
         outcome: asyncio.Future[tuple[Any, BaseException | None]] = self.loop.create_future()
 
@@ -218,6 +225,11 @@ class AsyncTerm(Term):
         self._run_on_thread(call)
         result, error = await outcome
         if type(error) is RuntimeError and str(error).startswith(_NO_LOOP):
+            remedy = "a plain function runs on a thread; define one that needs the event loop with async def"
+            if _returns_nothing(function):
+                raise RuntimeError(remedy) from error
+            text = "the function of %r needs the event loop, and is called again from its beginning: %s"
+            logger.warning(text, self.grant.name, remedy)
             return function()
         if error is not None:
             raise error
@@ -245,10 +257,25 @@ class AsyncTerm(Term):
 
 
 def _belongs_on_loop(function: Callable[[], Any]) -> bool:
-    """Whether a function is async, or a lambda such as `lambda: asyncio.gather(a(), b())`."""
-    if inspect.isfunction(function) and function.__name__ == "<lambda>":
-        return not _LOOP_FUNCTIONS.isdisjoint(function.__code__.co_names)
-    return inspect.iscoroutinefunction(function)
+    """Whether a function is async, or returns a future as `lambda: asyncio.gather(a(), b())` does."""
+    if inspect.iscoroutinefunction(function):
+        return True
+    code = getattr(function, "__code__", None)
+    if code is None or _LOOP_FUNCTIONS.isdisjoint(code.co_names):
+        return False
+    return code.co_name == "<lambda>" or ("asyncio" in code.co_names and not _returns_nothing(function))
+
+
+def _returns_nothing(function: Callable[[], Any]) -> bool:
+    """Whether a function is known to return only constants, such as None."""
+    while isinstance(function, partial):
+        function = function.func
+    code = getattr(function, "__code__", None)
+    return code is not None and all(
+        before.opname == "LOAD_CONST" and not each.is_jump_target
+        for before, each in pairwise(dis.get_instructions(code))
+        if each.opname == "RETURN_VALUE"
+    )
 
 
 async def _await(awaitable: Awaitable[Any]) -> None:
@@ -264,24 +291,31 @@ def is_on_loop(loop: asyncio.AbstractEventLoop | None = None) -> bool:
     return loop in (None, running)
 
 
-def _context_of_thread(task: "asyncio.Task[None]") -> contextvars.Context | None:
-    """If a task waits in `asyncio.to_thread`, return the context in which that thread runs its function.
+def _contexts_of_threads(frames: Iterator[FrameType]) -> list[contextvars.Context]:
+    """For each frame of `asyncio.to_thread`, return the context in which that thread runs its function.
 
-    Cancelling the task leaves the thread running, and asyncio has no other way to find out when it ends.
+    Cancelling the call leaves the thread running, and asyncio has no other way to find out when it ends.
     """
+    calls = [frame for frame in frames if frame.f_code is asyncio.to_thread.__code__]
+    return [each for frame in calls for each in frame.f_locals.values() if isinstance(each, contextvars.Context)]
+
+
+def _waiting_frames(task: "asyncio.Task[None]") -> Iterator[FrameType]:
     coroutine: Any = task.get_coro()
-    while inspect.iscoroutine(coroutine):
-        if coroutine.cr_code is asyncio.to_thread.__code__ and coroutine.cr_frame is not None:
-            found = coroutine.cr_frame.f_locals.values()
-            return next((each for each in found if isinstance(each, contextvars.Context)), None)
+    while inspect.iscoroutine(coroutine) and coroutine.cr_frame is not None:
+        yield coroutine.cr_frame
         coroutine = coroutine.cr_await
-    return None
 
 
-def _is_entered(context: contextvars.Context | None) -> bool:
+def _failed_frames(error: BaseException | None) -> Iterator[FrameType]:
+    while error is not None:
+        yield from (frame for frame, _ in traceback.walk_tb(error.__traceback__))
+        error = error.__context__
+
+
+def _is_entered(context: contextvars.Context) -> bool:
     try:
-        if context is not None:
-            context.run(int)
+        context.run(int)
     except RuntimeError:
         return True
     return False
