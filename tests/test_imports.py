@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-MAX_CLIENT_MODULES = 65
+MAX_CLIENT_MODULES = 68
 
 
 def loaded_by(code: str) -> set[str]:

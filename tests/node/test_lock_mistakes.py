@@ -66,6 +66,31 @@ def test_a_loop_that_hangs_gives_way(octopii_cluster, is_embedded, caplog):
     assert "lock 'a' is given up" in caplog.text
 
 
+@pytest.mark.parametrize("is_closed", [False, True])
+def test_a_cancelled_block_keeps_its_lock_for_its_thread(octopii_cluster, is_closed, caplog):
+    """The task goes on at once, for it may have to tell the thread. Closing the client waits a little for that."""
+    cluster, began, may_end = octopii_cluster(None, nodes=1), threading.Event(), threading.Event()
+
+    async def work(client):
+        async with client.lock("a", ttl=300):
+            await asyncio.to_thread(lambda: (began.set(), may_end.wait(20.0)))
+
+    async def main():
+        async with cluster.async_client() as client:
+            task = asyncio.create_task(work(client))
+            await until(began.is_set, "the thread runs")
+            task.cancel()
+            await asyncio.wait([task])
+            asyncio.get_running_loop().call_later(0.05, may_end.set)
+            assert cluster.client.list_locks()
+            if not is_closed:
+                await client.lock("a", timeout=10).acquire()
+        assert bool(cluster.client.list_locks()) != is_closed
+
+    asyncio.run(main())
+    assert "lock 'a' is kept until the thread" in caplog.text
+
+
 def test_an_outage_is_not_taken_for_another_holder(octopii_cluster, monkeypatch, caplog):
     """Neither if no node is there, nor if the cluster goes away during the wait."""
     monkeypatch.setattr(locks, "TRY_SECONDS", 0.3)

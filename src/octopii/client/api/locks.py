@@ -25,6 +25,7 @@ from octopii.client.api.calls import Calls, Operation, blocking, result_bytes, u
 from octopii.client.api.closing import note_task
 from octopii.client.api.grants import Grant, find_holdings, forget_holding, record_holding
 from octopii.client.api.leases import MAX_BLOCKED_TTLS, LeaseHandle, check_max_blocked, check_ttl
+from octopii.client.api.left_threads import LateRelease, LeftThreads
 from octopii.client.api.store_calls import StoreCalls
 from octopii.client.core.subscriptions import PendingObservation
 from octopii.errors import (
@@ -407,8 +408,12 @@ class Lock(OwnedLock):
         self._was_cancelled = True
         self._task.cancel()
 
-    async def __aexit__(self, kind: type[BaseException] | None, *_error: object) -> None:
-        grant = self._newest_grant()
+    async def __aexit__(self, kind: type[BaseException] | None, raised: BaseException | None, _trace: object) -> None:
+        grant, threads = self._newest_grant(), LeftThreads()
+        threads.add_left_by(raised)
+        if threads.are_running and not grant.lease.is_lost:
+            LateRelease(self._take_lease(), threads)  # the code after the block may be what stops them
+            return
         if not self._was_cancelled:
             error = grant.lost_error() if grant.lease.is_lost else None  # the whole process may have been paused
             await self.release()

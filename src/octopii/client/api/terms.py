@@ -10,15 +10,14 @@ import dis
 import inspect
 import logging
 import threading
-import traceback
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from itertools import pairwise
-from types import FrameType
 from typing import Any, Final
 
 from octopii.client.api.grants import Grant
+from octopii.client.api.left_threads import LeftThreads
 from octopii.client.api.threads import start_thread
 from octopii.errors import LeadershipLost, LockLost
 
@@ -158,12 +157,12 @@ class AsyncTerm(Term):
         """The function and the callbacks, while they run."""
         self._campaign = campaign  # the task that has called `run`
         self._job: asyncio.Task[None] | None = None
-        self._thread_contexts: list[contextvars.Context] = []  # of each `to_thread` in which the job was cancelled
+        self._threads = LeftThreads()
 
     @property
     def is_idle(self) -> bool:
         """Whether the term is over, and no code of the user runs under it any more."""
-        return super().is_idle and not self.tasks and not any(map(_is_entered, self._thread_contexts))
+        return super().is_idle and not self.tasks and not self._threads.are_running
 
     def begin(self, function: Callable[[], Any]) -> None:
         """Start the function."""
@@ -177,7 +176,7 @@ class AsyncTerm(Term):
         elif not self.is_stopping:
             self.is_stopping = True
             if self._job is not None:
-                self._thread_contexts += _contexts_of_threads(_waiting_frames(self._job))
+                self._threads.add_awaited_by(self._job)
                 self._job.cancel()
             self._start_callbacks()
             self.is_over.set()
@@ -191,7 +190,7 @@ class AsyncTerm(Term):
         except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001  (logged)
             if isinstance(error, Exception) or not (self.is_stopping or self._campaign.cancelling()):
                 self._on_failure(error)
-            self._thread_contexts += _contexts_of_threads(_failed_frames(error))  # others may have cancelled it
+            self._threads.add_left_by(error)  # others may have cancelled it
             self._job = None
             self.stop()
 
@@ -289,33 +288,3 @@ def is_on_loop(loop: asyncio.AbstractEventLoop | None = None) -> bool:
     except RuntimeError:
         return False
     return loop in (None, running)
-
-
-def _contexts_of_threads(frames: Iterator[FrameType]) -> list[contextvars.Context]:
-    """For each frame of `asyncio.to_thread`, return the context in which that thread runs its function.
-
-    Cancelling the call leaves the thread running, and asyncio has no other way to find out when it ends.
-    """
-    calls = [frame for frame in frames if frame.f_code is asyncio.to_thread.__code__]
-    return [each for frame in calls for each in frame.f_locals.values() if isinstance(each, contextvars.Context)]
-
-
-def _waiting_frames(task: "asyncio.Task[None]") -> Iterator[FrameType]:
-    coroutine: Any = task.get_coro()
-    while inspect.iscoroutine(coroutine) and coroutine.cr_frame is not None:
-        yield coroutine.cr_frame
-        coroutine = coroutine.cr_await
-
-
-def _failed_frames(error: BaseException | None) -> Iterator[FrameType]:
-    while error is not None:
-        yield from (frame for frame, _ in traceback.walk_tb(error.__traceback__))
-        error = error.__context__
-
-
-def _is_entered(context: contextvars.Context) -> bool:
-    try:
-        context.run(int)
-    except RuntimeError:
-        return True
-    return False
