@@ -159,6 +159,7 @@ def test_an_optimistic_reader_never_takes_the_turn(cluster):
         sql.connect(cluster.client).execute("SELECT ?", (bytes(5000),))
 
 
+@pytest.mark.integration
 def test_an_upload_survives_snapshots_restarts_and_a_new_leader(octopii_cluster):
     """All members have the same rows afterwards, with the same random numbers."""
     cluster = octopii_cluster(sql.SqliteStateMachine, log_keep_entries=0)
