@@ -3,12 +3,15 @@
     async with client.kv.register(f"alive/{host}", address, ttl=15):
         await serve()
 
-The key has a lease. When that is lost, the registration puts the key again under a new one, as soon as it can.
+The key has a lease. When that is lost, the registration puts the key again under a new one, as soon as it can. The
+key may also vanish while the lease is held: a later put takes it out of the lease, and the lease of that put ends. So
+the registration looks for its key now and then.
 """
 
 import asyncio
 import logging
 import threading
+import warnings
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
@@ -17,16 +20,21 @@ from octopii.client.api.calls import Calls, blocking
 from octopii.client.api.leases import LeaseHandle, check_ttl
 from octopii.client.api.store_calls import StoreCalls
 from octopii.errors import OctopiiError, ShuttingDown, WrongCluster
-from octopii.store.messages import KeyChange
+from octopii.store.messages import GetKey, KeyChange, KeyRead, Write, decode_item
 
 logger: Final = logging.getLogger("octopii.client")
 
 RETRY_SECONDS = 0.5
 """Seconds between two tries to put the key again."""
 
+LOOKS_PER_TTL = 3
+"""How often a registration reads its key in one ttl."""
+
 
 class RegistrationHandle(StoreCalls):
     """What registrations for asyncio and for threads have in common."""
+
+    _is_unused = False  # also if the constructor raises
 
     def __init__(self, calls: Calls, put: KeyChange, ttl: float, timeout: float | None) -> None:
         super().__init__(calls)
@@ -36,6 +44,12 @@ class RegistrationHandle(StoreCalls):
         self._timeout = timeout
         self._lease: LeaseHandle | None = None
         self._has_ended = False
+        self._is_unused = True
+
+    def __del__(self) -> None:
+        if self._is_unused:
+            text = f"the key {self.key!r} was never registered: use kv.register in a with block"
+            warnings.warn(text, RuntimeWarning, stacklevel=2)
 
     def __repr__(self) -> str:
         return f"<registration of {self.key!r}: {'registered' if self.is_registered else 'not registered'}>"
@@ -54,6 +68,7 @@ class RegistrationHandle(StoreCalls):
         self._lease = lease
 
     async def _begin(self, on_lost: Callable[[], None]) -> None:
+        self._is_unused = False
         if self._lease is not None:
             raise RuntimeError("a registration can be used once: call register() again")
         await self._register(on_lost)
@@ -61,8 +76,9 @@ class RegistrationHandle(StoreCalls):
     async def _keep(self, on_lost: Callable[[], None]) -> None:
         """Register again after each loss, until the end of the block or of the client."""
         last_error = ""
-        while await self._wait(None if self.is_registered else RETRY_SECONDS):
+        while await self._wait(self._ttl / LOOKS_PER_TTL if self.is_registered else RETRY_SECONDS):
             if self.is_registered:
+                await self._put_if_missing()
                 continue
             try:
                 await self._register(on_lost)
@@ -79,7 +95,16 @@ class RegistrationHandle(StoreCalls):
                 last_error = ""
                 logger.warning("the key %r is registered again", self.key)
 
-    async def _wait(self, seconds: float | None) -> bool:
+    async def _put_if_missing(self) -> None:
+        """Put the key again under the present lease. A value that someone else has put stays."""
+        assert self._lease is not None
+        put = KeyChange(self.key, self._value, self._lease.id)
+        with suppress(OctopiiError):  # another one was faster; or an outage, which the next look or the lease shows
+            if decode_item(await self._query(GetKey(self.key), "linearizable", self._timeout)) is None:
+                await self._propose(Write([put], [KeyRead(self.key, 0)]), self._timeout)
+                logger.warning("the key %r was deleted by someone else, and is registered again", self.key)
+
+    async def _wait(self, seconds: float) -> bool:
         """Wait for the loss of the lease, or for some seconds. Returns False at the end of the block."""
         raise NotImplementedError
 
@@ -97,7 +122,7 @@ class Registration(RegistrationHandle):
         self._task = asyncio.create_task(self._keep(self._lost.set))
         return self
 
-    async def _wait(self, seconds: float | None) -> bool:
+    async def _wait(self, seconds: float) -> bool:
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 await self._lost.wait()
@@ -126,7 +151,7 @@ class BlockingRegistration(RegistrationHandle):
         if self._has_ended and self.is_registered:  # by a try that the end of the block has overtaken
             blocking(RegistrationHandle._end)(self)
 
-    async def _wait(self, seconds: float | None) -> bool:
+    async def _wait(self, seconds: float) -> bool:
         if not self._has_ended:
             self._changed.wait(seconds)
             self._changed.clear()
