@@ -371,6 +371,11 @@ def test_a_client_insists_on_its_cluster(used: bytes, error: type[RefusedError] 
     other = client_handshake(used, uses_tls=False, certificate_name=None)
     run(other, Handshake(node(1), admit, dialer=False))
     assert type(other.error) is (error or type(None)), "also where the node would let it in"
+    for refusal in filter(None, (client.error, other.error)):
+        assert f"the client has used cluster {used.hex()}, but the node belongs to cluster {CLUSTER.hex()}" in str(
+            refusal
+        )
+        assert "create a new client" in str(refusal)
 
 
 @pytest.mark.parametrize(("kind", "size"), [(ConnectionKind.DATA, 1 << 20), (ConnectionKind.CLIENT, 1000)])

@@ -318,9 +318,19 @@ def _check_target(hello: Hello, local: LocalIdentity, expected: int) -> Refusal 
     if expected not in (0, hello.node_id):
         return _refuse(local, RefusalKind.WRONG_NODE, _wrong_address(hello.node_id, expected))
     if hello.cluster_id and local.cluster_id and hello.cluster_id != local.cluster_id:
-        text = f"this node belongs to cluster {local.cluster_id.hex()}, the peer to cluster {hello.cluster_id.hex()}"
-        return _refuse(local, RefusalKind.WRONG_CLUSTER, text)
+        return _refuse(local, RefusalKind.WRONG_CLUSTER, _wrong_cluster(hello, local))
     return None
+
+
+def _wrong_cluster(hello: Hello, local: LocalIdentity) -> str:
+    own, other = local.cluster_id.hex(), hello.cluster_id.hex()
+    if local.node_id and hello.is_node:
+        return f"this node belongs to cluster {own}, the peer to cluster {other}"
+    used, found = (other, own) if local.node_id else (own, other)
+    return (
+        f"the client has used cluster {used}, but the node belongs to cluster {found}; "
+        "after a restore, create a new client; otherwise check its addresses"
+    )
 
 
 def _wrong_address(found: int, meant: int) -> str:
