@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from octopii.client.core.protocol import unwrap_result
-from octopii.errors import NotApplied
+from octopii.errors import CallTimeout, NotApplied
 from octopii.sim.checks.history import Operation, Query
 from octopii.sim.checks.models import Model
 from octopii.sim.world.client import ClientCall, SimulatedClient
@@ -192,7 +192,9 @@ class WorkloadClient:
         if call.error is None:
             assert isinstance(call.result, list)
             for request, result in zip(requests, call.result, strict=True):
-                self._record(call, request, unwrap_result(result))
+                outcome = unwrap_result(result)
+                if not (is_query and isinstance(outcome, CallTimeout)):  # an interrupted query shows no state
+                    self._record(call, request, outcome)
         elif not is_query and not isinstance(call.error, NotApplied):
             for request in requests:
                 self.history.append(_operation(self.number, call, None, request, None))
