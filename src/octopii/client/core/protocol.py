@@ -745,6 +745,8 @@ class ClientProtocol:
         changes_nothing = isinstance(pending, PendingRequest) and pending.is_idempotent and call.refusal is not None
         if not call.certainly_not_applied and not changes_nothing:
             text = "timed out; the call may have been applied, or may still be"
+            if pending is not None and pending.runs_user_query:
+                text = "timed out before the query had returned"
             reasons = format_reasons(self.unreachable)
             return CallTimeout(f"{text}; no node is reachable now: {reasons}" if reasons else text)
         refusal = call.refusal or self._last_refusal
