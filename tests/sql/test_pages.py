@@ -130,7 +130,7 @@ def test_pages_come_from_their_node_after_the_client_has_moved(octopii_cluster: 
     cluster = filled(octopii_cluster, nodes=3)
     follower = cluster.leader.id % 3 + 1
     with BlockingClient(cluster.addresses[follower]) as client:
-        cursor = sql.connect(client, autocommit=True).execute(ALL.sql)
+        cursor = sql.connect(client).execute(ALL.sql)
         assert files(cluster, follower)
         wait_until(lambda: client.node_status()["role"] == "leader")
         assert cursor.fetchall() == ROWS

@@ -1,5 +1,6 @@
 """Slow reads leave the apply thread, and hold up nobody."""
 
+import asyncio
 import gc
 import os
 import sqlite3
@@ -22,6 +23,7 @@ from octopii.sql.messages import (
     Conflict,
     Continue,
     Expected,
+    IsSlow,
     NeedsTry,
     Read,
     Statement,
@@ -68,6 +70,12 @@ def test_a_background_read_sees_what_is_committed(member: Member) -> None:
     member.begin("DELETE FROM t")
     result = finish(query)
     assert ([name for name, _ in result.columns], result.rows) == (["x", "y", "c"], [(1, 5, 10_000)])
+
+
+def test_a_read_that_shares_its_request_is_sent_back_if_it_is_slow(member: Member) -> None:
+    """A request gets its results together."""
+    assert begin(member, Read(Statement("SELECT x FROM t"), only_if_quick=True)).rows == [(1,)]
+    assert begin(member, Read(Statement(SLOW), only_if_quick=True)) == IsSlow()
 
 
 def test_a_restore_leaves_the_file_to_a_background_read(member: Member) -> None:
@@ -204,6 +212,22 @@ def test_slow_reads_hold_up_nobody_and_end_with_their_client(octopii_cluster: An
         assert not any(report.done() for report in reports)
     assert all(isinstance(report.exception(), sqlite3.OperationalError) for report in reports)
     wait_until(lambda: not query_threads())
+
+
+def test_reads_that_begin_together_do_not_wait_for_the_slowest(octopii_cluster: Any) -> None:
+    """A client sends them in one request at first."""
+    cluster = octopii_cluster(sql.SqliteStateMachine, nodes=1)
+
+    async def read() -> None:
+        async with cluster.async_client() as client:
+            slow, quick = (
+                asyncio.ensure_future(sql.connect_async(client, autocommit=True, timeout=60).execute(text))
+                for text in (ENDLESS, "SELECT 1")
+            )
+            assert await (await quick).fetchall() == [(1,)]
+            assert slow.cancel()
+
+    asyncio.run(read())
 
 
 def test_an_embedded_node_interrupts_a_read_at_its_deadline_and_when_it_stops(octopii_cluster: Any) -> None:

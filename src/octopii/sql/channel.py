@@ -17,7 +17,9 @@ from octopii.sql.messages import (
     Busy,
     Command,
     Failure,
+    IsSlow,
     Query,
+    Read,
     Reply,
     Transaction,
     Tried,
@@ -59,10 +61,16 @@ class Channel:
     async def query(self, query: Query, consistency: ConsistencyName | None = None) -> Reply:
         """Return the reply to a query, by default with the consistency of the connection."""
         try:
-            self._encode(query)  # raises if it is too large
-            self.pin = Pin()
-            result = await query_alone(self._calls, consistency or self._consistency, query, self.timeout, self.pin)
-            reply: Reply = decode_reply(result)
+            consistency = consistency or self._consistency
+            reply: Reply = IsSlow()
+            if isinstance(query, Read):  # most are quick, and cost half as much if they share a request
+                shared = self._encode(Read(query.statement, only_if_quick=True))
+                result = await self._calls._begin_one(query_kind(consistency), shared, self.timeout)
+                reply = decode_reply(result_bytes(result))
+            if isinstance(reply, IsSlow):
+                self._encode(query)  # raises if it is too large
+                self.pin = Pin()
+                reply = decode_reply(await query_alone(self._calls, consistency, query, self.timeout, self.pin))
         except (CommandError, QueryNotSupported, msgspec.DecodeError) as error:
             raise wrong_state_machine(error) from None
         except OctopiiError as error:

@@ -10,10 +10,10 @@
     Discard      query     lets the node delete such results
 
 A reply is a result (`Result`, `PagedResult`, `Page`, `Failure`, `Tried`, `Committed`), or says why there is none
-(`Conflict`, `NeedsWrite`, `NeedsTry`, `Busy`).
+(`Conflict`, `NeedsWrite`, `NeedsTry`, `Busy`, `IsSlow`).
 
 Release 1.0 has no `Upload`, and ignores the fields `turn`, `uploaded_bytes`, `counters` and `more`, and the time of an
-`Expected`. So do later nodes under cluster version 1.
+`Expected`. So do later nodes under cluster version 1. Only 1.0 also ignores `accepts_pages` and `only_if_quick`.
 """
 
 from typing import Annotated, Any, Final, TypeAlias
@@ -160,9 +160,10 @@ class Continue(Struct, array_like=True, frozen=True, tag=5):
 
 
 class Read(Struct, array_like=True, frozen=True, tag=4):
-    """Run a statement that only reads."""
+    """Run a statement that only reads. With `only_if_quick`, the reply to a slow one is `IsSlow`."""
 
     statement: Statement
+    only_if_quick: bool = False
 
 
 class Fetch(Struct, array_like=True, frozen=True, tag=20):
@@ -251,6 +252,10 @@ class NeedsWrite(Struct, array_like=True, frozen=True, tag=4):
     """The statement of a `Read` is not one that only reads: nothing was done."""
 
 
+class IsSlow(Struct, array_like=True, frozen=True, tag=22):
+    """The statement of a `Read` would hold up the other queries of its request: send it in one of its own."""
+
+
 class NeedsTry(Struct, array_like=True, frozen=True, tag=6):
     """The node has dropped the transaction of a `Continue`, or never had it: send all of its statements."""
 
@@ -270,7 +275,18 @@ class Applied(Struct, array_like=True, frozen=True, tag=10):
 Command: TypeAlias = Execute | Commit | Upload
 Query: TypeAlias = Try | Continue | Read | Fetch | Discard
 Reply: TypeAlias = (
-    Result | PagedResult | Page | Failure | Tried | Committed | Conflict | NeedsWrite | NeedsTry | Busy | Applied
+    Result
+    | PagedResult
+    | Page
+    | Failure
+    | Tried
+    | Committed
+    | Conflict
+    | NeedsWrite
+    | NeedsTry
+    | Busy
+    | Applied
+    | IsSlow
 )
 
 encode = msgspec.msgpack.Encoder().encode

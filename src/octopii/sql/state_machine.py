@@ -45,6 +45,7 @@ from octopii.sql.messages import (
     Expected,
     Failure,
     Fetch,
+    IsSlow,
     NeedsTry,
     Read,
     Reply,
@@ -227,7 +228,8 @@ class SqliteStateMachine(StateMachine):
             return encode(self._results.handle(message))
         now = max(self.clock.now(), time.time())  # replicated time stands still between log entries
         if isinstance(message, Read):
-            return self._reader.read(message.statement, self.clock, time=now, seed=self.rng.getrandbits(63))
+            result = self._reader.read(message.statement, self.clock, time=now, seed=self.rng.getrandbits(63))
+            return encode(IsSlow()) if message.only_if_quick and isinstance(result, BackgroundQuery) else result
         self._writer.allows_pages = self._has_version_2
         if isinstance(message, Try):
             transaction = message.transaction
