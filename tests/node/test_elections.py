@@ -360,6 +360,32 @@ def test_a_function_that_goes_on_keeps_its_leadership(octopii_cluster, monkeypat
     thread.join()
 
 
+def test_a_second_cancellation_does_not_stop_the_release(octopii_cluster):
+    """`run` ends at once, and the leadership when the thread has returned."""
+    cluster, began, may_end = octopii_cluster(None, nodes=1), threading.Event(), threading.Event()
+
+    async def main():
+        async with cluster.async_client() as client:
+            task = asyncio.create_task(client.election("a", ttl=300).run(lambda: (began.set(), may_end.wait(20.0))))
+            await until(began.is_set, "the job runs")
+            task.cancel()
+            await asyncio.sleep(0.05)
+            await stop(task)
+            assert await client.list_locks()
+            may_end.set()
+            await until(lambda: not cluster.client.list_locks(), "it has resigned")
+
+    asyncio.run(main())
+
+
+def test_nobody_begins_to_lead_while_the_client_is_being_closed(octopii_cluster):
+    """Nothing would ask that function to stop."""
+    client = octopii_cluster(None, nodes=1).client
+    client._lock_users.stop_leaders()
+    with pytest.raises(ShuttingDown):
+        client.election("a").run(partial(pytest.fail, "it leads"))
+
+
 PROGRAM = """
 import atexit, sys, threading, time
 from octopii import BlockingClient
@@ -369,6 +395,23 @@ leads = threading.Event()
 threading.Thread(target=BlockingClient(sys.argv[1]).election("a", ttl=300).run, args=[leads.set], daemon=True).start()
 leads.wait()
 """
+
+
+def test_a_forked_process_that_exits_does_not_stop_the_term(octopii_cluster):
+    """Only the parent calls the callback."""
+    program = """
+import os, sys, threading
+from octopii import BlockingClient
+
+election, leads = BlockingClient(sys.argv[1]).election("a"), threading.Event()
+election.on_lost(lambda: os.write(1, b"stopped"))
+threading.Thread(target=election.run, args=[leads.set], daemon=True).start()
+leads.wait()
+if os.fork():
+    os.wait()
+"""
+    command = [sys.executable, "-c", program, octopii_cluster(None, nodes=1).addresses[1]]
+    assert subprocess.run(command, check=True, timeout=60, capture_output=True).stdout == b"stopped"
 
 
 def test_a_program_that_exits_resigns(octopii_cluster):

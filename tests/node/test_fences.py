@@ -1,10 +1,12 @@
 """Writes that are applied only while a lock is held, and writes that were cancelled."""
 
 import asyncio
+from concurrent.futures import Future
+from unittest.mock import patch
 
 import pytest
 
-from octopii import Client, LockLost, LockNotHeld, NotApplied, TypedStateMachine, command, query
+from octopii import BlockingClient, Client, LockLost, LockNotHeld, NotApplied, TypedStateMachine, command, query
 from octopii.client.api.calls import blocking
 from octopii.client.api.store_calls import StoreCalls
 from octopii.store.messages import EndLeases
@@ -117,3 +119,15 @@ def test_a_cancelled_write_is_not_sent_when_the_cluster_is_back(octopii_cluster)
             assert (list(await client.kv.get_prefix("")), await client.call(Reports.total)) == (["kept"], 0)
 
     asyncio.run(main())
+
+
+def test_an_interrupted_write_is_not_sent_when_the_cluster_is_back(octopii_cluster):
+    """Ctrl-C does for a thread what cancelling does for a task."""
+    cluster = octopii_cluster(Reports, nodes=1)
+    cluster.kill(1)
+    with BlockingClient(cluster.addresses[1], timeout=30) as client:
+        for write in (lambda: client.call(Reports.add), lambda: client.propose_batch([Reports.add.encode()])):
+            with patch.object(Future, "result", side_effect=KeyboardInterrupt), pytest.raises(KeyboardInterrupt):
+                write()
+        cluster.restart()
+        assert client.call(Reports.add) == 1

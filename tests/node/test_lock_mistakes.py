@@ -7,11 +7,12 @@ import subprocess
 import sys
 import threading
 import weakref
+from types import SimpleNamespace
 
 import pytest
 
-from octopii import BlockingClient, LockLost, LockTimeout, LockUnavailable, ShuttingDown
-from octopii.client.api import locks, registration
+from octopii import BlockingClient, LockLost, LockTimeout, LockUnavailable, ShuttingDown, WrongCluster
+from octopii.client.api import grants, locks, registration
 from octopii.client.api.calls import Operation
 from octopii.testing.cluster import ReservedAddresses
 from octopii.wire.requests import ReadIndex
@@ -89,6 +90,41 @@ def test_a_cancelled_block_keeps_its_lock_for_its_thread(octopii_cluster, is_clo
 
     asyncio.run(main())
     assert "lock 'a' is kept until the thread" in caplog.text
+
+
+def test_a_waiter_whose_loop_hangs_loses_its_place(octopii_cluster):
+    """It does not get the `max_blocked` of a holder, for which the lock would be of no use to anybody."""
+    cluster = octopii_cluster(None, nodes=1, **FAST)
+
+    async def main():
+        async with cluster.async_client() as client:
+            with cluster.client.lock("a"):
+                waiter = asyncio.create_task(client.lock("a", ttl=TTL).acquire())
+                await until(lambda: cluster.client.list_locks()[0].waiters, "it waits")
+            with cluster.client.lock("a", timeout=5 * TTL):  # blocks the loop
+                pass
+            assert await waiter
+
+    asyncio.run(main())
+
+
+def test_no_other_cluster_renews_the_leases_of_a_blocked_loop(octopii_cluster):
+    """It may have taken the address of the first one."""
+    cluster, other = octopii_cluster(None, nodes=1), octopii_cluster(None, nodes=1)
+    cluster.client.kv.get("connected")
+    first = SimpleNamespace(cluster_id=cluster.client._driver.cluster_id, protocol=SimpleNamespace(connected_to=None))
+    with other.async_client()._create_standby(first) as standby, pytest.raises(WrongCluster):
+        standby.kv.get("key")
+
+
+def test_a_lock_that_becomes_free_at_the_timeout_is_taken(octopii_cluster, monkeypatch):
+    """The error would name the waiter itself as the holder."""
+    client = octopii_cluster(None, nodes=1).client
+    holder, waiter = client.lock("a"), client.lock("a", timeout=0)
+    contextvars.Context().run(holder.acquire)
+    read_holders = waiter._holders
+    monkeypatch.setattr(waiter, "_holders", lambda: holder.release() or read_holders())
+    assert waiter.acquire()
 
 
 def test_an_outage_is_not_taken_for_another_holder(octopii_cluster, monkeypatch, caplog):
@@ -184,6 +220,23 @@ def test_a_thread_does_not_keep_the_client_of_its_lock(octopii_cluster, is_relea
     reference = weakref.ref(client)
     del client, lock
     wait_until(lambda: gc.collect() >= 0 and reference() is None)
+
+
+def test_a_thread_with_many_locks_records_only_some(octopii_cluster, monkeypatch):
+    """Each call looks at all records. The outermost block and the newest one are among them."""
+    monkeypatch.setattr(grants, "MAX_HOLDINGS", 3)
+    client = octopii_cluster(None, nodes=1).client
+
+    def take_many():
+        with client.lock("outer"):
+            assert all(client.lock(str(number)).acquire() for number in range(5))
+            with client.lock("inner"):
+                assert len(grants.find_holdings(bool)) == 3
+                for name in ("outer", "inner"):
+                    with pytest.raises(LockTimeout, match="not reentrant"):
+                        client.lock(name, timeout=0).acquire()
+
+    contextvars.Context().run(take_many)
 
 
 def test_a_lock_may_be_released_by_another_thread(octopii_cluster, caplog):

@@ -18,6 +18,9 @@ from octopii.typed.method import Fence, check_fence
 from octopii.wire.conditions import LOCK_NOT_HELD
 from octopii.wire.entries import ApplyFailedResult, CommandResult
 
+MAX_HOLDINGS = 100
+"""Maximum grants that a context records, because each call looks at all: the oldest ones, and the newest."""
+
 
 class Grant(msgspec.Struct, eq=False):
     """A lock that was granted. `subject` names it in messages, and `key` is that of its attempt."""
@@ -100,7 +103,7 @@ def record_holding(handle: object, owner: object, grant: Grant, *, is_block: boo
     others = find_holdings(lambda each: each.handle() is not handle and each.is_needed)
     block = grant if is_block else None
     holding = Holding(weakref.ref(handle), owner, grant.subject, grant.token, weakref.ref(grant.lease), block)
-    _HOLDINGS.set((*others, holding))
+    _HOLDINGS.set((*others[: MAX_HOLDINGS - 1], holding))
 
 
 def forget_holding(handle: object) -> None:
