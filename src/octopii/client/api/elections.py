@@ -8,16 +8,13 @@ leads is a term (`terms.py`), which ends only when its code has stopped.
 
 import asyncio
 import atexit
-import concurrent.futures.thread
 import contextvars
-import inspect
 import logging
 import threading
 import time
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from functools import partial
-from types import FrameType
 from typing import Any, Final, NoReturn
 
 from octopii.client.api.calls import Calls, blocking, blocking_generator, result_bytes, subscribe
@@ -27,6 +24,7 @@ from octopii.client.api.leases import LeaseHandle
 from octopii.client.api.locks import LockHandle, check_name
 from octopii.client.api.store_calls import StoreCalls
 from octopii.client.api.terms import AsyncTerm, BlockingTerm, Term, is_on_loop
+from octopii.client.api.threads import executor_work
 from octopii.client.core.subscriptions import PendingObservation
 from octopii.errors import LockLost, NotApplied, OutcomeUnknown, RefusedError, ShuttingDown, StoreFull
 from octopii.store.messages import GetHolders, decode_holders, encode, queue_name
@@ -114,7 +112,7 @@ class ElectionHandle(StoreCalls):
         term = self._term
         if not is_on_loop() and threading.current_thread() is not threading.main_thread():
             work, seen = getattr(self._seen, "use", (None, None))
-            self._seen.use = (present_work := _executor_work(), term)
+            self._seen.use = (present_work := executor_work(), term)
             if work is present_work and seen not in (None, term) and (error := seen.error(can_be_cancelled=False)):
                 del self._seen.use  # the error may end the present term, and must not do the same to the next
                 raise error
@@ -323,14 +321,6 @@ class BlockingElection(ElectionHandle):
 def _leave_at_exit(calls: Calls) -> None:
     _IS_EXITING.set()
     leave_locks_blocking(calls)
-
-
-def _executor_work() -> FrameType | None:
-    """On a thread of a `ThreadPoolExecutor`, return the frame that stands for its present piece of work."""
-    frame = inspect.currentframe()
-    while frame is not None and frame.f_globals is not vars(concurrent.futures.thread):
-        frame = frame.f_back
-    return frame
 
 
 def _check_function(function: object) -> None:

@@ -5,12 +5,14 @@ native thread, and everything that it passes to the program goes through the hub
 """
 
 import _thread
-import concurrent.futures
+import concurrent.futures.thread
+import inspect
 import sys
 import threading
 from collections.abc import Callable
 from functools import partial
 from importlib import import_module
+from types import FrameType
 from typing import Any, TypeVar, cast
 
 T = TypeVar("T")
@@ -69,6 +71,14 @@ def thread_starter() -> Callable[[Callable[[], object]], None]:
         return start_thread
     gevent = import_module("gevent")
     return partial(gevent.get_hub().loop.run_callback_threadsafe, gevent.spawn)
+
+
+def executor_work() -> FrameType | None:
+    """On a thread of a `ThreadPoolExecutor`, return the frame that stands for its present piece of work."""
+    frame = inspect.currentframe()
+    while frame is not None and frame.f_globals is not vars(concurrent.futures.thread):
+        frame = frame.f_back
+    return frame
 
 
 class GreenletFuture:
