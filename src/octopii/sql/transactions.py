@@ -9,6 +9,8 @@ from functools import partial
 from itertools import chain, pairwise
 from typing import Any, Final, Literal, TypeAlias
 
+import apsw
+
 from octopii.client.api.calls import Calls
 from octopii.sql import control, uploads
 from octopii.sql.channel import Channel, Oversized
@@ -60,7 +62,7 @@ MAX_OPTIMISTIC_BYTES = 1 << 20
 SCRIPT_STATEMENTS = 200
 """Maximum number of a script's INSERT statements in one call."""
 
-_READS: Final = frozenset({"select", "values", "with", "explain", "pragma"})
+_READS: Final = frozenset({"select", "values", "with", "explain", "pragma", ""})
 _BEGINS: Final = frozenset({"insert", "update", "delete", "replace"})  # as in the module `sqlite3`
 _ISOLATION_LEVELS: Final = ("", "DEFERRED", "IMMEDIATE", "EXCLUSIVE", "SERIALIZABLE")
 
@@ -151,12 +153,19 @@ class TransactionRunner:
         if word in control.CONTROL_WORDS and (result := await self._control(word, control.normalize(sql))) is not None:
             return result, None
         statement = Statement(sql, parameters, accepts_pages=True)
+        may_begin = self._is_locking and self._transaction is None
         transaction = self._transaction or self._maybe_begin(word, is_script=is_script)
         if transaction is None:
             return await self._run_alone(statement, may_only_read=word in _READS), None
         if word == "savepoint" or (word in _BEGINS and not is_script):
             transaction.is_begun_in_sqlite3 = True
-        result = await self._try(transaction, [statement])
+        try:
+            result = await self._try(transaction, [statement])
+        except sqlite3.Error as error:
+            # `sqlite3` begins no transaction for a statement that it cannot prepare, for example without its table.
+            if may_begin and getattr(error, "sqlite_errorcode", None) in (apsw.SQLITE_ERROR, apsw.SQLITE_AUTH):
+                await self._end(error)
+            raise
         if not (self._is_locking or transaction.is_begun_in_sqlite3 or transaction.only_reads):
             transaction.warn_if_dropped()
         if transaction.is_ended_by(word, sql):
@@ -225,7 +234,7 @@ class TransactionRunner:
                 await self._begin(is_immediate=bool(match[1]))
             elif self._transaction is None and (self.autocommit or self._is_locking):
                 verb = "rollback" if word == "rollback" else "commit"
-                raise sqlite3.OperationalError(f"cannot {verb} - no transaction is active")
+                raise error_from_failure(Failure(apsw.SQLITE_ERROR, f"cannot {verb} - no transaction is active"))
             else:
                 await (self._roll_back() if word == "rollback" else self._commit())
             return Result()
@@ -448,7 +457,7 @@ class TransactionRunner:
 
     async def _begin(self, *, is_immediate: bool) -> None:
         if self._transaction is not None:
-            raise sqlite3.OperationalError("cannot start a transaction within a transaction")
+            raise error_from_failure(Failure(apsw.SQLITE_ERROR, "cannot start a transaction within a transaction"))
         if is_immediate and self._is_locking:
             await self._channel.take_turn(FOR_TRANSACTION, self._channel.busy_timeout)
         self._transaction = OpenTransaction(takes_turn=self._is_locking)
