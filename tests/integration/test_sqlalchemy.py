@@ -1,9 +1,12 @@
 """Programs of others that use SQL: SQLAlchemy's own tests for dialects, Alembic and pandas."""
 
+import os
 import re
 import subprocess
 import sys
+import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -14,8 +17,6 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, rela
 
 from octopii.sql import SqliteStateMachine
 from octopii.testing.cluster import LocalCluster
-
-pytestmark = pytest.mark.integration
 
 StartCluster = Callable[..., LocalCluster]
 
@@ -29,6 +30,10 @@ import pytest
 from sqlalchemy.testing import provision
 import sqlalchemy.dialects.sqlite.provision
 del provision.post_configure_engine.fns["sqlite"]  # attaches a second database
+provision.upsert.fns["octopii"] = provision.upsert.fns["sqlite"]
+provision.generate_driver_url.fns["octopii"] = lambda url, *_: url
+# The suite knows no URL that is blocking and asynchronous at once.
+sqlalchemy.dialects.registry.register("octopii.asyncio", "octopii.sql.dialect", "AsyncLockingDialect")
 pytest.register_assert_rewrite("sqlalchemy.testing.assertions")
 from sqlalchemy.testing.plugin.pytestplugin import *
 """,
@@ -56,6 +61,32 @@ profile_file = profiles.txt
 """,
     "test_suite.py": "from sqlalchemy.testing.suite import *\n",
 }
+
+
+# What `alembic init` writes, without its comments.
+ALEMBIC_ENVIRONMENT = """
+from alembic import context
+from sqlalchemy import engine_from_config, pool
+
+engine = engine_from_config(context.config.get_section("alembic"), prefix="sqlalchemy.", poolclass=pool.NullPool)
+with engine.connect() as connection:
+    context.configure(connection=connection)
+    with context.begin_transaction():
+        context.run_migrations()
+"""
+
+# SQLite cannot change the type of a column, so Alembic copies the table and drops the old one.
+ALEMBIC_REVISION = """
+import sqlalchemy
+from alembic import op
+
+revision, down_revision = "r{number}", {previous!r}
+
+def upgrade():
+    with op.batch_alter_table("user") as batch:
+        batch.add_column(sqlalchemy.Column("extra{number}", sqlalchemy.Integer))
+        batch.alter_column("name", type_=sqlalchemy.String(60 + {number}))
+"""
 
 
 def run_suite(directory: Path, url: str) -> set[str]:
@@ -95,15 +126,17 @@ class Order(Base):
 
 
 @pytest.fixture
-def engine(octopii_cluster: StartCluster) -> Iterator[Engine]:
-    """An engine for a cluster with the tables."""
+def engine(octopii_cluster: StartCluster, request: pytest.FixtureRequest) -> Iterator[Engine]:
+    """An engine for a cluster with the tables. The parameter is the scheme of its URL."""
     addresses = octopii_cluster(SqliteStateMachine).addresses.values()
-    engine = create_engine(f"sqlite+octopii:///{','.join(addresses)}?timeout=30")
+    engine = create_engine(f"{request.param}:///{','.join(addresses)}?timeout=30")
     Base.metadata.create_all(engine)
     yield engine
     engine.dispose()
 
 
+@pytest.mark.integration
+@pytest.mark.parametrize("engine", ["sqlite+octopii"], indirect=True)
 def test_relations_of_the_orm(engine: Engine) -> None:
     """Objects with relations are stored, loaded, changed and deleted. A lost update is a serialization failure."""
     with Session(engine) as session:
@@ -125,6 +158,8 @@ def test_relations_of_the_orm(engine: Engine) -> None:
         assert session.scalars(select(Order.item)).all() == ["item 0"]
 
 
+@pytest.mark.integration
+@pytest.mark.parametrize("engine", ["octopii", "sqlite+octopii"], indirect=True)
 def test_a_migration_of_alembic(engine: Engine) -> None:
     """Alembic finds what differs from the models, and its operations change a table that has rows."""
     from alembic.autogenerate import compare_metadata  # here, because only `make integration` installs it
@@ -148,21 +183,82 @@ def test_a_migration_of_alembic(engine: Engine) -> None:
         assert {difference[0] for difference in found} == {"remove_index", "remove_column"}
 
 
+@pytest.mark.integration
+@pytest.mark.parametrize("engine", ["octopii"], indirect=True)
+def test_alembic_beside_a_writer(engine: Engine, tmp_path: Path) -> None:
+    """Ten migrations each copy a table into which a program inserts. Neither of them fails, and no row is lost."""
+    from alembic import command
+    from alembic.config import Config
+
+    (tmp_path / "versions").mkdir()
+    (tmp_path / "env.py").write_text(ALEMBIC_ENVIRONMENT)
+    for number in range(10):
+        revision = ALEMBIC_REVISION.format(number=number, previous=f"r{number - 1}" if number else None)
+        (tmp_path / "versions" / f"r{number}.py").write_text(revision)
+    config = Config()
+    config.set_main_option("script_location", str(tmp_path))
+    config.set_main_option("sqlalchemy.url", engine.url.render_as_string().replace("%", "%%"))
+    names: list[str] = []
+    has_written, is_over = threading.Event(), threading.Event()
+
+    def write() -> None:
+        while not is_over.is_set():
+            with Session(engine) as session, session.begin():
+                session.add(User(name=(name := f"user {len(names)}")))
+            names.append(name)
+            has_written.set()
+
+    with ThreadPoolExecutor(1) as pool:
+        writer = pool.submit(write)
+        try:
+            for _ in range(10):
+                has_written.clear()
+                assert has_written.wait(60)
+                command.upgrade(config, "+1")
+        finally:
+            is_over.set()
+            writer.result()
+    with engine.connect() as connection:
+        assert connection.scalar(text("SELECT version_num FROM alembic_version")) == "r9"
+        assert connection.scalars(text("SELECT name FROM user WHERE extra9 IS NULL ORDER BY id")).all() == names
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("engine", ["octopii", "sqlite+octopii"], indirect=True)
 def test_frames_of_pandas(engine: Engine) -> None:
-    """`to_sql` writes a frame, and `read_sql` returns it."""
+    """`to_sql` writes a frame of 12 MB in one transaction, and `read_sql` returns it, whole or in chunks."""
     import pandas
 
-    frame = pandas.DataFrame({"n": range(500), "x": [number / 7 for number in range(500)], "name": ["a", "b"] * 250})
-    frame.to_sql("frame", engine, index=False, chunksize=200)
+    frame = pandas.DataFrame([(n, n / 7, f"{n:0100}") for n in range(100_000)], columns=["n", "x", "name"])
+    frame.to_sql("frame", engine, index=False)
     assert pandas.read_sql("SELECT * FROM frame ORDER BY n", engine).equals(frame)
-    assert pandas.read_sql("SELECT name, sum(n) AS total FROM frame GROUP BY name", engine)["total"].sum() == 124_750
+    chunks = pandas.read_sql_table("frame", engine, chunksize=30_000)
+    assert pandas.concat(chunks, ignore_index=True).equals(frame)
 
 
-def test_the_suite_of_sqlalchemy(octopii_cluster: StartCluster, tmp_path: Path) -> None:
+@pytest.mark.integration
+@pytest.mark.parametrize("version", ["2.0.40", "2.0.59"])
+def test_earlier_versions_of_sqlalchemy(version: str) -> None:
+    """The tests of the dialect pass with the versions that `make integration` installs beside the current one."""
+    environment = os.environ | {"PYTHONPATH": str(Path(sys.prefix, "sqlalchemy", version))}
+    check = f"import sqlalchemy; assert sqlalchemy.__version__ == {version!r}, 'run make integration'"
+    for arguments in (["-c", check], ["-m", "pytest", "-q", "tests/sql/test_dialect.py"]):
+        subprocess.run([sys.executable, *arguments], cwd=Path(__file__).parents[2], env=environment, check=True)
+
+
+@pytest.mark.parametrize(
+    "scheme",
+    [
+        pytest.param("octopii", marks=pytest.mark.integration),
+        pytest.param("octopii+asyncio", marks=pytest.mark.heavy),
+        pytest.param("sqlite+octopii", marks=pytest.mark.heavy),
+    ],
+)
+def test_the_suite_of_sqlalchemy(octopii_cluster: StartCluster, tmp_path: Path, scheme: str) -> None:
     """At least 97 % of the tests that pass with plain SQLite pass with a cluster."""
     plain = run_suite(tmp_path / "plain", "sqlite:///plain.db")
     assert len(plain) > 1100  # fewer if the tests of reflection cannot create their tables
     cluster = octopii_cluster(SqliteStateMachine, nodes=1)
-    replicated = run_suite(tmp_path / "replicated", f"sqlite+octopii://{cluster.addresses[1]}")
+    replicated = run_suite(tmp_path / "replicated", f"{scheme}://{cluster.addresses[1]}")
     print(f"plain SQLite: {len(plain)} tests passed; replicated: {len(replicated & plain)} of them")
     assert len(replicated & plain) >= MIN_SHARE * len(plain), sorted(plain - replicated)
