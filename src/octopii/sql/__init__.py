@@ -13,6 +13,7 @@ reads            statements that only read, on committed state
 trial            a transaction that is open on one member
 uploads          the part of a large transaction that is in the log before its commit
 watch            stops the statements of a query
+wal_limit        keeps slow reads from growing SQLite's log for ever
 pages, results   results that are too large for one reply: on the node, and in the client
 database         a connection to SQLite with the same results on every host
 refusals         statements that could differ between hosts
