@@ -89,7 +89,7 @@ def types_in(hint: object) -> Iterator[type]:
 
 
 CREATED_BY_CLIENTS = {
-    f"octopii.client.api.{name}" for name in ("elections", "kv", "leases", "locks", "mirror", "registration")
+    f"octopii.client.api.{name}" for name in ("elections", "jobs", "kv", "leases", "locks", "mirror", "registration")
 }
 
 

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-MAX_CLIENT_MODULES = 68
+MAX_CLIENT_MODULES = 104
 
 
 def loaded_by(code: str) -> set[str]:

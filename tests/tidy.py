@@ -23,7 +23,7 @@ MAX_FUNCTION_LINES = 80  # without its docstring
 # The simulator is a shell by its place, and has to be as deterministic as what it drives.
 PURE = frozenset({
     "errors", "version", "durability", "config", "state_machine", "snapshot_format", "typed", "fork", "paths", "raft",
-    "walrus", "store", "wire", "replica", "machines", "sim", "client",
+    "walrus", "store", "wire", "replica", "machines", "sim", "client", "jobs",
 })  # fmt: skip
 
 WORLD_MODULES = frozenset({
@@ -35,6 +35,7 @@ WORLD_MODULES = frozenset({
 # the machine whose commands are coroutines.
 WORLD_EXCEPTIONS: dict[str, frozenset[str]] = {
     "src/octopii/config.py": frozenset({"pathlib"}),
+    "src/octopii/client/api/jobs.py": frozenset({"time"}),  # the age of a job
     "src/octopii/paths.py": frozenset({"os"}),
     # Typed state starts no threads. It keeps other threads from writing, and from reading half a write.
     **{

@@ -30,6 +30,10 @@ from octopii.errors import (
     FutureRevision,
     IdempotencyKeyReused,
     InvalidTopic,
+    JobCancelled,
+    JobFailed,
+    JobNotFinished,
+    JobNotFound,
     LeadershipLost,
     LeaseEnded,
     LockLost,
@@ -71,6 +75,16 @@ from octopii.errors import (
 
 if TYPE_CHECKING:
     from octopii.client.api.elections import BlockingElection, Election
+    from octopii.client.api.jobs import (
+        BlockingJob,
+        BlockingJobs,
+        Job,
+        JobInfo,
+        Jobs,
+        JobStatus,
+        QueueInfo,
+        ScheduleInfo,
+    )
     from octopii.client.api.kv import BlockingKeyValueStore, BlockingTransaction, Items, KeyValueStore, Transaction
     from octopii.client.api.leases import BlockingLease, Lease
     from octopii.client.api.lock_list import LockInfo
@@ -82,6 +96,8 @@ if TYPE_CHECKING:
     from octopii.client.core.limits import ClientLimits, ConnectionSettings
     from octopii.config import Config
     from octopii.durability import FsyncSchedule, Milliseconds, NoFsync, SyncEach
+    from octopii.jobs.messages import JobState
+    from octopii.jobs.tasks import RunningJob, Task, TaskCall, TaskDecorator, TaskOptions, current_job, task
     from octopii.node.node import BlockingNode, OctopiiNode, OctopiiRuntime
     from octopii.raft import ConfState
     from octopii.state_machine import Clock, CommandContext, StateMachine
@@ -90,12 +106,15 @@ if TYPE_CHECKING:
     from octopii.typed.method import Fence
     from octopii.version import __version__
     from octopii.wire.requests import MemberChange, MemberOperation, SnapshotPart
+    from octopii.worker import BlockingWorker, Worker
 
 __all__ = [
     "ApplyFailed",
     "BadCertificate",
     "BlockingClient",
     "BlockingElection",
+    "BlockingJob",
+    "BlockingJobs",
     "BlockingKeyValueStore",
     "BlockingLease",
     "BlockingLock",
@@ -103,6 +122,7 @@ __all__ = [
     "BlockingNode",
     "BlockingRegistration",
     "BlockingTransaction",
+    "BlockingWorker",
     "CallTimeout",
     "Change",
     "Client",
@@ -128,6 +148,15 @@ __all__ = [
     "InvalidTopic",
     "Item",
     "Items",
+    "Job",
+    "JobCancelled",
+    "JobFailed",
+    "JobInfo",
+    "JobNotFinished",
+    "JobNotFound",
+    "JobState",
+    "JobStatus",
+    "Jobs",
     "KeyValueStore",
     "LeadershipLost",
     "Lease",
@@ -162,12 +191,15 @@ __all__ = [
     "PermissionDenied",
     "QueryNotSupported",
     "QueueEmpty",
+    "QueueInfo",
     "RefusedError",
     "Registration",
     "Rejected",
     "RemovedNode",
     "ResultNotKept",
     "RevisionCompacted",
+    "RunningJob",
+    "ScheduleInfo",
     "SessionExpired",
     "ShuttingDown",
     "SnapshotPart",
@@ -175,6 +207,10 @@ __all__ = [
     "StateMachine",
     "StoreFull",
     "SyncEach",
+    "Task",
+    "TaskCall",
+    "TaskDecorator",
+    "TaskOptions",
     "TooLarge",
     "Transaction",
     "TtlTooShort",
@@ -183,14 +219,17 @@ __all__ = [
     "VersionNotActive",
     "WalrusError",
     "WipedNode",
+    "Worker",
     "WrongCluster",
     "__version__",
     "add_learner",
     "command",
+    "current_job",
     "migrates",
     "promote_learner",
     "query",
     "remove_node",
+    "task",
 ]
 
 _MODULES = {
@@ -231,6 +270,19 @@ _MODULES = {
     "octopii.state_machine": ("Clock", "CommandContext", "StateMachine"),
     "octopii.typed": ("ConsistencyName", "Method", "TypedStateMachine", "command", "migrates", "query"),
     "octopii.typed.method": ("Fence",),
+    "octopii.client.api.jobs": (
+        "BlockingJob",
+        "BlockingJobs",
+        "Job",
+        "JobInfo",
+        "JobStatus",
+        "Jobs",
+        "QueueInfo",
+        "ScheduleInfo",
+    ),
+    "octopii.jobs.messages": ("JobState",),
+    "octopii.jobs.tasks": ("RunningJob", "Task", "TaskCall", "TaskDecorator", "TaskOptions", "current_job", "task"),
+    "octopii.worker": ("BlockingWorker", "Worker"),
     "octopii.version": ("__version__",),
     "octopii.wire.requests": ("MemberChange", "MemberOperation", "SnapshotPart"),
 }

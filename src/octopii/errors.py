@@ -7,6 +7,7 @@
       Rejected          the state machine returned an error
       ResultNotKept     a repeated call was not run again, and its first result is gone
       LockLost          code ran under a lock that was lost
+      JobFailed, JobCancelled, JobNotFinished    a job has no result
       ConfigError       a setting is wrong; nothing was started
       WalrusError       the write-ahead log refused a call or failed
       OpenedBeforeFork  the log, node or client belongs to the parent process
@@ -250,6 +251,39 @@ class LeadershipLost(LockLost, RuntimeError):
     """The term of an election in which this code began is over, or is ending. The code has to stop."""
 
 
+# --- jobs -------------------------------------------------------------------------------------------------------
+
+
+class JobFailed(OctopiiError):
+    """A job has failed, and its retries are used up. `error` and `traceback` are the texts from its last attempt."""
+
+    def __init__(self, message: str, *, job_id: int, error: str, traceback: str) -> None:
+        super().__init__(message)
+        self.job_id = job_id
+        self.error = error
+        self.traceback = traceback
+
+
+class JobCancelled(OctopiiError):
+    """A job was cancelled. Inside a job, it means that this attempt has to stop."""
+
+    def __init__(self, message: str, *, job_id: int) -> None:
+        super().__init__(message)
+        self.job_id = job_id
+
+
+class JobNotFinished(OctopiiError, TimeoutError):
+    """A job has not finished while its caller waited. It goes on."""
+
+    def __init__(self, message: str, *, job_id: int) -> None:
+        super().__init__(message)
+        self.job_id = job_id
+
+
+class JobNotFound(CommandError, LookupError):
+    """There is no job with this id, or it is no longer kept."""
+
+
 # --- the built-in store returned an error -----------------------------------------------------------------------
 
 
@@ -283,7 +317,7 @@ class TtlTooShort(CommandError, ValueError):
 
 class StoreFull(CommandError):
     """The built-in store has no room for a write. `limit` is "keys", "size_bytes", "leases" or
-    "lease_keys".
+    "lease_keys"; for jobs, "jobs", "job_bytes", "tasks" or "workers".
     """
 
     def __init__(self, message: str, *, limit: str) -> None:

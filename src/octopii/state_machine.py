@@ -28,7 +28,7 @@ import random
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator
 from functools import cached_property
-from typing import Protocol
+from typing import Any, Protocol
 
 import msgspec
 import xxhash
@@ -100,6 +100,7 @@ class Clock:
         "_fields",
         "_follows_log",
         "_index",
+        "_jobs",
         "_locks",
         "_may_change_code",
         "_methods",
@@ -133,6 +134,7 @@ class Clock:
         self._seeded_at = (-1, -1)
         self._cluster_version = CLUSTER_VERSION  # the one that is active at `index`
         self._locks: ReplicatedLocks | None = None
+        self._jobs: list[Any] = []  # what commands have enqueued outside a cluster
         self._on_warning: Callable[[str], None] | None = None
         self._on_slow_query: Callable[[float, float, str], None] | None = None  # see `background.watch_query`
         # Whether `transactional=True` is in effect, by class. None: as declared. It is replaced, never changed.

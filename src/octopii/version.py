@@ -16,5 +16,8 @@ TRANSACTIONS_VERSION = 2
 CONDITIONS_VERSION = 2
 """The cluster version from which commands can have conditions, such as an idempotency key."""
 
+JOBS_VERSION = 2
+"""The cluster version from which there are jobs."""
+
 LOCK_ROOM_VERSION = 2
 """The cluster version from which a full store has room for locks, and for putting a key with a ttl again."""

@@ -43,6 +43,7 @@ An exception from `poll`, `on_sync_done` or `tick` is fatal for this node: `LogP
 `CorruptLogError` for corruption in the log. Stop the node and report the exception.
 """
 
+import math
 import random
 from collections.abc import Iterator
 from itertools import count
@@ -341,6 +342,8 @@ class Replica:
             self.leases.tick()
             if availability.failure is None:
                 self.leader_maintenance.tick()
+                if self.pipeline.store_usage.wakeup < math.inf:
+                    self.leader_maintenance.wake_jobs(self.pipeline.store_usage.wakeup)
                 if self.divergence.has_news:
                     self.divergence.maybe_propose(self.proposals.propose_system)
         self.snapshotter.tick()

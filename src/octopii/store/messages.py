@@ -12,11 +12,13 @@ from octopii.errors import (
     CommandError,
     Conflict,
     FutureRevision,
+    JobNotFound,
     LeaseEnded,
     RevisionCompacted,
     StoreFull,
     TtlTooShort,
 )
+from octopii.jobs.messages import JobCommand, JobQuery, job_query_subject
 
 RESERVED: Final = "\0"
 """First character of the keys that belong to locks and elections. Keys of users must not begin with it."""
@@ -221,8 +223,8 @@ class PageWithTtls(Page, array_like=True, frozen=True, gc=False):
 
 # --- encoding ---------------------------------------------------------------------------------------------------------
 
-Command = Write | EndLeases
-Query = GetKey | GetPrefix | CheckReads | GetTurn | GetHolders | GetPrefixWithTtls
+Command = Write | EndLeases | JobCommand
+Query = GetKey | GetPrefix | CheckReads | GetTurn | GetHolders | GetPrefixWithTtls | JobQuery
 
 encode: Final = msgspec.msgpack.Encoder().encode
 _command_decoder: msgspec.msgpack.Decoder[Command] = msgspec.msgpack.Decoder(Command)
@@ -255,11 +257,13 @@ def decode_query(query: bytes) -> Query:
 
 
 def query_subject(query: bytes) -> str | None:
-    """Return the attempt or the queue that a query asks about; None if any change may affect its result."""
+    """Return the attempt, queue or job that a query asks about; None if any change may affect its result."""
     try:
         decoded = decode_query(query)
     except CommandError:
         return None
+    if isinstance(decoded, JobQuery):
+        return job_query_subject(decoded)
     return decoded.key if isinstance(decoded, GetTurn) else decoded.queue if isinstance(decoded, GetHolders) else None
 
 
@@ -276,7 +280,8 @@ def attempt_key(queue: str, lease: int) -> str:
 # --- errors -----------------------------------------------------------------------------------------------------------
 
 _ERRORS: dict[str, type[CommandError]] = {
-    kind.__name__: kind for kind in (Conflict, LeaseEnded, TtlTooShort, StoreFull, RevisionCompacted, FutureRevision)
+    kind.__name__: kind
+    for kind in (Conflict, LeaseEnded, TtlTooShort, StoreFull, RevisionCompacted, FutureRevision, JobNotFound)
 }
 
 

@@ -1,5 +1,6 @@
 """`Store`, the state machine with keys, leases, and a bounded history of changes."""
 
+import math
 from collections import deque
 from collections.abc import Callable, Iterator
 from itertools import islice
@@ -8,6 +9,10 @@ import msgspec
 import xxhash
 
 from octopii.errors import CommandError, Conflict, LeaseEnded, StoreFull, TtlTooShort
+from octopii.jobs.index import job_size
+from octopii.jobs.messages import AddWorker, JobCommand, JobQuery, JobRecord
+from octopii.jobs.queries import run_query
+from octopii.jobs.table import JobLimits, JobTable, SavedJobs
 from octopii.snapshot_format import copy_references, read_blocks, split_ranges, write_blocks
 from octopii.state_machine import Clock, StateMachine
 from octopii.store.idempotency import IdempotencyTable, KeyRecord
@@ -49,7 +54,7 @@ from octopii.store.messages import (
     rejection,
 )
 from octopii.store.sorted_keys import SortedKeys
-from octopii.version import CLUSTER_VERSION, LOCK_ROOM_VERSION
+from octopii.version import CLUSTER_VERSION, JOBS_VERSION, LOCK_ROOM_VERSION
 
 EPOCH_SECONDS = 1_735_689_600
 """2025-01-01 in Unix seconds. The revisions of a new cluster begin at (seconds since then) * 2^22."""
@@ -88,6 +93,8 @@ class StoreLimits(msgspec.Struct, frozen=True, kw_only=True):
     lock_bytes: int = 64 << 20
     """The same for bytes: enough for that many attempts with the longest names."""
 
+    jobs: JobLimits = JobLimits()
+
 
 class StoreUsage(msgspec.Struct, frozen=True):
     """How much a store holds of what `limits` allow."""
@@ -96,6 +103,11 @@ class StoreUsage(msgspec.Struct, frozen=True):
     size_bytes: int = 0
     leases: int = 0
     limits: StoreLimits = StoreLimits()
+    jobs: int = 0
+    job_bytes: int = 0
+    """Without the results that new jobs would displace."""
+    wakeup: float = math.inf
+    """The monotonic time at which a job is due or is deleted. The leader then writes an `ExpireLeases`."""
 
     def above(self, part: float) -> str:
         """Describe the first limit of which more than this part is in use; empty if there is none."""
@@ -103,6 +115,8 @@ class StoreUsage(msgspec.Struct, frozen=True):
             used, maximum = getattr(self, name), getattr(self.limits, name)
             if used > part * maximum:
                 return _describe_use(name, used, maximum)
+        if self.jobs > part * self.limits.jobs.jobs or self.job_bytes > part * self.limits.jobs.size_bytes:
+            return f"{self.jobs:,} jobs have {self.job_bytes:,} bytes; start more workers, or cancel jobs"
         return ""
 
 
@@ -168,6 +182,12 @@ class Store(StateMachine):
         """The attempts and queues whose queries may have another result since `take_changed_subjects`."""
         self._history: deque[Transaction] = deque()
         self._history_changes = self._history_bytes = 0
+        self.jobs: JobTable = JobTable(self._limits.jobs, self._on_job_change)
+        self.have_jobs_changed: bool = False
+        """Whether `usage` may differ because of jobs. The replica resets it."""
+
+    def _on_job_change(self, subject: str) -> None:
+        self.changed_subjects[subject] = None
 
     def __len__(self) -> int:
         """Return the number of keys."""
@@ -181,7 +201,13 @@ class Store(StateMachine):
     @property
     def usage(self) -> StoreUsage:
         """How much the store holds."""
-        return StoreUsage(len(self._items), self._size, len(self._leases), self._limits)
+        index = self.jobs.index
+        if not index.jobs:
+            return StoreUsage(len(self._items), self._size, len(self._leases), self._limits)
+        jobs, job_bytes = len(index.jobs) - len(index.displaceable), index.size_bytes - index.displaceable_bytes
+        return StoreUsage(
+            len(self._items), self._size, len(self._leases), self._limits, jobs, job_bytes, index.next_timer
+        )
 
     def has_lease(self, lease: int) -> bool:
         """Whether a lease was created, and has not ended."""
@@ -200,12 +226,42 @@ class Store(StateMachine):
         if isinstance(decoded, EndLeases):
             return encode(self.end_leases(decoded.leases))
         self.enter_cluster()
+        if not isinstance(decoded, Write):
+            return self._apply_to_jobs(decoded, minimum_ttl)
         self._check_reads(decoded.keys, decoded.prefixes)
         self._check_write(decoded, minimum_ttl)
         for each in decoded.leases:
             if each.lease not in self._leases:
                 self._add_lease(each.lease, each.ttl)
         return encode(self._change(decoded.changes))
+
+    def _apply_to_jobs(self, command: JobCommand, minimum_ttl: float) -> bytes:
+        jobs = self.change_jobs()
+        try:
+            if isinstance(command, AddWorker):  # its lease needs no room: workers have a limit of their own
+                _check_lease(NewLease(command.lease, command.ttl), minimum_ttl)
+                jobs.check_worker(command)
+                if command.lease not in self._leases:
+                    self._add_lease(command.lease, command.ttl)
+            return encode(jobs.apply(command))
+        except CommandError as error:
+            raise (error if type(error) is CommandError else rejection(error)) from None
+
+    def change_jobs(self) -> JobTable:
+        """Return the jobs, for a change by the present entry. Raises `CommandError` under cluster version 1."""
+        if self.version < JOBS_VERSION:
+            raise CommandError(
+                f"jobs need cluster version {JOBS_VERSION}, which begins when all members run this release"
+            )
+        self.enter_cluster()
+        self.have_jobs_changed = True
+        self.jobs.last_id = max(self.jobs.last_id, self.revision)  # so a restored cluster uses no id again
+        return self._timed_jobs()
+
+    def _timed_jobs(self) -> JobTable:
+        context, jobs = self.clock.context, self.jobs
+        jobs.date, jobs.monotonic = context.time, context.monotonic
+        return jobs
 
     def enter_cluster(self) -> None:
         """In a cluster with another id, go on with revisions that no other cluster has used or will use.
@@ -223,7 +279,10 @@ class Store(StateMachine):
         self._history_changes = self._history_bytes = 0
 
     def end_leases(self, leases: list[int]) -> Written:
-        """End leases and delete their keys, in sorted order: those of the first lease, and at most `MAX_CHANGES`."""
+        """End leases and delete their keys, in sorted order: those of the first lease, and at most `MAX_CHANGES`.
+
+        Without leases, it handles the jobs whose time has come.
+        """
         self.enter_cluster()
         keys: list[str] = []
         for number in leases:
@@ -236,6 +295,10 @@ class Store(StateMachine):
             del self._leases[number]
             self.lease_changes.append((number, 0.0))
             keys += sorted(lease.keys)
+            if number in self.jobs.workers:
+                self.change_jobs().remove_worker(number)
+        if not leases and self.jobs.index.timers:
+            self.change_jobs().advance()
         return self._change([KeyChange(key, None) for key in keys])
 
     def _change(self, changes: list[KeyChange]) -> Written:
@@ -407,6 +470,8 @@ class Store(StateMachine):
         query = decode_query(command)
         if isinstance(query, GetKey):
             return encode(self._items.get(query.key))
+        if isinstance(query, JobQuery):
+            return encode(run_query(self._timed_jobs(), query))
         if isinstance(query, CheckReads):
             self._check_reads(query.keys, query.prefixes)
             return encode(Written(self.revision, 0))
@@ -499,6 +564,7 @@ class Store(StateMachine):
         keys, items = copy_references(self._items), copy_references(self._items.values())
         leases, history = [NewLease(number, ttl) for number, ttl in self.leases.items()], copy_references(self._history)
         records = self.idempotency.capture()
+        saved_jobs, jobs = self.jobs.capture(), copy_references(self.jobs.index.jobs.values())
 
         def encode_blocks() -> Iterator[bytes]:
             def item_bytes(start: int, end: int) -> int:
@@ -510,6 +576,9 @@ class Store(StateMachine):
             def record_bytes(start: int, end: int) -> int:
                 return sum(50 + len(record.result) for record in records[start:end])
 
+            def job_bytes(start: int, end: int) -> int:
+                return sum(100 + job_size(job) for job in jobs[start:end])
+
             def blocks() -> Iterator[object]:
                 yield head
                 for start, end in split_ranges(len(keys), item_bytes):
@@ -520,6 +589,10 @@ class Store(StateMachine):
                     yield _History([transaction.changes for transaction in history[start:end]])
                 for start, end in split_ranges(len(records), record_bytes):
                     yield _KeyRecords(records[start:end])
+                if saved_jobs is not None:
+                    yield saved_jobs
+                for start, end in split_ranges(len(jobs), job_bytes):
+                    yield _Jobs(jobs[start:end])
 
             return write_blocks(_FORMAT_NAME, blocks())
 
@@ -529,7 +602,7 @@ class Store(StateMachine):
         """Replace the state. An empty snapshot is that of a program without this store."""
         heads, items, leases = list[_Head](), dict[str, Item](), dict[int, Lease]()
         history: deque[Transaction] = deque()
-        records: list[KeyRecord] = []
+        records, jobs, saved_jobs = list[KeyRecord](), list[JobRecord](), None
         for block in read_blocks(_FORMAT_NAME, data, _block_decoder) if data else ():
             if isinstance(block, _Head):
                 heads.append(block)
@@ -539,6 +612,10 @@ class Store(StateMachine):
                 leases.update((each.lease, Lease(each.ttl, set())) for each in block.leases)
             elif isinstance(block, _KeyRecords):
                 records += block.records
+            elif isinstance(block, _Jobs):
+                jobs += block.jobs
+            elif isinstance(block, SavedJobs):
+                saved_jobs = block
             else:
                 for changes in block.transactions:
                     size = sum(_item_size(change.key, change.value or b"") for change in changes)
@@ -555,6 +632,7 @@ class Store(StateMachine):
             self.attachment = head.attachment
         self._items, self._keys, self._leases, self._history = items, SortedKeys(items), leases, history
         self.idempotency = IdempotencyTable(records)
+        self.jobs = JobTable(self._limits.jobs, self._on_job_change, saved_jobs, jobs)
         self._size = sum(_item_size(key, item.value) for key, item in items.items())
         attempts = [(item.created, key) for key, item in items.items() if key[0] == RESERVED]
         for _, key in sorted(attempts):
@@ -599,7 +677,11 @@ class _KeyRecords(msgspec.Struct, array_like=True, tag=4):
     records: list[KeyRecord]
 
 
-_Block = _Head | _Items | _Leases | _History | _KeyRecords
+class _Jobs(msgspec.Struct, array_like=True, tag=6):
+    jobs: list[JobRecord]
+
+
+_Block = _Head | _Items | _Leases | _History | _KeyRecords | SavedJobs | _Jobs
 _block_decoder: msgspec.msgpack.Decoder[_Block] = msgspec.msgpack.Decoder(_Block)
 
 

@@ -3,7 +3,7 @@
 `check_determinism` runs the same commands under different conditions that must not matter. It reports the first command
 whose effect differs, and the likely cause. `ManualClock` is replicated time that a test controls. `command_sequences`
 generates random commands for a typed state machine with hypothesis, which is imported only when you call it.
-`migrate_state` runs its migrations.
+`migrate_state` runs its migrations. `enqueued_jobs` and `run_jobs` show and run the jobs of its commands.
 
 `LocalCluster` in `octopii.testing.cluster` runs real nodes, for tests of programs that use a cluster.
 """
@@ -11,10 +11,21 @@ generates random commands for a typed state machine with hypothesis, which is im
 from octopii.compat.names import add_old_names
 from octopii.testing.clock import ManualClock
 from octopii.testing.determinism import NotDeterministic, check_determinism
+from octopii.testing.jobs import apply_with_jobs, enqueued_jobs, run_jobs
 from octopii.testing.migrations import migrate_state
 from octopii.testing.runs import Cause
 from octopii.testing.strategies import command_sequences
 
-__all__ = ["Cause", "ManualClock", "NotDeterministic", "check_determinism", "command_sequences", "migrate_state"]
+__all__ = [
+    "Cause",
+    "ManualClock",
+    "NotDeterministic",
+    "apply_with_jobs",
+    "check_determinism",
+    "command_sequences",
+    "enqueued_jobs",
+    "migrate_state",
+    "run_jobs",
+]
 
 add_old_names(__name__)

@@ -15,6 +15,7 @@ import msgspec
 from xxhash import xxh3_64_intdigest
 
 from octopii.errors import CommandError
+from octopii.outbox import ACTIVE, run_with_outbox
 from octopii.snapshot_format import write_blocks
 from octopii.state_machine import Buffer, Clock, SnapshotChunks, StateMachine, cluster_version_of, find_parts
 from octopii.typed.arguments import ErrorCodec, error_codecs
@@ -169,6 +170,8 @@ class TypedStateMachine(StateMachine, metaclass=_Checked):
         """Run a function that may change the state."""
         if self._tracker.is_version_1 is not (self.clock._cluster_version == 1):
             _follow_cluster_version(self)
+        if ACTIVE.outbox is None:  # no replica runs this
+            return run_with_outbox(self.clock._jobs, self._tracker.run, self, function, argument)
         return self._tracker.run(self, function, argument)
 
     def _call_locally(self, method: Method[..., Any], /, *args: Any, **kwargs: Any) -> Any:

@@ -271,7 +271,10 @@ class CompareWrites(CompareDigests, array_like=True, tag=12, frozen=True, gc=Fal
 
 
 class ExpireLeases(msgspec.Struct, array_like=True, tag=10, frozen=True, gc=False):
-    """The leader of `term` had no keep-alive for these leases. An entry of another term does not end them."""
+    """The leader of `term` had no keep-alive for these leases. An entry of another term does not end them.
+
+    Without leases, it says that the time of a job has come.
+    """
 
     term: Number
     leases: Annotated[list[Number], Meta(max_length=MAX_LEASES)]

@@ -27,6 +27,7 @@ from octopii.client.api.calls import (
 )
 from octopii.client.api.elections import BlockingElection, Election
 from octopii.client.api.grants import Grant, grant_from_fence
+from octopii.client.api.jobs import BlockingJob, BlockingJobs, Job, Jobs
 from octopii.client.api.kv import BlockingKeyValueStore, KeyValueStore
 from octopii.client.api.leases import BlockingLease, Lease, LeaseHandle
 from octopii.client.api.lock_list import LockInfo, read_locks
@@ -39,6 +40,7 @@ from octopii.client.core.protocol import unwrap_result
 from octopii.client.core.subscriptions import PendingObservation
 from octopii.compat.names import add_old_names, min_version_from_since
 from octopii.errors import ApplyFailed, CallTimeout, CommandError, OctopiiError, QueryNotSupported
+from octopii.jobs.tasks import Task
 from octopii.state_machine import as_bytes
 from octopii.typed import ConsistencyName, Method
 from octopii.typed.method import Fence, check_idempotency_key
@@ -364,6 +366,19 @@ class AsyncOperations:
         """Return the locks, semaphores and elections that are in use, with their holders and waiters at one moment."""
         return await read_locks(self, timeout)
 
+    async def enqueue(self, task: Task[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Job[T]:
+        """Make a job of a `@task`. When this returns, the job is durable, and a worker will run it at least once.
+
+        Set a delay, a priority and an idempotency key with `task.options(...)`. Raises `TypeError` for wrong arguments,
+        `TooLarge`, `StoreFull`, and what `propose` raises.
+        """
+        return Job(self, await Jobs(self)._enqueue(task, args, kwargs), task)
+
+    @property
+    def jobs(self) -> Jobs:
+        """The jobs of the cluster: find one by its id, list them, or read the status of queues and schedules."""
+        return Jobs(self)
+
     async def read_index(self, *, timeout: float | None = None) -> int:
         """Return a log index that covers every call acknowledged before, cluster-wide (Raft thesis, section 6.4)."""
         return await self._run(_request(requests.ReadIndex(0), _index), timeout)
@@ -506,6 +521,19 @@ class BlockingOperations:
         `value` is what the others see of this instance, by default its host and process.
         """
         return BlockingElection(self, name, value, ttl)
+
+    def enqueue(self, task: Task[P, T], /, *args: P.args, **kwargs: P.kwargs) -> BlockingJob[T]:
+        """Make a job of a `@task`. When this returns, the job is durable, and a worker will run it at least once.
+
+        Set a delay, a priority and an idempotency key with `task.options(...)`. Raises `TypeError` for wrong arguments,
+        `TooLarge`, `StoreFull`, and what `propose` raises.
+        """
+        return BlockingJob(self, blocking(Jobs._enqueue)(Jobs(self), task, args, kwargs), task)
+
+    @property
+    def jobs(self) -> BlockingJobs:
+        """The jobs of the cluster: find one by its id, list them, or read the status of queues and schedules."""
+        return BlockingJobs(self)
 
     propose: Final = blocking(AsyncOperations.propose)
     propose_batch: Final = blocking(AsyncOperations.propose_batch)

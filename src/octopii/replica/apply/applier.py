@@ -29,8 +29,10 @@ import xxhash
 
 from octopii.background import BackgroundQuery, BeginQuery, begin_query
 from octopii.errors import CommandError, ConfigError, FutureRevision, QueryNotSupported, RevisionCompacted
+from octopii.outbox import ACTIVE, run_with_outbox
 from octopii.raft import ConfState, Entry
 from octopii.raft.messages import MEMBERSHIP
+from octopii.replica.apply.command_jobs import CommandJobs
 from octopii.replica.apply.conditions import check_conditions, keep_result
 from octopii.replica.apply.jobs import (
     AppliedMembershipChange,
@@ -184,6 +186,7 @@ class Applier:
         self._slow_seconds = slow_seconds
         self._failure: LocalFailure | None = None
         self._report = _ApplyReport()
+        self._outbox = CommandJobs(lambda: self.store)
         self.running: Final = RunningCall()
         self._comparison: codec.CompareDigests | None = None  # what to do at the end of the current entry
         self._expected: StateDigests | None = None  # what an earlier process had at an entry that is applied again
@@ -195,7 +198,11 @@ class Applier:
     def run(self, job: ApplierJob) -> JobResult:
         """Run one job. Exceptions of the user's code are part of the result."""
         if isinstance(job, ApplyJob):
-            return self._apply(job)
+            ACTIVE.outbox = self._outbox
+            try:
+                return self._apply(job)
+            finally:
+                ACTIVE.outbox = None
         if isinstance(job, QueryJob):
             return self._query(job)
         if isinstance(job, ObserveJob):
@@ -226,7 +233,8 @@ class Applier:
             if self._expected is not None and self._expected.index == self.index:
                 self._check_replay(self._expected)
         store = self.store
-        has_changed = store.revision != revision_before or bool(store.lease_changes)
+        has_changed = store.revision != revision_before or bool(store.lease_changes) or store.have_jobs_changed
+        store.have_jobs_changed = False
         return ApplyResult(
             index=self.index,
             term=self.term,
@@ -364,6 +372,7 @@ class Applier:
         append, at, timer = results.append, self._driver.enter_command, self._timer
         slow, room, running = self._slow_seconds, MAX_BATCH_RESULT_BYTES, self.running
         began = before = timer()
+        enqueued = self._outbox.calls
         for command in commands:
             at(position)
             running.command = command
@@ -372,6 +381,8 @@ class Applier:
                 result = apply(command)
                 if type(result) is not bytes:
                     result = _as_bytes(result)
+                if enqueued:
+                    self._commit_jobs()
                 room -= len(result)
                 append(result if room >= 0 else _NO_ROOM)
             except CommandError as refusal:
@@ -389,13 +400,21 @@ class Applier:
                 if self._stops_at_migrated(entry.index, error):
                     break
                 append(self._exception_result("apply", entry.index, error))
+            if enqueued:
+                self._outbox.discard()
             now = timer()
             if now - before > slow:
                 self._report.slow.append((entry.index, len(command), now - before))
             before = now
+        if enqueued:  # by a command that has stopped this replica
+            self._outbox.discard()
         running.command = None
         self._report.seconds += before - began
         return results
+
+    def _commit_jobs(self) -> None:
+        """Make the jobs of a command that has succeeded. Replicas compare them like results."""
+        self._update_results_digest([self._outbox.commit()])
 
     def _stops_at_migrated(self, index: int, error: BaseException) -> bool:
         if self.sessions.is_migrated_entry:
@@ -493,7 +512,10 @@ class Applier:
             self._last_command_index = index
         try:
             self.state_machine.compact()
+            if self._outbox.calls:
+                self._commit_jobs()
         except BaseException as error:  # noqa: BLE001  (an exception in compact() is raised on every replica)
+            self._outbox.discard()
             if is_local_error(error):
                 self._fail(index, error)
                 return
@@ -657,7 +679,8 @@ class Applier:
                 return RestoreResult(manifest, self._failure)
             self._driver.set_cluster_version(store.version, self.transactional.in_effect)  # `restore` may replay
             self._writes.stop()
-            restore_snapshot(self.state_machine, version=manifest.snapshot_version, data=state)
+            restore = partial(restore_snapshot, self.state_machine, version=manifest.snapshot_version, data=state)
+            run_with_outbox([], restore)  # the jobs of commands that it replays are in the store already
         except BaseException as error:  # noqa: BLE001  (the user's code may raise anything; the replica then stops applying)
             reason = f"restore() raised {type(error).__name__}: {exception_text(error)}"
             self._failure = LocalFailure(manifest.index, reason, FailureCause.SNAPSHOT)

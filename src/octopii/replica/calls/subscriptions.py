@@ -218,6 +218,8 @@ class Subscriptions:
             self._store_revision = store_revision
             self._store_queries.on_state_change(subjects)
             self._watches.on_store_change(store_revision)
+        elif subjects is None or subjects:  # jobs have no revisions
+            self._store_queries.on_state_change(subjects)
         self._finish_reads()
 
     def on_read_index(self, context: bytes, index: int) -> None:

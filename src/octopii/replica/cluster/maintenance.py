@@ -11,7 +11,7 @@ from octopii.replica.apply.jobs import (
 from octopii.replica.core.local_node import LocalNode
 from octopii.replica.core.replicated_clock import ReplicatedClock
 from octopii.replica.snapshot.snapshot_transfer import SnapshotSender
-from octopii.wire.entries import Compact, CompareDigests, EntryItem
+from octopii.wire.entries import Compact, CompareDigests, EntryItem, ExpireLeases
 
 
 class LeaderMaintenance:
@@ -35,11 +35,14 @@ class LeaderMaintenance:
         self._compacted_at = 0.0  # in replicated time
         self._asks_wakeup = False  # whether the state machine may have another wake-up than the one known
         self._wakeup: float | None = None
+        self._next_job_entry = node.clock.now
 
     def on_applied(self, result: ApplyResult) -> None:
         """Note what has been done, and what the state machine wants."""
         self._is_uncompared = result.is_uncompared or (self._is_uncompared and not result.digests)
         self._wants_compaction, self._is_paused = result.wants_compaction, result.paused_at > 0
+        if result.store_usage is not None:
+            self._next_job_entry = 0.0
         if result.digests:
             self._compared_index = result.digests[-1].index
         if result.compacted:
@@ -94,6 +97,14 @@ class LeaderMaintenance:
         if self._node.directory.snapshots.newest is not None:
             for peer in self._node.raft.peers():
                 self._maybe_send_snapshot(peer, self._node.directory.snapshots.newest)
+
+    def wake_jobs(self, wakeup: float) -> None:
+        """Write an entry if the time of a job has come, unless the last one is on its way."""
+        node = self._node
+        is_due = wakeup <= self._clock.read().monotonic / 1e9 and node.availability.write_refusal is None
+        if is_due and node.clock.now >= self._next_job_entry:
+            self._next_job_entry = node.clock.now + node.config.election_timeout
+            self._propose(ExpireLeases(node.raft.term, []))
 
     def _maybe_send_snapshot(self, peer: int, newest: SnapshotManifest) -> None:
         """Send a peer a snapshot if it lags far behind, and the snapshot is smaller than the missing entries."""

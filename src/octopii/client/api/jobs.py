@@ -1,0 +1,381 @@
+"""`client.enqueue` and `client.jobs`: make jobs, wait for their results, and look after them.
+
+    job = await client.enqueue(send_receipt, 7)
+    text = await job.result(timeout=30)
+
+`BlockingClient` and `BlockingNode` have the same calls without `await`.
+"""
+
+import datetime
+import math
+import time
+from contextlib import suppress
+from typing import Any, Final, Generic, TypeVar, cast, overload
+
+import msgspec
+
+from octopii.client.api.calls import Calls, MinVersion, Operation, blocking, result_bytes, unsubscribe
+from octopii.client.api.locks import TRY_SECONDS
+from octopii.client.api.store_calls import StoreCalls
+from octopii.client.core.subscriptions import PendingObservation
+from octopii.errors import (
+    CommandError,
+    IdempotencyKeyReused,
+    JobCancelled,
+    JobFailed,
+    JobNotFinished,
+    JobNotFound,
+    NoLeader,
+    OctopiiError,
+    OutcomeUnknown,
+    VersionNotActive,
+)
+from octopii.jobs import messages
+from octopii.jobs.messages import KEY_REUSED, MAX_LISTED_JOBS, STATES, FoundJob, JobRecord, JobState
+from octopii.jobs.tasks import Task
+from octopii.net.clock import boot_time
+from octopii.store.messages import decode_error, encode
+from octopii.typed import ConsistencyName
+from octopii.version import JOBS_VERSION
+
+R = TypeVar("R", covariant=True)
+T = TypeVar("T")
+
+_COMMAND_KIND: Final = MinVersion(JOBS_VERSION, for_store=True)
+_decode: Final = msgspec.msgpack.decode
+_decode_outcome: Final = msgspec.msgpack.Decoder(JobRecord | bool | None).decode
+
+
+class JobInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """A job as the cluster has it. Dates are in UTC.
+
+    `arguments` and `result` are plain values, without the types of the task. In a list, these and `traceback` are None.
+    `error` is that of the last attempt that has failed. `due_at` is set while the job is delayed, and `worker` while it
+    runs. `workers` is the number of those that have its task.
+    """
+
+    id: int
+    task: str
+    queue: str
+    state: JobState
+    priority: int
+    attempts: int
+    idempotency_key: str | None
+    enqueued_at: datetime.datetime
+    changed_at: datetime.datetime
+    scheduled_at: datetime.datetime | None
+    due_at: datetime.datetime | None
+    worker: str | None
+    workers: int
+    arguments: dict[str, Any] | None
+    result: Any
+    error: str | None
+    traceback: str | None
+
+
+class QueueInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """The jobs of a queue by state, and the seconds for which its oldest queued one has waited.
+
+    `totals` counts what has "succeeded", "failed" for good, and all "failed_attempts", for as long as their tasks have
+    jobs or workers. `unknown_tasks` have unfinished jobs, but no worker.
+    """
+
+    name: str
+    counts: dict[JobState, int]
+    oldest_age: float
+    workers: int
+    totals: dict[str, int]
+    unknown_tasks: list[str]
+
+
+class ScheduleInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """A schedule. `next_run` is None while it has no worker. `skipped` counts the ticks that made no job."""
+
+    task: str
+    definition: str
+    next_run: datetime.datetime | None
+    last_run: datetime.datetime | None
+    last_job: int | None
+    skipped: int
+
+
+class JobStatus(msgspec.Struct, frozen=True):
+    """All queues and schedules."""
+
+    queues: list[QueueInfo]
+    schedules: list[ScheduleInfo]
+
+
+class JobCalls(StoreCalls):
+    """Sends the commands and queries of jobs."""
+
+    async def _command(self, command: messages.JobCommand, timeout: float | None) -> bytes:
+        try:
+            return result_bytes(await self._calls._begin_one(_COMMAND_KIND, encode(command), timeout))
+        except CommandError as error:
+            if str(error).startswith(KEY_REUSED):
+                raise IdempotencyKeyReused(str(error)) from None
+            raise decode_error(error) from None
+
+    async def _read(
+        self, query: messages.JobQuery, kind: Any, timeout: float | None, consistency: ConsistencyName = "linearizable"
+    ) -> Any:
+        try:
+            return _decode(await self._query(query, consistency, timeout), type=kind)
+        except CommandError as error:
+            raise _too_old(error) from None
+
+
+class JobHandle(JobCalls, Generic[R]):
+    """What jobs for asyncio and for threads have in common."""
+
+    def __init__(self, calls: Calls, job_id: int, task: Task[..., R] | None) -> None:
+        super().__init__(calls)
+        if isinstance(job_id, bool) or not isinstance(job_id, int) or not 0 <= job_id < 1 << 63:
+            raise TypeError(f"the id of a job is a whole number, not {job_id!r:.100}")
+        self.id: int = job_id
+        self._task = task
+
+    def __repr__(self) -> str:
+        return f"<job {self.id}{'' if self._task is None else f' of {self._task.name}'}>"
+
+    async def _result(self, timeout: float | None = None) -> R:
+        """Wait until the job has finished, and return its result. Without a `timeout`, that may take for ever.
+
+        Raises `JobFailed` once its retries are used up, `JobCancelled`, `JobNotFinished` after the timeout, and
+        `JobNotFound` if it is no longer kept.
+        """
+        job = await self._wait(timeout)
+        if job.state == "failed":
+            text = f"job {job.id} of {job.task} has failed: {job.error}"
+            failure = JobFailed(text, job_id=job.id, error=job.error, traceback=job.traceback)
+            if job.traceback:
+                failure.add_note(f"On the worker:\n{job.traceback.rstrip()}")
+            raise failure
+        if job.state == "cancelled":
+            raise JobCancelled(f"job {job.id} of {job.task} was cancelled", job_id=job.id)
+        if not job.result:
+            raise OctopiiError(f"job {job.id} has succeeded, but the job queue was too full to keep its result")
+        try:
+            return cast(R, _decode(job.result)) if self._task is None else self._task._decode_result(job.result)
+        except msgspec.DecodeError as error:
+            text = f"job {job.id} has succeeded, but its result does not have the declared type: {error}"
+            raise OctopiiError(text) from None
+
+    async def _wait(self, timeout: float | None) -> JobRecord:
+        if timeout is not None and not timeout >= 0:
+            raise ValueError(f"timeout has to be a number of seconds, or None, not {timeout!r}")
+        deadline = math.inf if timeout is None else boot_time() + timeout
+        observation = PendingObservation(query=encode(messages.GetOutcome(self.id)), for_store=True)
+        take = Operation[Any](
+            lambda protocol, call_deadline: protocol.next_result(observation, deadline=call_deadline),
+            lambda results: _decode_outcome(result_bytes(results[0])),
+        )
+        minimum = TRY_SECONDS
+        try:
+            while (job := await self._calls._run(take, max(minimum, deadline - boot_time()))) is False:
+                minimum = 0.0
+        except (NoLeader, OutcomeUnknown):
+            if boot_time() < deadline:
+                raise
+            text = f"job {self.id} has not finished within {timeout:g} s{await self._reason()}"
+            raise JobNotFinished(text, job_id=self.id) from None
+        except CommandError as error:
+            raise _too_old(error) from None
+        finally:
+            with suppress(OctopiiError):  # the client or node is closed, and so is the subscription
+                await unsubscribe(self._calls, observation)
+        if job is None:
+            raise self._not_found()
+        return cast(JobRecord, job)
+
+    async def _reason(self) -> str:
+        """Say why the job has not finished."""
+        try:
+            job = await self._info(timeout=TRY_SECONDS)
+        except OctopiiError as error:
+            return f", or the cluster is unavailable: {error}"
+        if not job.workers:
+            return f": no worker has the task {job.task}; start one with octopii worker"
+        return f": it is {job.state}" + (f" after {job.error}" if job.error else "")
+
+    async def _info(self, *, timeout: float | None = None) -> JobInfo:
+        """Return the present state of the job. Raises `JobNotFound`."""
+        found = await self._read(messages.GetJob(self.id), FoundJob | None, timeout)
+        if found is None:
+            raise self._not_found()
+        return _job_info(found)
+
+    async def _cancel(self, *, timeout: float | None = None) -> bool:
+        """Cancel the job; returns False if it has finished. If it runs, it is stopped as at its timeout."""
+        return bool(_decode(await self._command(messages.CancelJob(self.id), timeout)))
+
+    async def _retry(self, *, timeout: float | None = None) -> bool:
+        """Queue the job again, with all its retries; returns False unless it has failed or was cancelled."""
+        return bool(_decode(await self._command(messages.RetryJob(self.id), timeout)))
+
+    def _not_found(self) -> JobNotFound:
+        return JobNotFound(f"there is no job {self.id}; finished jobs are deleted after some time")
+
+
+class Job(JobHandle[R]):
+    """A job, for asyncio."""
+
+    async def result(self, timeout: float | None = None) -> R:
+        """Wait until the job has finished, and return its result."""
+        return await self._result(timeout)
+
+    result.__doc__ = JobHandle._result.__doc__
+    info: Final = JobHandle._info
+    cancel: Final = JobHandle._cancel
+    retry: Final = JobHandle._retry
+
+
+class BlockingJob(JobHandle[R]):
+    """The same for plain threads."""
+
+    def result(self, timeout: float | None = None) -> R:
+        """Wait until the job has finished, and return its result."""
+        return cast(R, blocking(JobHandle._result)(self, timeout))
+
+    result.__doc__ = JobHandle._result.__doc__
+    info: Final = blocking(JobHandle._info)
+    cancel: Final = blocking(JobHandle._cancel)
+    retry: Final = blocking(JobHandle._retry)
+
+
+class JobLists(JobCalls):
+    """What `client.jobs` has for asyncio and for threads."""
+
+    async def _enqueue(self, task: Task[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> int:
+        if not isinstance(task, Task):
+            raise TypeError(f"enqueue takes a function with @task and then its arguments, not {task!r:.100}")
+        return int(_decode(await self._command(task._message(args, kwargs), None)))
+
+    async def _list(
+        self,
+        *,
+        state: JobState | None = None,
+        queue: str | None = None,
+        task: str | Task[..., Any] | None = None,
+        limit: int | None = None,
+        after: int = 0,
+        timeout: float | None = None,
+    ) -> list[JobInfo]:
+        """Return jobs in the order in which they were made, at most `limit`. `after` is an id to go on from."""
+        if state is not None and state not in STATES:
+            raise ValueError(f"state has to be one of {', '.join(STATES)}, not {state!r}")
+        if limit is not None and (type(limit) is not int or limit < 1):
+            raise ValueError(f"limit has to be a whole number from 1 on, or None, not {limit!r}")
+        name, found = task.name if isinstance(task, Task) else task, list[JobInfo]()
+        while True:
+            left = MAX_LISTED_JOBS if limit is None else min(limit - len(found), MAX_LISTED_JOBS)
+            page = await self._read(
+                messages.ListJobs(state, queue or "", name or "", after, left), messages.JobPage, timeout
+            )
+            found += map(_job_info, page.jobs)
+            if not (after := page.next) or len(found) == limit:
+                return found
+
+    async def _status(
+        self, *, consistency: ConsistencyName = "linearizable", timeout: float | None = None
+    ) -> JobStatus:
+        """Return the numbers of each queue, and the next run of each schedule."""
+        status: messages.StatusRecord = await self._read(
+            messages.GetJobStatus(), messages.StatusRecord, timeout, consistency
+        )
+        names = sorted({each.queue for each in status.tasks})
+        return JobStatus([_queue_info(name, status) for name in names], list(map(_schedule_info, status.schedules)))
+
+
+class Jobs(JobLists):
+    """The jobs of a cluster, for asyncio."""
+
+    @overload
+    def get(self, job_id: int) -> Job[Any]: ...
+    @overload
+    def get(self, job_id: int, task: Task[..., T]) -> Job[T]: ...
+    def get(self, job_id: int, task: Task[..., Any] | None = None) -> Job[Any]:
+        """Return the job with this id, without a call. With its task, the result has the declared type."""
+        return Job(self._calls, job_id, task)
+
+    list: Final = JobLists._list
+    status: Final = JobLists._status
+
+
+class BlockingJobs(JobLists):
+    """The same for plain threads."""
+
+    @overload
+    def get(self, job_id: int) -> BlockingJob[Any]: ...
+    @overload
+    def get(self, job_id: int, task: Task[..., T]) -> BlockingJob[T]: ...
+    def get(self, job_id: int, task: Task[..., Any] | None = None) -> BlockingJob[Any]:
+        """Return the job with this id, without a call. With its task, the result has the declared type."""
+        return BlockingJob(self._calls, job_id, task)
+
+    list: Final = blocking(JobLists._list)
+    status: Final = blocking(JobLists._status)
+
+
+def _too_old(error: CommandError) -> OctopiiError:
+    """Convert the error of a node of 1.0, which knows no query about jobs."""
+    if not str(error).startswith("not a query of the store: Invalid value"):
+        return error
+    text = f"jobs need cluster version {JOBS_VERSION}, but a node runs Octopii 1.0; upgrade all nodes"
+    return VersionNotActive(text, needed=JOBS_VERSION, active=1)
+
+
+def _date(seconds: float) -> datetime.datetime:
+    return datetime.datetime.fromtimestamp(seconds, datetime.UTC)
+
+
+def _job_info(found: FoundJob) -> JobInfo:
+    job = found.record
+    return JobInfo(
+        id=job.id,
+        task=job.task,
+        queue=found.queue,
+        state=job.state,
+        priority=job.priority,
+        attempts=job.attempts,
+        idempotency_key=job.key or None,
+        enqueued_at=_date(job.enqueued_at),
+        changed_at=_date(job.changed_at),
+        scheduled_at=_date(job.scheduled_at) if job.scheduled_at else None,
+        due_at=_date(found.due_at) if found.due_at else None,
+        worker=found.worker or None,
+        workers=found.workers,
+        arguments=_decode(job.arguments) if job.arguments else None,
+        result=_decode(job.result) if job.result else None,
+        error=job.error or None,
+        traceback=job.traceback or None,
+    )
+
+
+def _queue_info(name: str, status: messages.StatusRecord) -> QueueInfo:
+    tasks = [each for each in status.tasks if each.queue == name]
+    oldest = min((each.oldest_at for each in tasks if each.oldest_at), default=math.inf)
+    return QueueInfo(
+        name=name,
+        counts={state: sum(each.counts[state] for each in tasks) for state in STATES},
+        oldest_age=max(0.0, time.time() - oldest),
+        workers=status.workers_by_queue.get(name, 0),
+        totals={
+            total: sum(getattr(each, total) for each in tasks) for total in ("succeeded", "failed", "failed_attempts")
+        },
+        unknown_tasks=[
+            each.name for each in tasks if not each.workers and each.counts["queued"] + each.counts["delayed"]
+        ],
+    )
+
+
+def _schedule_info(record: messages.ScheduleRecord) -> ScheduleInfo:
+    return ScheduleInfo(
+        task=record.task,
+        definition=record.definition,
+        next_run=_date(record.next_at) if record.next_at and not record.unused_since else None,
+        last_run=_date(record.last_at) if record.last_at else None,
+        last_job=record.job or None,
+        skipped=record.skipped,
+    )

@@ -1,0 +1,91 @@
+"""The queries of the job table."""
+
+import heapq
+from collections import Counter
+from itertools import islice
+
+from msgspec.structs import replace
+
+from octopii.jobs.index import TaskJobs
+from octopii.jobs.messages import (
+    FINISHED,
+    STATES,
+    FoundJob,
+    GetJob,
+    GetOutcome,
+    GetSchedule,
+    GetWork,
+    JobPage,
+    JobQuery,
+    JobRecord,
+    ListJobs,
+    StatusRecord,
+    TaskStatus,
+    Work,
+)
+from octopii.jobs.table import JobTable
+
+MAX_SCANNED_JOBS = 20_000
+"""Maximum jobs that one page of a list looks at. It bounds the time for which the query delays commands."""
+
+
+def run_query(table: JobTable, query: JobQuery) -> object:
+    """Return the result of a query."""
+    if isinstance(query, GetWork):
+        return _work(table, query.worker)
+    if isinstance(query, GetOutcome):
+        job = table.index.jobs.get(query.job)
+        return None if job is None else job.state in FINISHED and replace(job, arguments=b"")
+    if isinstance(query, GetJob):
+        job = table.index.jobs.get(query.job)
+        return None if job is None else _found(table, job)
+    if isinstance(query, GetSchedule):
+        return table.schedules.records.get(query.task)
+    return _list(table, query) if isinstance(query, ListJobs) else _status(table)
+
+
+def _work(table: JobTable, lease: int) -> Work | None:
+    worker = table.workers.get(lease)
+    if worker is None:
+        return None
+    tasks = [table.index.tasks[declared.name] for declared in worker.tasks]
+    has_jobs = any(task.counts["queued"] for task in tasks)
+    return Work(has_jobs, sum(task.record.arrivals for task in tasks), worker.revocations)
+
+
+def _found(table: JobTable, job: JobRecord) -> FoundJob:
+    task = table.index.tasks[job.task]
+    worker = table.workers[job.worker].name if job.worker else ""
+    due_at = table.date + job.at - table.monotonic if job.state == "delayed" else 0.0
+    return FoundJob(job, task.record.queue, worker, due_at, len(task.workers))
+
+
+def _list(table: JobTable, query: ListJobs) -> JobPage:
+    index, found, last = table.index, list[FoundJob](), 0
+    ids = heapq.merge(*(index.by_state[each].irange(query.after + 1) for each in STATES if query.state in (None, each)))
+    for last in islice(ids, MAX_SCANNED_JOBS):
+        job = index.jobs[last]
+        if query.task in ("", job.task) and query.queue in ("", index.tasks[job.task].record.queue):
+            found.append(_found(table, replace(job, arguments=b"", result=b"", traceback="")))
+            if len(found) == query.limit:
+                break
+    return JobPage(found, 0 if next(ids, None) is None else last)
+
+
+def _status(table: JobTable) -> StatusRecord:
+    tasks = table.index.tasks
+    workers = Counter(
+        queue for worker in table.workers.values() for queue in {tasks[each.name].record.queue for each in worker.tasks}
+    )
+    schedules = [table.schedules.records[task] for task in sorted(table.schedules.records)]
+    return StatusRecord(
+        [_task_status(table, tasks[name]) for name in sorted(tasks)], schedules, dict(sorted(workers.items()))
+    )
+
+
+def _task_status(table: JobTable, task: TaskJobs) -> TaskStatus:
+    record, counts = task.record, {state: task.counts[state] for state in STATES}
+    return TaskStatus(
+        record.name, record.queue, counts, table.index.oldest_queued(task), len(task.workers), record.succeeded,
+        record.failed, record.failed_attempts,
+    )  # fmt: skip

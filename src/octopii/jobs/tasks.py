@@ -1,0 +1,390 @@
+"""`@task`: a function that workers run as jobs.
+
+A job has only the arguments that its caller gave, by name. So a deploy may reorder parameters, add some with defaults,
+and change every option, while jobs wait and while nodes run different code.
+"""
+
+import contextvars
+import datetime
+import functools
+import inspect
+import math
+import os
+import sys
+from collections.abc import Awaitable, Callable, Mapping
+from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, Protocol, TypedDict, TypeVar, Unpack, overload
+
+import msgspec
+
+from octopii.errors import JobCancelled, TooLarge
+from octopii.jobs.messages import MAX_NAME_CHARACTERS, MAX_PAYLOAD_BYTES, MAX_PRIORITY, MAX_SECONDS, Enqueue
+from octopii.outbox import ACTIVE
+from octopii.typed.method import check_idempotency_key
+
+if TYPE_CHECKING:
+    from octopii.jobs.ticks import Ticks
+    from octopii.typed.ordering import OrderedCodec
+
+P = ParamSpec("P")
+R = TypeVar("R", covariant=True)
+T = TypeVar("T")
+
+Duration = float | datetime.timedelta
+
+_encode: Final = msgspec.msgpack.Encoder().encode
+_decode_arguments: Final = msgspec.msgpack.Decoder(dict[str, msgspec.Raw]).decode
+
+
+class TaskOptions(TypedDict, total=False):
+    """The arguments of `@task`. Durations are seconds or a `timedelta`."""
+
+    name: str
+    """The name in the cluster; by default "module.function". Set it to the old name when you move or rename a task."""
+    queue: str
+    """A group of tasks, which workers can select and metrics show; by default "default"."""
+    retries: int
+    """How often a job that has failed is tried again; by default never."""
+    backoff: Duration
+    """The longest delay before the first retry, by default 2 s. It doubles with each; the shortest is half of it."""
+    max_backoff: Duration
+    """Where the doubling ends; by default 10 minutes."""
+    timeout: Duration | None
+    """After this time an attempt has failed. A coroutine is cancelled; a thread can only be told."""
+    result_ttl: Duration
+    """How long a job that has succeeded is kept, with its result and its idempotency key; by default one day."""
+    cron: str
+    """A schedule, as in a crontab."""
+    timezone: str | datetime.tzinfo
+    """That of `cron`, such as "Europe/Berlin"; by default UTC."""
+    every: Duration
+    """A schedule with ticks at the multiples of this duration since 1970."""
+    catch_up: bool
+    """Whether the last tick that was missed, for lack of a worker or cluster, makes a job later; by default True."""
+    overlap: bool
+    """Whether a tick makes a job although that of the last tick has not finished; by default False."""
+
+
+class TaskCall(msgspec.Struct, frozen=True):
+    """A job that a command has enqueued."""
+
+    task: "Task[..., Any]"
+    message: Enqueue
+
+    def __repr__(self) -> str:
+        return f"{self.task.name}({', '.join(f'{name}={value!r}' for name, value in self.arguments.items())})"
+
+    @property
+    def arguments(self) -> dict[str, Any]:
+        """The arguments that were given, by name, as the worker gets them."""
+        return self.task._decode_arguments(self.message.arguments)
+
+    @property
+    def delay(self) -> float:
+        """The delay in seconds."""
+        return self.message.delay
+
+    @property
+    def priority(self) -> int:
+        """The priority."""
+        return self.message.priority
+
+    @property
+    def idempotency_key(self) -> str | None:
+        """The idempotency key."""
+        return self.message.key or None
+
+
+class Task(Generic[P, R]):
+    """A function with `@task`. Calling it runs the function here and now; `client.enqueue` makes a job of it."""
+
+    def __init__(self, function: Callable[P, R] | Callable[P, Awaitable[R]], **options: Unpack[TaskOptions]) -> None:
+        """Raises `TypeError` or `ValueError` for an invalid function or option."""
+        from octopii.typed.arguments import resolve_signature  # only programs with tasks load the codecs
+
+        if not inspect.isfunction(inspect.unwrap(function)) or not callable(function):
+            raise TypeError(f"@task takes a function, and its options by name, not {function!r:.100}")
+        if unknown := options.keys() - TaskOptions.__annotations__.keys():
+            raise TypeError(f"@task has no option {min(unknown)}; it has {', '.join(TaskOptions.__annotations__)}")
+        functools.update_wrapper(self, function)
+        self.function: Callable[P, Any] = function
+        self.name: str = _check_name("name", options.get("name", _default_name(function)))
+        self.queue: str = _check_name("queue", options.get("queue", "default"))
+        self.retries: int = _check_integer("retries", options.get("retries", 0), 0, 1_000_000)
+        self.backoff: float = _seconds("backoff", options.get("backoff", 2.0))
+        self.max_backoff: float = _seconds("max_backoff", options.get("max_backoff", max(600.0, self.backoff)))
+        timeout = options.get("timeout")
+        self.timeout: float | None = None if timeout is None else _seconds("timeout", timeout, above_zero=True)
+        self.result_ttl: float = _seconds("result_ttl", options.get("result_ttl", 86_400.0))
+        self.catch_up: bool = bool(options.get("catch_up", True))
+        self.overlap: bool = bool(options.get("overlap", False))
+        self._signature = resolve_signature(function)
+        self._ticks = _create_ticks(options)
+        self._codecs: dict[str, OrderedCodec] = {}  # by parameter, and "return"; annotations may name later types
+        self._delay, self._priority, self._key = 0.0, 0, ""
+        self._check_function()
+
+    def _check_function(self) -> None:
+        label = f"{self.function.__name__}()"
+        if inspect.isgeneratorfunction(self.function) or inspect.isasyncgenfunction(self.function):
+            raise TypeError(f"{label}: a task cannot be a generator")
+        for at, parameter in enumerate(self._signature.parameters.values()):
+            if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
+                raise TypeError(f"{label}: *{parameter.name} is not supported; use a list or a dict as a parameter")
+            if at == 0 and parameter.name in ("self", "cls"):
+                raise TypeError(f"{label}: a task has to be a function, not a method")
+            if self._ticks is not None and parameter.default is parameter.empty:
+                raise TypeError(f"{label}: a schedule passes no arguments, so {parameter.name} needs a default")
+
+    def __repr__(self) -> str:
+        return f"<task {self.name}>"
+
+    def __eq__(self, other: object) -> bool:
+        """Tasks are equal whatever their `options`."""
+        return isinstance(other, Task) and (self.name, self.function) == (other.name, other.function)
+
+    def __hash__(self) -> int:
+        return hash(self.name)
+
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Any:
+        """Call the function, without a job."""
+        return self.function(*args, **kwargs)
+
+    def options(
+        self, *, delay: Duration | None = None, priority: int | None = None, idempotency_key: str | None = None
+    ) -> "Task[P, R]":
+        """Return the same task with options for the jobs that are made of it.
+
+        `delay` is in seconds, or a `timedelta`. Jobs with a higher `priority` run first; the default is 0. With
+        `idempotency_key`, there is no second job for as long as the first one is kept; other arguments are an error.
+        """
+        chosen = object.__new__(type(self))
+        vars(chosen).update(vars(self))
+        if delay is not None:
+            chosen._delay = _seconds("delay", delay)
+        if priority is not None:
+            chosen._priority = _check_integer("priority", priority, -MAX_PRIORITY, MAX_PRIORITY)
+        if idempotency_key is not None:
+            chosen._key = check_idempotency_key(idempotency_key)
+        return chosen
+
+    def enqueue(self, *args: P.args, **kwargs: P.kwargs) -> None:
+        """In a command of a state machine, make a job: once, and only if the command succeeds.
+
+        Raises `TypeError` for wrong arguments, `TooLarge`, `StoreFull`, and `RuntimeError` outside a command.
+        """
+        outbox = ACTIVE.outbox
+        if outbox is None:
+            name = self.function.__name__
+            raise RuntimeError(
+                f"{name}.enqueue() works only in a command of a state machine; elsewhere, use "
+                f"client.enqueue({name}, ...), with await for asyncio"
+            )
+        outbox.add(TaskCall(self, self._message(args, kwargs)))
+
+    # --- encoding -----------------------------------------------------------------------------------------------------
+
+    def _message(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Enqueue:
+        """Return the command for a job. Raises `TypeError` or `TooLarge`."""
+        try:
+            given = (
+                self._signature.bind(*args, **kwargs).arguments if args or kwargs or self._signature.parameters else {}
+            )
+        except TypeError as error:
+            misplaced = [name for name in ("delay", "priority", "idempotency_key") if name in kwargs]
+            hint = (
+                f"; for {misplaced[0]}, use {self.function.__name__}.options({misplaced[0]}=...)" if misplaced else ""
+            )
+            raise TypeError(f"{self.function.__name__}(): {error}{hint}") from None
+        arguments = _encode({name: msgspec.Raw(self._encode(name, given[name])) for name in sorted(given)})
+        return Enqueue(
+            self.name, self.queue, self._check_size(arguments, "arguments"), self._delay, self._priority, self._key
+        )
+
+    def _decode_arguments(self, arguments: bytes) -> dict[str, Any]:
+        """Return the arguments of a job by name. Raises `TypeError` if they do not fit this version of the function."""
+        try:
+            encoded = _decode_arguments(arguments)
+            if unknown := encoded.keys() - self._signature.parameters.keys():
+                raise TypeError(f"{self.function.__name__}() has no parameter {min(unknown)!r}, but the job has one")
+            return {name: self._codec(name).decode_unsorted(value) for name, value in encoded.items()}
+        except msgspec.DecodeError as error:
+            raise TypeError(f"the arguments of the job do not fit {self.function.__name__}(): {error}") from None
+
+    def _call(self, arguments: bytes) -> Any:
+        """Call the function with the arguments of a job."""
+        values = self._decode_arguments(arguments)
+        positional = [
+            values.pop(name, parameter.default)
+            for name, parameter in self._signature.parameters.items()
+            if parameter.kind is parameter.POSITIONAL_ONLY
+            and (name in values or parameter.default is not parameter.empty)
+        ]
+        function: Callable[..., Any] = self.function
+        return function(*positional, **values)
+
+    def _encode_result(self, result: object) -> bytes:
+        return self._check_size(self._encode("return", result), "result")
+
+    def _decode_result(self, result: bytes) -> R:
+        value: R = self._codec("return").decode_unsorted(result)
+        return value
+
+    def _encode(self, name: str, value: object) -> bytes:
+        """Encode an argument or the result as its declared type. Without one, it has to come back as it is."""
+        codec, what = self._codec(name), "the result" if name == "return" else name
+        try:
+            decoded = codec.decode_unsorted(codec.encode_ordered(value, True))
+            if codec.hint is Any and decoded != value and decoded == decoded:
+                raise TypeError(f"a {type(value).__name__} like this would arrive changed; give it a type annotation")
+            return codec.encode_ordered(decoded, True)
+        except (TypeError, ValueError, OverflowError, msgspec.DecodeError) as error:
+            raise TypeError(f"{self.function.__name__}(): {what} cannot be encoded: {error}") from None
+
+    def _codec(self, name: str) -> "OrderedCodec":
+        codec = self._codecs.get(name)
+        if codec is None:
+            from octopii.typed.arguments import resolve_annotations
+            from octopii.typed.ordering import OrderedCodec
+
+            label = f"{self.function.__name__}()"
+            hint = resolve_annotations(self.function, label).get(name, Any)
+            codec = self._codecs[name] = OrderedCodec(hint, f"{label}: the type of {name} cannot be encoded")
+        return codec
+
+    def _check_size(self, data: bytes, what: str) -> bytes:
+        if len(data) > MAX_PAYLOAD_BYTES:
+            raise TooLarge(
+                f"{self.function.__name__}(): {len(data):,} bytes are too many for the {what} of a job "
+                f"(MAX_PAYLOAD_BYTES = {MAX_PAYLOAD_BYTES:,}); store the data elsewhere, and pass its name",
+                size=len(data),
+                limit=MAX_PAYLOAD_BYTES,
+            )
+        return data
+
+
+class TaskDecorator(Protocol):
+    """What `task(...)` returns."""
+
+    @overload
+    def __call__(self, function: Callable[P, Awaitable[T]], /) -> Task[P, T]: ...
+    @overload
+    def __call__(self, function: Callable[P, T], /) -> Task[P, T]: ...
+
+
+@overload
+def task(function: Callable[P, Awaitable[T]], /, **options: Unpack[TaskOptions]) -> Task[P, T]: ...
+@overload
+def task(function: Callable[P, T], /, **options: Unpack[TaskOptions]) -> Task[P, T]: ...
+@overload
+def task(**options: Unpack[TaskOptions]) -> TaskDecorator: ...
+def task(function: Callable[..., Any] | None = None, /, **options: Unpack[TaskOptions]) -> Any:
+    """Make a function a task, which workers run as jobs: at least once each. It may be async.
+
+    Arguments and the result are encoded by their annotations, like those of a `@command`. `TaskOptions` lists the
+    options.
+    """
+    return (lambda function: Task(function, **options)) if function is None else Task(function, **options)
+
+
+# --- the running job --------------------------------------------------------------------------------------------------
+
+
+class RunningJob:
+    """The job that the present code runs for."""
+
+    def __init__(self, job_id: int, task: str, attempt: int, enqueued_at: float, scheduled_at: float) -> None:
+        self.id: int = job_id
+        """The same in every attempt, and so a good idempotency key for what the job does."""
+        self.task: str = task
+        self.attempt: int = attempt
+        """1 for the first one."""
+        self._enqueued_at = enqueued_at
+        self._scheduled_at = scheduled_at
+        self._stop_reason = ""
+
+    def __repr__(self) -> str:
+        return f"<job {self.id} of {self.task}, attempt {self.attempt}>"
+
+    @property
+    def enqueued_at(self) -> datetime.datetime:
+        """When the job was made, in UTC."""
+        return datetime.datetime.fromtimestamp(self._enqueued_at, datetime.UTC)
+
+    @property
+    def scheduled_at(self) -> datetime.datetime | None:
+        """The tick of the schedule that has made the job, in the schedule's time zone; None for other jobs."""
+        return datetime.datetime.fromtimestamp(self._scheduled_at, self._zone) if self._scheduled_at else None
+
+    _zone: datetime.tzinfo = datetime.UTC
+
+    def check(self) -> None:
+        """Raise `JobCancelled` if this attempt should stop. On a thread, call it between the steps of a job."""
+        if self._stop_reason:
+            raise JobCancelled(f"job {self.id} has to stop: {self._stop_reason}", job_id=self.id)
+
+
+CURRENT_JOB: Final[contextvars.ContextVar[RunningJob]] = contextvars.ContextVar("octopii_job")
+
+
+def current_job() -> RunningJob:
+    """Return the job that the present code runs for. Raises `RuntimeError` outside a job."""
+    job = CURRENT_JOB.get(None)
+    if job is None:
+        raise RuntimeError("current_job() works only while a worker, or octopii.testing.run_jobs, runs the task")
+    return job
+
+
+# --- options ----------------------------------------------------------------------------------------------------------
+
+
+def _default_name(function: Callable[..., Any]) -> str:
+    """Return "module.function". A script has the name by which a worker imports it."""
+    module = function.__module__
+    if module in ("__main__", "__mp_main__"):
+        main = sys.modules.get(module)
+        file = os.path.basename(getattr(main, "__file__", module))
+        module = getattr(getattr(main, "__spec__", None), "name", None) or file.removesuffix(".py")
+    return f"{module}.{function.__qualname__.rpartition('<locals>.')[2]}"
+
+
+def _check_name(option: str, name: object) -> str:
+    if not isinstance(name, str) or not 0 < len(name) <= MAX_NAME_CHARACTERS or not name.isprintable():
+        raise ValueError(
+            f"{option} has to be a text of 1 to {MAX_NAME_CHARACTERS} printable characters, not {name!r:.100}"
+        )
+    return str.__str__(name)
+
+
+def _check_integer(option: str, value: object, lowest: int, highest: int) -> int:
+    if isinstance(value, bool) or not isinstance(value, int) or not lowest <= value <= highest:
+        raise ValueError(f"{option} has to be a whole number from {lowest:,} to {highest:,}, not {value!r:.100}")
+    return int(value)
+
+
+def _seconds(option: str, value: object, *, above_zero: bool = False) -> float:
+    seconds = value.total_seconds() if isinstance(value, datetime.timedelta) else value
+    if isinstance(seconds, bool) or not isinstance(seconds, int | float) or math.isnan(seconds):
+        raise TypeError(f"{option} has to be a number of seconds or a timedelta, not {value!r:.100}")
+    if option == "delay":
+        seconds = max(seconds, 0.0)  # the difference to a date that has just passed
+    if not 0 <= seconds <= MAX_SECONDS or (above_zero and not seconds):
+        raise ValueError(
+            f"{option} has to be {'above' if above_zero else 'at least'} 0 and at most 10 years, not {value!r}"
+        )
+    return float(seconds)
+
+
+def _create_ticks(options: TaskOptions) -> "Ticks | None":
+    if "cron" in options and "every" in options:
+        raise ValueError("a task has one schedule: cron or every")
+    if "cron" not in options and "timezone" in options:
+        raise ValueError("timezone belongs to a schedule with cron")
+    if "cron" not in options and "every" not in options:
+        if given := options.keys() & {"catch_up", "overlap"}:
+            raise ValueError(f"{min(given)} belongs to a schedule: set cron or every")
+        return None
+    from octopii.jobs.ticks import CronTicks, IntervalTicks
+
+    if "cron" in options:
+        return CronTicks(options["cron"], options.get("timezone", "UTC"))
+    return IntervalTicks(_seconds("every", options["every"], above_zero=True))

@@ -1,0 +1,48 @@
+"""The jobs that a state machine has enqueued in a test without a cluster."""
+
+import asyncio
+import contextvars
+import inspect
+import time
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+from octopii.jobs.tasks import CURRENT_JOB, RunningJob, TaskCall
+from octopii.outbox import run_with_outbox
+from octopii.state_machine import StateMachine
+
+
+def enqueued_jobs(state_machine: StateMachine) -> list[TaskCall]:
+    """Return the jobs of the commands that have succeeded on a plain object, in order.
+
+    An idempotency key counts once. Each has `task`, `arguments` by name, `delay`, `priority` and `idempotency_key`.
+    """
+    calls: list[TaskCall] = state_machine.clock._jobs
+    first: dict[object, TaskCall] = {}
+    for at, call in enumerate(calls):
+        first.setdefault((call.task.name, call.message.key) if call.message.key else at, call)
+    return list(first.values())
+
+
+def apply_with_jobs(state_machine: StateMachine, command: bytes) -> bytes:
+    """Call `apply` of a plain object that is not typed, so that it may enqueue jobs. Typed ones need no help."""
+    return run_with_outbox(state_machine.clock._jobs, state_machine.apply, command)
+
+
+def run_jobs(state_machine: StateMachine) -> list[Any]:
+    """Run the `enqueued_jobs` once each, in order and without delays; remove them, and return their results.
+
+    Arguments and results are encoded as for a worker. The error of a job is raised, and the later jobs stay.
+    """
+    results, calls = list[Any](), state_machine.clock._jobs
+    while pending := enqueued_jobs(state_machine):
+        call = pending[0]
+        calls[:] = pending[1:]
+        context = contextvars.copy_context()
+        context.run(CURRENT_JOB.set, RunningJob(len(results) + 1, call.task.name, 1, time.time(), 0.0))
+        result = context.run(call.task._call, call.message.arguments)
+        if inspect.iscoroutine(result):
+            with ThreadPoolExecutor(1) as thread:  # the test may have a running loop
+                result = thread.submit(context.run, asyncio.run, result).result()
+        results.append(call.task._decode_result(call.task._encode_result(result)))
+    return results

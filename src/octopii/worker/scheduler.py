@@ -1,0 +1,99 @@
+"""Sends the ticks of one schedule. Every worker that has it does so, and the cluster takes the first of each."""
+
+import asyncio
+import logging
+import math
+import time
+from contextlib import aclosing
+from typing import Any, Final
+
+import msgspec
+
+from octopii.client.api.calls import result_bytes, subscribe
+from octopii.client.api.jobs import JobCalls
+from octopii.client.core.subscriptions import PendingObservation
+from octopii.errors import NotApplied, OutcomeUnknown, ShuttingDown, WrongCluster
+from octopii.jobs.messages import GetSchedule, ScheduleRecord, Tick
+from octopii.jobs.tasks import Task
+from octopii.jobs.ticks import Ticks
+from octopii.store.messages import encode
+
+logger: Final = logging.getLogger("octopii.worker")
+
+MISSED_SECONDS = 60.0
+"""Seconds after which a tick counts as missed. Without `catch_up`, it then makes no job."""
+
+MAX_SLEEP_SECONDS = 60.0
+"""Maximum seconds between two looks at the date, which may jump."""
+
+RETRY_SECONDS = 0.5
+"""Seconds after an error of the cluster until the next try."""
+
+MIN_SLEEP_SECONDS = 0.01
+"""Seconds until the next try, at least, if the cluster's clock has not reached a tick."""
+
+_decode_record: Final = msgspec.msgpack.Decoder(ScheduleRecord | None).decode
+
+
+def next_tick(task: Task[..., Any], ticks: Ticks, record: ScheduleRecord, now: float) -> Tick:
+    """Return the command that moves a schedule on, once its next tick has come or if it has none."""
+    if not record.next_at:
+        return Tick(task.name, ticks.definition, 0.0, ticks.after(record.after))
+    due = ticks.last_due(record.next_at, now)
+    is_missed = not task.catch_up and now - due > MISSED_SECONDS
+    return Tick(task.name, ticks.definition, record.next_at, ticks.after(due), due, task.overlap, is_missed)
+
+
+class Scheduler:
+    """See the module's docstring."""
+
+    def __init__(self, calls: JobCalls, task: Task[..., Any], ticks: Ticks) -> None:
+        self._calls = calls
+        self._task = task
+        self._ticks = ticks
+        self._offset = 0.0  # of the cluster's clock from that of this host
+
+    async def run(self) -> None:
+        """Follow the schedule's record, until cancelled."""
+        observation = PendingObservation(query=encode(GetSchedule(self._task.name)), for_store=True)
+        records = subscribe(
+            self._calls._calls, observation, lambda found: _decode_record(result_bytes(found[0])), math.inf
+        )
+        last: ScheduleRecord | None = None
+        async with aclosing(records), asyncio.TaskGroup() as group:
+            sending = None
+            async for record in records:
+                if sending is not None:
+                    sending.cancel()
+                self._log_change(last, record)
+                last = record
+                if record is not None and record.definition == self._ticks.definition:
+                    sending = group.create_task(self._send(record))
+
+    def _log_change(self, old: ScheduleRecord | None, new: ScheduleRecord | None) -> None:
+        name, own = self._task.name, self._ticks.definition
+        if (new and new.definition) != (old.definition if old else own) and (new and new.definition) != own:
+            other = "none" if new is None else repr(new.definition)
+            logger.warning("a newer worker has another schedule for %s, which holds while it runs: %s", name, other)
+        if old is not None and new is not None and new.skipped > old.skipped:
+            text = "a tick of %s has made no job: the last job has not finished, it was missed, or the queue is full"
+            logger.warning(text, name)
+
+    async def _send(self, record: ScheduleRecord) -> None:
+        """Send the next tick when it is due, and again until the record has changed."""
+        while True:
+            now = time.time() + self._offset
+            if now < record.next_at:
+                await asyncio.sleep(min(max(record.next_at - now, MIN_SLEEP_SECONDS), MAX_SLEEP_SECONDS))
+                continue
+            tick = next_tick(self._task, self._ticks, record, now)
+            try:
+                date = msgspec.msgpack.decode(await self._calls._command(tick, None))
+            except (ShuttingDown, WrongCluster):
+                raise
+            except (NotApplied, OutcomeUnknown):
+                await asyncio.sleep(RETRY_SECONDS)
+                continue
+            self._offset = date - time.time()
+            if date >= max(record.next_at, tick.scheduled_at):
+                return  # it was applied, or that of another worker

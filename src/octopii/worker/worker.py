@@ -1,0 +1,503 @@
+"""`Worker`: takes jobs from a cluster and runs them, in a program of its own or inside an application.
+
+    async with Worker(client, shop, concurrency=8):        # in the background, until the end of the block
+        ...
+
+A worker has one claim in flight at a time, which records the outcomes that it has and takes as many jobs as it has room
+for. When a claim finds too few, the worker waits until the cluster says that more have arrived.
+"""
+
+import asyncio
+import concurrent.futures
+import logging
+import math
+import sys
+import threading
+from collections import deque
+from collections.abc import Callable, Iterable
+from contextlib import aclosing, suppress
+from types import ModuleType
+from typing import Any, Final, Self
+
+import msgspec
+import uvloop
+
+from octopii.client.api.calls import result_bytes, subscribe
+from octopii.client.api.closing import POLL_SECONDS
+from octopii.client.api.jobs import JobCalls
+from octopii.client.api.leases import LeaseHandle, check_max_blocked, check_ttl
+from octopii.client.api.locks import DEFAULT_TTL, default_holder
+from octopii.client.api.threads import uses_gevent
+from octopii.client.client import BlockingClient, Client
+from octopii.client.core.subscriptions import PendingObservation
+from octopii.errors import (
+    ConfigError,
+    LeaseEnded,
+    NotApplied,
+    OctopiiError,
+    OutcomeUnknown,
+    RefusedError,
+    ShuttingDown,
+    TooLarge,
+    TtlTooShort,
+    VersionNotActive,
+)
+from octopii.jobs.messages import (
+    MAX_CONCURRENCY,
+    MAX_NAME_CHARACTERS,
+    MAX_PAYLOAD_BYTES,
+    AddWorker,
+    Claim,
+    Claimed,
+    DeclaredTask,
+    GetWork,
+    Outcome,
+    Work,
+)
+from octopii.jobs.tasks import Task
+from octopii.net.clock import boot_time
+from octopii.node.node import BlockingNode, OctopiiNode
+from octopii.store.messages import encode
+from octopii.worker.attempts import Attempt, Threads
+from octopii.worker.scheduler import RETRY_SECONDS, Scheduler
+
+logger: Final = logging.getLogger("octopii.worker")
+
+DEFAULT_CONCURRENCY = 8
+DEFAULT_GRACE_SECONDS = 25.0
+"""Seconds for which a worker that stops lets its jobs run. Kubernetes kills a process after 30."""
+
+LEAVE_SECONDS = 3.0
+"""Maximum seconds for which it then waits for cancelled coroutines, and again for the cluster."""
+
+MAX_OUTCOME_BYTES = MAX_PAYLOAD_BYTES
+"""Bytes of outcomes after which a claim takes no further one."""
+
+OUTCOME_BYTES = 40
+"""Bytes of an outcome beside its result and texts."""
+
+MIN_STUCK_JOBS = 8
+"""Jobs that were told to stop and go on. With more of them than this and than `concurrency`, the worker ends."""
+
+_decode_claimed: Final = msgspec.msgpack.Decoder(Claimed).decode
+_decode_work: Final = msgspec.msgpack.Decoder(Work | None).decode
+
+TaskSource = ModuleType | Task[..., Any]
+
+
+class Worker:
+    """Runs tasks and their schedules on the present event loop; plain functions on threads.
+
+    `tasks` are modules, or single tasks. A package stands for its modules that are imported, too. `queues` selects some
+    of the tasks. At most `concurrency` jobs run at a time. If the worker dies, its jobs return after `ttl` seconds, by
+    default 15. When it stops, its jobs have `grace` seconds to finish, and the rest return at once. `max_blocked` works
+    as for a lock.
+    """
+
+    def __init__(
+        self,
+        client: Client | OctopiiNode,
+        *tasks: TaskSource,
+        concurrency: int = DEFAULT_CONCURRENCY,
+        queues: str | Iterable[str] | None = None,
+        ttl: float | None = None,
+        grace: float = DEFAULT_GRACE_SECONDS,
+        max_blocked: float | None = None,
+    ) -> None:
+        """Raises `TypeError` or `ValueError` for wrong arguments."""
+        if not isinstance(client, Client | OctopiiNode):
+            raise TypeError(f"Worker takes a Client or an OctopiiNode, and BlockingWorker the others, not {client!r}")
+        if type(concurrency) is not int or not 1 <= concurrency <= MAX_CONCURRENCY:
+            raise ValueError(f"concurrency has to be a whole number from 1 to {MAX_CONCURRENCY:,}, not {concurrency!r}")
+        if isinstance(grace, bool) or not isinstance(grace, int | float) or not grace >= 0:
+            raise ValueError(f"grace has to be a number of seconds, not {grace!r}")
+        self._tasks = _select(_find_tasks(tasks), queues)
+        self._concurrency = concurrency
+        self._grace = grace
+        self._max_blocked = check_max_blocked(max_blocked)
+        self._has_default_ttl = ttl is None
+        self._calls = JobCalls(client)
+        self._attempts: dict[int, Attempt] = {}  # by job, until their code has ended
+        self._outcomes: deque[Outcome] = deque()  # at most one for each job that was claimed
+        self._threads = Threads()
+        self._lease: LeaseHandle | None = None
+        self._ttl = DEFAULT_TTL if ttl is None else check_ttl(ttl)
+        self._rank = self._sequence = 0
+        self._may_find_jobs = False
+        self._has_news = False  # whether a claim is due even without room: for revoked jobs, or to give some back
+        self._is_uncertain = False  # whether the last claim has had no reply
+        self._changed = asyncio.Event()
+        self._stopping = asyncio.Event()
+        self._is_impatient = False
+        self._has_run = False
+        self._background: asyncio.Task[None] | None = None
+
+    def __repr__(self) -> str:
+        return f"<Worker with {len(self._tasks)} tasks, running {len(self._attempts)} jobs>"
+
+    @property
+    def tasks(self) -> list[Task[..., Any]]:
+        """The tasks that it runs."""
+        return list(self._tasks.values())
+
+    # --- start and stop -----------------------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Run jobs until `stop` is called, or this is cancelled; both let the running jobs finish.
+
+        It waits for a cluster that is unavailable. It raises what no retry would change, such as `WrongCluster`,
+        `PermissionDenied` and `TtlTooShort`; and `ShuttingDown` if its client is closed.
+        """
+        if self._has_run:
+            raise RuntimeError("a worker can run once: create another one")
+        self._has_run = True
+        serving, stopping = asyncio.create_task(self._serve()), asyncio.create_task(self._stopping.wait())
+        try:
+            await asyncio.wait((serving, stopping), return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            stopping.cancel()
+            self._stopping.set()
+            await self._finish(serving)
+
+    def stop(self) -> None:
+        """Take no more jobs, and end `run` when those that run have finished. A second call ends the grace time."""
+        self._is_impatient = self._stopping.is_set()
+        self._stopping.set()
+
+    async def __aenter__(self) -> Self:
+        self._background = asyncio.create_task(self.run())
+        await asyncio.sleep(0)
+        return self
+
+    async def __aexit__(self, *_error: object) -> None:
+        assert self._background is not None
+        self._stopping.set()
+        await self._background
+
+    async def _finish(self, serving: "asyncio.Task[None]") -> None:
+        """Let the jobs finish, give the rest back, and leave. Raises the error that has ended `serving`."""
+        try:
+            if self._active:
+                logger.info("the worker stops, and waits up to %g s for %d jobs", self._grace, self._active)
+            await self._wait_until(lambda: not self._active or self._is_impatient or serving.done(), self._grace)
+        finally:
+            if self._active:
+                logger.warning("the worker stops, and gives %d running jobs back", self._active)
+            self._stop_attempts("its worker stops")
+            serving.cancel()
+            self._threads.close()
+            await asyncio.wait([serving])
+            await self._wait_until(
+                lambda: not any(each.is_coroutine for each in self._attempts.values()), LEAVE_SECONDS
+            )
+            await self._leave()
+        if not serving.cancelled() and (error := serving.exception()) is not None:
+            raise error
+
+    async def _wait_until(self, condition: Callable[[], bool], seconds: float) -> None:
+        deadline = boot_time() + seconds
+        while not condition() and boot_time() < deadline:  # noqa: ASYNC110  (only while the worker stops)
+            await asyncio.sleep(POLL_SECONDS)
+
+    async def _leave(self) -> None:
+        lease, self._lease = self._lease, None
+        if lease is None:
+            return
+        try:
+            async with asyncio.timeout(LEAVE_SECONDS):
+                await self._claim(lease, running=[])
+                while self._outcomes:
+                    await self._claim(lease, running=[])
+                await lease._end()
+        except (OctopiiError, TimeoutError) as error:
+            if self._outcomes:
+                logger.warning(
+                    "%d jobs run again, because their outcomes were not recorded: %r", len(self._outcomes), error
+                )
+        finally:
+            lease._release()
+
+    # --- the lease ----------------------------------------------------------------------------------------------------
+
+    async def _serve(self) -> None:
+        """Work under one lease after the other."""
+        last_error = ""
+        while True:
+            try:
+                await self._work(await self._join())
+            except (ShuttingDown, RefusedError, TooLarge) as error:
+                if not isinstance(error, ShuttingDown) or not self._stopping.is_set():
+                    logger.error("the worker has ended: %s", error)
+                raise
+            except (LeaseEnded, NotApplied, OutcomeUnknown) as error:
+                if str(error) != last_error:
+                    logger.warning("the worker goes on after an error: %s", last_error := str(error))
+                await asyncio.sleep(RETRY_SECONDS)
+            except Exception as error:
+                logger.error("the worker has ended: %s", error)
+                raise
+
+    async def _join(self) -> LeaseHandle:
+        """Register under a new lease."""
+        tasks = [
+            DeclaredTask(task.name, task.queue, "" if task._ticks is None else task._ticks.definition)
+            for task in self.tasks
+        ]
+        while True:
+            lease = LeaseHandle(self._calls._calls, self._ttl, None, max_blocked=self._max_blocked)
+            lease._subject = "the lease of the worker"
+            lease._hold()
+            previous = 0 if self._lease is None else self._lease.id
+            command = AddWorker(
+                lease.id, lease.ttl, default_holder()[-MAX_NAME_CHARACTERS:], tasks, previous, self._rank
+            )
+            try:
+                rank = msgspec.msgpack.decode(await self._calls._command(command, None))
+            except BaseException as error:
+                lease._release()
+                if not isinstance(error, TtlTooShort) or not self._has_default_ttl:
+                    raise
+                self._ttl = error.minimum
+                continue
+            logger.info("the worker runs up to %d jobs of %d tasks", self._concurrency, len(tasks))
+            self._lease, self._rank = lease, rank
+            return lease
+
+    async def _work(self, lease: LeaseHandle) -> None:
+        """Claim jobs and send ticks until the lease is lost."""
+        is_lost = asyncio.Event()
+        lease.on_lost.append(is_lost.set)
+
+        async def raise_loss() -> None:
+            await is_lost.wait()
+            raise lease.error
+
+        schedulers = [Scheduler(self._calls, task, task._ticks).run() for task in self.tasks if task._ticks is not None]
+        parts = list(
+            map(asyncio.create_task, (raise_loss(), self._claim_jobs(lease), self._observe(lease), *schedulers))
+        )
+        try:
+            lease.check()
+            done, _ = await asyncio.wait(parts, return_when=asyncio.FIRST_EXCEPTION)
+            error = next(each.exception() for each in parts if each in done and each.exception())
+            while isinstance(error, BaseExceptionGroup):
+                error = error.exceptions[0]
+            assert error is not None
+            raise error
+        except Exception:
+            lease._release()
+            self._stop_attempts("its worker has lost its lease, so another one may run it")
+            raise
+        finally:
+            for each in parts:
+                each.cancel()
+            await asyncio.gather(*parts, return_exceptions=True)
+
+    # --- jobs ---------------------------------------------------------------------------------------------------------
+
+    async def _observe(self, lease: LeaseHandle) -> None:
+        """Wake the claims when the cluster has news."""
+        observation = PendingObservation(query=encode(GetWork(lease.id)), for_store=True)
+        news = subscribe(self._calls._calls, observation, lambda found: _decode_work(result_bytes(found[0])), math.inf)
+        revocations = 0
+        async with aclosing(news):
+            async for work in news:
+                if work is None:
+                    raise LeaseEnded("the lease of the worker has ended", lease=lease.id)
+                self._may_find_jobs |= work.has_jobs
+                self._has_news |= work.revocations != revocations
+                revocations = work.revocations
+                self._changed.set()
+
+    async def _claim_jobs(self, lease: LeaseHandle) -> None:
+        self._has_news = True
+        while True:
+            self._changed.clear()
+            if len(self._attempts) - self._active > max(self._concurrency, MIN_STUCK_JOBS):
+                raise RuntimeError(
+                    f"{len(self._attempts) - self._active} jobs go on although they were told to stop; "
+                    "call current_job().check() in long functions, and give their calls timeouts"
+                )
+            if not (self._outcomes or self._has_news or (self._may_find_jobs and self._room)):
+                await self._changed.wait()
+                continue
+            wanted, self._has_news = self._room, False
+            self._may_find_jobs &= not wanted
+            try:
+                claimed = await self._claim(lease, list(self._attempts), wanted)
+            except (ShuttingDown, RefusedError, TooLarge, VersionNotActive):
+                raise
+            except (NotApplied, OutcomeUnknown):
+                self._has_news = True
+                await asyncio.sleep(RETRY_SECONDS)
+                continue
+            lease.check()
+            self._may_find_jobs |= claimed.more and bool(wanted)
+            self._start(claimed)
+
+    async def _claim(self, lease: LeaseHandle, running: list[int], wanted: int = 0) -> Claimed:
+        """Send the first outcomes. They stay in their queue until there is a reply."""
+        outcomes, size = list[Outcome](), 0
+        for outcome in self._outcomes:
+            if size > MAX_OUTCOME_BYTES:
+                running.append(outcome.job)
+            else:
+                outcomes.append(outcome)
+                size += OUTCOME_BYTES + len(outcome.result) + 4 * (len(outcome.error) + len(outcome.traceback))
+        self._sequence += 1
+        was_uncertain, self._is_uncertain = self._is_uncertain, True
+        claim = Claim(lease.id, self._sequence, outcomes, running, wanted)
+        claimed: Claimed = _decode_claimed(await self._calls._command(claim, None))
+        self._is_uncertain = False
+        for _ in outcomes:
+            self._outcomes.popleft()
+        for job in () if was_uncertain else claimed.refused:  # an earlier try may have recorded them
+            logger.warning("the outcome of job %d was refused: the job was cancelled, or given to another worker", job)
+        return claimed
+
+    def _start(self, claimed: Claimed) -> None:
+        for job in claimed.revoked:
+            if job in self._attempts:
+                self._attempts[job].stop("it was cancelled, or given to another worker")
+        if self._stopping.is_set():
+            self._has_news |= bool(claimed.jobs)  # gives them back
+            return
+        for each in claimed.jobs:
+            attempt = Attempt(each, self._tasks[each.task], self._on_outcome, self._on_end)
+            attempt.start(self._threads, len(self._attempts))
+            self._attempts[each.id] = attempt
+
+    @property
+    def _active(self) -> int:
+        """The number of jobs that run, and were not told to stop."""
+        return sum(not attempt.is_stopped for attempt in self._attempts.values())
+
+    @property
+    def _room(self) -> int:
+        return 0 if self._stopping.is_set() else self._concurrency - self._active
+
+    def _on_outcome(self, outcome: Outcome) -> None:
+        self._outcomes.append(outcome)
+        self._changed.set()
+
+    def _on_end(self, attempt: Attempt) -> None:
+        del self._attempts[attempt.job.id]
+        self._has_news |= not attempt.has_outcome or attempt.is_stopped  # give the job back, or take it again
+        self._changed.set()
+
+    def _stop_attempts(self, reason: str) -> None:
+        for attempt in self._attempts.values():
+            attempt.stop(reason)
+
+
+class BlockingWorker:
+    """A `Worker` for programs without asyncio, on a thread with an event loop of its own.
+
+    Use it as `with BlockingWorker(client, shop):`, or call `run`.
+    """
+
+    def __init__(
+        self,
+        client: BlockingClient | BlockingNode,
+        *tasks: TaskSource,
+        concurrency: int = DEFAULT_CONCURRENCY,
+        queues: str | Iterable[str] | None = None,
+        ttl: float | None = None,
+        grace: float = DEFAULT_GRACE_SECONDS,
+        max_blocked: float | None = None,
+    ) -> None:
+        """Raises `TypeError` or `ValueError` for wrong arguments, and `ConfigError` under gevent."""
+        if uses_gevent():
+            raise ConfigError("a worker needs threads, and gevent has replaced them; run octopii worker beside this")
+        self._client: Client | OctopiiNode
+        if isinstance(client, BlockingNode):
+            self._client = client.for_asyncio()
+        elif isinstance(client, BlockingClient):
+            self._client = Client(client._settings.addresses)
+            self._client._settings = client._settings
+        else:
+            raise TypeError(
+                f"BlockingWorker takes a BlockingClient or a BlockingNode, and Worker the others, not {client!r}"
+            )
+        self._worker = Worker(
+            self._client, *tasks, concurrency=concurrency, queues=queues, ttl=ttl, grace=grace, max_blocked=max_blocked
+        )
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._ended: concurrent.futures.Future[None] = concurrent.futures.Future()
+
+    @property
+    def tasks(self) -> list[Task[..., Any]]:
+        """The tasks that it runs."""
+        return self._worker.tasks
+
+    def run(self) -> None:
+        """Run jobs until `stop` is called, or Ctrl-C is pressed; both let the running jobs finish."""
+        with self:
+            concurrent.futures.wait([self._ended])
+
+    def stop(self) -> None:
+        """Take no more jobs, and end when those that run have finished. Any thread may call it."""
+        if self._loop is None:
+            self._worker.stop()
+            return
+        with suppress(RuntimeError):  # it has ended
+            self._loop.call_soon_threadsafe(self._worker.stop)
+
+    def __enter__(self) -> Self:
+        if self._loop is not None:
+            raise RuntimeError("a worker can run once: create another one")
+        self._loop = loop = uvloop.new_event_loop()
+        threading.Thread(target=self._run_thread, args=(loop,), name="octopii-worker", daemon=True).start()
+        return self
+
+    def _run_thread(self, loop: asyncio.AbstractEventLoop) -> None:
+        async def main() -> None:
+            try:
+                await self._worker.run()
+            finally:
+                if isinstance(self._client, Client):
+                    await self._client.close()
+
+        try:
+            with asyncio.Runner(loop_factory=lambda: loop) as runner:
+                runner.run(main())
+        except BaseException as error:  # noqa: BLE001  (raised at the end of the block)
+            self._ended.set_exception(error)
+        else:
+            self._ended.set_result(None)
+
+    def __exit__(self, *_error: object) -> None:
+        assert self._loop is not None
+        with suppress(RuntimeError):  # it has ended
+            self._loop.call_soon_threadsafe(self._worker._stopping.set)
+        self._ended.result()
+
+
+def _find_tasks(sources: Iterable[TaskSource]) -> dict[str, Task[..., Any]]:
+    """Return tasks by name. Raises `TypeError` or `ValueError`."""
+    tasks: dict[str, Task[..., Any]] = {}
+    for source in sources:
+        if isinstance(source, ModuleType):
+            inner = [each for name, each in list(sys.modules.items()) if name.startswith(f"{source.__name__}.")]
+            found = [each for module in (source, *inner) for each in vars(module).values() if isinstance(each, Task)]
+            if not found:
+                raise ValueError(f"the module {source.__name__} has no function with @task")
+        elif isinstance(source, Task):
+            found = [source]
+        else:
+            raise TypeError(f"a worker takes modules, or functions with @task, not {source!r:.100}")
+        for task in found:
+            if tasks.setdefault(task.name, task) != task:
+                raise ValueError(f"two tasks have the name {task.name}: give one of them @task(name=...)")
+    if not tasks:
+        raise TypeError("a worker needs tasks: pass their module after the client")
+    return tasks
+
+
+def _select(tasks: dict[str, Task[..., Any]], queues: str | Iterable[str] | None) -> dict[str, Task[..., Any]]:
+    known = {task.queue for task in tasks.values()}
+    chosen = known if queues is None else {queues} if isinstance(queues, str) else set(queues)
+    if not chosen or not chosen <= known:
+        missing = min(chosen - known, default="")
+        raise ValueError(f"no task is in the queue {missing!r}; the queues are {', '.join(sorted(known))}")
+    return {name: task for name, task in tasks.items() if task.queue in chosen}
