@@ -57,6 +57,7 @@ WORLD_EXCEPTIONS: dict[str, frozenset[str]] = {
     "src/octopii/client/api/closing.py": frozenset({"asyncio", "time"}),
     "src/octopii/client/api/elections.py": frozenset({"asyncio", "threading", "time"}),
     "src/octopii/client/api/leases.py": frozenset({"asyncio", "secrets"}),  # callbacks; ids that nobody else draws
+    "src/octopii/client/api/left_threads.py": frozenset({"asyncio"}),
     "src/octopii/client/api/locks.py": frozenset({"asyncio", "os", "socket", "threading"}),  # who holds a lock
     "src/octopii/client/api/loop_watcher.py": frozenset({"asyncio", "os", "threading"}),
     "src/octopii/client/api/registration.py": frozenset({"asyncio", "threading"}),
