@@ -1,6 +1,7 @@
 """Leaves all queues and elections before a client or node is closed; see `lock_users.py`."""
 
 import asyncio
+import logging
 import time
 import weakref
 from collections.abc import Awaitable, Callable
@@ -12,6 +13,8 @@ from octopii.client.api.store_calls import StoreCalls
 from octopii.errors import OctopiiError
 from octopii.net.clock import boot_time
 from octopii.store.messages import EndLeases
+
+logger: Final = logging.getLogger("octopii.client")
 
 LEAVE_SECONDS = 2.0
 """Maximum seconds that closing a client or node waits for cancelled tasks, and for the functions of leaders, to end."""
@@ -57,6 +60,13 @@ async def _leave(calls: Calls, deadline: float, sleep: Callable[[float], Awaitab
     leaders = calls._lock_users.stop_leaders()
     while boot_time() < deadline and not all(each.is_idle for each in leaders):
         await sleep(POLL_SECONDS)
+    for each in leaders:
+        if not each.is_idle:
+            logger.warning(
+                "code under %s still runs while its client or node is closed, and another instance may begin after "
+                "the ttl; code on a thread has to call check() often",
+                each.subject,
+            )
     if leases := calls._lock_users.withdraw(leaders):
         with suppress(OctopiiError):  # the leases run out
             await StoreCalls(calls)._propose(EndLeases(leases), END_LEASES_SECONDS)

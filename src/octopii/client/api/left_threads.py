@@ -35,22 +35,49 @@ class LeftThreads:
         return False
 
     def add_awaited_by(self, task: "asyncio.Task[None]") -> None:
-        """Add the thread that a task waits for, before that is cancelled."""
-        coroutine: Any = task.get_coro()
-        while inspect.iscoroutine(coroutine) and coroutine.cr_frame is not None:
-            self._add(coroutine.cr_frame)
-            coroutine = coroutine.cr_await
+        """Add the threads that a task waits for, also through the tasks that are cancelled with it, before it is."""
+        futures: list[Any] = [task]
+        seen = set()
+        while futures:
+            if (future := futures.pop()) is None or future in seen:
+                continue
+            seen.add(future)
+            futures += [getattr(future, "_fut_waiter", None), *getattr(future, "_children", ())]  # of a task; of gather
+            coroutine: Any = future.get_coro() if isinstance(future, asyncio.Task) else None
+            while inspect.iscoroutine(coroutine) and coroutine.cr_frame is not None:
+                self._add(coroutine.cr_frame)
+                futures += _inner_tasks(coroutine.cr_frame)
+                coroutine = coroutine.cr_await
 
     def add_left_by(self, error: BaseException | None) -> None:
         """Add the threads whose calls were ended by an exception, or by one that has led to it."""
         while error is not None:
             for frame, _ in traceback.walk_tb(error.__traceback__):
                 self._add(frame)
+                for task in _inner_tasks(frame):
+                    self._add_cancelled(task)
             error = error.__context__
+
+    def _add_cancelled(self, task: "asyncio.Task[Any]") -> None:
+        try:
+            if task.cancelled():
+                task.result()
+        except asyncio.CancelledError as error:
+            for frame, _ in traceback.walk_tb(error.__traceback__):
+                self._add(frame)
 
     def _add(self, frame: FrameType) -> None:
         if frame.f_code is asyncio.to_thread.__code__:
             self._contexts += [each for each in frame.f_locals.values() if isinstance(each, Context)]
+
+
+def _inner_tasks(frame: FrameType) -> list[Any]:
+    """Return the tasks of a `wait_for`, which has one before Python 3.12, and of the task groups in a frame."""
+    values = frame.f_locals.values()
+    if frame.f_code is asyncio.wait_for.__code__:
+        return [each for each in values if isinstance(each, asyncio.Task)]
+    groups = [each for each in values if issubclass(type(each), asyncio.TaskGroup)]  # isinstance wakes lazy proxies
+    return [task for group in groups for task in getattr(group, "_tasks", ())]
 
 
 class LateRelease:
@@ -58,7 +85,8 @@ class LateRelease:
 
     def __init__(self, lease: LeaseHandle, threads: LeftThreads) -> None:
         self._lease, self._threads = lease, threads
-        logger.warning("%s is kept until the thread of a cancelled asyncio.to_thread has returned", lease._subject)
+        self.subject: Final = lease._subject
+        logger.warning("%s is kept until the thread of a cancelled asyncio.to_thread has returned", self.subject)
         lease._calls._lock_users.leading.add(self)
         self._poll()
 

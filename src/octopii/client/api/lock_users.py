@@ -22,6 +22,11 @@ class Leadership(Attempt, Protocol):
     """A term of an election."""
 
     @property
+    def subject(self) -> str:
+        """Its name in messages."""
+        ...
+
+    @property
     def is_idle(self) -> bool:
         """Whether no code of the user runs under it any more."""
         ...

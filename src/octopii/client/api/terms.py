@@ -35,6 +35,7 @@ class Term:
 
     def __init__(self, grant: Grant) -> None:
         self.grant: Final = grant
+        self.subject: Final = grant.subject
         self.is_stopping: bool = False
         self.has_returned: bool = False
         """Whether the function has returned without an error."""
