@@ -8,6 +8,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from functools import partial
+from typing import Literal
 
 import uvloop
 
@@ -17,7 +18,11 @@ from bench.measure import Contestant, Effort, Row
 from bench.peers import dqlite
 from octopii import Client, sql
 
+Mode = Literal["locking", "optimistic"]
+
+MODES: tuple[Mode, ...] = ("locking", "optimistic")
 IN_FLIGHT = 256
+WRITERS = 16
 CREATE = "CREATE TABLE item (id INTEGER PRIMARY KEY, name TEXT)"
 INSERT = "INSERT INTO item (name) VALUES (?)"
 SELECT = "SELECT name FROM item WHERE id = ?"
@@ -61,7 +66,7 @@ def _bare_loop(db: sqlite3.Connection, log_path: str, count: int) -> float:
     return measure.rate(count, work)
 
 
-def _in_flight(address: str, statement: str, count: int) -> float:
+def _in_flight(address: str, mode: Mode, statement: str, count: int) -> float:
     """Run a statement on many connections that share a client."""
 
     async def repeat(db: sql.AsyncConnection) -> None:
@@ -70,7 +75,26 @@ def _in_flight(address: str, statement: str, count: int) -> float:
 
     async def work() -> None:
         async with Client(address) as client:
-            await asyncio.gather(*(repeat(sql.connect_async(client, autocommit=True)) for _ in range(IN_FLIGHT)))
+            connections = (sql.connect_async(client, transactions=mode, autocommit=True) for _ in range(IN_FLIGHT))
+            await asyncio.gather(*map(repeat, connections))
+
+    return measure.rate(count, lambda: uvloop.run(work()))
+
+
+def _writers(address: str, mode: Mode, count: int, size: int) -> float:
+    """Run transactions of `size` INSERTs on several connections. None of them reads, so there are no conflicts."""
+
+    async def repeat(db: sql.AsyncConnection, transactions: Iterator[int]) -> None:
+        for _ in transactions:
+            for _ in range(size):
+                await db.execute(INSERT, VALUES[INSERT])
+            await db.commit()
+
+    async def work() -> None:
+        transactions = iter(range(count // size))
+        async with Client(address) as client:
+            connections = (sql.connect_async(client, transactions=mode) for _ in range(WRITERS))
+            await asyncio.gather(*(repeat(db, transactions) for db in connections))
 
     return measure.rate(count, lambda: uvloop.run(work()))
 
@@ -109,23 +133,29 @@ def rows(effort: Effort) -> Iterator[Row]:
         address = stack.enter_context(_serving(directory))
         db = stack.enter_context(contextlib.closing(sql.connect(address, autocommit=True, timeout=60)))
         db.execute(CREATE)
+        locking = sql.connect(address, transactions="locking", isolation_level=None, timeout=60)
+        stack.callback(locking.close)
         bare = stack.enter_context(_plain(f"{directory}/bare.db", synchronous="off"))
         plain = stack.enter_context(_plain(f"{directory}/plain.db", synchronous="full"))
 
         def on_one_connection(statement: str, size: int) -> dict[str, Contestant]:
-            runs = {"octopii": partial(_one_by_one, db), "sqlite3": partial(_one_by_one, plain), dqlite.NAME: peer}
+            connections = {"octopii, locking": locking, "octopii, optimistic": db, "sqlite3": plain}
+            runs = {name: partial(_one_by_one, each) for name, each in connections.items()} | {dqlite.NAME: peer}
             return {name: partial(run, statement, few, size) for name, run in runs.items() if run is not None}
 
         yield row(
             f"single INSERTs, {IN_FLIGHT} in flight",
             {
-                "octopii": partial(_in_flight, address, INSERT, many),
+                **{f"octopii, {mode}": partial(_in_flight, address, mode, INSERT, many) for mode in MODES},
                 "bare loop": partial(_bare_loop, bare, f"{directory}/bare.log", many),
             },
         )
         yield row("single INSERTs, one at a time", on_one_connection(INSERT, 1))
         for size in (10, 100):
-            together = {"octopii, executemany": partial(_executemany, db, few * 3, size)}
+            together = {"octopii, locking, executemany": partial(_executemany, locking, few * 3, size)}
             yield row(f"transactions of {size} INSERTs", {**on_one_connection(INSERT, size), **together})
-        concurrent = {f"octopii, {IN_FLIGHT} in flight": partial(_in_flight, address, SELECT, many)}
+        for size in (1, 10):
+            writers = {f"octopii, {mode}": partial(_writers, address, mode, few * 2, size) for mode in MODES}
+            yield row(f"transactions of {size}, {WRITERS} writers", writers)
+        concurrent = {f"octopii, {IN_FLIGHT} in flight": partial(_in_flight, address, "locking", SELECT, many)}
         yield row("reads by primary key", {**on_one_connection(SELECT, 1), **concurrent})
