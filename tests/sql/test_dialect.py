@@ -258,6 +258,8 @@ def test_a_request_may_be_cancelled_at_any_point(url: str, repeatedly: bool) -> 
 
     async def main() -> None:
         engine = create_async_engine(url, pool_size=1, max_overflow=0, pool_timeout=5)
+        opened = []  # so that no garbage collection releases a turn
+        event.listen(engine.sync_engine, "connect", lambda connection, _: opened.append(connection))
         for steps in itertools.count():
             has_finished = await _cancel_after(steps, request(engine), repeatedly=repeatedly)
             await request(engine)
@@ -286,6 +288,33 @@ def test_a_request_that_is_cancelled_while_it_waits_leaves_the_queue(url: str) -
         await engine.dispose()
 
     asyncio.run(main())
+
+
+def test_an_engine_outlives_its_event_loop(url: str) -> None:
+    """The end of `asyncio.run` cancels a statement, as Ctrl-C does. No task is left, and the next loop may write."""
+    engine = create_async_engine(url)
+
+    async def write_forever(has_begun: asyncio.Event) -> None:
+        async with engine.begin() as connection:
+            while True:
+                await connection.execute(insert(Job))
+                has_begun.set()
+
+    async def leave_a_writer() -> tuple[asyncio.AbstractEventLoop, asyncio.Task[None]]:
+        task = asyncio.create_task(write_forever(has_begun := asyncio.Event()))
+        await has_begun.wait()
+        return asyncio.get_running_loop(), task
+
+    async def write() -> int:
+        async with engine.begin() as connection:
+            await connection.execute(insert(Job))
+            count = await connection.scalar(COUNT)
+        await engine.dispose()
+        return count
+
+    loop, _ = asyncio.run(leave_a_writer())
+    assert not asyncio.all_tasks(loop)
+    assert asyncio.run(write()) == 2
 
 
 def test_a_forgotten_connection_releases_the_turn(run) -> None:

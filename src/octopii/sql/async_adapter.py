@@ -5,7 +5,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from sqlalchemy.connectors.asyncio import AsyncAdapt_dbapi_connection
-from sqlalchemy.util import await_only
+from sqlalchemy.util.concurrency import await_only, in_greenlet
 
 from octopii.sql.connection import AsyncConnection
 
@@ -46,9 +46,13 @@ class AsyncAdapter(AsyncAdapt_dbapi_connection):
         await_only(asyncio.shield(self._start_closing()))
 
     def terminate(self) -> None:
-        """Close the connection soon, without waiting. The garbage collector may call this, on any thread."""
-        with suppress(RuntimeError):  # the loop has ended
-            self._loop.call_soon_threadsafe(self._start_closing)
+        """Close the connection, and raise nothing: the pool would lose a place. Any thread may call this."""
+        if in_greenlet() and (task := asyncio.current_task()) is not None and task.cancelling():
+            with suppress(asyncio.CancelledError):  # the first one is on its way up
+                self.close()  # the loop may end with this task
+        else:  # for example the garbage collector, which cannot wait
+            with suppress(RuntimeError):  # the loop has ended
+                self._loop.call_soon_threadsafe(self._start_closing)
 
     def _start_closing(self) -> "asyncio.Task[None]":
         task = asyncio.create_task(self._connection.close())
