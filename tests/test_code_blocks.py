@@ -32,6 +32,9 @@ TESTED_BY = {
         "scrape_configs": "test_prometheus_reads_what_the_page_on_http_shows",
         "histogram_quantile": "test_prometheus_reads_what_the_page_on_http_shows",
     },
+    "docs/jobs.md": dict.fromkeys(
+        ("BlockingClient()", "shop.buy(7)", "def lifespan"), "test_the_parts_of_the_page_on_jobs_work"
+    ),
     "docs/operations.md": {
         "certs init --dir": "test_three_nodes_are_deployed_with_tls",
         "both.pem": "test_the_authority_is_rotated",

@@ -11,6 +11,7 @@ import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 import pytest
@@ -27,15 +28,11 @@ SHOWN = {
     "conflict: changed at revision 2\nthe value is debug, at revision 2\nrevision 3: log_level = error\n",
     "service_registry": "web is at 10.0.0.1:80\ndatabase is at 10.0.0.2:5432\n"
     "web has stopped sending heartbeats\nweb: NOT_FOUND, database: 10.0.0.2:5432\n",
-    "task_queue": 'Submitted task: 1\nClaimed task: {"id":1,"payload":"process_video.mp4","status":"Assigned",'
-    '"assigned_to":"worker-1","created_at":TIME,"completed_at":null}\nCompleted: OK\n',
-    "task_workers": "submitted 20 tasks\nkilled worker-1 while it had task 1\n"
-    "completed 20 tasks; task 1 took 2 attempts\n",
     "zero_copy": "sum: 499500\nreadme: hello\ncells are in memory, readme is in bytes\n"
     "sum: 499500\nreadme: hello\ncells are in the snapshot file, readme is in mmap\n",
     "inventory": "rejected: only 0 pears left\napples: 3, then 2\n",
     "blocking": "b'green'\n",
-    "deferred_work": "sending mail 1: we received your order\nsending mail 2: your order has been shipped\nleft: 0\n",
+    "background_jobs": "order 2: sold out\nsent the receipt of order 1 in attempt 2\n",
 }
 
 
@@ -86,8 +83,7 @@ def _running(document: str, directory: Path, *extra: str) -> Iterator[list[Serve
 @pytest.mark.parametrize("program", PROGRAMS, ids=lambda path: path.stem)
 def test_an_example_does_what_it_says(program: Path, tmp_path: Path) -> None:
     """Each program of `examples/` ends by itself and prints what is expected of it."""
-    shown = re.sub(r'(?<="created_at":)\d+', "TIME", run(program, tmp_path))
-    assert shown == SHOWN[program.stem]
+    assert run(program, tmp_path) == SHOWN[program.stem]
 
 
 @pytest.mark.parametrize("program", PROGRAMS, ids=lambda path: path.stem)
@@ -155,6 +151,28 @@ def test_the_parts_of_web_applications_work(
             assert await sent.get() == "invoices"
 
     asyncio.run(serve())
+
+
+def test_the_parts_of_the_page_on_jobs_work(
+    octopii_cluster: Callable[..., LocalCluster],
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    """Its test passes, and the worker in a lifespan runs the job of its client."""
+    monkeypatch.setenv("OCTOPII_CLUSTER", octopii_cluster(nodes=1).addresses[1])
+    monkeypatch.setitem(sys.modules, "mailer", mailer := ModuleType("mailer"))
+    exec(blocks("docs/jobs.md", "python")[0], vars(mailer))
+    caller, test, lifespan = blocks("docs/jobs.md", "py")
+    exec(test, {})
+    names = {"asynccontextmanager": asynccontextmanager, "FastAPI": object, "mailer": mailer}
+    exec(f"from octopii import Client, Worker\n{lifespan}", names)
+
+    async def serve() -> None:
+        async with names["lifespan"](None):
+            await asyncio.to_thread(exec, caller, {})
+
+    asyncio.run(serve())
+    assert capsys.readouterr().out == "sent the receipt of order 7\n"
 
 
 def test_the_executable_is_where_the_tests_look() -> None:

@@ -27,6 +27,7 @@ PAGE_SECONDS = 300
 FILES = {
     "inventory.py": blocks("README.md", "python")[0],
     "theatre.py": blocks("docs/tutorial.md", "python")[0],
+    "mailer.py": blocks("docs/jobs.md", "python")[0],
     "shop.py": blocks("docs/simulation.md", "python")[1],
 }
 """What the pages tell their reader to save."""
@@ -34,6 +35,7 @@ FILES = {
 BEFORE = {
     "octopii kv put": "octopii serve --initial-leader",
     "octopii deploy pause": "octopii serve --initial-leader",
+    "octopii worker": "octopii serve --initial-leader",
     "octopii lock": "octopii serve --initial-leader --bind 10.0.0.1:7001",
     "octopii certs issue client-web": "octopii certs init",
     "octopii serve --node-id 1 --bind 127.0.0.1:7201": "cp ../theatre.py .",
@@ -41,7 +43,12 @@ BEFORE = {
 }
 """What a page takes for granted before the command that begins with these words."""
 
-ENDLESS = {"octopii serve": "listens on", "octopii kv watch": "config/limit", "curl -N": "config/colour"}
+ENDLESS = {
+    "octopii serve": "listens on",
+    "octopii kv watch": "config/limit",
+    "curl -N": "config/colour",
+    "octopii worker": "mailer.send_receipt",
+}
 """Commands that need a terminal of their own, and the output after which the next command may begin."""
 
 SHOWN = {"docs/coordination.md": ["backup --full"], "docs/http.md": ["3"], "docs/tutorial.md": ["ann"]}
@@ -61,7 +68,7 @@ def script_line(command: str) -> str:
         command += " --bind 127.0.0.1:5001"  # the default, which has to be replaced like all addresses
     for start, output in ENDLESS.items():
         if command.startswith(start):
-            return f"exec {{output}}< <({command}); grep -m 1 {shlex.quote(output)} <&$output"
+            return f"exec {{output}}< <({command} 2>&1); grep -m 1 {shlex.quote(output)} <&$output"
     return re.sub(r"--seeds \d+", "--seeds 2", command).replace("/usr/local/bin/backup", "echo backup") + "; echo"
 
 
