@@ -1,6 +1,7 @@
 """The task queue."""
 
 import json
+import sys
 from collections.abc import Callable
 from typing import Any
 
@@ -262,3 +263,52 @@ def test_an_empty_queue_has_an_error_of_its_own(octopii_cluster: Callable[..., L
         with pytest.raises(CommandError) as wrong:
             caller.propose("CLAIM\tworker\tsoon")
         assert not isinstance(wrong.value, QueueEmpty)
+
+
+@pytest.mark.parametrize("attempts", [1, 2])
+def test_an_expired_lease_costs_the_same_however_many_tasks_there_are(attempts: int) -> None:
+    """Compaction runs as many lines beside 300 pending, claimed and finished tasks as beside 3."""
+
+    def lines(others: int) -> int:
+        state_machine, events = TaskQueueStateMachine(attempts=attempts), []
+        for number in range(1, others + 1):
+            for step in (b"SUBMIT\tx", b"CLAIM\tw", b"COMPLETE\t%d" % number):
+                state_machine.apply(step)
+        for step in [b"SUBMIT\tx"] * (2 * others + 1) + [b"CLAIM\tw\t1"] + [b"CLAIM\tw"] * others:
+            state_machine.apply(step)
+        state_machine.clock.advance(2)
+
+        def trace(*event: object) -> Any:
+            events.append(event[1])
+            return trace
+
+        before = sys.gettrace()
+        sys.settrace(trace)
+        try:
+            state_machine.compact()
+        finally:
+            sys.settrace(before)
+        assert status(state_machine, others + 1)["status"] == ("Failed" if attempts == 1 else "Pending")
+        return events.count("line")
+
+    assert lines(300) == lines(3)
+
+
+def test_compaction_finds_what_a_claim_has_passed_over_and_what_was_restored() -> None:
+    """A last attempt that has expired fails, unless it was extended or completed since. Restored tasks expire."""
+    state_machine = TaskQueueStateMachine(attempts=1, lease_seconds=1)
+    for step in [b"SUBMIT\tx"] * 4 + [b"CLAIM\tw"] * 3:
+        state_machine.apply(step)
+    state_machine.clock.advance(2)
+    for step in (b"CLAIM\tw", b"EXTEND\t2", b"COMPLETE\t3"):
+        state_machine.apply(step)
+    state_machine.compact()
+    assert [status(state_machine, n)["status"] for n in (1, 2, 3)] == ["Failed", "Assigned", "Completed"]
+    restored = TaskQueueStateMachine()
+    restored.restore(memoryview(written(state_machine)))
+    restored.clock.advance(KEEP_FINISHED_SECONDS + 3)
+    restored.compact()
+    for gone in (1, 3):
+        with pytest.raises(CommandError, match="task not found"):
+            status(restored, gone)
+    assert status(restored, 2)["status"] == "Failed"

@@ -146,6 +146,8 @@ class TaskQueueStateMachine(StateMachine):
         self._pending: list[tuple[int, int]] = []  # heap of (-priority, id), one for each pending task
         self._leases: list[tuple[float, int]] = []  # heap of (end, id); stale unless `_lease_ends` says the same
         self._lease_ends: dict[int, float] = {}
+        self._exhausted: set[int] = set()  # tasks whose last attempt has expired, and left the heap
+        self._finished: list[tuple[float, int]] = []  # heap of (finished_at, id), one for each finished task
 
     def apply(self, command: bytes) -> bytes:
         """Run one command. Raises `CommandError`, and changes nothing, if the command is invalid."""
@@ -254,12 +256,16 @@ class TaskQueueStateMachine(StateMachine):
         if task.is_claimed:
             if self._lease_ends.get(task.id) != task.lease_until:
                 self._lease_ends[task.id] = task.lease_until
+                self._exhausted.discard(task.id)
                 heapq.heappush(self._leases, (task.lease_until, task.id))
                 self._drop_stale_leases()
             return
         self._lease_ends.pop(task.id, None)
+        self._exhausted.discard(task.id)
         if task.status == "Pending":
             heapq.heappush(self._pending, (-task.priority, task.id))
+        else:
+            heapq.heappush(self._finished, (task.finished_at, task.id))
 
     def _requeue(self, task: Task) -> None:
         self._store(msgspec.structs.replace(task, status="Pending", assigned_to=None, lease_until=0.0))
@@ -275,9 +281,12 @@ class TaskQueueStateMachine(StateMachine):
         now = self.clock.monotonic()
         while self._leases and self._leases[0][0] <= now:
             until, task_id = heapq.heappop(self._leases)
-            task = self._tasks.get(task_id)
-            if task is not None and self._lease_ends.get(task_id) == until and task.attempts < task.max_attempts:
-                self._requeue(task)
+            if self._lease_ends.get(task_id) == until:
+                task = self._tasks[task_id]
+                if task.attempts < task.max_attempts:
+                    self._requeue(task)
+                else:
+                    self._exhausted.add(task_id)
 
     def next_wakeup(self) -> float | None:
         """Return when the next lease expires."""
@@ -292,18 +301,12 @@ class TaskQueueStateMachine(StateMachine):
 
     def compact(self) -> None:
         """Requeue or fail tasks with an expired lease, and drop tasks that finished before the retention time."""
-        now = self.clock.monotonic()
-        for task_id, until in list(self._lease_ends.items()):
-            if until <= now:
-                task = self._tasks[task_id]
-                if task.attempts < task.max_attempts:
-                    self._requeue(task)
-                else:
-                    self._finish(task, "Failed")
-        cutoff = now - self._keep_finished_seconds
-        self._tasks = {
-            task.id: task for task in self._tasks.values() if not task.is_finished or task.finished_at >= cutoff
-        }
+        self._requeue_expired()
+        for task_id in sorted(self._exhausted):
+            self._finish(self._tasks[task_id], "Failed")
+        cutoff = self.clock.monotonic() - self._keep_finished_seconds
+        while self._finished and self._finished[0][0] < cutoff:
+            del self._tasks[heapq.heappop(self._finished)[1]]
 
     # --- snapshots ----------------------------------------------------------------------------------------------
 
@@ -340,6 +343,9 @@ class TaskQueueStateMachine(StateMachine):
         self._pending = [(-task.priority, task.id) for task in tasks.values() if task.status == "Pending"]
         self._lease_ends = {task.id: task.lease_until for task in tasks.values() if task.is_claimed}
         self._leases = [(until, task_id) for task_id, until in self._lease_ends.items()]
+        self._exhausted = set()
+        self._finished = [(task.finished_at, task.id) for task in tasks.values() if task.is_finished]
+        heapq.heapify(self._finished)
         heapq.heapify(self._pending)
         heapq.heapify(self._leases)
 
