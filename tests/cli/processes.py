@@ -148,3 +148,17 @@ class Servers:
         """Kill all processes."""
         for server in self.servers.values():
             server.close()
+
+
+class WorkerProcess(Server):
+    """One `octopii worker` process. All its output goes to the file."""
+
+    def __init__(self, arguments: Iterable[object], log: Path, *, cwd: Path, prefix: Iterable[str] = ()) -> None:
+        super().__init__((), log, cwd=cwd)
+        self._command = [*prefix, str(OCTOPII), "worker", *map(str, arguments)]
+
+    def start(self) -> str:
+        """Start the process without waiting for it."""
+        with self._log.open("ab") as log:
+            self.process = subprocess.Popen(self._command, stdout=log, stderr=log, cwd=self._cwd)
+        return ""

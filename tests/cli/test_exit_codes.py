@@ -32,6 +32,11 @@ CLUSTER_COMMANDS = {
     "compact": [],
     "deploy pause": [],
     "deploy resume": [],
+    "job cancel": ["--all"],
+    "job list": [],
+    "job retry": ["1"],
+    "job show": ["1"],
+    "job status": [],
     "kv delete": ["a"],
     "kv export": [],
     "kv get": ["a"],
@@ -61,7 +66,7 @@ CLUSTER_COMMANDS = {
 KEY = '{"key": "a", "value": "1"}\n'
 """A line for `kv import`."""
 
-WITHOUT_JSON = {"demo", "kv export", "lock", "migrate", "serve", "wal demo"}
+WITHOUT_JSON = {"demo", "kv export", "lock", "migrate", "serve", "wal demo", "worker"}
 """Commands that print no data, or only JSON."""
 
 
@@ -97,9 +102,9 @@ def test_commands_that_print_data_have_json(name: str) -> None:
 
 
 def test_every_command_of_a_cluster_is_tested() -> None:
-    """`CLUSTER_COMMANDS` has each command with the option `--cluster`."""
+    """`CLUSTER_COMMANDS` has each command with the option `--cluster`, except `worker`, which waits for its cluster."""
     found = {n for n, c in COMMANDS.items() if any("--cluster" in parameter.opts for parameter in c.params)}
-    assert found == CLUSTER_COMMANDS.keys()
+    assert found == {*CLUSTER_COMMANDS, "worker"}
 
 
 @pytest.mark.parametrize("name", CLUSTER_COMMANDS)

@@ -31,6 +31,8 @@ _COMMANDS = {
     "kv": ("kv", "kv"),
     "lock": ("lock", "lock"),
     "locks": ("locks", "locks"),
+    "worker": ("worker", "worker"),
+    "job": ("job", "job"),
     "sql": ("sql", "sql"),
     "snapshot": ("snapshot", "snapshot"),
     "state": ("state", "state"),

@@ -14,13 +14,14 @@ import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from types import ModuleType
 from typing import TYPE_CHECKING, Annotated, Any, NoReturn, TypeVar, cast
 
 import typer
 
 from octopii.cli.exit_codes import EXIT_INTERRUPTED, exit_code_for
 from octopii.cli.terminal import escape_controls, print_json_text, write_bytes
-from octopii.client.client import BlockingClient
+from octopii.client.client import BlockingClient, Client
 from octopii.client.core.limits import ClientLimits, ConnectionSettings
 from octopii.errors import (
     BadCertificate,
@@ -149,18 +150,20 @@ class Cluster:
     ) -> None:
         self.addresses: list[str] = cluster.split(",")
         self.timeout = timeout
-        self._client = functools.partial(
-            BlockingClient, tls_ca_file=tls_ca, tls_certificate_file=tls_cert, tls_key_file=tls_key
-        )
+        self._tls: dict[str, Any] = {"tls_ca_file": tls_ca, "tls_certificate_file": tls_cert, "tls_key_file": tls_key}
 
     def connect(self, *, longest_call: float = math.inf) -> BlockingClient:
         """Create a client of the cluster, whose calls take up to `longest_call` seconds; raises `ConfigError`."""
-        return self._client(self.addresses, timeout=min(self.timeout, longest_call))
+        return BlockingClient(self.addresses, timeout=min(self.timeout, longest_call), **self._tls)
+
+    def connect_async(self) -> Client:
+        """Create a client for asyncio; raises `ConfigError`."""
+        return Client(self.addresses, timeout=self.timeout, **self._tls)
 
     def connect_to(self, address: str, *, timeout: float | None = None) -> BlockingClient:
         """Create a client that stays with one node, even if another one leads; raises `ConfigError`."""
         limits = ClientLimits(connection=ConnectionSettings(follow_leader=False, retry_unreachable=False))
-        return self._client([address], timeout=timeout or self.timeout, limits=limits)
+        return BlockingClient([address], timeout=timeout or self.timeout, limits=limits, **self._tls)
 
 
 def cluster_command(*, timeout: float = DEFAULT_TIMEOUT) -> Callable[[Callable[..., None]], Callable[..., None]]:
@@ -239,23 +242,28 @@ def load_class(name: str, *, option: str, base: Callable[..., T]) -> type[T]:
     module_name, colon, class_name = name.partition(":")
     if not colon or not module_name or not class_name:
         raise ConfigError(f'{option} has to be "package.module:Class", not {name!r}', field=field)
-    if "" not in sys.path:
-        sys.path.insert(0, "")  # also find modules in the current directory
-    try:
-        module = importlib.import_module(module_name)
-    except Exception as error:
-        text = f"cannot import the module {module_name} of {option}: {type(error).__name__}: {error}"
-        if isinstance(error, ModuleNotFoundError) and error.name == module_name.partition(".")[0]:
-            text += "; it has to be installed or in the current directory"
-        else:
-            text += _place_in_it(error)
-        raise ConfigError(text, field=field) from error
+    module = load_module(module_name, label=f"{module_name} of {option}", field=field)
     found = getattr(module, class_name, None)
     if found is None:
         raise ConfigError(f"the module {module_name} of {option} has no {class_name}", field=field)
     if not isinstance(found, type) or not issubclass(found, base):
         raise ConfigError(f"{option} has to be a subclass of octopii.{base.__name__}, not {name}", field=field)
     return cast(type[T], found)
+
+
+def load_module(name: str, *, label: str, field: str) -> ModuleType:
+    """Import a module that is installed or in the current directory; raises `ConfigError`, which calls it `label`."""
+    if "" not in sys.path:
+        sys.path.insert(0, "")
+    try:
+        return importlib.import_module(name)
+    except (Exception, SystemExit) as error:
+        text = f"cannot import the module {label}: {type(error).__name__}: {error}"
+        if isinstance(error, ModuleNotFoundError) and error.name == name.partition(".")[0]:
+            text += "; it has to be installed or in the current directory"
+        else:
+            text += _place_in_it(error)
+        raise ConfigError(text, field=field) from error
 
 
 def _place_in_it(error: BaseException) -> str:

@@ -42,9 +42,9 @@ EXCEPTIONS: Final[tuple[tuple[type[OctopiiError], int], ...]] = (
 """The exit code of each group of exceptions; the first match counts."""
 
 MEANINGS: Final = {
-    0: "success; also a node that was stopped by SIGTERM or Ctrl-C",
+    0: "success; also a node or worker that was stopped by SIGTERM or Ctrl-C",
     EXIT_FAILED: "`status`: the cluster has no leader. `wal`: data is corrupt or lost. `kv`: there is no such key. "
-    "Otherwise an error without a code of its own",
+    "`job`: a job does not exist, or its state does not allow the change. Otherwise an error without a code of its own",
     EXIT_USAGE: "the command line or a setting is wrong; nothing was done",
     EXIT_NOT_APPLIED: "the call was not applied and never will be; it is safe to retry. `lock`: the lock is held",
     EXIT_UNKNOWN: "the call may or may not have been applied",
@@ -54,7 +54,7 @@ MEANINGS: Final = {
     EXIT_NETWORK: "the node cannot listen on the address: it is in use, or not an address of this host",
     EXIT_LOG: "the node's log cannot be used at the moment: it is locked, its disk is full, a read or write failed, or "
     "corrupt data was found while the node was running. Another start may help",
-    EXIT_SLOW_STOP: "the node did not stop in time and was ended; no acknowledged data is lost",
+    EXIT_SLOW_STOP: "the node or worker did not stop in time and was ended; no acknowledged data is lost",
     EXIT_UNAVAILABLE: "`lock`: the cluster is unreachable or has no leader, so perhaps no host runs the program",
     EXIT_INTERRUPTED: "Ctrl-C ended a command",
 }

@@ -33,6 +33,7 @@ from octopii.cli.exit_codes import (
 )
 from octopii.cli.http import HttpOption, http_server
 from octopii.cli.systemd import ServiceNotifier
+from octopii.cli.terminal import escape_controls
 from octopii.config import Config
 from octopii.errors import ConfigError, CorruptLogError, ShuttingDown
 from octopii.net.tls import server_context
@@ -77,17 +78,31 @@ class JsonLines(logging.Formatter):
         return json.dumps(fields)
 
 
-def set_up_logging(log_format: str) -> None:
-    """Send the package's log output to standard error."""
+class TextLines(logging.Formatter):
+    """Formats log records for people. Errors may quote any text, so control characters are escaped."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        """Format one record."""
+        return escape_controls(super().format(record))
+
+
+LogFormatOption = Annotated[
+    Literal["text", "json"], typer.Option(metavar="FORMAT", help="Format of the log output: text or json.")
+]
+
+
+def set_up_logging(log_format: str) -> logging.Handler:
+    """Send the package's log output to standard error; returns the handler."""
     handler = logging.StreamHandler(sys.stderr)
     if log_format == "json":
         handler.setFormatter(JsonLines())
     else:
-        handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s"))
+        handler.setFormatter(TextLines("%(asctime)s %(levelname)s %(message)s"))
     root = logging.getLogger("octopii")
     root.handlers[:] = [handler]
     root.setLevel(logging.INFO)
     root.propagate = False
+    return handler
 
 
 def parse_peers(peers: list[str]) -> dict[int, str]:
@@ -156,9 +171,7 @@ def serve(
     tls_cert: Annotated[Path | None, file_option("This node's certificate (PEM).")] = None,
     tls_key: Annotated[Path | None, file_option("The certificate's key (PEM).")] = None,
     insecure: Annotated[bool, typer.Option("--insecure", help="Listen beyond loopback without TLS.")] = False,
-    log_format: Annotated[
-        Literal["text", "json"], typer.Option(metavar="FORMAT", help="Format of the log output: text or json.")
-    ] = "text",
+    log_format: LogFormatOption = "text",
 ) -> None:
     """Run one node until SIGTERM or Ctrl-C.
 
