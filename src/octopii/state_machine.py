@@ -101,6 +101,7 @@ class Clock:
         "_follows_log",
         "_index",
         "_jobs",
+        "_lock_reads",
         "_locks",
         "_may_change_code",
         "_methods",
@@ -134,6 +135,7 @@ class Clock:
         self._seeded_at = (-1, -1)
         self._cluster_version = CLUSTER_VERSION  # the one that is active at `index`
         self._locks: ReplicatedLocks | None = None
+        self._lock_reads = 0  # calls of `locks_of`
         self._jobs: list[Any] = []  # what commands have enqueued outside a cluster
         self._on_warning: Callable[[str], None] | None = None
         self._on_slow_query: Callable[[float, float, str], None] | None = None  # see `background.watch_query`
@@ -411,6 +413,14 @@ def find_parts(state_machine: StateMachine) -> list[tuple[str, StateMachine]]:
     finally:
         clock._parts = None
     return parts
+
+
+def locks_of(clock: Clock) -> ReplicatedLocks | None:
+    """Return the locks of the cluster; None outside of one. Only the log can repeat a command that has called this."""
+    if not isinstance(clock, Clock) or clock._locks is None:
+        return None
+    clock._lock_reads += 1
+    return clock._locks
 
 
 def cluster_version_of(clock: Clock) -> int:

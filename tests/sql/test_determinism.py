@@ -5,16 +5,32 @@ import locale
 import os
 import random
 import time
+from typing import Any
 
 import apsw
 import pytest
 
 from octopii.sql import SqliteStateMachine
-from octopii.sql.messages import Execute, Failure, Read, Statement, decode_reply, encode
+from octopii.sql.messages import (
+    Commit,
+    Committed,
+    Continue,
+    Counters,
+    Execute,
+    Expected,
+    Failure,
+    NeedsTry,
+    Read,
+    Statement,
+    Transaction,
+    Try,
+    decode_reply,
+    encode,
+)
 from octopii.testing import ManualClock, check_determinism
 from octopii.testing.clock import START_TIME
 from tests.sql.member import Member
-from tests.sql.statements import ACCEPTED, REFUSED, SCHEMA, SCHEMA_CHANGES, TABLES
+from tests.sql.statements import ACCEPTED, PEOPLE, REFUSED, SCHEMA, SCHEMA_CHANGES, TABLES
 
 ZONES = {"1": "JST-9", "2": "EST5"}  # these need no files with time zones
 
@@ -82,3 +98,84 @@ def test_trials_and_restores_leave_no_trace(seed: int) -> None:
         assert serving.execute(*transaction) == restored.execute(*transaction), transaction
     for table in TABLES:
         assert serving.read(f"SELECT * FROM {table}") == restored.read(f"SELECT * FROM {table}")
+
+
+def apply(member: Member, command: Execute | Commit) -> Any:
+    """Return the reply to a command."""
+    return decode_reply(member.state_machine.apply(encode(command)))
+
+
+def try_all(member: Member, seed: int, texts: list[str]) -> Transaction:
+    """Try statements one by one as a client does, up to one that ends the transaction."""
+    transaction = Transaction(0.0, seed, [], [], foreign_keys=bool(seed % 2), turn=0)
+    for position, sql in enumerate(texts):
+        statement = Statement(sql, counters=None if position else Counters(3, 4, 5))
+        transaction.statements.append(statement)
+        tried = member.query(Continue(0.0, seed, position, statement))
+        if tried == NeedsTry():
+            tried = member.query(Try(transaction))
+        transaction.expected.append(Expected(tried.digest, None, tried.time))
+        if isinstance(tried.result, Failure) and tried.result.ends_transaction:
+            break
+    return transaction
+
+
+LEAVE_STATE_IN_THE_CONNECTION = [
+    "SAVEPOINT a",
+    "ROLLBACK TO a",
+    "RELEASE a",
+    "PRAGMA defer_foreign_keys = 1",
+    "INSERT INTO item (person_id, name) VALUES (99, 'of nobody')",
+    "INSERT OR ROLLBACK INTO person (name) VALUES ('ann')",
+    "INSERT OR FAIL INTO person (name) VALUES (random()), ('ann')",
+    "INSERT INTO item (name) VALUES ('one'), ('two') RETURNING changes(), total_changes(), last_insert_rowid()",
+    "INSERT INTO text_search VALUES (hex(randomblob(3)) || ' data_version dog')",
+    "SELECT rank FROM text_search('dog') ORDER BY rank",
+    "INSERT INTO places VALUES (NULL, 1, 2, 3, 4)",
+]
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.heavy) for seed in range(1, 40))])
+def test_committing_an_open_trial_equals_running_it_again(seed: int) -> None:
+    """The member that has tried a transaction skips its statements at the commit. The other one is often restored."""
+    rng = random.Random(seed)
+    statements = [*ACCEPTED, *REFUSED, *SCHEMA_CHANGES, *LEAVE_STATE_IN_THE_CONNECTION * 20]
+    serving, restored = Member(*SCHEMA, *PEOPLE), Member(*SCHEMA, *PEOPLE)
+    commits = 0
+    for number in range(60):
+        if rng.random() < 0.3:
+            restored = restored.restored()
+        commit = Commit(try_all(serving, number, rng.choices(statements, k=rng.randint(1, 6))))
+        if rng.random() < 0.75:
+            applied = apply(restored, commit)
+            assert apply(serving, commit) == applied, commit
+            commits += isinstance(applied.reply, Committed)
+    assert commits > 20
+    for table in TABLES:
+        assert serving.read(f"SELECT * FROM {table}") == restored.read(f"SELECT * FROM {table}")
+
+
+def test_a_text_that_names_a_pragma_of_fts5_is_accepted_by_every_member() -> None:
+    """FTS5 prepares the pragma once for each connection. A command of 1.0 is refused as it was."""
+    member = Member("CREATE VIRTUAL TABLE f USING fts5(a)", "INSERT INTO f VALUES ('')", "INSERT INTO f VALUES ('')")
+    insert = Statement("INSERT INTO f VALUES ('data_version')")
+    assert isinstance(member.restored().execute(insert), Failure)
+    for each in (member.restored(), member):
+        assert apply(each, Execute([insert], turn=0)).reply.row_count == 1
+    assert member.read("SELECT count(*) FROM f WHERE a = 'data_version'").rows == [(1,)]
+    for sql in ("PRAGMA data_version", "PRAGMA main.data_version", "SELECT * FROM pragma_data_version"):
+        assert "refused" in apply(member, Execute([Statement(sql)], turn=0)).reply.message
+
+
+def test_changes_in_a_trigger_does_not_show_an_earlier_transaction() -> None:
+    """After a trigger, SQLite goes back to the count from before the statement, which may be that of a trial."""
+    member = Member(
+        "CREATE TABLE t (a)",
+        "CREATE TABLE log (n)",
+        "CREATE TRIGGER g AFTER INSERT ON t BEGIN"
+        " INSERT INTO log VALUES (changes()); INSERT INTO log VALUES (changes()); END",
+    )
+    member.begin("INSERT INTO log VALUES (1), (2), (3)")
+    for each in (member.restored(), member):
+        apply(each, Execute([Statement("INSERT INTO t VALUES (1), (2)")], turn=0))
+        assert each.read("SELECT n FROM log").rows == [(0,), (1,), (0,), (1,)]

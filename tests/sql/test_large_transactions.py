@@ -10,6 +10,7 @@ import msgspec
 import pytest
 
 from octopii import CommandError, sql
+from octopii.machines import IncrementalStateMachine
 from octopii.sql import database, transactions, uploads
 from octopii.sql.messages import (
     TURN,
@@ -245,6 +246,24 @@ def test_a_commit_runs_only_what_is_not_uploaded(monkeypatch):
     assert member.apply(Commit(Transaction(0.0, 1, [], [], False, LEASE, len(data)))).reply == Committed([])
     monkeypatch.undo()
     assert member.read(COUNT).rows == [(4,)]
+
+
+def test_an_incremental_snapshot_replays_nothing_that_depends_on_the_turn():
+    """A restore does not know who held the turn at each command."""
+    member, wrapper = Holder(), IncrementalStateMachine(sql.SqliteStateMachine)
+    wrapper.use_clock(member.state_machine.clock)
+    member.state_machine = wrapper
+    member.execute(TABLE)
+    member.snapshot()
+    insert = [Statement(INSERT, [[0]])]
+    assert member.apply(Execute(insert, turn=0)) == Busy()
+    wrapper.restore(memoryview(member.snapshot()))
+    member.apply(Upload(1, False, 0, data := uploads.encode_block(Block(insert, tried(insert))), LEASE))
+    member.snapshot()
+    wrapper.compact()
+    wrapper.restore(memoryview(member.snapshot()))
+    assert member.apply(Commit(Transaction(0.0, 1, [], [], False, LEASE, len(data)))).reply == Committed([])
+    assert member.read(COUNT).rows == [(1,)]
 
 
 def test_an_abandoned_upload_is_deleted():

@@ -6,6 +6,7 @@ import os
 import sqlite3
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from itertools import count
 from typing import Any
 
 import pytest
@@ -140,7 +141,44 @@ def test_a_read_of_a_later_state_is_not_continued(member: Member) -> None:
     waiting = begin(member, first(SLOW))
     member.execute("UPDATE t SET x = 2")
     assert finish(waiting).result.rows == [(10_000, 2)]
-    assert not member.state_machine._reader._trials
+    assert begin(member, Continue(0.0, SEED, 1, Statement("SELECT 1"))) == NeedsTry()
+
+
+@pytest.mark.parametrize("ends_late", [False, True])
+def test_a_read_that_its_client_has_given_up_is_not_continued(member: Member, ends_late: bool) -> None:
+    """Another statement takes its position. The transaction would lose that write, and seem to have only read."""
+    abandoned = begin(member, first(SLOW))
+    if not ends_late:
+        finish(abandoned)
+    begin(member, first("UPDATE t SET x = 2"))
+    if ends_late:
+        finish(abandoned)
+    tried = begin(member, Continue(0.0, SEED, 1, Statement("SELECT x FROM t")))
+    assert (tried.result.rows, tried.only_reads) == ([(2,)], False)
+
+
+def test_a_client_does_not_continue_where_a_node_may_have_another_statement(octopii_cluster: Any) -> None:
+    """The reply to a statement is lost, the next one goes to another node, and the third to the first node again."""
+    db = sql.connect(octopii_cluster(sql.SqliteStateMachine, nodes=1).client)
+    one, other = Member("CREATE TABLE t (x)"), Member("CREATE TABLE t (x)")
+
+    async def lose_reply(query: Any, *_: object) -> Any:
+        one.query(query)
+        raise sqlite3.OperationalError("timed out")
+
+    def send_to(member: Member) -> Any:
+        async def send(query: Any, *_: object) -> Any:
+            return member.query(query)
+
+        return send
+
+    db._channel.query = lose_reply
+    with pytest.raises(sqlite3.OperationalError):
+        db.execute("SELECT 1")
+    db._channel.query = send_to(other)
+    db.execute("INSERT INTO t VALUES (1)")
+    db._channel.query = send_to(one)
+    assert db.execute("SELECT x FROM t").fetchall() == [(1,)]
 
 
 def test_a_transaction_commits_after_a_background_read(member: Member) -> None:
@@ -277,16 +315,27 @@ def test_a_slow_read_after_a_write_fails_alone(octopii_cluster: Any, monkeypatch
     monkeypatch.setattr(apply_monitor, "MIN_STALL_SECONDS", 0.0)
     monkeypatch.setattr(database, "MAX_STEPS", 10**15)
     client = octopii_cluster(sql.SqliteStateMachine, nodes=1).client
-    db = sql.connect(client)
+    db = sql.connect(client, transactions="locking" if ends == "limit" else "optimistic")
     db.execute("CREATE TABLE t (x)")
+    db.commit()
     db.execute("INSERT INTO t VALUES (1)")
     db._channel.timeout = 60 if ends == "limit" else 0.2
     with pytest.raises(sqlite3.OperationalError, match="transaction that writes" if ends == "limit" else "time"):
         db.execute(ENDLESS)
     db._channel.timeout = None
-    assert sql.connect(client, autocommit=True).execute("SELECT * FROM sqlite_schema").fetchall() == []
+    assert sql.connect(client, autocommit=True).execute("SELECT * FROM t").fetchall() == []
     db.commit()
     assert db.execute("SELECT x FROM t").fetchall() == [(1,)]
+
+
+@pytest.mark.parametrize("turn", [None, 0])
+def test_an_optimistic_transaction_may_read_until_its_deadline(member: Member, monkeypatch: Any, turn: Any) -> None:
+    """As in release 1.0. Here the node reports at each check of the steps that another ten seconds have passed."""
+    seconds = count(0, 10)
+    monkeypatch.setattr(reads._ApplyThreadWatch, "on_steps", lambda watch: watch.on_slow(next(seconds), 2, ""))
+    begin(member, Try(Transaction(0.0, SEED, [Statement("UPDATE t SET x = 2")], [], turn=turn)))
+    assert begin(member, Continue(0.0, SEED, 1, Statement(SLOW))).result.rows == [(10_000, 2)]
+    assert next(seconds) > 20
 
 
 def test_a_read_with_few_steps_moves_when_the_node_notices_it(octopii_cluster: Any, monkeypatch: Any) -> None:

@@ -7,7 +7,8 @@ snapshot takes a new base.
 The base and the commands stay in memory, so memory use doubles. A restore also takes the time of the replay. This suits
 state machines with small commands and an expensive `snapshot`. One with typed classes gets a new base each time: the
 next program would replay the commands with other types and other code, and nothing would notice. Others get
-one at a stop and at a pause; after a crash, the replay has to give the same results.
+one at a stop and at a pause; after a crash, the replay has to give the same results. A command that has looked at
+the locks of the cluster, as those of SQL do, is never replayed either, because a snapshot lacks their history.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -137,7 +138,8 @@ class IncrementalStateMachine(StateMachine):
     def snapshot(self) -> Callable[[], Iterator[memoryview | bytes]]:
         """Return the base and the commands since as a frozen view. Takes a new base first if there is none."""
         # `restore` replays under the rules that hold at the snapshot, so all commands must have run under them.
-        rules = cluster_version_of(self.clock), getattr(self.clock, "_transactional", None)
+        lock_reads = getattr(self.clock, "_lock_reads", 0)
+        rules = cluster_version_of(self.clock), getattr(self.clock, "_transactional", None), lock_reads
         if rules != self._base_rules or getattr(self.clock, "_may_change_code", False):
             self._base_rules = rules
             self._drop_base()

@@ -104,11 +104,12 @@ class _Vfs(apsw.VFS):
 _vfs: Final = _Vfs()  # SQLite keeps no reference to it
 
 
-class TooManySteps(Exception):
-    """A transaction takes many steps. Run it again from its beginning, and have them counted.
+class NeedsFreshRun(Exception):
+    """A result depends on what the connection ran earlier. Run the transaction again, with `counts_steps`.
 
     A cached statement keeps the steps of its earlier runs, so their count is too high and differs between hosts. Only a
-    run without the cache may decide that a transaction is above the limit.
+    run without the cache may decide that a transaction is above the limit. And after a trigger, `changes()` shows the
+    count from before the statement, which only a new connection resets.
     """
 
 
@@ -125,7 +126,9 @@ class Database:
         self._generator: random.Random | None = None
         self._total_before = 0
         self._inherited = _NO_COUNTERS  # from before this transaction
-        self._limits_each_statement = False
+        self._old_changes = 0  # SQLite's count from an earlier transaction, until this one has replaced it
+        self._has_shown_old_changes = False
+        self._as_in_1_0 = True
         self._can_cache = False  # the statement that runs
         self._counts_steps = False
         self._steps_left = 0
@@ -169,7 +172,7 @@ class Database:
         connection.set_progress_handler(self._stop_at_limit, STEPS_PER_CHECK)
         self._define("random", 0, lambda: self._random().getrandbits(64) - 2**63)
         self._define("randomblob", 1, self._random_blob)
-        self._define("changes", 0, lambda: self.counters.changes)
+        self._define("changes", 0, self._changes)
         self._define("total_changes", 0, lambda: self.counters.total_changes)
         self._refusals.install(connection)
 
@@ -196,6 +199,12 @@ class Database:
 
     def _total_changes(self) -> int:
         return self._connection.total_changes() - self._total_before
+
+    def _changes(self) -> int:
+        changes = self.counters.changes
+        if changes == self._old_changes != 0 and self._total_changes():
+            self._has_shown_old_changes = True
+        return changes
 
     @property
     def counters(self) -> Counters:
@@ -235,20 +244,15 @@ class Database:
         return self._connection.in_transaction
 
     def begin(
-        self,
-        *,
-        time: float,
-        seed: int,
-        counts_steps: bool,
-        foreign_keys: bool = False,
-        limits_each_statement: bool = False,
-        allows_rank: bool = False,
+        self, *, time: float, seed: int, counts_steps: bool, foreign_keys: bool = False, as_in_1_0: bool = True
     ) -> None:
         """Begin a transaction at `time` (UTC seconds), with random numbers from `seed`."""
         self.resume(time)
-        if self.is_schema_stale or (self._refusals.has_prepared_rank and not allows_rank):
+        if self.is_schema_stale or (self._refusals.has_prepared_rank if as_in_1_0 else counts_steps):
             self.reconnect()
-        self._refusals.allows_rank = allows_rank
+        self._as_in_1_0 = self._refusals.as_in_1_0 = as_in_1_0
+        self._old_changes = 0 if as_in_1_0 else self._connection.changes()
+        self._has_shown_old_changes = False
         if foreign_keys != self._foreign_keys:
             self._connection.config(apsw.SQLITE_DBCONFIG_ENABLE_FKEY, int(foreign_keys))
             self._foreign_keys = foreign_keys
@@ -256,7 +260,7 @@ class Database:
         self._connection.set_last_insert_rowid(0)
         self._total_before = self._connection.total_changes()
         self._inherited = _NO_COUNTERS
-        self._counts_steps, self._limits_each_statement = counts_steps, limits_each_statement
+        self._counts_steps = counts_steps
         self._steps_left = MAX_STEPS if counts_steps else MAX_STEPS // 4
         self.only_reads = True
         # SQLite waits for the lock of a writer only at the beginning of a transaction.
@@ -297,7 +301,7 @@ class Database:
     def run(self, statement: Statement) -> Result | Failure:
         """Run a statement in the open transaction, once for each set of parameters.
 
-        Raises `TooManySteps` unless the steps are counted.
+        Raises `NeedsFreshRun` unless the steps are counted.
         """
         watch = self.watch
         if watch is None:
@@ -317,7 +321,7 @@ class Database:
         is_exact = self._counts_steps
         # SQLite does not ask before it runs a cached statement, such as the COMMIT of `_control`.
         self._can_cache = word in _CACHEABLE and not self._counts_steps and not self.is_schema_stale
-        if self._limits_each_statement:
+        if not self._as_in_1_0:
             # The long statements of a migration have no parameters. Counting at once saves repeating the transaction.
             self._can_cache = self._can_cache and statement.parameters != [[]]
             is_exact = not self._can_cache
@@ -326,13 +330,15 @@ class Database:
         is_paged = self.allows_pages and statement.accepts_pages and len(statement.parameters) == 1
         for parameters in statement.parameters:
             outcome = self._run_once(statement.sql, word, parameters, is_paged)
-            if self._steps_left < 0 and not is_exact:
-                raise TooManySteps
+            if (self._steps_left < 0 and not is_exact) or self._has_shown_old_changes:
+                raise NeedsFreshRun
+            if self._old_changes and self._total_changes():
+                self._old_changes = 0
             if self._refusals.wrote_max_row_id:
                 text = f"the row id {MAX_ROW_ID} is refused, because none is after it: use a smaller one"
                 return self._end(apsw.SQLITE_CONSTRAINT, text)
             if self._steps_left < 0:
-                what = "statement" if self._limits_each_statement else "transaction"
+                what = "transaction" if self._as_in_1_0 else "statement"
                 text = f"the {what} takes more than {MAX_STEPS:,} steps (MAX_STEPS): split it, or add an index"
                 return self._end(apsw.SQLITE_INTERRUPT, text)
             if isinstance(outcome, Failure):

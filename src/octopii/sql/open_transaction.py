@@ -30,8 +30,8 @@ class OpenTransaction:
         self.uploaded_statements: int = 0
         self.uploaded_bytes: int = 0
         self.only_reads: bool = True
-        self.may_continue: bool = False
-        """Whether a node may have a trial with exactly these statements."""
+        self.doubtful_position: int = 0
+        """Up to this position, a node may have a trial with a statement whose reply was lost, instead of these."""
         self.failure: BaseException | None = None
         """What has interrupted an upload. Only a rollback can follow."""
         self.is_begun_in_sqlite3: bool = False
@@ -67,7 +67,7 @@ class OpenTransaction:
         self.size += len(encode(statements))
         self._tried += results
         self._expected += [Expected(result.digest, None, result.time) for result in results]
-        self.time, self.only_reads, self.may_continue = tried.time, tried.only_reads, True
+        self.time, self.only_reads = tried.time, tried.only_reads
 
     def take_block(self) -> Block:
         """Return the statements for an upload, and forget them. Their row ids cannot change any more."""

@@ -7,9 +7,9 @@ happens to a slow one depends on what it is:
     transaction that only reads       background, on a connection of its own, until its caller's deadline.
 
     a read in a transaction that      fails when the node would report it as stuck. It needs the one connection that
-    writes                            writes, and at the commit it would hold up every member.
+    writes and holds the turn         writes, and at the commit it would hold up every member.
 
-    a write                           is interrupted at its caller's deadline.
+    anything else                     is interrupted at its caller's deadline.
 
 A background read sees the state that is committed when it starts. That is never older than the state in which it began.
 
@@ -18,7 +18,6 @@ while there is no further one, its next statement needs no repetition of the ear
 """
 
 import os
-import threading
 import weakref
 from collections.abc import Callable, Iterable
 from contextlib import closing, suppress
@@ -79,8 +78,11 @@ def only_reads(statement: Statement) -> bool:
 class _ApplyThreadWatch(Watch):
     """Watches a query on the apply thread. `may_move` tells whether it could run in the background."""
 
-    def __init__(self, results: ResultFiles, last: Statement | None, may_move: Callable[[], bool]) -> None:
+    def __init__(
+        self, results: ResultFiles, last: Statement | None, may_move: Callable[[], bool], *, limits_reads: bool = False
+    ) -> None:
         super().__init__(results, last)
+        self._limits_reads = limits_reads
         self._find_may_move = may_move
         self._is_movable: bool | None = None
         self._checks = 0
@@ -112,7 +114,7 @@ class _ApplyThreadWatch(Watch):
             self._seen = statement, seconds
             if statement is not None and self._may_move():
                 self.stop()
-        elif statement is not None and seconds - self._seen[1] > max_seconds and only_reads(statement):
+        elif self._limits_reads and statement and seconds - self._seen[1] > max_seconds and only_reads(statement):
             self._seen = statement, seconds
             self.stop(
                 f"{statement.sql!r:.100} takes more than {max_seconds:g} s in a transaction that writes, so every "
@@ -168,13 +170,17 @@ class _BackgroundRead(BackgroundQuery):
         self._watch.stop(reason)
 
 
-class _ReadTrial(msgspec.Struct, frozen=True):
-    """A transaction whose first `position` statements have only read, all in the state after `commits` commits."""
+class _ReadTrial(msgspec.Struct):
+    """A transaction whose first `position` statements have only read, all in the state after `commits` commits.
 
-    position: int
+    The read sets the last two fields when it ends. A later query of the transaction has replaced the object by then if
+    the client has given up that read.
+    """
+
     commits: int
     foreign_keys: bool
-    counters: Counters | None
+    counters: Counters | None = None
+    position: int | None = None
 
 
 class Reader:
@@ -187,7 +193,6 @@ class Reader:
         self._wal = WalLimit(path)
         self._quick: dict[bool, Database] = {}  # the connections of the apply thread, by `is_replicated`
         self._trials: dict[int, _ReadTrial] = {}  # by seed, the oldest first
-        self._trials_lock = threading.Lock()
 
     def read(self, statement: Statement, clock: Clock, *, time: float, seed: int) -> bytes | BackgroundQuery:
         """Run the statement of a `Read` at `time` (UTC seconds), with random numbers from `seed`."""
@@ -209,6 +214,7 @@ class Reader:
         clock: Clock,
         *,
         time: float,
+        has_turn: bool,
         on_writer: Callable[[Try | Continue], Reply],
         end_trial: Callable[[], None],
     ) -> bytes | BackgroundQuery:
@@ -216,25 +222,26 @@ class Reader:
         writer = self._writer
         if isinstance(query, Try):
             last = next(reversed(query.transaction.statements), None)
+            self._trials.pop(query.transaction.seed, None)
         elif self._trials and (trial := self._find_trial(query)) is not None:
-            return self._begin(partial(self._continue, query, trial, time), query.statement, clock, is_replicated=True)
+            return self._begin(self._continuation(query, trial, time), query.statement, clock, is_replicated=True)
         else:
             last = query.statement
-        watch = _ApplyThreadWatch(self._results, last, partial(self._may_move, query))
+        watch = _ApplyThreadWatch(self._results, last, partial(self._may_move, query), limits_reads=has_turn)
         if (reply := watch.run(writer, clock, partial(on_writer, query))) is not None:
             return encode(reply)
         end_trial()
         watch.raise_if_failed()
         if isinstance(query, Continue):
             return encode(NeedsTry())
-        function = partial(self._try, query.transaction, writer.commits, time)
+        function = partial(self._try, query.transaction, self._new_trial(query.transaction), time)
         return _BackgroundRead(self._connector(is_replicated=True), function, Watch(self._results, last), self._wal)
 
     def try_beside_writer(self, query: Try, clock: Clock, *, time: float) -> bytes | BackgroundQuery | None:
         """Run a transaction without ending the trial of the writer. Returns None unless it only reads."""
         if not query.transaction.statements or not self._may_move(query):
             return None
-        function = partial(self._try, query.transaction, self._writer.commits, time)
+        function = partial(self._try, query.transaction, self._new_trial(query.transaction), time)
         return self._begin(function, query.transaction.statements[-1], clock, is_replicated=True)
 
     def _may_move(self, query: Try | Continue) -> bool:
@@ -269,7 +276,7 @@ class Reader:
 
         return connect
 
-    # --- transactions that only read; `_try` and `_continue` run on any thread ----------------------------------------
+    # --- transactions that only read; `_try` runs on any thread -------------------------------------------------------
 
     def _find_trial(self, query: Continue) -> _ReadTrial | None:
         trial = self._trials.get(query.seed)
@@ -277,27 +284,35 @@ class Reader:
             return None
         return trial if only_reads(query.statement) and not query.more else None
 
-    def _continue(self, query: Continue, trial: _ReadTrial, time: float, database: Database) -> Reply:
+    def _new_trial(self, transaction: Transaction) -> _ReadTrial:
+        self._trials.pop(transaction.seed, None)
+        trial = self._trials[transaction.seed] = _ReadTrial(self._writer.commits, transaction.foreign_keys)
+        if len(self._trials) > MAX_READ_TRIALS:
+            del self._trials[next(iter(self._trials))]
+        return trial
+
+    def _continuation(self, query: Continue, trial: _ReadTrial, time: float) -> _ReadFunction:
         turn = None if trial.counters is None else 0
         transaction = Transaction(query.time, query.seed, [query.statement], [], trial.foreign_keys, turn)
-        return self._try(transaction, trial.commits, time, database, earlier=query.position, counters=trial.counters)
+        following = self._new_trial(transaction)
+        return partial(self._try, transaction, following, time, earlier=query.position, counters=trial.counters)
 
     def _try(
         self,
         transaction: Transaction,
-        commits: int,
+        trial: _ReadTrial,
         time: float,
         database: Database,
         *,
         earlier: int = 0,
         counters: Counters | None = None,
     ) -> Reply:
-        """Run the statements of a transaction that follow `earlier` others, which ran after `commits` commits."""
+        """Run the statements of a transaction that follow `earlier` others, and complete `trial` if it can go on."""
         is_same_state = False
 
         def on_frozen() -> bool:
             nonlocal is_same_state
-            is_same_state = self._writer.commits == commits
+            is_same_state = self._writer.commits == trial.commits
             if counters is not None:
                 database.inherit(counters)
             return is_same_state or not earlier
@@ -314,16 +329,9 @@ class Reader:
         is_stopped = database.watch is not None and database.watch.is_stopped
         leaves_nothing = not database.used_random and all(map(only_reads, transaction.statements))
         if is_same_state and is_open and leaves_nothing and not is_stopped:
-            position = earlier + len(transaction.statements)
-            self._remember(transaction.seed, _ReadTrial(position, commits, transaction.foreign_keys, result.counters))
+            trial.counters = result.counters
+            trial.position = earlier + len(transaction.statements)  # last, because the apply thread looks at it first
         return msgspec.structs.replace(result, only_reads=True)
-
-    def _remember(self, seed: int, trial: _ReadTrial) -> None:
-        with self._trials_lock:
-            self._trials.pop(seed, None)
-            self._trials[seed] = trial
-            if len(self._trials) > MAX_READ_TRIALS:
-                del self._trials[next(iter(self._trials))]
 
     # --- changes of the file ------------------------------------------------------------------------------------------
 

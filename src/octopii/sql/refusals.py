@@ -11,7 +11,7 @@ import apsw
 
 from octopii.sql.messages import Parameters, Value
 from octopii.sql.ranking import bm25
-from octopii.sql.tokens import tokens
+from octopii.sql.tokens import first_word, tokens
 
 MAX_ROW_ID: Final = 2**63 - 1
 
@@ -63,8 +63,8 @@ class Refusals:
         """Whether everything is permitted, for statements of this program."""
         self.wrote_max_row_id: bool = False
         """Whether the statement has written `MAX_ROW_ID`, after which SQLite chooses row ids at random."""
-        self.allows_rank: bool = False
-        """Whether the transaction may call `bm25`, which release 1.0 refuses."""
+        self.as_in_1_0: bool = True
+        """Whether the transaction is refused what release 1.0 refuses, such as `bm25`."""
         self.has_prepared_rank: bool = False
         """Whether the connection may have cached a statement with `bm25`, for which SQLite will not ask again."""
 
@@ -107,7 +107,7 @@ class Refusals:
         self._refuse(self._check_function(name))
 
     def _rank(self, api: apsw.FTS5ExtensionApi, *weights: Value) -> float:
-        if not self.allows_rank:
+        if self.as_in_1_0:
             self._refuse_call("bm25")
         return bm25(api, *weights)
 
@@ -120,11 +120,19 @@ class Refusals:
             return apsw.SQLITE_OK
         if action == apsw.SQLITE_PRAGMA and one == "page_size" and two:
             return apsw.SQLITE_IGNORE  # dumps begin with it, and it has no effect on a database that exists
+        if action == apsw.SQLITE_PRAGMA and (one, database) == ("data_version", "main") and self._is_asked_by_fts5():
+            return apsw.SQLITE_OK
         reason = self._check(action, one or "", two or "", (database or "").lower() == "temp", by or "")
         if reason:
             self.reason = reason
             return apsw.SQLITE_DENY
         return apsw.SQLITE_OK
+
+    def _is_asked_by_fts5(self) -> bool:
+        """FTS5 asks once for each connection, so the statement during which it does differs between members."""
+        if self.as_in_1_0 and self._is_replicated:
+            return False
+        return first_word(self._sql) not in ("pragma", "explain")
 
     def _check(self, action: int, one: str, two: str, is_temporary: bool, by: str) -> str:
         if action == apsw.SQLITE_FUNCTION:
@@ -154,7 +162,7 @@ class Refusals:
             return "fts3_tokenizer() is refused: it reads and sets addresses in memory; use a built-in tokenizer"
         if not self._is_replicated:
             return ""
-        if name == "bm25" and self.allows_rank:
+        if name == "bm25" and not self.as_in_1_0:
             self.has_prepared_rank = True
             return ""
         if name in _INEXACT_FUNCTIONS:

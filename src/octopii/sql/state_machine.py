@@ -64,7 +64,7 @@ from octopii.sql.pages import ResultFiles
 from octopii.sql.reads import Reader, delete_database
 from octopii.sql.trial import Trial
 from octopii.sql.uploads import UploadFile
-from octopii.state_machine import ReplicatedLocks, StateMachine, cluster_version_of
+from octopii.state_machine import ReplicatedLocks, StateMachine, cluster_version_of, locks_of
 from octopii.version import TRANSACTIONS_VERSION
 
 LONG_TRIAL_STATEMENTS = 32
@@ -119,7 +119,7 @@ class SqliteStateMachine(StateMachine):
     @property
     def _locks(self) -> ReplicatedLocks | None:
         """None outside a cluster."""
-        return getattr(self.clock, "_locks", None)
+        return locks_of(self.clock)
 
     def _holds_turn(self, turn: int | None) -> bool:
         return turn is not None and (locks := self._locks) is not None and locks.is_held_by(*TURN, turn)
@@ -240,8 +240,15 @@ class SqliteStateMachine(StateMachine):
             )
             if (reply := self._keep_other_trial(message, now)) is not None:
                 return reply
-        on_writer = partial(self._run_trial, now)
-        return self._reader.run_trial(message, self.clock, time=now, on_writer=on_writer, end_trial=self._trial.end)
+        tried = message.transaction if isinstance(message, Try) else self._trial.transaction
+        return self._reader.run_trial(
+            message,
+            self.clock,
+            time=now,
+            has_turn=tried is not None and bool(tried.turn),
+            on_writer=partial(self._run_trial, now),
+            end_trial=self._trial.end,
+        )
 
     def _keep_other_trial(self, query: Try, now: float) -> bytes | BackgroundQuery | None:
         """Return the reply to a `Try`, unless it may have the connection that writes."""

@@ -366,8 +366,9 @@ class TransactionRunner:
 
     async def _send_statements(self, transaction: OpenTransaction, statements: Sequence[Statement]) -> Result | Failure:
         reply: Reply = NeedsTry()
-        may_continue, transaction.may_continue = transaction.may_continue, False
-        if may_continue and statements:
+        doubtful = transaction.doubtful_position
+        transaction.doubtful_position = max(doubtful, transaction.position + len(statements))  # until the reply
+        if statements and transaction.position > doubtful:
             # No round of heartbeats: the trial is open only while its node has applied no other transaction.
             first, *more = statements
             query = Continue(transaction.time, transaction.seed, transaction.position, first, more)
@@ -380,6 +381,7 @@ class TransactionRunner:
             raise self._conflict(transaction, reply)
         if not isinstance(reply, Tried):
             raise wrong_state_machine("it returned no result of SQLite")
+        transaction.doubtful_position = doubtful
         transaction.add(statements, reply)
         self._has_version_2 = reply.counters is not None
         self._counters = reply.counters or self._counters

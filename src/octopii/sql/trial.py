@@ -12,7 +12,7 @@ from typing import TypeVar
 import xxhash
 from msgspec import Struct
 
-from octopii.sql.database import Database, TooManySteps
+from octopii.sql.database import Database, NeedsFreshRun
 from octopii.sql.messages import Conflict, Expected, Failure, PagedResult, Result, Statement, Transaction, Tried, encode
 from octopii.sql.uploads import BadBlock, UploadFile
 
@@ -117,7 +117,7 @@ class Trial:
         assert transaction is not None
         try:
             tried = self._run_untried(transaction, statements, time)
-        except TooManySteps:
+        except NeedsFreshRun:
             self.end()
             return None
         self._open = transaction if self.database.in_transaction else None
@@ -140,8 +140,8 @@ class Trial:
                 break
             except _OtherStatements:
                 goes_on = False
-            except TooManySteps:
-                assert not counts_steps, "steps that are counted have a limit"
+            except NeedsFreshRun:
+                assert not counts_steps, "a fresh run depends on nothing before it"
                 goes_on, counts_steps = False, True
             except BaseException:
                 self.end()
@@ -161,8 +161,7 @@ class Trial:
             seed=transaction.seed,
             counts_steps=counts_steps,
             foreign_keys=transaction.foreign_keys,
-            limits_each_statement=transaction.turn is not None,
-            allows_rank=transaction.turn is not None,
+            as_in_1_0=transaction.turn is None,
         )
         if self._on_frozen is None:
             return True
