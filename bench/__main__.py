@@ -37,6 +37,7 @@ ROWS = (
     "cluster_query",
     "cluster_store",
     "cluster_locks",
+    "cluster_jobs",
     "cluster_failover",
     "cluster_idle",
     "cluster_slow_links",

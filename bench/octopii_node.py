@@ -93,6 +93,9 @@ class Measured:
     async def processor_seconds(self) -> Result:
         return {"seconds": time.process_time()}
 
+    async def memory(self) -> Result:
+        return {"memory": resident_bytes()}
+
     async def record_commits(self) -> Result:
         """Note the time whenever the commit index advances, until `recorded_commits`."""
 
