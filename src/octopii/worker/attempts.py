@@ -102,6 +102,12 @@ class Attempt:
             if self._coroutine is not None:
                 self._coroutine.cancel()
 
+    def fail_if_cancelled(self) -> None:
+        """Count it as a failure if other code has cancelled the coroutine. Call it in `on_end`."""
+        if self._coroutine is not None and self._coroutine.cancelled() and not self.is_stopped:
+            text = "asyncio.CancelledError: code in the worker's process has cancelled the job's task"
+            self._on_outcome(self._failed(text, ""))
+
     def _run_on_thread(self) -> None:
         self._thread = threading.get_ident()
         with suppress(RuntimeError):  # the loop is closed
@@ -122,7 +128,7 @@ class Attempt:
             except BaseException as error:  # even `SystemExit` ends only the job
                 is_cancelled = self._coroutine is not None and self._coroutine.cancelling()
                 if isinstance(error, KeyboardInterrupt) or (isinstance(error, asyncio.CancelledError) and is_cancelled):
-                    raise  # the program is ending, and the job is not to blame
+                    raise  # the program may be ending, and then the job is not to blame
                 outcome = self._failure(error)
             outcomes.append(outcome)
 

@@ -3,7 +3,6 @@
 import asyncio
 import logging
 import math
-import time
 from contextlib import aclosing
 from typing import Any, Final
 
@@ -16,6 +15,7 @@ from octopii.errors import NotApplied, OutcomeUnknown, ShuttingDown, WrongCluste
 from octopii.jobs.messages import GetSchedule, ScheduleRecord, Tick
 from octopii.jobs.tasks import Task
 from octopii.jobs.ticks import Ticks
+from octopii.net.clock import boot_time
 from octopii.store.messages import encode
 
 logger: Final = logging.getLogger("octopii.worker")
@@ -23,8 +23,8 @@ logger: Final = logging.getLogger("octopii.worker")
 MISSED_SECONDS = 60.0
 """Seconds after which a tick counts as missed. Without `catch_up`, it then makes no job."""
 
-MAX_SLEEP_SECONDS = 60.0
-"""Maximum seconds between two looks at the date, which may jump."""
+DATE_SECONDS = 3600.0
+"""Maximum seconds between two looks at the cluster's date, which may jump. Each costs a command."""
 
 RETRY_SECONDS = 0.5
 """Seconds after an error of the cluster until the next try."""
@@ -51,7 +51,7 @@ class Scheduler:
         self._calls = calls
         self._task = task
         self._ticks = ticks
-        self._offset = 0.0  # of the cluster's clock from that of this host
+        self._date, self._date_at = 0.0, -math.inf  # the cluster's, and when it had it; that of this host may be wrong
 
     async def run(self) -> None:
         """Follow the schedule's record, until cancelled."""
@@ -82,11 +82,14 @@ class Scheduler:
     async def _send(self, record: ScheduleRecord) -> None:
         """Send the next tick when it is due, and again until the record has changed."""
         while True:
-            now = time.time() + self._offset
-            if now < record.next_at:
-                await asyncio.sleep(min(max(record.next_at - now, MIN_SLEEP_SECONDS), MAX_SLEEP_SECONDS))
+            age = boot_time() - self._date_at
+            if age >= DATE_SECONDS:
+                tick = Tick(self._task.name, "", 0.0, 0.0)  # only asks for the date
+            elif (early := record.next_at - self._date - age) > 0:
+                await asyncio.sleep(max(min(early, DATE_SECONDS - age), MIN_SLEEP_SECONDS))
                 continue
-            tick = next_tick(self._task, self._ticks, record, now)
+            else:
+                tick = next_tick(self._task, self._ticks, record, self._date + age)
             try:
                 date = msgspec.msgpack.decode(await self._calls._command(tick, None))
             except (ShuttingDown, WrongCluster):
@@ -94,6 +97,6 @@ class Scheduler:
             except (NotApplied, OutcomeUnknown):
                 await asyncio.sleep(RETRY_SECONDS)
                 continue
-            self._offset = date - time.time()
-            if date >= max(record.next_at, tick.scheduled_at):
+            self._date, self._date_at = date, boot_time()
+            if tick.next_at and date >= max(record.next_at, tick.scheduled_at):
                 return  # it was applied, or that of another worker

@@ -1,10 +1,7 @@
 """`Worker`: takes jobs from a cluster and runs them, in a program of its own or inside an application.
 
-    async with Worker(client, shop, concurrency=8):        # in the background, until the end of the block
-        ...
-
-A worker has one claim in flight at a time, which records the outcomes that it has and takes as many jobs as it has room
-for. When a claim finds too few, the worker waits until the cluster says that more have arrived.
+async with Worker(client, shop, concurrency=8):        # in the background, until the end of the block
+    ...
 """
 
 import asyncio
@@ -13,7 +10,6 @@ import logging
 import math
 import sys
 import threading
-from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import aclosing, suppress
 from types import ModuleType
@@ -45,9 +41,7 @@ from octopii.errors import (
 from octopii.jobs.messages import (
     MAX_CONCURRENCY,
     MAX_NAME_CHARACTERS,
-    MAX_PAYLOAD_BYTES,
     AddWorker,
-    Claim,
     Claimed,
     DeclaredTask,
     GetWork,
@@ -59,6 +53,7 @@ from octopii.net.clock import boot_time
 from octopii.node.node import BlockingNode, OctopiiNode
 from octopii.store.messages import encode
 from octopii.worker.attempts import Attempt, Threads
+from octopii.worker.claims import Claims
 from octopii.worker.scheduler import RETRY_SECONDS, Scheduler
 
 logger: Final = logging.getLogger("octopii.worker")
@@ -69,12 +64,6 @@ DEFAULT_GRACE_SECONDS = 25.0
 
 LEAVE_SECONDS = 3.0
 """Maximum seconds for which it then waits for cancelled coroutines, and again for the cluster."""
-
-MAX_OUTCOME_BYTES = MAX_PAYLOAD_BYTES
-"""Bytes of outcomes after which a claim takes no further one."""
-
-OUTCOME_BYTES = 40
-"""Bytes of an outcome beside its result and texts."""
 
 MIN_STUCK_JOBS = 8
 """Jobs that were told to stop and go on. With more of them than this and than `concurrency`, the worker ends."""
@@ -118,14 +107,11 @@ class Worker:
         self._has_default_ttl = ttl is None
         self._calls = JobCalls(client)
         self._attempts: dict[int, Attempt] = {}  # by job, until their code has ended
-        self._outcomes: deque[Outcome] = deque()  # at most one for each job that was claimed
+        self._claims = Claims()
         self._threads = Threads()
         self._lease: LeaseHandle | None = None
         self._ttl = DEFAULT_TTL if ttl is None else check_ttl(ttl)
-        self._rank = self._sequence = 0
-        self._may_find_jobs = False
-        self._has_news = False  # whether a claim is due even without room: for revoked jobs, or to give some back
-        self._is_uncertain = False  # whether the last claim has had no reply
+        self._rank = 0
         self._changed = asyncio.Event()
         self._stopping = asyncio.Event()
         self._is_impatient = False
@@ -179,7 +165,9 @@ class Worker:
         try:
             if self._active:
                 logger.info("the worker stops, and waits up to %g s for %d jobs", self._grace, self._active)
-            await self._wait_until(lambda: not self._active or self._is_impatient or serving.done(), self._grace)
+            await self._wait_until(
+                lambda: not (self._active or self._claims.outcomes) or self._is_impatient or serving.done(), self._grace
+            )
         finally:
             if self._active:
                 logger.warning("the worker stops, and gives %d running jobs back", self._active)
@@ -205,15 +193,13 @@ class Worker:
             return
         try:
             async with asyncio.timeout(LEAVE_SECONDS):
-                await self._claim(lease, running=[])
-                while self._outcomes:
-                    await self._claim(lease, running=[])
+                await self._claim(running=[])
+                while self._claims.outcomes:
+                    await self._claim(running=[])
                 await lease._end()
         except (OctopiiError, TimeoutError) as error:
-            if self._outcomes:
-                logger.warning(
-                    "%d jobs run again, because their outcomes were not recorded: %r", len(self._outcomes), error
-                )
+            if count := len(self._claims.outcomes):
+                logger.warning("%d jobs run again, because their outcomes were not recorded: %r", count, error)
         finally:
             lease._release()
 
@@ -261,6 +247,7 @@ class Worker:
                 continue
             logger.info("the worker runs up to %d jobs of %d tasks", self._concurrency, len(tasks))
             self._lease, self._rank = lease, rank
+            self._claims.on_lease(lease.id)
             return lease
 
     async def _work(self, lease: LeaseHandle) -> None:
@@ -299,18 +286,14 @@ class Worker:
         """Wake the claims when the cluster has news."""
         observation = PendingObservation(query=encode(GetWork(lease.id)), for_store=True)
         news = subscribe(self._calls._calls, observation, lambda found: _decode_work(result_bytes(found[0])), math.inf)
-        revocations = 0
         async with aclosing(news):
             async for work in news:
                 if work is None:
                     raise LeaseEnded("the lease of the worker has ended", lease=lease.id)
-                self._may_find_jobs |= work.has_jobs
-                self._has_news |= work.revocations != revocations
-                revocations = work.revocations
+                self._claims.on_work(work)
                 self._changed.set()
 
     async def _claim_jobs(self, lease: LeaseHandle) -> None:
-        self._has_news = True
         while True:
             self._changed.clear()
             if len(self._attempts) - self._active > max(self._concurrency, MIN_STUCK_JOBS):
@@ -318,40 +301,23 @@ class Worker:
                     f"{len(self._attempts) - self._active} jobs go on although they were told to stop; "
                     "call current_job().check() in long functions, and give their calls timeouts"
                 )
-            if not (self._outcomes or self._has_news or (self._may_find_jobs and self._room)):
+            if not self._claims.is_due(self._room):
                 await self._changed.wait()
                 continue
-            wanted, self._has_news = self._room, False
-            self._may_find_jobs &= not wanted
             try:
-                claimed = await self._claim(lease, list(self._attempts), wanted)
+                claimed = await self._claim(list(self._attempts), self._room)
             except (ShuttingDown, RefusedError, TooLarge, VersionNotActive):
                 raise
             except (NotApplied, OutcomeUnknown):
-                self._has_news = True
                 await asyncio.sleep(RETRY_SECONDS)
                 continue
             lease.check()
-            self._may_find_jobs |= claimed.more and bool(wanted)
             self._start(claimed)
 
-    async def _claim(self, lease: LeaseHandle, running: list[int], wanted: int = 0) -> Claimed:
-        """Send the first outcomes. They stay in their queue until there is a reply."""
-        outcomes, size = list[Outcome](), 0
-        for outcome in self._outcomes:
-            if size > MAX_OUTCOME_BYTES:
-                running.append(outcome.job)
-            else:
-                outcomes.append(outcome)
-                size += OUTCOME_BYTES + len(outcome.result) + 4 * (len(outcome.error) + len(outcome.traceback))
-        self._sequence += 1
-        was_uncertain, self._is_uncertain = self._is_uncertain, True
-        claim = Claim(lease.id, self._sequence, outcomes, running, wanted)
+    async def _claim(self, running: list[int], room: int = 0) -> Claimed:
+        claim = self._claims.begin(running, room)
         claimed: Claimed = _decode_claimed(await self._calls._command(claim, None))
-        self._is_uncertain = False
-        for _ in outcomes:
-            self._outcomes.popleft()
-        for job in () if was_uncertain else claimed.refused:  # an earlier try may have recorded them
+        for job in self._claims.on_reply(claim, claimed):
             logger.warning("the outcome of job %d was refused: the job was cancelled, or given to another worker", job)
         return claimed
 
@@ -360,7 +326,7 @@ class Worker:
             if job in self._attempts:
                 self._attempts[job].stop("it was cancelled, or given to another worker")
         if self._stopping.is_set():
-            self._has_news |= bool(claimed.jobs)  # gives them back
+            self._claims.has_news |= bool(claimed.jobs)  # gives them back
             return
         for each in claimed.jobs:
             attempt = Attempt(each, self._tasks[each.task], self._on_outcome, self._on_end)
@@ -377,12 +343,14 @@ class Worker:
         return 0 if self._stopping.is_set() else self._concurrency - self._active
 
     def _on_outcome(self, outcome: Outcome) -> None:
-        self._outcomes.append(outcome)
+        self._claims.outcomes.append(outcome)
         self._changed.set()
 
     def _on_end(self, attempt: Attempt) -> None:
         del self._attempts[attempt.job.id]
-        self._has_news |= not attempt.has_outcome or attempt.is_stopped  # give the job back, or take it again
+        if not self._stopping.is_set():  # a program that ends cancels all its tasks
+            attempt.fail_if_cancelled()
+        self._claims.has_news |= not attempt.has_outcome  # give the job back, or take it again
         self._changed.set()
 
     def _stop_attempts(self, reason: str) -> None:
@@ -479,7 +447,8 @@ def _find_tasks(sources: Iterable[TaskSource]) -> dict[str, Task[..., Any]]:
     for source in sources:
         if isinstance(source, ModuleType):
             inner = [each for name, each in list(sys.modules.items()) if name.startswith(f"{source.__name__}.")]
-            found = [each for module in (source, *inner) for each in vars(module).values() if isinstance(each, Task)]
+            values = [each for module in (source, *inner) if module is not None for each in vars(module).values()]
+            found = [each for each in values if issubclass(type(each), Task)]  # `isinstance` would evaluate a proxy
             if not found:
                 raise ValueError(f"the module {source.__name__} has no function with @task")
         elif isinstance(source, Task):

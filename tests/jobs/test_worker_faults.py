@@ -1,0 +1,139 @@
+"""Workers whose jobs, modules, hosts or clusters misbehave."""
+
+import asyncio
+import gc
+import threading
+import time
+import types
+import weakref
+
+import pytest
+
+from octopii import BlockingWorker, JobFailed, Worker, current_job, task
+from octopii.jobs.messages import MAX_PAYLOAD_BYTES, Claimed, Outcome
+from octopii.worker import worker as worker_module
+from octopii.worker.claims import Claims
+from tests.node.cluster import until
+from tests.node.test_lock_mistakes import wait_until
+
+
+def test_a_job_that_cancels_itself_has_failed(octopii_cluster):
+    """Otherwise it would be given back and taken again without end."""
+    client = octopii_cluster(None, nodes=1).client
+
+    @task
+    async def give_up() -> None:
+        asyncio.current_task().cancel()
+        await asyncio.sleep(1)
+
+    with BlockingWorker(client, give_up):
+        job = client.enqueue(give_up)
+        with pytest.raises(JobFailed, match="CancelledError"):
+            job.result(5)
+    assert job.info().attempts == 1
+
+
+def test_a_job_is_not_blamed_for_the_end_of_its_program(octopii_cluster):
+    """`asyncio.run` cancels all tasks when `main` returns."""
+    cluster, began = octopii_cluster(None, nodes=1), []
+
+    @task
+    async def endless() -> None:
+        began.append(1)
+        await asyncio.Event().wait()
+
+    async def main():
+        began.append(asyncio.create_task(Worker(cluster.nodes[1].for_asyncio(), endless).run()))
+        await until(lambda: len(began) == 2, "the job runs")
+
+    job = cluster.client.enqueue(endless)
+    asyncio.run(main())
+    assert (job.info().state, job.info().error) == ("queued", None)
+
+
+def test_a_worker_that_stops_uses_its_grace_time_to_record_outcomes(octopii_cluster, monkeypatch):
+    """The cluster is away for longer than a worker waits to say goodbye, and the job still runs once."""
+    monkeypatch.setattr(worker_module, "LEAVE_SECONDS", 0.0)
+    cluster = octopii_cluster(None, nodes=1)
+    resume = threading.Timer(0.3, cluster.resume)
+
+    @task
+    def last() -> int:
+        cluster.pause(1)
+        worker.stop()
+        resume.start()
+        return current_job().attempt
+
+    job = cluster.client.enqueue(last)
+    worker = BlockingWorker(cluster.client, last, ttl=300)
+    worker.run()
+    resume.join()
+    assert job.result(5) == 1
+
+
+def test_a_worker_ends_when_too_many_threads_are_stuck(octopii_cluster, monkeypatch):
+    """Each timeout would otherwise cost one more thread."""
+    monkeypatch.setattr(worker_module, "MIN_STUCK_JOBS", 2)
+    client, may_end = octopii_cluster(None, nodes=1).client, threading.Event()
+    hang = task(name="hang", timeout=0.02)(lambda: may_end.wait(20))
+    jobs = [client.enqueue(hang) for _ in range(4)]
+    with pytest.raises(RuntimeError, match="3 jobs go on although they were told to stop"):
+        BlockingWorker(client, hang, concurrency=1).run()
+    may_end.set()
+    assert [job.info().state for job in jobs] == ["failed", "failed", "failed", "queued"]
+
+
+def test_a_worker_keeps_nothing_of_finished_jobs(octopii_cluster):
+    """Nor do its threads outlive it."""
+    client, seen = octopii_cluster(None, nodes=1).client, []
+
+    @task(timeout=600)
+    def plain() -> None:
+        seen.append((weakref.ref(current_job()), threading.current_thread()))
+
+    with BlockingWorker(client, plain):
+        for job in [client.enqueue(plain) for _ in range(20)]:
+            job.result(20)
+        wait_until(lambda: gc.collect(1) >= 0 and not any(job() for job, _ in seen))
+    wait_until(lambda: not any(thread.is_alive() for _, thread in seen))
+
+
+def test_a_worker_does_not_touch_the_other_objects_of_a_module(octopii_cluster):
+    """A lazy proxy would be evaluated."""
+
+    class Lazy:
+        @property
+        def __class__(self):
+            raise RuntimeError("outside of a request")
+
+    module = types.ModuleType("application")
+    module.request, module.work = Lazy(), task(name="work")(lambda: None)
+    assert Worker(octopii_cluster(None, nodes=1).async_client(), module).tasks == [module.work]
+
+
+@pytest.mark.parametrize("error", [-86_400, 86_400])
+def test_ticks_follow_the_clock_of_the_cluster(octopii_cluster, monkeypatch, error):
+    """The date of the worker's host is wrong by a day, and then it is set back."""
+    client, ticks, wrong = octopii_cluster(None, nodes=1).client, [], [0]
+    report = task(name="report", every=0.1, catch_up=False)(lambda: ticks.append(current_job().scheduled_at))
+    host = types.SimpleNamespace(time=lambda: time.time() + wrong[0])
+    monkeypatch.setattr("octopii.worker.scheduler.time", host, raising=False)  # if it asked its host
+    with BlockingWorker(client, report):
+        wait_until(lambda: ticks)
+    wrong[0], count = error, len(ticks)
+    with BlockingWorker(client, report):
+        wait_until(lambda: len(ticks) > count + 1)
+        wrong[0] -= 86_400
+        wait_until(lambda: len(ticks) > count + 4)
+    assert max(ticks).timestamp() < time.time() + 1
+
+
+def test_outcomes_that_do_not_fit_into_a_claim_stay_with_their_worker():
+    """Their jobs are not given back, and the next claim has them."""
+    claims = Claims()
+    claims.outcomes.extend(Outcome(job, 1, "succeeded", 1.0, bytes(MAX_PAYLOAD_BYTES)) for job in (1, 2))
+    first = claims.begin([7], 0)
+    assert ([each.job for each in first.outcomes], first.running) == ([1], [7, 2])
+    claims.on_reply(first, Claimed([], True, [], []))
+    assert claims.is_due(0)
+    assert [each.job for each in claims.begin([7], 0).outcomes] == [2]
