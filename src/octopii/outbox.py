@@ -11,22 +11,19 @@ T = TypeVar("T")
 
 
 class Outbox:
-    """Collects the jobs of one command. `check` gets all of them so far, and raises if the last one has no room."""
+    """Collects the jobs of one command."""
 
-    def __init__(self, check: Callable[[list[Any]], None] | None = None) -> None:
+    def __init__(self) -> None:
         self.calls: Final[list[Any]] = []
         """The `TaskCall`s, until the owner has taken or dropped them."""
-        self._check = check
 
-    def add(self, call: object) -> None:
-        """Add a job."""
+    def add(self, call: Any) -> None:
+        """Add a job. The outbox of a replica raises `CommandError` if the cluster cannot take it."""
         self.calls.append(call)
-        try:
-            if self._check is not None:
-                self._check(self.calls)
-        except BaseException:
-            self.calls.pop()
-            raise
+
+    def discard(self, keep: int = 0) -> None:
+        """Forget all jobs but the first ones."""
+        del self.calls[keep:]
 
 
 class _Active(threading.local):

@@ -8,7 +8,7 @@ from typing import Final
 import msgspec
 from sortedcontainers import SortedList
 
-from octopii.jobs.messages import STATES, JobRecord, JobState
+from octopii.jobs.messages import STATES, DeclaredTask, JobRecord, JobState
 
 SUSPECT_LOSSES = 2
 """Dead workers after which a job is suspected of killing them. No worker runs two such jobs at a time."""
@@ -43,8 +43,8 @@ class TaskJobs:
         self.counts: Final[Counter[JobState]] = Counter()
         self.keys: Final[dict[str, int]] = {}
         """The jobs by idempotency key."""
-        self.workers: Final[dict[int, str]] = {}
-        """The definition of the schedule, by the lease of each worker that runs the task."""
+        self.workers: Final[dict[int, DeclaredTask]] = {}
+        """What each worker that runs the task has declared, by its lease."""
 
 
 class JobIndex:

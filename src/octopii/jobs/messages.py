@@ -178,7 +178,7 @@ class Tick(Struct, array_like=True, tag=23, frozen=True, gc=False):
 
 
 class CancelJob(Struct, array_like=True, tag=24, frozen=True, gc=False):
-    """Cancel a job that has not finished. The result says whether it had not."""
+    """Cancel a job, unless it has succeeded or was cancelled. The result says whether this has cancelled it."""
 
     job: Id
 

@@ -45,11 +45,12 @@ class Schedules:
         """Delete the schedules that have had no worker for long."""
         for task in [task for task, each in self.records.items() if 0 < each.unused_since < now - UNUSED_SECONDS]:
             del self.records[task]
+            self._on_change(task)
 
     def tick(self, tick: Tick, now: float, enqueue: Callable[[int], int]) -> None:
         """Apply a tick. `enqueue` gets the job of the last tick, and returns the new one, or 0 if it makes none."""
         old = self.records.get(tick.task)
-        if old is None or (old.definition, old.next_at) != (tick.definition, tick.expected):
+        if old is None or old.unused_since or (old.definition, old.next_at) != (tick.definition, tick.expected):
             return
         if tick.next_at <= max(old.next_at, tick.scheduled_at) or max(old.next_at, tick.scheduled_at) > now:
             return

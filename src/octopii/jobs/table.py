@@ -9,7 +9,7 @@ the newest attempt counts, once. The leader writes an entry when `wakeup` has co
 
 import heapq
 import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from itertools import islice
 from typing import Final
 
@@ -115,7 +115,7 @@ class JobTable:
         self._running: dict[int, set[int]] = {lease: set() for lease in self.workers}  # the jobs of each worker
         for worker in saved.workers:
             for declared in worker.tasks:
-                self.index.tasks[declared.name].workers[worker.lease] = declared.schedule
+                self.index.tasks[declared.name].workers[worker.lease] = declared
         for job in self.index.by_state["running"]:
             self._running[self.index.jobs[job].worker].add(job)
         self.date: float = 0.0
@@ -137,7 +137,7 @@ class JobTable:
         if isinstance(command, Claim):
             return self._claim(command)
         if isinstance(command, Enqueue):
-            self.check([command])
+            self.check(command)
             return self.enqueue(command)
         if isinstance(command, AddWorker):
             return self._add_worker(command)
@@ -149,12 +149,9 @@ class JobTable:
             raise JobNotFound(f"there is no job {command.job}; finished jobs are deleted after some time")
         return self._cancel(job) if isinstance(command, CancelJob) else self._retry(job)
 
-    def check(self, commands: list[Enqueue], size_bytes: int | None = None) -> None:
-        """Raise `CommandError` unless the last of these jobs can be added after the others.
-
-        `size_bytes` is that of all their arguments.
-        """
-        new, index, limits = commands[-1], self.index, self._limits
+    def check(self, new: Enqueue, jobs: int = 0, size_bytes: int = 0, tasks: Collection[str] = ()) -> None:
+        """Raise `CommandError` unless a job can be added after this many others, which bring these new tasks."""
+        index, limits = self.index, self._limits
         if new.key:
             task = index.tasks.get(new.task)
             found = None if task is None else index.jobs.get(task.keys.get(new.key, 0))
@@ -162,18 +159,25 @@ class JobTable:
                 if found.arguments != new.arguments:
                     raise CommandError(f"{KEY_REUSED}: job {found.id}; repeat that call unchanged, or use a new key")
                 return
-        size_bytes = len(new.arguments) if size_bytes is None else size_bytes
-        remedy = "start more workers, or cancel jobs"
-        if len(index.jobs) - len(index.displaceable) + len(commands) > limits.jobs:
-            raise StoreFull(f"the job queue is full: it has {limits.jobs:,} jobs; {remedy}", limit="jobs")
+        if len(index.jobs) - len(index.displaceable) + jobs >= limits.jobs:
+            raise self._full(f"it has {limits.jobs:,} jobs", "jobs")
+        size_bytes += len(new.arguments) + len(new.key)
         if index.size_bytes - index.displaceable_bytes + size_bytes > limits.size_bytes:
-            text = f"the job queue is full: its jobs have {limits.size_bytes:,} bytes; {remedy}"
-            raise StoreFull(text, limit="job_bytes")
-        if new.task not in index.tasks:
-            self._check_tasks({each.task for each in commands})
+            raise self._full(f"its jobs have {limits.size_bytes:,} bytes", "job_bytes")
+        if new.task not in index.tasks and new.task not in tasks:
+            self._check_new_tasks(len(tasks) + 1)
 
-    def _check_tasks(self, names: set[str]) -> None:
-        if len(self.index.tasks) + len(names - self.index.tasks.keys()) > self._limits.tasks:
+    def _full(self, reason: str, limit: str) -> StoreFull:
+        counts = {state: len(jobs) for state, jobs in self.index.by_state.items()}
+        text = (
+            f"the job queue is full: {reason}; {counts['queued'] + counts['delayed']:,} wait, {counts['failed']:,} "
+            f"have failed, and {counts['succeeded']:,} have succeeded; start more workers, cancel jobs that wait or "
+            "have failed, or shorten the result_ttl of jobs with idempotency keys"
+        )
+        return StoreFull(text, limit=limit)
+
+    def _check_new_tasks(self, count: int) -> None:
+        if len(self.index.tasks) + count > self._limits.tasks:
             raise StoreFull(f"{self._limits.tasks:,} tasks have jobs or workers, which is the maximum", limit="tasks")
 
     def enqueue(self, command: Enqueue, scheduled_at: float = 0.0) -> int:
@@ -197,13 +201,13 @@ class JobTable:
             return 0
         command = Enqueue(tick.task, "", NO_ARGUMENTS)
         try:
-            self.check([command])
+            self.check(command)
         except StoreFull:
             return 0
         return self.enqueue(command, tick.scheduled_at)
 
     def _cancel(self, job: JobRecord) -> bool:
-        if job.state in FINISHED:
+        if job.state in ("succeeded", "cancelled"):
             return False
         if job.state == "running":
             self.workers[job.worker].revocations += 1
@@ -236,7 +240,7 @@ class JobTable:
         """Raise `StoreFull` if there is no room for a worker."""
         if len(self.workers) >= self._limits.workers and command.previous not in self.workers:
             raise StoreFull(f"the cluster has {self._limits.workers:,} workers, which is the maximum", limit="workers")
-        self._check_tasks({declared.name for declared in command.tasks})
+        self._check_new_tasks(len({each.name for each in command.tasks if each.name not in self.index.tasks}))
         schedules = {declared.name for declared in command.tasks if declared.schedule}
         if len(schedules | self.schedules.records.keys()) > self._limits.tasks:
             raise StoreFull(f"the cluster has {self._limits.tasks:,} schedules, which is the maximum", limit="tasks")
@@ -250,7 +254,7 @@ class JobTable:
         self.workers[worker.lease], self._running[worker.lease] = worker, set()
         for declared in tasks:
             task = self._task(declared.name, declared.queue)
-            task.workers[worker.lease] = declared.schedule
+            task.workers[worker.lease] = declared
             self._follow_newest_worker(task)
         for job in sorted(self._running.get(command.previous, ())):
             self._move(self.index.jobs[job], "running", worker=worker.lease)
@@ -282,9 +286,9 @@ class JobTable:
 
     def _follow_newest_worker(self, task: TaskJobs) -> None:
         newest = max(task.workers, key=lambda lease: (self.workers[lease].rank, lease), default=None)
-        self.schedules.declare(task.record.name, None if newest is None else task.workers[newest], self.date)
-        if newest is not None:
-            declared = next(each for each in self.workers[newest].tasks if each.name == task.record.name)
+        declared = None if newest is None else task.workers[newest]
+        self.schedules.declare(task.record.name, None if declared is None else declared.schedule, self.date)
+        if declared is not None:
             task.record.queue = declared.queue
 
     def _claim(self, claim: Claim) -> Claimed:
@@ -366,7 +370,9 @@ class JobTable:
             self._running[job.worker].remove(job.id)
         changes.setdefault("worker", 0)
         at = self.monotonic + seconds
-        new = replace(job, state=state, at=math.ceil(at) if state in FINISHED else at, changed_at=self.date, **changes)
+        if state in FINISHED:  # one entry deletes those of a whole second
+            at = float(math.ceil(at))
+        new = replace(job, state=state, at=at, changed_at=self.date, **changes)
         self._add(new)
         if state in FINISHED or job.state in FINISHED:
             self._on_change(f"job {job.id}")

@@ -1,10 +1,10 @@
 """Moves the jobs that a command of the user has enqueued into the built-in store."""
 
 from collections.abc import Callable
-from typing import Any
 
 from octopii.errors import CommandError
-from octopii.jobs.messages import KEY_REUSED, Enqueue
+from octopii.jobs.messages import KEY_REUSED
+from octopii.jobs.tasks import TaskCall
 from octopii.outbox import Outbox
 from octopii.store.messages import encode
 from octopii.store.store import Store
@@ -14,35 +14,37 @@ class CommandJobs(Outbox):
     """The outbox of a replica. `store` returns its present store."""
 
     def __init__(self, store: Callable[[], Store]) -> None:
-        super().__init__(self._check_last)
+        super().__init__()
         self._store = store
-        self._messages: list[Enqueue] = []
-        self._keys: dict[tuple[str, str], bytes] = {}  # the arguments by task and idempotency key
-        self._size = 0
+        self._keys: dict[tuple[str, str], int] = {}  # the position of the first job, by task and idempotency key
+        self._tasks: dict[str, int] = {}  # the same for the tasks that the store lacks
+        self._sizes = [0]  # the bytes before each position
 
-    def _check_last(self, calls: list[Any]) -> None:
-        new: Enqueue = calls[-1].message
-        if new.key and self._keys.get((new.task, new.key), new.arguments) != new.arguments:
-            raise CommandError(f"{KEY_REUSED}, in this command")
-        size = self._size + len(new.arguments) + len(new.key)
-        self._messages.append(new)
-        try:
-            self._store().change_jobs().check(self._messages, size)
-        except CommandError:
-            self._messages.pop()
-            raise
-        self._size = size
+    def add(self, call: TaskCall) -> None:
+        """Add a job. Raises `CommandError` if the cluster cannot take it."""
+        new, position, jobs = call.message, len(self.calls), self._store().change_jobs()
+        if (first := self._keys.get((new.task, new.key))) is not None:
+            if self.calls[first].message.arguments != new.arguments:
+                raise CommandError(f"{KEY_REUSED}, in this command")
+            return
+        jobs.check(new, position, self._sizes[-1], self._tasks)
+        self.calls.append(call)
+        self._sizes.append(self._sizes[-1] + len(new.arguments) + len(new.key))
         if new.key:
-            self._keys[new.task, new.key] = new.arguments
+            self._keys[new.task, new.key] = position
+        if new.task not in jobs.index.tasks:
+            self._tasks.setdefault(new.task, position)
 
     def commit(self) -> bytes:
         """Make the jobs. Returns what replicas have to agree on; a task's queue is only a label."""
-        jobs = self._store().change_jobs()
-        made = [(jobs.enqueue(each), each.task, each.arguments, each.delay, each.priority) for each in self._messages]
+        jobs, messages = self._store().change_jobs(), [call.message for call in self.calls]
+        made = [(jobs.enqueue(each), each.task, each.arguments, each.delay, each.priority) for each in messages]
         self.discard()
         return encode(made)
 
-    def discard(self) -> None:
-        """Forget the jobs."""
-        self.calls.clear()
-        self._messages, self._keys, self._size = [], {}, 0
+    def discard(self, keep: int = 0) -> None:
+        """Forget all jobs but the first ones."""
+        del self.calls[keep:], self._sizes[keep + 1 :]
+        for positions in (self._keys, self._tasks):
+            while positions and next(reversed(positions.values())) >= keep:
+                positions.popitem()

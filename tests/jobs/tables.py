@@ -1,0 +1,75 @@
+"""A built-in store without a cluster, driven as a replica drives it."""
+
+import msgspec
+
+from octopii.errors import CommandError
+from octopii.jobs.messages import AddWorker, Claim, Claimed, DeclaredTask, Enqueue, FoundJob, GetJob
+from octopii.jobs.table import NO_ARGUMENTS, JobLimits
+from octopii.state_machine import ClockDriver, SnapshotChunks
+from octopii.store.messages import FIRST_CLIENT_LEASE, EndLeases, decode_error, encode
+from octopii.store.store import Store, StoreLimits
+
+START = 1_798_000_000.0
+
+
+class Table:
+    """`seconds` is the time since the start. `limits` are those of jobs."""
+
+    def __init__(self, store_limits: dict[str, int] | None = None, **limits: int) -> None:
+        self.limits = StoreLimits(jobs=JobLimits(**limits), **(store_limits or {}))
+        self.seconds = 0.0
+        self._leases = self._sequence = 0
+        self.load(b"")
+        self.store.version = 2
+
+    def load(self, snapshot: bytes, cluster_id: bytes = b"one") -> None:
+        """Go on with another store, from a snapshot."""
+        self.store = Store(self.limits)
+        self.store.restore(memoryview(snapshot))
+        self._driver = ClockDriver(self.store, cluster_id=cluster_id)
+
+    def snapshot(self) -> bytes:
+        """Return the whole state."""
+        return b"".join(SnapshotChunks(self.store.snapshot()))
+
+    def apply(self, command, kind=object):
+        """Apply a command, and return its result. Raises what a client would."""
+        self._driver.enter_entry(1, 1, START + self.seconds, self.seconds)
+        try:
+            return msgspec.msgpack.decode(self.store.apply(encode(command)), type=kind)
+        except CommandError as error:
+            raise decode_error(error) from None
+
+    def query(self, query, kind=object):
+        """Return the result of a query."""
+        return msgspec.msgpack.decode(self.store.query(encode(query)), type=kind)
+
+    def wait(self, seconds: float) -> None:
+        """Let time pass, and write the leader's entry."""
+        self.seconds += seconds
+        self.apply(EndLeases([]))
+
+    def enqueue(self, task: str = "task", arguments: bytes = NO_ARGUMENTS, **options) -> int:
+        """Add a job."""
+        return self.apply(Enqueue(task, "default", arguments, **options))
+
+    def join(self, *tasks: str, schedule: str = "", **options) -> int:
+        """Add a worker, and return its lease."""
+        self._leases += 1
+        declared = [DeclaredTask(name, "default", schedule) for name in tasks or ["task"]]
+        self.apply(AddWorker(FIRST_CLIENT_LEASE + self._leases, 15.0, "worker", declared, **options))
+        return FIRST_CLIENT_LEASE + self._leases
+
+    def leave(self, worker: int) -> None:
+        """End the lease of a worker."""
+        self.apply(EndLeases([worker]))
+
+    def claim(self, worker: int, wanted: int = 1, *outcomes, running=()) -> Claimed:
+        """Record outcomes, and take jobs."""
+        self._sequence += 1
+        return self.apply(Claim(worker, self._sequence, list(outcomes), list(running), wanted), Claimed)
+
+    def job(self, job: int):
+        """Return the record of a job, or None."""
+        found = self.query(GetJob(job), FoundJob | None)
+        return found and found.record
