@@ -17,6 +17,7 @@ from typing import Any, Final
 
 import apsw
 
+from octopii.sql.checkpoints import Checkpoints
 from octopii.sql.messages import Counters, Failure, PagedResult, Parameters, Result, Statement, Value
 from octopii.sql.pages import ResultTooLarge, collect_rows, drop_frames
 from octopii.sql.refusals import MAX_ROW_ID, Refusals
@@ -122,6 +123,7 @@ class Database:
         self._is_read_only = read_only
         self._is_replicated = is_replicated
         self._refusals = Refusals(is_replicated=is_replicated)
+        self._checkpoints = Checkpoints(path)
         self._seed = 0
         self._generator: random.Random | None = None
         self._total_before = 0
@@ -175,6 +177,7 @@ class Database:
         self._define("changes", 0, self._changes)
         self._define("total_changes", 0, lambda: self.counters.total_changes)
         self._refusals.install(connection)
+        self._checkpoints.install(connection)
 
     def _define(self, name: str, arguments: int, function: Callable[..., Any]) -> None:
         # Innocuous: a schema may use them in triggers and defaults, as it may use those that they replace.

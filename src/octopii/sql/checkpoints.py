@@ -1,0 +1,54 @@
+"""Copies SQLite's write-ahead log into the database: after a commit if that is quick, or else on another thread.
+
+SQLite does it within the commit. After a large transaction that takes seconds, in which the node counts as stuck.
+"""
+
+import threading
+import time
+from contextlib import closing, suppress
+from typing import Final
+
+import apsw
+
+CHECKPOINT_PAGES = 1000
+"""Pages of the log from which it is copied, as in SQLite."""
+
+MAX_QUICK_PAGES = 8192
+"""Maximum pages that a commit copies itself: 32 MiB, or about a tenth of a second."""
+
+PAUSE_SECONDS = 0.1
+"""Minimum time between two threads. While a reader holds an old state, each of them ends without progress."""
+
+IS_SUPPORTED: Final = apsw.SQLITE_VERSION_NUMBER >= 3_051_003
+"""Earlier versions of SQLite can corrupt a database if a checkpoint runs beside a commit."""
+
+
+class Checkpoints:
+    """The checkpoints of one database file, which is built again at each start. So nothing waits for their thread."""
+
+    def __init__(self, path: str) -> None:
+        self._path = path
+        self._thread: threading.Thread | None = None
+
+    def install(self, connection: apsw.Connection) -> None:
+        """Take over the checkpoints of the connection that writes."""
+        if IS_SUPPORTED:
+            connection.set_wal_hook(self._on_commit)
+
+    def _on_commit(self, connection: apsw.Connection, _database: str, pages: int) -> int:
+        if pages < CHECKPOINT_PAGES or (self._thread is not None and self._thread.is_alive()):
+            return apsw.SQLITE_OK
+        with suppress(apsw.Error, RuntimeError):  # a full disk, or no thread: the next commit tries again
+            _, copied = connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_NOOP)
+            if pages - copied <= MAX_QUICK_PAGES:
+                connection.wal_checkpoint()
+            else:
+                self._thread = threading.Thread(target=self._copy, name="octopii-sql-checkpoint", daemon=True)
+                self._thread.start()
+        return apsw.SQLITE_OK
+
+    def _copy(self) -> None:
+        with suppress(apsw.Error), closing(apsw.Connection(self._path, flags=apsw.SQLITE_OPEN_READWRITE)) as connection:
+            connection.execute("PRAGMA synchronous=off").fetchall()  # this also opens the log
+            connection.wal_checkpoint()
+        time.sleep(PAUSE_SECONDS)
