@@ -65,6 +65,9 @@ DEFAULT_GRACE_SECONDS = 25.0
 LEAVE_SECONDS = 3.0
 """Maximum seconds for which it then waits for cancelled coroutines, and again for the cluster."""
 
+GATHER_SECONDS = 0.001
+"""Maximum seconds for which the jobs of one claim wait for each other, so that short ones share the next claim."""
+
 MIN_STUCK_JOBS = 8
 """Jobs that were told to stop and go on. With more of them than this and than `concurrency`, the worker ends."""
 
@@ -313,6 +316,16 @@ class Worker:
                 continue
             lease.check()
             self._start(claimed)
+            if len(claimed.jobs) > 1:
+                await self._gather(claimed)
+
+    async def _gather(self, claimed: Claimed) -> None:
+        """Wait briefly for all jobs of a claim. Otherwise the first one to end would get a write of its own."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(GATHER_SECONDS):
+                while any(job.id in self._attempts for job in claimed.jobs):
+                    self._changed.clear()
+                    await self._changed.wait()
 
     async def _claim(self, running: list[int], room: int = 0) -> Claimed:
         claim = self._claims.begin(running, room)

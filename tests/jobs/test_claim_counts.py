@@ -1,0 +1,58 @@
+"""How many claims jobs cost. Each claim is a write of the cluster."""
+
+import asyncio
+
+import pytest
+
+from octopii import Worker, task
+from octopii.worker.claims import Claims
+
+
+@task
+async def take_steps(steps: int) -> None:
+    """End after so many turns of the event loop."""
+    for _ in range(steps):
+        await asyncio.sleep(0)
+
+
+@pytest.fixture
+def claimed_jobs(monkeypatch):
+    """The number of jobs that each claim has got."""
+    counts, on_reply = [], Claims.on_reply
+
+    def record(self, claim, claimed):
+        counts.append(len(claimed.jobs))
+        return on_reply(self, claim, claimed)
+
+    monkeypatch.setattr(Claims, "on_reply", record)
+    return counts
+
+
+def test_short_jobs_of_one_claim_share_the_next(octopii_cluster, monkeypatch, claimed_jobs):
+    """Although they end one after the other."""
+    monkeypatch.setattr("octopii.worker.worker.GATHER_SECONDS", 600)
+    cluster = octopii_cluster(None, nodes=1)
+
+    async def main():
+        async with cluster.async_client() as client:
+            jobs = [await client.enqueue(take_steps, 10 * (number % 4)) for number in range(12)]
+            async with Worker(client, take_steps, concurrency=4):
+                for job in jobs:
+                    await job.result(30)
+
+    asyncio.run(main())
+    assert [count for count in claimed_jobs if count] == [4, 4, 4]
+
+
+def test_a_long_job_does_not_hold_back_the_others_of_its_claim(octopii_cluster):
+    """Their results are recorded while it runs."""
+    cluster = octopii_cluster(None, nodes=1)
+
+    async def main():
+        async with cluster.async_client() as client:
+            long, short = await client.enqueue(take_steps, 10**12), await client.enqueue(take_steps, 0)
+            async with Worker(client, take_steps, grace=0):
+                await short.result(30)
+                assert (await long.info()).state == "running"
+
+    asyncio.run(main())
