@@ -50,3 +50,33 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: one of 100 syncs of the log takes longer than 250 ms."
           action: Give the log a disk of its own.
+      # Every node reports the jobs of the whole cluster. The leader's numbers are the newest.
+      - alert: OctopiiJobsWithoutWorker
+        expr: max by (job, queue) (octopii_job_tasks_without_worker and on (job, instance) octopii_is_leader == 1) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Jobs wait in the queue {{ $labels.queue }}, but no worker has their task."
+          action: Run `octopii job status`, which names the task. Start a worker for it, or cancel the jobs.
+      - alert: OctopiiJobsWait
+        expr: max by (job, queue) (octopii_job_oldest_age_seconds and on (job, instance) octopii_is_leader == 1) > 900
+        labels: {severity: warning}
+        annotations:
+          summary: "A job in the queue {{ $labels.queue }} has waited for {{ $value | humanizeDuration }}."
+          action: Start more workers. `octopii job list --state running` shows what keeps them busy.
+      - alert: OctopiiJobsFail
+        expr: >-
+          max by (job, queue) (increase(octopii_jobs_failed_total[15m]) and on (job, instance) octopii_is_leader == 1) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "Jobs in the queue {{ $labels.queue }} have failed for good."
+          action: Run `octopii job list --state failed`, remove the cause, and run `octopii job retry`.
+      - alert: OctopiiScheduleStopped
+        expr: >-
+          max by (job, task) (octopii_schedule_active and on (job, instance) octopii_is_leader == 1) == 0
+          and max by (job, task) (max_over_time(octopii_schedule_active[1d])) == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "No worker has the schedule of {{ $labels.task }}, so it makes no jobs."
+          action: Start a worker for it. If you have removed the task, this alert ends within a day.

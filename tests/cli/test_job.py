@@ -125,10 +125,11 @@ def test_the_status_shows_queues_and_schedules(jobs):
 def test_jobs_are_retried_and_cancelled(jobs):
     """An id that cannot be changed is named, and does not hold up the others. A filter revives no cancelled job."""
     failed, (first, second) = jobs.fail("no"), jobs.fill(2)
-    partly = jobs.run("cancel", 999, failed, first, first)
+    partly = jobs.run("cancel", 999, first, first)
     assert (partly.returncode, partly.stdout) == (1, b"cancelled 1 job\n")
     assert b"there is no job 999" in partly.stderr
-    assert f"job {failed} cannot be cancelled: its state is failed" in partly.stderr.decode()
+    assert f"job {second} cannot be retried: its state is queued" in jobs.run("retry", second).stderr.decode()
+    assert jobs.records("cancel", "--queue", "default") == [{"cancelled": 0}]
     assert jobs.records("retry", "--queue", "mail") == [{"retried": 0}]
     assert jobs.records("retry", "--all") == [{"retried": 1}]
     assert jobs.ids("--state", "queued") == [failed, second]
@@ -136,6 +137,8 @@ def test_jobs_are_retried_and_cancelled(jobs):
     assert jobs.text("cancel", "--task", "shop.echo") == "cancelled 2 jobs\n"
     assert jobs.text("retry", second) == "retried 1 job\n"
     assert jobs.ids("--state", "cancelled") == [first]
+    jobs.fail("no")
+    assert jobs.text("cancel", "--state", "failed") == "cancelled 2 jobs\n"
 
 
 @pytest.mark.parametrize(

@@ -5,6 +5,7 @@ import tempfile
 from pathlib import Path
 
 from octopii import BlockingNode, Config
+from octopii.http.job_reader import JobReport
 from octopii.http.metrics import metric_families
 from octopii.machines import KvStateMachine
 
@@ -18,7 +19,7 @@ def table() -> str:
         config = Config(bind_addr="127.0.0.1:0", data_dir=directory, is_initial_leader=True, disk_low_water_bytes=0)
         with BlockingNode(config, KvStateMachine()) as node:
             node.read_index()
-            families = list(metric_families(node.status))
+            families = list(metric_families(node.status, JobReport()))
     rows = ["| metric | type | meaning |", "|---|---|---|"]
     for family in families:
         name = family.name + ("_total" if family.type == "counter" else "")

@@ -15,6 +15,8 @@ import pytest
 import yaml  # type: ignore[import-untyped]
 
 from octopii import BlockingClient
+from octopii.http.job_reader import JobReport
+from octopii.http.metrics import _job_metrics
 from tests.cli.processes import Server, octopii
 from tests.documents import blocks
 from tests.http.requests import request
@@ -147,3 +149,31 @@ def test_prometheus_reads_what_the_page_on_http_shows(tmp_path: Path) -> None:
 
         with prometheus(tmp_path, tmp_path / "page.yml") as server:
             eventually(has_latency, "the expression has a value")
+
+
+def test_the_alerts_of_jobs_follow_the_leader(tmp_path: Path) -> None:
+    """Each fires once for the cluster, and the old numbers of a node that is cut off raise none."""
+    series = {
+        'octopii_job_tasks_without_worker{queue="mail",%s}': "1x40",
+        'octopii_job_oldest_age_seconds{queue="mail",%s}': "0+60x40",
+        'octopii_jobs_failed_total{queue="mail",%s}': "0+1x40",
+        'octopii_schedule_active{task="shop.report",%s}': "1 0x39",
+    }
+    written = {family.name for family in _job_metrics(JobReport())}
+    assert {name.partition("{")[0].removesuffix("_total") for name in series} <= written
+    alerts = ("OctopiiJobsWithoutWorker", "OctopiiJobsWait", "OctopiiJobsFail", "OctopiiScheduleStopped")
+
+    def case(leads: int) -> dict[str, object]:
+        given = series | {"octopii_is_leader{%s}": f"{leads}x40"}
+        firing = [f'count(ALERTS{{alertname="{name}",alertstate="firing"}}) or vector(0)' for name in alerts]
+        expected = {"eval_time": "30m", "exp_samples": [{"labels": "{}", "value": leads}]}
+        return {
+            "interval": "1m",
+            "input_series": [{"series": name % 'job="octopii",instance="a"', "values": given[name]} for name in given],
+            "promql_expr_test": [{"expr": expression, **expected} for expression in firing],
+        }
+
+    path = tmp_path / "cases.yml"
+    path.write_text(yaml.safe_dump({"rule_files": [str(DEPLOY / "alerts.yml")], "tests": [case(1), case(0)]}))
+    ran = subprocess.run([require("promtool"), "test", "rules", path], capture_output=True, text=True, check=False)
+    assert ran.returncode == 0, ran.stdout + ran.stderr

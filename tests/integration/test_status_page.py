@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from octopii import BlockingClient
+from octopii import BlockingClient, BlockingWorker, JobFailed, task
 from tests.cli.processes import Server, Servers
 from tests.integration.cluster import serving
 from tests.integration.software import require
@@ -121,3 +121,50 @@ def test_a_warning_has_its_remedy_also_on_a_phone(browser: Any, tmp_path: Path) 
         page.screenshot(path=tmp_path / "phone.png", full_page=True)
     finally:
         server.close()
+
+
+def refuse() -> None:
+    """Fail."""
+    raise ValueError
+
+
+def test_the_page_shows_queues_and_schedules(browser: Any, tmp_path: Path) -> None:
+    """Names stay text, long ones fit a phone, a task without a worker is named, and all stays without a quorum."""
+    markup = "<img src=x onerror=alert(1)>" + "x" * 80
+    stranded = task(name=markup, queue=markup)(refuse)
+    mail = task(name="shop.send_receipt", queue="mail")(refuse)
+    nightly = task(name="shop.yearly_report", cron="0 2 1 1 *", timezone="Europe/Berlin")(refuse)
+    with serving(tmp_path) as (cluster, urls), BlockingClient(cluster.cluster) as client:
+        page, expect = browser.new_page(timezone_id="UTC"), sync_api.expect
+        complaints: list[str] = []
+        page.on("console", lambda message: complaints.append(message.text))
+        page.on("pageerror", lambda error: complaints.append(str(error)))
+        page.goto(urls[1])
+        expect(page.locator("h1")).to_have_text("All 3 nodes are in sync", timeout=20_000)
+        expect(page.locator("#queues")).to_be_hidden()
+        for _ in range(3):
+            client.enqueue(stranded)
+        client.enqueue(mail.options(delay=3600))
+        mail_row, schedule = page.locator("#queues tr", has_text="mail"), page.locator("#schedules tbody tr")
+        with BlockingWorker(client, mail, nightly):
+            with pytest.raises(JobFailed):
+                client.enqueue(mail).result(30)
+            expect(mail_row.locator("td")).to_have_text(["0", "\N{EN DASH}", "1", "0", "1", "1"], timeout=20_000)
+            expect(schedule).to_contain_text(re.compile(r"\(Europe/Berlin\)in \d+ .*Jan 1.*01:00 UTC"), timeout=20_000)
+            page.screenshot(path=tmp_path / "jobs.png", full_page=True)
+        expect(schedule).to_contain_text("No worker", timeout=20_000)
+        expect(page.locator(".warning", has_text=f"no worker has {markup}")).to_be_visible()
+        assert (page.locator("main img").count(), complaints) == (0, [])
+
+        for node_id in (2, 3):
+            cluster.servers[node_id].end(signal.SIGKILL)
+        page.set_viewport_size(PHONE)
+        page.emulate_media(color_scheme="dark")
+        expect(page.locator("h1")).to_have_text("No majority", timeout=20_000)
+        page.reload()
+        cells = page.locator("#queues tr", has_text=markup).locator("td")
+        expect(cells).to_have_text(["3", re.compile(r"^\d+ s$"), "0", "0", "0", "0"], timeout=20_000)
+        assert page.evaluate("document.documentElement.scrollWidth") == PHONE["width"]
+        page.screenshot(path=tmp_path / "jobs-phone.png", full_page=True)
+        page.route("**/v1/jobs/status", lambda route: route.fulfill(status=503, json={"detail": "it hangs"}))
+        expect(page.locator("#queues")).to_contain_text("Node 1 does not report its jobs", timeout=20_000)

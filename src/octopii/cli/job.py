@@ -24,8 +24,13 @@ Action = Literal["retry", "cancel"]
 
 _ALLOWED_STATES: Final[dict[Action, tuple[JobState, ...]]] = {
     "retry": ("failed", "cancelled"),
+    "cancel": ("delayed", "queued", "running", "failed"),
+}
+_DEFAULT_STATES: Final[dict[Action, tuple[JobState, ...]]] = {
+    "retry": ("failed",),
     "cancel": ("delayed", "queued", "running"),
 }
+"""What a selection without --state changes."""
 _PARTICIPLES: Final = {"retry": "retried", "cancel": "cancelled"}
 
 job: Final = typer.Typer(
@@ -247,9 +252,10 @@ def cancel(
     everything: AllOption = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Cancel jobs that have not finished. One that runs is stopped as at its timeout.
+    """Cancel jobs that wait, run or have failed. One that runs is stopped as at its timeout.
 
-    Name them by id, or select them with options. Jobs that are enqueued meanwhile are left alone.
+    Name them by id, or select them with options. These select no job that is enqueued meanwhile, and failed jobs only
+    with --state failed. Cancel those to make room in a full queue.
 
     \b
     Examples:
@@ -313,9 +319,9 @@ async def _id_pages(jobs: Jobs, action: Action, chosen: list[int] | Filter) -> A
         for start in range(0, len(ids), MAX_LISTED_JOBS):
             yield ids[start : start + MAX_LISTED_JOBS]
         return
-    newest = await _newest_id(jobs)
+    newest, states = await _newest_id(jobs), (chosen.state,) if chosen.state else _DEFAULT_STATES[action]
     async for page in chosen.pages(jobs):
-        yield [info.id for info in page if info.id <= newest and info.state in _ALLOWED_STATES[action]]
+        yield [info.id for info in page if info.id <= newest and info.state in states]
         if page[-1].id >= newest:
             return
 

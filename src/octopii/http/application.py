@@ -1,10 +1,11 @@
 """The ASGI application of one node.
 
-    /              the status page, for people
-    /livez         200 while the process works; 503 if it has to be restarted
-    /readyz        200 if the node can serve calls; 503 and what is missing
-    /metrics       metrics for Prometheus
-    /v1/status     the status of the node as JSON, like `octopii status --json`
+    /                 the status page, for people
+    /livez            200 while the process works; 503 if it has to be restarted
+    /readyz           200 if the node can serve calls; 503 and what is missing
+    /metrics          metrics for Prometheus
+    /v1/status        the status of the node as JSON, like `octopii status --json`
+    /v1/jobs/status   the queues and schedules as JSON, like `octopii job status --json`
 
 These paths need no client certificate, because load balancers have none. They show no data of the state machine. The
 paths for calls are in `calls.py`, and those for keys in `keys.py`.
@@ -22,6 +23,7 @@ from starlette.routing import Route
 
 from octopii import BlockingNode, OctopiiNode, ShuttingDown
 from octopii.http.calls import CallEndpoints, Role
+from octopii.http.job_reader import JobReader
 from octopii.http.keys import KeyEndpoints
 from octopii.http.metrics import MetricsWriter
 from octopii.http.openapi import openapi_endpoint
@@ -56,6 +58,7 @@ def create_application(node: OctopiiNode | BlockingNode, check_access: Callable[
             Route("/readyz", endpoints.readyz),
             Route("/metrics", endpoints.metrics),
             Route("/v1/status", endpoints.status),
+            Route("/v1/jobs/status", endpoints.jobs),
             Route("/v1/openapi.json", openapi_endpoint(calls.methods, check_access)),
             Route("/v1/call/{name:path}", calls.call, methods=["POST"]),
             Route("/v1/query/{name:path}", calls.query, methods=["POST"]),
@@ -87,6 +90,7 @@ class NodeEndpoints:
     def __init__(self, node: OctopiiNode | BlockingNode) -> None:
         self._node = node
         self._reader = StatusReader(node)
+        self._jobs = JobReader(node.for_asyncio() if isinstance(node, BlockingNode) else node)
         self._metrics = MetricsWriter()
 
     async def livez(self, _request: Request) -> Response:
@@ -111,13 +115,21 @@ class NodeEndpoints:
         """Return the status."""
         return json_response(await self.read_status())
 
+    async def jobs(self, _request: Request) -> Response:
+        """Return the queues and schedules."""
+        report = await self._jobs.read(await self.read_status())
+        if report is None:
+            raise Problem(503, f"node {self._node.id} does not answer queries at the moment; see its status")
+        return json_response(report)
+
     async def metrics(self, _request: Request) -> Response:
         """Return the metrics. A node that does not run has none, but its process does."""
         try:
             status = await self._reader.read()
         except (ShuttingDown, TimeoutError):
             status = None
-        return Response(self._metrics.write(status), media_type=CONTENT_TYPE_PLAIN_0_0_4)
+        jobs = None if status is None else await self._jobs.read(status)
+        return Response(self._metrics.write(status, jobs), media_type=CONTENT_TYPE_PLAIN_0_0_4)
 
     async def read_status(self) -> dict[str, Any]:
         """Return the status of the node; raises `Problem`."""

@@ -1,7 +1,8 @@
 """The metrics of a node in the text format of Prometheus.
 
-All of them are computed from the status of the node when somebody asks. `METRICS` is the table of those with one value;
-docs/http.md lists all. Names and units follow the conventions of Prometheus: base units, and `_total` for counters.
+All of them are computed from the status of the node and of its jobs when somebody asks. `METRICS` is the table of those
+with one value; docs/http.md lists all. Names and units follow the conventions of Prometheus: base units, and `_total`
+for counters.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -11,6 +12,9 @@ import msgspec
 from prometheus_client import CollectorRegistry, GCCollector, ProcessCollector, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
+
+from octopii import QueueInfo, ScheduleInfo
+from octopii.http.job_reader import JobReport
 
 Status = Mapping[str, Any]
 
@@ -67,6 +71,8 @@ METRICS: tuple[SingleValue, ...] = (
     SingleValue("store_keys", "gauge", "Keys of the built-in store", lambda status: status["store"]["keys"]),
     SingleValue("store_bytes", "gauge", "Bytes that these keys count", lambda status: status["store"]["bytes"]),
     SingleValue("store_leases", "gauge", "Leases of the built-in store", lambda status: status["store"]["leases"]),
+    SingleValue("store_jobs", "gauge", "Jobs that count towards the limit", lambda status: status["store"]["jobs"]),
+    SingleValue("store_job_bytes", "gauge", "Bytes of these jobs", lambda status: status["store"]["job_bytes"]),
     SingleValue(
         "refused_connections_total",
         "counter",
@@ -93,8 +99,8 @@ _HISTOGRAMS = {
 }
 
 
-def metric_families(status: Status) -> Iterator[Metric]:
-    """Return all metrics of a node, given its status."""
+def metric_families(status: Status, jobs: JobReport | None) -> Iterator[Metric]:
+    """Return all metrics of a node, given its status and, if they are known, its queues and schedules."""
     statistics = status["statistics"]
     build = GaugeMetricFamily(f"{PREFIX}build_info", "Version of Octopii", labels=["version"])
     build.add_metric([status["version"]], 1)
@@ -118,6 +124,8 @@ def metric_families(status: Status) -> Iterator[Metric]:
     yield from _peer_metrics(status)
     warnings = GaugeMetricFamily(f"{PREFIX}warning", "1 for each warning in the status", labels=["warning"])
     yield _by_label(warnings, dict.fromkeys(status["warnings"], 1))
+    if jobs is not None:
+        yield from _job_metrics(jobs)
 
 
 def _by_label(family: "CounterMetricFamily | GaugeMetricFamily", values: Mapping[str, float]) -> Metric:
@@ -154,18 +162,59 @@ def _peer_metrics(status: Status) -> Iterator[Metric]:
         )
 
 
+_QUEUE_METRICS: dict[str, tuple[str, Callable[[QueueInfo], float]]] = {
+    "job_oldest_age_seconds": ("Time for which the oldest queued job has waited", lambda queue: queue.oldest_age),
+    "job_workers": ("Workers that have a task of the queue", lambda queue: queue.workers),
+    "job_tasks_without_worker": ("Tasks with waiting jobs and no worker", lambda queue: len(queue.unknown_tasks)),
+    "jobs_succeeded_total": ("Jobs that have succeeded", lambda queue: queue.totals["succeeded"]),
+    "jobs_failed_total": ("Jobs that have failed for good", lambda queue: queue.totals["failed"]),
+    "job_failed_attempts_total": ("Attempts that raised or timed out", lambda queue: queue.totals["failed_attempts"]),
+}
+
+_SCHEDULE_METRICS: dict[str, tuple[str, Callable[[ScheduleInfo], float | None]]] = {
+    "schedule_active": ("1 while a worker has the schedule", lambda schedule: schedule.next_run is not None),
+    "schedule_next_run_timestamp_seconds": (
+        "Date of the next tick, while it is active",
+        lambda schedule: None if schedule.next_run is None else schedule.next_run.timestamp(),
+    ),
+    "schedule_skipped_total": ("Ticks that have made no job", lambda schedule: schedule.skipped),
+}
+
+
+def _job_metrics(jobs: JobReport) -> Iterator[Metric]:
+    """Return the numbers of each queue and schedule."""
+
+    def family(name: str, text: str, label: str, values: Mapping[str, float | None]) -> Metric:
+        kind = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
+        known = {key: value for key, value in values.items() if value is not None}
+        return _by_label(kind(PREFIX + name, text, labels=[label]), known)
+
+    counts = GaugeMetricFamily(f"{PREFIX}jobs", "Jobs that the cluster keeps", labels=["queue", "state"])
+    for queue in jobs.queues:
+        for state, count in queue.counts.items():
+            counts.add_metric([queue.name, state], count)
+    yield counts
+    for name, (text, of_queue) in _QUEUE_METRICS.items():
+        yield family(name, text, "queue", {queue.name: of_queue(queue) for queue in jobs.queues})
+    for name, (text, of_schedule) in _SCHEDULE_METRICS.items():
+        yield family(name, text, "task", {schedule.task: of_schedule(schedule) for schedule in jobs.schedules})
+    yield GaugeMetricFamily(f"{PREFIX}schedules_omitted", "Schedules without metrics", value=jobs.omitted_schedules)
+    yield GaugeMetricFamily(f"{PREFIX}job_metrics_age_seconds", "Age of the numbers by queue and task", value=jobs.age)
+
+
 # --- text ---------------------------------------------------------------------------------------------------------
 
 
 class _StatusCollector(Collector):
     """Returns the metrics of one status."""
 
-    def __init__(self, status: Status) -> None:
+    def __init__(self, status: Status, jobs: JobReport | None) -> None:
         self._status = status
+        self._jobs = jobs
 
     def collect(self) -> Iterator[Metric]:
         """Return the metrics."""
-        return metric_families(self._status)
+        return metric_families(self._status, self._jobs)
 
 
 class MetricsWriter:
@@ -176,11 +225,11 @@ class MetricsWriter:
         ProcessCollector(registry=self._process)
         GCCollector(registry=self._process)
 
-    def write(self, status: Status | None) -> bytes:
+    def write(self, status: Status | None, jobs: JobReport | None) -> bytes:
         """Return the text. Without a status, because the node does not run, it has only the metrics of the process."""
         text = generate_latest(self._process)
         if status is None:
             return text
         registry = CollectorRegistry()
-        registry.register(_StatusCollector(status))
+        registry.register(_StatusCollector(status, jobs))
         return generate_latest(registry) + text

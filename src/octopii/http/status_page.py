@@ -1,4 +1,4 @@
-"""The status page: one HTML file, which loads nothing but `v1/status` from the same server.
+"""The status page: one HTML file, which loads nothing but `v1/status` and `v1/jobs/status` from the same server.
 
 The content security policy permits exactly the script and the style in the file, by their hashes. So text from a node,
 such as a warning, can never run as a script.

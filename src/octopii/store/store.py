@@ -108,6 +108,8 @@ class StoreUsage(msgspec.Struct, frozen=True):
     """Without the results that new jobs would displace."""
     wakeup: float = math.inf
     """The monotonic time at which a job is due or is deleted. The leader then writes an `ExpireLeases`."""
+    uses_jobs: bool = False
+    """Whether there has ever been a job or a worker."""
 
     def above(self, part: float) -> str:
         """Describe the first limit of which more than this part is in use; empty if there is none."""
@@ -115,8 +117,14 @@ class StoreUsage(msgspec.Struct, frozen=True):
             used, maximum = getattr(self, name), getattr(self.limits, name)
             if used > part * maximum:
                 return _describe_use(name, used, maximum)
-        if self.jobs > part * self.limits.jobs.jobs or self.job_bytes > part * self.limits.jobs.size_bytes:
-            return f"{self.jobs:,} jobs have {self.job_bytes:,} bytes; start more workers, or cancel jobs"
+        return ""
+
+    def jobs_above(self, part: float) -> str:
+        """The same for the limits of jobs."""
+        limits = self.limits.jobs
+        for used, maximum, unit in ((self.jobs, limits.jobs, "jobs"), (self.job_bytes, limits.size_bytes, "bytes")):
+            if used > part * maximum:
+                return f"it has {used:,} of {maximum:,} {unit}; start more workers, or cancel jobs"
         return ""
 
 
@@ -202,11 +210,11 @@ class Store(StateMachine):
     def usage(self) -> StoreUsage:
         """How much the store holds."""
         index = self.jobs.index
-        if not index.jobs:
+        if not self.jobs.last_id:
             return StoreUsage(len(self._items), self._size, len(self._leases), self._limits)
         jobs, job_bytes = len(index.jobs) - len(index.displaceable), index.size_bytes - index.displaceable_bytes
         return StoreUsage(
-            len(self._items), self._size, len(self._leases), self._limits, jobs, job_bytes, index.next_timer
+            len(self._items), self._size, len(self._leases), self._limits, jobs, job_bytes, index.next_timer, True
         )
 
     def has_lease(self, lease: int) -> bool:

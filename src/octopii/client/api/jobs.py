@@ -207,7 +207,7 @@ class JobHandle(JobCalls, Generic[R]):
         return _job_info(found)
 
     async def _cancel(self, *, timeout: float | None = None) -> bool:
-        """Cancel the job; returns False if it has finished. If it runs, it is stopped as at its timeout."""
+        """Cancel the job; returns False if it has succeeded or was cancelled. One that runs stops as at its timeout."""
         return bool(_decode(await self._command(messages.CancelJob(self.id), timeout)))
 
     async def _retry(self, *, timeout: float | None = None) -> bool:
@@ -284,8 +284,11 @@ class JobLists(JobCalls):
         status: messages.StatusRecord = await self._read(
             messages.GetJobStatus(), messages.StatusRecord, timeout, consistency
         )
-        names = sorted({each.queue for each in status.tasks})
-        return JobStatus([_queue_info(name, status) for name in names], list(map(_schedule_info, status.schedules)))
+        by_queue: dict[str, list[messages.TaskStatus]] = {}
+        for each in status.tasks:
+            by_queue.setdefault(each.queue, []).append(each)
+        queues = [_queue_info(name, by_queue[name], status.workers_by_queue.get(name, 0)) for name in sorted(by_queue)]
+        return JobStatus(queues, list(map(_schedule_info, status.schedules)))
 
 
 class Jobs(JobLists):
@@ -353,14 +356,13 @@ def _job_info(found: FoundJob) -> JobInfo:
     )
 
 
-def _queue_info(name: str, status: messages.StatusRecord) -> QueueInfo:
-    tasks = [each for each in status.tasks if each.queue == name]
+def _queue_info(name: str, tasks: list[messages.TaskStatus], workers: int) -> QueueInfo:
     oldest = min((each.oldest_at for each in tasks if each.oldest_at), default=math.inf)
     return QueueInfo(
         name=name,
         counts={state: sum(each.counts[state] for each in tasks) for state in STATES},
         oldest_age=max(0.0, time.time() - oldest),
-        workers=status.workers_by_queue.get(name, 0),
+        workers=workers,
         totals={
             total: sum(getattr(each, total) for each in tasks) for total in ("succeeded", "failed", "failed_attempts")
         },

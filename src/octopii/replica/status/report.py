@@ -99,11 +99,7 @@ class StatusReporter(msgspec.Struct):
             "removed": sorted(members.removed),
             "sessions": pipeline.sessions,
             "subscriptions": sum(map(len, self.subscriptions.by_client.values())),
-            "store": {
-                "keys": pipeline.store_usage.keys,
-                "bytes": pipeline.store_usage.size_bytes,
-                "leases": pipeline.store_usage.leases,
-            },
+            "store": self._store(),
             "pending": self._pending(),
             "connections": self.node.connections.count(),
             "state_machine": {
@@ -134,6 +130,18 @@ class StatusReporter(msgspec.Struct):
             "statistics": self.node.statistics.report(),
         }
         return with_old_status_fields(status)
+
+    def _store(self) -> dict[str, int]:
+        """What the built-in store holds."""
+        usage = self.pipeline.store_usage
+        return {
+            "keys": usage.keys,
+            "bytes": usage.size_bytes,
+            "leases": usage.leases,
+            "jobs": usage.jobs,
+            "job_bytes": usage.job_bytes,
+            "uses_jobs": usage.uses_jobs,
+        }
 
     def _pending(self) -> dict[str, int]:
         """What waits on this node."""

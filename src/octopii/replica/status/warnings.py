@@ -86,6 +86,7 @@ class Warnings(msgspec.Struct):
             "transactional": self._transactional_warning(),
             "slow-disk": self._slow_disk_warning(),
             "store": self._store_warning(),
+            "jobs": self._jobs_warning(),
             "certificate": self.node.connections.certificate_warning(),
         }
         if skew is not None and abs(skew) > CLOCK_WARNING_SECONDS:
@@ -176,6 +177,10 @@ class Warnings(msgspec.Struct):
     def _store_warning(self) -> str:
         used = self.pipeline.store_usage.above(NEARLY_FULL_PART)
         return f"the built-in store is nearly full: {used}" if used else ""
+
+    def _jobs_warning(self) -> str:
+        used = self.pipeline.store_usage.jobs_above(NEARLY_FULL_PART)
+        return f"the job queue is nearly full: {used}" if used else ""
 
     def _stall_warning(self) -> str:
         stall = self.node.availability.stall
