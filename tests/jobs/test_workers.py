@@ -7,11 +7,13 @@ import itertools
 import sys
 import threading
 import time
+import types
 
 import pytest
 
 from octopii import (
     BlockingWorker,
+    Client,
     CommandError,
     IdempotencyKeyReused,
     JobCancelled,
@@ -287,3 +289,33 @@ def test_each_tick_makes_one_job(octopii_cluster):
 
     asyncio.run(main())
     assert all(later - earlier > 0.19 for earlier, later in itertools.pairwise(sorted(ticks)))
+
+
+def module_from_source(source):
+    """Return a module named billing."""
+    module = types.ModuleType("billing")
+    exec(f"import functools\nfrom octopii import task\n{source}", vars(module))
+    return module
+
+
+def test_a_task_under_another_decorator_is_not_overlooked():
+    """Its schedule would never run. A wrapper beside the task does no harm."""
+    client, plain = Client("127.0.0.1:1"), "@task\ndef plain(): ...\n"
+    with pytest.raises(ValueError, match=r"billing\.nightly .* put @task above"):
+        Worker(client, module_from_source(f"{plain}@functools.cache\n@task(every=60)\ndef nightly(): ..."))
+    assert len(Worker(client, module_from_source(f"{plain}cached = functools.cache(plain)")).tasks) == 1
+
+
+def test_a_worker_finds_the_tasks_in_a_class():
+    """A class may group them."""
+    module = module_from_source(
+        "class Reports:\n  @staticmethod\n  @task(every=60)\n  def a(): ...\n  @task\n  def b(): ..."
+    )
+    names = [each.name for each in Worker(Client("127.0.0.1:1"), module).tasks]
+    assert names == ["billing.Reports.a", "billing.Reports.b"]
+
+
+def test_a_package_without_tasks_says_which_modules_count():
+    """Its modules are not imported for it."""
+    with pytest.raises(ValueError, match=r"name its modules, such as billing\.tasks"):
+        Worker(Client("127.0.0.1:1"), module_from_source("__path__ = []"))

@@ -6,6 +6,7 @@ async with Worker(client, shop, concurrency=8):        # in the background, unti
 
 import asyncio
 import concurrent.futures
+import inspect
 import logging
 import math
 import sys
@@ -13,7 +14,7 @@ import threading
 from collections.abc import Callable, Iterable
 from contextlib import aclosing, suppress
 from types import ModuleType
-from typing import Any, Final, Self
+from typing import Any, Final, Self, cast
 
 import msgspec
 import uvloop
@@ -70,6 +71,9 @@ GATHER_SECONDS = 0.001
 
 MIN_STUCK_JOBS = 8
 """Jobs that were told to stop and go on. With more of them than this and than `concurrency`, the worker ends."""
+
+MAX_DECORATORS = 20
+"""Decorators around a function through which a worker looks for a task. An object may wrap itself."""
 
 _decode_claimed: Final = msgspec.msgpack.Decoder(Claimed).decode
 _decode_work: Final = msgspec.msgpack.Decoder(Work | None).decode
@@ -459,11 +463,7 @@ def _find_tasks(sources: Iterable[TaskSource]) -> dict[str, Task[..., Any]]:
     tasks: dict[str, Task[..., Any]] = {}
     for source in sources:
         if isinstance(source, ModuleType):
-            inner = [each for name, each in list(sys.modules.items()) if name.startswith(f"{source.__name__}.")]
-            values = [each for module in (source, *inner) if module is not None for each in vars(module).values()]
-            found = [each for each in values if issubclass(type(each), Task)]  # `isinstance` would evaluate a proxy
-            if not found:
-                raise ValueError(f"the module {source.__name__} has no function with @task")
+            found = _tasks_in_module(source)
         elif isinstance(source, Task):
             found = [source]
         else:
@@ -474,6 +474,35 @@ def _find_tasks(sources: Iterable[TaskSource]) -> dict[str, Task[..., Any]]:
     if not tasks:
         raise TypeError("a worker needs tasks: pass their module after the client")
     return tasks
+
+
+def _tasks_in_module(source: ModuleType) -> list[Task[..., Any]]:
+    """Return the tasks among the globals of a module, of its imported modules, and in their classes."""
+    inner = [each for name, each in list(sys.modules.items()) if name.startswith(f"{source.__name__}.")]
+    modules = {module.__name__: module for module in (source, *inner) if issubclass(type(module), ModuleType)}
+    values = [each for module in modules.values() for each in vars(module).values()]
+    for cls in [each for each in values if issubclass(type(each), type) and each.__module__ in modules]:
+        values += [each.__func__ if type(each) is staticmethod else each for each in vars(cls).values()]
+    found = [each for each in values if issubclass(type(each), Task)]  # `isinstance` would evaluate a proxy
+    for hidden in filter(None, map(_wrapped_task, values)):
+        if hidden not in found and hidden.function.__module__ in modules:
+            raise ValueError(f"the task {hidden.name} is inside another decorator; put @task above the others")
+    if not found:
+        name = source.__name__
+        hint = f"; name its modules, such as {name}.tasks, or import them in it" if "__path__" in vars(source) else ""
+        raise ValueError(f"the module {name} has no function with @task{hint}")
+    return found
+
+
+def _wrapped_task(value: object) -> Task[..., Any] | None:
+    """Return the task that a value is, or that it wraps as `functools.wraps` records it."""
+    for _ in range(MAX_DECORATORS):
+        if issubclass(type(value), Task):
+            return cast(Task[..., Any], value)
+        if not callable(value):
+            break
+        value = inspect.getattr_static(value, "__wrapped__", None)
+    return None
 
 
 def _select(tasks: dict[str, Task[..., Any]], queues: str | Iterable[str] | None) -> dict[str, Task[..., Any]]:
