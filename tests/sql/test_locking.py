@@ -15,9 +15,10 @@ from functools import partial
 import pytest
 
 from octopii import BlockingClient, Config, OctopiiNode, sql
+from octopii.client import driver
 from octopii.client.api.calls import blocking, query_kind
 from octopii.client.core.protocol import ClientProtocol
-from octopii.sql import database, messages
+from octopii.sql import database, messages, turn
 from octopii.store.messages import GetHolders, decode_holders, queue_name
 from octopii.testing.cluster import LocalCluster
 from tests.releases.stored import wait_until
@@ -419,3 +420,26 @@ def test_wrong_settings_are_named(connect, setting):
     """They raise `ValueError` before anything is sent."""
     with pytest.raises(ValueError, match=next(iter(setting))):
         connect(**setting)
+
+
+@pytest.mark.parametrize("limit", [0, 1])
+def test_a_task_that_is_cancelled_without_a_leader_frees_the_turn(tmp_path, monkeypatch, limit):
+    """`close` returns, and its client tells the next leader, unless `MAX_LINGERING` clients are waiting to do so."""
+    monkeypatch.setattr(driver, "CLOSE_SECONDS", 0.01)
+    monkeypatch.setattr(turn, "CLOSE_SECONDS", 0.01)
+    monkeypatch.setattr(turn, "MAX_LINGERING", limit)
+
+    async def main(cluster):
+        db = sql.connect_async(cluster.addresses[1], transactions="locking")
+        await db.execute("BEGIN IMMEDIATE")
+        await asyncio.to_thread(cluster.kill, 1)
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(db.execute("CREATE TABLE t (n)"), 0.01)
+        await db.close()
+        await asyncio.to_thread(cluster.restart)
+        await asyncio.gather(*turn._LINGERING)
+        assert db._calls._closed
+
+    with LocalCluster(sql.SqliteStateMachine, nodes=1, directory=tmp_path) as cluster:
+        asyncio.run(main(cluster))
+        assert len(queue(cluster)) == 1 - limit

@@ -268,16 +268,26 @@ class ClientDriver:
         self._session_to_close.session = self.protocol.session_id
         self._wake()
 
+    @property
+    def has_unfinished(self) -> bool:
+        """Whether calls with `finishes_before_close` are in progress."""
+        return bool(self._unfinished)
+
+    async def finish(self) -> None:
+        """Wait until these calls have ended, at their deadlines if not before."""
+        if self._unfinished:
+            self._all_finished.clear()
+            await self._all_finished.wait()
+
     async def close(self) -> None:
         """End all calls, the session and the connections."""
         if self._is_closing:
             return
         self._is_closing = True
         if self._unfinished:
-            self._all_finished.clear()
             with suppress(TimeoutError):
                 async with asyncio.timeout(CLOSE_SECONDS):
-                    await self._all_finished.wait()
+                    await self.finish()
         unregister(self._session_to_close)
         self._held.fail_all(ShuttingDown("the client was closed; the call was not sent"))
         self.protocol.close()

@@ -24,6 +24,7 @@ transactions     the transactions of one connection
 open_transaction what a connection keeps of its transaction
 control          statements that concern only the connection
 channel          sends the messages of one connection
+mutex            one call at a time on a connection that threads or tasks share
 turn             the lock that writers wait for
 exceptions       errors as those of the module `sqlite3`
 cursors          parameters and rows of a statement

@@ -20,11 +20,12 @@ from octopii import BlockingClient, BlockingNode, Client, OctopiiNode
 from octopii.client.api.calls import blocking
 from octopii.sql.cursors import AsyncCursor, Cursor, Values
 from octopii.sql.transactions import TransactionMode, TransactionRunner
+from octopii.sql.turn import close_after_turn
 from octopii.typed import ConsistencyName
 
 
 class Connection(TransactionRunner):
-    """A connection to the database of a cluster. One thread at a time may use it."""
+    """A connection to the database of a cluster. Threads may share it, and then share its transaction."""
 
     Error = sqlite3.Error
     Warning = sqlite3.Warning
@@ -96,7 +97,7 @@ class Connection(TransactionRunner):
 
 
 class AsyncConnection(TransactionRunner):
-    """The same for asyncio. One task at a time may use it."""
+    """The same for asyncio. Tasks may share it, and then share its transaction."""
 
     def cursor(self) -> AsyncCursor:
         """Return a new cursor."""
@@ -130,7 +131,7 @@ class AsyncConnection(TransactionRunner):
         finally:
             if self._closes_client:
                 assert isinstance(self._calls, Client)
-                await self._calls.close()
+                await close_after_turn(self._calls)
 
     async def __aenter__(self) -> Self:
         return self

@@ -109,7 +109,10 @@ class CursorState:
         self, runner: TransactionRunner, sql: str, parameters: list[Parameters], *, is_script: bool = False
     ) -> None:
         self._clear(runner)
-        result, transaction = await runner._run(sql, parameters, is_script=is_script)
+        async with runner._mutex:
+            result, transaction = await runner._run(sql, parameters, is_script=is_script)
+            pin = runner._channel.pin
+            self._count_rows(sql, result, transaction)
         if result.columns is not None:
             self.description = tuple((name, kind, None, None, None, None, None) for name, kind in result.columns)
             self._convert = None
@@ -119,8 +122,7 @@ class CursorState:
                 self._convert = partial(factory, cursor)
             self._set_rows(result.rows)
             if isinstance(result, PagedResult):
-                self._pages = runner._large_results.open(result, runner._channel.pin)
-        self._count_rows(sql, result, transaction)
+                self._pages = runner._large_results.open(result, pin)
 
     def _count_rows(self, sql: str, result: Result, transaction: OpenTransaction | None) -> None:
         self.rowcount = result.row_count
@@ -138,7 +140,9 @@ class CursorState:
 
     async def _execute_script(self, runner: TransactionRunner, script: str) -> None:
         self._clear(runner)
-        await runner._run_script(split_statements(script), lambda sql: self._execute(runner, sql, [[]], is_script=True))
+        run = partial(self._execute, runner, parameters=[[]], is_script=True)
+        async with runner._mutex:
+            await runner._run_script(split_statements(script), run)
 
     def _set_rows(self, rows: list[Row]) -> None:
         self._rows = iter(rows) if self._convert is None else map(self._convert, rows)

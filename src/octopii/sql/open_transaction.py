@@ -4,7 +4,8 @@ import secrets
 import sqlite3
 import warnings
 import weakref
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import Final
 
 from octopii.sql.control import savepoint_name
@@ -37,6 +38,7 @@ class OpenTransaction:
         self.is_begun_in_sqlite3: bool = False
         """Whether the module `sqlite3` would be in a transaction, too."""
         self.committed_row_ids: list[int] = []
+        self._is_sending = False
         self._tried: list[Expected] = []  # with their row ids
         self._expected: list[Expected] = []  # with those that the program has read
         self._savepoints: list[bytes] | None = [] if is_savepoint else None
@@ -49,9 +51,27 @@ class OpenTransaction:
 
     def check(self) -> None:
         """Raise `OperationalError` if the transaction cannot go on."""
+        self.check_not_sending()
         if self.failure is not None:
             text = f"nothing of this transaction can be committed, so roll it back and repeat it: {self.failure!r}"
             raise sqlite3.OperationalError(text) from self.failure
+
+    @contextmanager
+    def sending(self) -> Iterator[None]:
+        """Mark a commit or an upload. A signal handler that went on with the transaction would repeat or split it."""
+        was_sending, self._is_sending = self._is_sending, True
+        try:
+            yield
+        finally:
+            self._is_sending = was_sending
+
+    def check_not_sending(self) -> None:
+        """Raise `OperationalError` within `sending`."""
+        if self._is_sending:
+            raise sqlite3.OperationalError(
+                "this call has interrupted the commit or upload of its transaction, which may still succeed; let a "
+                "signal handler only set a flag or raise an exception, and commit outside of it"
+            )
 
     def message(self, foreign_keys: bool, turn: int, untried: Sequence[Statement] = ()) -> Transaction:
         """Return what a member needs to run the transaction."""

@@ -4,6 +4,7 @@ The rules are written once, as coroutines of `TransactionRunner`. On a blocking 
 """
 
 import sqlite3
+from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import chain, pairwise
@@ -11,6 +12,7 @@ from typing import Any, Final, Literal, TypeAlias
 
 import apsw
 
+from octopii import BlockingClient, BlockingNode
 from octopii.client.api.calls import Calls
 from octopii.sql import control, uploads
 from octopii.sql.channel import Channel, Oversized
@@ -42,6 +44,7 @@ from octopii.sql.messages import (
     Upload,
     encode,
 )
+from octopii.sql.mutex import TaskMutex, ThreadMutex
 from octopii.sql.open_transaction import OpenTransaction
 from octopii.sql.results import LargeResults
 from octopii.sql.tokens import first_word
@@ -70,8 +73,20 @@ RowFactory = Callable[[Any, Any], Any]
 TransactionMode: TypeAlias = Literal["optimistic", "locking"]
 
 
+class _Many:
+    """An `executemany` in a transaction, whose iterator has not ended."""
+
+    def __init__(self, sql: str) -> None:
+        self.sql = sql
+        self.unsent: deque[Parameters] = deque()
+        self.size = 0  # bytes of `unsent`
+        self.row_count = 0
+        self.last: tuple[Result, OpenTransaction | None] | None = None
+        self.error: BaseException | None = None
+
+
 class TransactionRunner:
-    """Runs the statements of one connection."""
+    """Runs the statements of one connection. Callers of `_run` and `_run_script` hold `_mutex`."""
 
     def __init__(
         self,
@@ -98,6 +113,8 @@ class TransactionRunner:
         self._is_locking = transactions == "locking"
         self._calls = calls
         self._channel = Channel(calls, consistency=consistency, timeout=timeout, busy_timeout=busy_timeout)
+        self._mutex = ThreadMutex() if isinstance(calls, BlockingClient | BlockingNode) else TaskMutex()
+        self._many: list[_Many] = []
         self._foreign_keys = foreign_keys
         self._closes_client = closes
         self._large_results = LargeResults(calls, timeout)
@@ -143,7 +160,7 @@ class TransactionRunner:
         self, sql: str, parameters: list[Parameters], *, is_script: bool = False
     ) -> tuple[Result, OpenTransaction | None]:
         """Run a statement. Returns its result, and the transaction that it belongs to."""
-        self._check_open()
+        await self._catch_up()
         if len(sql) > MAX_STATEMENT_CHARACTERS:
             raise sqlite3.DataError(
                 f"the statement has more than {MAX_STATEMENT_CHARACTERS:,} characters (MAX_STATEMENT_CHARACTERS): "
@@ -174,15 +191,17 @@ class TransactionRunner:
 
     async def _run_many(self, sql: str, rows: Iterable[Parameters]) -> tuple[Result, OpenTransaction | None] | None:
         """Run a statement for each set of parameters, with only some of them in memory. Returns None for no set."""
-        self._check_open()
+        async with self._mutex:
+            await self._catch_up()
+            if self._transaction is None and self._is_locking and first_word(sql) in _BEGINS:
+                self._maybe_begin("insert")
+            is_like_sqlite3 = self._is_locking and self._transaction is not None
+        if is_like_sqlite3:
+            return await self._run_as_rows_come(_Many(sql), rows)
         parts = _split_rows(rows)
         first, second = next(parts, None), next(parts, None)
-        if self._transaction is None and self._is_locking and first_word(sql) in _BEGINS:
-            self._maybe_begin("insert")
         if first is None:
             return None
-        if second is None:
-            return await self._run(sql, first)
 
         async def run_parts() -> Result:
             result, row_count = Result(), 0
@@ -191,9 +210,58 @@ class TransactionRunner:
                 row_count += max(0, result.row_count)
             return Result(None, [], row_count, result.last_row_id)
 
-        if self._transaction or self._maybe_begin(first_word(sql)):
-            return await run_parts(), self._transaction
-        return await self._run_in_own_transaction(run_parts), None
+        async with self._mutex:
+            if second is None:
+                return await self._run(sql, first)
+            if self._transaction or self._maybe_begin(first_word(sql)):
+                return await run_parts(), self._transaction
+            return await self._run_in_own_transaction(run_parts), None
+
+    async def _run_as_rows_come(
+        self, many: _Many, rows: Iterable[Parameters]
+    ) -> tuple[Result, OpenTransaction | None] | None:
+        """As in `sqlite3`, the iterator may use the connection or raise, and its earlier rows have run by then."""
+        self._many.append(many)
+        try:
+            for row in rows:  # without the mutex, because the iterator may wait for another thread
+                size = len(encode(row))
+                if many.size + size > PART_BYTES:
+                    await self._send_rows(many)
+                if many.error is not None:
+                    break
+                many.unsent.append(row)
+                many.size += size
+        finally:
+            try:
+                await self._send_rows(many)
+            finally:
+                self._many.remove(many)
+            if many.error is not None:
+                raise many.error
+        if many.last is None:
+            return None
+        result, transaction = many.last
+        return Result(None, [], many.row_count, result.last_row_id), transaction
+
+    async def _send_rows(self, many: _Many) -> None:
+        async with self._mutex:
+            part, many.size = [many.unsent.popleft() for _ in range(len(many.unsent))], 0
+            if not part or many.error is not None:
+                return
+            try:
+                many.last = await self._run(many.sql, part)
+            except BaseException as error:
+                many.error = error  # it belongs to `executemany`, not to a call of its iterator
+                if not isinstance(error, sqlite3.Error):
+                    raise
+            else:
+                many.row_count += max(0, many.last[0].row_count)
+
+    async def _catch_up(self) -> None:
+        """Begin a call: run the rows that `executemany` has taken so far."""
+        self._check_open()
+        for many in list(self._many):
+            await self._send_rows(many)
 
     async def _run_script(self, statements: Iterable[str], run: Callable[[str], Awaitable[None]]) -> None:
         """Pass statements to `run`, except inserts in a transaction, which share calls. `run` gets the last one."""
@@ -315,6 +383,10 @@ class TransactionRunner:
             if transaction.takes_turn:
                 await self._channel.request_turn(FOR_TRANSACTION)
             result = await self._try_or_upload(transaction, statements)
+            if self._transaction is not transaction:
+                text = "the statement had no effect: a signal handler has ended its transaction meanwhile"
+                transaction.failure = sqlite3.OperationalError(text)
+                raise transaction.failure
         except BaseException as error:
             if isinstance(error, SerializationFailure):
                 await self._end(error)
@@ -353,7 +425,8 @@ class TransactionRunner:
         if not may_upload:
             raise sqlite3.DataError(f"the statement has more than {MAX_INLINE_CHARACTERS:,} characters: {self._remedy}")
         for statement in statements:
-            result = await self._upload_and_try(transaction, statement)
+            with transaction.sending():
+                result = await self._upload_and_try(transaction, statement)
             if isinstance(result, Failure):
                 break
         return result
@@ -414,13 +487,14 @@ class TransactionRunner:
             data = uploads.encode_block(block)
             if transaction.uploaded_bytes + len(data) > uploads.MAX_TRANSACTION_BYTES:
                 raise sqlite3.OperationalError(f"nothing was committed: {uploads.too_large()}")
-            await self._channel.request_turn(FOR_TRANSACTION)
-            start = 0
-            while start < len(data):
-                part = data[start : start + min(2 * PART_BYTES, self._channel.max_bytes // 2)]
-                if await self._send_part(transaction, part):
-                    start += len(part)
-                    transaction.uploaded_bytes += len(part)
+            with transaction.sending():
+                await self._channel.request_turn(FOR_TRANSACTION)
+                start = 0
+                while start < len(data):
+                    part = data[start : start + min(2 * PART_BYTES, self._channel.max_bytes // 2)]
+                    if await self._send_part(transaction, part):
+                        start += len(part)
+                        transaction.uploaded_bytes += len(part)
         except BaseException as error:
             transaction.failure = error
             raise
@@ -466,13 +540,17 @@ class TransactionRunner:
         self._transaction.is_begun_in_sqlite3 = True
 
     async def _commit(self) -> None:
-        self._check_open()
-        transaction = self._transaction
-        if transaction is None:
-            return
+        async with self._mutex:
+            await self._catch_up()
+            if self._transaction is not None:
+                await self._commit_open(self._transaction)
+
+    async def _commit_open(self, transaction: OpenTransaction) -> None:
+        transaction.check_not_sending()
         try:
             transaction.check()
-            failure = None if transaction.only_reads else await self._send_commit(transaction)
+            with transaction.sending():
+                failure = None if transaction.only_reads else await self._send_commit(transaction)
         except BaseException as error:
             await self._end(error)
             raise
@@ -501,8 +579,9 @@ class TransactionRunner:
         return None
 
     async def _roll_back(self) -> None:
-        self._check_open()
-        await self._end()
+        async with self._mutex:
+            await self._catch_up()
+            await self._end()
 
     async def _end(self, error: BaseException | None = None) -> None:
         transaction, self._transaction = self._transaction, None
@@ -512,9 +591,10 @@ class TransactionRunner:
 
     async def _close(self) -> None:
         """Drop the transaction. The caller closes the client."""
-        transaction, self._transaction, self._is_closed = self._transaction, None, True
-        self._large_results.close()
-        await self._channel.release_turn()
+        async with self._mutex:
+            transaction, self._transaction, self._is_closed = self._transaction, None, True
+            self._large_results.close()
+            await self._channel.release_turn()
         if transaction is not None:
             transaction.on_end(is_dropped=True)
 

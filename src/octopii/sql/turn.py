@@ -8,6 +8,7 @@ holder that is killed or cut off makes the others wait for the ttl.
 """
 
 import _thread
+import asyncio
 import atexit
 import os
 import weakref
@@ -15,15 +16,22 @@ from collections.abc import AsyncGenerator
 from contextlib import suppress
 from typing import Any, Final
 
-from octopii import BlockingClient, BlockingNode
+from octopii import BlockingClient, BlockingNode, Client
 from octopii.client.api.calls import Calls, blocking
 from octopii.client.api.leases import LeaseHandle
 from octopii.client.api.locks import LockHandle
+from octopii.client.driver import CLOSE_SECONDS
 from octopii.errors import LockTimeout, LockUnavailable, OctopiiError
 from octopii.sql.messages import TURN
 
 EXIT_SECONDS = 2.0
 """Maximum seconds that releasing a turn adds to the exit of a program."""
+
+MAX_LINGERING = 64
+"""Maximum number of closed connections whose clients still wait for a leader, to leave the queue. Each has sockets."""
+
+_LINGERING: Final[set["asyncio.Task[None]"]] = set()
+"""The tasks that close these clients. An event loop does not keep its tasks alive."""
 
 _UNRELEASED: Final[set[LeaseHandle]] = set()
 """The leases of the turns of blocking connections."""
@@ -115,6 +123,27 @@ class Turn(LockHandle):
 
     async def _wait_for_turn(self, lease: LeaseHandle, deadline: float) -> bool:
         return True
+
+
+async def close_after_turn(client: Client) -> None:
+    """Close the client of a connection. If a cancelled call has not left the queue yet, that goes on in the background.
+
+    An election takes longer than a client waits when it is closed, and its place would stop all writers for the ttl.
+    """
+    driver, loop = client._driver, asyncio.get_running_loop()
+    if driver is None or driver.loop is not loop or not driver.has_unfinished or len(_LINGERING) >= MAX_LINGERING:
+        await client.close()
+        return
+
+    async def linger() -> None:
+        try:
+            await driver.finish()
+        finally:
+            await client.close()
+
+    _LINGERING.add(task := loop.create_task(linger()))
+    task.add_done_callback(_LINGERING.discard)
+    await asyncio.wait([task], timeout=CLOSE_SECONDS)
 
 
 async def _end(lease: LeaseHandle) -> None:
