@@ -2,6 +2,9 @@
 
 import asyncio
 import gc
+import os
+import signal
+import sys
 import threading
 import time
 import types
@@ -137,3 +140,56 @@ def test_outcomes_that_do_not_fit_into_a_claim_stay_with_their_worker():
     claims.on_reply(first, Claimed([], True, [], []))
     assert claims.is_due(0)
     assert [each.job for each in claims.begin([7], 0).outcomes] == [2]
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize(("end", "status"), [(lambda: sys.exit(3), 3), (lambda: 1 / 0, 1), (lambda: None, 0)])
+def test_a_child_that_a_job_forks_does_not_go_on_as_a_worker(octopii_cluster, is_async, end, status):
+    """It ends when it leaves the task, as a program does."""
+    client = octopii_cluster(None, nodes=1).client
+
+    def fork() -> int | None:
+        if child := os.fork():
+            return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+        signal.signal(signal.SIGALRM, signal.SIG_DFL)
+        signal.alarm(10)
+        return end()
+
+    async def fork_on_loop() -> int | None:
+        return fork()
+
+    forking = task(fork_on_loop if is_async else fork)
+    with BlockingWorker(client, forking):
+        assert client.enqueue(forking).result(20) == status
+
+
+def test_a_keyboard_interrupt_that_no_signal_has_raised_ends_only_the_job(octopii_cluster):
+    """Signals reach only the main thread."""
+    client = octopii_cluster(None, nodes=1).client
+
+    @task
+    async def interrupt() -> None:
+        raise KeyboardInterrupt
+
+    with BlockingWorker(client, interrupt), pytest.raises(JobFailed, match="KeyboardInterrupt"):
+        client.enqueue(interrupt).result(5)
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_job_that_waits_for_a_job_without_a_timeout_is_warned_once(octopii_cluster, caplog, is_async):
+    """If all places of the workers wait, nothing runs any more."""
+    cluster = octopii_cluster(None, nodes=1)
+    client, child = cluster.client, task(name="child")(lambda: 1)
+
+    def wait() -> int:
+        return client.enqueue(child).result()
+
+    async def wait_on_loop() -> int:
+        async with cluster.async_client() as own:
+            return await (await own.enqueue(child)).result()
+
+    parent = task(wait_on_loop if is_async else wait)
+    with BlockingWorker(client, parent, child):
+        assert [client.enqueue(parent).result() for _ in range(2)] == [1, 1]
+    assert caplog.text.count("waits for another job") == 1

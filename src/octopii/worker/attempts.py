@@ -8,6 +8,7 @@ import asyncio
 import contextvars
 import inspect
 import logging
+import os
 import queue
 import random
 import sys
@@ -76,6 +77,7 @@ class Attempt:
         self._coroutine: asyncio.Task[None] | None = None
         self._timer = None if task.timeout is None else self._loop.call_later(task.timeout, self._on_timeout)
         self._thread = 0
+        self._process = os.getpid()
         self.has_outcome: bool = False
 
     @property
@@ -127,7 +129,11 @@ class Attempt:
                 outcome = self._success(await (awaitable or self._task._call(self.job.arguments)))
             except BaseException as error:  # even `SystemExit` ends only the job
                 is_cancelled = self._coroutine is not None and self._coroutine.cancelling()
-                if isinstance(error, KeyboardInterrupt) or (isinstance(error, asyncio.CancelledError) and is_cancelled):
+                is_signal = (
+                    isinstance(error, KeyboardInterrupt) and threading.current_thread() is threading.main_thread()
+                )
+                if is_signal or (isinstance(error, asyncio.CancelledError) and is_cancelled):
+                    self._exit_if_forked(error)
                     raise  # the program may be ending, and then the job is not to blame
                 outcome = self._failure(error)
             outcomes.append(outcome)
@@ -165,7 +171,21 @@ class Attempt:
         own = [at for at, (frame, _) in enumerate(frames) if frame.f_globals.get("__name__") in _OWN_MODULES]
         return "".join(traceback.StackSummary.extract(iter(frames[max(own, default=-1) + 1 :])).format())
 
+    def _exit_if_forked(self, error: BaseException | None) -> None:
+        """End a child that the task has forked, as Python ends a program. It must not go on as a copy of the worker."""
+        if os.getpid() == self._process:
+            return
+        status = error.code if isinstance(error, SystemExit) else error
+        try:
+            if not isinstance(status, int | None):
+                traceback.print_exception(error)
+            sys.stdout.flush()
+            sys.stderr.flush()
+        finally:
+            os._exit((status or 0) & 0xFF if isinstance(status, int | None) else 1)
+
     def _success(self, result: object) -> Outcome | None:
+        self._exit_if_forked(None)
         try:
             encoded = self._task._encode_result(result)
         except Exception as error:  # noqa: BLE001  (the work is done, so it is not tried again)
@@ -173,6 +193,7 @@ class Attempt:
         return Outcome(self.job.id, self.job.attempt, "succeeded", self._task.result_ttl, encoded)
 
     def _failure(self, error: BaseException, *, may_retry: bool = True) -> Outcome | None:
+        self._exit_if_forked(error)
         if self.is_stopped:
             return None
         trace = error.__traceback__

@@ -7,6 +7,8 @@
 """
 
 import datetime
+import functools
+import logging
 import math
 import time
 from contextlib import suppress
@@ -32,11 +34,13 @@ from octopii.errors import (
 )
 from octopii.jobs import messages
 from octopii.jobs.messages import KEY_REUSED, MAX_LISTED_JOBS, STATES, FoundJob, JobRecord, JobState
-from octopii.jobs.tasks import Task
+from octopii.jobs.tasks import CURRENT_JOB, Task
 from octopii.net.clock import boot_time
 from octopii.store.messages import decode_error, encode
 from octopii.typed import ConsistencyName
 from octopii.version import JOBS_VERSION
+
+logger: Final = logging.getLogger("octopii.worker")
 
 R = TypeVar("R", covariant=True)
 T = TypeVar("T")
@@ -223,6 +227,7 @@ class Job(JobHandle[R]):
 
     async def result(self, timeout: float | None = None) -> R:
         """Wait until the job has finished, and return its result."""
+        _check_wait(timeout)
         return await self._result(timeout)
 
     result.__doc__ = JobHandle._result.__doc__
@@ -236,6 +241,7 @@ class BlockingJob(JobHandle[R]):
 
     def result(self, timeout: float | None = None) -> R:
         """Wait until the job has finished, and return its result."""
+        _check_wait(timeout)
         return cast(R, blocking(JobHandle._result)(self, timeout))
 
     result.__doc__ = JobHandle._result.__doc__
@@ -319,6 +325,20 @@ class BlockingJobs(JobLists):
 
     list: Final = blocking(JobLists._list)
     status: Final = blocking(JobLists._status)
+
+
+def _check_wait(timeout: float | None) -> None:
+    if timeout is None and (job := CURRENT_JOB.get(None)) is not None:
+        _warn_of_deadlock(job.task)
+
+
+@functools.cache  # once for each task of this process
+def _warn_of_deadlock(task: str) -> None:
+    logger.warning(
+        "%s waits for another job without a timeout, and keeps its place meanwhile: if all places wait, nothing runs; "
+        "give the other task a queue and a worker of its own",
+        task,
+    )
 
 
 def _too_old(error: CommandError) -> OctopiiError:
