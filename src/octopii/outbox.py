@@ -16,6 +16,8 @@ class Outbox:
     def __init__(self) -> None:
         self.calls: Final[list[Any]] = []
         """The `TaskCall`s, until the owner has taken or dropped them."""
+        self.refusals: int = 0
+        """How often `add` has raised. A command that it raised in cannot be replayed without the cluster's jobs."""
 
     def add(self, call: Any) -> None:
         """Add a job. The outbox of a replica raises `CommandError` if the cluster cannot take it."""

@@ -69,8 +69,12 @@ class CronTicks(Ticks):
                 "package tzdata if the host has no time zone data"
             ) from None
         self._expression = " ".join(_NICKNAMES.get(expression.strip(), expression).split())
-        self.definition = f"{self._expression} ({self.zone})"[:MAX_NAME_CHARACTERS]
+        self.definition = f"{self._expression} ({self.zone})"
+        if len(self.definition) > MAX_NAME_CHARACTERS:
+            raise ValueError(f"cron={expression!r:.100} is too long; use ranges such as 0-30, and steps such as */5")
         try:
+            if len(self._expression.split()) > 5:  # cronsim has the seconds first, and then no rules for summer time
+                raise CronSimError("it has more than five fields (for seconds, use every)")
             self.after(0.0)
         except (CronSimError, StopIteration) as error:
             raise ValueError(

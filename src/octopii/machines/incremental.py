@@ -18,6 +18,7 @@ import xxhash
 
 from octopii.background import BackgroundQuery, background_queries, begin_query
 from octopii.machines.composite import read_nested, write_nested
+from octopii.outbox import ACTIVE, run_with_outbox
 from octopii.snapshot_format import read_blocks, split_ranges, write_blocks
 from octopii.state_machine import (
     Buffer,
@@ -84,6 +85,7 @@ class IncrementalStateMachine(StateMachine):
         self._base_rules: object = None
         self._commands: list[LoggedCommand] = []
         self._replay_bytes = 0
+        self._refused_jobs = 0
 
     @property
     def inner(self) -> StateMachine:
@@ -116,14 +118,19 @@ class IncrementalStateMachine(StateMachine):
 
     def compact(self) -> None:
         """Compact the wrapped state machine."""
-        self._record(None)
-        self._inner.compact()
+        try:
+            self._inner.compact()
+        finally:
+            self._record(None)
 
     def next_wakeup(self) -> float | None:
         """Return that of the wrapped state machine."""
         return self._inner.next_wakeup()
 
     def _record(self, command: bytes | None, outcome: int = 0) -> None:
+        if (outbox := ACTIVE.outbox) is not None and outbox.refusals != self._refused_jobs:
+            self._refused_jobs = outbox.refusals
+            self._drop_base()
         if self._base is None:
             return
         self._replay_bytes += len(command or b"")
@@ -179,7 +186,8 @@ class IncrementalStateMachine(StateMachine):
         for block in _read_commands(parts):
             for logged in block:
                 driver.set_context(logged.context)
-                if logged.outcome not in (_replay(inner, logged.command), 0):
+                outcome = run_with_outbox([], _replay, inner, logged.command)  # its jobs exist already
+                if logged.outcome not in (outcome, 0):
                     raise ValueError(
                         f"{type(inner).__name__} gives a command of entry {logged.context.index} another result than "
                         "was acknowledged; start the earlier code, and stop it cleanly"

@@ -7,11 +7,14 @@ after the same entries.
 import itertools
 from collections.abc import Callable, Iterator, Sequence
 from enum import StrEnum
+from functools import partial
+from typing import Any
 
 import msgspec
 import xxhash
 
 from octopii.errors import CommandError
+from octopii.outbox import run_with_outbox
 from octopii.state_machine import ClockDriver, SnapshotChunks, StateMachine, restore_snapshot
 from octopii.testing.clock import START_TIME
 from octopii.testing.scratch import TemporaryDirectories
@@ -104,19 +107,23 @@ class StateMachineRunner:
 
     def apply(self, command: bytes) -> tuple[str, bytes]:
         """Apply the next command, if necessary after a new entry and a compaction. Returns its outcome."""
+        jobs: list[Any] = []
         if self._remaining == 0:
             self._start_entry()
             self._remaining = 1 + self._index % 3
             wakeup, now = self.state_machine.next_wakeup(), self.state_machine.clock.monotonic()
             if self._index % COMPACT_EVERY == 0 or (wakeup is not None and self._compacted_at < wakeup <= now):
                 self._compacted_at = now
-                self.state_machine.compact()
+                run_with_outbox(jobs, self.state_machine.compact)
                 self._start_entry()
         self._remaining -= 1
         self.driver.enter_command(self._remaining)
-        found = outcome(self.state_machine.apply, command)
+        kind, found = outcome(partial(run_with_outbox, jobs, self.state_machine.apply), command)
         self.wakeups.append(self.state_machine.next_wakeup())
-        return found
+        for job in jobs:
+            options = job.delay, job.priority, job.idempotency_key
+            found += f", and enqueues {job.task.name}{job.message.arguments!r} with {options}".encode()
+        return kind, found
 
     def _start_entry(self) -> None:
         self._index += 1
@@ -301,7 +308,7 @@ def run_with_views(factory: Factory, commands: Sequence[bytes], *, snapshot_ever
                 source = SnapshotChunks(runner.state_machine.snapshot())
                 if source.is_frozen:
                     views.append(_View(position, source, expected, late=late))
-    runner.state_machine.compact()
+    run_with_outbox([], runner.state_machine.compact)
     for view in views:
         view.finish(position, command)
 

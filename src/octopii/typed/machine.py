@@ -170,9 +170,15 @@ class TypedStateMachine(StateMachine, metaclass=_Checked):
         """Run a function that may change the state."""
         if self._tracker.is_version_1 is not (self.clock._cluster_version == 1):
             _follow_cluster_version(self)
-        if ACTIVE.outbox is None:  # no replica runs this
+        outbox = ACTIVE.outbox
+        if outbox is None:  # no replica runs this
             return run_with_outbox(self.clock._jobs, self._tracker.run, self, function, argument)
-        return self._tracker.run(self, function, argument)
+        earlier = len(outbox.calls) if outbox.calls else 0
+        try:
+            return self._tracker.run(self, function, argument)
+        except BaseException:  # another command may catch it, and succeed
+            outbox.discard(earlier)
+            raise
 
     def _call_locally(self, method: Method[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Run a method that was called on the object itself, by another one or without a cluster, as in a test."""

@@ -29,7 +29,7 @@ import xxhash
 
 from octopii.background import BackgroundQuery, BeginQuery, begin_query
 from octopii.errors import CommandError, ConfigError, FutureRevision, QueryNotSupported, RevisionCompacted
-from octopii.outbox import ACTIVE, run_with_outbox
+from octopii.outbox import ACTIVE
 from octopii.raft import ConfState, Entry
 from octopii.raft.messages import MEMBERSHIP
 from octopii.replica.apply.command_jobs import CommandJobs
@@ -679,8 +679,7 @@ class Applier:
                 return RestoreResult(manifest, self._failure)
             self._driver.set_cluster_version(store.version, self.transactional.in_effect)  # `restore` may replay
             self._writes.stop()
-            restore = partial(restore_snapshot, self.state_machine, version=manifest.snapshot_version, data=state)
-            run_with_outbox([], restore)  # the jobs of commands that it replays are in the store already
+            restore_snapshot(self.state_machine, version=manifest.snapshot_version, data=state)
         except BaseException as error:  # noqa: BLE001  (the user's code may raise anything; the replica then stops applying)
             reason = f"restore() raised {type(error).__name__}: {exception_text(error)}"
             self._failure = LocalFailure(manifest.index, reason, FailureCause.SNAPSHOT)

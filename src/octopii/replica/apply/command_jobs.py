@@ -22,6 +22,13 @@ class CommandJobs(Outbox):
 
     def add(self, call: TaskCall) -> None:
         """Add a job. Raises `CommandError` if the cluster cannot take it."""
+        try:
+            self._add(call)
+        except CommandError:
+            self.refusals += 1
+            raise
+
+    def _add(self, call: TaskCall) -> None:
         new, position, jobs = call.message, len(self.calls), self._store().change_jobs()
         if (first := self._keys.get((new.task, new.key))) is not None:
             if self.calls[first].message.arguments != new.arguments:

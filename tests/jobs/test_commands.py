@@ -1,0 +1,217 @@
+"""Commands that enqueue, in every kind of state machine, and the options of tasks."""
+
+import random
+
+import pytest
+
+from octopii import CommandError, StateMachine, TypedStateMachine, command, task
+from octopii.jobs.table import JobLimits
+from octopii.machines import CompositeStateMachine, IncrementalStateMachine
+from octopii.raft.messages import NORMAL, Entry
+from octopii.replica.apply.applier import Applier
+from octopii.replica.apply.jobs import ApplyJob
+from octopii.sim import Simulation, Workload
+from octopii.sim.checks.invariants import snapshot_bytes
+from octopii.store.messages import encode
+from octopii.store.store import Store, StoreLimits
+from octopii.testing import NotDeterministic, check_determinism, enqueued_jobs
+from octopii.wire import entries
+
+
+@task(name="note")
+def note(text: str) -> None:
+    """Does nothing."""
+
+
+class Raw(StateMachine):
+    """Enqueues each word of a command, and fails at "fail"."""
+
+    task = note
+
+    def apply(self, command: bytes) -> bytes:
+        """Enqueue."""
+        for word in command.decode().split():
+            if word == "fail":
+                raise CommandError("failed")
+            self.task.enqueue(word)
+        return b"done"
+
+    def compact(self) -> None:
+        """Enqueue, too."""
+        self.task.enqueue("compacted")
+
+    def snapshot(self) -> bytes:
+        """There is no state."""
+        return b""
+
+    def restore(self, data: memoryview) -> None:
+        """There is no state."""
+
+
+class Batches(TypedStateMachine, transactional=True):
+    """Goes on after a part of a command has failed."""
+
+    @command
+    def one(self, text: str) -> None:
+        """Enqueue, and then check."""
+        note.options(idempotency_key=text.strip("!")).enqueue(text)
+        if text.endswith("!"):
+            raise CommandError("too loud")
+
+    @command
+    def each(self, texts: list[str]) -> int:
+        """Return the number of failures."""
+        failures = 0
+        for text in texts:
+            try:
+                self.one(text)
+            except CommandError:
+                failures += 1
+        return failures
+
+
+class Replica:
+    """An applier with one session."""
+
+    def __init__(self, state_machine, **limits):
+        self.applier = Applier(
+            state_machine, timer=lambda: 0.0, create_store=lambda: Store(StoreLimits(jobs=JobLimits(**limits)))
+        )
+        self._sequence = 0
+        self._session = self.run(entries.OpenSession(nonce=bytes(16), ttl_ns=10**12, max_sessions=1)).opened[0].session
+        self.run(entries.ActivateClusterVersion(2))
+
+    def run(self, item):
+        """Apply an entry."""
+        data = entries.encode_entry(entries.EntryPayload(self.applier.time, [item]))
+        return self.applier.run(ApplyJob([Entry(1, self.applier.index + 1, NORMAL, data)], {}))
+
+    def call(self, command, kind=entries.CommandBatch):
+        """Apply a command."""
+        self._sequence += 1
+        self.run(kind(session=self._session, base_sequence=self._sequence, acked=self._sequence, commands=[command]))
+
+    @property
+    def texts(self):
+        """The argument of each job."""
+        return [note._decode_arguments(job.arguments)["text"] for job in self.applier.store.jobs.index.jobs.values()]
+
+
+@pytest.mark.parametrize(
+    ("create", "prefix"),
+    [
+        (Raw, b""),
+        (lambda: IncrementalStateMachine(Raw), b""),
+        (lambda: CompositeStateMachine({"part": Raw}), b"part:"),
+    ],
+)
+def test_any_state_machine_enqueues(create, prefix):
+    """Also in `compact`. A command that fails has no jobs, and neither has one for which there is no room."""
+    replica = Replica(create(), jobs=4)
+    for words in (b"a b", b"c fail", b"d e f"):
+        replica.call(prefix + words)
+    replica.run(entries.Compact())
+    assert replica.texts == ["a", "b", "compacted"]
+
+
+def test_a_nested_command_that_fails_has_no_job():
+    """Its caller has caught the error. Its idempotency key is free again."""
+    plain, replica, texts = Batches(), Replica(Batches()), ["a", "b!", "b", "a", "c!"]
+    assert plain.each(texts) == 2
+    replica.call(Batches.each.encode(texts))
+    assert [job.arguments["text"] for job in enqueued_jobs(plain)] == replica.texts == ["a", "b"]
+
+
+def test_an_incremental_snapshot_is_restored_after_a_job_was_refused():
+    """The restore replays commands without the queue, which had no room for one of them."""
+    replica = Replica(IncrementalStateMachine(Raw), jobs=1)
+    for words in (b"a", b"b", b"fail"):
+        snapshot_bytes(replica.applier.state_machine)
+        replica.call(words)
+        IncrementalStateMachine(Raw).restore(memoryview(snapshot_bytes(replica.applier.state_machine)))
+    assert replica.texts == ["a"]
+
+
+def test_replicas_agree_whatever_the_options_of_a_task():
+    """Or its parameters with defaults. Other arguments are another effect, and show as one."""
+
+    class Next(Raw):
+        task = task(name="note", queue="other", retries=3, result_ttl=5)(lambda text, loud=False: None)
+
+    replicas = [Replica(Raw()), Replica(Next()), Replica(Raw())]
+    for replica, words in zip(replicas, (b"a", b"a", b"b"), strict=True):
+        replica.call(words)
+    old, new, other = (replica.applier.results_digest for replica in replicas)
+    assert old == new != other
+
+
+def test_a_pause_stops_commands_but_not_jobs():
+    """Workers go on during a deploy."""
+    replica = Replica(Raw())
+    replica.run(entries.SetPause(True))
+    replica.call(b"a")
+    replica.run(entries.Compact())
+    replica.call(encode(note._message(("b",), {})), entries.StoreBatch)
+    assert replica.texts == ["b"]
+
+
+class Careless(Raw):
+    """Its jobs differ between replicas."""
+
+    def apply(self, command: bytes) -> bytes:
+        """Enqueue."""
+        return super().apply(b"%f" % random.random())
+
+
+def test_check_determinism_compares_jobs():
+    """Also those of a state machine that is not typed."""
+    for create in (Raw, lambda: IncrementalStateMachine(Raw)):
+        check_determinism(create, ["a", "b fail"] * 30, other_processes=False, compare_snapshots=False)
+    with pytest.raises(NotDeterministic, match="random"):
+        check_determinism(Careless, ["a"], other_processes=False)
+
+
+def test_the_simulator_runs_commands_that_enqueue():
+    """It compares the jobs of all replicas, after crashes and snapshots."""
+
+    class Words(Workload):
+        def command(self, rng):
+            return rng.choice((b"a", b"b c", b"d fail"))
+
+    assert Simulation(Raw, workload=Words, seed=2, profile="crashes", members=3, seconds=3.0).run().calls
+
+
+@pytest.mark.parametrize(
+    ("options", "text"),
+    [
+        ({"retry": 1}, "no option retry"),
+        ({"retries": True}, "whole number"),
+        ({"timeout": 0}, "above 0"),
+        ({"backoff": "2"}, "number of seconds"),
+        ({"result_ttl": float("inf")}, "10 years"),
+        ({"queue": ""}, "1 to 255"),
+        ({"every": 0.01}, "at least 0.1"),
+        ({"every": 1, "cron": "@daily"}, "one schedule"),
+        ({"every": 1, "timezone": "UTC"}, "with cron"),
+        ({"overlap": True}, "belongs to a schedule"),
+        ({"cron": "0 2 * *"}, "no schedule"),
+        ({"cron": "0 30 2 * * *"}, "no schedule"),  # other libraries have the seconds last
+        ({"cron": "0 0 30 2 *"}, "no schedule"),
+        ({"cron": "0," * 130 + "1 * * * *"}, "too long"),
+        ({"cron": "@daily", "timezone": "Berlin"}, "no time zone"),
+    ],
+)
+def test_wrong_options_fail_at_the_definition(options, text):
+    """The error names the option."""
+    with pytest.raises((TypeError, ValueError), match=text):
+        task(**options)(lambda: None)
+
+
+@pytest.mark.parametrize(
+    ("args", "kwargs", "text"),
+    [((), {}, "missing"), ((7,), {}, "text cannot be encoded"), (("a",), {"delay": 1}, r"options\(delay")],
+)
+def test_wrong_arguments_fail_in_the_caller(args, kwargs, text):
+    """No job is made of them."""
+    with pytest.raises(TypeError, match=text):
+        note._message(args, kwargs)
