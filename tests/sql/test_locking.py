@@ -443,3 +443,11 @@ def test_a_task_that_is_cancelled_without_a_leader_frees_the_turn(tmp_path, monk
     with LocalCluster(sql.SqliteStateMachine, nodes=1, directory=tmp_path) as cluster:
         asyncio.run(main(cluster))
         assert len(queue(cluster)) == 1 - limit
+
+
+def test_autocommit_false_begins_a_transaction_at_a_select(cluster, connect):
+    """Since Python 3.12, programs ask `sqlite3` for that in this way, and then read and write without BEGIN."""
+    with closing(connect(autocommit=False)) as db:
+        db.execute("SELECT * FROM t")
+        assert db.in_transaction
+        assert len(queue(cluster)) == 1

@@ -14,6 +14,7 @@ trial            a transaction that is open on one member
 uploads          the part of a large transaction that is in the log before its commit
 watch            stops the statements of a query
 wal_limit        keeps slow reads from growing SQLite's log for ever
+checkpoints      copies SQLite's log into the database, after a large commit on another thread
 pages, results   results that are too large for one reply: on the node, and in the client
 database         a connection to SQLite with the same results on every host
 refusals         statements that could differ between hosts
@@ -28,6 +29,7 @@ mutex            one call at a time on a connection that threads or tasks share
 turn             the lock that writers wait for
 exceptions       errors as those of the module `sqlite3`
 cursors          parameters and rows of a statement
+converters       `detect_types` and `text_factory`
 connection       `connect` and `connect_async`
 async_adapter    an asynchronous connection in a pool of SQLAlchemy
 dialect          the dialects for SQLAlchemy
@@ -54,6 +56,11 @@ Time = sqlite3.Time
 TimeFromTicks = sqlite3.TimeFromTicks
 Timestamp = sqlite3.Timestamp  # type: ignore[attr-defined]
 TimestampFromTicks = sqlite3.TimestampFromTicks
+Row = sqlite3.Row
+PARSE_COLNAMES = sqlite3.PARSE_COLNAMES
+PARSE_DECLTYPES = sqlite3.PARSE_DECLTYPES
+register_adapter = sqlite3.register_adapter
+register_converter = sqlite3.register_converter
 Warning = sqlite3.Warning
 Error = sqlite3.Error
 InterfaceError = sqlite3.InterfaceError
@@ -72,6 +79,8 @@ sqlite_version = _apsw.sqlite_lib_version()
 sqlite_version_info = tuple(int(part) for part in sqlite_version.split("."))
 
 __all__ = [
+    "PARSE_COLNAMES",
+    "PARSE_DECLTYPES",
     "AsyncConnection",
     "AsyncCursor",
     "Binary",
@@ -88,6 +97,7 @@ __all__ = [
     "NotSupportedError",
     "OperationalError",
     "ProgrammingError",
+    "Row",
     "SerializationFailure",
     "SqliteStateMachine",
     "Time",
@@ -99,6 +109,8 @@ __all__ = [
     "connect",
     "connect_async",
     "paramstyle",
+    "register_adapter",
+    "register_converter",
     "sqlite_version",
     "sqlite_version_info",
     "threadsafety",

@@ -152,9 +152,10 @@ def connect(
     transactions: TransactionMode = "optimistic",
     isolation_level: str | None = "",
     busy_timeout: float | None = None,
+    detect_types: int = 0,
     check_same_thread: bool = True,
     cached_statements: int = 128,
-    autocommit: bool = False,
+    autocommit: bool | None = None,
     foreign_keys: bool = False,
     consistency: ConsistencyName = "linearizable",
     timeout: float | None = None,
@@ -164,9 +165,10 @@ def connect(
 
     With `transactions="locking"`, writers wait up to `busy_timeout` seconds for their turn, by default 30 or `timeout`.
     `isolation_level` is that of `sqlite3`, or "SERIALIZABLE", with which a SELECT begins a transaction, too.
-    `check_same_thread` and `cached_statements` have no effect.
+    `detect_types` is that of `sqlite3`. `check_same_thread` and `cached_statements` have no effect.
 
     With `autocommit`, each statement is a transaction of its own, unless it stands between BEGIN and COMMIT.
+    As in `sqlite3`, `autocommit=False` lets a SELECT begin a locking transaction, too.
     `foreign_keys` enforces them, as `PRAGMA foreign_keys=ON` does. `timeout` is that of each call, in seconds.
     `client_settings` are those of `BlockingClient`, such as its TLS files. Raises `ConfigError` for wrong settings; the
     first statement connects. Without `cluster`, the environment names it, as for `BlockingClient()`.
@@ -180,6 +182,7 @@ def connect(
         transactions=transactions,
         isolation_level=isolation_level,
         busy_timeout=busy_timeout,
+        detect_types=detect_types,
         autocommit=autocommit,
         foreign_keys=foreign_keys,
         consistency=consistency,
@@ -194,9 +197,10 @@ def connect_async(
     transactions: TransactionMode = "optimistic",
     isolation_level: str | None = "",
     busy_timeout: float | None = None,
+    detect_types: int = 0,
     check_same_thread: bool = True,
     cached_statements: int = 128,
-    autocommit: bool = False,
+    autocommit: bool | None = None,
     foreign_keys: bool = False,
     consistency: ConsistencyName = "linearizable",
     timeout: float | None = None,
@@ -210,6 +214,7 @@ def connect_async(
         transactions=transactions,
         isolation_level=isolation_level,
         busy_timeout=busy_timeout,
+        detect_types=detect_types,
         autocommit=autocommit,
         foreign_keys=foreign_keys,
         consistency=consistency,

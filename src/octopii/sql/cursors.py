@@ -1,5 +1,6 @@
 """Cursors: they convert the parameters of a statement, and return its rows."""
 
+import re
 import sqlite3
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
@@ -8,6 +9,7 @@ from itertools import islice
 from typing import Any, Final, Self, TypeAlias
 
 from octopii.client.api.calls import blocking
+from octopii.sql.converters import column_name, row_converter
 from octopii.sql.messages import (
     PagedResult,
     Parameters,
@@ -29,12 +31,25 @@ _INSERTS: Final = frozenset({"insert", "replace", "with"})
 # --- parameters -------------------------------------------------------------------------------------------------------
 
 
-def _encode_parameters(values: Values) -> Parameters:
+def _encode_parameters(sql: str, values: Values) -> Parameters:
     if isinstance(values, Mapping):
-        return {name: _encode_value(value, name) for name, value in values.items()}
+        return _encode_mapping(sql, values)
     if isinstance(values, str | bytes) or not isinstance(values, Sequence):
         raise sqlite3.ProgrammingError("parameters are of unsupported type")
     return [_encode_value(value, position) for position, value in enumerate(values, 1)]
+
+
+def _encode_mapping(sql: str, values: Mapping[str, Any]) -> Parameters:
+    """Leave out what cannot be sent, unless the statement may name it: `sqlite3` looks only at those that it names."""
+    encoded = {}
+    for name, value in values.items():
+        try:
+            if isinstance(name, str):
+                encoded[name] = _encode_value(value, name)
+        except (sqlite3.ProgrammingError, OverflowError):
+            if re.search(rf"[:@$?]{re.escape(name)}(?!\w)", sql):
+                raise
+    return encoded
 
 
 def _encode_value(value: object, place: object) -> int | float | str | bytes | None:
@@ -79,6 +94,7 @@ class CursorState:
         """Number of changed rows; -1 for statements that change none."""
         self._rows: Iterator[Row] = iter(())
         self._pages: PageReader | None = None  # the rows after `_rows`, if there are any
+        self._convert_values: Callable[[Row], Row] | None = None
         self._convert: Callable[[Row], Row] | None = None
         self._row_id: int | None = None
         self._transaction: OpenTransaction | None = None
@@ -114,11 +130,13 @@ class CursorState:
             pin = runner._channel.pin
             self._count_rows(sql, result, transaction)
         if result.columns is not None:
-            self.description = tuple((name, kind, None, None, None, None, None) for name, kind in result.columns)
+            columns = [(column_name(name, runner._detect_types), kind) for name, kind in result.columns]
+            self.description = tuple((name, kind, None, None, None, None, None) for name, kind in columns)
+            self._convert_values = row_converter(result.columns, runner._detect_types, runner.text_factory)
             self._convert = None
             if (factory := self.row_factory) is not None:
                 is_row = isinstance(factory, type) and issubclass(factory, sqlite3.Row)
-                cursor = _sqlite_cursor([name for name, _ in result.columns]) if is_row else self
+                cursor = _sqlite_cursor([name for name, _ in columns]) if is_row else self
                 self._convert = partial(factory, cursor)
             self._set_rows(result.rows)
             if isinstance(result, PagedResult):
@@ -133,7 +151,7 @@ class CursorState:
 
     async def _execute_many(self, runner: TransactionRunner, sql: str, values: Iterable[Values]) -> None:
         self._clear(runner)
-        if (last := await runner._run_many(sql, map(_encode_parameters, values))) is None:
+        if (last := await runner._run_many(sql, map(partial(_encode_parameters, sql), values))) is None:
             self.rowcount = 0
         else:
             self._count_rows(sql, *last)
@@ -145,7 +163,9 @@ class CursorState:
             await runner._run_script(split_statements(script), run)
 
     def _set_rows(self, rows: list[Row]) -> None:
-        self._rows = iter(rows) if self._convert is None else map(self._convert, rows)
+        self._rows = iter(rows)
+        for convert in filter(None, (self._convert_values, self._convert)):
+            self._rows = map(convert, self._rows)
 
     def _drop_rows(self) -> None:
         pages, self._pages, self._rows = self._pages, None, iter(())
@@ -184,7 +204,7 @@ class Cursor(CursorState):
 
     def execute(self, sql: str, parameters: Values = (), /) -> Self:
         """Run one statement. Raises the exceptions of PEP 249."""
-        _execute_blocking(self, self.connection, sql, [_encode_parameters(parameters)])
+        _execute_blocking(self, self.connection, sql, [_encode_parameters(sql, parameters)])
         return self
 
     def executemany(self, sql: str, parameters: Iterable[Values], /) -> Self:
@@ -234,7 +254,7 @@ class AsyncCursor(CursorState):
 
     async def execute(self, sql: str, parameters: Values = (), /) -> Self:
         """Run one statement. Raises the exceptions of PEP 249."""
-        await self._execute(self.connection, sql, [_encode_parameters(parameters)])
+        await self._execute(self.connection, sql, [_encode_parameters(sql, parameters)])
         return self
 
     async def executemany(self, sql: str, parameters: Iterable[Values], /) -> Self:

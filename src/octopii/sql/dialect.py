@@ -27,6 +27,7 @@ _ISOLATION_LEVELS: Final = {"READ COMMITTED": "", "SERIALIZABLE": "SERIALIZABLE"
 _URL_OPTIONS: Final = {
     "timeout": float,
     "busy_timeout": float,
+    "detect_types": int,
     "foreign_keys": bool,
     "autocommit": bool,
     "check_same_thread": bool,
@@ -139,8 +140,6 @@ class LockingDialect(_ClusterDialect):
         """Return a connection with locking transactions."""
         if cparams.setdefault("transactions", "locking") != "locking":
             raise exc.ArgumentError("octopii:// has locking transactions; for optimistic ones, use sqlite+octopii://")
-        if cparams.get("autocommit") is False:  # for `sqlite3`, this means that reads begin a transaction, too
-            cparams["isolation_level"] = "SERIALIZABLE"
         return self._connect(*cargs, **cparams)
 
     def _connect(self, *cargs: Any, **cparams: Any) -> Any:

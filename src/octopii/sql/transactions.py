@@ -16,6 +16,7 @@ from octopii import BlockingClient, BlockingNode
 from octopii.client.api.calls import Calls
 from octopii.sql import control, uploads
 from octopii.sql.channel import Channel, Oversized
+from octopii.sql.converters import Converter
 from octopii.sql.exceptions import SerializationFailure, error_from_failure, result_from_reply, wrong_state_machine
 from octopii.sql.messages import (
     FOR_STATEMENT,
@@ -92,7 +93,7 @@ class TransactionRunner:
         self,
         calls: Calls,
         *,
-        autocommit: bool,
+        autocommit: bool | None,
         foreign_keys: bool,
         consistency: ConsistencyName,
         timeout: float | None,
@@ -100,6 +101,7 @@ class TransactionRunner:
         transactions: TransactionMode = "optimistic",
         isolation_level: str | None = "",
         busy_timeout: float | None = None,
+        detect_types: int = 0,
     ) -> None:
         if transactions not in ("optimistic", "locking"):
             raise ValueError(f'transactions has to be "locking" or "optimistic", not {transactions!r}')
@@ -111,6 +113,8 @@ class TransactionRunner:
         """Whether each statement outside of BEGIN and COMMIT is a transaction of its own."""
         self._isolation_level = _check_isolation_level(isolation_level)
         self._is_locking = transactions == "locking"
+        if self._is_locking and autocommit is False:  # for `sqlite3`, this means that reads begin a transaction, too
+            self.autocommit, self._isolation_level = False, "SERIALIZABLE"
         self._calls = calls
         self._channel = Channel(calls, consistency=consistency, timeout=timeout, busy_timeout=busy_timeout)
         self._mutex = ThreadMutex() if isinstance(calls, BlockingClient | BlockingNode) else TaskMutex()
@@ -124,6 +128,9 @@ class TransactionRunner:
         self._is_closed = False
         self.row_factory: RowFactory | None = None
         """Converts the rows of new cursors: `sqlite3.Row`, or a function of the cursor and a tuple."""
+        self.text_factory: Converter = str
+        """Converts the UTF-8 of each text in a result."""
+        self._detect_types = detect_types
 
     @property
     def in_transaction(self) -> bool:
