@@ -451,3 +451,24 @@ def test_autocommit_false_begins_a_transaction_at_a_select(cluster, connect):
         db.execute("SELECT * FROM t")
         assert db.in_transaction
         assert len(queue(cluster)) == 1
+
+
+WORKER = """
+import multiprocessing, sys
+from octopii import sql
+
+def work():
+    db = sql.connect(sys.argv[1], transactions="locking")
+    db.execute("INSERT INTO t VALUES (1, 1)")
+    db.execute("INSERT INTO t VALUES (1, 1)")
+
+multiprocessing.get_context("fork").Process(target=work).start()
+"""
+
+
+def test_a_forked_worker_that_fails_frees_the_turn(cluster, connect):
+    """`multiprocessing` ends it without the functions of `atexit`."""
+    ended = subprocess.run([sys.executable, "-c", WORKER, cluster.addresses[1]], capture_output=True, timeout=60)
+    assert b"IntegrityError" in ended.stderr
+    assert not queue(cluster)
+    assert not rows(connect)

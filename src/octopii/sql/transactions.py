@@ -81,6 +81,7 @@ class _Many:
         self.sql = sql
         self.unsent: deque[Parameters] = deque()
         self.size = 0  # bytes of `unsent`
+        self.is_running = False  # rows that another thread adds meanwhile must not overtake
         self.row_count = 0
         self.last: tuple[Result, OpenTransaction | None] | None = None
         self.error: BaseException | None = None
@@ -209,10 +210,11 @@ class TransactionRunner:
         first, second = next(parts, None), next(parts, None)
         if first is None:
             return None
+        all_parts = chain([first], [second] if second else [], parts)
 
         async def run_parts() -> Result:
             result, row_count = Result(), 0
-            for part in chain([first, second], parts):
+            for part in all_parts:
                 result, _ = await self._run(sql, part)
                 row_count += max(0, result.row_count)
             return Result(None, [], row_count, result.last_row_id)
@@ -252,10 +254,11 @@ class TransactionRunner:
 
     async def _send_rows(self, many: _Many) -> None:
         async with self._mutex:
-            part, many.size = [many.unsent.popleft() for _ in range(len(many.unsent))], 0
-            if not part or many.error is not None:
+            if not many.unsent or many.is_running or many.error is not None:
                 return
             try:
+                many.is_running = True
+                part, many.size = [many.unsent.popleft() for _ in range(len(many.unsent))], 0
                 many.last = await self._run(many.sql, part)
             except BaseException as error:
                 many.error = error  # it belongs to `executemany`, not to a call of its iterator
@@ -263,6 +266,8 @@ class TransactionRunner:
                     raise
             else:
                 many.row_count += max(0, many.last[0].row_count)
+            finally:
+                many.is_running = False
 
     async def _catch_up(self) -> None:
         """Begin a call: run the rows that `executemany` has taken so far."""

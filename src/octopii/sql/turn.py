@@ -11,9 +11,11 @@ import _thread
 import asyncio
 import atexit
 import os
+import sys
 import weakref
 from collections.abc import AsyncGenerator
 from contextlib import suppress
+from functools import cache
 from typing import Any, Final
 
 from octopii import BlockingClient, BlockingNode, Client
@@ -61,6 +63,7 @@ class Turn(LockHandle):
         self._calls._lock_users.waiting[lease] = True  # closing the client or node ends it
         if isinstance(self._calls, BlockingClient | BlockingNode):
             _UNRELEASED.add(lease)
+            _end_all_with_worker(os.getpid())
             self._finalizer = weakref.finalize(self, _end_in_thread, lease)
             self._finalizer.atexit = False
         else:
@@ -172,6 +175,13 @@ def _end_all() -> None:
     for lease in list(_UNRELEASED):
         lease._timeout = EXIT_SECONDS
         blocking(_end)(lease)
+
+
+@cache
+def _end_all_with_worker(_pid: int) -> None:
+    """A process that `multiprocessing` has forked ends with its own finalizers, and without those of `atexit`."""
+    if (util := sys.modules.get("multiprocessing.util")) is not None:
+        util.Finalize(None, _end_all, exitpriority=0)
 
 
 atexit.register(_end_all)  # runs before the sessions of clients are closed, which was registered earlier
