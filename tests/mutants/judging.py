@@ -39,6 +39,7 @@ CLASSES = {
     23: "fixed timeouts on slow links and disks; data sent again although it is in flight",
     24: "a watch or an observed query that misses, repeats or goes back",
     25: "a lease that ends too early; a lock that is granted twice, out of turn or never",
+    26: "a job that is lost, stranded or finished twice; a tick with two jobs; a worker that is not woken",
 }
 """The classes of known bugs, in plain words."""
 

@@ -27,7 +27,9 @@ from octopii.replica.apply.members import Members
 from octopii.replica.apply.sessions import BatchVerdict, Session
 from octopii.sim import Simulation
 from octopii.wire.entries import CompareDigests
+from tests.jobs import test_schedules, test_simulated_jobs, test_table
 from tests.mutants.clocks import CLOCK_MUTANTS
+from tests.mutants.jobs import JOB_MUTANTS
 from tests.mutants.planting import Check, Mutant, catchers, table
 from tests.mutants.quarantine import QUARANTINE_MUTANTS
 from tests.mutants.store import STORE_MUTANTS
@@ -552,6 +554,7 @@ MUTANTS = [
     *CLOCK_MUTANTS,
     *QUARANTINE_MUTANTS,
     *STORE_MUTANTS,
+    *JOB_MUTANTS,
     Mutant("compaction by oneself", 19, REPLICA + "apply.applier:Applier._apply", compact_by_oneself),
     Mutant("other clusters admitted", 20, "octopii.wire.handshake:_check_target", admit_other_clusters),
     Mutant(
@@ -630,7 +633,11 @@ def tests_of(module: ModuleType) -> dict[str, Check]:
         for mark in marks:
             given = mark.args[0]
             names = [part.strip() for part in given.split(",")] if isinstance(given, str) else [*given]
-            spans.append([dict(zip(names, value if len(names) > 1 else (value,))) for value in mark.args[1]])
+            rows = [
+                row.values if isinstance(row, type(pytest.param())) else row if len(names) > 1 else (row,)
+                for row in mark.args[1]
+            ]
+            spans.append([dict(zip(names, row)) for row in rows])
         for number, values in enumerate(itertools.product(*spans)):
             arguments = {key: value for chosen in values for key, value in chosen.items()}
             checks[f"{name.removeprefix('test_')}-{number}"] = with_fixtures(function, arguments)
@@ -687,6 +694,7 @@ LIKELY: dict[int, tuple[ModuleType, ...]] = {
     20: (test_identity,),
     21: (test_late_replies, test_sessions),
     25: (test_leases, test_store, test_programs),
+    26: (test_table, test_schedules, test_simulated_jobs),
 }
 """Where a class of bug is looked for first, in this order, which saves time and nothing else."""
 

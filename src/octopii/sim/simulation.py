@@ -33,6 +33,7 @@ from octopii.sim.nemesis.network_faults import SKIPPED
 from octopii.sim.nemesis.plan import Fault, Plan, create_plan
 from octopii.sim.nemesis.profiles import CLOCKS, MAINTENANCE, WALL_CLOCKS
 from octopii.sim.performance import PerformanceCheck
+from octopii.sim.traffic.jobs import JobPrograms
 from octopii.sim.traffic.programs import Programs
 from octopii.sim.traffic.watchers import Watchers
 from octopii.sim.traffic.workload import BURST_SECONDS, TIMEOUTS, Workload, WorkloadClient
@@ -60,6 +61,9 @@ CLOCK_SECONDS = 0.5
 """Seconds of the quiet phase after which the date must be right: members send their time several times before."""
 
 WRITE_TIMEOUT = 5.0
+
+JOBS_SHARE = 0.3
+"""Share of the runs with programs that also have jobs and workers."""
 
 MAX_CHECK_STEPS = 1_000_000
 """Maximum steps of the linearizability checker for each part of a history, which take some seconds. Beyond it, the
@@ -138,7 +142,9 @@ class Simulation:
         # Programs that use the store take half of a run's time, so some runs have only one kind.
         kinds = (("locks", "watches"), ("locks",), ("watches",))
         self.store_uses: Collection[str] = random.Random(f"uses {seed}").choice(kinds) if workload is None else ()
-        """What programs use the built-in store for, at the same time: "locks", "watches", or both."""
+        """What programs use the built-in store for, at the same time: "locks", "watches", "jobs"."""
+        if self.store_uses and slow is None and random.Random(f"jobs {seed}").random() < JOBS_SHARE:
+            self.store_uses = (*self.store_uses, "jobs")
         if upgrade is None and state_machine is KvStateMachine:
             upgrade = NextKvStateMachine
         self.names: Final = SimulationNames(
@@ -220,6 +226,8 @@ class SimulationRun:
         self.watchers: Final = Watchers(
             self.world, self._new_program_client, workload, plan.seed, uses_store="watches" in store_uses
         )
+        self._has_jobs = "jobs" in store_uses
+        self.jobs: Final = JobPrograms(self.world, self._new_program_client, plan.seed)
         self.checker.on_store_applied = self._on_store_applied
         self._limits = LIMITS
         self._timeouts: Sequence[float] = TIMEOUTS
@@ -231,6 +239,7 @@ class SimulationRun:
     def _on_store_applied(self, store: Store) -> None:
         self.programs.on_applied(store)
         self.watchers.on_applied(store)
+        self.jobs.on_applied(store)
 
     def _new_program_client(self, name: str) -> SimulatedClient:
         client = SimulatedClient(self.world, name, limits=self._limits)
@@ -254,6 +263,7 @@ class SimulationRun:
         self.checker = self.world.observer = checker
         self.programs.on_new_cluster()
         self.watchers.on_new_cluster()
+        self.jobs.on_new_cluster(checker.reference.applier.store)
 
     # --- the run ------------------------------------------------------------------------------------------------
 
@@ -289,12 +299,15 @@ class SimulationRun:
                 workload_client.begin()
             if self._has_locks:
                 self.programs.begin()
+            if self._has_jobs:
+                self.jobs.begin()
             self.watchers.begin()
             self._run_faults(number, seconds)
             for workload_client in self.workload_clients:
                 workload_client.end()
             self.programs.end()
             self.watchers.end()
+            self.jobs.end()
             if performance is not None:
                 performance.finish(self._calls, has_faults=bool(self.injected.keys() - MAINTENANCE.keys()))
             if first_term and cluster.term != first_term:
@@ -309,6 +322,7 @@ class SimulationRun:
         """End the programs that still wait, and delete the directories."""
         self.programs.close()
         self.watchers.close()
+        self.jobs.close()
         self.directories.close()
 
     def _begin_performance_check(self, number: int) -> PerformanceCheck | None:
@@ -409,6 +423,8 @@ class SimulationRun:
             "all calls to end",
         )
         self._wait_until(lambda: self.programs.are_idle, "locks", "every program to get its turn")
+        self._wait_until(lambda: self.jobs.are_finished, "jobs", "every job to finish")
+        self.jobs.close()
         self._wait_until(lambda: cluster.running_tasks == 0, "liveness", "lost nodes to be replaced")
         self._wait_until(
             lambda: not cluster.removed_running, "removal", "removed nodes to refuse calls", within=REMOVAL_TIMEOUT

@@ -1,0 +1,361 @@
+"""Programs that enqueue, cancel and retry jobs, and workers that run them, time out, lose replies and die.
+
+The workers decide with the code of real ones when to claim, and which tick to send. What must hold:
+
+    jobs        an acknowledged one is never lost, exists once, and finishes when the faults have ended
+    attempts    each is given to one worker, and not while that still runs an earlier one
+    results     only that of the newest attempt is recorded, and it never changes
+    wake-ups    no worker with room sleeps beside a job that it could take, unless the news is on its way
+    ticks       each makes one job at most, and none before its date
+    job ids     none is used twice, also after the cluster was restored from a backup
+
+The state of the cluster is the store of the reference (`sim/checks/invariants.py`).
+"""
+
+import random
+from collections import Counter
+from collections.abc import Callable, Coroutine
+from contextlib import aclosing, suppress
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+
+from octopii.client.api.calls import result_bytes, subscribe
+from octopii.client.api.jobs import JobCalls
+from octopii.client.api.leases import LeaseHandle
+from octopii.client.core.subscriptions import PendingObservation
+from octopii.errors import LeaseEnded, OctopiiError
+from octopii.jobs import messages
+from octopii.jobs.messages import FINISHED, ClaimedJob, JobRecord, Outcome, ScheduleRecord, Work
+from octopii.jobs.queries import run_query
+from octopii.jobs.tasks import Task
+from octopii.jobs.ticks import IntervalTicks
+from octopii.replica.calls.proposals import MINIMUM_TTL_ELECTIONS
+from octopii.sim.checks.invariants import Violation
+from octopii.sim.traffic.programs import Program
+from octopii.sim.world.client import SimulatedClient
+from octopii.sim.world.node import World
+from octopii.store.messages import FIRST_CLIENT_LEASE, encode
+from octopii.store.store import Store
+from octopii.worker.claims import Claims
+from octopii.worker.scheduler import RETRY_SECONDS, next_tick
+
+WORKER_TASKS: Final = (("mail", "report"), ("mail", "resize", "report"))
+"""The tasks of each worker. "report" has the schedule."""
+
+TICK_SECONDS = 1.0
+PAUSE_SECONDS = 0.3
+"""Mean time between two calls of the program that enqueues."""
+
+WORKER_SECONDS = 8.0
+"""Mean time after which a worker dies, or loses its lease and joins again."""
+
+STEP_SECONDS = 0.03
+"""Time between two looks of a worker at its own state."""
+
+KEEP_SECONDS = 86_400.0
+"""Time for which finished jobs are kept, except for some that are there to expire."""
+
+_decode: Final = msgspec.msgpack.decode
+
+ProgramCode = Callable[[Program], Coroutine[Any, Any, None]]
+
+
+class JobLedger:
+    """What has happened to the jobs of the present cluster."""
+
+    def __init__(self) -> None:
+        self.store: Store | None = None
+        self.jobs: dict[int, JobRecord] = {}
+        self.may_expire: set[int] = set()
+        self._newest = 0  # the highest id in any cluster so far
+        self._seen: set[int] = set()
+        self._origins: set[tuple[bytes, float]] = set()  # the arguments or the tick of each job
+        self._attempts: set[tuple[int, int]] = set()
+
+    def on_new_cluster(self, store: Store) -> None:
+        """Go on from the first state of another cluster: none, or that of a backup."""
+        if store.revision and (lost := self.jobs.keys() - store.jobs.index.jobs.keys() - self.may_expire):
+            raise Violation("jobs", f"the backup lacks job {min(lost)}")
+        self.store, self.jobs = store, dict(store.jobs.index.jobs)
+        self._seen, self._origins, self._attempts = set(self.jobs), set(), set()
+
+    def follow(self, store: Store) -> None:
+        """Check what the reference has applied."""
+        self.store, jobs = store, store.jobs.index.jobs
+        if jobs == self.jobs:
+            return
+        if lost := self.jobs.keys() - jobs.keys() - self.may_expire:
+            raise Violation("jobs", f"job {min(lost)} is gone: {self.jobs[min(lost)]}")
+        for job in sorted(jobs.values(), key=lambda each: each.id):
+            old = self.jobs.get(job.id)
+            if job.id not in self._seen:
+                self._check_new(job, jobs)
+            if old is not None and old.state == "succeeded" and job != old:
+                raise Violation("results", f"{old} has become {job}")
+            if job.state == "succeeded" and job.result != encode(job.attempts):
+                raise Violation("results", f"the result of attempt {_decode(job.result)} is recorded for {job}")
+        self.jobs = dict(jobs)
+
+    def _check_new(self, job: JobRecord, jobs: dict[int, JobRecord]) -> None:
+        if job.id <= self._newest:
+            raise Violation("job ids", f"{job.id} is used after {self._newest}")
+        if (job.arguments, job.scheduled_at) in self._origins or job.scheduled_at > job.enqueued_at:
+            raise Violation("ticks" if job.scheduled_at else "jobs", f"{job} was made twice, or too early")
+        self._newest = job.id
+        self._seen.add(job.id)
+        if not job.key:  # a key is free again when its job has expired
+            self._origins.add((job.arguments, job.scheduled_at))
+        elif sum(each.key == job.key for each in jobs.values()) > 1:
+            raise Violation("jobs", f"the idempotency key of {job} has another job")
+
+    def on_acknowledged(self, job: int) -> None:
+        """A client has got the id of its job."""
+        if job not in self._seen and job not in self.may_expire:
+            raise Violation("jobs", f"job {job} was acknowledged, but the cluster does not have it")
+
+    def on_claimed(self, job: ClaimedJob, *, is_running: bool) -> None:
+        """A worker has got a job, of which it may still run an attempt."""
+        if is_running or (job.id, job.attempt) in self._attempts:
+            raise Violation("attempts", f"attempt {job.attempt} of job {job.id} runs beside another one")
+        self._attempts.add((job.id, job.attempt))
+
+    def on_sleep(self, lease: int, seen: Work | None, running: set[int]) -> None:
+        """A worker with room has no reason to claim. `seen` is the last result of its observed query."""
+        if self.store is None or seen is None or run_query(self.store.jobs, messages.GetWork(lease)) != seen:
+            return
+        table = self.store.jobs
+        for declared in table.workers[lease].tasks:
+            for _, _, job in table.index.tasks[declared.name].queued:
+                if job not in running:
+                    raise Violation("wake-ups", f"job {job} is queued, and nothing wakes a worker that has room")
+
+
+class SimulatedWorker:
+    """A worker. Its programs share one client."""
+
+    def __init__(self, owner: "JobPrograms", tasks: tuple[str, ...], client: SimulatedClient) -> None:
+        self._owner = owner
+        self._world = client.world
+        self._tasks = tasks
+        self._client = client
+        self._rng = random.Random(owner.rng.random())
+        self._concurrency = self._rng.choice((1, 2, 3))
+        self._claims = Claims()
+        self._running: dict[int, bool] = {}  # whether the outcome of each job still counts
+        self._lease: LeaseHandle | None = None
+        self._seen: Work | None = None
+        self._rank = 0
+        self._programs: list[Program] = []
+
+    def start(self) -> None:
+        """Start the programs."""
+        self._launch(self._serve)
+        self._launch(self._send_ticks)
+
+    def kill(self) -> None:
+        """End without a word to the cluster."""
+        for program in self._programs:
+            program.kill()
+
+    def _launch(self, code: ProgramCode) -> None:
+        self._programs.append(program := Program(self._world, self._client, self._rng))
+        program.run(code(program))
+
+    async def _serve(self, program: Program) -> None:
+        while not self._client.is_stranded:
+            lease = LeaseHandle(
+                program,
+                self._owner.ttl,
+                None,
+                lease_id=FIRST_CLIENT_LEASE + self._rng.randrange(FIRST_CLIENT_LEASE),
+                clock=lambda: self._world.now,
+            )
+            with suppress(OctopiiError):
+                await self._join(program, lease)
+                await self._claim_jobs(program, lease)
+                if self._rng.random() < 0.5:
+                    break
+            lease._release()
+            self._running = dict.fromkeys(self._running, False)
+            await program.sleep(RETRY_SECONDS)
+        self._world.at(0.0, partial(self._owner.replace, self, self._tasks))
+
+    async def _join(self, program: Program, lease: LeaseHandle) -> None:
+        lease._hold()
+        schedule = self._owner.ticks.definition
+        tasks = [messages.DeclaredTask(name, "default", schedule if name == "report" else "") for name in self._tasks]
+        previous = 0 if self._lease is None else self._lease.id
+        command = messages.AddWorker(lease.id, lease.ttl, self._client.name, tasks, previous, self._rank)
+        self._rank = _decode(await JobCalls(program)._command(command, None))
+        self._lease, self._seen = lease, None
+        self._claims.on_lease(lease.id)
+        self._launch(partial(self._observe, lease))
+
+    async def _observe(self, lease: LeaseHandle, program: Program) -> None:
+        query = PendingObservation(query=encode(messages.GetWork(lease.id)), for_store=True)
+        news = subscribe(program, query, lambda found: _decode(result_bytes(found[0]), type=Work | None), lease.ttl)
+        with suppress(OctopiiError):
+            async with aclosing(news):
+                async for work in news:
+                    if work is None or lease is not self._lease:
+                        break
+                    self._seen = work
+                    self._claims.on_work(work)
+        lease._release()
+
+    async def _claim_jobs(self, program: Program, lease: LeaseHandle) -> None:
+        """Return when it is time for a fault. Raises `LeaseEnded`."""
+        owner, rng = self._owner, self._rng
+        ends_at = self._world.now + rng.expovariate(1 / WORKER_SECONDS)
+        while self._world.now < ends_at or not owner.is_active:
+            if not lease._is_renewed:
+                raise lease.error
+            room = self._concurrency - sum(self._running.values())
+            if not self._claims.is_due(room):
+                if room:
+                    owner.ledger.on_sleep(lease.id, self._seen, set(self._running))
+                await program.sleep(STEP_SECONDS)
+                continue
+            claim = self._claims.begin(list(self._running), room)
+            timeout = rng.random() * 0.005 if owner.is_active and rng.random() < 0.15 else None  # loses the reply
+            try:
+                claimed = _decode(await JobCalls(program)._command(claim, timeout), type=messages.Claimed)
+            except LeaseEnded:
+                raise
+            except OctopiiError:
+                owner.counts["lost replies"] += 1
+                await program.sleep(STEP_SECONDS)
+                continue
+            owner.counts["late outcomes"] += len(self._claims.on_reply(claim, claimed))
+            self._running.update((job, False) for job in claimed.revoked if job in self._running)
+            for job in claimed.jobs:
+                self._begin(job)
+
+    def _begin(self, job: ClaimedJob) -> None:
+        self._owner.ledger.on_claimed(job, is_running=job.id in self._running)
+        self._running[job.id] = True
+        seconds = self._rng.choice((0.0, 0.1, 0.5, 2.0)) * self._rng.random()
+        if self._rng.random() < 0.2:  # its thread goes on after the timeout
+            self._world.at(seconds / 4, partial(self._report, job, may_succeed=False))
+        self._world.at(seconds, partial(self._end, job))
+
+    def _end(self, job: ClaimedJob) -> None:
+        self._claims.has_news |= not self._running[job.id]
+        self._report(job, may_succeed=True)
+        del self._running[job.id]
+
+    def _report(self, job: ClaimedJob, *, may_succeed: bool) -> None:
+        if not self._running[job.id]:
+            return
+        self._running[job.id], rng = False, self._rng
+        if may_succeed and rng.random() < 0.8:
+            seconds = rng.choice((0.5, KEEP_SECONDS, KEEP_SECONDS))
+            if seconds < KEEP_SECONDS:
+                self._owner.ledger.may_expire.add(job.id)
+            outcome = Outcome(job.id, job.attempt, "succeeded", seconds, encode(job.attempt))
+        elif job.failures < 2:
+            outcome = Outcome(job.id, job.attempt, "delayed", rng.choice((0.0, 0.0, 0.3)), error="error")
+        else:
+            outcome = Outcome(job.id, job.attempt, "failed", KEEP_SECONDS, error="error")
+        self._claims.outcomes.append(outcome)
+
+    async def _send_ticks(self, program: Program) -> None:
+        """Send ticks for a record that may be stale, by a clock that may be ahead."""
+        calls, owner, date = JobCalls(program), self._owner, 0.0
+        while owner.is_active:
+            await program.sleep(self._rng.random() * TICK_SECONDS)
+            with suppress(OctopiiError):
+                record = await calls._read(messages.GetSchedule("report"), ScheduleRecord | None, None, "stale")
+                if record is not None:
+                    now = max(date, record.next_at) + self._rng.random() * 1.5 * TICK_SECONDS
+                    date = _decode(await calls._command(next_tick(owner.report, owner.ticks, record, now), None))
+
+
+class JobPrograms:
+    """All of these programs of a run."""
+
+    def __init__(self, world: World, new_client: Callable[[str], SimulatedClient], seed: int) -> None:
+        self._world = world
+        self._new_client = new_client
+        self.rng: Final = random.Random(f"job programs {seed}")
+        self.ttl: float = MINIMUM_TTL_ELECTIONS * max(node.config.election_timeout for node in world.nodes.values())
+        self.report: Task[[], None] = Task(lambda: None, name="report", every=TICK_SECONDS, overlap=seed % 2 == 0)
+        self.ticks: Final = IntervalTicks(TICK_SECONDS)
+        self.ledger: Final = JobLedger()
+        self.is_active: bool = False
+        self.counts: Final = Counter[str]()
+        """How often each thing has happened."""
+        self._workers: list[SimulatedWorker] = []
+        self._caller: Program | None = None
+
+    def begin(self) -> None:
+        """Start the programs."""
+        self.is_active = True
+        self._start()
+
+    def end(self) -> None:
+        """Make no more jobs. The workers go on."""
+        self.is_active = False
+
+    @property
+    def are_finished(self) -> bool:
+        """Whether all jobs have finished, if there are programs."""
+        caller = self._caller
+        return caller is None or (caller.is_idle and all(job.state in FINISHED for job in self.ledger.jobs.values()))
+
+    def on_applied(self, store: Store) -> None:
+        """Check what the reference has applied. Jobs of the user's commands are not checked."""
+        if self.counts["workers"]:
+            self.ledger.follow(store)
+
+    def on_new_cluster(self, store: Store) -> None:
+        """The cluster was replaced, and its programs with it. `store` is its first state."""
+        self.ledger.on_new_cluster(store)
+        if self._caller is not None:
+            self.close()
+            self._start()
+
+    def close(self) -> None:
+        """End all programs."""
+        workers, caller, self._workers, self._caller = self._workers, self._caller, [], None
+        for each in (*workers, caller):
+            if each is not None:
+                each.kill()
+
+    def replace(self, worker: SimulatedWorker, tasks: tuple[str, ...]) -> None:
+        """Let a worker die, and start another one."""
+        if worker in self._workers:
+            self._workers.remove(worker)
+            worker.kill()
+            self._add_worker(tasks)
+
+    def _start(self) -> None:
+        for tasks in WORKER_TASKS:
+            self._add_worker(tasks)
+        self._caller = Program(self._world, self._new_client("enqueuer"), random.Random(self.rng.random()))
+        self._caller.run(self._call(self._caller))
+
+    def _add_worker(self, tasks: tuple[str, ...]) -> None:
+        self.counts["workers"] += 1
+        self._workers.append(SimulatedWorker(self, tasks, self._new_client(f"worker-{self.counts['workers']}")))
+        self._workers[-1].start()
+
+    async def _call(self, program: Program) -> None:
+        rng, calls, last = program.rng, JobCalls(program), [0]
+        while self.is_active:
+            await program.sleep(rng.expovariate(1 / PAUSE_SECONDS))
+            with suppress(OctopiiError):
+                if rng.random() < 0.2:
+                    job = rng.choice(last[-3:])
+                    await calls._command(messages.CancelJob(job), None)
+                    if rng.random() < 0.7:
+                        await calls._command(messages.RetryJob(job), None)
+                    continue
+                key = rng.choice(("", "", "", f"key {rng.randrange(4)}"))
+                task, arguments = "mail" if key else rng.choice(("mail", "resize")), encode(key or rng.random())
+                command = messages.Enqueue(task, "default", arguments, rng.choice((0, 0, 0.5)), rng.randrange(2), key)
+                last.append(_decode(await calls._command(command, None)))
+                self.ledger.on_acknowledged(last[-1])
+                self.counts["jobs"] += 1

@@ -1,0 +1,37 @@
+"""Jobs and workers in simulated clusters."""
+
+import pytest
+
+from octopii.sim.simulation import Simulation, SimulationRun
+
+
+def run_jobs(profile: str, seed: int) -> SimulationRun:
+    """Run a cluster whose programs only use jobs, and return what has happened."""
+    simulation = Simulation(seed=seed, profile=profile, members=3, seconds=12.0)
+    run = SimulationRun(simulation.plan, simulation.workload(), simulation.factories, store_uses=("jobs",))
+    try:
+        run.run()
+    finally:
+        run.close()
+    return run
+
+
+def test_every_job_finishes_once() -> None:
+    """Nodes crash and replies are lost, and the checks have something to look at."""
+    counts = run_jobs("crashes", 2).jobs.counts
+    assert counts["jobs"] > 5
+    assert counts["lost replies"]
+
+
+@pytest.mark.integration
+def test_jobs_outlast_bad_links_and_dead_workers() -> None:
+    """Some outcomes come too late."""
+    runs = [run_jobs("network", seed).jobs.counts for seed in range(1, 7)]
+    assert any(counts["workers"] > 2 for counts in runs)
+    assert any(counts["late outcomes"] for counts in runs)
+
+
+@pytest.mark.integration
+def test_a_restored_cluster_goes_on_with_its_jobs() -> None:
+    """The backup has them, and no id is used again."""
+    assert any(run.injected["cluster restored"] for run in [run_jobs("rebuilds", seed) for seed in (100, 101, 103)])

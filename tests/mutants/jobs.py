@@ -1,0 +1,117 @@
+"""Known bugs of jobs, their workers and schedules."""
+
+from collections.abc import Callable
+from typing import Any
+
+from msgspec.structs import replace
+
+from octopii.sim import Simulation
+from tests.mutants.planting import Build, Mutant
+
+Function = Callable[..., Any]
+
+
+def with_jobs(**options: Any) -> Simulation:
+    """Return a run whose programs only use jobs."""
+    simulation = Simulation(**options)
+    simulation.store_uses = ("jobs",)
+    return simulation
+
+
+def record_late_outcomes(right: Function) -> Function:
+    """An outcome counts whichever attempt it is from."""
+
+    def wrong(table: Any, outcome: Any) -> Any:
+        job = table.index.jobs.get(outcome.job)
+        if job is not None and job.state in ("running", "succeeded"):
+            table._move(job, "running", worker=job.worker or next(iter(table.workers)))
+            outcome = replace(outcome, attempt=job.attempts)
+        return right(table, outcome)
+
+    return wrong
+
+
+def drop_jobs_of_dead_workers(right: Function) -> Function:
+    """The jobs of a worker end with it."""
+
+    def wrong(table: Any, lease: int) -> None:
+        for job in sorted(table._running.get(lease, ())):
+            table._running[lease].remove(job)
+            table._delete(table.index.jobs[job])
+        right(table, lease)
+
+    return wrong
+
+
+def strand_jobs(right: Function) -> Function:
+    """A job whose reply was lost stays with its worker."""
+    return lambda table, claim: right(
+        table, replace(claim, running=[*claim.running, *sorted(table._running.get(claim.worker, ()))])
+    )
+
+
+def give_running_jobs(right: Function) -> Function:
+    """A worker gets a job whose thread it still has."""
+    return lambda table, worker, _running, wanted: right(table, worker, set(), wanted)
+
+
+def wake_only_for_the_first(right: Function) -> Function:
+    """A job wakes nobody if another one is queued, even one that the workers cannot take."""
+
+    def wrong(table: Any, job: Any) -> None:
+        table.index.tasks[job.task].record.is_drained = False
+        right(table, job)
+
+    return wrong
+
+
+def forget_news(right: Function) -> Function:
+    """A worker forgets the news that has arrived while its claim was in flight."""
+
+    def wrong(claims: Any, claim: Any, claimed: Any) -> Any:
+        refused = right(claims, claim, claimed)
+        claims._may_find_jobs = False
+        return refused
+
+    return wrong
+
+
+def take_every_tick(_right: Function) -> Function:
+    """A tick counts although that of another worker has."""
+
+    def wrong(schedules: Any, tick: Any, now: float, enqueue: Function) -> None:
+        if tick.task in schedules.records and tick.scheduled_at <= now:
+            job = enqueue(0) if tick.scheduled_at else 0
+            schedules._put(replace(schedules.records[tick.task], next_at=tick.next_at, job=job))
+
+    return wrong
+
+
+def continue_ids(right: Function) -> Function:
+    """A restored cluster goes on with the ids of its backup."""
+
+    def wrong(store: Any) -> Any:
+        last_id, table = store.jobs.last_id, right(store)
+        table.last_id = last_id
+        return table
+
+    return wrong
+
+
+def _mutant(name: str, target: str, build: Build, profile: str = "network") -> Mutant:
+    return Mutant(name, 26, f"octopii.{target}", build, profile=profile, simulation=with_jobs)
+
+
+TABLE = "jobs.table:JobTable."
+
+JOB_MUTANTS = [
+    _mutant("jobs: late outcome recorded", TABLE + "_record", record_late_outcomes),
+    _mutant("jobs: lost with their worker", TABLE + "remove_worker", drop_jobs_of_dead_workers),
+    _mutant("jobs: stranded by a lost reply", TABLE + "_claim", strand_jobs),
+    _mutant("jobs: second attempt beside the first", TABLE + "_next_jobs", give_running_jobs),
+    _mutant("jobs: arrival wakes nobody", TABLE + "_add", wake_only_for_the_first),
+    _mutant("jobs: news forgotten at a reply", "worker.claims:Claims.on_reply", forget_news),
+    _mutant("jobs: never due", "replica.cluster.maintenance:LeaderMaintenance.wake_jobs", lambda _: lambda *_: None),
+    _mutant("jobs: tick counted twice", "jobs.schedules:Schedules.tick", take_every_tick),
+    _mutant("jobs: ids used again", "store.store:Store.change_jobs", continue_ids, "rebuilds"),
+]
