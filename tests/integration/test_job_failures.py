@@ -152,7 +152,9 @@ def test_a_late_result_is_refused(site):
     site.start_worker("late")
     wait_until(lambda: len(site.attempts()[job.id]) == 2, TIMEOUT_SECONDS)
     first.process.send_signal(signal.SIGCONT)
-    first.wait_for_log(f"the outcome of job {job.id} was refused")
+    wait_until(lambda: first.log.count("the worker runs up to") > 1, TIMEOUT_SECONDS)
+    assert first.end() == 0  # by now it has sent all its outcomes, or has said that it could not
+    assert "not recorded" not in first.log
     assert job.info().state == "running"
     gate.touch()
     assert (job.result(TIMEOUT_SECONDS), site.succeeded("late")) == (2, 1)
