@@ -53,7 +53,7 @@ async def stop_worker(gate: str) -> int:
     """In the first attempt, stop the process just before the result. In others, wait for a file."""
     attempt = begin()
     if attempt == 1:
-        os.kill(os.getpid(), signal.SIGSTOP)
+        signal.raise_signal(signal.SIGSTOP)  # after `os.kill`, this thread could go on for a moment
     while attempt > 1 and not os.access(gate, os.F_OK):  # noqa: ASYNC110  (another process makes the file)
         await asyncio.sleep(0.01)
     return attempt
