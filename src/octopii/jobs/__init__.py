@@ -1,6 +1,7 @@
 """Background jobs, which every cluster replicates beside the user's state machine.
 
     tasks.py        `@task`: a function, its options, and the encoding of its calls
+    payloads.py     the encoding of one argument or result, which loses nothing silently
     messages.py     the commands and queries, which are part of those of the built-in store
     table.py        the replicated jobs and workers
     schedules.py    the replicated schedules

@@ -22,8 +22,8 @@ from octopii.outbox import ACTIVE
 from octopii.typed.method import check_idempotency_key
 
 if TYPE_CHECKING:
+    from octopii.jobs.payloads import PayloadCodec
     from octopii.jobs.ticks import Ticks
-    from octopii.typed.ordering import OrderedCodec
 
 P = ParamSpec("P")
 R = TypeVar("R", covariant=True)
@@ -119,7 +119,7 @@ class Task(Generic[P, R]):
         self.overlap: bool = bool(options.get("overlap", False))
         self._signature = resolve_signature(function)
         self._ticks = _create_ticks(options)
-        self._codecs: dict[str, OrderedCodec] = {}  # by parameter, and "return"; annotations may name later types
+        self._codecs: dict[str, PayloadCodec] = {}  # by parameter, and "return"; annotations may name later types
         self._delay, self._priority, self._key = 0.0, 0, ""
         self._check_function()
 
@@ -144,6 +144,10 @@ class Task(Generic[P, R]):
 
     def __hash__(self) -> int:
         return hash(self.name)
+
+    def __reduce__(self) -> str:
+        """Pickle it by its name, like a function: `multiprocessing` needs that."""
+        return self.function.__qualname__
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Any:
         """Call the function, without a job."""
@@ -206,7 +210,7 @@ class Task(Generic[P, R]):
             encoded = _decode_arguments(arguments)
             if unknown := encoded.keys() - self._signature.parameters.keys():
                 raise TypeError(f"{self.function.__name__}() has no parameter {min(unknown)!r}, but the job has one")
-            return {name: self._codec(name).decode_unsorted(value) for name, value in encoded.items()}
+            return {name: self._codec(name).decode_whole(value) for name, value in encoded.items()}
         except msgspec.DecodeError as error:
             raise TypeError(f"the arguments of the job do not fit {self.function.__name__}(): {error}") from None
 
@@ -226,29 +230,26 @@ class Task(Generic[P, R]):
         return self._check_size(self._encode("return", result), "result")
 
     def _decode_result(self, result: bytes) -> R:
-        value: R = self._codec("return").decode_unsorted(result)
+        value: R = self._codec("return").decode(result)
         return value
 
     def _encode(self, name: str, value: object) -> bytes:
-        """Encode an argument or the result as its declared type. Without one, it has to come back as it is."""
+        """Encode an argument or the result as its declared type. Raises `TypeError`."""
         codec, what = self._codec(name), "the result" if name == "return" else name
         try:
-            decoded = codec.decode_unsorted(codec.encode_ordered(value, True))
-            if codec.hint is Any and decoded != value and decoded == decoded:
-                raise TypeError(f"a {type(value).__name__} like this would arrive changed; give it a type annotation")
-            return codec.encode_ordered(decoded, True)
+            return codec.encode(value)
         except (TypeError, ValueError, OverflowError, msgspec.DecodeError) as error:
             raise TypeError(f"{self.function.__name__}(): {what} cannot be encoded: {error}") from None
 
-    def _codec(self, name: str) -> "OrderedCodec":
+    def _codec(self, name: str) -> "PayloadCodec":
         codec = self._codecs.get(name)
         if codec is None:
+            from octopii.jobs.payloads import PayloadCodec
             from octopii.typed.arguments import resolve_annotations
-            from octopii.typed.ordering import OrderedCodec
 
             label = f"{self.function.__name__}()"
             hint = resolve_annotations(self.function, label).get(name, Any)
-            codec = self._codecs[name] = OrderedCodec(hint, f"{label}: the type of {name} cannot be encoded")
+            codec = self._codecs[name] = PayloadCodec(hint, f"{label}: the type of {name} cannot be encoded")
         return codec
 
     def _check_size(self, data: bytes, what: str) -> bytes:
