@@ -193,6 +193,7 @@ def test_the_simulator_runs_commands_that_enqueue():
         ({"every": 0.01}, "at least 0.1"),
         ({"every": 1, "cron": "@daily"}, "one schedule"),
         ({"every": 1, "timezone": "UTC"}, "with cron"),
+        ({"every": 1, "catch_up": "no"}, "True or False"),
         ({"overlap": True}, "belongs to a schedule"),
         ({"cron": "0 2 * *"}, "no schedule"),
         ({"cron": "0 30 2 * * *"}, "no schedule"),  # other libraries have the seconds last

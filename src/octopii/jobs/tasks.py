@@ -115,8 +115,8 @@ class Task(Generic[P, R]):
         timeout = options.get("timeout")
         self.timeout: float | None = None if timeout is None else _seconds("timeout", timeout, above_zero=True)
         self.result_ttl: float = _seconds("result_ttl", options.get("result_ttl", 86_400.0))
-        self.catch_up: bool = bool(options.get("catch_up", True))
-        self.overlap: bool = bool(options.get("overlap", False))
+        self.catch_up: bool = _check_flag("catch_up", options.get("catch_up", True))
+        self.overlap: bool = _check_flag("overlap", options.get("overlap", False))
         self._signature = resolve_signature(function)
         self._ticks = _create_ticks(options)
         self._codecs: dict[str, PayloadCodec] = {}  # by parameter, and "return"; annotations may name later types
@@ -354,6 +354,12 @@ def _check_name(option: str, name: object) -> str:
             f"{option} has to be a text of 1 to {MAX_NAME_CHARACTERS} printable characters, not {name!r:.100}"
         )
     return str.__str__(name)
+
+
+def _check_flag(option: str, value: object) -> bool:
+    if not isinstance(value, bool):
+        raise TypeError(f"{option} has to be True or False, not {value!r:.100}")
+    return value
 
 
 def _check_integer(option: str, value: object, lowest: int, highest: int) -> int:
