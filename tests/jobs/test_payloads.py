@@ -4,7 +4,7 @@ import dataclasses
 import datetime
 import decimal
 import math
-import pickle
+import multiprocessing
 import uuid
 from collections import Counter, deque
 from collections.abc import Mapping, Sequence
@@ -186,6 +186,9 @@ def square(number: int) -> int:
     return number * number
 
 
-def test_a_task_is_pickled_by_its_name():
-    """Like a function, so that a job can pass it to a pool of processes."""
-    assert pickle.loads(pickle.dumps(square)) is square
+def test_a_task_can_be_sent_to_another_process():
+    """It goes by its name, like a function, so that a job can pass it to a pool."""
+    receiver, sender = multiprocessing.Pipe()
+    with receiver, sender:
+        sender.send(square)
+        assert receiver.recv() is square
