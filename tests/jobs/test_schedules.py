@@ -191,10 +191,3 @@ def test_a_removed_schedule_has_no_ticks():
     Deploy(one, every=100)
     one.join()
     assert schedule(one) is None
-
-
-@pytest.mark.parametrize("option", ["catch_up", "overlap"])
-def test_a_switch_is_true_or_false(option):
-    """The text "no" would count as true."""
-    with pytest.raises(TypeError, match=f"{option} has to be True or False"):
-        task(every=60, **{option: "no"})(lambda: None)

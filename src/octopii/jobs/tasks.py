@@ -362,12 +362,6 @@ def _check_flag(option: str, value: object) -> bool:
     return value
 
 
-def _check_switch(option: str, value: object) -> bool:
-    if not isinstance(value, bool):
-        raise TypeError(f"{option} has to be True or False, not {value!r:.100}")
-    return value
-
-
 def _check_integer(option: str, value: object, lowest: int, highest: int) -> int:
     if isinstance(value, bool) or not isinstance(value, int) or not lowest <= value <= highest:
         raise ValueError(f"{option} has to be a whole number from {lowest:,} to {highest:,}, not {value!r:.100}")
