@@ -26,7 +26,8 @@ PYTHONS ?= $(shell for minor in 11 12 13 14; do \
 	for python in python3.$$minor "$$HOME"/.pyenv/versions/3.$$minor.*/bin/python; do \
 	"$$python" -c '' 2>/dev/null && echo "$$python" && break; done; done; true)
 # What may differ between versions of Python: annotations, and the order of everything.
-PORTABLE := tests/typed tests/test_state_machine.py tests/test_snapshot_format.py tests/test_docs.py tests/walrus/test_interruptions.py
+PORTABLE := tests/typed tests/test_state_machine.py tests/test_snapshot_format.py tests/test_docs.py tests/walrus/test_interruptions.py \
+	tests/node/test_elections.py tests/jobs/test_workers.py
 
 .PHONY: demo test test-all test-pythons integration check docs dist format bench sim heavy chaos mutants install clean
 .DEFAULT_GOAL := help

@@ -1,6 +1,7 @@
 """Exceptions, results and settings can be sent to other processes, copied and compared."""
 
 import copy
+import datetime
 import enum
 import importlib
 import inspect
@@ -13,14 +14,16 @@ from typing import Any
 import msgspec
 import pytest
 
-from octopii import CommandError, OctopiiError
+from octopii import CommandError, OctopiiError, Task
 from octopii.raft import RaftConfig
+from tests.jobs.test_workers import send_receipt
 
 PACKAGES = ("octopii", "octopii.errors", "octopii.raft", "octopii.sim", "octopii.testing", "octopii.walrus")
 
 SAMPLES: dict[object, object] = {
     int: 3, float: 1.5, str: "text", bytes: b"data", bool: True, object: "anything", Any: "anything",
     OSError: OSError(5, "I/O error"), list: [], dict: {}, tuple: (), frozenset: frozenset(), Mapping: {},
+    datetime.datetime: datetime.datetime(2026, 1, 1, tzinfo=datetime.UTC), Task: send_receipt,
 }  # fmt: skip
 
 
@@ -31,6 +34,8 @@ def sample(kind: Any) -> object:
         return sample(typing.get_args(kind)[0])
     if origin is typing.Annotated:
         return sample(typing.get_args(kind)[0])
+    if origin is typing.Literal:
+        return typing.get_args(kind)[0]
     if (origin or kind) in SAMPLES:
         return SAMPLES[origin or kind]
     if issubclass(kind, enum.Enum):

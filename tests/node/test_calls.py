@@ -122,11 +122,13 @@ def properties(kind: type) -> set[str]:
 
 @pytest.mark.parametrize(("plain", "blocking"), [(OctopiiNode, BlockingNode), (Client, BlockingClient)])
 def test_blocking_and_async_have_the_same_names_and_signatures(plain: type, blocking: type) -> None:
-    """Both have the same methods, arguments, defaults, result types and properties."""
+    """Both have the same methods, arguments, defaults, result types and properties. Only a loop can be blocked."""
     assert methods(plain).keys() == methods(blocking).keys() - {"for_asyncio"}
     for name, method in methods(plain).items():
         signature, twin = inspect.signature(method), inspect.signature(methods(blocking)[name])
-        assert signature.parameters == twin.parameters, name
+        assert {key: each for key, each in signature.parameters.items() if key != "max_blocked"} == twin.parameters, (
+            name
+        )
         result, blocking_result = str(signature.return_annotation), str(twin.return_annotation)
         assert "Generator" in result or result == blocking_result.replace("Blocking", ""), name
         assert not inspect.iscoroutinefunction(methods(blocking)[name]), name
@@ -142,9 +144,12 @@ def test_nodes_and_clients_share_the_calls() -> None:
 
 
 def test_every_call_takes_a_timeout() -> None:
-    """Each call has the keyword `timeout`, with the default None. For `call`, `options` sets it; two never end."""
+    """Each call has the keyword `timeout`, with the default None. For `call`, `options` sets it; two never end.
+
+    The arguments of `enqueue` belong to the task, whose own `timeout` is that of its jobs.
+    """
     for name, method in methods(OctopiiNode).items():
-        if name not in ("start", "shutdown", "call", "observe", "election"):
+        if name not in ("start", "shutdown", "call", "enqueue", "observe", "election"):
             timeout = inspect.signature(method).parameters["timeout"]
             assert timeout.kind is inspect.Parameter.KEYWORD_ONLY, name
             assert timeout.default is None, name
