@@ -8,15 +8,12 @@ from typing import Any, Final
 
 import msgspec
 
-from octopii.client.api.calls import result_bytes, subscribe
 from octopii.client.api.jobs import JobCalls
-from octopii.client.core.subscriptions import PendingObservation
 from octopii.errors import NotApplied, OutcomeUnknown, ShuttingDown, WrongCluster
 from octopii.jobs.messages import GetSchedule, ScheduleRecord, Tick
 from octopii.jobs.tasks import Task
 from octopii.jobs.ticks import Ticks
 from octopii.net.clock import boot_time
-from octopii.store.messages import encode
 
 logger: Final = logging.getLogger("octopii.worker")
 
@@ -55,10 +52,7 @@ class Scheduler:
 
     async def run(self) -> None:
         """Follow the schedule's record, until cancelled."""
-        observation = PendingObservation(query=encode(GetSchedule(self._task.name)), for_store=True)
-        records = subscribe(
-            self._calls._calls, observation, lambda found: _decode_record(result_bytes(found[0])), math.inf
-        )
+        records = self._calls._subscribe(GetSchedule(self._task.name), _decode_record, math.inf)
         last: ScheduleRecord | None = None
         async with aclosing(records), asyncio.TaskGroup() as group:
             sending = None

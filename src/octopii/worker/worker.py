@@ -19,14 +19,12 @@ from typing import Any, Final, Self, cast
 import msgspec
 import uvloop
 
-from octopii.client.api.calls import result_bytes, subscribe
 from octopii.client.api.closing import POLL_SECONDS
 from octopii.client.api.jobs import JobCalls
 from octopii.client.api.leases import LeaseHandle, check_max_blocked, check_ttl
 from octopii.client.api.locks import DEFAULT_TTL, default_holder
 from octopii.client.api.threads import uses_gevent
 from octopii.client.client import BlockingClient, Client
-from octopii.client.core.subscriptions import PendingObservation
 from octopii.errors import (
     ConfigError,
     LeaseEnded,
@@ -52,7 +50,6 @@ from octopii.jobs.messages import (
 from octopii.jobs.tasks import Task
 from octopii.net.clock import boot_time
 from octopii.node.node import BlockingNode, OctopiiNode
-from octopii.store.messages import encode
 from octopii.worker.attempts import Attempt, Threads
 from octopii.worker.claims import Claims
 from octopii.worker.scheduler import RETRY_SECONDS, Scheduler
@@ -291,8 +288,7 @@ class Worker:
 
     async def _observe(self, lease: LeaseHandle) -> None:
         """Wake the claims when the cluster has news."""
-        observation = PendingObservation(query=encode(GetWork(lease.id)), for_store=True)
-        news = subscribe(self._calls._calls, observation, lambda found: _decode_work(result_bytes(found[0])), math.inf)
+        news = self._calls._subscribe(GetWork(lease.id), _decode_work, math.inf)
         async with aclosing(news):
             async for work in news:
                 if work is None:

@@ -17,7 +17,7 @@ from contextlib import aclosing
 from functools import partial
 from typing import Any, Final, NoReturn
 
-from octopii.client.api.calls import Calls, blocking, blocking_generator, result_bytes, subscribe
+from octopii.client.api.calls import Calls, blocking, blocking_generator
 from octopii.client.api.closing import LEAVE_SECONDS, POLL_SECONDS, leave_locks_blocking, note_task
 from octopii.client.api.grants import Grant
 from octopii.client.api.leases import LeaseHandle
@@ -25,9 +25,8 @@ from octopii.client.api.locks import LockHandle, check_name
 from octopii.client.api.store_calls import StoreCalls
 from octopii.client.api.terms import AsyncTerm, BlockingTerm, Term, is_on_loop
 from octopii.client.api.threads import executor_work
-from octopii.client.core.subscriptions import PendingObservation
 from octopii.errors import LockLost, NotApplied, OutcomeUnknown, RefusedError, ShuttingDown, StoreFull
-from octopii.store.messages import GetHolders, decode_holders, encode, queue_name
+from octopii.store.messages import GetHolders, decode_holders, queue_name
 
 logger: Final = logging.getLogger("octopii.client")
 
@@ -174,8 +173,7 @@ class ElectionHandle(StoreCalls):
 
     async def _observe(self) -> AsyncGenerator[str | None, None]:
         """Yield the value of the instance that leads, or None: now, and whenever it has changed."""
-        query = PendingObservation(query=encode(self._holders()), for_store=True)
-        found = subscribe(self._calls, query, lambda results: _leader_of(result_bytes(results[0])), None)
+        found = self._subscribe(self._holders(), _leader_of, None)
         async with aclosing(found):
             async for leader in found:
                 yield leader

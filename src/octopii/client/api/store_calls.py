@@ -1,9 +1,15 @@
 """Sends commands and queries to the built-in store."""
 
-from octopii.client.api.calls import Calls, MinVersion, StoreRead, query_kind, result_bytes
+from collections.abc import AsyncGenerator, Callable
+from typing import TypeVar
+
+from octopii.client.api.calls import Calls, MinVersion, StoreRead, query_kind, result_bytes, subscribe
+from octopii.client.core.subscriptions import PendingObservation
 from octopii.errors import CommandError
 from octopii.store.messages import Command, Query, Written, decode_error, decode_written, encode
 from octopii.typed import ConsistencyName
+
+T = TypeVar("T")
 
 _COMMAND_KIND = MinVersion(1, for_store=True)
 _QUERY_KINDS: dict[str, StoreRead] = {}
@@ -30,3 +36,8 @@ class StoreCalls:
             return result_bytes(await self._calls._begin_one(kind, encode(query), timeout))
         except CommandError as error:
             raise decode_error(error) from None
+
+    def _subscribe(self, query: Query, decode: Callable[[bytes], T], timeout: float | None) -> AsyncGenerator[T, None]:
+        """Yield the result of a query now, and whenever it has changed. `timeout` is that of the first one."""
+        observation = PendingObservation(query=encode(query), for_store=True)
+        return subscribe(self._calls, observation, lambda results: decode(result_bytes(results[0])), timeout)
