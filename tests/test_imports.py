@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-MAX_CLIENT_MODULES = 73
+MAX_CLIENT_MODULES = 74
 
 
 def loaded_by(code: str) -> set[str]:

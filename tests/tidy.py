@@ -23,7 +23,7 @@ MAX_FUNCTION_LINES = 80  # without its docstring
 # The simulator is a shell by its place, and has to be as deterministic as what it drives.
 PURE = frozenset({
     "errors", "version", "durability", "config", "state_machine", "snapshot_format", "typed", "fork", "paths", "raft",
-    "walrus", "store", "wire", "replica", "machines", "sim", "client", "jobs",
+    "walrus", "store", "wire", "replica", "machines", "sim", "client", "jobs", "units",
 })  # fmt: skip
 
 WORLD_MODULES = frozenset({

@@ -2,12 +2,13 @@
 
 A wrong value raises `ConfigError`, whose `field` names the setting, before the node opens a file or a port. Sizes are
 in bytes and times in seconds, unless the description says otherwise. Every queue, cache, message and table of a node
-has its limit here.
+has its limit here. A time may also be given as a `timedelta` or like "15s", and a size like "1MiB".
 
 The limits marked "cluster-wide" below should be equal on all nodes. They are checked where a command enters the log,
 never where it is applied, so that different values cannot make the replicas diverge.
 """
 
+import codecs
 import difflib
 import ipaddress
 import math
@@ -15,6 +16,7 @@ import os
 import tomllib
 import typing
 from collections.abc import Mapping
+from datetime import timedelta
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -26,6 +28,7 @@ from octopii.compat.names import add_old_names, rename_settings
 from octopii.durability import FsyncSchedule, Milliseconds, NoFsync, SyncEach
 from octopii.errors import ConfigError
 from octopii.paths import resolve_path
+from octopii.units import parse_duration, parse_size
 
 KIB = 1 << 10
 MIB = 1 << 20
@@ -42,6 +45,9 @@ MIN_ELECTION_TICKS = 3
 """Minimum election timeout in heartbeats: two lost heartbeats in a row cause no election."""
 
 MAX_ELECTION_TICKS = 1000
+
+MAX_SETTINGS_BYTES = MIB
+"""Maximum size of a settings file. One with every setting and its description has 12 KiB."""
 
 _SECONDS = {"unit": "seconds"}
 _BYTES = {"unit": "bytes"}
@@ -314,15 +320,21 @@ def parse_address(text: str) -> tuple[str, int]:
     if "://" in text:
         raise ValueError(f'an address has to be "host:port", without {text.partition("://")[0]}://, not {text!r}')
     host, colon, digits = text.rpartition(":")
-    if not colon or not digits.isascii() or not digits.isdigit() or int(digits) > 65_535:
+    if not colon or not digits.isascii() or not digits.isdigit() or len(digits) > 20 or int(digits) > 65_535:
         raise ValueError(f'an address has to be "host:port" with a port up to 65535, not {text!r}')
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
     elif ":" in host:
         raise ValueError(f'an IPv6 address needs brackets, as in "[::1]:5001", not {text!r}')
-    if not host or any(character.isspace() or character in "[]/" for character in host):
+    if not host or not host.isprintable() or any(character in " []/" for character in host):
         raise ValueError(f'an address has to be "host:port" with a host name or IP address, not {text!r}')
     return host, int(digits)
+
+
+def split_addresses(text: str) -> list[str]:
+    """Split a list at commas and line breaks, without the spaces around its items and without empty ones."""
+    items = (item.strip() for line in text.removeprefix("\ufeff").splitlines() for item in line.split(","))
+    return [item for item in items if item]
 
 
 def is_loopback(host: str) -> bool:
@@ -363,13 +375,23 @@ def _read_toml(source: str | os.PathLike[str]) -> dict[str, Any]:
     else:
         where = str(os.fspath(source))
         try:
-            text = Path(resolve_path(source)).read_text(encoding="utf-8")
-        except (OSError, UnicodeDecodeError) as error:
+            text = _read_text(resolve_path(source))
+        except (OSError, ValueError) as error:
             raise ConfigError(f"cannot read the settings file {where}: {error}") from error
     try:
-        return tomllib.loads(text)
-    except tomllib.TOMLDecodeError as error:
+        return tomllib.loads(text.removeprefix("\ufeff"))
+    except ValueError as error:  # not only `TOMLDecodeError`: also a number with too many digits for `int`
         raise ConfigError(f"{where}: not valid TOML: {error}") from error
+    except RecursionError:
+        raise ConfigError(f"{where}: not valid TOML: its values are nested too deeply") from None
+
+
+def _read_text(path: str) -> str:
+    with Path(path).open("rb") as file:
+        data = file.read(MAX_SETTINGS_BYTES + 1)
+    if len(data) > MAX_SETTINGS_BYTES:
+        raise ValueError(f"it has more than {MAX_SETTINGS_BYTES // MIB} MiB; is it the right file?")
+    return data.decode("utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8")
 
 
 def _check_names(settings: Mapping[str, Any]) -> dict[str, Any]:
@@ -405,6 +427,9 @@ def _require(condition: bool, field: str, rule: str, value: object) -> None:
 def _check_fields(config: Config) -> None:
     for name, (kinds, expected, meta) in _FIELDS.items():
         value = getattr(config, name)
+        if meta is not None and isinstance(value, str | timedelta):
+            value = _without_unit(value, name, meta)
+            msgspec.structs.force_setattr(config, name, value)
         fits = isinstance(value, kinds) and (bool in kinds or not isinstance(value, bool))
         _require(fits, name, f"has to be {expected}", value)
         if os.PathLike in kinds and value is not None:
@@ -416,6 +441,16 @@ def _check_fields(config: Config) -> None:
         # The condition says what is valid, not what is wrong, so that it also refuses NaN: NaN compares false.
         unit = f" {meta.extra['unit']}" if meta.extra else ""
         _require(meta.ge <= value <= meta.le, name, f"has to be from {meta.ge:g} to {meta.le:g}{unit}", value)
+
+
+def _without_unit(value: str | timedelta, field: str, meta: Meta) -> object:
+    """Convert a duration to seconds and a size to bytes, if the field is one."""
+    try:
+        if meta.extra == _SECONDS:
+            return parse_duration(value) if isinstance(value, str) else value.total_seconds()
+        return parse_size(value) if meta.extra == _BYTES and isinstance(value, str) else value
+    except ValueError as error:
+        raise ConfigError(f"{field}: {error}", field=field) from None
 
 
 def _check_addresses(config: Config) -> None:

@@ -1,0 +1,70 @@
+"""Durations, sizes and lists of addresses are accepted as people write them."""
+
+from datetime import timedelta
+
+import pytest
+
+from octopii.config import MAX_SETTINGS_BYTES, Config, split_addresses
+from octopii.errors import ConfigError
+from octopii.units import parse_duration, parse_size
+
+
+def test_durations_have_units() -> None:
+    """A bare number is seconds, and parts add up."""
+    texts = {"15": 15, " 1e-3 ": 0.001, "15s": 15, "15 s": 15, "100ms": 0.1, "1h30m": 5400, "1h 5min": 3900}
+    texts |= {"1.5d": 129_600, ".5s": 0.5, "1m1ms": 60.001, "250us": 0.00025}
+    assert {text: parse_duration(text) for text in texts} == texts
+
+
+@pytest.mark.parametrize("text", ["", "s", "1M", "1h30", "1,5s", "-1s", "1s1s", "1s1h", "1.2.3s", "1mo", "1e3s"])
+def test_an_unclear_duration_is_refused(text: str) -> None:
+    """No part of the text is ignored or guessed."""
+    with pytest.raises(ValueError, match="15s"):
+        parse_duration(text)
+
+
+def test_sizes_have_binary_and_decimal_units() -> None:
+    """A unit that programs disagree on, such as a bare M, is refused."""
+    texts = {"7": 7, "1_000": 1000, "7B": 7, "1MiB": 2**20, "1 mib": 2**20, "256Mi": 2**28, "1.5GB": 1_500_000_000}
+    assert {text: parse_size(text) for text in texts} == texts
+    for text in ("", "1M", "1.5", "-1KiB", "1,5MiB", "MiB", "9" * 5000):
+        with pytest.raises(ValueError, match="a size has to be"):
+            parse_size(text)
+
+
+def test_a_list_of_addresses_may_have_spaces_and_a_trailing_comma() -> None:
+    """A line break separates too, as in a block of YAML."""
+    assert split_addresses("\ufeffa:1, b:2 ,\r\nc:3\nd:4,") == ["a:1", "b:2", "c:3", "d:4"]
+    assert split_addresses(" , ") == []
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_settings_have_units(tmp_path, encoding: str) -> None:
+    """The settings then hold plain numbers, whichever editor saved the file."""
+    path = tmp_path / "node.toml"
+    path.write_text('call_timeout = "1m"\r\nmax_command_bytes = "2MiB"\r\n', encoding=encoding)
+    config = Config.from_toml(path, session_ttl=timedelta(hours=2))
+    assert config == Config(call_timeout=60, max_command_bytes=2 << 20, session_ttl=7200)
+
+
+@pytest.mark.parametrize(
+    ("field", "value"),
+    [("call_timeout", "1MiB"), ("call_timeout", "2d"), ("max_command_bytes", "1s"), ("max_sessions", timedelta(1))],
+)
+def test_a_wrong_unit_names_its_setting(field: str, value: object) -> None:
+    """The range holds for a value with a unit, too."""
+    with pytest.raises(ConfigError, match=field) as caught:
+        Config(**{field: value})
+    assert caught.value.field == field
+
+
+@pytest.mark.parametrize(
+    ("text", "cause"),
+    [("a = " + "[" * 5000, "nested"), ("node_id = " + "9" * 5000, "digits"), ("#" * (MAX_SETTINGS_BYTES + 1), "1 MiB")],
+    ids=["deep", "long number", "large"],
+)
+def test_an_absurd_settings_file_is_a_config_error(tmp_path, text: str, cause: str) -> None:
+    """The error names the cause."""
+    (tmp_path / "node.toml").write_text(text)
+    with pytest.raises(ConfigError, match=cause):
+        Config.from_toml(tmp_path / "node.toml")
