@@ -99,6 +99,7 @@ class ReplicaDriver:
         `disconnect` closes all connections. `finish_jobs` waits for the end of the apply thread.
         """
         replica = self._replica
+        replica.availability.is_stopping = True
         if (
             not self.is_stopped
             and replica.leadership.is_leader

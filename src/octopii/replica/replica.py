@@ -102,6 +102,7 @@ from octopii.replica.snapshot.snapshot_requests import SnapshotRequests
 from octopii.replica.snapshot.snapshot_transfer import SnapshotReceiver, SnapshotSender
 from octopii.replica.snapshot.snapshotter import Snapshotter
 from octopii.replica.status.exchange import StatusExchange
+from octopii.replica.status.readiness import Readiness
 from octopii.replica.status.report import StatusReporter
 from octopii.replica.status.warnings import Warnings
 from octopii.version import TRANSACTIONS_VERSION
@@ -233,10 +234,11 @@ class Replica:
             node, self.peers, clock, writer, self.pipeline, self.snapshotter, self.bootstrap, self.quarantine,
             self.divergence, self.upgrades, self.cluster_upgrades, self.catch_up, self.measurements, sender,
         )  # fmt: skip
+        self.readiness = Readiness(node, health, self.pipeline, writer, self.catch_up)
         self.status = StatusReporter(
             node, clock, writer, self.pipeline, self.quarantine, self.divergence, self.resync, self.upgrades,
             self.cluster_upgrades, self.proposals, self.queries, self.catch_up, self.measurements, sender,
-            self.subscriptions, self.exchange, self.warnings.find,
+            self.subscriptions, self.exchange, self.warnings.find, self.readiness.missing,
         )  # fmt: skip
 
     # --- connections --------------------------------------------------------------------------------------------------
@@ -401,6 +403,7 @@ class Replica:
         self.health.update(peer, status)
         self.exchange.on_member_status(peer, status)
         self.catch_up.on_member_status(peer, status)
+        self.readiness.on_member_status(peer, status)
         if status.program.since or status.program != self.node.programs[self.config.node_id]:
             self.replay.on_member_status(status)
             if self.leadership.is_leader:

@@ -78,6 +78,8 @@ class Availability:
         self.refusal: OctopiiError | None = None
         self.write_refusal: OctopiiError | None = None
         self._shutdown: ShuttingDown | None = None
+        self.is_stopping: bool = False
+        """Whether an orderly stop has begun. Calls are still served while leadership is transferred."""
         self.exclusion: OctopiiError | None = None
         self.failure: LocalFailure | None = None
         self.halt_text: str = ""

@@ -48,6 +48,7 @@ class StatusReporter(msgspec.Struct):
     subscriptions: Subscriptions
     exchange: StatusExchange
     warnings: Callable[[], dict[str, str]]
+    not_ready: Callable[[], list[str]]
 
     def reply(self, origin: Origin, request: StatusRequest) -> None:
         """Reply to a request for the status."""
@@ -126,6 +127,7 @@ class StatusReporter(msgspec.Struct):
             "halted_at": failure.index if failure is not None else None,
             "cluster_halted": self.node.availability.cluster_halt or None,
             "refused": str(exclusion) if exclusion is not None else None,
+            "not_ready": self.not_ready(),
             "warnings": self.warnings(),
             "statistics": self.node.statistics.report(),
         }

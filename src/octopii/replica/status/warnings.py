@@ -36,6 +36,17 @@ SEVERE = frozenset({"refused", "apply", "cluster", "unconfirmed"})
 """Warnings that are logged as errors: the node serves nobody."""
 
 
+def stall_warning(node: LocalNode) -> str:
+    """Which call of the state machine does not return, and what to do; empty if there is none."""
+    stall = node.availability.stall
+    if stall is None:
+        return ""
+    return (
+        f"the state machine of node {node.config.node_id} does not return from {stall.call}: "
+        f"{stall.place}; calls to this node wait; {stall.remedy}"
+    )
+
+
 class Warnings(msgspec.Struct):
     """Reads the parts of a replica; changes none of them."""
 
@@ -79,7 +90,7 @@ class Warnings(msgspec.Struct):
             "accept-replay": self._accept_replay_warning(),
             "disks": str(self.node.availability.disks_full or ""),
             "disk": self._disk_warning(),
-            "stalled": self._stall_warning(),
+            "stalled": stall_warning(self.node),
             "waiting": self.bootstrap.waiting_for,
             "snapshot": self.snapshotter.error,
             "divergence": self.detector.undecided,
@@ -181,15 +192,6 @@ class Warnings(msgspec.Struct):
     def _jobs_warning(self) -> str:
         used = self.pipeline.store_usage.jobs_above(NEARLY_FULL_PART)
         return f"the job queue is nearly full: {used}" if used else ""
-
-    def _stall_warning(self) -> str:
-        stall = self.node.availability.stall
-        if stall is None:
-            return ""
-        return (
-            f"the state machine of node {self.node.config.node_id} does not return from {stall.call}: "
-            f"{stall.place}; calls to this node wait; {stall.remedy}"
-        )
 
     def _disk_warning(self) -> str:
         disk, node = self.node.directory.disk_space, f"the disk of node {self.node.config.node_id}"

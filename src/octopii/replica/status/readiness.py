@@ -1,0 +1,83 @@
+"""Whether a load balancer should send calls to this node.
+
+A node is ready if it would accept a call now, and answer it without waiting for an election or for its own progress.
+A node whose commands are paused for a deploy is ready: it serves queries and keys, and a rolling restart waits for it.
+"""
+
+from octopii.replica.cluster.catch_up import CatchUp
+from octopii.replica.core.apply_pipeline import ApplyPipeline
+from octopii.replica.core.local_node import LocalNode
+from octopii.replica.core.peer_health import PeerHealthTable
+from octopii.replica.core.writer import ReadyWriter
+from octopii.replica.status.warnings import stall_warning
+from octopii.wire.peer_messages import MemberStatus
+
+MAX_LAG_ELECTIONS = 4
+"""Election timeouts by which a ready node may apply entries later than its leader. A burst of writes takes less."""
+
+
+class Readiness:
+    """Reads the parts of a replica; changes none of them."""
+
+    def __init__(
+        self, node: LocalNode, health: PeerHealthTable, pipeline: ApplyPipeline, writer: ReadyWriter, catch_up: CatchUp
+    ) -> None:
+        self._node = node
+        self._health = health
+        self._pipeline = pipeline
+        self._writer = writer
+        self._catch_up = catch_up
+        self._goal = 0  # an entry that the leader had applied
+        self._goal_at = node.clock.now
+        self._lags = False
+
+    def on_member_status(self, peer: int, status: MemberStatus) -> None:
+        """Measure how long this node takes to apply what the leader has applied, for example after a partition."""
+        node, applied = self._node, self._pipeline.applied_index
+        if peer != node.leadership.leader:
+            return
+        is_late = node.clock.now - self._goal_at > MAX_LAG_ELECTIONS * node.config.election_timeout
+        if applied >= self._goal:
+            self._lags = is_late and applied < status.applied_index
+            self._goal, self._goal_at = status.applied_index, node.clock.now
+        elif is_late:
+            self._lags = True
+
+    def missing(self) -> list[str]:
+        """Why the node is not ready; empty if it is."""
+        availability, disk = self._node.availability, self._node.directory.disk_space
+        failure, missing = availability.failure, []
+        if availability.is_stopping:
+            missing.append("it is shutting down")
+        if availability.exclusion is not None:
+            missing.append(f"the cluster refuses it: {availability.exclusion}")
+        if failure is not None:
+            missing.append(f"it has stopped applying commands at entry {failure.index}: {failure.reason}")
+        else:
+            missing.append(self._missing_leader() or self._missing_progress())
+        missing.append(stall_warning(self._node))
+        if disk.is_low or self._writer.is_disk_full:
+            missing.append(f"its disk is nearly full: {disk.free_bytes:,} bytes free")
+        return [reason for reason in missing if reason]
+
+    def _missing_leader(self) -> str:
+        node, leader = self._node, self._node.leadership.leader
+        if not leader:
+            return "it does not belong to a cluster yet" if node.leadership.has_no_cluster else "it knows no leader"
+        members = node.directory.membership.members
+        if members.pending_voters or not members.by_id:
+            return "its cluster is being created" if members.by_id else "it is joining its cluster"
+        if node.leadership.is_leader:
+            return "" if self._health.reaches_majority else "it leads, but cannot reach a majority of the voters"
+        if leader not in node.connected:
+            return f"it cannot reach its leader, node {leader}"
+        if node.raft.seconds_since_leader > node.config.election_timeout:  # a learner never forgets its leader
+            return f"it gets no messages from its leader, node {leader}"
+        return ""
+
+    def _missing_progress(self) -> str:
+        if self._node.availability.unconfirmed is not None:
+            return "its code has changed, and its state is not confirmed yet"
+        if not self._catch_up.is_done or (self._lags and not self._node.leadership.is_leader):
+            return f"it has not caught up with the leader; it has applied entry {self._pipeline.applied_index}"
+        return ""
