@@ -1,4 +1,4 @@
-"""The programs of others that the integration tests use, each from a Debian package.
+"""The programs of others that the integration tests use, each from Debian or from conda-forge.
 
 `python -m tests.integration.software` installs the missing ones, if it may. `make integration` runs it first. A test
 whose program is still missing is skipped.
@@ -8,6 +8,7 @@ import os
 import shutil
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -20,16 +21,51 @@ PACKAGES = {
     "mkfs.ext4": "e2fsprogs",
     "mkfs.xfs": "xfsprogs",
     "pgrep": "procps",
+    "bwrap": "bubblewrap",
+    "ip": "iproute2",
 }
 """Debian package of each program."""
+
+CONDA_PACKAGES = {
+    "docker-compose": "docker-compose",
+    "etcd": "etcd",
+    "helm": "kubernetes-helm",
+    "kube-apiserver": "kubernetes-server=1.34",
+    "kube-controller-manager": "kubernetes-server=1.34",
+    "kube-scheduler": "kubernetes-server=1.34",
+}
+"""Package on conda-forge of each program that Debian lacks, or has in too old a version."""
+
+CONDA_PREFIX = Path(sys.prefix) / "conda"
+"""Where these are installed: in the virtual environment, so that `make clean` removes them."""
+
+
+def find(program: str) -> str | None:
+    """Return the path of a program, or None if it is missing."""
+    return shutil.which(program, path=CONDA_PREFIX / "bin") or shutil.which(program)
 
 
 def require(program: str) -> str:
     """Return the path of a program; skip the test if it is missing."""
-    path = shutil.which(program)
+    path = find(program)
+    if path is None and program in CONDA_PACKAGES:
+        pytest.skip(f"{program} is missing: put it on PATH, or install micromamba and run make integration")
     if path is None:
         pytest.skip(f"{program} is missing: install the Debian package {PACKAGES[program]}")
     return path
+
+
+def install_missing_from_conda() -> None:
+    """Install the missing packages with micromamba; without it, say what is missing."""
+    missing = [program for program in CONDA_PACKAGES if find(program) is None]
+    if not missing:
+        return
+    if shutil.which("micromamba") is None:
+        print(f"some tests will be skipped: install micromamba, or put {', '.join(missing)} on PATH", file=sys.stderr)
+        return
+    action = "install" if (CONDA_PREFIX / "conda-meta").exists() else "create"
+    options = ["--quiet", "--yes", "--prefix", str(CONDA_PREFIX), "--override-channels", "--channel", "conda-forge"]
+    subprocess.run(["micromamba", action, *options, *sorted({CONDA_PACKAGES[each] for each in missing})], check=True)
 
 
 def install_missing() -> None:
@@ -48,3 +84,4 @@ def install_missing() -> None:
 
 if __name__ == "__main__":
     install_missing()
+    install_missing_from_conda()
