@@ -33,6 +33,7 @@ ROWS = (
     "cluster_propose",
     "cluster_variants",
     "cluster_clients",
+    "cluster_callers",
     "cluster_tls",
     "cluster_query",
     "cluster_store",

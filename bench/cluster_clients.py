@@ -60,9 +60,14 @@ def rows(effort: Effort) -> Iterator[Row]:
 def run_clients(command: list[str], *, in_flight: int, count: int, processes: int) -> list[dict[str, Any]]:
     """Run client processes at the same time; they share the calls. Returns their results."""
     arguments = [str(in_flight // processes), str(max(count // processes, in_flight))]
+    return run_together([*command, *arguments], processes)
+
+
+def run_together(command: list[str], processes: int) -> list[dict[str, Any]]:
+    """Start processes, let them begin when all are ready, and return their results."""
     clients = [
         subprocess.Popen(
-            [*command, *arguments],
+            command,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,

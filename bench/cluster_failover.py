@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable, Iterator
 import uvloop
 
 from bench import octopii_cluster
-from bench.measure import Effort, Row
-from bench.octopii_node import ELECTION_SECONDS, latencies_as_result
+from bench.measure import Effort, Row, latencies_as_result
+from bench.octopii_node import ELECTION_SECONDS
 from octopii import Client, OctopiiError
 
 KILLS = 20

@@ -75,6 +75,13 @@ def rate(count: int, work: Callable[[], object]) -> float:
     return count / (time.perf_counter() - start)
 
 
+def latencies_as_result(latencies: list[float], took: float, in_flight: int) -> dict[str, float]:
+    """Calls per second over all, and the middle and the late ones in seconds."""
+    latencies.sort()
+    p50, p99 = (latencies[int(len(latencies) * quantile)] for quantile in (0.5, 0.99))
+    return {"in_flight": in_flight, "rate": len(latencies) / took, "p50": p50, "p99": p99}
+
+
 @contextlib.contextmanager
 def scratch_directory() -> Iterator[str]:
     """An empty directory on the disk that the project lies on (never a memory file system), removed afterwards."""

@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import logging
 import subprocess
 import sys
 import time
@@ -10,6 +11,7 @@ from typing import Any
 
 from bench import measure
 from bench.bare_cluster import free_ports
+from octopii import BlockingClient
 
 NAME = "octopii"
 
@@ -96,6 +98,26 @@ def running(*, size: int = 3, **options: Any) -> Iterator[Cluster]:
             yield cluster
         finally:
             cluster.close()
+
+
+@contextlib.contextmanager
+def serving(*more: str) -> Iterator[tuple[str, str]]:
+    """Three `octopii serve` with these options; yields the leader's address, and that of its HTTP interface."""
+    ports = [f"127.0.0.1:{port}" for port in free_ports(6)]
+    addresses, http = ports[:3], ports[3:]
+    with measure.scratch_directory() as directory, contextlib.ExitStack() as stack:
+        for number, address in enumerate(addresses):
+            options = [f"--node-id={number + 1}", f"--bind={address}", f"--http={http[number]}"]
+            options += [f"--peer={peer}={other}" for peer, other in enumerate(addresses, 1) if other != address]
+            options += [f"--data-dir={directory}/{number}", *(["--initial-leader"] if number == 0 else [])]
+            command = [sys.executable, "-m", "octopii", "serve", *options, *more]
+            node = stack.enter_context(subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL))
+            stack.callback(node.kill)
+        logging.getLogger("octopii.client").setLevel(logging.ERROR)  # it would warn until the nodes have started
+        with BlockingClient(addresses, timeout=_TIMEOUT_SECONDS) as client:
+            client.kv.put("warm", "up")
+            leader = client.status()["leader"] - 1
+        yield addresses[leader], http[leader]
 
 
 def run_module(module: str, *arguments: str) -> list[Result]:

@@ -14,6 +14,7 @@ from typing import Any
 
 import uvloop
 
+from bench.measure import latencies_as_result
 from octopii import Config, ConsistencyName, NoFsync, OctopiiNode, SyncEach, TypedStateMachine, command
 from octopii.machines import KvStateMachine
 from octopii.raft.log import RaftLog
@@ -32,13 +33,6 @@ class TypedKv(TypedStateMachine):
     def set(self, key: bytes, value: bytes) -> bytes:
         self.values[key] = value
         return b"OK"
-
-
-def latencies_as_result(latencies: list[float], took: float, in_flight: int) -> Result:
-    """Calls per second over all, and the middle and the late ones in seconds."""
-    latencies.sort()
-    p50, p99 = (latencies[int(len(latencies) * quantile)] for quantile in (0.5, 0.99))
-    return {"in_flight": in_flight, "rate": len(latencies) / took, "p50": p50, "p99": p99}
 
 
 async def many_sets(call: Callable[[bytes], Awaitable[bytes]], *, in_flight: int, count: int, size: int = 92) -> Result:

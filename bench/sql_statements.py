@@ -4,16 +4,13 @@ import asyncio
 import contextlib
 import os
 import sqlite3
-import subprocess
-import sys
 from collections.abc import Iterator
 from functools import partial
 from typing import Literal
 
 import uvloop
 
-from bench import measure
-from bench.bare_cluster import free_ports
+from bench import measure, octopii_cluster
 from bench.measure import Contestant, Effort, Row
 from bench.peers import dqlite
 from octopii import Client, sql
@@ -27,21 +24,6 @@ CREATE = "CREATE TABLE item (id INTEGER PRIMARY KEY, name TEXT)"
 INSERT = "INSERT INTO item (name) VALUES (?)"
 SELECT = "SELECT name FROM item WHERE id = ?"
 VALUES = {INSERT: ("x" * 100,), SELECT: (1,)}
-
-
-@contextlib.contextmanager
-def _serving(directory: str) -> Iterator[str]:
-    """Run three nodes; yields the address of the first, which leads."""
-    addresses = {number: f"127.0.0.1:{port}" for number, port in enumerate(free_ports(3), 1)}
-    with contextlib.ExitStack() as stack:
-        for number, address in addresses.items():
-            command = [sys.executable, "-m", "octopii", "serve", "--state-machine=octopii.sql:SqliteStateMachine"]
-            command += [f"--node-id={number}", f"--bind={address}", f"--data-dir={directory}/{number}"]
-            command += [f"--peer={peer}={other}" for peer, other in addresses.items() if peer != number]
-            command += ["--initial-leader"] if number == 1 else []
-            node = stack.enter_context(subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL))
-            stack.callback(node.kill)
-        yield addresses[1]
 
 
 @contextlib.contextmanager
@@ -130,7 +112,7 @@ def rows(effort: Effort) -> Iterator[Row]:
         peer = stack.enter_context(dqlite.running()) if dqlite.build() else None
         if peer is not None:
             peer(CREATE, 1, 1)
-        address = stack.enter_context(_serving(directory))
+        address, _ = stack.enter_context(octopii_cluster.serving("--state-machine=octopii.sql:SqliteStateMachine"))
         db = stack.enter_context(contextlib.closing(sql.connect(address, autocommit=True, timeout=60)))
         db.execute(CREATE)
         locking = sql.connect(address, transactions="locking", isolation_level=None, timeout=60)

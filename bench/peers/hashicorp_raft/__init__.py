@@ -1,4 +1,4 @@
-"""hashicorp/raft with raft-wal as a cluster: three processes with default settings, called in the leader's process."""
+"""hashicorp/raft with raft-wal as a cluster: three tuned processes, called in the leader's process."""
 
 import contextlib
 import json
@@ -11,7 +11,7 @@ from bench import measure
 from bench.bare_cluster import free_ports
 from bench.peers.go_program import build
 
-NAME = "hashicorp/raft 1.7.3, defaults"
+NAME = "hashicorp/raft 1.7.3, tuned"
 
 
 def program() -> Path | None:

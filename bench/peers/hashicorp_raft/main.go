@@ -1,4 +1,4 @@
-// Command raft-peer is one node of a cluster that uses hashicorp/raft with raft-wal, with their default settings.
+// Command raft-peer is one node of a cluster that uses hashicorp/raft with raft-wal, tuned for throughput.
 //
 //	raft-peer NUMBER DIRECTORY ADDRESS,ADDRESS,...
 //
@@ -33,6 +33,17 @@ func (t *table) Apply(entry *raft.Log) any {
 	return "OK"
 }
 
+// ApplyBatch makes the table a raft.BatchingFSM, which gets all entries that are committed together.
+func (t *table) ApplyBatch(entries []*raft.Log) []any {
+	results := make([]any, len(entries))
+	for index, entry := range entries {
+		if entry.Type == raft.LogCommand {
+			results[index] = t.Apply(entry)
+		}
+	}
+	return results
+}
+
 func (t *table) Snapshot() (raft.FSMSnapshot, error) { return nil, fmt.Errorf("this benchmark takes no snapshots") }
 func (t *table) Restore(io.ReadCloser) error         { return fmt.Errorf("this benchmark restores no snapshots") }
 
@@ -51,11 +62,15 @@ func main() {
 	config := raft.DefaultConfig()
 	config.LocalID = raft.ServerID(os.Args[1])
 	config.LogLevel = "ERROR"
+	config.MaxAppendEntries = 256
+	config.BatchApplyCh = true
 	store, err := wal.Open(filepath.Join(directory, "log"))
+	check(err)
+	cache, err := raft.NewLogCache(4096, store)
 	check(err)
 	transport, err := raft.NewTCPTransport(addresses[number-1], nil, len(addresses), 10*time.Second, os.Stderr)
 	check(err)
-	node, err := raft.NewRaft(config, &table{map[string][]byte{}}, store, store, raft.NewDiscardSnapshotStore(), transport)
+	node, err := raft.NewRaft(config, &table{map[string][]byte{}}, cache, store, raft.NewDiscardSnapshotStore(), transport)
 	check(err)
 	if number == 1 {
 		var servers []raft.Server
