@@ -4,8 +4,11 @@ from datetime import timedelta
 
 import pytest
 
+from octopii import BlockingClient, task
+from octopii.client.core.limits import ClientLimits, ConnectionSettings
 from octopii.config import MAX_SETTINGS_BYTES, Config, split_addresses
 from octopii.errors import ConfigError
+from octopii.machines import KvStateMachine
 from octopii.units import parse_duration, parse_size
 
 
@@ -68,3 +71,34 @@ def test_an_absurd_settings_file_is_a_config_error(tmp_path, text: str, cause: s
     (tmp_path / "node.toml").write_text(text)
     with pytest.raises(ConfigError, match=cause):
         Config.from_toml(tmp_path / "node.toml")
+
+
+@pytest.mark.parametrize("minute", ["1m", timedelta(minutes=1)])
+def test_calls_take_durations(octopii_cluster, minute) -> None:
+    """Clients and nodes convert them to seconds, for every kind of call."""
+    cluster = octopii_cluster(KvStateMachine, nodes=1)
+    limits = ClientLimits(
+        session_ttl=minute, max_batch_bytes="1KiB", connection=ConnectionSettings(avoid_seconds=minute)
+    )
+    assert (limits.session_ttl, limits.max_batch_bytes, limits.connection.avoid_seconds) == (60, 1024, 60)
+    with BlockingClient(cluster.addresses[1], limits=limits) as client:
+        for calls in (client, cluster.leader):
+            calls.propose("SET a 1", timeout=minute)
+            calls.kv.put("a", "1", ttl=minute, timeout=minute)
+            assert calls.kv.get("a", timeout=minute).lease
+            with calls.lease(minute, timeout=minute) as lease, calls.lock("a", ttl=minute, timeout=minute) as lock:
+                assert lease.ttl == lock.ttl == 60
+        with pytest.raises(ValueError, match='like "15s"'):
+            client.kv.put("a", "1", ttl="soon")
+        with pytest.raises(TypeError, match='like "15s"'):
+            client.query("GET a", timeout="soon")
+
+
+def test_tasks_take_durations() -> None:
+    """Their options hold seconds."""
+
+    @task(name="nothing", timeout="1m", backoff="500ms")
+    def nothing() -> None:
+        pass
+
+    assert (nothing.timeout, nothing.backoff) == (60, 0.5)

@@ -1,8 +1,9 @@
 """Durations and sizes as people write them: "15s", "1h30m", a `timedelta`, "1MiB"."""
 
 import re
+from contextlib import suppress
 from datetime import timedelta
-from typing import Final, TypeAlias
+from typing import Final, TypeAlias, cast
 
 Duration: TypeAlias = float | str | timedelta
 """A number of seconds, a `timedelta`, or a text such as "15s"."""
@@ -13,7 +14,7 @@ _DURATION_PART: Final = re.compile(rf"({_NUMBER}) ?(us|ms|s|min|m|h|d) ?")
 _SIZE: Final = re.compile(rf"({_NUMBER}) ?([a-z]*)")
 
 # A bare "M" is left out: it is 1000**2 for Kubernetes, and 1024**2 for Docker and Java.
-_BYTES: Final = {"": 1, "b": 1} | {
+_BYTES: Final[dict[str, int]] = {"": 1, "b": 1} | {
     prefix + suffix: base**power
     for power, prefix in enumerate("kmgt", 1)
     for suffix, base in (("b", 1000), ("ib", 1024), ("i", 1024))
@@ -33,19 +34,14 @@ def parse_duration(text: str) -> float:
     return sum(float(number) * size for (number, _), size in zip(parts, sizes, strict=True)) / 10**6
 
 
-def to_seconds(duration: Duration, name: str) -> float:
-    """Return a duration in seconds; raises `ValueError`, which calls it `name`, for a text that is none.
-
-    Any other value is returned as it is: the caller checks type and range.
-    """
+def to_seconds(duration: Duration) -> float:
+    """Return a duration in seconds. Anything else, also a text without a unit, is left for the caller to refuse."""
     if isinstance(duration, timedelta):
         return duration.total_seconds()
-    if isinstance(duration, str):
-        try:
+    if isinstance(duration, str) and _DURATION_PART.search(duration):
+        with suppress(ValueError):
             return parse_duration(duration)
-        except ValueError as error:
-            raise ValueError(f"{name}: {error}") from None
-    return duration
+    return cast(float, duration)
 
 
 def parse_size(text: str) -> int:
@@ -54,7 +50,8 @@ def parse_size(text: str) -> int:
     if found is None or found[2] not in _BYTES:
         raise ValueError(f'a size has to be bytes, or like "64KiB", "1MiB" or "2GB", not {text!r:.100}')
     whole, _, fraction = found[1].partition(".")
-    size, rest = divmod(int(whole + fraction) * _BYTES[found[2]], int(10 ** len(fraction)))
+    scale: int = 10 ** len(fraction)
+    size, rest = divmod(int(whole + fraction) * _BYTES[found[2]], scale)
     if rest and _BYTES[found[2]] == 1:
         raise ValueError(f"a size has to be a whole number of bytes, not {text!r}")
     return size

@@ -20,6 +20,7 @@ from octopii.errors import JobCancelled, TooLarge
 from octopii.jobs.messages import MAX_NAME_CHARACTERS, MAX_PAYLOAD_BYTES, MAX_PRIORITY, MAX_SECONDS, Enqueue
 from octopii.outbox import ACTIVE
 from octopii.typed.method import check_idempotency_key
+from octopii.units import Duration, to_seconds
 
 if TYPE_CHECKING:
     from octopii.jobs.payloads import PayloadCodec
@@ -29,14 +30,12 @@ P = ParamSpec("P")
 R = TypeVar("R", covariant=True)
 T = TypeVar("T")
 
-Duration = float | datetime.timedelta
-
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode_arguments: Final = msgspec.msgpack.Decoder(dict[str, msgspec.Raw]).decode
 
 
 class TaskOptions(TypedDict, total=False):
-    """The arguments of `@task`. Durations are seconds or a `timedelta`."""
+    """The arguments of `@task`. Durations are seconds, a `timedelta`, or like "15s"."""
 
     name: str
     """The name in the cluster; by default "module.function". Set it to the old name when you move or rename a task."""
@@ -158,7 +157,7 @@ class Task(Generic[P, R]):
     ) -> "Task[P, R]":
         """Return the same task with options for the jobs that are made of it.
 
-        `delay` is in seconds, or a `timedelta`. Jobs with a higher `priority` run first; the default is 0. With
+        `delay` is a duration. Jobs with a higher `priority` run first; the default is 0. With
         `idempotency_key`, there is no second job for as long as the first one is kept; other arguments are an error.
         """
         chosen = object.__new__(type(self))
@@ -368,10 +367,10 @@ def _check_integer(option: str, value: object, lowest: int, highest: int) -> int
     return int(value)
 
 
-def _seconds(option: str, value: object, *, above_zero: bool = False) -> float:
-    seconds = value.total_seconds() if isinstance(value, datetime.timedelta) else value
+def _seconds(option: str, value: Duration, *, above_zero: bool = False) -> float:
+    seconds = to_seconds(value)
     if isinstance(seconds, bool) or not isinstance(seconds, int | float) or math.isnan(seconds):
-        raise TypeError(f"{option} has to be a number of seconds or a timedelta, not {value!r:.100}")
+        raise TypeError(f'{option} has to be a number of seconds or a timedelta, or like "15s", not {value!r:.100}')
     if option == "delay":
         seconds = max(seconds, 0.0)  # the difference to a date that has just passed
     if not 0 <= seconds <= MAX_SECONDS or (above_zero and not seconds):

@@ -22,6 +22,7 @@ from octopii.raft import ConfState
 from octopii.state_machine import StateMachine
 from octopii.typed import Method, typed_methods
 from octopii.typed.classes import describe_classes
+from octopii.units import Duration
 from octopii.wire.entries import CommandResult
 
 T = TypeVar("T")
@@ -154,10 +155,10 @@ class OctopiiNode(NodeBase, AsyncOperations):
         await self.shutdown()
 
     @functools.cached_property
-    def _begin_one(self) -> "Callable[[CallKind, bytes, float | None], asyncio.Future[CommandResult]]":  # type: ignore[override]
+    def _begin_one(self) -> "Callable[[CallKind, bytes, Duration | None], asyncio.Future[CommandResult]]":  # type: ignore[override]
         return self._thread.begin_one  # cached, because a method would be one more call for each command
 
-    async def _run(self, operation: Operation[T], timeout: float | None) -> T:
+    async def _run(self, operation: Operation[T], timeout: Duration | None) -> T:
         return await self._thread.run(operation, timeout)
 
     def _start(self, operation: Operation[Any], on_end: Callable[[object], None]) -> Callable[[], None]:
@@ -202,10 +203,10 @@ class BlockingNode(NodeBase, BlockingOperations):
     def __exit__(self, *_error: object) -> None:
         self.shutdown()
 
-    async def _begin_one(self, kind: CallKind, command: bytes, timeout: float | None) -> CommandResult:
+    async def _begin_one(self, kind: CallKind, command: bytes, timeout: Duration | None) -> CommandResult:
         return self._thread.run_one_blocking(kind, command, timeout)
 
-    async def _run(self, operation: Operation[T], timeout: float | None) -> T:
+    async def _run(self, operation: Operation[T], timeout: Duration | None) -> T:
         return self._thread.run_blocking(operation, timeout)
 
     def _start(self, operation: Operation[Any], on_end: Callable[[object], None]) -> Callable[[], None]:

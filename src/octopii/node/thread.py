@@ -35,6 +35,7 @@ from octopii.node.driver import NodeDriver
 from octopii.node.local_client import SubmittedOperation
 from octopii.node.workers import SyncThreads
 from octopii.state_machine import StateMachine, check_state_machine
+from octopii.units import Duration
 from octopii.wire.entries import CommandResult
 
 logger: Final = logging.getLogger("octopii.node")
@@ -208,10 +209,12 @@ class NodeThread:
         driver = self._driver
         return None if driver is None else driver.failure
 
-    def _seconds(self, timeout: float | None) -> float:
+    def _seconds(self, timeout: Duration | None) -> float:
         return self._call_timeout if timeout is None else check_timeout(timeout)
 
-    def _submit(self, operation: Operation[T], timeout: float | None, resolve: Callable[[object], None]) -> list[int]:
+    def _submit(
+        self, operation: Operation[T], timeout: Duration | None, resolve: Callable[[object], None]
+    ) -> list[int]:
         """Start a call on the node's thread; its id is added to the returned list, for cancelling."""
         seconds = self._seconds(timeout)
         started, start = list[int](), operation.start
@@ -228,7 +231,7 @@ class NodeThread:
         driver.local_client.submit(submitted)
         driver.wake_from_thread()
 
-    async def run(self, operation: Operation[T], timeout: float | None) -> T:
+    async def run(self, operation: Operation[T], timeout: Duration | None) -> T:
         """Run an operation for a coroutine on any event loop."""
         loop = asyncio.get_running_loop()
         future: asyncio.Future[object] = loop.create_future()
@@ -253,7 +256,7 @@ class NodeThread:
         )
         return self.start_call(operation, partial(set_result, EventLoopSink.for_loop(loop), future))
 
-    def run_blocking(self, operation: Operation[T], timeout: float | None) -> T:
+    def run_blocking(self, operation: Operation[T], timeout: Duration | None) -> T:
         """Run an operation for a plain thread."""
         future: concurrent.futures.Future[object] = concurrent.futures.Future()
         started = self._submit(operation, timeout, partial(set_result, self._thread_sink, future))
@@ -263,7 +266,7 @@ class NodeThread:
             if future.cancelled():
                 self._cancel(started)
 
-    def begin_one(self, kind: CallKind, command: bytes, timeout: float | None, future: Any = None) -> Any:
+    def begin_one(self, kind: CallKind, command: bytes, timeout: Duration | None, future: Any = None) -> Any:
         """Start one command, and return its future: a new one of the running event loop, or that of a plain thread."""
         # This repeats the checks of other functions, to save function calls per command; the gain is measurable.
         driver = self._accepting_driver
@@ -288,13 +291,13 @@ class NodeThread:
             driver.wake_from_thread()
         return future
 
-    def run_one_blocking(self, kind: CallKind, command: bytes, timeout: float | None) -> CommandResult:
+    def run_one_blocking(self, kind: CallKind, command: bytes, timeout: Duration | None) -> CommandResult:
         """Run one command for a plain thread."""
         future: concurrent.futures.Future[CommandResult] = concurrent.futures.Future()
         self.begin_one(kind, command, timeout, future)
         return self._wait(future, timeout)
 
-    def _wait(self, future: "concurrent.futures.Future[T]", timeout: float | None) -> T:
+    def _wait(self, future: "concurrent.futures.Future[T]", timeout: Duration | None) -> T:
         where = f"node {self.config.node_id}"
         return wait_for_result(future, self._seconds(timeout), grace=SHUTDOWN_SECONDS, where=where)
 

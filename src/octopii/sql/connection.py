@@ -22,6 +22,7 @@ from octopii.sql.cursors import AsyncCursor, Cursor, Values
 from octopii.sql.transactions import TransactionMode, TransactionRunner
 from octopii.sql.turn import close_after_turn
 from octopii.typed import ConsistencyName
+from octopii.units import Duration
 
 
 class Connection(TransactionRunner):
@@ -151,14 +152,14 @@ def connect(
     *,
     transactions: TransactionMode = "optimistic",
     isolation_level: str | None = "",
-    busy_timeout: float | None = None,
+    busy_timeout: Duration | None = None,
     detect_types: int = 0,
     check_same_thread: bool = True,
     cached_statements: int = 128,
     autocommit: bool | None = None,
     foreign_keys: bool = False,
     consistency: ConsistencyName = "linearizable",
-    timeout: float | None = None,
+    timeout: Duration | None = None,
     **client_settings: Any,
 ) -> Connection:
     """Connect to the database of a cluster: "host:port" of one or more nodes, or a client or node that exists.
@@ -196,14 +197,14 @@ def connect_async(
     *,
     transactions: TransactionMode = "optimistic",
     isolation_level: str | None = "",
-    busy_timeout: float | None = None,
+    busy_timeout: Duration | None = None,
     detect_types: int = 0,
     check_same_thread: bool = True,
     cached_statements: int = 128,
     autocommit: bool | None = None,
     foreign_keys: bool = False,
     consistency: ConsistencyName = "linearizable",
-    timeout: float | None = None,
+    timeout: Duration | None = None,
     **client_settings: Any,
 ) -> AsyncConnection:
     """Connect as `connect` does, for asyncio: `async with connect_async(...) as db`."""

@@ -20,20 +20,19 @@ from sqlalchemy.dialects.sqlite.pysqlite import SQLiteDialect_pysqlite
 
 from octopii.sql.async_adapter import AsyncAdapter
 from octopii.sql.connection import connect_async
+from octopii.units import parse_duration
 
 _ISOLATION_LEVELS: Final = {"READ COMMITTED": "", "SERIALIZABLE": "SERIALIZABLE", "AUTOCOMMIT": None}
 """For each isolation level of SQLAlchemy, the `isolation_level` of the connection."""
 
 _URL_OPTIONS: Final = {
-    "timeout": float,
-    "busy_timeout": float,
     "detect_types": int,
     "foreign_keys": bool,
     "autocommit": bool,
     "check_same_thread": bool,
     "cached_statements": int,
 }
-"""The arguments of `connect` that are not text."""
+"""The arguments of `connect` that are neither text nor durations."""
 
 
 class _ClusterDialect(SQLiteDialect_pysqlite):
@@ -62,6 +61,7 @@ class _ClusterDialect(SQLiteDialect_pysqlite):
         options: dict[str, Any] = dict(url.query)
         for name, kind in _URL_OPTIONS.items():
             util.coerce_kw_type(options, name, kind)
+        options |= {name: parse_duration(options[name]) for name in ("timeout", "busy_timeout") if name in options}
         return [addresses or None], options
 
     def on_connect(self) -> None:  # type: ignore[override]

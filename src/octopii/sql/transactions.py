@@ -14,6 +14,7 @@ import apsw
 
 from octopii import BlockingClient, BlockingNode
 from octopii.client.api.calls import Calls
+from octopii.client.api.operations import check_timeout
 from octopii.sql import control, uploads
 from octopii.sql.channel import Channel, Oversized
 from octopii.sql.converters import Converter
@@ -50,6 +51,7 @@ from octopii.sql.open_transaction import OpenTransaction
 from octopii.sql.results import LargeResults
 from octopii.sql.tokens import first_word
 from octopii.typed import ConsistencyName
+from octopii.units import Duration, to_seconds
 
 BUSY_TIMEOUT = 30.0
 """Default seconds that a writer waits for the turn. It outlasts the ttl of a holder that was killed."""
@@ -97,19 +99,19 @@ class TransactionRunner:
         autocommit: bool | None,
         foreign_keys: bool,
         consistency: ConsistencyName,
-        timeout: float | None,
+        timeout: Duration | None,
         closes: bool,
         transactions: TransactionMode = "optimistic",
         isolation_level: str | None = "",
-        busy_timeout: float | None = None,
+        busy_timeout: Duration | None = None,
         detect_types: int = 0,
     ) -> None:
         if transactions not in ("optimistic", "locking"):
             raise ValueError(f'transactions has to be "locking" or "optimistic", not {transactions!r}')
-        if busy_timeout is None:
-            busy_timeout = max(BUSY_TIMEOUT, timeout or 0)
+        timeout = None if timeout is None else check_timeout(timeout)
+        busy_timeout = max(BUSY_TIMEOUT, timeout or 0) if busy_timeout is None else to_seconds(busy_timeout)
         if isinstance(busy_timeout, bool) or not isinstance(busy_timeout, int | float) or not busy_timeout >= 0:
-            raise ValueError(f"busy_timeout has to be a number of seconds, not {busy_timeout!r}")
+            raise ValueError(f'busy_timeout has to be a number of seconds, or like "15s", not {busy_timeout!r}')
         self.autocommit: bool = autocommit or isolation_level is None
         """Whether each statement outside of BEGIN and COMMIT is a transaction of its own."""
         self._isolation_level = _check_isolation_level(isolation_level)

@@ -25,6 +25,7 @@ from octopii.client.api.locks import LockHandle
 from octopii.client.driver import CLOSE_SECONDS
 from octopii.errors import LockTimeout, LockUnavailable, OctopiiError
 from octopii.sql.messages import TURN
+from octopii.units import Duration
 
 EXIT_SECONDS = 2.0
 """Maximum seconds that releasing a turn adds to the exit of a program."""
@@ -121,7 +122,7 @@ class Turn(LockHandle):
     def _new_lease(self) -> LeaseHandle:
         return LeaseHandle(self._calls, self._ttl, self._call_timeout)
 
-    async def _propose(self, command: Any, timeout: float | None) -> Any:
+    async def _propose(self, command: Any, timeout: Duration | None) -> Any:
         return await super()._propose(command, self._call_timeout)
 
     async def _wait_for_turn(self, lease: LeaseHandle, deadline: float) -> bool:

@@ -12,6 +12,7 @@ from types import EllipsisType, TracebackType
 from typing import Literal, ParamSpec, TypeVar, overload
 
 from octopii.durability import FsyncSchedule, SyncEach
+from octopii.units import Duration
 from octopii.walrus.catalog import Consistency
 from octopii.walrus.filesystem import Buffer
 from octopii.walrus.follower import Follower, read_entries, wait_for_entry_async
@@ -151,7 +152,7 @@ class AsyncWalrus:
         """Return the entries from `start` on, and new ones as they are appended, for `async for`. Moves no cursor."""
         return Follower(self._log, topic, start)
 
-    async def wait(self, topic: str, timeout: float | None = None, *, cursor: str = "default") -> bool:
+    async def wait(self, topic: str, timeout: Duration | None = None, *, cursor: str = "default") -> bool:
         """Wait until there is an entry at the cursor. Return False after `timeout` seconds."""
         return await wait_for_entry_async(self._log, topic, timeout=timeout, cursor=cursor)
 

@@ -6,6 +6,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Final
 
+from octopii.units import Duration, to_seconds
 from octopii.walrus.log import Log
 from octopii.walrus.reader import Entry
 
@@ -21,10 +22,10 @@ def read_entries(log: Log, topic: str, start: int | None) -> Iterator[Entry]:
 
 
 def wait_for_entry(
-    log: Log, topic: str, *, timeout: float | None = None, offset: int | None = None, cursor: str = "default"
+    log: Log, topic: str, *, timeout: Duration | None = None, offset: int | None = None, cursor: str = "default"
 ) -> bool:
     """Wait until there is an entry at `offset`, or else at the cursor. Return False after `timeout` seconds."""
-    end = None if timeout is None else time.monotonic() + timeout
+    end = None if timeout is None else time.monotonic() + to_seconds(timeout)
     asleep = threading.Lock()
     wake = asleep.release
     while True:
@@ -39,14 +40,14 @@ def wait_for_entry(
 
 
 async def wait_for_entry_async(
-    log: Log, topic: str, *, timeout: float | None = None, offset: int | None = None, cursor: str = "default"
+    log: Log, topic: str, *, timeout: Duration | None = None, offset: int | None = None, cursor: str = "default"
 ) -> bool:
     """Do the same without blocking the event loop."""
     loop = asyncio.get_running_loop()
     awake = asyncio.Event()
     wake = _from_any_thread(loop, awake.set)
     try:
-        async with asyncio.timeout(timeout):
+        async with asyncio.timeout(None if timeout is None else to_seconds(timeout)):
             while not log.watch(topic, wake, offset=offset, cursor=cursor):
                 await awake.wait()
                 awake.clear()

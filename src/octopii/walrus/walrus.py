@@ -25,6 +25,7 @@ from typing import Final, Literal, ParamSpec, TypeVar, overload
 
 from octopii.durability import FsyncSchedule, Milliseconds, NoFsync, SyncEach
 from octopii.errors import WalrusError
+from octopii.units import Duration
 from octopii.walrus.catalog import Consistency
 from octopii.walrus.filesystem import Buffer, FileSystem
 from octopii.walrus.follower import Follower, read_entries, wait_for_entry
@@ -203,7 +204,7 @@ class Walrus:
         """
         return Follower(self._log, topic, start)
 
-    def wait(self, topic: str, timeout: float | None = None, *, cursor: str = "default") -> bool:
+    def wait(self, topic: str, timeout: Duration | None = None, *, cursor: str = "default") -> bool:
         """Wait until there is an entry at the cursor. Return False after `timeout` seconds."""
         return wait_for_entry(self._log, topic, timeout=timeout, cursor=cursor)
 

@@ -50,6 +50,7 @@ from octopii.jobs.messages import (
 from octopii.jobs.tasks import Task
 from octopii.net.clock import boot_time
 from octopii.node.node import BlockingNode, OctopiiNode
+from octopii.units import Duration, to_seconds
 from octopii.worker.attempts import Attempt, Threads
 from octopii.worker.claims import Claims
 from octopii.worker.scheduler import RETRY_SECONDS, Scheduler
@@ -93,17 +94,18 @@ class Worker:
         *tasks: TaskSource,
         concurrency: int = DEFAULT_CONCURRENCY,
         queues: str | Iterable[str] | None = None,
-        ttl: float | None = None,
-        grace: float = DEFAULT_GRACE_SECONDS,
-        max_blocked: float | None = None,
+        ttl: Duration | None = None,
+        grace: Duration = DEFAULT_GRACE_SECONDS,
+        max_blocked: Duration | None = None,
     ) -> None:
         """Raises `TypeError` or `ValueError` for wrong arguments."""
         if not isinstance(client, Client | OctopiiNode):
             raise TypeError(f"Worker takes a Client or an OctopiiNode, and BlockingWorker the others, not {client!r}")
         if type(concurrency) is not int or not 1 <= concurrency <= MAX_CONCURRENCY:
             raise ValueError(f"concurrency has to be a whole number from 1 to {MAX_CONCURRENCY:,}, not {concurrency!r}")
+        grace = to_seconds(grace)
         if isinstance(grace, bool) or not isinstance(grace, int | float) or not grace >= 0:
-            raise ValueError(f"grace has to be a number of seconds, not {grace!r}")
+            raise ValueError(f'grace has to be a number of seconds, or like "15s", not {grace!r}')
         self._tasks = _select(_find_tasks(tasks), queues)
         self._concurrency = concurrency
         self._grace = grace
@@ -383,9 +385,9 @@ class BlockingWorker:
         *tasks: TaskSource,
         concurrency: int = DEFAULT_CONCURRENCY,
         queues: str | Iterable[str] | None = None,
-        ttl: float | None = None,
-        grace: float = DEFAULT_GRACE_SECONDS,
-        max_blocked: float | None = None,
+        ttl: Duration | None = None,
+        grace: Duration = DEFAULT_GRACE_SECONDS,
+        max_blocked: Duration | None = None,
     ) -> None:
         """Raises `TypeError` or `ValueError` for wrong arguments, and `ConfigError` under gevent."""
         if uses_gevent():

@@ -15,6 +15,7 @@ from octopii.client.api.lock_users import LockUsers
 from octopii.client.core.protocol import ClientProtocol, unwrap_result
 from octopii.client.core.subscriptions import PendingSubscription
 from octopii.errors import OctopiiError, ShuttingDown
+from octopii.units import Duration
 from octopii.wire.conditions import Conditions, error_from_condition
 from octopii.wire.entries import ApplyFailedResult, CommandResult
 from octopii.wire.requests import Consistency
@@ -83,11 +84,11 @@ class Calls(Protocol):
         ...
 
     @property
-    def _begin_one(self) -> Callable[[CallKind, bytes, float | None], Awaitable[CommandResult]]:
+    def _begin_one(self) -> Callable[[CallKind, bytes, Duration | None], Awaitable[CommandResult]]:
         """Starts one proposal or query. Those that start together share a log entry, or a read."""
         ...
 
-    async def _run(self, operation: Operation[T], timeout: float | None) -> T:
+    async def _run(self, operation: Operation[T], timeout: Duration | None) -> T:
         """Run any other operation."""
         ...
 
@@ -171,7 +172,7 @@ async def subscribe(
     calls: Calls,
     subscription: PendingSubscription,
     convert: Callable[[Any], T],
-    timeout: float | None,
+    timeout: Duration | None,
     prepare: Callable[[], Awaitable[None]] | None = None,
 ) -> AsyncGenerator[T, None]:
     """Yield the converted results of a subscription. `timeout` is that of the first one; `prepare` runs before it."""

@@ -27,6 +27,7 @@ from octopii.client.api.terms import AsyncTerm, BlockingTerm, Term, is_on_loop
 from octopii.client.api.threads import executor_work
 from octopii.errors import LockLost, NotApplied, OutcomeUnknown, RefusedError, ShuttingDown, StoreFull
 from octopii.store.messages import GetHolders, decode_holders, queue_name
+from octopii.units import Duration
 
 logger: Final = logging.getLogger("octopii.client")
 
@@ -46,7 +47,7 @@ class ElectionHandle(StoreCalls):
     """What elections for asyncio and for threads have in common."""
 
     def __init__(
-        self, calls: Calls, name: str, value: str, ttl: float | None, max_blocked: float | None = None
+        self, calls: Calls, name: str, value: str, ttl: Duration | None, max_blocked: Duration | None = None
     ) -> None:
         super().__init__(calls)
         if not isinstance(value, str):
@@ -167,7 +168,7 @@ class ElectionHandle(StoreCalls):
         if term.was_lost:
             raise term.grant.lost_error()
 
-    async def _leader(self, *, timeout: float | None = None) -> str | None:
+    async def _leader(self, *, timeout: Duration | None = None) -> str | None:
         """Return the value of the instance that leads, or None."""
         return _leader_of(await self._query(self._holders(), "linearizable", timeout))
 

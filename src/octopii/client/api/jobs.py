@@ -17,6 +17,7 @@ from typing import Any, Final, Generic, TypeVar, cast, overload
 import msgspec
 
 from octopii.client.api.calls import Calls, MinVersion, Operation, blocking, result_bytes, unsubscribe
+from octopii.client.api.leases import check_wait
 from octopii.client.api.locks import TRY_SECONDS
 from octopii.client.api.store_calls import StoreCalls
 from octopii.client.core.subscriptions import PendingObservation
@@ -38,6 +39,7 @@ from octopii.jobs.tasks import CURRENT_JOB, Task
 from octopii.net.clock import boot_time
 from octopii.store.messages import decode_error, encode
 from octopii.typed import ConsistencyName
+from octopii.units import Duration
 from octopii.version import JOBS_VERSION
 
 logger: Final = logging.getLogger("octopii.worker")
@@ -113,7 +115,7 @@ class JobStatus(msgspec.Struct, frozen=True):
 class JobCalls(StoreCalls):
     """Sends the commands and queries of jobs."""
 
-    async def _command(self, command: messages.JobCommand, timeout: float | None) -> bytes:
+    async def _command(self, command: messages.JobCommand, timeout: Duration | None) -> bytes:
         try:
             return result_bytes(await self._calls._begin_one(_COMMAND_KIND, encode(command), timeout))
         except CommandError as error:
@@ -122,7 +124,11 @@ class JobCalls(StoreCalls):
             raise decode_error(error) from None
 
     async def _read(
-        self, query: messages.JobQuery, kind: Any, timeout: float | None, consistency: ConsistencyName = "linearizable"
+        self,
+        query: messages.JobQuery,
+        kind: Any,
+        timeout: Duration | None,
+        consistency: ConsistencyName = "linearizable",
     ) -> Any:
         try:
             return _decode(await self._query(query, consistency, timeout), type=kind)
@@ -143,7 +149,7 @@ class JobHandle(JobCalls, Generic[R]):
     def __repr__(self) -> str:
         return f"<job {self.id}{'' if self._task is None else f' of {self._task.name}'}>"
 
-    async def _result(self, timeout: float | None = None) -> R:
+    async def _result(self, timeout: Duration | None = None) -> R:
         """Wait until the job has finished, and return its result. Without a `timeout`, that may take for ever.
 
         Raises `JobFailed` once its retries are used up, `JobCancelled`, `JobNotFinished` after the timeout, and
@@ -166,9 +172,8 @@ class JobHandle(JobCalls, Generic[R]):
             text = f"job {job.id} has succeeded, but its result does not have the declared type: {error}"
             raise OctopiiError(text) from None
 
-    async def _wait(self, timeout: float | None) -> JobRecord:
-        if timeout is not None and not timeout >= 0:
-            raise ValueError(f"timeout has to be a number of seconds, or None, not {timeout!r}")
+    async def _wait(self, timeout: Duration | None) -> JobRecord:
+        timeout = check_wait(timeout)
         deadline = math.inf if timeout is None else boot_time() + timeout
         observation = PendingObservation(query=encode(messages.GetOutcome(self.id)), for_store=True)
         take = Operation[Any](
@@ -203,18 +208,18 @@ class JobHandle(JobCalls, Generic[R]):
             return f": no worker has the task {job.task}; start one with octopii worker"
         return f": it is {job.state}" + (f" after {job.error}" if job.error else "")
 
-    async def _info(self, *, timeout: float | None = None) -> JobInfo:
+    async def _info(self, *, timeout: Duration | None = None) -> JobInfo:
         """Return the present state of the job. Raises `JobNotFound`."""
         found = await self._read(messages.GetJob(self.id), FoundJob | None, timeout)
         if found is None:
             raise self._not_found()
         return _job_info(found)
 
-    async def _cancel(self, *, timeout: float | None = None) -> bool:
+    async def _cancel(self, *, timeout: Duration | None = None) -> bool:
         """Cancel the job; returns False if it has succeeded or was cancelled. One that runs stops as at its timeout."""
         return bool(_decode(await self._command(messages.CancelJob(self.id), timeout)))
 
-    async def _retry(self, *, timeout: float | None = None) -> bool:
+    async def _retry(self, *, timeout: Duration | None = None) -> bool:
         """Queue the job again, with all its retries; returns False unless it has failed or was cancelled."""
         return bool(_decode(await self._command(messages.RetryJob(self.id), timeout)))
 
@@ -225,7 +230,7 @@ class JobHandle(JobCalls, Generic[R]):
 class Job(JobHandle[R]):
     """A job, for asyncio."""
 
-    async def result(self, timeout: float | None = None) -> R:
+    async def result(self, timeout: Duration | None = None) -> R:
         """Wait until the job has finished, and return its result."""
         _check_wait(timeout)
         return await self._result(timeout)
@@ -239,7 +244,7 @@ class Job(JobHandle[R]):
 class BlockingJob(JobHandle[R]):
     """The same for plain threads."""
 
-    def result(self, timeout: float | None = None) -> R:
+    def result(self, timeout: Duration | None = None) -> R:
         """Wait until the job has finished, and return its result."""
         _check_wait(timeout)
         return cast(R, blocking(JobHandle._result)(self, timeout))
@@ -266,7 +271,7 @@ class JobLists(JobCalls):
         task: str | Task[..., Any] | None = None,
         limit: int | None = None,
         after: int = 0,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> list[JobInfo]:
         """Return jobs in the order in which they were made, at most `limit`. `after` is an id to go on from."""
         if state is not None and state not in STATES:
@@ -284,7 +289,7 @@ class JobLists(JobCalls):
                 return found
 
     async def _status(
-        self, *, consistency: ConsistencyName = "linearizable", timeout: float | None = None
+        self, *, consistency: ConsistencyName = "linearizable", timeout: Duration | None = None
     ) -> JobStatus:
         """Return the numbers of each queue, and the next run of each schedule."""
         status: messages.StatusRecord = await self._read(
@@ -327,7 +332,7 @@ class BlockingJobs(JobLists):
     status: Final = blocking(JobLists._status)
 
 
-def _check_wait(timeout: float | None) -> None:
+def _check_wait(timeout: Duration | None) -> None:
     if timeout is None and (job := CURRENT_JOB.get(None)) is not None:
         _warn_of_deadlock(job.task)
 

@@ -46,6 +46,7 @@ from octopii.store.messages import (
 )
 from octopii.typed import ConsistencyName
 from octopii.typed.method import Fence, check_fence
+from octopii.units import Duration
 
 MAX_REVISION = (1 << 63) - 1
 """The highest revision that a message can contain."""
@@ -79,7 +80,7 @@ class Items(Mapping[str, Item]):
 class KeyReads(StoreCalls):
     """Reads keys."""
 
-    async def _send_fenced(self, message: Write | CheckReads, fence: Fence, timeout: float | None) -> Written:
+    async def _send_fenced(self, message: Write | CheckReads, fence: Fence, timeout: Duration | None) -> Written:
         """Send a message that also expects the key of a lock, which exists for as long as the lock is held."""
         grant = grant_from_fence(fence)
         message.keys.insert(0, grant.key_read)  # first, so that a loss is not taken for a conflict, and tried again
@@ -90,22 +91,22 @@ class KeyReads(StoreCalls):
                 raise grant.not_held_error() from None
             raise
 
-    async def _send(self, message: Write | CheckReads, timeout: float | None) -> Written:
+    async def _send(self, message: Write | CheckReads, timeout: Duration | None) -> Written:
         if isinstance(message, Write):
             return await self._propose(message, timeout)
         return decode_written(await self._query(message, "linearizable", timeout))
 
-    async def _get(self, key: str, consistency: ConsistencyName, timeout: float | None) -> Item | None:
+    async def _get(self, key: str, consistency: ConsistencyName, timeout: Duration | None) -> Item | None:
         return decode_item(await self._query(GetKey(_check_key(key)), consistency, timeout))
 
     async def _get_page(
-        self, prefix: str, start: str, limit: int, consistency: ConsistencyName, timeout: float | None
+        self, prefix: str, start: str, limit: int, consistency: ConsistencyName, timeout: Duration | None
     ) -> Items:
         page = decode_page(await self._query(GetPrefix(prefix, start, limit), consistency, timeout))
         return Items(page.items, page.revision, page.next)
 
     def _watch(
-        self, key: str, after: int | None, timeout: float | None, *, is_prefix: bool
+        self, key: str, after: int | None, timeout: Duration | None, *, is_prefix: bool
     ) -> tuple[PendingWatch, AsyncGenerator[WatchedChanges, None]]:
         """Return a watch, and its groups of changes."""
         if after is not None and (type(after) is not int or not 0 <= after <= MAX_REVISION):
@@ -122,7 +123,7 @@ class KeyReads(StoreCalls):
 class TransactionChanges(KeyReads):
     """Collects the reads and changes of a transaction."""
 
-    def __init__(self, calls: Calls, timeout: float | None, fence: Fence | None = None) -> None:
+    def __init__(self, calls: Calls, timeout: Duration | None, fence: Fence | None = None) -> None:
         super().__init__(calls)
         self._timeout = timeout
         self._fence = None if fence is None else check_fence(fence)
@@ -133,7 +134,7 @@ class TransactionChanges(KeyReads):
         """The store's revision after the transaction; 0 before its end."""
 
     def put(
-        self, key: str, value: bytes | str, *, ttl: float | None = None, lease: Lease | BlockingLease | None = None
+        self, key: str, value: bytes | str, *, ttl: Duration | None = None, lease: Lease | BlockingLease | None = None
     ) -> None:
         """Put a key at the end of the transaction."""
         self._changes[key] = _create_put(key, value, ttl, lease)
@@ -225,7 +226,7 @@ class KeyValueStore(KeyReads):
     """The calls for asyncio. All take `timeout` in seconds; None means the default of the node or client."""
 
     async def get(
-        self, key: str, *, consistency: ConsistencyName = "linearizable", timeout: float | None = None
+        self, key: str, *, consistency: ConsistencyName = "linearizable", timeout: Duration | None = None
     ) -> Item | None:
         """Return a key's content, or None if it does not exist."""
         return await self._get(key, consistency, timeout)
@@ -236,10 +237,10 @@ class KeyValueStore(KeyReads):
         value: bytes | str,
         *,
         if_revision: int | None = None,
-        ttl: float | None = None,
+        ttl: Duration | None = None,
         lease: Lease | BlockingLease | None = None,
         fence: Fence | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> int:
         """Set a key's value; returns the revision of this change.
 
@@ -253,14 +254,14 @@ class KeyValueStore(KeyReads):
         return written.revision
 
     async def delete(
-        self, key: str, *, if_revision: int | None = None, fence: Fence | None = None, timeout: float | None = None
+        self, key: str, *, if_revision: int | None = None, fence: Fence | None = None, timeout: Duration | None = None
     ) -> bool:
         """Delete a key; returns whether it existed. `if_revision` and `fence` work as for `put`."""
         write = Write([KeyChange(_check_key(key), None)], _key_reads(key, if_revision))
         written = await (self._propose(write, timeout) if fence is None else self._send_fenced(write, fence, timeout))
         return bool(written.changed)
 
-    def register(self, key: str, value: bytes | str, *, ttl: float, timeout: float | None = None) -> Registration:
+    def register(self, key: str, value: bytes | str, *, ttl: Duration, timeout: Duration | None = None) -> Registration:
         """Keep a key for the length of a block: `async with kv.register(key, value, ttl=15)`.
 
         The key is deleted at the end, or `ttl` seconds after this program has ended or lost the cluster. Unlike a key
@@ -275,7 +276,7 @@ class KeyValueStore(KeyReads):
         start: str | Items = "",
         limit: int | None = None,
         consistency: ConsistencyName = "linearizable",
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> Items:
         """Return the keys that begin with `prefix`, in sorted order; "" stands for all keys.
 
@@ -298,7 +299,7 @@ class KeyValueStore(KeyReads):
         return Items(found, revision, key)
 
     def watch(
-        self, key: str, *, after: int | None = None, timeout: float | None = None
+        self, key: str, *, after: int | None = None, timeout: Duration | None = None
     ) -> AsyncGenerator[Change, None]:
         """Yield every change of a key, once and in order: `event.type`, `.key`, `.value` and `.revision`.
 
@@ -311,7 +312,7 @@ class KeyValueStore(KeyReads):
         return watch_changes(self._watch(_check_key(key), after, timeout, is_prefix=False)[1])
 
     def watch_prefix(
-        self, prefix: str, *, after: int | None = None, timeout: float | None = None
+        self, prefix: str, *, after: int | None = None, timeout: Duration | None = None
     ) -> AsyncGenerator[Change, None]:
         """Yield every change of all keys that begin with `prefix`, as `watch` does; "" stands for all keys.
 
@@ -320,7 +321,7 @@ class KeyValueStore(KeyReads):
         _check_prefix(prefix)
         return watch_changes(self._watch(prefix, after, timeout, is_prefix=True)[1])
 
-    def mirror(self, prefix: str, *, timeout: float | None = None) -> StartingMirror:
+    def mirror(self, prefix: str, *, timeout: Duration | None = None) -> StartingMirror:
         """Return the values of all keys that begin with `prefix`, as a mapping in memory that follows all changes.
 
         Use `async with kv.mirror(prefix) as mirror`, or `mirror = await kv.mirror(prefix)` and close it yourself.
@@ -334,7 +335,7 @@ class KeyValueStore(KeyReads):
 
         return StartingMirror(start())
 
-    def transaction(self, *, fence: Fence | None = None, timeout: float | None = None) -> Transaction:
+    def transaction(self, *, fence: Fence | None = None, timeout: Duration | None = None) -> Transaction:
         """Return a transaction: `async with kv.transaction() as tx`. `timeout` is that of each of its calls.
 
         With `fence`, it raises `LockNotHeld` unless that lock or election is still held when it is applied.
@@ -352,14 +353,14 @@ class BlockingKeyValueStore(KeyReads):
     watch: Final = blocking_generator(KeyValueStore.watch)
     watch_prefix: Final = blocking_generator(KeyValueStore.watch_prefix)
 
-    def mirror(self, prefix: str, *, timeout: float | None = None) -> BlockingMirror:
+    def mirror(self, prefix: str, *, timeout: Duration | None = None) -> BlockingMirror:
         """Return the values of all keys that begin with `prefix`, as a mapping in memory that follows all changes."""
         _check_prefix(prefix)
         mirror = BlockingMirror(prefix, self, partial(self._watch, prefix, is_prefix=True))
         mirror._start(timeout)
         return mirror
 
-    def transaction(self, *, fence: Fence | None = None, timeout: float | None = None) -> BlockingTransaction:
+    def transaction(self, *, fence: Fence | None = None, timeout: Duration | None = None) -> BlockingTransaction:
         """Return a transaction: `with kv.transaction() as tx`. `timeout` is that of each of its calls.
 
         With `fence`, it raises `LockNotHeld` unless that lock or election is still held when it is applied.
@@ -367,7 +368,7 @@ class BlockingKeyValueStore(KeyReads):
         return BlockingTransaction(self._calls, timeout, fence)
 
     def register(
-        self, key: str, value: bytes | str, *, ttl: float, timeout: float | None = None
+        self, key: str, value: bytes | str, *, ttl: Duration, timeout: Duration | None = None
     ) -> BlockingRegistration:
         """Keep a key for the length of a block, also after an outage: `with kv.register(key, value, ttl=15)`."""
         return BlockingRegistration(self._calls, _create_put(key, value, None, None), ttl, timeout)
@@ -408,7 +409,7 @@ def _changed_item(change: KeyChange) -> Item | None:
     return None if change.value is None else Item(change.value, revision=0, created=0)
 
 
-def _create_put(key: str, value: bytes | str, ttl: float | None, lease: Lease | BlockingLease | None) -> KeyChange:
+def _create_put(key: str, value: bytes | str, ttl: Duration | None, lease: Lease | BlockingLease | None) -> KeyChange:
     """Return a valid put. Raises `TypeError`, `ValueError` or `TooLarge`."""
     try:
         data = as_bytes(value)
@@ -418,8 +419,7 @@ def _create_put(key: str, value: bytes | str, ttl: float | None, lease: Lease | 
     if len(data) > MAX_VALUE_BYTES:
         text = f"the value of {key!r:.100} has {len(data)} bytes, more than the {MAX_VALUE_BYTES} allowed"
         raise TooLarge(text, size=len(data), limit=MAX_VALUE_BYTES)
-    if ttl is not None:
-        check_ttl(ttl)
+    seconds = 0.0 if ttl is None else check_ttl(ttl)
     if lease is not None and (ttl is not None or not isinstance(lease, LeaseHandle)):
         raise TypeError(f"lease has to be a lease of client.lease(), without a ttl, not {lease!r}")
-    return KeyChange(_check_key(key), data, 0 if lease is None else lease.id, ttl or 0.0)
+    return KeyChange(_check_key(key), data, 0 if lease is None else lease.id, seconds)

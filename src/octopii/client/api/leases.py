@@ -21,6 +21,7 @@ from octopii.client.core.lease_keeper import HeldLease, lost_error
 from octopii.errors import NotApplied, OctopiiError, OutcomeUnknown, ShuttingDown
 from octopii.net.clock import boot_time
 from octopii.store.messages import FIRST_CLIENT_LEASE, EndLeases, KeyChange, NewLease, Write, encode
+from octopii.units import Duration, to_seconds
 
 logger: Final = logging.getLogger("octopii.client")
 
@@ -31,18 +32,31 @@ _CALLBACK_TASKS: Final[set["asyncio.Future[object]"]] = set()
 """Callbacks that are coroutines, while they run. The loop keeps only weak references."""
 
 
-def check_max_blocked(seconds: float | None) -> float | None:
-    """Return a valid `max_blocked`; raises `ValueError`."""
+def check_max_blocked(given: Duration | None) -> float | None:
+    """Return a valid `max_blocked` in seconds; raises `ValueError`."""
+    seconds = None if given is None else to_seconds(given)
     if seconds is not None and (isinstance(seconds, bool) or not isinstance(seconds, int | float) or not seconds > 0):
-        raise ValueError(f"max_blocked has to be a number of seconds above 0, or math.inf, not {seconds!r}")
+        raise ValueError(f'max_blocked has to be a number of seconds above 0, like "15s", or math.inf, not {given!r}')
     return seconds
 
 
-def check_ttl(ttl: float) -> float:
+def check_ttl(ttl: Duration) -> float:
     """Return a valid time to live in seconds; raises `ValueError`."""
-    if isinstance(ttl, bool) or not isinstance(ttl, int | float) or not ttl > 0:
-        raise ValueError(f"ttl has to be a number of seconds above 0, not {ttl!r}")
-    return ttl
+    seconds = ttl if type(ttl) is float or type(ttl) is int else to_seconds(ttl)  # saves a call for each put
+    if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not seconds > 0:
+        raise ValueError(f'ttl has to be a number of seconds above 0, or like "15s", not {ttl!r}')
+    return seconds
+
+
+def check_wait(timeout: Duration | None) -> float | None:
+    """Return how many seconds to wait for others, or None; raises `TypeError` or `ValueError`."""
+    if timeout is None:
+        return None
+    seconds = to_seconds(timeout)
+    if isinstance(seconds, str) or not seconds >= 0:
+        kind = TypeError if isinstance(seconds, str) else ValueError
+        raise kind(f'timeout has to be a number of seconds, or None, or like "15s", not {timeout!r}')
+    return seconds
 
 
 class LeaseHandle(StoreCalls):
@@ -51,12 +65,12 @@ class LeaseHandle(StoreCalls):
     def __init__(
         self,
         calls: Calls,
-        ttl: float,
-        timeout: float | None,
+        ttl: Duration,
+        timeout: Duration | None,
         *,
         lease_id: int = 0,
         clock: Callable[[], float] = boot_time,
-        max_blocked: float | None = None,
+        max_blocked: Duration | None = None,
     ) -> None:
         super().__init__(calls)
         self.id: int = lease_id or FIRST_CLIENT_LEASE + secrets.randbelow(FIRST_CLIENT_LEASE)

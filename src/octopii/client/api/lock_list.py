@@ -7,6 +7,7 @@ import msgspec
 from octopii.client.api.calls import Calls
 from octopii.client.api.kv import KeyReads
 from octopii.store.messages import RESERVED, Holder, decode_attempt
+from octopii.units import Duration
 
 
 class LockInfo(msgspec.Struct, frozen=True):
@@ -22,7 +23,7 @@ class LockInfo(msgspec.Struct, frozen=True):
     waiters: list[Holder]
 
 
-async def read_locks(calls: Calls, timeout: float | None) -> list[LockInfo]:
+async def read_locks(calls: Calls, timeout: Duration | None) -> list[LockInfo]:
     """Return all locks as of one revision, sorted by kind and name."""
     _, groups = KeyReads(calls)._watch(RESERVED, None, timeout, is_prefix=True)
     async with contextlib.aclosing(groups):

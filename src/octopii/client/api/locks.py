@@ -24,7 +24,7 @@ from typing import Any, Final, Literal
 from octopii.client.api.calls import Calls, Operation, blocking, result_bytes, unsubscribe
 from octopii.client.api.closing import note_task
 from octopii.client.api.grants import Grant, find_holdings, forget_holding, record_holding
-from octopii.client.api.leases import MAX_BLOCKED_TTLS, LeaseHandle, check_max_blocked, check_ttl
+from octopii.client.api.leases import MAX_BLOCKED_TTLS, LeaseHandle, check_max_blocked, check_ttl, check_wait
 from octopii.client.api.left_threads import LateRelease, LeftThreads
 from octopii.client.api.store_calls import StoreCalls
 from octopii.client.core.subscriptions import PendingObservation
@@ -60,6 +60,7 @@ from octopii.store.messages import (
     encode,
     queue_name,
 )
+from octopii.units import Duration
 
 logger: Final = logging.getLogger("octopii.client")
 
@@ -100,10 +101,10 @@ class LockHandle(StoreCalls):
         name: str,
         *,
         limit: int,
-        ttl: float | None,
-        timeout: float | None,
+        ttl: Duration | None,
+        timeout: Duration | None,
         holder: str = "",
-        max_blocked: float | None = None,
+        max_blocked: Duration | None = None,
     ) -> None:
         super().__init__(calls)
         if type(limit) is not int or limit < 1:
@@ -111,11 +112,9 @@ class LockHandle(StoreCalls):
         self.name: str = check_name(name)
         self._kind = kind
         self._limit = limit
-        if timeout is not None and not timeout >= 0:
-            raise ValueError(f"timeout has to be a number of seconds, or None, not {timeout!r}")
         self._ttl = DEFAULT_TTL if ttl is None else check_ttl(ttl)
         self._has_default_ttl = ttl is None
-        self._timeout = timeout
+        self._timeout = check_wait(timeout)
         self._holder = holder or default_holder()
         self._max_blocked = check_max_blocked(max_blocked)
         self._subject = f"{kind} {name!r}"  # in messages

@@ -34,8 +34,9 @@ from octopii.errors import (
 from octopii.fork import leave_at_fork
 from octopii.net.clock import boot_time
 from octopii.store.messages import Change, CheckReads, WatchedChanges, decode_written
+from octopii.units import Duration
 
-BeginWatch = Callable[[int | None, float | None], tuple[PendingWatch, AsyncGenerator[WatchedChanges, None]]]
+BeginWatch = Callable[[int | None, Duration | None], tuple[PendingWatch, AsyncGenerator[WatchedChanges, None]]]
 """Takes `after` and `timeout` of `kv.watch_prefix`; returns a new watch, and its groups of changes."""
 
 
@@ -152,7 +153,7 @@ class MirrorBase(MirroredValues):
         assert self._source is not None
         return boot_time() - max(self._read_at, self._source.current_at)
 
-    async def _updates(self, timeout: float | None) -> AsyncGenerator[None, None]:
+    async def _updates(self, timeout: Duration | None) -> AsyncGenerator[None, None]:
         """Follow the keys, and yield after each update. Read them again if the changes are no longer kept."""
         while True:
             began = boot_time()
@@ -171,7 +172,7 @@ class MirrorBase(MirroredValues):
                 if self._source is None or isinstance(error, NoCluster):
                     raise
 
-    async def _fetch(self, after: int | None, timeout: float | None) -> None:
+    async def _fetch(self, after: int | None, timeout: Duration | None) -> None:
         """Apply the first group of a new watch, which arrives even if nothing has changed."""
         async with contextlib.aclosing(self._begin(after, timeout)[1]) as groups:
             self._update(await anext(groups), replaces_all=after is None)
@@ -180,7 +181,7 @@ class MirrorBase(MirroredValues):
 class Mirror(MirrorBase):
     """A mirror for asyncio: `async with kv.mirror(prefix)`. `close` ends it; so does the end of the client or node."""
 
-    async def catch_up(self, revision: int | None = None, *, timeout: float | None = None) -> None:
+    async def catch_up(self, revision: int | None = None, *, timeout: Duration | None = None) -> None:
         """Wait until the mirror has reached a revision of the store, such as the one that `put` has returned.
 
         Without a revision, wait until it has every change that was acknowledged before this call. `timeout` is that of
@@ -207,7 +208,7 @@ class Mirror(MirrorBase):
         if self.revision >= newest:
             self._read_at = max(self._read_at, began)
 
-    async def _start(self, timeout: float | None) -> None:
+    async def _start(self, timeout: Duration | None) -> None:
         """Wait for the present values, and follow the changes in the background."""
         self._following = self._updates(timeout)
         await anext(self._following)
@@ -270,7 +271,7 @@ class BlockingMirror(MirrorBase):
 
     catch_up: Final = blocking(Mirror.catch_up)
 
-    def _start(self, timeout: float | None) -> None:
+    def _start(self, timeout: Duration | None) -> None:
         """Wait for the present values, and follow the changes in the background."""
         updates = blocking_iterator(self._updates(timeout))
         next(updates)

@@ -44,6 +44,7 @@ from octopii.jobs.tasks import Task
 from octopii.state_machine import as_bytes
 from octopii.typed import ConsistencyName, Method
 from octopii.typed.method import Fence, check_idempotency_key
+from octopii.units import Duration, to_seconds
 from octopii.wire import requests
 from octopii.wire.conditions import Conditions, IdempotencyKey
 from octopii.wire.entries import CommandResult
@@ -53,10 +54,12 @@ T = TypeVar("T")
 P = ParamSpec("P")
 
 
-def check_timeout(timeout: float) -> float:
-    """Return a valid timeout; raises `TypeError` or `ValueError`. A NaN would break the timeouts of other calls."""
+def check_timeout(timeout: Duration) -> float:
+    """Return valid seconds; raises `TypeError` or `ValueError`. A NaN would break the timeouts of other calls."""
     if not isinstance(timeout, int | float) or isinstance(timeout, bool):
-        raise TypeError(f"timeout has to be a number of seconds or None, not {timeout!r}")
+        timeout = to_seconds(timeout)
+        if not isinstance(timeout, float):
+            raise TypeError(f'timeout has to be a number of seconds or None, or like "15s", not {timeout!r}')
     if math.isnan(timeout):
         raise ValueError("timeout has to be a number of seconds, not NaN")
     return timeout
@@ -188,12 +191,12 @@ def remove_node(node_id: int) -> MemberChange:
 
 
 class AsyncOperations:
-    """Calls for asyncio. All take `timeout` in seconds; None means the default of the node or client.
+    """Calls for asyncio. All take `timeout`, such as 15 or "15s"; None means the default of the node or client.
 
     The methods await nothing but `_begin_one` and `_run`, because `BlockingOperations` uses them too.
     """
 
-    _begin_one: Callable[[CallKind, bytes, float | None], Awaitable[CommandResult]]
+    _begin_one: Callable[[CallKind, bytes, Duration | None], Awaitable[CommandResult]]
     """Starts one proposal or query. Those that start together share a log entry, or a read."""
 
     _typed_router: Router
@@ -207,7 +210,7 @@ class AsyncOperations:
         watch_loop(lease, self._renew)
         return cancel
 
-    async def _run(self, operation: Operation[T], timeout: float | None) -> T:
+    async def _run(self, operation: Operation[T], timeout: Duration | None) -> T:
         raise NotImplementedError
 
     def _start(self, operation: Operation[Any], on_end: Callable[[object], None]) -> Callable[[], None]:
@@ -218,7 +221,7 @@ class AsyncOperations:
         command: bytes | str,
         *,
         min_version: int = 1,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
         since: int | None = None,
         idempotency_key: str | None = None,
         fence: Fence | None = None,
@@ -252,7 +255,7 @@ class AsyncOperations:
         commands: Sequence[bytes | str],
         *,
         min_version: int = 1,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
         since: int | None = None,
         fence: Fence | None = None,
     ) -> list[bytes | CommandError | ApplyFailed]:
@@ -263,7 +266,7 @@ class AsyncOperations:
         return await self._run(propose_batch_operation(commands, min_version, grant), timeout)
 
     async def query(
-        self, command: bytes | str, *, consistency: ConsistencyName = "linearizable", timeout: float | None = None
+        self, command: bytes | str, *, consistency: ConsistencyName = "linearizable", timeout: Duration | None = None
     ) -> bytes:
         """Query the state machine, from any node. Raises `QueryNotSupported`, `CommandError` or a `NotApplied`."""
         data = command if type(command) is bytes else as_bytes(command)
@@ -315,7 +318,7 @@ class AsyncOperations:
         """The keys of the built-in store, which every cluster has beside the user's state machine."""
         return KeyValueStore(self)
 
-    def lease(self, ttl: float, *, timeout: float | None = None, max_blocked: float | None = None) -> Lease:
+    def lease(self, ttl: Duration, *, timeout: Duration | None = None, max_blocked: Duration | None = None) -> Lease:
         """Return a lease, which keeps keys while this client lives: `async with client.lease(ttl=15) as lease`.
 
         A key that was put with `lease=lease` is deleted at the end of the block, or `ttl` seconds after this program
@@ -325,7 +328,12 @@ class AsyncOperations:
         return Lease(self, ttl, timeout, max_blocked=max_blocked)
 
     def lock(
-        self, name: str, *, ttl: float | None = None, timeout: float | None = None, max_blocked: float | None = None
+        self,
+        name: str,
+        *,
+        ttl: Duration | None = None,
+        timeout: Duration | None = None,
+        max_blocked: Duration | None = None,
     ) -> Lock:
         """Return a lock that one client of the cluster holds at a time: `async with client.lock("report") as lock`.
 
@@ -342,9 +350,9 @@ class AsyncOperations:
         name: str,
         *,
         limit: int,
-        ttl: float | None = None,
-        timeout: float | None = None,
-        max_blocked: float | None = None,
+        ttl: Duration | None = None,
+        timeout: Duration | None = None,
+        max_blocked: Duration | None = None,
     ) -> Lock:
         """Return a lock that `limit` clients of the cluster hold at a time; otherwise like `lock`.
 
@@ -353,7 +361,7 @@ class AsyncOperations:
         return Lock(self, "semaphore", name, limit=limit, ttl=ttl, timeout=timeout, max_blocked=max_blocked)
 
     def election(
-        self, name: str, *, value: str = "", ttl: float | None = None, max_blocked: float | None = None
+        self, name: str, *, value: str = "", ttl: Duration | None = None, max_blocked: Duration | None = None
     ) -> Election:
         """Return an election: `await client.election("invoices").run(send_invoices)` runs on one instance at a time.
 
@@ -362,7 +370,7 @@ class AsyncOperations:
         """
         return Election(self, name, value, ttl, max_blocked)
 
-    async def list_locks(self, *, timeout: float | None = None) -> list[LockInfo]:
+    async def list_locks(self, *, timeout: Duration | None = None) -> list[LockInfo]:
         """Return the locks, semaphores and elections that are in use, with their holders and waiters at one moment."""
         return await read_locks(self, timeout)
 
@@ -379,46 +387,46 @@ class AsyncOperations:
         """The jobs of the cluster: find one by its id, list them, or read the status of queues and schedules."""
         return Jobs(self)
 
-    async def read_index(self, *, timeout: float | None = None) -> int:
+    async def read_index(self, *, timeout: Duration | None = None) -> int:
         """Return a log index that covers every call acknowledged before, cluster-wide (Raft thesis, section 6.4)."""
         return await self._run(_request(requests.ReadIndex(0), _index), timeout)
 
-    async def transfer_leader(self, node_id: int, *, timeout: float | None = None) -> None:
+    async def transfer_leader(self, node_id: int, *, timeout: Duration | None = None) -> None:
         """Transfer leadership to a voter, once it has caught up; returns when it is the leader."""
         await self._run(_request(requests.TransferLeader(0, node_id), _nothing), timeout)
 
-    async def add_learner(self, node_id: int, address: str, *, timeout: float | None = None) -> None:
+    async def add_learner(self, node_id: int, address: str, *, timeout: Duration | None = None) -> None:
         """Add a member that receives the log but has no vote."""
         await self._run(_change(add_learner(node_id, address)), timeout)
 
-    async def promote_learner(self, node_id: int, *, timeout: float | None = None) -> None:
+    async def promote_learner(self, node_id: int, *, timeout: Duration | None = None) -> None:
         """Give a learner a vote; check `is_learner_caught_up` first."""
         await self._run(_change(promote_learner(node_id)), timeout)
 
-    async def remove_node(self, node_id: int, *, timeout: float | None = None) -> None:
+    async def remove_node(self, node_id: int, *, timeout: Duration | None = None) -> None:
         """Remove a member, which may be the leader. Its id is never used again."""
         await self._run(_change(remove_node(node_id)), timeout)
 
-    async def change_membership(self, changes: Sequence[MemberChange], *, timeout: float | None = None) -> None:
+    async def change_membership(self, changes: Sequence[MemberChange], *, timeout: Duration | None = None) -> None:
         """Change several members in one step, by joint consensus (Raft paper, section 6)."""
         await self._run(_change(*changes), timeout)
 
-    async def update_peer_addr(self, node_id: int, address: str, *, timeout: float | None = None) -> None:
+    async def update_peer_addr(self, node_id: int, address: str, *, timeout: Duration | None = None) -> None:
         """Change the address ("host:port") of a member."""
         await self._run(
             _request(requests.ChangeAddress(request_id=0, node_id=node_id, address=address), _nothing), timeout
         )
 
-    async def peer_progress(self, node_id: int, *, timeout: float | None = None) -> dict[str, Any]:
+    async def peer_progress(self, node_id: int, *, timeout: Duration | None = None) -> dict[str, Any]:
         """Return the replication progress of a member: `match`, `last`, `lag` (entries), `caught_up` and others."""
         return await self._run(_progress(node_id, _decode_status), timeout)
 
-    async def is_learner_caught_up(self, node_id: int, *, timeout: float | None = None) -> bool:
+    async def is_learner_caught_up(self, node_id: int, *, timeout: Duration | None = None) -> bool:
         """Whether a learner's log is recent enough that promoting it does not delay commits."""
         return await self._run(_progress(node_id, lambda reply: bool(_decode_status(reply)["caught_up"])), timeout)
 
     async def force_snapshot(
-        self, *, consistency: ConsistencyName = "linearizable", timeout: float | None = None
+        self, *, consistency: ConsistencyName = "linearizable", timeout: Duration | None = None
     ) -> int:
         """Take a snapshot on the node that gets the call; returns its log index once it is durable.
 
@@ -429,36 +437,36 @@ class AsyncOperations:
         return await self._run(_request(request, _index), timeout)
 
     async def fetch_snapshot(
-        self, *, index: int = 0, position: int = 0, timeout: float | None = None
+        self, *, index: int = 0, position: int = 0, timeout: Duration | None = None
     ) -> requests.SnapshotPart:
         """Return a part of the node's snapshot at `index` (0: newest) from byte `position`; `NotApplied` if none."""
         request = requests.FetchSnapshot(request_id=0, index=index, position=position)
         return await self._run(_request(request, lambda part: cast(requests.SnapshotPart, part)), timeout)
 
-    async def force_snapshot_to_peer(self, node_id: int, *, timeout: float | None = None) -> None:
+    async def force_snapshot_to_peer(self, node_id: int, *, timeout: Duration | None = None) -> None:
         """Make the leader send its newest snapshot to a member."""
         await self._run(_request(requests.ForceSnapshotToPeer(0, node_id), _nothing), timeout)
 
-    async def compact(self, *, timeout: float | None = None) -> int:
+    async def compact(self, *, timeout: Duration | None = None) -> int:
         """Run `compact` on every replica, through the log; returns the log index of the entry."""
         return await self._run(_request(requests.CompactRequest(0), _index), timeout)
 
-    async def pause_commands(self, *, timeout: float | None = None) -> int:
+    async def pause_commands(self, *, timeout: Duration | None = None) -> int:
         """Stop applying the state machine's commands on all members, for a deploy; returns the log index of the pause.
 
         Each member takes a snapshot. Callers of commands wait, up to their timeouts. Queries, keys and locks go on.
         """
         return await self._run(_request(requests.PauseRequest(request_id=0, is_paused=True), _index), timeout)
 
-    async def resume_commands(self, *, force: bool = False, timeout: float | None = None) -> None:
+    async def resume_commands(self, *, force: bool = False, timeout: Duration | None = None) -> None:
         """End the pause. Raises `NotApplied` if a member is down or runs other code, unless `force` is set."""
         await self._run(_request(requests.PauseRequest(request_id=0, is_paused=False, force=force), _nothing), timeout)
 
-    async def campaign(self, *, timeout: float | None = None) -> None:
+    async def campaign(self, *, timeout: Duration | None = None) -> None:
         """Make the node that gets the call start an election."""
         await self._run(_request(requests.Campaign(0), _nothing), timeout)
 
-    async def node_status(self, *, timeout: float | None = None) -> dict[str, Any]:
+    async def node_status(self, *, timeout: Duration | None = None) -> dict[str, Any]:
         """Return the status of the node that gets the call: role, term, members, disk, warnings and more."""
         return await self._run(_request(requests.StatusRequest(0), _decode_status), timeout)
 
@@ -472,11 +480,11 @@ class BlockingOperations:
         lease._start_thread = thread_starter()
         return self._start(operation, lease._on_end)
 
-    async def _begin_one(self, kind: CallKind, command: bytes, timeout: float | None) -> CommandResult:
+    async def _begin_one(self, kind: CallKind, command: bytes, timeout: Duration | None) -> CommandResult:
         """Block until one command has its result."""
         raise NotImplementedError
 
-    async def _run(self, operation: Operation[T], timeout: float | None) -> T:
+    async def _run(self, operation: Operation[T], timeout: Duration | None) -> T:
         """Block until any other operation has its result."""
         raise NotImplementedError
 
@@ -488,7 +496,7 @@ class BlockingOperations:
         """The keys of the built-in store, which every cluster has beside the user's state machine."""
         return BlockingKeyValueStore(self)
 
-    def lease(self, ttl: float, *, timeout: float | None = None) -> BlockingLease:
+    def lease(self, ttl: Duration, *, timeout: Duration | None = None) -> BlockingLease:
         """Return a lease, which keeps keys while this client lives: `with client.lease(ttl=15) as lease`.
 
         A key that was put with `lease=lease` is deleted at the end of the block, or `ttl` seconds after this program
@@ -496,7 +504,7 @@ class BlockingOperations:
         """
         return BlockingLease(self, ttl, timeout)
 
-    def lock(self, name: str, *, ttl: float | None = None, timeout: float | None = None) -> BlockingLock:
+    def lock(self, name: str, *, ttl: Duration | None = None, timeout: Duration | None = None) -> BlockingLock:
         """Return a lock that one client of the cluster holds at a time: `with client.lock("report") as lock`.
 
         Clients get it in the order in which they asked. `LockTimeout` means that it was not free within `timeout`
@@ -507,7 +515,7 @@ class BlockingOperations:
         return BlockingLock(self, "lock", name, limit=1, ttl=ttl, timeout=timeout)
 
     def semaphore(
-        self, name: str, *, limit: int, ttl: float | None = None, timeout: float | None = None
+        self, name: str, *, limit: int, ttl: Duration | None = None, timeout: Duration | None = None
     ) -> BlockingLock:
         """Return a lock that `limit` clients of the cluster hold at a time; otherwise like `lock`.
 
@@ -515,7 +523,7 @@ class BlockingOperations:
         """
         return BlockingLock(self, "semaphore", name, limit=limit, ttl=ttl, timeout=timeout)
 
-    def election(self, name: str, *, value: str = "", ttl: float | None = None) -> BlockingElection:
+    def election(self, name: str, *, value: str = "", ttl: Duration | None = None) -> BlockingElection:
         """Return an election: `client.election("invoices").run(send_invoices)` runs on one instance at a time.
 
         `value` is what the others see of this instance, by default its host and process.

@@ -21,6 +21,7 @@ from octopii.client.api.leases import LeaseHandle, check_ttl
 from octopii.client.api.store_calls import StoreCalls
 from octopii.errors import OctopiiError, ShuttingDown, WrongCluster
 from octopii.store.messages import GetKey, KeyChange, KeyRead, Write, decode_item
+from octopii.units import Duration
 
 logger: Final = logging.getLogger("octopii.client")
 
@@ -36,7 +37,7 @@ class RegistrationHandle(StoreCalls):
 
     _is_unused = False  # also if the constructor raises
 
-    def __init__(self, calls: Calls, put: KeyChange, ttl: float, timeout: float | None) -> None:
+    def __init__(self, calls: Calls, put: KeyChange, ttl: Duration, timeout: Duration | None) -> None:
         super().__init__(calls)
         self.key: str = put.key
         self._value = put.value

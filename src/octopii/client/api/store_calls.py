@@ -8,6 +8,7 @@ from octopii.client.core.subscriptions import PendingObservation
 from octopii.errors import CommandError
 from octopii.store.messages import Command, Query, Written, decode_error, decode_written, encode
 from octopii.typed import ConsistencyName
+from octopii.units import Duration
 
 T = TypeVar("T")
 
@@ -21,14 +22,14 @@ class StoreCalls:
     def __init__(self, calls: Calls) -> None:
         self._calls = calls
 
-    async def _propose(self, command: Command, timeout: float | None) -> Written:
+    async def _propose(self, command: Command, timeout: Duration | None) -> Written:
         try:
             result = result_bytes(await self._calls._begin_one(_COMMAND_KIND, encode(command), timeout))
         except CommandError as error:
             raise decode_error(error) from None
         return decode_written(result)
 
-    async def _query(self, query: Query, consistency: ConsistencyName, timeout: float | None) -> bytes:
+    async def _query(self, query: Query, consistency: ConsistencyName, timeout: Duration | None) -> bytes:
         kind = _QUERY_KINDS.get(consistency)
         if kind is None:  # equal kinds are the same object, so that batches are found quickly
             kind = _QUERY_KINDS[consistency] = StoreRead(query_kind(consistency))
@@ -37,7 +38,9 @@ class StoreCalls:
         except CommandError as error:
             raise decode_error(error) from None
 
-    def _subscribe(self, query: Query, decode: Callable[[bytes], T], timeout: float | None) -> AsyncGenerator[T, None]:
+    def _subscribe(
+        self, query: Query, decode: Callable[[bytes], T], timeout: Duration | None
+    ) -> AsyncGenerator[T, None]:
         """Yield the result of a query now, and whenever it has changed. `timeout` is that of the first one."""
         observation = PendingObservation(query=encode(query), for_store=True)
         return subscribe(self._calls, observation, lambda results: decode(result_bytes(results[0])), timeout)

@@ -11,13 +11,14 @@ from octopii.client.api.calls import Calls, result_bytes, subscribe
 from octopii.client.core.subscriptions import PendingWatch, SubscriptionResult
 from octopii.errors import CommandError, RevisionCompacted
 from octopii.store.messages import Change, Page, WatchedChanges, decode_error
+from octopii.units import Duration
 
 ReadPage = Callable[[str, str], Awaitable[Page]]
 """Reads keys that begin with the first string, from the second one on."""
 
 
 async def watch_groups(
-    calls: Calls, watch: PendingWatch, read_page: ReadPage | None, timeout: float | None
+    calls: Calls, watch: PendingWatch, read_page: ReadPage | None, timeout: Duration | None
 ) -> AsyncGenerator[WatchedChanges, None]:
     """Yield changes in groups that never end inside a transaction.
 

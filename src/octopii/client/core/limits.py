@@ -1,6 +1,25 @@
-"""Limits and timeouts of a client."""
+"""Limits and timeouts of a client. As in `Config`, they may be given like "15s" and "1MiB"."""
+
+from datetime import timedelta
 
 import msgspec
+
+from octopii.errors import ConfigError
+from octopii.units import parse_duration, parse_size
+
+
+def _remove_units(settings: msgspec.Struct) -> None:
+    """Convert the durations, which are the floats, to seconds, and the sizes to bytes; raises `ConfigError`."""
+    for field in msgspec.structs.fields(settings):
+        name, value = field.name, getattr(settings, field.name)
+        try:
+            if field.type is float and isinstance(value, str | timedelta):
+                value = parse_duration(value) if isinstance(value, str) else value.total_seconds()
+            elif name.endswith("_bytes") and isinstance(value, str):
+                value = parse_size(value)
+        except ValueError as error:
+            raise ConfigError(f"{name}: {error}", field=name) from None
+        msgspec.structs.force_setattr(settings, name, value)
 
 
 class ConnectionSettings(msgspec.Struct, frozen=True, kw_only=True, repr_omit_defaults=True):
@@ -30,6 +49,9 @@ class ConnectionSettings(msgspec.Struct, frozen=True, kw_only=True, repr_omit_de
     Nodes send a sign of life every half second. The connection to a silent one is closed, at the latest after
     `request_timeout`. Infinite if there is no network.
     """
+
+    def __post_init__(self) -> None:
+        _remove_units(self)
 
 
 class ClientLimits(msgspec.Struct, frozen=True, kw_only=True, repr_omit_defaults=True):
@@ -69,3 +91,6 @@ class ClientLimits(msgspec.Struct, frozen=True, kw_only=True, repr_omit_defaults
     """
 
     connection: ConnectionSettings = ConnectionSettings()
+
+    def __post_init__(self) -> None:
+        _remove_units(self)

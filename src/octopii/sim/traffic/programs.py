@@ -31,6 +31,7 @@ from octopii.sim.world.client import ClientCall, SimulatedClient
 from octopii.sim.world.node import World
 from octopii.store.messages import FIRST_CLIENT_LEASE, RESERVED
 from octopii.store.store import Changes, Store
+from octopii.units import Duration, to_seconds
 from octopii.wire.entries import CommandResult
 
 T = TypeVar("T")
@@ -160,8 +161,8 @@ class Program:
 
     # --- what `Calls` needs -------------------------------------------------------------------------------------------
 
-    async def _begin_one(self, kind: CallKind, command: bytes, timeout: float | None) -> CommandResult:
-        seconds = 2.0 if timeout is None else timeout
+    async def _begin_one(self, kind: CallKind, command: bytes, timeout: Duration | None) -> CommandResult:
+        seconds = 2.0 if timeout is None else to_seconds(timeout)
         if isinstance(kind, StoreRead):
             call = self.client.query(kind.consistency, command=command, for_store=True, timeout=seconds)
         else:
@@ -171,8 +172,8 @@ class Program:
         assert isinstance(result, list)
         return cast(CommandResult, result[0])
 
-    async def _run(self, operation: Operation[T], timeout: float | None) -> T:
-        deadline = self.world.now + (2.0 if timeout is None else timeout)
+    async def _run(self, operation: Operation[T], timeout: Duration | None) -> T:
+        deadline = self.world.now + (2.0 if timeout is None else to_seconds(timeout))
         return operation.convert(await self._result_of(self.client.start(operation.start, deadline)))
 
     def _start(self, operation: Operation[Any], on_end: Callable[[object], None]) -> Callable[[], None]:
