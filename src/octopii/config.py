@@ -15,7 +15,7 @@ import math
 import os
 import tomllib
 import typing
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from datetime import timedelta
 from pathlib import Path
 from typing import Annotated, Any
@@ -37,6 +37,9 @@ GIB = 1 << 30
 MAX_NODE_ID = (1 << 63) - 1
 MAX_PEERS = 63
 """Maximum number of `peers`. A much larger cluster would spend its time on heartbeats."""
+
+MAX_NAME_CHARACTERS = 259
+"""Maximum characters of an entry of `members`: the longest host name, and a port."""
 
 FRAME_OVERHEAD_BYTES = 64 * KIB
 """Bytes of a frame reserved for headers and call numbers, beside the commands."""
@@ -73,8 +76,13 @@ class Config(msgspec.Struct, metaclass=AcceptsOldFields, frozen=True, kw_only=Tr
 
     # --- identity and addresses ---
 
+    members: Sequence[str] = ()
+    """"host:port" of every member, the same list on all nodes; replaces `node_id`, `peers` and `is_initial_leader`. A
+    node's own entry is its `advertise_addr`, its `bind_addr`, or the one with its host name."""
+
     node_id: Annotated[int, Meta(ge=1, le=MAX_NODE_ID)] = 1
-    """Id of this node, unique in the cluster. The id of a removed node is never used again."""
+    """Id of this node, unique in the cluster. The id of a removed node is never used again. With `members`, the cluster
+    assigns it."""
 
     bind_addr: str = "127.0.0.1:5001"
     """"host:port" to listen on, for nodes and clients. Port 0 chooses a free port."""
@@ -87,7 +95,8 @@ class Config(msgspec.Struct, metaclass=AcceptsOldFields, frozen=True, kw_only=Tr
     are running. Used on the first start only; afterwards the membership in the log counts."""
 
     data_dir: str | os.PathLike[str] | None = None
-    """Directory of the log and the snapshots, used by this node only. None means `octopii-<node_id>`."""
+    """Directory of the log and the snapshots, used by this node only. None means `octopii-<node_id>`, or with
+    `members` `octopii-<position in the list>`."""
 
     is_initial_leader: bool = False
     """Whether this node bootstraps the cluster. If several nodes have the setting, the one with the lowest id does.
@@ -259,6 +268,7 @@ class Config(msgspec.Struct, metaclass=AcceptsOldFields, frozen=True, kw_only=Tr
     def __post_init__(self) -> None:
         _check_fields(self)
         _check_addresses(self)
+        _check_members(self)
         _check_security(self)
         _check_times(self)
         _check_limits(self)
@@ -480,6 +490,26 @@ def _check_addresses(config: Config) -> None:
     msgspec.structs.force_setattr(config, "peers", dict(config.peers))
 
 
+def _check_members(config: Config) -> None:
+    given = config.members
+    _require(all(isinstance(name, str) for name in given), "members", 'has to be a list of "host:port"', given)
+    names = tuple(split_addresses(given if isinstance(given, str) else ",".join(given)))
+    _require(bool(names) or not (given or isinstance(given, str)), "members", "has to name at least one node", given)
+    _require(len(names) <= MAX_PEERS + 1, "members", f"may name at most {MAX_PEERS + 1} nodes", len(names))
+    seen: set[tuple[str, int]] = set()
+    for name in names:
+        host, port = _address(name, "members")
+        is_usable = port > 0 and host not in ("0.0.0.0", "::") and "=" not in host and len(name) <= MAX_NAME_CHARACTERS
+        _require(is_usable, "members", 'has to list each node as the "host:port" at which others reach it', name)
+        if (host.lower(), port) in seen:
+            raise ConfigError(f"members lists {name} twice", field="members")
+        seen.add((host.lower(), port))
+    if names and (config.peers or config.is_initial_leader):
+        text = "members (--members) replaces peers (--peer) and is_initial_leader (--initial-leader): remove these"
+        raise ConfigError(text, field="members")
+    msgspec.structs.force_setattr(config, "members", names)
+
+
 def _address(text: str, field: str) -> tuple[str, int]:
     try:
         return parse_address(text)
@@ -549,6 +579,7 @@ def _describe_fields() -> dict[str, tuple[tuple[type, ...], str, Meta | None]]:
     path = ((str, os.PathLike, type(None)), "a path")
     special: dict[str, tuple[tuple[type, ...], str]] = {
         "advertise_addr": ((str, type(None)), "a string"),
+        "members": ((list, tuple, str), 'a list of "host:port"'),
         "peers": ((Mapping,), "a mapping of node ids to addresses"),
         "fsync_schedule": ((SyncEach, Milliseconds, NoFsync), "SyncEach(), Milliseconds(n) or NoFsync()"),
         **dict.fromkeys(("data_dir", "tls_ca_file", "tls_certificate_file", "tls_key_file"), path),
