@@ -77,7 +77,7 @@ class LeaseHandle(StoreCalls):
         self.ttl: float = check_ttl(ttl)
         self._held = HeldLease(self.id, self.ttl)
         self._clock = clock
-        self._timeout = timeout
+        self._timeout = None if timeout is None else to_seconds(timeout)
         self._error: OctopiiError | None = None
         self._cancel: Callable[[], None] | None = None
         self._is_released = False
