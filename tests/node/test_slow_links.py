@@ -134,7 +134,7 @@ def test_a_name_with_a_dead_address_is_reached_at_the_other_one(tmp_path: Path) 
                 began = loop.time()
                 hello = asyncio.Event()
                 connection = Connection(
-                    Notifier(hello), lambda _name: client_handshake(b"", uses_tls=False, certificate_name=None)
+                    Notifier(hello), lambda _name: client_handshake(b"", uses_tls=False, certificate=None)
                 )
                 await dial(f"node.example:{port}", connection, tls=None, timeout=10.0)
                 await asyncio.wait_for(hello.wait(), TIMEOUT)

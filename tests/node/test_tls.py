@@ -14,7 +14,7 @@ import pytest
 
 from octopii import BadCertificate, Client, Config, ConfigError, NoLeader, OctopiiError, PermissionDenied
 from octopii.client import open_sessions
-from octopii.net.tls import server_context
+from octopii.node.certificate import server_context
 from octopii.wire.access import ClientRole
 from tests.attacks.target import running_target
 from tests.node.certificates import NOW, Certificates
@@ -137,15 +137,15 @@ def test_changed_certificates_are_used_without_a_restart(tmp_path: Path, monkeyp
             async with Client(address, **settings) as client:
                 calls = asyncio.ensure_future(_keep_calling(client, done))
                 await until(lambda: node.status["connections"]["clients"] == 1, "the client is connected")
-                before = {each.certificate.serial for each in accepted_connections(node) if each.certificate}
-                certificates.issue("node-1", days=20)
+                before = {each.certificate.fields.serial for each in accepted_connections(node) if each.certificate}
+                certificates.issue("node-1", now=NOW - datetime.timedelta(days=800), days=820)
                 certificates.issue("client-test", role=ClientRole.WRITE)
                 await until(lambda: "certificate" in cluster.nodes[1].status["warnings"], "the node has read its files")
                 assert "expires in 20 days" in cluster.nodes[1].status["warnings"]["certificate"]
                 node_driver(node).transport.close_where(lambda _hello: True)  # the client connects again
                 await until(
                     lambda: any(
-                        each.certificate is not None and each.certificate.serial not in before
+                        each.certificate is not None and each.certificate.fields.serial not in before
                         for each in accepted_connections(node)
                     ),
                     "the client uses its new certificate",
@@ -227,7 +227,9 @@ def _settings_of_an_impostor(kind: str, directory: Path, certificates: Certifica
 
 
 @pytest.mark.parametrize("kind", ["node-2", "client-x", "no certificate", "wrong authority", "expired"])
-def test_a_node_needs_a_good_certificate_of_its_own_name(tmp_path: Path, kind: str) -> None:
+def test_a_node_needs_a_good_certificate_of_its_own_name(
+    tmp_path: Path, kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A missing, foreign or expired one, or that of a client or another node, is refused. The others continue."""
 
     async def play() -> None:
@@ -237,6 +239,7 @@ def test_a_node_needs_a_good_certificate_of_its_own_name(tmp_path: Path, kind: s
         await cluster.agree()
         await cluster.stop(3)
         shutil.rmtree(tmp_path / "node-3")
+        monkeypatch.setattr("octopii.node.certificate.NodeTls._check_handshake", lambda *_: "")  # or it would not start
         await cluster.start(3, **_settings_of_an_impostor(kind, tmp_path, certificates))
         leader = await cluster.leader(among={1, 2})
         await leader.propose(b"SET two yes", timeout=TIMEOUT)

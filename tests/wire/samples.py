@@ -8,6 +8,7 @@ import msgspec
 from octopii.raft.messages import ConfState, Entry, EntryKind, Message, MessageType, Snapshot, SnapshotMetadata
 from octopii.wire import entries as codec
 from octopii.wire import handshake, peer_messages, peers, requests, subscriptions
+from octopii.wire.access import CertificateFields, NameMapping, PeerCertificate
 from octopii.wire.conditions import Conditions, IdempotencyKey
 from octopii.wire.entries import (
     ApplyFailedResult,
@@ -175,3 +176,8 @@ DECODERS: dict[str, tuple[Callable[[Any], bytes], Callable[[bytes], Any], list[A
         [handshake.Refusal(handshake.RefusalKind.WIPED_NODE, "wiped", 3)],
     ),
 }
+
+
+def named(common_name: str | None) -> PeerCertificate | None:
+    """Return a certificate as a node without a mapping sees it."""
+    return None if common_name is None else NameMapping().identify(CertificateFields(common_name=common_name))

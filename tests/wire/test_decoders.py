@@ -44,7 +44,7 @@ from octopii.wire import entries, frames, handshake, peer_messages, peers, reque
 from octopii.wire.entries import ReplicatedTime
 from octopii.wire.frames import FrameDecoder, MalformedMessage, Preface, WireError
 from tests.wire.fuzzing import HOSTILE, mutate, rebuild
-from tests.wire.samples import DECODERS, HELLO, PEER_MESSAGES, RAFT, RESULTS
+from tests.wire.samples import DECODERS, HELLO, PEER_MESSAGES, RAFT, RESULTS, named
 
 MEMBERS = Members(cluster_id=b"c" * 16, by_id={1: Member("a:1", b"s" * 16)}, removed={9}, pending_voters={2})
 CONF = ConfState([1, 2], [3], [1], [4], True)
@@ -247,7 +247,7 @@ def shake_hands(rng: random.Random, hello: bytes) -> None:
     dialer = rng.random() < 0.5
     local = handshake.LocalIdentity(node_id=1, cluster_id=b"c" * 16, member_storage_ids={2: b"s" * 16}, uses_tls=True)
     side = handshake.Handshake(
-        HELLO, lambda theirs: handshake.check_hello(theirs, local, certificate_name="node-2"), dialer=dialer
+        HELLO, lambda theirs: handshake.check_hello(theirs, local, certificate=named("node-2")), dialer=dialer
     )
     frame_type = frames.FrameType.WELCOME if dialer else frames.FrameType.HELLO
     data = frames.encode_preface(Preface()) + frames.encode_frame(frame_type, hello)

@@ -41,6 +41,7 @@ from octopii.wire.handshake import (
     encode_refusal,
     error_from_refusal,
 )
+from tests.wire.samples import named
 
 CLUSTER, OTHER = b"c" * 16, b"d" * 16
 
@@ -139,14 +140,14 @@ def test_rules(hello: Hello, info: dict[str, object], expected: RefusalKind | No
 def test_certificates(kind: ConnectionKind, name: str | None, admitted: bool) -> None:
     """With TLS, the name of the certificate must match kind and id."""
     hello = Hello(kind=ConnectionKind.CLIENT) if kind is ConnectionKind.CLIENT else node(2, kind=kind)
-    refusal = check_hello(hello, standing(uses_tls=True), certificate_name=name)
+    refusal = check_hello(hello, standing(uses_tls=True), certificate=named(name))
     assert refusal_kind(refusal) is (None if admitted else RefusalKind.BAD_CERTIFICATE)
-    assert check_hello(hello, standing(), certificate_name=name) is None
+    assert check_hello(hello, standing(), certificate=named(name)) is None
 
 
 def test_a_bad_certificate_comes_before_everything_else() -> None:
     """A node without a valid certificate learns nothing about the cluster."""
-    refusal = check_hello(node(9, cluster_id=OTHER), standing(uses_tls=True), certificate_name="node-2")
+    refusal = check_hello(node(9, cluster_id=OTHER), standing(uses_tls=True), certificate=named("node-2"))
     assert refusal is not None
     assert refusal.kind is RefusalKind.BAD_CERTIFICATE
     assert CLUSTER.hex() not in refusal.text
@@ -163,12 +164,12 @@ def test_a_dialler_notices_that_an_address_leads_elsewhere() -> None:
 def test_a_client_checks_nodes_too() -> None:
     """A client does not know the members, but checks the cluster id and the certificate of a node."""
     pinned = LocalIdentity(cluster_id=CLUSTER, uses_tls=True)
-    assert check_hello(node(2), pinned, certificate_name="node-2") is None
+    assert check_hello(node(2), pinned, certificate=named("node-2")) is None
     assert (
-        refusal_kind(check_hello(node(2, cluster_id=OTHER), pinned, certificate_name="node-2"))
+        refusal_kind(check_hello(node(2, cluster_id=OTHER), pinned, certificate=named("node-2")))
         is RefusalKind.WRONG_CLUSTER
     )
-    assert refusal_kind(check_hello(node(2), pinned, certificate_name="client")) is RefusalKind.BAD_CERTIFICATE
+    assert refusal_kind(check_hello(node(2), pinned, certificate=named("client"))) is RefusalKind.BAD_CERTIFICATE
 
 
 @pytest.mark.parametrize(
@@ -241,7 +242,7 @@ def test_a_refusal_always_fits_the_handshake() -> None:
     """The text of a refusal arrives, however long the name of a certificate is."""
     secure = standing(uses_tls=True)
     dialer, acceptor = pair(
-        node(2), node(1), at_acceptor=lambda hello: check_hello(hello, secure, certificate_name="\U0001f419" * 5000)
+        node(2), node(1), at_acceptor=lambda hello: check_hello(hello, secure, certificate=named("\U0001f419" * 5000))
     )
     run(dialer, acceptor)
     assert isinstance(dialer.error, BadCertificate)
@@ -364,11 +365,11 @@ def test_a_newer_hello_with_more_fields_is_understood() -> None:
 @pytest.mark.parametrize(("used", "error"), [(b"", None), (CLUSTER, None), (OTHER, WrongCluster)])
 def test_a_client_insists_on_its_cluster(used: bytes, error: type[RefusedError] | None) -> None:
     """A client sends the id of its cluster, and both sides refuse if the node belongs to another one."""
-    client = client_handshake(used, uses_tls=False, certificate_name=None)
+    client = client_handshake(used, uses_tls=False, certificate=None)
     acceptor = Handshake(node(1), lambda hello: check_hello(hello, standing()), dialer=False)
     run(client, acceptor)
     assert type(client.error) is type(acceptor.error) is (error or type(None))
-    other = client_handshake(used, uses_tls=False, certificate_name=None)
+    other = client_handshake(used, uses_tls=False, certificate=None)
     run(other, Handshake(node(1), admit, dialer=False))
     assert type(other.error) is (error or type(None)), "also where the node would let it in"
     for refusal in filter(None, (client.error, other.error)):

@@ -15,10 +15,15 @@ from rich.table import Table
 from octopii.cli.common import JsonOption, fail, parse_path, print_json, table_console
 from octopii.cli.exit_codes import EXIT_USAGE
 from octopii.cli.terminal import escape_controls
-from octopii.net.tls import AUTHORITY_DAYS, CERTIFICATE_DAYS, PeerCertificate, read_certificate, read_revoked
+from octopii.net.tls import AUTHORITY_DAYS, CERTIFICATE_DAYS
 from octopii.paths import partial_file
-from octopii.wire.access import ClientRole
-from octopii.wire.handshake import is_client_certificate_name, is_node_certificate_name
+from octopii.wire.access import (
+    CertificateFields,
+    ClientRole,
+    is_client_certificate_name,
+    is_node_certificate_name,
+    role_from_units,
+)
 
 certs: Final = typer.Typer(
     help="Create, renew and revoke the certificates that TLS needs.",
@@ -135,7 +140,7 @@ def renew(
     for name in names:
         path, key = directory / f"{name}.pem", _read(directory / f"{name}.key")
         earlier = _read_certificate(path)
-        role = None if is_node_certificate_name(name) else earlier.role
+        role = None if is_node_certificate_name(name) else role_from_units(earlier.units)
         certificate, _ = _sign(directory, name, role, days=days, own_key=key, hosts=read_hosts(path.read_bytes()))
         _set_aside(directory, name)  # the earlier one is still valid, so `revoke` has to know it
         _write(path, certificate, secret=False)
@@ -152,7 +157,9 @@ def revoke(names: NamesArgument, directory: DirectoryOption = Path("certs"), as_
     from octopii.net import certificates
     from octopii.walrus.filesystem import RealFileSystem
 
-    found = {name: [path for path in _issued(directory) if _read_certificate(path).name == name] for name in names}
+    found = {
+        name: [path for path in _issued(directory) if _read_certificate(path).common_name == name] for name in names
+    }
     for name, paths in found.items():
         if not paths:
             fail(f"{directory} has no certificate of {name}", EXIT_USAGE)
@@ -178,17 +185,20 @@ def revoke(names: NamesArgument, directory: DirectoryOption = Path("certs"), as_
 @certs.command("show")
 def show(directory: DirectoryOption = Path("certs"), as_json: JsonOption = False) -> None:
     """List the certificates in DIR: their roles, and until when they are valid."""
+    from octopii.net.certificates import read_revoked
+
+    _read_certificate(directory / "ca.pem")
     revoked, now = read_revoked(_read(directory / "ca.pem")), _now()
     rows = []
     for path in [directory / "ca.pem", *_issued(directory)]:
         found = _read_certificate(path)
         end = datetime.datetime.fromtimestamp(found.valid_until, datetime.UTC)
-        role = "authority" if path.name == "ca.pem" else "node" if is_node_certificate_name(found.name) else None
+        role = "authority" if path.name == "ca.pem" else "node" if is_node_certificate_name(found.common_name) else None
         state = "revoked" if found.serial in revoked else "expired" if end <= now else "valid"
         rows.append(
             {
-                "name": found.name,
-                "role": role or found.role.label,
+                "name": found.common_name,
+                "role": role or role_from_units(found.units).label,
                 "state": state,
                 "valid_until": f"{end:%Y-%m-%d}",
                 "days": (end - now).days,
@@ -229,9 +239,14 @@ def _read(path: Path) -> bytes:
         fail(f"cannot read {path}: {error.strerror}; octopii certs show lists what is there", EXIT_USAGE)
 
 
-def _read_certificate(path: Path) -> PeerCertificate:
+def _read_certificate(path: Path) -> CertificateFields:
+    from octopii.net.certificates import read_fields
+    from octopii.net.pem import PemFile
+
     try:
-        return read_certificate(_read(path))
+        return read_fields(PemFile(str(path)).certificates()[0].der)
+    except OSError as error:
+        fail(f"cannot read {path}: {error.strerror}; octopii certs show lists what is there", EXIT_USAGE)
     except ValueError as error:
         fail(f"{path} is not a certificate: {error}", EXIT_USAGE)
 

@@ -12,9 +12,9 @@ import typer
 
 from octopii.config import Config, is_loopback, parse_address
 from octopii.errors import ConfigError
-from octopii.net.tls import TlsContext, peer_certificate, server_context
+from octopii.net.tls import TlsContext
 from octopii.node import BlockingNode
-from octopii.wire.handshake import is_node_certificate_name
+from octopii.node.certificate import server_context
 
 if TYPE_CHECKING:
     from octopii.http import HttpServer
@@ -53,7 +53,8 @@ def http_server(node: BlockingNode, config: Config, address: str | None) -> "Abs
 
 def _role_of_client(tls: TlsContext, certificate: Mapping[str, Any]) -> str | None:
     """Return the role in a client's certificate, if it is still valid. Nodes have no business here."""
-    found = peer_certificate(certificate)
-    if found is None or is_node_certificate_name(found.name) or tls.fault_of(found, time.time()):
+    tls.current()  # a connection that is kept alive learns of a revocation too
+    found = tls.identify(certificate)
+    if found.role is None or found.is_node or tls.fault_of(found, time.time()):
         return None
     return found.role.label

@@ -46,6 +46,7 @@ from octopii.fork import leave_at_fork
 from octopii.net.clock import boot_time
 from octopii.net.tls import TlsContext, TlsFiles
 from octopii.paths import resolve_path
+from octopii.wire.access import NameMapping
 from octopii.wire.entries import CommandResult
 from octopii.wire.requests import Done, KeepAlive
 
@@ -100,6 +101,7 @@ class ClientBase:
         tls_ca_file: str | None = None,
         tls_certificate_file: str | None = None,
         tls_key_file: str | None = None,
+        tls_node_names: Sequence[str] | str = (),
         timeout: float = DEFAULT_TIMEOUT,
         limits: ClientLimits | None = None,
     ) -> None:
@@ -107,21 +109,24 @@ class ClientBase:
 
         `addresses` is the "host:port" of one or more nodes, as a list or a string separated by commas. `timeout` is the
         default timeout of a call, in seconds. TLS needs all three files, which
-        the client reads again when they have changed.
+        the client reads again when they have changed. With certificates of another authority than `octopii certs`,
+        `tls_node_names` are the names in those of the nodes, such as "*.octopii.example.com".
 
         Without `addresses`, the client finds its cluster in OCTOPII_CLUSTER, as the command line does.
-        Only then, OCTOPII_TLS_CA, OCTOPII_TLS_CERT and OCTOPII_TLS_KEY name the files not given here.
+        Only then, OCTOPII_TLS_CA, OCTOPII_TLS_CERT and OCTOPII_TLS_KEY name the files not given here, and
+        OCTOPII_TLS_NODE_NAMES the names.
         """
         checked = _addresses(addresses)
         if addresses is None:  # other addresses may be those of another cluster, with other certificates or none
             tls_ca_file = tls_ca_file or os.environ.get("OCTOPII_TLS_CA")
             tls_certificate_file = tls_certificate_file or os.environ.get("OCTOPII_TLS_CERT")
             tls_key_file = tls_key_file or os.environ.get("OCTOPII_TLS_KEY")
+            tls_node_names = tls_node_names or os.environ.get("OCTOPII_TLS_NODE_NAMES", "")
         files = [resolve_path(file) for file in (tls_ca_file, tls_certificate_file, tls_key_file) if file]
-        if files and len(files) < 3:
+        if (files or tls_node_names) and len(files) < 3:
             variables = " (OCTOPII_TLS_CA, OCTOPII_TLS_CERT, OCTOPII_TLS_KEY)" if addresses is None else ""
             raise ConfigError(f"TLS needs all three files: CA, certificate and key{variables}", field="tls_ca_file")
-        tls = TlsContext(ssl.PROTOCOL_TLS_CLIENT, TlsFiles(*files)) if files else None
+        tls = TlsContext(ssl.PROTOCOL_TLS_CLIENT, TlsFiles(*files), NameMapping(tls_node_names)) if files else None
         if isinstance(timeout, bool) or not isinstance(timeout, int | float) or not 0 < timeout < math.inf:
             raise ConfigError(f"timeout has to be a number of seconds above 0, not {timeout!r}", field="timeout")
         if limits is not None and not isinstance(limits, ClientLimits):

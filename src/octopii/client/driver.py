@@ -22,7 +22,7 @@ from octopii.client.core.failures import format_reasons
 from octopii.client.core.inflight import SendRequests
 from octopii.client.core.protocol import ClientLimits, ClientProtocol, FailedCall, FinishedCalls
 from octopii.client.open_sessions import SessionToClose, register, unregister
-from octopii.errors import OctopiiError, RefusedError, ShuttingDown
+from octopii.errors import BadCertificate, OctopiiError, RefusedError, ShuttingDown
 from octopii.net.clock import MIN_TIMER_SECONDS, boot_time
 from octopii.net.connection import (
     Connection,
@@ -33,6 +33,7 @@ from octopii.net.connection import (
     unexpected_frame_error,
 )
 from octopii.net.tls import TlsContext
+from octopii.wire.access import PeerCertificate
 from octopii.wire.frames import FrameType, encode_frame
 from octopii.wire.handshake import Handshake, Hello, NodeBusy, client_handshake
 from octopii.wire.requests import Reply, decode_reply, encode_request
@@ -67,9 +68,9 @@ class _RemoteNode:
         self.closed_event: Final = asyncio.Event()
         self.connection: Final = Connection(self, self._handshake)
 
-    def _handshake(self, certificate: str | None) -> Handshake:
+    def _handshake(self, certificate: PeerCertificate | None) -> Handshake:
         uses_tls = self._driver.settings.tls is not None
-        return client_handshake(self._driver.cluster_id, uses_tls=uses_tls, certificate_name=certificate)
+        return client_handshake(self._driver.cluster_id, uses_tls=uses_tls, certificate=certificate)
 
     def on_opened(self, connection: Connection) -> None:
         """Note that the connection has to be closed. Requests wait for the end of the handshake."""
@@ -255,6 +256,8 @@ class ClientDriver:
         if self._nodes.get(node.address) is node:
             del self._nodes[node.address]
             self._router.reset()  # the node may come back with another program
+            if isinstance(error, BadCertificate) and self.settings.tls is not None:
+                error = self.settings.tls.explain(error)
             reason = disconnect_reason(error)
             refusal = error if isinstance(error, RefusedError) and not isinstance(error, NodeBusy) else None
             self.protocol.disconnected(node.address, now=boot_time(), reason=reason, refusal=refusal)

@@ -17,7 +17,7 @@ from contextlib import suppress
 import msgspec
 
 from octopii.errors import OctopiiError
-from octopii.net.tls import TlsContext, certificate_name
+from octopii.net.tls import TlsContext, peer_certificate
 from octopii.wire.frames import FrameType, WireError, encode_frame
 from octopii.wire.handshake import client_handshake
 from octopii.wire.requests import CloseSessionRequest, Done, decode_reply, encode_request
@@ -77,9 +77,8 @@ def _end(sessions: list[SessionToClose], deadline: float) -> None:
         socket.create_connection((host, int(port)), timeout=_seconds_until(deadline)) as plain,
         plain if first.tls is None else first.tls.current().wrap_socket(plain) as connection,
     ):
-        certificate = connection.getpeercert() if isinstance(connection, ssl.SSLSocket) else None
-        name = certificate_name(certificate)
-        handshake = client_handshake(first.cluster_id, uses_tls=first.tls is not None, certificate_name=name)
+        certificate = peer_certificate(connection) if isinstance(connection, ssl.SSLSocket) else None
+        handshake = client_handshake(first.cluster_id, uses_tls=first.tls is not None, certificate=certificate)
         connection.sendall(handshake.start())
         while handshake.peer is None:
             connection.sendall(handshake.receive(_receive(connection, deadline)))

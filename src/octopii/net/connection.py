@@ -19,8 +19,8 @@ from aiohappyeyeballs import start_connection
 from octopii.config import parse_address
 from octopii.errors import BadCertificate, OctopiiError
 from octopii.fork import leave_at_fork, leave_descriptor
-from octopii.net.tls import PeerCertificate, TlsContext, peer_certificate
-from octopii.wire.access import ClientRole
+from octopii.net.tls import TlsContext, peer_certificate
+from octopii.wire.access import ClientRole, PeerCertificate
 from octopii.wire.entries import MAX_PRINCIPAL_CHARACTERS
 from octopii.wire.frames import FrameType, UnexpectedMessage, WireError, encode_frame
 from octopii.wire.handshake import Handshake, Hello, decode_refusal, error_from_refusal
@@ -62,9 +62,11 @@ class ConnectionHandler(Protocol):
 
 
 class Connection(asyncio.Protocol):
-    """See the module's docstring. `make_handshake` gets the name in the peer's certificate, or None without TLS."""
+    """See the module's docstring. `make_handshake` gets the peer's certificate, or None without TLS."""
 
-    def __init__(self, handler: ConnectionHandler, make_handshake: Callable[[str | None], Handshake]) -> None:
+    def __init__(
+        self, handler: ConnectionHandler, make_handshake: Callable[[PeerCertificate | None], Handshake]
+    ) -> None:
         self._handler = handler
         self._make_handshake = make_handshake
         self._handshake: Handshake | None = None
@@ -97,11 +99,11 @@ class Connection(asyncio.Protocol):
         leave_at_fork(self)
         self._transport = transport = cast(asyncio.Transport, transport)  # uvloop's transports are no subclass
         self.address = format_peer_address(transport.get_extra_info("peername"))
-        self.certificate = certificate = peer_certificate(transport.get_extra_info("peercert"))
-        name = certificate.name if certificate is not None else None
-        self.principal = principal_from(name, self.address)
-        self.role = certificate.role if certificate is not None else ClientRole.ADMIN
-        self._handshake = self._make_handshake(name)
+        self.certificate = certificate = peer_certificate(transport.get_extra_info("ssl_object"))
+        self.principal = principal_from(certificate, self.address)
+        if certificate is not None:
+            self.role = certificate.role or ClientRole.READ  # without a role, the handshake refuses a client
+        self._handshake = self._make_handshake(certificate)
         self._handler.on_opened(self)
         transport.write(self._handshake.start())
 
@@ -297,9 +299,9 @@ def format_peer_address(name: object) -> str:
     return f"{name[0]}:{name[1]}" if isinstance(name, tuple) else str(name)
 
 
-def principal_from(certificate_name: str | None, address: str) -> str:
+def principal_from(certificate: PeerCertificate | None, address: str) -> str:
     """Return who a peer is: the name in its certificate, or without TLS its IP address."""
-    return (certificate_name or address.rpartition(":")[0])[:MAX_PRINCIPAL_CHARACTERS]
+    return (address.rpartition(":")[0] if certificate is None else certificate.name)[:MAX_PRINCIPAL_CHARACTERS]
 
 
 def unexpected_frame_error(frame_type: int, where: str) -> UnexpectedMessage:
@@ -342,7 +344,7 @@ async def dial(address: str, connection: Connection, *, tls: TlsContext | None, 
     """
     host, port = parse_address(address)
     loop = asyncio.get_running_loop()
-    # TLS checks the certificate against the cluster's CA. The handshake then checks the name in it by node id.
+    # TLS checks the certificate against the cluster's CA. The handshake then checks the names in it.
     server_name, context = ("", tls.current()) if tls is not None else (None, None)
     async with asyncio.timeout(timeout):
         if _is_ip_address(host):

@@ -1,27 +1,29 @@
-"""TLS between nodes and clients: mutual authentication, TLS 1.3 only, one certificate authority per cluster.
+"""TLS between nodes and clients: mutual authentication, and TLS 1.3 only.
 
-The common name of a certificate identifies its owner: "node-<id>" or "client-<name>". An organizational unit names the
-role of a client (`wire/access.py`). Host names are not checked, so addresses may change. `certificates.py` creates the
-files.
+TLS checks that a trusted authority has issued a certificate: any in the CA file, also an intermediate without its root.
+`wire/access.py` then says whose it is. The dialled host is not compared with it, so addresses may change.
 
 The CA file may also contain the authority's revocation list (RFC 5280): whoever trusts the authority then knows which
 certificates no longer count. All files are read again when they have changed.
+
+`cryptography` is slow to import, so `certificates.py` is loaded only by nodes, after a change, and to explain an error.
 """
 
+import math
 import os
 import ssl
 import stat
-from collections.abc import Mapping
-from pathlib import Path
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any, Final
 
 import msgspec
 
 from octopii.config import Config
-from octopii.errors import ConfigError
+from octopii.errors import BadCertificate, ConfigError
 from octopii.paths import resolve_path
-from octopii.wire.access import ClientRole, role_from_units
-from octopii.wire.handshake import is_node_certificate_name
+from octopii.wire.access import CertificateFields, NameMapping, PeerCertificate
 
 AUTHORITY_DAYS = 3650
 """Default validity of a new authority, in days."""
@@ -29,87 +31,22 @@ AUTHORITY_DAYS = 3650
 CERTIFICATE_DAYS = 825
 """Default validity of a new certificate, in days."""
 
+RETRY_SECONDS = 5.0
+"""Seconds after which files that could not be used are tried again: a certificate may not have been valid yet."""
 
-REVOCATION_LIST_MARK = b"-----BEGIN X509 CRL-----"
-"""Begins a revocation list in a PEM file."""
-
-EXPIRY_WARNING_DAYS = 30
-"""Days before the end of its certificate from which a node warns."""
-
-
-class PeerCertificate(msgspec.Struct, frozen=True):
-    """What a node needs to know of a peer's verified certificate. A node's certificate has the role `ADMIN`.
-
-    `valid_until` is in seconds since 1970.
-    """
-
-    name: str
-    role: ClientRole
-    serial: int
-    valid_until: float
-
-
-def peer_certificate(certificate: Mapping[str, Any] | None) -> PeerCertificate | None:
-    """Read a peer's certificate in the form that the `ssl` module gives. Return None if it has no common name."""
-    if not certificate:
-        return None
-    fields = [(key, str(value)) for part in certificate.get("subject", ()) for key, value in part]
-    name = next((value for key, value in fields if key == "commonName"), None)
-    if name is None:
-        return None
-    units = (value for key, value in fields if key == "organizationalUnitName")
-    return PeerCertificate(
-        name,
-        ClientRole.ADMIN if is_node_certificate_name(name) else role_from_units(units),
-        serial=int(certificate["serialNumber"], 16),
-        valid_until=ssl.cert_time_to_seconds(certificate["notAfter"]),
-    )
-
-
-def certificate_name(certificate: Mapping[str, Any] | None) -> str | None:
-    """Return the common name in a peer's certificate."""
-    found = peer_certificate(certificate)
-    return found.name if found is not None else None
-
-
-# `cryptography` is slow to import, and most processes do not need it.
-
-
-def read_certificate(pem: bytes) -> PeerCertificate:
-    """Read a certificate from a file. Raises `ValueError`."""
-    from cryptography import x509
-    from cryptography.x509.oid import NameOID
-
-    certificate = x509.load_pem_x509_certificate(pem)
-    names = certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
-    units = certificate.subject.get_attributes_for_oid(NameOID.ORGANIZATIONAL_UNIT_NAME)
-    return PeerCertificate(
-        str(names[0].value) if names else "",
-        role_from_units(str(unit.value) for unit in units),
-        serial=certificate.serial_number,
-        valid_until=certificate.not_valid_after_utc.timestamp(),
-    )
-
-
-def read_revoked(authority: bytes) -> frozenset[int]:
-    """Return the serial numbers in the revocation lists of an authority's file (PEM). Raises `ValueError`."""
-    from cryptography import x509
-
-    lists = authority.split(REVOCATION_LIST_MARK)[1:]
-    return frozenset(
-        revoked.serial_number for part in lists for revoked in x509.load_pem_x509_crl(REVOCATION_LIST_MARK + part)
-    )
+MAX_CHAIN_CERTIFICATES = 16
+"""Certificates of a file among which the one for the key is searched. Real chains have up to five."""
 
 
 class TlsFiles(msgspec.Struct, frozen=True):
-    """The files of one side, as PEM: the cluster's CA with its revocation list, the own certificate, and its key."""
+    """The files of one side: the trusted authorities and revocation lists, the own certificate chain, and its key."""
 
     ca: str
     certificate: str
     key: str
 
     def versions(self) -> list[tuple[int, ...] | None]:
-        """Return values that change with the content or the permissions of the files."""
+        """Return values that change with the content or the permissions of the files, or the target of a link."""
         return [_file_version(path) for path in (self.ca, self.certificate, self.key)]
 
 
@@ -121,73 +58,77 @@ def _file_version(path: str) -> tuple[int, ...] | None:
     return found.st_ctime_ns, found.st_ino, found.st_size, found.st_mode
 
 
-class TlsContext:
-    """The TLS context of one side, which follows its files. Raises `ConfigError` if they cannot be used at first."""
+class LoadedContext(ssl.SSLContext):
+    """An `SSLContext` that knows what it was made of. The lists are DER; `chain` begins with the own certificate."""
 
-    def __init__(self, protocol: int, files: TlsFiles, *, verify_mode: ssl.VerifyMode = ssl.CERT_REQUIRED) -> None:
-        self.files: Final = files
-        self._protocol = protocol
-        self._verify_mode = verify_mode
-        self._versions = files.versions()
-        self._context = self._create()
-        self._revoked: frozenset[int] = frozenset()  # read when the files change: before, the handshake has checked it
-        self._own: PeerCertificate | None = None
-        self.problem: str = ""
-        """Why the present files cannot be used. The context is then that of the earlier ones."""
+    names: NameMapping
+    chain: list[bytes]
+    authorities: list[bytes]
+    revocation_lists: list[bytes]
 
-    def current(self) -> ssl.SSLContext:
-        """Return the context for a new connection. Reads the files again if they have changed."""
-        versions = self.files.versions()
-        if versions != self._versions:
-            self._versions = versions  # first, because the files may change again while they are read
-            try:
-                context, revoked = self._create(), read_revoked(Path(self.files.ca).read_bytes())
-                own = read_certificate(Path(self.files.certificate).read_bytes())
-            except (ConfigError, OSError, ValueError) as error:  # for example, the key is not replaced yet
-                self.problem = f"{error}; the earlier files remain in use"
-            else:
-                self._context, self._revoked, self._own, self.problem = context, revoked, own, ""
-        return self._context
 
-    @property
-    def valid_until(self) -> float:
-        """The end of the own certificate, in seconds since 1970."""
-        if self._own is None:
-            self._own = read_certificate(Path(self.files.certificate).read_bytes())
-        return self._own.valid_until
+def load_context(protocol: int, files: TlsFiles, names: NameMapping) -> LoadedContext:
+    """Create a context that requires a certificate of the peer. Raises `ConfigError` for files that cannot be used."""
+    from octopii.net.pem import PemFile  # a client without TLS does not need it
 
-    def fault_of(self, certificate: PeerCertificate, now: float) -> str:
-        """Return what has become of the certificate of an open connection; empty if it is still valid.
+    context = LoadedContext(protocol)
+    context.names = names
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_REQUIRED
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    if protocol == ssl.PROTOCOL_TLS_SERVER:
+        context.num_tickets = 0  # our clients resume no sessions, and tickets make each handshake slower
+    with _reading(f"the CA file {files.ca}", "tls_ca_file"):
+        ca = PemFile(files.ca)
+        authorities, lists = ca.certificates(), ca.revocation_lists()
+        with ca.path_with([*authorities, *lists]) as path:
+            context.load_verify_locations(cafile=path)
+    context.authorities, context.revocation_lists = [each.der for each in authorities], [each.der for each in lists]
+    if lists:
+        context.verify_flags |= ssl.VERIFY_CRL_CHECK_LEAF
+    with _reading(f"the certificate {files.certificate}", "tls_certificate_file"):
+        own = PemFile(files.certificate)
+        chain = own.certificates()
+    pair = f"the certificate {files.certificate} with the key {files.key}"
+    with _reading(f"the key {files.key}", "tls_certificate_file"):
+        secret = PemFile(files.key)
+        key = secret.key()
+        _check_is_private(files.key)
+    with _reading(pair, "tls_certificate_file"), secret.path_with([key]) as key_path:
+        for first in chain[:MAX_CHAIN_CERTIFICATES]:  # some authorities put the root first
+            ordered = [first, *(each for each in chain if each is not first)]
+            with own.path_with(ordered) as path:
+                if _is_pair(path, key_path):
+                    context.load_cert_chain(path, key_path, password="")
+                    context.chain = [each.der for each in ordered]
+                    return context
+        raise ValueError("the key belongs to another certificate; use the two files that were issued together")
 
-        For a new connection, the handshake has checked it.
-        """
-        if certificate.valid_until <= now:
-            return f"the certificate of {certificate.name} has expired"
-        if certificate.serial in self._revoked:
-            return f"the certificate of {certificate.name} was revoked"
-        return ""
 
-    def _create(self) -> ssl.SSLContext:
-        files = self.files
-        context = ssl.SSLContext(self._protocol)
-        context.minimum_version = ssl.TLSVersion.TLSv1_3
-        context.check_hostname = False
-        context.verify_mode = self._verify_mode
-        if self._protocol == ssl.PROTOCOL_TLS_SERVER:
-            context.num_tickets = 0  # our clients resume no sessions, and tickets make each handshake slower
-        try:
-            context.load_verify_locations(cafile=files.ca)
-            if REVOCATION_LIST_MARK in Path(files.ca).read_bytes():
-                context.verify_flags |= ssl.VERIFY_CRL_CHECK_LEAF
-        except (OSError, ssl.SSLError) as error:
-            raise ConfigError(f"the CA file {files.ca} cannot be used: {error}", field="tls_ca_file") from error
-        try:
-            _check_is_private(files.key)
-            context.load_cert_chain(certfile=files.certificate, keyfile=files.key)
-        except (OSError, ssl.SSLError) as error:
-            text = f"the certificate {files.certificate} with the key {files.key} cannot be used: {error}"
-            raise ConfigError(text, field="tls_certificate_file") from error
-        return context
+def _is_pair(certificate: str, key: str) -> bool:
+    """Use a context of its own, because one that has failed keeps the certificate if the key is of another type."""
+    try:
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_cert_chain(certificate, key, password="")
+    except ssl.SSLError as error:
+        if error.reason in ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED"):
+            return False
+        raise
+    return True
+
+
+@contextmanager
+def _reading(what: str, field: str) -> Iterator[None]:
+    try:
+        yield
+    except ConfigError:
+        raise
+    except ssl.SSLError as error:
+        reason = (error.reason or "corrupt content").replace("_", " ").lower()
+        remedy = "issue one with a stronger key or hash" if "too" in reason.split() else "copy it again"
+        raise ConfigError(f"{what} cannot be used: {reason}; {remedy}", field=field) from error
+    except (OSError, ValueError) as error:
+        raise ConfigError(f"{what} cannot be used: {getattr(error, 'strerror', '') or error}", field=field) from error
 
 
 def _check_is_private(key: str) -> None:
@@ -195,23 +136,92 @@ def _check_is_private(key: str) -> None:
     found = os.stat(key)
     allowed = 0o740 if found.st_uid == 0 else 0o700
     if stat.S_IMODE(found.st_mode) & ~allowed & 0o777:
-        text = f"others can read the key {key} (mode {stat.S_IMODE(found.st_mode):04o}): run chmod 600 {key}"
+        is_secret = os.path.islink(os.path.join(os.path.dirname(key), "..data"))  # Kubernetes mounts it read-only
+        remedy = "mount the secret with defaultMode: 0440, and set fsGroup" if is_secret else f"run chmod 600 {key}"
+        text = f"others can read the key {key} (mode {stat.S_IMODE(found.st_mode):04o}): {remedy}"
         raise ConfigError(text, field="tls_key_file")
 
 
-def server_context(config: Config, *, verify_mode: ssl.VerifyMode = ssl.CERT_REQUIRED) -> TlsContext | None:
-    """Return the TLS context for accepting connections, or None without TLS; raises `ConfigError` for bad files."""
-    return _context(config, ssl.PROTOCOL_TLS_SERVER, verify_mode)
-
-
-def client_context(config: Config) -> TlsContext | None:
-    """Return the TLS context for dialling other nodes, or None without TLS; raises `ConfigError` for bad files."""
-    return _context(config, ssl.PROTOCOL_TLS_CLIENT, ssl.CERT_REQUIRED)
-
-
-def _context(config: Config, protocol: int, verify_mode: ssl.VerifyMode) -> TlsContext | None:
-    if not config.uses_tls:
+def peer_certificate(connection: ssl.SSLObject | ssl.SSLSocket | None) -> PeerCertificate | None:
+    """Return the peer's certificate, with the rights that the connection's context gives it; None if there is none."""
+    if connection is None or not (certificate := connection.getpeercert()):
         return None
+    assert isinstance(connection.context, LoadedContext)
+    return connection.context.names.identify(_fields_from_ssl(certificate))
+
+
+def _fields_from_ssl(certificate: Mapping[str, Any]) -> CertificateFields:
+    subject = [(key, str(value)) for part in certificate.get("subject", ()) for key, value in part]
+    alternatives = certificate.get("subjectAltName", ())
+    return CertificateFields(
+        common_name=next((value for key, value in subject if key == "commonName"), ""),
+        units=[value for key, value in subject if key == "organizationalUnitName"],
+        dns_names=[value for kind, value in alternatives if kind == "DNS"],
+        ip_addresses=[value.strip() for kind, value in alternatives if kind == "IP Address"],
+        serial=int(certificate["serialNumber"], 16),
+        valid_until=ssl.cert_time_to_seconds(certificate["notAfter"]),
+    )
+
+
+class TlsContext:
+    """The TLS context of one side, which follows its files. Raises `ConfigError` if they cannot be used at first."""
+
+    def __init__(self, protocol: int, files: TlsFiles, names: NameMapping | None = None) -> None:
+        self.files: Final = files
+        self._protocol = protocol
+        self._names = names or NameMapping()
+        self._versions = files.versions()
+        self._retry_at = math.inf
+        self._context = self._load()
+        self._revoked: frozenset[int] = frozenset()  # read when the files change: before, the handshake has checked it
+        self.problem: str = ""
+        """Why the present files cannot be used. The context is then that of the earlier ones."""
+
+    def _load(self) -> LoadedContext:
+        return load_context(self._protocol, self.files, self._names)
+
+    def current(self) -> ssl.SSLContext:
+        """Return the context for a new connection. Reads the files again if they have changed."""
+        versions = self.files.versions()
+        if versions != self._versions or time.monotonic() >= self._retry_at:
+            from octopii.net.certificates import revoked_serials
+
+            self._versions = versions  # first, because the files may change again while they are read
+            try:
+                context = self._load()
+                revoked = revoked_serials(context.revocation_lists)
+            except (ConfigError, ValueError) as error:  # for example, the key is not replaced yet
+                self.problem = f"{error}; the earlier files remain in use"
+                self._retry_at = time.monotonic() + RETRY_SECONDS
+            else:
+                self._context, self._revoked, self.problem, self._retry_at = context, revoked, "", math.inf
+        return self._context
+
+    def identify(self, certificate: Mapping[str, Any]) -> PeerCertificate:
+        """Return the rights of a verified certificate, given in the form of the `ssl` module."""
+        return self._names.identify(_fields_from_ssl(certificate))
+
+    def fault_of(self, certificate: PeerCertificate, now: float) -> str:
+        """Return what has become of the certificate of an open connection; empty if it is still valid.
+
+        For a new connection, the handshake has checked it.
+        """
+        if certificate.fields.valid_until <= now:
+            return f"the certificate of {certificate.name} has expired"
+        if certificate.fields.serial in self._revoked:
+            return f"the certificate of {certificate.name} was revoked"
+        return ""
+
+    def explain(self, error: BadCertificate) -> BadCertificate:
+        """Return a client's error with the cause, if that is its own certificate: TLS does not always tell it."""
+        from octopii.net.certificates import find_fault
+
+        fault = find_fault(self._context.chain[0], time.time(), is_node=False)
+        return BadCertificate(f"the certificate {self.files.certificate} {fault}") if fault else error
+
+
+def server_context(config: Config) -> None:
+    """Raise `ConfigError` if the TLS files cannot be read."""
     paths = config.tls_ca_file, config.tls_certificate_file, config.tls_key_file
-    files = TlsFiles(*(resolve_path(path) for path in paths if path is not None))
-    return TlsContext(protocol, files, verify_mode=verify_mode)
+    if config.uses_tls:
+        TlsContext(ssl.PROTOCOL_TLS_SERVER, TlsFiles(*(resolve_path(path) for path in paths if path is not None)))

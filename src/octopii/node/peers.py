@@ -25,6 +25,7 @@ from octopii.net.connection import (
 )
 from octopii.net.tls import TlsContext
 from octopii.replica.core.node_logger import NodeLogger
+from octopii.wire.access import PeerCertificate
 from octopii.wire.frames import FrameType
 from octopii.wire.handshake import ConnectionKind, Handshake, Hello, OtherProcessConnected
 from octopii.wire.peers import NodeMessage, encode_peer_frames, is_data
@@ -88,7 +89,7 @@ class PeerConnection:
         peer_connections, timeout = self._peer_connections, self._peer_connections.config.handshake_timeout
         if kind is ConnectionKind.DATA and ConnectionKind.NODE not in self._connections:
             return  # the peer has refused this node
-        connection = Connection(self, lambda name: peer_connections.handshake(name, kind, self.peer))
+        connection = Connection(self, lambda found: peer_connections.handshake(found, kind, self.peer))
         self._connections[kind] = connection
         await dial(self._address, connection, tls=peer_connections.tls, timeout=timeout)
         async with asyncio.timeout(timeout):
@@ -210,7 +211,7 @@ class PeerConnections:
         *,
         tls: TlsContext | None,
         rng: random.Random,
-        handshake: Callable[[str | None, ConnectionKind, int], Handshake],
+        handshake: Callable[[PeerCertificate | None, ConnectionKind, int], Handshake],
         address_of: Callable[[int, int], str],
         on_connected: Callable[[int, Hello], None],
         on_disconnected: Callable[[int], None],

@@ -33,6 +33,7 @@ from octopii.node.descriptors import free_descriptors
 from octopii.node.memory import BufferLimit
 from octopii.node.peers import PEER_TIMEOUT_ELECTIONS
 from octopii.replica.core.node_logger import NodeLogger
+from octopii.wire.access import PeerCertificate
 from octopii.wire.frames import FrameType, MalformedMessage
 from octopii.wire.handshake import ConnectionKind, Handshake, Hello, Refusal, RefusalKind
 from octopii.wire.peers import NodeMessage, decode_peer_frame
@@ -144,11 +145,11 @@ class Server:
         handler: ServerHandler,
         *,
         tls: TlsContext | None,
-        handshake: Callable[[str, str | None], Handshake],
+        handshake: Callable[[str, PeerCertificate | None], Handshake],
         is_member: Callable[[int], bool],
         logger: NodeLogger,
     ) -> None:
-        """`handshake` gets the address of the peer, and the name in its certificate."""
+        """`handshake` gets the address of the peer, and its certificate."""
         self._config = config
         self._handler = handler
         self._tls = tls

@@ -17,11 +17,13 @@ from octopii.net.connection import (
     Connection,
     principal_from,
 )
-from octopii.net.tls import EXPIRY_WARNING_DAYS, TlsContext, client_context, server_context
+from octopii.net.tls import TlsContext
+from octopii.node.certificate import client_context, server_context
 from octopii.node.peers import PeerConnections
 from octopii.node.server import Server
 from octopii.replica.core.actions import Origin
 from octopii.replica.replica import Replica
+from octopii.wire.access import PeerCertificate
 from octopii.wire.handshake import ConnectionKind, Handshake, Hello, Refusal, check_hello
 from octopii.wire.peers import NodeMessage
 from octopii.wire.requests import (
@@ -29,8 +31,6 @@ from octopii.wire.requests import (
     Reply,
     Request,
 )
-
-SECONDS_PER_DAY = 86_400
 
 CERTIFICATE_CHECK_SECONDS = 5.0
 """Seconds between two checks whether the certificates of open connections are still valid."""
@@ -56,14 +56,15 @@ class Transport:
         self._closing = False
         self.address: str = config.effective_advertise_addr
         self._tls = server_context(config)
-        self.certificate_warning()  # reads the certificate now, while an error can still be reported
+        if warning := self.certificate_warning():
+            replica.node.logger.warning("%s", warning)
         self._ticks = 0
         self._ticks_per_certificate_check = max(1, round(CERTIFICATE_CHECK_SECONDS / config.tick_interval))
         self._server = Server(
             config,
             self,
             tls=self._tls,
-            handshake=lambda address, name: self._handshake(name, ConnectionKind.NODE, 0, accepted_from=address),
+            handshake=lambda address, found: self._handshake(found, ConnectionKind.NODE, 0, accepted_from=address),
             is_member=lambda node_id: node_id in replica.membership.members.by_id or node_id in config.peers,
             logger=replica.node.logger,
         )
@@ -136,16 +137,7 @@ class Transport:
 
     def certificate_warning(self) -> str:
         """Return what an operator has to do about this node's TLS files; empty if nothing."""
-        if self._tls is None:
-            return ""
-        days = (self._tls.valid_until - time.time()) / SECONDS_PER_DAY
-        if self._tls.problem or days > EXPIRY_WARNING_DAYS:
-            return self._tls.problem
-        file, node_id = self._tls.files.certificate, self._config.node_id
-        state = f"expires in {days:.0f} days" if days > 0 else "has expired"
-        return (
-            f"the certificate {file} of node {node_id} {state}: run octopii certs renew node-{node_id}, and replace it"
-        )
+        return "" if self._tls is None else self._tls.warning(time.time())
 
     def announce_leader(self) -> None:
         """Tell clients who the leader is. If this node has stopped leading, drop its unsent appends."""
@@ -200,13 +192,13 @@ class Transport:
     # --- peers --------------------------------------------------------------------------------------------------
 
     def _handshake(
-        self, certificate: str | None, kind: ConnectionKind, target: int, *, accepted_from: str = ""
+        self, certificate: PeerCertificate | None, kind: ConnectionKind, target: int, *, accepted_from: str = ""
     ) -> Handshake:
         dialer = not accepted_from
 
         def rules(hello: Hello) -> Refusal | None:
             local_identity = self._replica.peers.local_identity(uses_tls=self._config.uses_tls)
-            refusal = check_hello(hello, local_identity, certificate_name=certificate, expected=target)
+            refusal = check_hello(hello, local_identity, certificate=certificate, expected=target)
             if refusal is not None or dialer:
                 return refusal
             return self._server.check_room(hello, principal_from(certificate, accepted_from))

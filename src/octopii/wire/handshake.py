@@ -10,8 +10,8 @@ HELLO and WELCOME contain the same struct, `Hello`. Both sides check the other's
 because either side may have newer information. For example, a member refuses a wiped node no matter which of the two
 opened the connection. The rules, in order:
 
-    certificate    With TLS, a node's certificate is named "node-<id>" with the id that it claims. A client's is named
-                   "client" or "client-<anything>". A member may act as a client, a client never as a node.
+    certificate    With TLS, a node needs the certificate of a node, and a client one with a role (`access.py`). A
+                   member may act as a client, a client never as a node. See `check_node_certificate`.
     group          There is only one Raft group today.
     same id        A node has reached its own address, or another node claims the same id.
     wrong node     The address belongs to another node than the dialed one.
@@ -33,6 +33,7 @@ from msgspec import Meta
 
 from octopii.errors import BadCertificate, OctopiiError, RefusedError, RemovedNode, WipedNode, WrongCluster
 from octopii.version import __version__
+from octopii.wire.access import PeerCertificate, node_certificate_name
 from octopii.wire.entries import Address, Buffer, Identifier, Number, checked_decode, truncate_text
 from octopii.wire.frames import (
     DEFAULT_MAX_FRAME_BYTES,
@@ -230,6 +231,7 @@ class LocalIdentity(msgspec.Struct, frozen=True, kw_only=True):
     - `member_storage_ids` has the storage id of each member; empty if the member has never connected.
     - `member_incarnations` has the incarnation of each node that is connected and alive.
     - `uses_tls` is set if connections use TLS.
+    - `has_member_names` is set if members are known by their addresses, and their ids are generated.
 
     A client has node id 0. Its cluster id is empty if it accepts any cluster.
     """
@@ -241,33 +243,18 @@ class LocalIdentity(msgspec.Struct, frozen=True, kw_only=True):
     removed_members: Set[int] = frozenset()
     member_incarnations: Mapping[int, bytes] = {}
     uses_tls: bool = False
-
-
-def node_certificate_name(node_id: int) -> str:
-    """The name that a node's certificate must have."""
-    return f"node-{node_id}"
-
-
-def is_node_certificate_name(name: str) -> bool:
-    """Whether this is the name of a node's certificate."""
-    kind, _, node_id = name.partition("-")
-    return kind == "node" and node_id.isascii() and node_id.isdigit()
-
-
-def is_client_certificate_name(name: str) -> bool:
-    """Whether a client may connect with a certificate of this name."""
-    return name.partition("-")[0] == "client" or is_node_certificate_name(name)
+    has_member_names: bool = False
 
 
 def check_hello(
-    hello: Hello, local: LocalIdentity, *, certificate_name: str | None = None, expected: int = 0
+    hello: Hello, local: LocalIdentity, *, certificate: PeerCertificate | None = None, expected: int = 0
 ) -> Refusal | None:
     """Check the other side's hello by the rules in the module's docstring. Return None to admit it.
 
-    `certificate_name` is the name in its verified certificate; None if it has none. `expected` is the node that was
+    `certificate` is its verified certificate; None if it has none. `expected` is the node that was
     dialed; 0 for any, or if the other side dialed.
     """
-    for rule in (_check_certificate(hello, local, certificate_name), _check_target(hello, local, expected)):
+    for rule in (_check_certificate(hello, local, certificate), _check_target(hello, local, expected)):
         if rule is not None:
             return rule
     return _check_member(hello, local) if hello.is_node and local.node_id else None
@@ -277,27 +264,60 @@ def _refuse(local: LocalIdentity, kind: RefusalKind, text: str) -> Refusal:
     return Refusal(kind, truncate_text(text)[:MAX_REFUSAL_CHARACTERS], local.node_id)
 
 
-def _check_certificate(hello: Hello, local: LocalIdentity, name: str | None) -> Refusal | None:
+def _check_certificate(hello: Hello, local: LocalIdentity, certificate: PeerCertificate | None) -> Refusal | None:
     if not local.uses_tls:
         return None
-    if name is None:
-        return _refuse(local, RefusalKind.BAD_CERTIFICATE, "the peer sent no certificate; check its TLS settings")
-    if hello.is_node and name != node_certificate_name(hello.node_id):
-        text = f"the certificate is named {name!r}; node {hello.node_id} needs {node_certificate_name(hello.node_id)!r}"
-        return _refuse(local, RefusalKind.BAD_CERTIFICATE, text)
-    if not hello.is_node and not is_client_certificate_name(name):
-        text = f"the certificate is named {name!r}; a client needs 'client' or 'client-<name>'"
-        return _refuse(local, RefusalKind.BAD_CERTIFICATE, text)
-    members = local.member_storage_ids
-    if (
-        not hello.is_node
-        and members
-        and is_node_certificate_name(name)
-        and name not in map(node_certificate_name, members)
-    ):
-        text = f"the certificate is named {name!r}, which is not a member of this cluster; use a client's certificate"
-        return _refuse(local, RefusalKind.BAD_CERTIFICATE, text)
-    return None
+    if certificate is None:
+        fault = "the peer sent no certificate; check its TLS settings"
+    elif not hello.is_node:
+        fault = _check_client_certificate(certificate, local)
+    elif local.node_id:
+        fault = check_node_certificate(certificate, hello.node_id, hello.address, by_name=local.has_member_names)
+    else:  # to a client, one node is as good as another
+        fault = "" if certificate.is_node else _no_node(certificate)
+    return _refuse(local, RefusalKind.BAD_CERTIFICATE, fault) if fault else None
+
+
+def check_node_certificate(certificate: PeerCertificate, node_id: int, address: str, *, by_name: bool) -> str:
+    """Return why a certificate is not that of this node; empty if it is.
+
+    "node-<id>" is the certificate of that id. Other certificates of nodes say nothing about ids. If members are known
+    by their addresses (`by_name`), the certificate has to name the host of the address.
+    """
+    wanted = node_certificate_name(node_id)
+    if certificate.name == wanted:
+        return ""
+    if not certificate.is_node:
+        return _no_node(certificate)
+    if by_name and not certificate.is_entitled_to(address):
+        return (
+            f"the certificate is for {certificate.describe_names()}, not for the member {address!r}; "
+            "issue one that has this host, or a wildcard for it, among its names"
+        )
+    if not by_name and not certificate.is_mapped:
+        return f"the certificate is named {certificate.name!r}; node {node_id} needs {wanted!r}"
+    return ""
+
+
+def _no_node(certificate: PeerCertificate) -> str:
+    reason = "tls_node_names does not match it" if certificate.is_mapped else "its common name is not 'node-<id>'"
+    return (
+        f"the certificate for {certificate.describe()} is not that of a node: {reason}; "
+        "if it belongs to a node of this cluster, put its name in tls_node_names (--tls-node-names)"
+    )
+
+
+def _check_client_certificate(certificate: PeerCertificate, local: LocalIdentity) -> str:
+    if certificate.role is None:
+        remedy = "give it one in tls_clients (--tls-clients) of the nodes"
+        if not certificate.is_mapped:
+            remedy = f"a client needs the common name 'client' or 'client-<name>', or else {remedy}"
+        return f"the certificate for {certificate.describe()} has no role; {remedy}"
+    members, name = local.member_storage_ids, certificate.name
+    names_an_id = certificate.is_node and not certificate.is_mapped and not local.has_member_names
+    if names_an_id and members and name not in map(node_certificate_name, members):
+        return f"the certificate is named {name!r}, which is not a member of this cluster; use a client's certificate"
+    return ""
 
 
 def _check_target(hello: Hello, local: LocalIdentity, expected: int) -> Refusal | None:
@@ -486,15 +506,15 @@ class Handshake:
         return b"" if self._dialer else encode_frame(FrameType.WELCOME, encode_hello(self._hello))
 
 
-def client_handshake(cluster_id: bytes, *, uses_tls: bool, certificate_name: str | None) -> Handshake:
+def client_handshake(cluster_id: bytes, *, uses_tls: bool, certificate: PeerCertificate | None) -> Handshake:
     """Create the client's side of a handshake.
 
     If `cluster_id` is set, a node of another cluster is refused. `uses_tls` is set if the connection uses TLS, and
-    `certificate_name` is the name in the node's certificate.
+    `certificate` is that of the node.
     """
     local = LocalIdentity(uses_tls=uses_tls, cluster_id=cluster_id)
 
     def check(hello: Hello) -> Refusal | None:
-        return check_hello(hello, local, certificate_name=certificate_name)
+        return check_hello(hello, local, certificate=certificate)
 
     return Handshake(Hello(kind=ConnectionKind.CLIENT, cluster_id=cluster_id), check, dialer=True)

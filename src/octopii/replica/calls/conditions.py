@@ -15,8 +15,8 @@ from octopii.replica.core.actions import Origin
 from octopii.replica.core.local_node import LocalNode
 from octopii.typed.commands import CommandTable, decode_call, split_prefix
 from octopii.version import CONDITIONS_VERSION
+from octopii.wire.access import is_node_principal
 from octopii.wire.entries import ConditionalBatch, HashedKey
-from octopii.wire.handshake import is_node_certificate_name
 from octopii.wire.requests import Propose, ProposeConditional
 
 MAX_NORMALIZED_BYTES = 64 << 10
@@ -43,7 +43,7 @@ class ConditionalProposals:
                 error = NotApplied(f"an idempotency key is for one command, not for {len(given.commands)}")
                 node.outbox.reply(origin, node.leadership.failure(error, request.request_id))
                 return
-            if not node.config.uses_tls or is_node_certificate_name(principal):
+            if not node.config.uses_tls or is_node_principal(principal):
                 principal = key.principal
             table, command = node.directory.state_machine.commands, given.commands[0]
             command = command if table is None else _normalized_call(command, table)

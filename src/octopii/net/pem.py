@@ -1,0 +1,134 @@
+"""Reads certificates and keys as people save them, and gives them to OpenSSL in the one form that it reads whole.
+
+OpenSSL skips a block that is indented, that follows a byte order mark, or that begins on the last line of the previous
+one. It takes no DER, wants the holder's certificate first, and asks the terminal for the password of a key.
+"""
+
+import base64
+import binascii
+import codecs
+import os
+import re
+import ssl
+import tempfile
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
+from typing import NamedTuple
+
+MAX_FILE_BYTES = 16 << 20
+"""Maximum bytes of a file. All public authorities together take 0.2 MiB, and a revoked certificate about 50 bytes."""
+
+_BEGIN = "-----BEGIN "
+_BLOCK = re.compile(r"-----BEGIN ([A-Z0-9 #]+)-----((?:[^-]++|-(?!----))*+)-----END \1-----")
+_LINE_CHARACTERS = 64
+
+
+class Block(NamedTuple):
+    """One part of a PEM file: its label, such as "CERTIFICATE", and its content."""
+
+    label: str
+    der: bytes
+
+    def encode(self) -> bytes:
+        """Return the block in the strict form of RFC 7468."""
+        text = base64.b64encode(self.der).decode()
+        lines = [text[start : start + _LINE_CHARACTERS] for start in range(0, len(text), _LINE_CHARACTERS)]
+        return "\n".join([f"{_BEGIN}{self.label}-----", *lines, f"-----END {self.label}-----", ""]).encode()
+
+
+class PemFile:
+    """The content of a file with certificates, revocation lists or a key. Raises `OSError` or `ValueError`."""
+
+    def __init__(self, path: str) -> None:
+        self._path = path
+        with open(path, "rb") as file:
+            self._data = file.read(MAX_FILE_BYTES + 1)
+        if len(self._data) > MAX_FILE_BYTES:
+            raise ValueError(f"it has more than {MAX_FILE_BYTES >> 20} MiB; check the path")
+        self._blocks = parse(self._data)
+
+    def certificates(self) -> list[Block]:
+        """Return the certificates; raises `ValueError` if there is none."""
+        return self._select("CERTIFICATE", "certificate")
+
+    def revocation_lists(self) -> list[Block]:
+        """Return the revocation lists."""
+        return [block for block in self._blocks if block.label == "X509 CRL"]
+
+    def key(self) -> Block:
+        """Return the private key; raises `ValueError` if there is none, or if it has a password."""
+        key = self._select("PRIVATE KEY", "private key")[0]
+        if key.label.startswith("ENCRYPTED"):
+            raise ValueError("the key has a password; remove it with: openssl pkey -in FILE -out NEW")
+        return key
+
+    def _select(self, suffix: str, what: str) -> list[Block]:
+        if found := [block for block in self._blocks if block.label.endswith(suffix)]:
+            return found
+        labels = sorted({block.label for block in self._blocks})
+        if "PKCS7" in labels:
+            raise ValueError("it is PKCS #7; convert it with: openssl pkcs7 -print_certs -in FILE -out NEW")
+        raise ValueError(f"it has no {what}, only: {', '.join(labels)}; check which file belongs to which option")
+
+    @contextmanager
+    def path_with(self, blocks: Iterable[Block]) -> Iterator[str]:
+        """Give the path of a file that has these blocks in the strict form: this file, or else a private copy."""
+        wanted = b"".join(block.encode() for block in blocks)
+        if self._data.replace(b"\r\n", b"\n").strip() == wanted.strip():
+            yield self._path
+        elif hasattr(os, "memfd_create") and os.path.isdir("/proc/self/fd"):  # needs no disk that can be written
+            with open(os.memfd_create("octopii-tls"), "wb") as file:
+                file.write(wanted)
+                file.flush()
+                yield f"/proc/self/fd/{file.fileno()}"
+        else:
+            with tempfile.TemporaryDirectory() as directory:
+                with open(os.path.join(directory, "copy.pem"), "wb") as file:
+                    file.write(wanted)
+                yield file.name
+
+
+def parse(data: bytes) -> list[Block]:
+    """Return the blocks of PEM, of DER, or of either in Base64, as in a secret of Kubernetes. Raises `ValueError`."""
+    is_utf_16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    text = data.decode("utf-16" if is_utf_16 else "utf-8-sig", errors="replace")
+    if _BEGIN not in text:
+        with suppress(ValueError):
+            data = _decode_base64(text)
+            text = data.decode(errors="replace")
+    if _BEGIN not in text:
+        return [Block(_label_from_der(data), data)]
+    found = _BLOCK.findall(text)
+    if len(found) != text.count(_BEGIN):
+        raise ValueError("a BEGIN line has no END line; copy the file again")
+    try:
+        return [
+            Block(f"ENCRYPTED {label}", b"") if "Proc-Type:" in body else Block(label, _decode_base64(body))
+            for label, body in found
+        ]
+    except ValueError:
+        raise ValueError("the text between BEGIN and END is not Base64; copy the file again") from None
+
+
+def _decode_base64(text: str) -> bytes:
+    """Ignore white space, and the escaped line breaks of a value that was copied from JSON."""
+    return binascii.a2b_base64(re.sub(r"\s|\\[rn]", "", text), strict_mode=True)
+
+
+def _label_from_der(data: bytes) -> str:
+    """Tell the formats apart by the first values in their outer SEQUENCE."""
+    if not data.strip():
+        raise ValueError("it is empty")
+    if len(data) > 2 and data[0] == 0x30:
+        inner = data[2 + (data[1] & 0x7F if data[1] & 0x80 else 0) :]
+        keys = {b"\x02\x01\x00\x30": "", b"\x02\x01\x00\x02": "RSA ", b"\x02\x01\x01\x04": "EC "}
+        if inner[:4] in keys:
+            return keys[inner[:4]] + "PRIVATE KEY"
+        if inner.startswith(b"\x02\x01\x03"):
+            raise ValueError("it is PKCS #12; convert it with: openssl pkcs12 -nodes -in FILE -out NEW")
+        if inner.startswith(b"\x06"):
+            raise ValueError("it is PKCS #7; convert it with: openssl pkcs7 -inform der -print_certs -in FILE -out NEW")
+        with suppress(ssl.SSLError):
+            ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=data)
+            return "CERTIFICATE"
+    raise ValueError("it is neither PEM, nor a certificate or a key without a password in DER; check the path")

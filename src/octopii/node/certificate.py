@@ -1,0 +1,171 @@
+"""A node's own certificate: whether the node could talk to itself with it, and when it has to be renewed.
+
+All nodes have the same settings, so what this node would refuse, its peers and clients refuse too. The test is a real
+handshake in memory. A node that fails it does not start, and one that runs does not switch to such a certificate.
+"""
+
+import ssl
+import time
+from contextlib import suppress
+from typing import NamedTuple
+
+from octopii.config import Config
+from octopii.errors import ConfigError
+from octopii.net.tls import LoadedContext, TlsContext, TlsFiles, load_context, peer_certificate
+from octopii.paths import resolve_path
+from octopii.wire.access import NameMapping
+from octopii.wire.handshake import check_node_certificate
+
+SECONDS_PER_DAY = 86_400
+
+EXPIRY_WARNING_DAYS = 30
+"""Days before the end of a certificate from which a node warns, unless `EXPIRY_WARNING_SHARE` is shorter."""
+
+EXPIRY_WARNING_SHARE = 0.1
+"""Part of a certificate's lifetime in which a node warns. cert-manager renews when a third is left."""
+
+# Results of OpenSSL's verification, as in x509_vfy.h.
+_UNKNOWN_ISSUER = frozenset({2, 7, 18, 19, 20, 21})
+_NO_REVOCATION_LIST = 3
+_REVOKED = 23
+
+
+class _Deadline(NamedTuple):
+    """The end of something that the certificate needs. Times are in seconds since 1970."""
+
+    warn_at: float
+    end: float
+    what: str
+    remedy: str
+
+
+class NodeTls(TlsContext):
+    """A `TlsContext` of a node. Raises `ConfigError` if the node could not talk to itself."""
+
+    def __init__(self, protocol: int, config: Config, verify_mode: ssl.VerifyMode = ssl.CERT_REQUIRED) -> None:
+        self._config = config
+        self._verify_mode = verify_mode
+        self._certificate = b""
+        self._fault = ""
+        self._deadlines: list[_Deadline] = []
+        paths = config.tls_ca_file, config.tls_certificate_file, config.tls_key_file
+        files = TlsFiles(*(resolve_path(path) for path in paths if path is not None))
+        super().__init__(protocol, files, NameMapping())
+
+    def _load(self) -> LoadedContext:
+        server = load_context(ssl.PROTOCOL_TLS_SERVER, self.files, self._names)
+        client = load_context(ssl.PROTOCOL_TLS_CLIENT, self.files, self._names)
+        context, config = server if self._protocol == ssl.PROTOCOL_TLS_SERVER else client, self._config
+        deadlines = self._read_deadlines(context)
+        fault = self._check_handshake(server, client, deadlines)
+        # A single node may do without: it dials nobody, and its clients may trust another authority than it does.
+        is_alone = not config.peers and not has_member_names(config)
+        # With the same certificate, only the CA file has changed. Its revocations have to count.
+        if fault and not is_alone and context.chain[0] != self._certificate:
+            raise ConfigError(fault, field="tls_certificate_file")
+        context.verify_mode = self._verify_mode
+        self._certificate, self._fault, self._deadlines = context.chain[0], fault, deadlines
+        return context
+
+    def _check_handshake(self, server: LoadedContext, client: LoadedContext, deadlines: list[_Deadline]) -> str:
+        """Return why TLS fails; empty if it does not. Raises `ConfigError` if the names are not those of this node."""
+        config, file = self._config, self.files.certificate
+        try:
+            certificate = peer_certificate(_connect(server, client))
+        except ssl.SSLError as error:
+            return self._explain(error, server, deadlines)
+        assert certificate is not None
+        address, by_name = config.effective_advertise_addr, has_member_names(config)
+        if fault := check_node_certificate(certificate, config.node_id, address, by_name=by_name):
+            raise ConfigError(f"{file} cannot be used: {fault}", field="tls_certificate_file")
+        return ""
+
+    def _explain(self, error: ssl.SSLError, context: LoadedContext, deadlines: list[_Deadline]) -> str:
+        from octopii.net.certificates import find_fault, format_time, read_issuer
+
+        now, own, ca = time.time(), f"the certificate {self.files.certificate}", self.files.ca
+        if fault := find_fault(context.chain[0], now, is_node=True):
+            return f"{own} {fault}"
+        for _, end, what, remedy in deadlines:
+            if end <= now:
+                return f"{what} has expired at {format_time(end)}; {remedy}"
+        code, issuer = getattr(error, "verify_code", None), "its issuer"
+        with suppress(ValueError):
+            issuer = repr(read_issuer(context.chain[0]))
+        if code in _UNKNOWN_ISSUER:
+            return (
+                f"{own} is from {issuer}, and no chain leads from there to an authority in {ca}; "
+                "use the CA file of this issuer, or append the intermediates to the certificate"
+            )
+        if code == _NO_REVOCATION_LIST:
+            return f"{ca} has revocation lists, but none of {issuer}; append that one, or remove the others"
+        if code == _REVOKED:
+            return f"{own} was revoked in {ca}; issue a new one"
+        reason = getattr(error, "verify_message", None) or str(error.reason).replace("_", " ").lower()
+        return (
+            f"{own} fails a TLS 1.3 handshake with {ca}: {reason}; "
+            "it and its authorities have to be valid for servers and clients, with the key usage digitalSignature"
+        )
+
+    def _read_deadlines(self, context: LoadedContext) -> list[_Deadline]:
+        from octopii.net.certificates import read_fields, read_validities
+
+        files, deadlines = self.files, []
+        with suppress(ValueError):  # OpenSSL is less strict, and it decides
+            name = read_fields(context.chain[0]).common_name
+            renew = "check what renews it" if not name else f"run octopii certs renew {name}, and replace it"
+            for number, each in enumerate(
+                read_validities(context.chain, context.authorities, context.revocation_lists)
+            ):
+                file = files.ca if each.is_in_ca_file else files.certificate
+                what = f"{each.what} in {file}" if number else f"the certificate {files.certificate}"
+                notice = min(EXPIRY_WARNING_DAYS * SECONDS_PER_DAY, EXPIRY_WARNING_SHARE * (each.end - each.start))
+                remedy = "replace it with its successor" if number else renew
+                deadlines.append(_Deadline(each.end - notice, each.end, what, remedy))
+        return sorted(deadlines, key=lambda deadline: deadline.end)
+
+    def warning(self, now: float) -> str:
+        """Return what an operator has to do about the files; empty if nothing."""
+        if self.problem or self._fault:
+            return self.problem or self._fault
+        for warn_at, end, what, remedy in self._deadlines:
+            if warn_at <= now:
+                return f"{what} of node {self._config.node_id} {_describe_rest(end - now)}: {remedy}"
+        return ""
+
+
+def _describe_rest(seconds: float) -> str:
+    if seconds <= 0:
+        return "has expired"
+    for unit, length in (("days", SECONDS_PER_DAY), ("hours", 3600), ("minutes", 60)):
+        if seconds >= 2 * length:
+            return f"expires in {seconds / length:.0f} {unit}"
+    return "expires within 2 minutes"
+
+
+def _connect(server: ssl.SSLContext, client: ssl.SSLContext) -> ssl.SSLObject:
+    """Do a handshake in memory, and return the side of the server. Raises `ssl.SSLError`."""
+    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    accepting, dialling = server.wrap_bio(to_server, to_client, server_side=True), client.wrap_bio(to_client, to_server)
+    while True:
+        with suppress(ssl.SSLWantReadError):
+            dialling.do_handshake()
+        assert to_server.pending, "the handshake makes no progress"
+        with suppress(ssl.SSLWantReadError):
+            accepting.do_handshake()
+            return accepting
+
+
+def has_member_names(config: Config) -> bool:
+    """Whether certificates are compared with the addresses of members, not with their ids."""
+    return False
+
+
+def server_context(config: Config, *, verify_mode: ssl.VerifyMode = ssl.CERT_REQUIRED) -> NodeTls | None:
+    """Return the TLS context for accepting connections, or None without TLS; raises `ConfigError` for bad files."""
+    return NodeTls(ssl.PROTOCOL_TLS_SERVER, config, verify_mode) if config.uses_tls else None
+
+
+def client_context(config: Config) -> NodeTls | None:
+    """Return the TLS context for dialling other nodes, or None without TLS; raises `ConfigError` for bad files."""
+    return NodeTls(ssl.PROTOCOL_TLS_CLIENT, config) if config.uses_tls else None
