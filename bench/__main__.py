@@ -43,6 +43,7 @@ ROWS = (
     "cluster_idle",
     "cluster_slow_links",
     "cluster_memory",
+    "large_state",
 )
 
 _quick = Effort(rounds=1, share=0.02)

@@ -98,7 +98,7 @@ def _row(title: str, case: Case, sizes: tuple[int, ...], calls: int, effort: Eff
     contestants = {f"typed, {size:,} items": _timed(*case.typed(size, is_query=is_query), calls) for size in sizes}
     contestants |= {f"plain, {size:,} items": _timed(case.plain(size), int, calls) for size in sizes}
     gc.collect()
-    gc.freeze()  # as `octopii serve` does
+    gc.freeze()  # as `limit_gc_pauses` does
     try:
         return Row(title=title, unit="us", digits=2, figures=measure.take_turns(contestants, rounds=effort.rounds))
     finally:

@@ -98,6 +98,7 @@ if TYPE_CHECKING:
     from octopii.durability import FsyncSchedule, Milliseconds, NoFsync, SyncEach
     from octopii.jobs.messages import JobState
     from octopii.jobs.tasks import RunningJob, Task, TaskCall, TaskDecorator, TaskOptions, current_job, task
+    from octopii.node.collector import limit_gc_pauses
     from octopii.node.node import BlockingNode, OctopiiNode, OctopiiRuntime
     from octopii.raft import ConfState
     from octopii.state_machine import Clock, CommandContext, StateMachine
@@ -225,6 +226,7 @@ __all__ = [
     "add_learner",
     "command",
     "current_job",
+    "limit_gc_pauses",
     "migrates",
     "promote_learner",
     "query",
@@ -265,6 +267,7 @@ _MODULES = {
     "octopii.client.core.limits": ("ClientLimits", "ConnectionSettings"),
     "octopii.config": ("Config",),
     "octopii.durability": ("FsyncSchedule", "Milliseconds", "NoFsync", "SyncEach"),
+    "octopii.node.collector": ("limit_gc_pauses",),
     "octopii.node.node": ("BlockingNode", "OctopiiNode", "OctopiiRuntime"),
     "octopii.raft": ("ConfState",),
     "octopii.state_machine": ("Clock", "CommandContext", "StateMachine"),

@@ -6,7 +6,6 @@ needs to know, and stays empty while everything works.
 
 import contextlib
 import errno
-import gc
 import json
 import logging
 import os
@@ -38,6 +37,7 @@ from octopii.config import Config
 from octopii.errors import ConfigError, CorruptLogError, ShuttingDown
 from octopii.net.tls import server_context
 from octopii.node import BlockingNode
+from octopii.node.collector import limit_gc_pauses
 from octopii.node.descriptors import raise_descriptor_limit
 from octopii.node.memory import limit_retained_memory
 from octopii.replica.backup.restore import bootstrap_from_file
@@ -261,6 +261,7 @@ def _run_node(node: BlockingNode, config: Config, status_page: str, logger: Node
 
     raise_descriptor_limit()
     limit_retained_memory()
+    limit_gc_pauses()
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, on_signal)
     if config.uses_tls:  # tools send it after they have renewed a certificate; the node notices that by itself
@@ -269,9 +270,6 @@ def _run_node(node: BlockingNode, config: Config, status_page: str, logger: Node
         node.start()
     except OSError as error:
         _cannot_start(error, config)
-    # Exempt the restored state from garbage collection. A full collection would walk all of it and stop every thread,
-    # for half a second with 5 million items.
-    gc.freeze()
     print(f"node {config.node_id} listens on {node.address}{status_page}", flush=True)
     notifier = ServiceNotifier(os.environ)
     while not running.acquire(timeout=_WATCH_SECONDS):

@@ -9,7 +9,7 @@ from contextvars import Context, copy_context
 from decimal import DefaultContext, setcontext
 from itertools import chain
 from threading import get_ident
-from typing import Any
+from typing import Any, Final
 
 from xxhash import xxh3_64_intdigest
 
@@ -21,7 +21,7 @@ from octopii.typed.tracking.adoption import Adoption
 from octopii.typed.tracking.commit import Commit
 from octopii.typed.tracking.conversion import Converter, wrong_class
 from octopii.typed.tracking.frozen import FrozenTree
-from octopii.typed.tracking.nodes import MISSING, Node, Slots, Tracker, children, detach, encode, find_node
+from octopii.typed.tracking.nodes import MISSING, RECORDS, Node, Slots, Tracker, children, detach, encode, find_node
 from octopii.typed.transactional import is_active, is_declared
 from octopii.typed.values import UNCHECKED, DeclaredType, plain_class
 
@@ -29,6 +29,8 @@ MAX_UNCOMPARED_COMMANDS = 1024
 """Commands after which class attributes are compared with their copies. The first commands are compared more often."""
 
 _convert = Converter().convert
+
+_STATES: Final[weakref.WeakValueDictionary[int, "TrackedState"]] = weakref.WeakValueDictionary()
 
 
 class _Root(Node):
@@ -94,6 +96,7 @@ class TrackedState(Tracker):
         self._savepoints: pending.Savepoints | None = None
         self._failure: Exception | None = None
         weakref.finalize(state_machine, self.close).atexit = False
+        _STATES[id(self)] = self
 
     def close(self) -> None:
         """Let go of all values."""
@@ -319,6 +322,16 @@ class TrackedState(Tracker):
         for value in self.root._value.values():
             if isinstance(value, dict | set) and hasattr(value, "_views"):
                 views.update_views(value)
+
+
+def count_items() -> int:
+    """Return about how many items all states of this process have. Any thread may call it.
+
+    These are the mutable records at any depth, or the items of the fields if those are more.
+    """
+    states = (reference() for reference in _STATES.valuerefs())
+    values = (value for state in states if state is not None for value in state.root._value.copy().values())
+    return max(len(RECORDS), sum(len(value) for value in values if isinstance(value, dict | list | set | deque)))
 
 
 def _new_context() -> Context:
