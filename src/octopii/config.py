@@ -189,10 +189,17 @@ class Config(msgspec.Struct, metaclass=AcceptsOldFields, frozen=True, kw_only=Tr
     """PEM file of the cluster's certificate authority. Set all three TLS files or none."""
 
     tls_certificate_file: str | os.PathLike[str] | None = None
-    """PEM file of this node's certificate; the name in it has to match `node_id`."""
+    """PEM file of this node's certificate, with any intermediates; docs/security.md says which names it needs."""
 
     tls_key_file: str | os.PathLike[str] | None = None
     """PEM file of the certificate's private key."""
+
+    tls_node_names: Sequence[str] = ()
+    """Names in the certificates of nodes, for another authority than `octopii certs`; `*` is any text within a label.
+    With this setting, only these names and those of `tls_clients` have rights."""
+
+    tls_clients: Mapping[str, str] = {}
+    """Name in a client's certificate -> its role: "read", "write" or "admin". Needs `tls_node_names`."""
 
     insecure: bool = False
     """Whether a node without TLS may listen beyond the loopback interface. Anyone who reaches the port then has full
@@ -522,6 +529,13 @@ def _check_security(config: Config) -> None:
     missing = [name for name, file in files.items() if file is None]
     if missing and len(missing) < len(files):
         raise ConfigError(f"TLS needs all three files; missing: {', '.join(missing)}", field=missing[0])
+    if missing and (config.tls_node_names or config.tls_clients):
+        raise ConfigError("tls_node_names and tls_clients need the three TLS files", field=missing[0])
+    are_texts = all(isinstance(each, str) for pair in config.tls_clients.items() for each in pair)
+    _require(are_texts, "tls_clients", 'has to map names to roles (in TOML, "a.b" = "read")', config.tls_clients)
+    msgspec.structs.force_setattr(config, "tls_clients", dict(config.tls_clients))
+    if isinstance(config.tls_node_names, list):
+        msgspec.structs.force_setattr(config, "tls_node_names", tuple(config.tls_node_names))
     if config.insecure and not missing:
         raise ConfigError("insecure=True contradicts the TLS files: remove one or the other", field="insecure")
     host, _ = parse_address(config.bind_addr)
@@ -580,6 +594,8 @@ def _describe_fields() -> dict[str, tuple[tuple[type, ...], str, Meta | None]]:
     special: dict[str, tuple[tuple[type, ...], str]] = {
         "advertise_addr": ((str, type(None)), "a string"),
         "members": ((list, tuple, str), 'a list of "host:port"'),
+        "tls_node_names": ((list, tuple, str), "a list of names"),
+        "tls_clients": ((Mapping,), "a mapping of names to roles"),
         "peers": ((Mapping,), "a mapping of node ids to addresses"),
         "fsync_schedule": ((SyncEach, Milliseconds, NoFsync), "SyncEach(), Milliseconds(n) or NoFsync()"),
         **dict.fromkeys(("data_dir", "tls_ca_file", "tls_certificate_file", "tls_key_file"), path),

@@ -50,7 +50,7 @@ class NodeTls(TlsContext):
         self._deadlines: list[_Deadline] = []
         paths = config.tls_ca_file, config.tls_certificate_file, config.tls_key_file
         files = TlsFiles(*(resolve_path(path) for path in paths if path is not None))
-        super().__init__(protocol, files, NameMapping())
+        super().__init__(protocol, files, NameMapping(config.tls_node_names, config.tls_clients))
 
     def _load(self) -> LoadedContext:
         server = load_context(ssl.PROTOCOL_TLS_SERVER, self.files, self._names)
@@ -59,7 +59,7 @@ class NodeTls(TlsContext):
         deadlines = self._read_deadlines(context)
         fault = self._check_handshake(server, client, deadlines)
         # A single node may do without: it dials nobody, and its clients may trust another authority than it does.
-        is_alone = not config.peers and not has_member_names(config)
+        is_alone = not (config.peers or config.members or config.tls_node_names)
         # With the same certificate, only the CA file has changed. Its revocations have to count.
         if fault and not is_alone and context.chain[0] != self._certificate:
             raise ConfigError(fault, field="tls_certificate_file")
@@ -75,7 +75,7 @@ class NodeTls(TlsContext):
         except ssl.SSLError as error:
             return self._explain(error, server, deadlines)
         assert certificate is not None
-        address, by_name = config.effective_advertise_addr, has_member_names(config)
+        address, by_name = config.effective_advertise_addr, bool(config.members)
         if fault := check_node_certificate(certificate, config.node_id, address, by_name=by_name):
             raise ConfigError(f"{file} cannot be used: {fault}", field="tls_certificate_file")
         return ""
@@ -113,7 +113,11 @@ class NodeTls(TlsContext):
         files, deadlines = self.files, []
         with suppress(ValueError):  # OpenSSL is less strict, and it decides
             name = read_fields(context.chain[0]).common_name
-            renew = "check what renews it" if not name else f"run octopii certs renew {name}, and replace it"
+            renew = (
+                "check what renews it"
+                if self._config.tls_node_names
+                else f"run octopii certs renew {name}, and replace it"
+            )
             for number, each in enumerate(
                 read_validities(context.chain, context.authorities, context.revocation_lists)
             ):
@@ -154,11 +158,6 @@ def _connect(server: ssl.SSLContext, client: ssl.SSLContext) -> ssl.SSLObject:
         with suppress(ssl.SSLWantReadError):
             accepting.do_handshake()
             return accepting
-
-
-def has_member_names(config: Config) -> bool:
-    """Whether certificates are compared with the addresses of members, not with their ids."""
-    return False
 
 
 def server_context(config: Config, *, verify_mode: ssl.VerifyMode = ssl.CERT_REQUIRED) -> NodeTls | None:
