@@ -3,6 +3,14 @@
 groups:
   - name: octopii
     rules:
+      # The other rules need a node that reports. `up` does not help here: on Kubernetes, it vanishes with the pods.
+      - alert: OctopiiClusterDown
+        expr: absent(octopii_has_leader{job="octopii"})
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: No node of the cluster reports metrics.
+          action: Run `octopii status`. Start the nodes; if they run, check that Prometheus scrapes them as the job octopii.
       - alert: OctopiiNoLeader
         expr: sum by (job) (octopii_has_leader) == 0
         for: 30s

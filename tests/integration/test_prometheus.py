@@ -109,7 +109,7 @@ def test_prometheus_scrapes_a_node_with_tls(tmp_path: Path) -> None:
 def test_prometheus_scrapes_every_node(tmp_path: Path) -> None:
     """All three targets are up, exactly one leads, and the commands of a client appear in the counters.
 
-    No alert fires in a healthy cluster. When a node is killed, its alert begins.
+    No alert fires in a healthy cluster. When a node is killed, its alert begins; when all are, a critical one.
     """
     promtool = require("promtool")
     with serving(tmp_path) as (cluster, urls):
@@ -133,6 +133,10 @@ def test_prometheus_scrapes_every_node(tmp_path: Path) -> None:
             eventually(lambda: alerts_of(server) == healthy, "all alerts are evaluated, and none is active")
             cluster.servers[1].end(signal.SIGKILL)
             eventually(lambda: alerts_of(server)["OctopiiNodeDown"] == "pending", "the killed node is noticed")
+            assert alerts_of(server)["OctopiiClusterDown"] == "inactive"
+            for node_id in (2, 3):
+                cluster.servers[node_id].end(signal.SIGKILL)
+            eventually(lambda: alerts_of(server)["OctopiiClusterDown"] == "pending", "the outage is noticed")
 
 
 def test_prometheus_reads_what_the_page_on_http_shows(tmp_path: Path) -> None:
@@ -173,7 +177,34 @@ def test_the_alerts_of_jobs_follow_the_leader(tmp_path: Path) -> None:
             "promql_expr_test": [{"expr": expression, **expected} for expression in firing],
         }
 
-    path = tmp_path / "cases.yml"
-    path.write_text(yaml.safe_dump({"rule_files": [str(DEPLOY / "alerts.yml")], "tests": [case(1), case(0)]}))
+    check_rules(tmp_path, [case(1), case(0)])
+
+
+def test_a_critical_alert_fires_while_no_node_reports(tmp_path: Path) -> None:
+    """Targets may be down, gone or processes without a node. One node that reports, or a short gap, raises none."""
+
+    def case(up: str, has_leader: str, firing: dict[str, int]) -> dict[str, object]:
+        given = {"up": up, "octopii_has_leader": has_leader}
+        critical = 'count(ALERTS{severity="critical",alertstate="firing"}) or vector(0)'
+        return {
+            "interval": "15s",
+            "input_series": [
+                {"series": name + '{job="octopii",instance="a"}', "values": given[name]} for name in given
+            ],
+            "promql_expr_test": [
+                {"expr": critical, "eval_time": at, "exp_samples": [{"labels": "{}", "value": count}]}
+                for at, count in firing.items()
+            ],
+        }
+
+    ends, outage = "1x8 stale", {"2m": 0, "4m": 1, "2h": 1}
+    cases = [case(up, ends, outage) for up in ("1x8 0x480", ends, "1x488")]
+    check_rules(tmp_path, [*cases, case("1x40", "1x10 stale _ 1x27", {"3m": 0, "4m": 0, "9m": 0})])
+
+
+def check_rules(directory: Path, cases: list[dict[str, object]]) -> None:
+    """Run unit tests of the alerts with promtool."""
+    path = directory / "cases.yml"
+    path.write_text(yaml.safe_dump({"rule_files": [str(DEPLOY / "alerts.yml")], "tests": cases}))
     ran = subprocess.run([require("promtool"), "test", "rules", path], capture_output=True, text=True, check=False)
     assert ran.returncode == 0, ran.stdout + ran.stderr
