@@ -29,7 +29,7 @@ This page lists all commands, exit codes, errors and settings. [Operations](oper
 `python -m tests.reference` generates the page from the code; do not edit it by hand.
 """
 
-CONNECTION_OPTIONS = ("--cluster", "--timeout", "--tls-ca", "--tls-cert", "--tls-key")
+CONNECTION_OPTIONS = ("--cluster", "--timeout", "--tls-ca", "--tls-cert", "--tls-key", "--tls-node-names")
 
 COMMANDS_HEAD = """\
 Every command has `--help`. Those that call a cluster take these options, shown below as `[CONNECTION OPTIONS]`. A

@@ -33,10 +33,10 @@ from octopii.cli.exit_codes import (
 from octopii.cli.http import HttpOption, http_server
 from octopii.cli.systemd import ServiceNotifier
 from octopii.cli.terminal import escape_controls
-from octopii.config import Config
+from octopii.config import Config, split_addresses
 from octopii.errors import ConfigError, CorruptLogError, ShuttingDown
-from octopii.net.tls import server_context
 from octopii.node import BlockingNode
+from octopii.node.certificate import server_context
 from octopii.node.collector import limit_gc_pauses
 from octopii.node.descriptors import raise_descriptor_limit
 from octopii.node.memory import limit_retained_memory
@@ -118,6 +118,26 @@ def parse_peers(peers: list[str]) -> dict[int, str]:
     return found
 
 
+def parse_tls_clients(options: list[str]) -> dict[str, str]:
+    """Parse "NAME=ROLE,..." options; raises `ConfigError`."""
+    found: dict[str, str] = {}
+    for text in split_addresses(",".join(options)):
+        name, equals, role = map(str.strip, text.rpartition("="))
+        if not equals:
+            raise ConfigError(f'--tls-clients has to be "NAME=ROLE,...", not {text!r}', field="tls_clients")
+        if found.setdefault(name, role) != role:
+            raise ConfigError(f"--tls-clients gives {name!r} two roles; keep one", field="tls_clients")
+    return found
+
+
+TlsNodeNamesOption = Annotated[
+    list[str] | None,
+    typer.Option(metavar="NAME,...", help="Names in the nodes' certificates of another CA; see docs/security.md."),
+]
+TlsClientsOption = Annotated[
+    list[str] | None,
+    typer.Option(metavar="NAME=ROLE,...", help="Names in clients' certificates, each with read, write or admin."),
+]
 AcceptReplayOption = Annotated[
     bool, typer.Option("--accept-replay", help="Serve what changed code makes of the log; see docs/deploy.md.")
 ]
@@ -170,6 +190,8 @@ def serve(
     tls_ca: Annotated[Path | None, file_option("The cluster's CA (PEM).")] = None,
     tls_cert: Annotated[Path | None, file_option("This node's certificate (PEM).")] = None,
     tls_key: Annotated[Path | None, file_option("The certificate's key (PEM).")] = None,
+    tls_node_names: TlsNodeNamesOption = None,
+    tls_clients: TlsClientsOption = None,
     insecure: Annotated[bool, typer.Option("--insecure", help="Listen beyond loopback without TLS.")] = False,
     log_format: LogFormatOption = "text",
 ) -> None:
@@ -194,12 +216,15 @@ def serve(
         "tls_ca_file": tls_ca,
         "tls_certificate_file": tls_cert,
         "tls_key_file": tls_key,
+        "tls_node_names": tls_node_names or None,
         "insecure": True if insecure else None,
     }
     overrides: dict[str, Any] = {name: value for name, value in settings.items() if value is not None}
     with one_line_errors():
         if peer:
             overrides["peers"] = parse_peers(peer)
+        if tls_clients:
+            overrides["tls_clients"] = parse_tls_clients(tls_clients)
         chosen = Config.from_toml(config, **overrides) if config is not None else Config(**overrides)
         server_context(chosen)  # report bad TLS files before creating the data directory
         loaded = load_machine(state_machine)

@@ -20,9 +20,7 @@ from typing import Any, Final
 
 import msgspec
 
-from octopii.config import Config
 from octopii.errors import BadCertificate, ConfigError
-from octopii.paths import resolve_path
 from octopii.wire.access import CertificateFields, NameMapping, PeerCertificate
 
 AUTHORITY_DAYS = 3650
@@ -218,10 +216,3 @@ class TlsContext:
 
         fault = find_fault(self._context.chain[0], time.time(), is_node=False)
         return BadCertificate(f"the certificate {self.files.certificate} {fault}") if fault else error
-
-
-def server_context(config: Config) -> None:
-    """Raise `ConfigError` if the TLS files cannot be read."""
-    paths = config.tls_ca_file, config.tls_certificate_file, config.tls_key_file
-    if config.uses_tls:
-        TlsContext(ssl.PROTOCOL_TLS_SERVER, TlsFiles(*(resolve_path(path) for path in paths if path is not None)))
