@@ -7,7 +7,10 @@
         simulation(MyStateMachine, workload=MyWorkload)
 
 `octopii_cluster` starts real nodes in this process; see `octopii.testing.cluster.LocalCluster`. `simulation` runs a few
-seeds. `pytest --sim-seeds 1000` runs more, and `--sim-seed 17` runs only this one.
+seeds. `pytest --octopii-seeds 1000` runs more, and `--octopii-seed 17` runs only this one.
+
+The names without "octopii" give way to those of the project and of other plugins: `simulation`, which is also
+`octopii_simulation`, and the options `--sim-seeds` and `--sim-seed`.
 
 Pytest imports this module at every start, in every project. So it loads the rest of the package only when a test uses a
 fixture.
@@ -15,8 +18,10 @@ fixture.
 
 import contextlib
 import itertools
-from collections.abc import Callable, Iterator
+import sys
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
+from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -32,12 +37,61 @@ if TYPE_CHECKING:
 DEFAULT_SEEDS = 20
 """Default number of seeds per call, which take some seconds."""
 
+_SHORT_OPTIONS = {"--sim-seeds": "octopii_seeds", "--sim-seed": "octopii_seed"}
+"""Pytest refuses an option that is added twice, so these are added only once they are known to be free."""
 
-def pytest_addoption(parser: pytest.Parser) -> None:
+_PARSER = pytest.StashKey[pytest.Parser]()
+
+
+def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager) -> None:
     """Add the command line options."""
     group = parser.getgroup("octopii", "simulated clusters of octopii")
-    group.addoption("--sim-seeds", type=int, default=None, help="number of seeds for each call of `simulation`")
-    group.addoption("--sim-seed", type=int, default=None, help="run only this seed in each call of `simulation`")
+    group.addoption("--octopii-seeds", type=int, default=None, help="seeds of each simulation; also --sim-seeds")
+    group.addoption("--octopii-seed", type=int, default=None, help="run only this seed; also --sim-seed")
+    if any(name.endswith("conftest.py") for name, _ in pluginmanager.list_name_plugin()):
+        _add_short_options(parser, _SHORT_OPTIONS)  # named in `pytest_plugins`, which is too late for the next hook
+
+
+def _add_short_options(parser: pytest.Parser, names: Iterable[str]) -> None:
+    for name in names:
+        parser.getgroup("octopii").addoption(name, dest=_SHORT_OPTIONS[name], type=int, default=None)
+
+
+@pytest.hookimpl(hookwrapper=True)
+def pytest_load_initial_conftests(
+    early_config: pytest.Config, parser: pytest.Parser, args: list[str]
+) -> Iterator[None]:
+    """Add the short options that are on the command line, and that no plugin or conftest.py has added."""
+    early_config.stash[_PARSER] = parser
+    paths = early_config.known_args_namespace.file_or_dir
+    for name, value in itertools.pairwise(args):
+        if name in _SHORT_OPTIONS and value in paths and not Path(value).exists():
+            paths.remove(value)  # pytest would look for conftest.py there, instead of in `testpaths`
+    yield
+    if any(word.startswith(tuple(_SHORT_OPTIONS)) for word in args):
+        unknown = {word.partition("=")[0] for word in parser.parse_known_and_unknown_args(args)[1]}
+        _add_short_options(parser, unknown & _SHORT_OPTIONS.keys())
+
+
+def pytest_plugin_registered(plugin: object, manager: pytest.PytestPluginManager) -> None:
+    """The last plugin with a fixture wins. So if an earlier one has `simulation`, register that once more."""
+    if plugin is not sys.modules[__name__]:
+        return
+    again = ModuleType(f"{__name__}.overrides")
+    for name, other in manager.list_name_plugin():
+        if isinstance(other, ModuleType) and other is not plugin and not name.endswith("conftest.py"):
+            for attribute, value in vars(other).items():
+                if type(value) is type(simulation) and getattr(value, "name", attribute) == "simulation":
+                    setattr(again, attribute, value)
+    manager.register(again)
+
+
+def pytest_collection_finish(session: pytest.Session) -> None:
+    """Add the short options that are still free after the last conftest.py, for tests that ask for their values."""
+    config = session.config
+    if _PARSER in config.stash:
+        free = [name for name in _SHORT_OPTIONS if config.getoption(name, ...) is ...]
+        _add_short_options(config.stash[_PARSER], free)
 
 
 class SimulationRunner:
@@ -76,7 +130,17 @@ class SimulationRunner:
 @pytest.fixture
 def simulation(request: pytest.FixtureRequest) -> SimulationRunner:
     """Runs a state machine in simulated clusters."""
-    return SimulationRunner(request.config.getoption("--sim-seeds"), request.config.getoption("--sim-seed"))
+    return _runner(request.config)
+
+
+@pytest.fixture
+def octopii_simulation(request: pytest.FixtureRequest) -> SimulationRunner:
+    """The same as `simulation`, for a project that has another fixture of this name."""
+    return _runner(request.config)
+
+
+def _runner(config: pytest.Config) -> SimulationRunner:
+    return SimulationRunner(config.getoption("octopii_seeds"), config.getoption("octopii_seed"))
 
 
 @pytest.fixture
