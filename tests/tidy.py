@@ -59,10 +59,10 @@ WORLD_EXCEPTIONS: dict[str, frozenset[str]] = {
     "src/octopii/client/api/leases.py": frozenset({"asyncio", "secrets"}),  # callbacks; ids that nobody else draws
     "src/octopii/client/api/left_threads.py": frozenset({"asyncio"}),
     "src/octopii/client/api/locks.py": frozenset({"asyncio", "os", "socket", "threading"}),  # who holds a lock
-    "src/octopii/client/api/loop_watcher.py": frozenset({"asyncio", "os", "threading"}),
+    "src/octopii/client/api/loop_watcher.py": frozenset({"asyncio", "threading"}),
     "src/octopii/client/api/registration.py": frozenset({"asyncio", "threading"}),
     "src/octopii/client/api/terms.py": frozenset({"asyncio", "threading"}),
-    "src/octopii/client/api/threads.py": frozenset({"_thread", "concurrent", "threading"}),
+    "src/octopii/client/api/threads.py": frozenset({"_thread", "asyncio", "concurrent", "threading", "uvloop"}),
     "src/octopii/testing/scratch.py": frozenset({"shutil", "tempfile"}),
     "src/octopii/client/open_sessions.py": frozenset({"os", "socket", "ssl", "time"}),
 }

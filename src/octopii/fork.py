@@ -7,6 +7,7 @@ object gives up its share in the child, at the fork.
 
 import os
 import weakref
+from collections.abc import Callable
 from typing import Final, Protocol
 
 
@@ -27,6 +28,12 @@ def leave_at_fork(owner: Inheritable) -> None:
     _OBJECTS[id(owner)] = owner
 
 
+def call_after_fork(function: Callable[[], object]) -> None:
+    """Call a function in every process that is forked from now on. Windows cannot fork."""
+    if hasattr(os, "register_at_fork"):
+        os.register_at_fork(after_in_child=function)
+
+
 def leave_descriptor(descriptor: int) -> None:
     """Give up a descriptor that a library owns.
 
@@ -43,4 +50,4 @@ def _leave_all() -> None:
         owner.leave_to_parent()
 
 
-os.register_at_fork(after_in_child=_leave_all)
+call_after_fork(_leave_all)

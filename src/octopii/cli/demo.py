@@ -17,6 +17,7 @@ from rich.console import Console
 
 from octopii.cli.common import fail, parse_path
 from octopii.cli.exit_codes import EXIT_FAILED, EXIT_INTERRUPTED, EXIT_USAGE
+from octopii.walrus.filesystem import require_unix
 
 
 def demo(
@@ -38,6 +39,7 @@ def demo(
     Three nodes replicate an order book while customers place orders all the time. At the end, every acknowledged order
     has to be on every node exactly once.
     """
+    require_unix("the demo")
     program = _load("kill_the_leader")
     logging.getLogger("octopii.client").setLevel(logging.ERROR)  # the demo itself makes nodes unreachable
     console = Console(highlight=False, soft_wrap=not sys.stdout.isatty())

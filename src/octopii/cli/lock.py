@@ -20,11 +20,12 @@ from octopii.cli.processes import running_processes
 from octopii.client.api.locks import DEFAULT_TTL, BlockingLock
 from octopii.errors import LockLost, LockUnavailable
 
-FORWARDED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
-"""Signals that the program gets, too."""
+if sys.platform != "win32":
+    FORWARDED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
+    """Signals that the program gets, too."""
 
-STOPPING = (signal.SIGINT, signal.SIGQUIT, signal.SIGTERM)
-"""Those of them that ask for its end. Its children get them as well."""
+    STOPPING = (signal.SIGINT, signal.SIGQUIT, signal.SIGTERM)
+    """Those of them that ask for its end. Its children get them as well."""
 
 POLL_SECONDS = 0.1
 """Time between two looks at the children that a program has left."""
@@ -70,6 +71,11 @@ def lock(
     Example:
       octopii lock backup -- /usr/local/bin/backup --full
     """
+    if sys.platform == "win32":
+        fail(
+            "on Windows, this command cannot end a program that has lost its lock: run it in WSL, or use client.lock",
+            EXIT_USAGE,
+        )
     with cluster.connect() as client, _exit_at_signals():
         try:
             held = client.lock(name, ttl=ttl, timeout=wait)

@@ -22,6 +22,7 @@ from octopii.cli.serve import STOP_SECONDS, LogFormatOption, set_up_logging
 from octopii.client.api.leases import MAX_BLOCKED_TTLS
 from octopii.client.api.locks import DEFAULT_TTL
 from octopii.errors import ConfigError, TtlTooShort
+from octopii.fork import call_after_fork
 from octopii.node.descriptors import raise_descriptor_limit
 from octopii.worker.worker import DEFAULT_CONCURRENCY, DEFAULT_GRACE_SECONDS, BlockingWorker
 
@@ -142,7 +143,7 @@ def _run(made: BlockingWorker, grace: float) -> None:
 def _handle(number: int, events: queue.SimpleQueue[int]) -> None:
     """Put a signal into `events`. Not so in a child that a job forks: `multiprocessing` ends those with SIGTERM."""
     before = signal.signal(number, lambda _number, _frame: events.put(number))
-    os.register_at_fork(after_in_child=lambda: signal.signal(number, before))
+    call_after_fork(lambda: signal.signal(number, before))
 
 
 def _exit_after(seconds: float) -> None:

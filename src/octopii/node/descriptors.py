@@ -1,7 +1,10 @@
 """File descriptors: each connection needs one, and a node that has none left cannot write its log."""
 
 import os
-import resource
+import sys
+
+if sys.platform != "win32":
+    import resource
 
 RESERVED_DESCRIPTORS = 192
 """Descriptors kept for the log, snapshots and the connections of members."""
@@ -12,6 +15,8 @@ MAX_DESCRIPTORS = 1 << 20
 
 def raise_descriptor_limit() -> None:
     """Raise the soft limit of this process to the hard one. Call it only in a process of Octopii's own."""
+    if sys.platform == "win32":  # no such limit applies to sockets there
+        return
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = MAX_DESCRIPTORS if hard == resource.RLIM_INFINITY else hard
     if soft != resource.RLIM_INFINITY and soft < wanted:

@@ -2,9 +2,10 @@
 
 import asyncio
 import ctypes
+import sys
 from collections import Counter
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final
 
 from octopii.net.clock import boot_time
 from octopii.net.connection import Connection
@@ -32,7 +33,7 @@ CONNECTION_BYTES = 64 << 10
 RELEASE_BYTES = 4 << 20
 """Bytes that connections have to free before it is worth returning them to the operating system."""
 
-_LIBC: Final = ctypes.CDLL(None)
+_LIBC: Final[Any] = None if sys.platform == "win32" else ctypes.CDLL(None)
 _IS_GLIBC: Final = hasattr(_LIBC, "malloc_trim")
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
 

@@ -24,6 +24,7 @@ from octopii.client.api.leases import LeaseHandle
 from octopii.client.api.locks import LockHandle
 from octopii.client.driver import CLOSE_SECONDS
 from octopii.errors import LockTimeout, LockUnavailable, OctopiiError
+from octopii.fork import call_after_fork
 from octopii.sql.messages import TURN
 from octopii.units import Duration
 
@@ -186,4 +187,4 @@ def _end_all_with_worker(_pid: int) -> None:
 
 
 atexit.register(_end_all)  # runs before the sessions of clients are closed, which was registered earlier
-os.register_at_fork(after_in_child=_UNRELEASED.clear)
+call_after_fork(_UNRELEASED.clear)

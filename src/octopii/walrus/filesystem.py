@@ -18,7 +18,6 @@ What is durable, and when:
 
 import ctypes
 import errno
-import fcntl
 import mmap
 import os
 import struct
@@ -26,7 +25,11 @@ import sys
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, Protocol, TypeAlias
 
+from octopii.errors import ConfigError
 from octopii.fork import leave_at_fork
+
+if sys.platform != "win32":
+    import fcntl
 
 Buffer: TypeAlias = bytes | bytearray | memoryview
 """Data that can be written: any contiguous bytes."""
@@ -168,7 +171,7 @@ class FileSystem(Protocol):
         ...
 
 
-_FULL_SYNC: Final[int | None] = getattr(fcntl, "F_FULLFSYNC", None)
+_FULL_SYNC: Final[int | None] = None if sys.platform == "win32" else getattr(fcntl, "F_FULLFSYNC", None)
 """On macOS, `fsync` leaves data in the cache of the disk, and only this command of `fcntl` writes it to the medium."""
 
 _NO_FULL_SYNC: Final = (errno.ENOTSUP, errno.EINVAL, errno.ENOTTY)  # for example on a network volume
@@ -203,7 +206,7 @@ def _choose_release() -> Callable[[int, int, int], bool]:
             return True
 
         return release
-    fallocate = getattr(ctypes.CDLL(None, use_errno=True), "fallocate", None)
+    fallocate = None if sys.platform == "win32" else getattr(ctypes.CDLL(None, use_errno=True), "fallocate", None)
     if fallocate is None:
         return lambda _descriptor, _position, _size: False
     fallocate.argtypes = (ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64)
@@ -346,6 +349,23 @@ class RealFile:
         return self._descriptor
 
 
+class SeekingFile(RealFile):
+    """A backup on Windows, which has no `pread` and `pwrite`. Only one thread may use it."""
+
+    def read_at(self, size: int, position: int) -> bytes:
+        with open(self._open_descriptor(), "rb", closefd=False) as file:
+            file.seek(position)
+            return file.read(size)
+
+    def write_at(self, data: Buffer, position: int) -> None:
+        with open(self._open_descriptor(), "wb", closefd=False) as file:
+            file.seek(position)
+            file.write(data)
+
+    def write_parts_at(self, parts: Sequence[Buffer], position: int) -> None:
+        self.write_at(b"".join(parts), position)
+
+
 class RealLock:
     """A `flock` on a file; it belongs to this descriptor and its copies in forked processes."""
 
@@ -378,6 +398,14 @@ PRIVATE_FILE = 0o600
 """Permissions of what is created: only its owner may read the data, whatever the umask is."""
 
 
+def require_unix(subject: str) -> None:
+    """Raise `ConfigError` on Windows, which lacks the locks and syncs that a data directory needs."""
+    if sys.platform == "win32":
+        raise ConfigError(
+            f"{subject} needs Linux or macOS: run it in WSL or in a container; on Windows, only clients work"
+        )
+
+
 class RealFileSystem:
     """The operating system's files."""
 
@@ -385,6 +413,7 @@ class RealFileSystem:
         return os.path.abspath(path)
 
     def make_directory(self, path: str) -> None:
+        require_unix("a log or data directory")
         if os.path.isdir(path):
             return
         parent = os.path.dirname(path)
@@ -397,14 +426,17 @@ class RealFileSystem:
         self.sync_directory(parent)
 
     def list_directory(self, path: str) -> list[str]:
+        require_unix("a log or data directory")
         return sorted(os.listdir(path))
 
     def exists(self, path: str) -> bool:
         return os.path.exists(path)
 
     def open(self, path: str, *, create: bool = False, writable: bool = True) -> RealFile:
-        flags = os.O_CLOEXEC | (os.O_RDWR if writable else os.O_RDONLY) | (os.O_CREAT if create else 0)
-        return RealFile(path, os.open(path, flags, PRIVATE_FILE), writable)
+        flags = (os.O_RDWR if writable else os.O_RDONLY) | (os.O_CREAT if create else 0)
+        if sys.platform == "win32":
+            return SeekingFile(path, os.open(path, flags | os.O_BINARY, PRIVATE_FILE), writable)
+        return RealFile(path, os.open(path, flags | os.O_CLOEXEC, PRIVATE_FILE), writable)
 
     def rename(self, old: str, new: str) -> None:
         os.replace(old, new)
@@ -413,6 +445,8 @@ class RealFileSystem:
         os.unlink(path)
 
     def sync_directory(self, path: str) -> None:
+        if sys.platform == "win32":  # it cannot open a directory
+            return
         descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
             _sync_names(descriptor)
@@ -420,6 +454,7 @@ class RealFileSystem:
             os.close(descriptor)
 
     def lock(self, path: str) -> RealLock:
+        require_unix("a log or data directory")
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, PRIVATE_FILE)
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)

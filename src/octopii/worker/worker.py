@@ -17,13 +17,12 @@ from types import ModuleType
 from typing import Any, Final, Self, cast
 
 import msgspec
-import uvloop
 
 from octopii.client.api.closing import POLL_SECONDS
 from octopii.client.api.jobs import JobCalls
 from octopii.client.api.leases import LeaseHandle, check_max_blocked, check_ttl
 from octopii.client.api.locks import DEFAULT_TTL, default_holder
-from octopii.client.api.threads import uses_gevent
+from octopii.client.api.threads import new_event_loop, uses_gevent
 from octopii.client.client import BlockingClient, Client
 from octopii.errors import (
     ConfigError,
@@ -429,7 +428,7 @@ class BlockingWorker:
     def __enter__(self) -> Self:
         if self._loop is not None:
             raise RuntimeError("a worker can run once: create another one")
-        self._loop = loop = uvloop.new_event_loop()
+        self._loop = loop = new_event_loop()
         threading.Thread(target=self._run_thread, args=(loop,), name="octopii-worker", daemon=True).start()
         return self
 

@@ -8,7 +8,6 @@ seconds, also that of an embedded node, so that a program that hangs makes way f
 
 import asyncio
 import logging
-import os
 import sys
 import threading
 import traceback
@@ -19,6 +18,7 @@ from typing import Final, TypeAlias
 from octopii.client.api.leases import LeaseHandle
 from octopii.client.core.lease_keeper import KEEP_ALIVES_PER_TTL, TRUSTED_PART, HeldLease
 from octopii.errors import LeaseEnded
+from octopii.fork import call_after_fork
 from octopii.net.clock import boot_time
 
 logger: Final = logging.getLogger("octopii.client")
@@ -36,7 +36,7 @@ Renew: TypeAlias = Callable[[list[HeldLease]], None]
 """Sends a keep-alive from the watcher's thread, and does not wait for the answer."""
 
 _WATCHERS: Final[dict[asyncio.AbstractEventLoop, "LoopWatcher"]] = {}
-os.register_at_fork(after_in_child=_WATCHERS.clear)
+call_after_fork(_WATCHERS.clear)
 
 
 def watch_loop(lease: LeaseHandle, renew: Renew | None) -> None:

@@ -5,6 +5,7 @@ native thread, and everything that it passes to the program goes through the hub
 """
 
 import _thread
+import asyncio
 import concurrent.futures.thread
 import inspect
 import sys
@@ -15,7 +16,15 @@ from importlib import import_module
 from types import FrameType
 from typing import Any, TypeVar, cast
 
+if sys.platform != "win32":
+    import uvloop
+
 T = TypeVar("T")
+
+
+def new_event_loop() -> asyncio.AbstractEventLoop:
+    """Return an event loop for a thread of Octopii's own. uvloop does not exist for Windows."""
+    return asyncio.new_event_loop() if sys.platform == "win32" else uvloop.new_event_loop()
 
 
 def uses_gevent() -> bool:
