@@ -125,15 +125,26 @@ def test_alike_commands_are_one_call() -> None:
 
 @pytest.mark.parametrize("seed", range(5))
 def test_mixed_commands_are_cut_where_they_differ(seed: int) -> None:
-    """Each run of commands with the same kind and timeout is one call, and each caller gets its own result."""
+    """Proposals keep their order, queries of a kind move together, and each run with the same timeout is one call."""
     rng = random.Random(seed)
     ways = [(rng.choice(KINDS), rng.choice([1.0, 2.0])) for _ in range(200)]
     bench, sink = Bench(group_calls=200), Heard()
     for command in _commands(ways, sink):
         bench.batcher.push(command)
-    assert bench.start() == [len(list(run)) for _, run in itertools.groupby(ways)]
+    groups = [[way for way in ways if way[0] in kinds] for kinds in (KINDS[:2], KINDS[2:3], KINDS[3:])]
+    assert sorted(bench.start()) == sorted(len(list(run)) for group in groups for _, run in itertools.groupby(group))
     bench.finish()
+    sent = [each for request in bench.requests if hasattr(request, "batch") for each in request.batch.commands]
+    assert sent == [b"command %d" % number for number, way in enumerate(ways) if way[0] in KINDS[:2]]
     assert sink.results == {number: b"command %d" % number for number in range(200)}
+
+
+def test_alternating_writes_and_reads_are_two_calls() -> None:
+    """Callers of one client do different things at the same time."""
+    bench = Bench()
+    for command in _commands([(None, 1.0), (query_kind("linearizable"), 1.0)] * 30, Heard()):
+        bench.batcher.push(command)
+    assert bench.start() == [30, 30]
 
 
 def test_each_sink_gets_its_own() -> None:
@@ -277,7 +288,7 @@ def test_what_waits_can_be_given_up() -> None:
 def test_what_is_wrong_with_one_keeps_nobody_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
     """Only the commands that cause an unexpected error get it. Later ones continue."""
     bench, sink = Bench(), Heard()
-    for command in _commands([(None, 1.0), (None, 1.0), (KINDS[2], 1.0), (None, 1.0)], sink):
+    for command in _commands([(None, 1.0), (None, 1.0), (KINDS[2], 1.0), (KINDS[3], 1.0)], sink):
         bench.batcher.push(command)
 
     def refuse(*_arguments: object, **_more: object) -> int:

@@ -21,6 +21,7 @@ import msgspec
 from octopii.client.api.calls import CallKind, Conditional, MinVersion, StoreRead, Unrouted
 from octopii.client.core.protocol import ClientProtocol
 from octopii.errors import CallTimeout, OctopiiError, TooLarge
+from octopii.wire.requests import Consistency
 
 T = TypeVar("T")
 
@@ -46,6 +47,8 @@ A plain tuple, because one is created per command and nothing is cheaper to crea
 _FIELDS: Final = 5
 _KINDS, _TIMEOUTS, _SINKS, _COMMANDS, _WAITERS = (slice(field, None, _FIELDS) for field in range(_FIELDS))
 
+_QUERY_KINDS: Final = (Consistency, StoreRead)
+
 OnResult = Callable[[int, Callable[[object], None]], None]
 """Registers a callback for the result of a call: `expect(call_id, callback)`."""
 
@@ -68,7 +71,7 @@ class Batcher:
     def _take(self, count: int) -> list[Any]:
         """Remove up to `count` commands from the inbox, and return their fields."""
         with self._taking:
-            taken = self.inbox[: max(0, count) * _FIELDS]
+            taken = self.inbox[: count * _FIELDS] if count > 0 else []
             del self.inbox[: len(taken)]
         return taken
 
@@ -106,7 +109,10 @@ class Batcher:
                 kind, timeout, sink, command, waiter = taken
                 self._begin(protocol, _Batch(sink, [command], [waiter]), kind, now + timeout, expect)
                 continue
-            kinds, timeouts, sinks = taken[_KINDS], taken[_TIMEOUTS], taken[_SINKS]
+            if not _all_equal(kinds := taken[_KINDS]):
+                taken = _group_queries(taken)
+                kinds = taken[_KINDS]
+            timeouts, sinks = taken[_TIMEOUTS], taken[_SINKS]
             commands, waiters = taken[_COMMANDS], taken[_WAITERS]
             start = 0
             for end in self._batch_boundaries(kinds, timeouts, sinks, commands):
@@ -170,12 +176,14 @@ class Batcher:
         except BaseException as error:
             batch.sink.set_errors(batch.waiters, [error] * len(batch.waiters))
             raise
-        count = len(batch.waiters)
+        count = len(waiters)
         self._pending += count
 
         def finished(result: object) -> None:
             self._pending -= count
-            if isinstance(result, TooLarge) and len(waiters) > 1:
+            if type(result) is list:
+                batch.sink.set_results(waiters, result)
+            elif isinstance(result, TooLarge) and len(waiters) > 1:
                 self._split_batch(batch, kind, deadline, result)
             else:
                 deliver_results(batch.sink, batch.waiters, result)
@@ -200,6 +208,22 @@ class _Batch(msgspec.Struct, frozen=True):
     sink: ResultSink
     commands: list[bytes]
     waiters: list[Any]
+
+
+def _group_queries(fields: list[Any]) -> list[Any]:
+    """Reorder commands so that queries of one kind are together, after the proposals, which keep their order.
+
+    A query is not ordered with the proposals that are in flight with it in any case: it does not wait for the log.
+    """
+    proposals: list[Any] = []
+    queries: dict[Consistency | StoreRead, list[Any]] = {}
+    for at in range(0, len(fields), _FIELDS):
+        kind = fields[at]
+        group = queries.setdefault(kind, []) if isinstance(kind, _QUERY_KINDS) else proposals
+        group += fields[at : at + _FIELDS]
+    for group in queries.values():
+        proposals += group
+    return proposals
 
 
 def _all_equal(column: Sequence[object]) -> bool:
