@@ -19,5 +19,8 @@ CONDITIONS_VERSION = 2
 JOBS_VERSION = 2
 """The cluster version from which there are jobs."""
 
+QUICK_GRANT_VERSION = 2
+"""The cluster version from which the result of an attempt says that the lock was free."""
+
 LOCK_ROOM_VERSION = 2
 """The cluster version from which a full store has room for locks, and for putting a key with a ttl again."""

@@ -85,6 +85,11 @@ def grant_to_one_more(right: Function) -> Function:
     return wrong
 
 
+def grant_each_at_once(_right: Function) -> Function:
+    """The result of an attempt says that it has got the lock, whoever holds it."""
+    return lambda _queue, _key: True
+
+
 def serve_the_last_first(right: Function) -> Function:
     """The client that has waited least gets the lock."""
 
@@ -110,7 +115,8 @@ def reuse_tokens(right: Function) -> Function:
     """Attempts that follow each other closely get the same token."""
 
     async def wrong(lock: Any, lease: Any, deadline: float) -> Any:
-        return await right(lock, lease, deadline) // 64
+        token, is_granted = await right(lock, lease, deadline)
+        return token // 64, is_granted
 
     return wrong
 
@@ -164,6 +170,7 @@ STORE_MUTANTS = [
     Mutant("lease trusted too long", 25, "octopii.client.core.lease_keeper:LeaseKeeper.hold", trust_too_long),
     Mutant("revisions used again", 25, STORE + "enter_cluster", continue_revisions, profile="rebuilds"),
     Mutant("two grants at once", 25, STORE + "_turn", grant_to_one_more),
+    Mutant("taken lock granted", 25, "octopii.store.lock_queue:LockQueue.holds_with_own_limit", grant_each_at_once),
     Mutant("waiter skipped", 25, STORE + "_turn", serve_the_last_first),
     Mutant("lost wake-up", 25, "octopii.replica.calls.observed_queries:ObservedQueries.on_state_change", lose_wake_ups),
     Mutant("token used again", 25, "octopii.client.api.locks:LockHandle._enter_queue", reuse_tokens),

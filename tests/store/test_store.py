@@ -29,6 +29,7 @@ from octopii.store.messages import (
     Write,
     Written,
     attempt_key,
+    decode_entered,
     decode_holders,
     decode_item,
     decode_page,
@@ -40,7 +41,7 @@ from octopii.store.messages import (
 )
 from octopii.store.store import EPOCH_SECONDS, Changes, Compacted, Store, StoreLimits
 from octopii.testing import check_determinism
-from octopii.version import LOCK_ROOM_VERSION
+from octopii.version import LOCK_ROOM_VERSION, QUICK_GRANT_VERSION
 
 NOW = 1_798_000_000.0
 LEASE = FIRST_CLIENT_LEASE + 7
@@ -376,6 +377,20 @@ def enter(store: Store, number: int, limit: int = 1) -> tuple[str, int]:
 def turn(store: Store, key: str, limit: int = 1) -> Turn:
     """Ask whether an attempt holds the lock."""
     return decode_turn(store.query(encode(GetTurn(key, limit))))
+
+
+@pytest.mark.parametrize("version", [1, QUICK_GRANT_VERSION])
+def test_the_result_of_an_attempt_says_that_the_lock_was_free(version: int) -> None:
+    """Not with another limit than the holders', and not while members of 1.0 compare their results with these."""
+    store, results = Store(), []
+    store.version = version
+    for number, limit in enumerate([3, 3, 2, 3]):
+        change = KeyChange(attempt_key(queue_name("lock", "a"), number), encode(Attempt(limit, "")), LEASE + number)
+        results.append(store.apply(encode(Write([change], leases=[NewLease(LEASE + number, 9.0)]))))
+    lengths = [len(msgspec.msgpack.decode(result)) for result in results]
+    assert lengths == ([2, 2, 2, 2] if version == 1 else [3, 3, 2, 2])
+    assert [decode_entered(result).is_granted for result in results] == [length == 3 for length in lengths]
+    assert decode_written(results[0]) == Written(store.revision - 3, 1)  # as a client of 1.0 reads it
 
 
 def test_the_first_of_a_queue_hold_the_lock() -> None:

@@ -30,6 +30,10 @@ class LockQueue:
         """Whether an attempt is one of the first."""
         return key in self._holders
 
+    def holds_with_own_limit(self, key: str) -> bool:
+        """Whether an attempt is one of the first, and agrees with the first one on their number."""
+        return self._holders.get(key) == self._limit
+
     def put(self, key: str, value: bytes) -> list[str]:
         """Add an attempt at the end, or replace the value of one."""
         try:

@@ -134,6 +134,12 @@ class Written(msgspec.Struct, array_like=True, frozen=True, gc=False):
     changed: int
 
 
+class Entered(Written, array_like=True, frozen=True, gc=False):
+    """The result of an attempt to get a lock. Unless it `is_granted` at once, only `GetTurn` can tell whether it is."""
+
+    is_granted: bool = False
+
+
 # --- queries ----------------------------------------------------------------------------------------------------------
 
 
@@ -230,6 +236,7 @@ encode: Final = msgspec.msgpack.Encoder().encode
 _command_decoder: msgspec.msgpack.Decoder[Command] = msgspec.msgpack.Decoder(Command)
 _query_decoder: msgspec.msgpack.Decoder[Query] = msgspec.msgpack.Decoder(Query)
 decode_written: Final = msgspec.msgpack.Decoder(Written).decode
+decode_entered: Final = msgspec.msgpack.Decoder(Entered).decode
 _item_decoder: msgspec.msgpack.Decoder[Item | None] = msgspec.msgpack.Decoder(Item | None)
 decode_item: Final = _item_decoder.decode
 decode_page: Final = msgspec.msgpack.Decoder(Page).decode

@@ -30,6 +30,7 @@ from octopii.store.messages import (
     Change,
     CheckReads,
     EndLeases,
+    Entered,
     GetHolders,
     GetKey,
     GetPrefixWithTtls,
@@ -54,7 +55,7 @@ from octopii.store.messages import (
     rejection,
 )
 from octopii.store.sorted_keys import SortedKeys
-from octopii.version import CLUSTER_VERSION, JOBS_VERSION, LOCK_ROOM_VERSION
+from octopii.version import CLUSTER_VERSION, JOBS_VERSION, LOCK_ROOM_VERSION, QUICK_GRANT_VERSION
 
 EPOCH_SECONDS = 1_735_689_600
 """2025-01-01 in Unix seconds. The revisions of a new cluster begin at (seconds since then) * 2^22."""
@@ -135,7 +136,7 @@ class Lease(msgspec.Struct):
     keys: set[str]
 
 
-class Transaction(msgspec.Struct, frozen=True):
+class Transaction(msgspec.Struct, frozen=True, gc=False):
     """The changes of one command, with consecutive revisions; and their size in bytes."""
 
     changes: list[Change]
@@ -236,12 +237,24 @@ class Store(StateMachine):
         self.enter_cluster()
         if not isinstance(decoded, Write):
             return self._apply_to_jobs(decoded, minimum_ttl)
-        self._check_reads(decoded.keys, decoded.prefixes)
+        if decoded.keys or decoded.prefixes:
+            self._check_reads(decoded.keys, decoded.prefixes)
         self._check_write(decoded, minimum_ttl)
         for each in decoded.leases:
             if each.lease not in self._leases:
                 self._add_lease(each.lease, each.ttl)
-        return encode(self._change(decoded.changes))
+        written = self._change(decoded.changes)
+        if decoded.leases and self.version >= QUICK_GRANT_VERSION and self._is_granted(decoded.changes):
+            written = Entered(written.revision, written.changed, is_granted=True)
+        return encode(written)
+
+    def _is_granted(self, changes: list[KeyChange]) -> bool:
+        """Whether a write has put one attempt, and `GetTurn` would say that it holds its lock."""
+        if len(changes) != 1 or not changes[0].key.startswith(RESERVED):
+            return False
+        key = changes[0].key
+        queue = self._queues.get(_queue_of(key))
+        return queue is not None and queue.holds_with_own_limit(key)
 
     def _apply_to_jobs(self, command: JobCommand, minimum_ttl: float) -> bytes:
         jobs = self.change_jobs()
@@ -277,9 +290,9 @@ class Store(StateMachine):
         This happens once after a bootstrap, a restore or the recovery of a lost quorum. Leases stay: nobody can renew
         them, so each ends `ttl` after the first leader of the new cluster began to count.
         """
-        context = self.clock.context  # not `now()`, which would make the node compact the user's state machine
-        if context.cluster_id == self._cluster_id:
+        if self.clock._cluster_id == self._cluster_id:
             return
+        context = self.clock.context  # not `now()`, which would make the node compact the user's state machine
         self._cluster_id, self._restored = context.cluster_id, self.revision
         by_clock = int((context.time - EPOCH_SECONDS) * REVISIONS_PER_SECOND)
         self.revision = self._compacted = by_clock if by_clock > self.revision else self.revision + MINIMUM_JUMP
@@ -310,12 +323,14 @@ class Store(StateMachine):
         return self._change([KeyChange(key, None) for key in keys])
 
     def _change(self, changes: list[KeyChange]) -> Written:
-        items, done, size = self._items, list[Change](), 0
+        items, size = self._items, 0
+        done: list[Change] = []
         for change in changes:
-            key, value, old = change.key, change.value, self._items.get(change.key)
+            key, value, old = change.key, change.value, items.get(change.key)
             if old is None and value is None:
                 continue
-            self.revision += 1
+            self.revision = revision = self.revision + 1
+            item_size = _item_size(key, value or b"")
             if old is not None:
                 self._size -= _item_size(key, old.value)
                 if old.lease:
@@ -326,18 +341,18 @@ class Store(StateMachine):
             else:
                 lease = change.lease
                 if change.ttl:
-                    lease = self.revision
+                    lease = revision
                     self._add_lease(lease, change.ttl)
                 if lease:
                     self._leases[lease].keys.add(key)
                 if old is None:
                     self._keys.add(key)
-                items[key] = Item(value, self.revision, self.revision if old is None else old.created, lease)
-                self._size += _item_size(key, value)
+                items[key] = Item(value, revision, revision if old is None else old.created, lease)
+                self._size += item_size
             if key[0] == RESERVED:
                 self._change_queue(key, value)
-            done.append(Change(self.revision, key, value))
-            size += _item_size(key, value or b"")
+            done.append(Change(revision, key, value))
+            size += item_size
         if done:
             self._record(Transaction(done, size))
         return Written(self.revision, len(done))
@@ -367,7 +382,7 @@ class Store(StateMachine):
     def _record(self, transaction: Transaction) -> None:
         """Keep a transaction for watches, and drop the oldest ones beyond the limits."""
         history, limits = self._history, self._limits
-        self._digest = xxhash.xxh3_64_intdigest(encode(transaction.changes), seed=self._digest)
+        self._digest = xxhash.xxh3_64_intdigest(encode(transaction.changes), self._digest)
         history.append(transaction)
         self._history_changes += len(transaction.changes)
         self._history_bytes += transaction.size
@@ -418,16 +433,19 @@ class Store(StateMachine):
 
     def _check_write(self, write: Write, minimum_ttl: float) -> None:
         """Raise an exception if a write is invalid, or if the store has no room for it."""
-        new_leases, joining = {new.lease for new in write.leases}, dict[int, int]()
+        new_leases: set[int] = set()
+        joining: dict[int, int] = {}
         for new in write.leases:
             _check_lease(new, minimum_ttl)
-        if len({change.key for change in write.changes}) != len(write.changes) or len(write.changes) > MAX_CHANGES:
+            new_leases.add(new.lease)
+        count = len(write.changes)
+        if count > 1 and (count > MAX_CHANGES or len({change.key for change in write.changes}) != count):
             raise CommandError(f"a transaction changes each key once, and at most {MAX_CHANGES} keys")
         keys = growth = own_leases = 0
         for change in write.changes:
             old = self._items.get(change.key)
-            keys -= old is not None
             if old is not None:
+                keys -= 1
                 growth -= _item_size(change.key, old.value)
                 own_leases -= 0 < old.lease < FIRST_CLIENT_LEASE and self.version >= LOCK_ROOM_VERSION
             if change.value is None:
@@ -438,7 +456,8 @@ class Store(StateMachine):
             keys += 1
             growth += _item_size(change.key, change.value)
             own_leases += change.ttl > 0
-        self._check_room(write, keys, growth, own_leases + len(new_leases))
+        if keys > 0 or growth > 0 or new_leases or own_leases > 0:
+            self._check_room(write, keys, growth, own_leases + len(new_leases))
 
     def _check_joining(self, change: KeyChange, joining: dict[int, int]) -> None:
         """Raise an exception if a lease has ended, or has too many keys. `joining` counts those of this write."""

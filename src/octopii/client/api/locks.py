@@ -4,8 +4,8 @@
         await db.execute("UPDATE report SET body=$1, fence=$2 WHERE fence <= $2", body, lock.token)
 
 An attempt to get a lock is a key with a lease of its own. The revision that created the key is its place in the queue,
-and its fencing token. The first `limit` keys of a queue hold the lock. A waiting client observes whether its key is one
-of them.
+and its fencing token. The first `limit` keys of a queue hold the lock. Unless the result of the write says that the key
+is one of them, the client observes it.
 
 If the lease is lost, the client knows it before anyone else can get the lock. The body then has a tenth of the ttl to
 stop. A program that was paused learns of the loss too late, and only the token protects what it writes.
@@ -205,8 +205,8 @@ class LockHandle(StoreCalls):
             waiting[lease] = True
             try:
                 try:
-                    token = await self._enter_queue(lease, deadline)
-                    holds = await self._wait_for_turn(lease, deadline)
+                    token, is_granted = await self._enter_queue(lease, deadline)
+                    holds = is_granted or await self._wait_for_turn(lease, deadline)
                 finally:
                     is_withdrawn = not waiting.pop(lease, False)
                 if is_withdrawn:
@@ -241,17 +241,21 @@ class LockHandle(StoreCalls):
 
     # --- the queue ----------------------------------------------------------------------------------------------------
 
-    async def _enter_queue(self, lease: LeaseHandle, deadline: float) -> int:
-        """Take a place in the queue, and return its token. Repeating this under the same lease finds the same place."""
+    async def _enter_queue(self, lease: LeaseHandle, deadline: float) -> tuple[int, bool]:
+        """Take a place in the queue; return its token, and True if it is known to hold the lock already.
+
+        Repeating this under the same lease finds the same place.
+        """
         lease._hold()
         key, value = self._key(lease), encode(Attempt(self._limit, self._holder))
         command = Write([KeyChange(key, value, lease.id)], [KeyRead(key, 0)], [], [NewLease(lease.id, self._ttl)])
         while True:
             try:
                 seconds = None if deadline == math.inf else max(TRY_SECONDS, deadline - self._clock())
-                return (await self._propose(command, seconds)).revision
+                entered = await self._propose(command, seconds)
+                return entered.revision, entered.is_granted
             except Conflict as error:
-                return error.revision  # an earlier try was applied
+                return error.revision, False  # an earlier try was applied
             except NoCluster:
                 raise
             except (NoLeader, OutcomeUnknown) as error:

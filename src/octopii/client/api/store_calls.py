@@ -6,7 +6,7 @@ from typing import TypeVar
 from octopii.client.api.calls import Calls, MinVersion, StoreRead, query_kind, result_bytes, subscribe
 from octopii.client.core.subscriptions import PendingObservation
 from octopii.errors import CommandError
-from octopii.store.messages import Command, Query, Written, decode_error, decode_written, encode
+from octopii.store.messages import Command, Entered, Query, decode_entered, decode_error, encode
 from octopii.typed import ConsistencyName
 from octopii.units import Duration
 
@@ -22,12 +22,13 @@ class StoreCalls:
     def __init__(self, calls: Calls) -> None:
         self._calls = calls
 
-    async def _propose(self, command: Command, timeout: Duration | None) -> Written:
+    async def _propose(self, command: Command, timeout: Duration | None) -> Entered:
+        """Return the result. That of anything but an attempt is a plain `Written`, and reads as not granted."""
         try:
             result = result_bytes(await self._calls._begin_one(_COMMAND_KIND, encode(command), timeout))
         except CommandError as error:
             raise decode_error(error) from None
-        return decode_written(result)
+        return decode_entered(result)
 
     async def _query(self, query: Query, consistency: ConsistencyName, timeout: Duration | None) -> bytes:
         kind = _QUERY_KINDS.get(consistency)
