@@ -1,9 +1,9 @@
 """Runs the state machine, and keeps all other state that follows the log.
 
 One `Applier` owns the state machine, the built-in store, the session table, the member list and the replicated clock.
-Only one thread at a time calls it, never the replica's own, and it shares nothing. Everything it does depends on the
-log entries alone, so all replicas reach the same state. Two things are local to a node and stay out of the state: the
-text of an unexpected exception, and the time that a command took.
+Only one thread at a time calls it, and it shares nothing. The user's code never runs on the replica's own thread.
+Everything it does depends on the log entries alone, so all replicas reach the same state. Two things are local to a
+node and stay out of the state: the text of an unexpected exception, and the time that a command took.
 
 What an exception from `apply` means:
 
@@ -21,7 +21,6 @@ Any exception from `query` is a result, and ends nothing.
 
 import math
 from collections.abc import Callable, Iterator
-from functools import partial
 from typing import Final
 
 import msgspec
@@ -65,7 +64,7 @@ from octopii.replica.apply.jobs import (
 )
 from octopii.replica.apply.members import Members, members_from_info
 from octopii.replica.apply.running_call import RunningCall
-from octopii.replica.apply.sessions import BatchVerdict, Session, SessionTable, decode_sessions, iter_sessions
+from octopii.replica.apply.sessions import NEW, BatchVerdict, Session, SessionTable, decode_sessions, iter_sessions
 from octopii.replica.apply.state_machine_errors import (
     StateMachineErrorLog,
     exception_text,
@@ -327,9 +326,9 @@ class Applier:
             now_ns=self.time.monotonic,
         )
         batch_results = self._report.results
-        if self.paused_at and verdict is BatchVerdict.NEW and not isinstance(batch, StoreBatch):
+        if self.paused_at and verdict is NEW and not isinstance(batch, StoreBatch):
             verdict = BatchVerdict.PAUSED
-        if verdict is not BatchVerdict.NEW:
+        if verdict is not NEW:
             batch_results.append(BatchResult(batch.session, batch.base_sequence, cached, verdict))
             return
         if not batch.commands:
@@ -343,15 +342,20 @@ class Applier:
         if entry.index in self._skip_entries:
             full_results: list[CommandResult] = [ApplyFailedResult("Skipped")] * len(batch.commands)
         elif type(batch) is StoreBatch:
-            apply = partial(self.store.apply, minimum_ttl=batch.minimum_ttl_ns / 1e9)
-            full_results = self._apply_commands(entry, batch.commands, position, apply)
+            store, minimum_ttl = self.store, batch.minimum_ttl_ns / 1e9
+            full_results = self._apply_commands(
+                entry, batch.commands, position, lambda command: store.apply(command, minimum_ttl)
+            )
         else:
             self._last_command_index = entry.index
             full_results = self._apply_commands(entry, batch.commands, position, self._apply_command)
         if self._failure is not None:
             return
         self._report.commands += len(full_results)
-        cached, kinds = full_results, set(map(type, full_results))
+        cached, kinds = (
+            full_results,
+            {type(full_results[0])} if len(full_results) == 1 else set(map(type, full_results)),
+        )
         if ApplyFailedResult in kinds:
             cached = [ApplyFailedResult(a.exception) if type(a) is ApplyFailedResult else a for a in full_results]
         if type(batch) is ConditionalBatch:
@@ -486,7 +490,7 @@ class Applier:
 
     def _update_results_digest(self, results: list[CommandResult]) -> None:
         """Update the running digest with results. They must not contain anything local to this replica."""
-        self.results_digest = xxhash.xxh3_64_intdigest(_encode_results(results), seed=self.results_digest)
+        self.results_digest = xxhash.xxh3_64_intdigest(_encode_results(results), self.results_digest)
 
     def _digest(self, index: int, item: codec.CompareDigests) -> None:
         """Record the digests at this index: 8 bytes over all results and the store, and 8 over the state if the state

@@ -33,6 +33,7 @@ import math
 import struct
 from collections import Counter
 from collections.abc import Iterator
+from typing import Final
 
 import msgspec
 
@@ -69,6 +70,10 @@ class BatchVerdict(enum.Enum):
     EXPIRED = "expired"
 
 
+NEW: Final = BatchVerdict.NEW
+"""For the path of every command: Python 3.11 is slow to look up a member of an enum."""
+
+
 class Session(msgspec.Struct, array_like=True):
     """One client's session, with the results that the client has not acknowledged (`cached_bytes` in total)."""
 
@@ -92,8 +97,8 @@ class Session(msgspec.Struct, array_like=True):
             return
         self.acked = acked
         results = self.cached_results
-        for first, cached in list(results.items()):
-            if first + len(cached) <= acked:
+        for first in list(results):
+            if first + len(results[first]) <= acked:
                 self.cached_bytes -= results_size(results.pop(first), has_fixed_errors)
 
     def overlaps(self, first: int, count: int) -> bool:
@@ -108,7 +113,7 @@ def results_size(results: list[CommandResult], has_fixed_errors: bool = False) -
     """Bytes that these results count in the cache. The fast path is for results that are all bytes."""
     size = RESULT_OVERHEAD_BYTES * len(results)
     try:
-        return size + sum(map(len, results))  # type: ignore[arg-type]
+        return size + (len(results[0]) if len(results) == 1 else sum(map(len, results)))  # type: ignore[arg-type]
     except TypeError:
         if has_fixed_errors:
             return size + sum(len(each) if type(each) is bytes else REJECTION_BYTES for each in results)
@@ -249,7 +254,7 @@ class SessionTable:
         if session.cached_bytes >= self._max_session_bytes and first > session.acked:
             # The oldest unacknowledged command always passes: its result lets the client acknowledge.
             return BatchVerdict.FULL, None
-        return BatchVerdict.NEW, None
+        return NEW, None
 
     def record(self, session_id: int, *, first: int, results: list[CommandResult]) -> None:
         """Cache the results of a batch that `begin` called new."""
@@ -260,7 +265,8 @@ class SessionTable:
         self.cached_bytes += size
         if self.cached_bytes > self._max_bytes:
             self._evict_largest(session_id)
-        session.next = max(session.next, first + len(results))
+        if (end := first + len(results)) > session.next:
+            session.next = end
 
     def _evict_largest(self, newest: int) -> None:
         """Close the sessions with the most bytes, until an eighth of the limit is free; of equal ones the longest idle.
