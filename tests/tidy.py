@@ -52,7 +52,7 @@ WORLD_EXCEPTIONS: dict[str, frozenset[str]] = {
     # The client's protocol, session and endpoints are as pure as the replica; these are the shell around them.
     "src/octopii/client/api/batcher.py": frozenset({"asyncio", "concurrent", "threading"}),
     "src/octopii/client/api/mirror.py": frozenset({"asyncio", "threading"}),
-    "src/octopii/client/client.py": frozenset({"asyncio", "concurrent", "os", "secrets", "ssl", "threading", "uvloop"}),
+    "src/octopii/client/client.py": frozenset({"asyncio", "concurrent", "os", "secrets", "ssl", "threading"}),
     "src/octopii/client/driver.py": frozenset({"asyncio", "secrets"}),
     "src/octopii/client/api/closing.py": frozenset({"asyncio", "time"}),
     "src/octopii/client/api/elections.py": frozenset({"asyncio", "threading", "time"}),
@@ -64,7 +64,7 @@ WORLD_EXCEPTIONS: dict[str, frozenset[str]] = {
     "src/octopii/client/api/terms.py": frozenset({"asyncio", "threading"}),
     "src/octopii/client/api/threads.py": frozenset({"_thread", "asyncio", "concurrent", "threading", "uvloop"}),
     "src/octopii/testing/scratch.py": frozenset({"shutil", "tempfile"}),
-    "src/octopii/client/open_sessions.py": frozenset({"os", "socket", "ssl", "time"}),
+    "src/octopii/client/open_sessions.py": frozenset({"socket", "ssl", "time"}),
 }
 HARMLESS_OS = frozenset({"fspath", "PathLike", "path", "strerror"})
 HARMLESS_OS_PATH = frozenset({"join", "basename", "dirname", "normpath", "split"})

@@ -17,7 +17,6 @@ from functools import partial
 from typing import Any, TypeVar
 
 import msgspec
-import uvloop
 
 from octopii.client.api.batcher import (
     ThreadSink,
@@ -31,7 +30,7 @@ from octopii.client.api.closing import leave_locks, leave_locks_blocking
 from octopii.client.api.lock_users import LockUsers
 from octopii.client.api.operations import AsyncOperations, BlockingOperations, check_timeout
 from octopii.client.api.routing import Router
-from octopii.client.api.threads import new_future, start_native_thread
+from octopii.client.api.threads import new_event_loop, new_future, start_native_thread
 from octopii.client.core.lease_keeper import HeldLease
 from octopii.client.core.protocol import ClientLimits, ClientProtocol
 from octopii.client.driver import (
@@ -307,7 +306,7 @@ class BlockingClient(ClientBase, BlockingOperations):
             ready(driver)
             await driver.closed.wait()
 
-        with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+        with asyncio.Runner(loop_factory=new_event_loop) as runner:
             runner.run(main())
 
     def close(self) -> None:

@@ -8,7 +8,6 @@ A forked process closes no sessions, because they belong to its parent.
 """
 
 import atexit
-import os
 import socket
 import ssl
 import time
@@ -17,6 +16,7 @@ from contextlib import suppress
 import msgspec
 
 from octopii.errors import OctopiiError
+from octopii.fork import call_after_fork
 from octopii.net.tls import TlsContext, peer_certificate
 from octopii.wire.frames import FrameType, WireError, encode_frame
 from octopii.wire.handshake import client_handshake
@@ -109,4 +109,4 @@ def _seconds_until(deadline: float) -> float:
 
 
 atexit.register(close_all)
-os.register_at_fork(after_in_child=_OPEN.clear)
+call_after_fork(_OPEN.clear)

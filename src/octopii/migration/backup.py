@@ -1,7 +1,7 @@
 """Migrates a backup. Its name always has a complete file: the old one, until a verified new one replaces it."""
 
-import fcntl
 import filecmp
+import sys
 from contextlib import closing
 from itertools import chain
 from pathlib import Path
@@ -18,7 +18,10 @@ from octopii.replica.backup.backup_file import (
     verify_file,
 )
 from octopii.replica.disk.snapshots import COPY_BYTES, encode_manifest
-from octopii.walrus.filesystem import File
+from octopii.walrus.filesystem import File, require_unix
+
+if sys.platform != "win32":
+    import fcntl
 
 
 def migrate_backup(path: Path) -> Path | None:
@@ -26,6 +29,7 @@ def migrate_backup(path: Path) -> Path | None:
 
     Raises `LogInUse`, `CorruptLogError`, `ConfigError` and `OSError`.
     """
+    require_unix("a migration")
     with path.open("rb") as locked:
         if locked.read(len(MAGIC)) != MAGIC:
             raise ConfigError(f"{path} is no backup; name a backup, or the directory of a log or node", field="path")
