@@ -21,7 +21,8 @@ DATA = Path(__file__).with_name("data")
 def unpack(release, name, ending, directory):
     """Unpack an archive, and return the values that its release has read from it."""
     with tarfile.open(DATA / release / f"{name}-{ending}.tar.xz") as archive:
-        archive.extractall(directory, filter="data")
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
+        archive.extractall(directory)
     text = (DATA / release / f"{name}-{ending}.json").read_text(encoding="utf-8")
     return json.loads(text.replace(r"\"taken\"", r"\"claimed\""))  # deferred work has this word since 1.0
 
