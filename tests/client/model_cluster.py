@@ -10,7 +10,7 @@ import random
 from collections import Counter
 from collections.abc import Callable
 
-from octopii.client.core.endpoints import Connect, Disconnect
+from octopii.client.core.endpoints import Connect, Disconnect, address_from_name
 from octopii.client.core.inflight import SendRequests
 from octopii.client.core.limits import ConnectionSettings
 from octopii.client.core.protocol import Action, ClientLimits, ClientProtocol, FailedCall, FinishedCalls
@@ -148,7 +148,7 @@ class ModelCluster:
 
     def node_of(self, address: str) -> int:
         """Return the id of the node with this address."""
-        return int(address[1:])
+        return int(address_from_name(address)[1:])
 
     def address_of(self, node: int) -> str:
         """Return the address of a node. 0 means no node."""

@@ -17,7 +17,7 @@ from octopii.client.api.batcher import (
 )
 from octopii.client.api.calls import Operation, Unrouted
 from octopii.client.api.routing import HeldCommands, Router
-from octopii.client.core.endpoints import Connect, Disconnect
+from octopii.client.core.endpoints import Connect, Disconnect, address_from_name
 from octopii.client.core.failures import format_reasons
 from octopii.client.core.inflight import SendRequests
 from octopii.client.core.protocol import ClientLimits, ClientProtocol, FailedCall, FinishedCalls
@@ -237,7 +237,7 @@ class ClientDriver:
         node = _RemoteNode(self, address)
         self._nodes[address] = node
         try:
-            await dial(address, node.connection, tls=self.settings.tls, timeout=DIAL_SECONDS)
+            await dial(address_from_name(address), node.connection, tls=self.settings.tls, timeout=DIAL_SECONDS)
         except (OSError, ValueError) as error:
             self.disconnected(node, convert_tls_error(error))
 

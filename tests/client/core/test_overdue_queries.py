@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+from octopii.client.core.endpoints import address_from_name
 from octopii.client.core.protocol import ClientProtocol, Connect, SendRequests
 from octopii.client.core.subscriptions import PendingObservation
 from octopii.wire.requests import Consistency, Query, QueryReply
@@ -27,7 +28,9 @@ def tries(addresses: list[str], *, is_observed: bool, is_running: bool) -> list[
         protocol.tick(now)
         for action in protocol.poll(now):
             if isinstance(action, Connect):
-                protocol.connected(action.address, node_id=addresses.index(action.address) + 1, now=now)
+                protocol.connected(
+                    action.address, node_id=addresses.index(address_from_name(action.address)) + 1, now=now
+                )
             elif isinstance(action, SendRequests):
                 sent += [(action.address, each) for each in action.requests if isinstance(each, Query | Observe)]
     return [address for address, _ in sent]

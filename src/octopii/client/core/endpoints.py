@@ -10,7 +10,12 @@ uses one node at a time. Every node accepts every call, but the leader is best, 
     refusals        Wait. After some refusals in a row try the next address: the node may be partitioned.
     no reply        The node is alive but one request has no reply, for example because `apply` hangs. Dial the other
                     nodes in turn, and switch to the first that accepts the connection.
+    one address     A load balancer or a DNS name may lead to another node each time. So if no other configured address
+                    works, the search for another node begins with a second connection to the address in use. If that
+                    reaches the same node, the client closes it, and nothing in flight is lost.
     after a switch  Close the old connection once nothing is in flight on it.
+
+Actions and events name a connection by its address, and a further one to the same address as "address #2".
 
 After a failure or a switch, an address is avoided for a while: the client ignores hints to it, and dials it only if all
 other addresses are avoided as well.
@@ -22,6 +27,7 @@ import enum
 import math
 import random
 from collections.abc import Collection, Sequence
+from itertools import chain, count
 from typing import TypeAlias
 
 import msgspec
@@ -43,9 +49,17 @@ One is not enough, because a node that is shutting down may refuse a connection 
 
 MAX_DOUBLINGS = 16
 
+HURRIED_CONNECT_SECONDS = 1.0
+"""Seconds for dialling a discovered address while calls wait for that. A firewall may drop its packets."""
+
+
+def address_from_name(name: str) -> str:
+    """Return the "host:port" to dial for a connection."""
+    return name.partition(" #")[0]
+
 
 class Connect(msgspec.Struct, frozen=True, gc=False):
-    """Dial this address and do the handshake; then call `connected` or `disconnected`."""
+    """Dial `address_from_name(address)` and do the handshake; then call `connected` or `disconnected`."""
 
     address: str
 
@@ -66,15 +80,17 @@ class _State(enum.Enum):
 
 
 class _Endpoint(msgspec.Struct, eq=False):
+    name: str
     address: str
     state: _State
     since: float
+    timeout: float
     node_id: int = 0
     connect_seconds: float = 0.0
 
 
 class EndpointSelector:
-    """The connections of a client; see the module's docstring. At most three: in use, being dialled, and draining."""
+    """The connections of a client; see the module's docstring. One is in use, one dialled, others drain."""
 
     def __init__(self, addresses: Sequence[str], *, rng: random.Random, settings: ConnectionSettings) -> None:
         """Start without a connection; raises `ConfigError` if there is no address."""
@@ -85,7 +101,7 @@ class EndpointSelector:
         self._settings = settings
         self._discovered: dict[str, None] = {}
         self._next_endpoint = rng.randrange(len(self._configured))
-        self._endpoints: dict[str, _Endpoint] = {}
+        self._endpoints: dict[str, _Endpoint] = {}  # by name
         self._connecting: _Endpoint | None = None
         self._avoided: dict[str, float] = {}
         self._failures = 0
@@ -93,11 +109,14 @@ class EndpointSelector:
         self._refused: dict[str, tuple[RefusedError, int]] = {}  # configured address -> last refusal, count in a row
         self._next_move = 0.0
         self._untried_count = 0  # addresses left to try while the node in use does not reply
+        self._is_redial_due = False  # whether the next dial is a second one of the address in use
         self._dialled_in_vain: set[str] = set()  # configured addresses that failed since the last connection
         self.members: list[str] = []
         """The addresses of all members, as far as a node has sent them."""
         self.unreachable: dict[str, str] = {}
         self.current: str | None = None
+        self.unanswered_since: float = math.inf
+        """When the first request was sent whose caller has given up since the last success on the connection in use."""
         self.backoff_until: float = 0.0
         self.actions: list[ConnectionAction] = []
 
@@ -125,6 +144,11 @@ class EndpointSelector:
         turned_away = min(refused) >= REFUSALS_BEFORE_GIVING_UP
         all_failed = self.unreachable.keys() >= set(self._configured)
         return self.current is None and (turned_away or (not self._settings.retry_unreachable and all_failed))
+
+    @property
+    def address_in_use(self) -> str | None:
+        """The address of the connection `current`."""
+        return None if self.current is None else address_from_name(self.current)
 
     @property
     def dialled(self) -> list[str]:
@@ -157,17 +181,19 @@ class EndpointSelector:
 
     def try_other_nodes(self, now: float) -> None:
         """Dial the other nodes until one accepts: the node in use has not replied to a request."""
-        if self.current is None or self.is_trying_others or not self._settings.follow_leader:
+        in_use = self.address_in_use
+        if in_use is None or self.is_trying_others or not self._settings.follow_leader:
             return
-        self._avoided[self.current] = now + self._settings.avoid_seconds  # it may still lead, so hints will point to it
-        self._untried_count = len(self._known) - 1
-        if self.is_trying_others and self._connecting is None:
-            self._connect(self._next_address(), now)
+        self._avoided[in_use] = now + self._settings.avoid_seconds  # it may still lead, so hints will point to it
+        self._untried_count = len(set(self._known) - {in_use}) + self._may_redial
+        if self.is_trying_others:
+            self._look_for_other_node(now)
 
     def on_success(self) -> None:
         """Reset the failure counters: a request got its reply."""
         self._failures = 0
         self._refusals = 0
+        self.unanswered_since = math.inf
 
     def on_refusal(self, now: float, *, try_other_node: bool) -> None:
         """Handle a temporary refusal of a request: wait before the next one.
@@ -176,8 +202,8 @@ class EndpointSelector:
         """
         self._refusals += 1
         self._back_off(self._refusals - 1, now)
-        if (try_other_node or self._refusals % REFUSALS_BEFORE_MOVING == 0) and self._connecting is None:
-            self._connect(self._next_address(), now)
+        if try_other_node or self._refusals % REFUSALS_BEFORE_MOVING == 0:
+            self._look_for_other_node(now)
 
     def on_leader_hint(self, leader: int, address: str, now: float) -> None:
         """Handle a leader hint: stay if this node leads, otherwise dial the leader. Stop waiting if the node leads."""
@@ -202,7 +228,7 @@ class EndpointSelector:
         if address in self._endpoints:
             self.actions.append(Disconnect(address))
             self.on_disconnected(address, now, reason="no reply")
-            self._avoided[address] = now + self._settings.avoid_seconds
+            self._avoided[address_from_name(address)] = now + self._settings.avoid_seconds
 
     @property
     def draining(self) -> bool:
@@ -213,7 +239,7 @@ class EndpointSelector:
 
     def close_drained(self, busy: Collection[str]) -> list[str]:
         """Close the draining connections that have nothing in flight; return their addresses."""
-        drained = [endpoint.address for endpoint in self._endpoints.values() if endpoint.state is _State.DRAINING]
+        drained = [endpoint.name for endpoint in self._endpoints.values() if endpoint.state is _State.DRAINING]
         idle = [address for address in drained if address not in busy]
         for address in idle:
             del self._endpoints[address]
@@ -231,7 +257,7 @@ class EndpointSelector:
         """Return the next time at which there is work, or infinity. `wanted`: whether there is anything to send."""
         wake = math.inf
         if self._connecting is not None:
-            wake = self._connecting.since + self._settings.connect_timeout
+            wake = self._connecting.since + self._connecting.timeout
         if wanted and self.backoff_until > now and (self.current is not None or self._connecting is None):
             wake = min(wake, self.backoff_until)
         return wake
@@ -243,9 +269,13 @@ class EndpointSelector:
         endpoint = self._endpoints.get(address)
         if endpoint is None or endpoint is not self._connecting:
             return
+        if self.current is not None and self._is_redial(endpoint) and self._endpoints[self.current].node_id == node_id:
+            self.actions.append(Disconnect(address))
+            self.on_disconnected(address, now)
+            return
         self._connecting = None
-        self._avoided.pop(address, None)
-        self.unreachable.pop(address, None)
+        self._avoided.pop(endpoint.address, None)
+        self.unreachable.pop(endpoint.address, None)
         self._refused.clear()
         self._dialled_in_vain.clear()
         endpoint.node_id = node_id
@@ -259,6 +289,39 @@ class EndpointSelector:
         endpoint = self._endpoints.pop(address, None)
         if endpoint is None:
             return
+        was_dialling, is_redial = endpoint is self._connecting, self._is_redial(endpoint)
+        if not is_redial:  # otherwise the address still works
+            self._note_failure(endpoint, now, reason, refusal)
+        if was_dialling:
+            self._connecting = None
+        if self.current == address:
+            self._hurry(endpoint)
+            self._dialled_in_vain.clear()  # those may have failed long ago
+            self.current = None
+            self._untried_count, self._is_redial_due = 0, False
+        elif was_dialling and self._is_redial_due:
+            self._dial_next(now)
+        elif was_dialling and self.is_trying_others:
+            self._untried_count -= 1
+            if self.is_trying_others:
+                self._dial_next(now)
+        elif was_dialling and is_redial:
+            self._dial_next(now)
+        if self.current is None and self._connecting is None:
+            self._failures += 1
+            self._back_off((self._failures - 1) // len(self._configured), now)
+
+    def tick(self, now: float) -> None:
+        """Give up an address that takes too long to connect, and stop avoiding addresses whose time is over."""
+        if self._connecting is not None and now >= self._connecting.since + self._connecting.timeout:
+            self.abandon(self._connecting.name, now)
+        for address in [address for address, until in self._avoided.items() if until <= now]:
+            del self._avoided[address]
+
+    # --- internals ----------------------------------------------------------------------------------------------
+
+    def _note_failure(self, endpoint: _Endpoint, now: float, reason: str, refusal: RefusedError | None) -> None:
+        address = endpoint.address
         self.unreachable[address] = reason
         if len(self.unreachable) > len(self._configured) + MAX_DISCOVERED_ADDRESSES:
             del self.unreachable[next(iter(self.unreachable))]
@@ -266,30 +329,44 @@ class EndpointSelector:
         if refusal is not None and address in self._configured:
             self._refused[address] = refusal, times + 1
         if endpoint is self._connecting:
-            self._connecting = None
             self._avoided[address] = now + self._settings.avoid_seconds
             if address in self._configured:
                 self._dialled_in_vain.add(address)
-        if self.current == address:
-            self._dialled_in_vain.clear()  # those may have failed long ago
-            self.current = None
-            self._untried_count = 0
-        if self.is_trying_others and self._connecting is None:
-            self._untried_count -= 1
-            if self.is_trying_others:
-                self._connect(self._next_address(), now)
-        if self.current is None and self._connecting is None:
-            self._failures += 1
-            self._back_off((self._failures - 1) // len(self._configured), now)
 
-    def tick(self, now: float) -> None:
-        """Give up an address that takes too long to connect, and stop avoiding addresses whose time is over."""
-        if self._connecting is not None and now >= self._connecting.since + self._settings.connect_timeout:
-            self.abandon(self._connecting.address, now)
-        for address in [address for address, until in self._avoided.items() if until <= now]:
-            del self._avoided[address]
+    @property
+    def _may_redial(self) -> bool:
+        """Whether the address in use is the only configured one that works."""
+        in_use = self.address_in_use
+        others = set(self._configured) - {in_use}
+        return self._settings.follow_leader and in_use in self._configured and self.unreachable.keys() >= others
 
-    # --- internals ----------------------------------------------------------------------------------------------
+    def _is_redial(self, endpoint: _Endpoint) -> bool:
+        """Whether a connection is a further one to the address in use."""
+        return endpoint.name != self.current and endpoint.address == self.address_in_use
+
+    def _look_for_other_node(self, now: float) -> None:
+        if self._connecting is not None and self._is_redial(self._connecting):
+            return
+        self._is_redial_due = self._may_redial
+        if self._connecting is None:
+            self._dial_next(now)
+        elif self.current is not None:
+            self._hurry(self._endpoints[self.current])
+
+    def _hurry(self, useless: _Endpoint) -> None:
+        """Give a dial of a discovered address less time, because the connection in use does not serve calls."""
+        dialling = self._connecting
+        if dialling is not None and dialling.address not in self._configured:
+            dialling.timeout = min(dialling.timeout, HURRIED_CONNECT_SECONDS + 2 * useless.connect_seconds)
+
+    def _dial_next(self, now: float) -> None:
+        in_use, is_redial_due = self.address_in_use, self._is_redial_due
+        self._is_redial_due = False
+        if in_use is not None and is_redial_due:
+            names = chain([in_use], (f"{in_use} #{number}" for number in count(2)))
+            self._dial(next(name for name in names if name not in self._endpoints), now)
+        else:
+            self._connect(self._next_address(), now)
 
     def _back_off(self, doublings: int, now: float) -> None:
         settings = self._settings
@@ -300,7 +377,7 @@ class EndpointSelector:
         """Return the next address in turn, if possible neither the one in use nor an avoided one."""
         addresses = self._known
         in_turn = [(self._next_endpoint + step) % len(addresses) for step in range(len(addresses))]
-        others = [at for at in in_turn if addresses[at] != self.current] or in_turn
+        others = [at for at in in_turn if addresses[at] != self.address_in_use] or in_turn
         chosen = next((at for at in others if addresses[at] not in self._avoided), others[0])
         self._next_endpoint = (chosen + 1) % len(addresses)
         return addresses[chosen]
@@ -310,14 +387,15 @@ class EndpointSelector:
         """The addresses to try.
 
         The members' own addresses may not be reachable from here, so they count only if no other one helps: all
-        have failed, or their nodes keep refusing, as a minority does that is cut off.
+        have failed, or their nodes keep refusing, as a minority does that is cut off. The same holds for a leader's
+        address that has failed.
         """
-        known = self._configured + list(self._discovered)
+        known = self._configured + [address for address in self._discovered if address not in self.unreachable]
         is_stuck = self.current is not None and (
-            self._refusals >= REFUSALS_BEFORE_MOVING or self.unreachable.keys() >= set(known) - {self.current}
+            self._refusals >= REFUSALS_BEFORE_MOVING or self.unreachable.keys() >= set(known) - {self.address_in_use}
         )
         if is_stuck or self._dialled_in_vain >= set(self._configured):
-            known += [address for address in self.members if address not in known]
+            known += [address for address in dict.fromkeys([*self._discovered, *self.members]) if address not in known]
         return known
 
     def _add_discovered(self, address: str) -> None:
@@ -329,20 +407,26 @@ class EndpointSelector:
             del self._discovered[next(iter(self._discovered))]
 
     def _connect(self, address: str, now: float) -> None:
-        endpoint = self._endpoints.get(address)
-        if endpoint is not None:
-            if endpoint.state is _State.DRAINING:
-                self._use(endpoint, now)
+        if address == self.address_in_use:
             return
-        self._connecting = self._endpoints[address] = _Endpoint(address, _State.DIALLING, now)
-        self.actions.append(Connect(address))
+        endpoint = self._endpoints.get(address)
+        if endpoint is None:
+            self._dial(address, now)
+        elif endpoint.state is _State.DRAINING:
+            self._use(endpoint, now)
+
+    def _dial(self, name: str, now: float) -> None:
+        endpoint = _Endpoint(name, address_from_name(name), _State.DIALLING, now, self._settings.connect_timeout)
+        self._connecting = self._endpoints[name] = endpoint
+        self.actions.append(Connect(name))
 
     def _use(self, endpoint: _Endpoint, now: float) -> None:
         if self.current is not None:
             self._endpoints[self.current].state = _State.DRAINING
         endpoint.state = _State.UP
         endpoint.since = now
-        self.current = endpoint.address
-        self._untried_count = 0
+        self.current = endpoint.name
+        self._untried_count, self._is_redial_due = 0, False
+        self.unanswered_since = math.inf
         if self._refusals <= 1:
             self.backoff_until = now

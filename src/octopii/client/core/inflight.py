@@ -114,6 +114,9 @@ class InflightRequests:
         if pending.request_id:
             del self._outstanding[pending.request_id]
             pending.request_id = 0
+            endpoints = self.endpoints
+            if pending.is_idempotent and pending.address == endpoints.current:
+                endpoints.unanswered_since = min(endpoints.unanswered_since, pending.sent_at)
 
     def unsubscribe(self, pending: PendingSubscription) -> None:
         """End a subscription."""
@@ -213,6 +216,8 @@ class InflightRequests:
         if type(reply) is QueryReply and reply.more:
             pending = self._on_query_running(address, reply.request_id, now)
         if pending is None or pending.address != address:
+            if address == self.endpoints.current and not isinstance(reply, Failure):
+                self.endpoints.unanswered_since = math.inf  # the node was only slower than its caller
             return None
         if type(reply) is ProposeReply and next(iter(self._outstanding)) == reply.request_id:
             self._progress_at[address] = now  # the later requests are not lost: they have waited behind this one
@@ -280,9 +285,14 @@ class InflightRequests:
         """Close silent connections, and return the requests whose replies are overdue, so that another node gets them.
 
         A connection is silent if nothing arrives for a while after a request, even if the call has ended since.
-        Otherwise a client whose calls have short timeouts would stay connected to a frozen node forever.
+        Otherwise a client whose calls have short timeouts would stay connected to a frozen node forever. For the same
+        reason, it tries other nodes if its node lives, but has answered nothing since a call has ended without a reply.
         """
         self.endpoints.tick(now)
+        if now >= self.endpoints.unanswered_since + self._try_timeout:
+            self.endpoints.unanswered_since = math.inf
+            if now >= self._progress_at.get(self.endpoints.current or "", -math.inf) + self._try_timeout:
+                self.endpoints.try_other_nodes(now)
         lost: list[PendingSend] = []
         for address in [address for address in self._silent_since if now >= self._silence_ends(address)]:
             if any(each.address == address for each in self.subscriptions.values()):
@@ -310,6 +320,8 @@ class InflightRequests:
     def next_wake(self, now: float, *, wanted: bool) -> float:
         """Return the latest time at which to call `tick` or `flush`, or infinity."""
         wake = self.endpoints.next_wake(now, wanted=wanted)
+        if self.endpoints.unanswered_since + self._try_timeout < wake:
+            wake = self.endpoints.unanswered_since + self._try_timeout
         if self._silent_since:
             wake = min(wake, *map(self._silence_ends, self._silent_since))
         for pending in self._outstanding.values():  # the oldest that can time out

@@ -433,7 +433,7 @@ class ClientProtocol:
     @property
     def connected_to(self) -> str | None:
         """Address of the node in use, or None."""
-        return self._inflight.endpoints.current
+        return self._inflight.endpoints.address_in_use
 
     @property
     def session_id(self) -> int | None:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from octopii.client.core.endpoints import Connect, Disconnect
+from octopii.client.core.endpoints import Connect, Disconnect, address_from_name
 from octopii.client.core.inflight import SendRequests
 from octopii.client.core.lease_keeper import HeldLease
 from octopii.client.core.limits import ConnectionSettings
@@ -180,11 +180,15 @@ class SimulatedClient:
 
     # --- connections --------------------------------------------------------------------------------------------
 
+    def _find_node(self, address: str) -> "SimulatedNode | None":
+        """Return the node that a new connection to an address reaches."""
+        return next((each for each in self.world.nodes.values() if each.address == address), None)
+
     def _connect(self, address: str) -> None:
         world = self.world
 
         def arrive() -> None:
-            node = next((each for each in world.nodes.values() if each.address == address), None)
+            node = self._find_node(address_from_name(address))
             if node is None or not node.up:
                 self.protocol.disconnected(address, now=world.now)
             else:
