@@ -29,6 +29,8 @@ TESTED_BY = {
     },
     "docs/coordination.md": {"def lifespan": "test_the_parts_of_web_applications_work"},
     "docs/http.md": {
+        "new EventSource": "test_a_page_follows_keys_through_restarts_and_gaps",
+        "proxy_pass": "test_a_page_follows_keys_through_restarts_and_gaps",
         "scrape_configs": "test_prometheus_reads_what_the_page_on_http_shows",
         "histogram_quantile": "test_prometheus_reads_what_the_page_on_http_shows",
     },

@@ -29,7 +29,7 @@ SHUTDOWN_TIMEOUT = 15.0
 IN_FLIGHT = 8
 """Orders that one customer has in flight."""
 
-HTTP_PACKAGES = ("starlette", "uvicorn", "prometheus_client")
+HTTP_PACKAGES = ("starlette", "httptools", "prometheus_client")
 """What octopii[http] installs."""
 
 SETTINGS = """\

@@ -377,7 +377,7 @@ def test_wrong_http_addresses_are_refused(tmp_path: Path, address: str) -> None:
 
 def test_a_missing_extra_is_named(tmp_path: Path) -> None:
     """Without the packages of the extra, `--http` says how to install them."""
-    (tmp_path / "uvicorn.py").write_text("raise ModuleNotFoundError(name='uvicorn')")
+    (tmp_path / "httptools.py").write_text("raise ModuleNotFoundError(name='httptools')")
     ran = octopii("serve", "--http", "127.0.0.1:0", cwd=tmp_path, environment={"PYTHONPATH": str(tmp_path)})
     assert ran.returncode == 2
-    assert one_line(ran).endswith("uvicorn, which is not installed; run: pip install 'octopii[http]'")
+    assert one_line(ran).endswith("httptools, which is not installed; run: pip install 'octopii[http]'")

@@ -9,7 +9,7 @@ import pytest
 
 from octopii import CommandError, Config, TypedStateMachine, command, query
 from octopii.cli.http import http_server
-from octopii.http import HttpServer, calls
+from octopii.http import HttpServer, admission
 from octopii.http.calls import JsonMethod
 from octopii.http.openapi import openapi_document
 from octopii.machines import KvStateMachine
@@ -90,7 +90,7 @@ def test_every_error_says_whether_the_call_was_applied(url: str) -> None:
         (404, post(url, "/v1/call/latest")),
         (404, post(url, "/v1/query/by_place")),
         (405, request(url, "/v1/call/order")),
-        (413, post(url, "/v1/call/order", {"order": {"item": "x" * calls.MAX_BODY_BYTES}})),
+        (413, post(url, "/v1/call/order", {"order": {"item": "x" * admission.MAX_BODY_BYTES}})),
         (415, request(url, "/v1/call/order", method="POST", body=b"item=pear")),
         (422, post(url, "/v1/call/order", {"order": {"item": 5}})),
         (422, post(url, "/v1/call/order", {"order": {"item": "pear", "count": 1 << 70}})),
@@ -138,14 +138,6 @@ def test_a_body_without_an_announced_length_is_limited_too(url: str) -> None:
     parts = (bytes(1 << 20) for _ in range(4))
     sent = {"Content-Type": "application/json"}
     assert problem(request(url, "/v1/call/order", method="POST", body=parts, headers=sent))["status"] == 413
-
-
-def test_calls_in_progress_are_limited(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Above the limit, a client gets 503 at once, and may repeat the call."""
-    monkeypatch.setattr(calls, "MAX_CALLS", 0)
-    answer = post(url, "/v1/query/latest")
-    assert problem(answer)["status"] == 503
-    assert answer.headers["retry-after"] == "1"
 
 
 def test_a_state_machine_without_typed_methods_has_no_calls(octopii_cluster: Callable[..., LocalCluster]) -> None:

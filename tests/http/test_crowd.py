@@ -29,7 +29,7 @@ class Counter(TypedStateMachine):
 PROBES = 20
 
 MAX_MEMORY_KIB = 160 << 10
-"""What the nodes and the server may need while the crowd is there: 64 calls with bodies of 2 MiB, and some buffers."""
+"""What the nodes and the server may need while the crowd is there: the room for large bodies, and some buffers."""
 
 
 def start_crowd(url: str, count: int, *kinds: str) -> "subprocess.Popen[bytes]":
@@ -43,10 +43,9 @@ def test_a_crowd_costs_the_leader_nothing(
 ) -> None:
     """With many more clients than places, most of them hostile, every probe is answered, and the leader keeps leading.
 
-    A large body gets 413, or 503 if there are many calls, and whoever says nothing gets 408. The memory that they
-    can use is limited.
+    A large body gets 413, and whoever says nothing gets 408. The memory that they can use is limited.
     """
-    if count < server.MAX_CONNECTIONS:
+    if 3 * count < server.MAX_CONNECTIONS:
         monkeypatch.setattr(server, "MAX_CONNECTIONS", count // 2)
         monkeypatch.setattr(server, "HURRIED_CLIENT_SECONDS", 0.2)
         monkeypatch.setattr(server, "CLIENT_SECONDS", 1.0)
@@ -67,7 +66,7 @@ def test_a_crowd_costs_the_leader_nothing(
     assert resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - memory_before < MAX_MEMORY_KIB
     assert ends["polite"] == {"200": PROBES}, ends
     assert ends["silent"] == {"408": count}, ends
-    assert ends["large"].keys() <= {"413", "408", "503"}, ends
+    assert ends["large"].keys() <= {"413", "408"}, ends
     assert ends["deaf"].keys() <= {"200", "disconnected", "closed"}, ends
     assert {node.status["term"] for node in cluster.nodes.values()} == {term}
     assert leader.call(Counter.add) == calls + 1

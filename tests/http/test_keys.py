@@ -8,7 +8,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from octopii.http import HttpServer, keys
+from octopii.http import HttpServer, watches
 from octopii.machines import KvStateMachine
 from octopii.testing.cluster import LocalCluster
 from tests.http.requests import Answer, problem, request
@@ -89,13 +89,13 @@ def test_a_watch_continues_after_the_last_event(url: str) -> None:
 
 def test_errors_of_a_watch_have_a_status(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """A revision from the future, a key that is too long, and too many watches."""
-    monkeypatch.setattr(keys, "FIRST_SECONDS", 20.0)
+    monkeypatch.setattr(watches, "FIRST_SECONDS", 20.0)
     future = Events(url, f"a?after={1 << 60}")
     assert future.response.status == 409
     assert json.loads(future.response.read())["error"] == "FutureRevision"
     future.close()
     assert problem(request(url, "/v1/watch/" + "a" * 2000))["error"] == "TooLarge"
-    monkeypatch.setattr(keys, "MAX_WATCHES", 0)
+    monkeypatch.setattr(watches, "MAX_WATCHES", 0)
     assert problem(request(url, "/v1/watch/a"))["status"] == 503
 
 

@@ -5,7 +5,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from octopii.http import calls, server
+from octopii.http import admission, parser, server, watches
 from tests.http.metrics_table import PAGE, TABLE, table
 from tests.http.requests import problem, request, wait_until_ready
 from tests.node.cluster import free_addresses
@@ -21,13 +21,15 @@ def test_the_page_lists_every_metric() -> None:
 def test_the_page_has_the_limits_of_the_code() -> None:
     """Each number in the table of limits is the constant."""
     limits = PAGE.read_text(encoding="utf-8").partition("## Limits")[2]
-    numbers = [int(row) for row in re.findall(r"^\| [^|]+ \| (\d+)", limits, re.MULTILINE)]
-    assert numbers[:5] == [
+    numbers = [int(row.replace(",", "")) for row in re.findall(r"^\| [^|]+ \| ([\d,]+)", limits, re.MULTILINE)]
+    assert numbers[:7] == [
         server.MAX_CONNECTIONS,
         server.CLIENT_SECONDS,
-        server.MAX_HEAD_BYTES >> 10,
-        calls.MAX_BODY_BYTES >> 20,
-        calls.MAX_CALLS,
+        parser.MAX_HEAD_BYTES >> 10,
+        admission.MAX_BODY_BYTES >> 20,
+        admission.MAX_BODIES_BYTES >> 20,
+        admission.MAX_CALLS,
+        watches.MAX_WATCHES,
     ]
 
 

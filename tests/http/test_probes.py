@@ -8,7 +8,6 @@ import pytest
 
 from octopii import BlockingNode, Config
 from octopii.http import HttpServer
-from octopii.http.application import missing_to_serve
 from octopii.machines import KvStateMachine
 from octopii.testing.cluster import FAST_SETTINGS, LocalCluster
 from tests.http.requests import problem, request, wait_until_ready
@@ -60,24 +59,6 @@ def test_a_failed_node_is_not_live(octopii_cluster: StartCluster) -> None:
     with HttpServer(node) as server:
         cluster.kill(1)
         assert "the test killed node 1" in problem(request(server.url, "/livez"))["detail"]
-
-
-def test_each_reason_not_to_serve_has_a_text() -> None:
-    """A full disk and a halted state machine make a node unready, each with its own text."""
-    healthy: dict[str, object] = {
-        "refused": None, "failure": None, "halted_at": None, "leader": 1, "applied_index": 9,
-        "disk": {"free": 5, "low": False, "blocked": False},
-    }  # fmt: skip
-    assert missing_to_serve(healthy) == []
-    unready: dict[str, dict[str, object]] = {
-        "its disk is nearly full": {"disk": {"free": 5, "low": True, "blocked": False}},
-        "it has stopped applying commands at entry 7: it diverged": {"failure": "it diverged", "halted_at": 7},
-        "it has not caught up with the leader": {"caught_up": False},
-        "the cluster refuses it: removed": {"refused": "removed"},
-    }
-    for text, changes in unready.items():
-        (missing,) = missing_to_serve(healthy | changes)
-        assert missing.startswith(text)
 
 
 def test_errors_of_the_server_are_problems(new_node: BlockingNode) -> None:

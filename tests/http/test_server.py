@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from octopii.http import HttpServer, server
+from octopii.http import HttpServer, connection, parser, server
 from octopii.machines import KvStateMachine
 from octopii.testing.cluster import LocalCluster
 from tests.http.requests import TIMEOUT_SECONDS, request
@@ -47,7 +47,7 @@ def limits(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
 
     def change(**values: float) -> None:
         for name, value in values.items():
-            monkeypatch.setattr(server, name, value)
+            monkeypatch.setattr(server if hasattr(server, name) else connection, name, value)
 
     return change
 
@@ -85,18 +85,18 @@ class Clients:
         self._opened.close()
 
 
-def read_all(connection: socket.socket) -> bytes:
+def read_all(client: socket.socket) -> bytes:
     """Read until the server closes the connection."""
     received = b""
-    while part := connection.recv(1 << 16):
+    while part := client.recv(1 << 16):
         received += part
     return received
 
 
-def send_for_ever(connection: socket.socket, data: bytes) -> NoReturn:
+def send_for_ever(client: socket.socket, data: bytes) -> NoReturn:
     """Send the same again and again."""
     while True:
-        connection.sendall(data)
+        client.sendall(data)
 
 
 def test_a_request_that_does_not_arrive_in_time_gets_408(url: str) -> None:
@@ -132,7 +132,7 @@ def test_a_malformed_request_gets_400(url: str) -> None:
         assert response.startswith(b"HTTP/1.1 400 ")
         assert b"\r\n\r\n{" in response
         assert b'"outcome":"not_applied"' in response
-        long = read_all(clients.connect(HEAD + b"X: " + b"x" * server.MAX_HEAD_BYTES * 2))
+        long = read_all(clients.connect(HEAD + b"X: " + b"x" * parser.MAX_HEAD_BYTES * 2))
         assert long.startswith(b"HTTP/1.1 400 ")
 
 

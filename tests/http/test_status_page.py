@@ -2,10 +2,8 @@
 
 import asyncio
 import re
-from typing import Any
 
-from starlette.requests import Request
-
+from octopii.http.messages import Request
 from octopii.http.status_page import HEADERS, PAGE, status_page
 
 MAX_PAGE_BYTES = 60_000
@@ -20,8 +18,7 @@ def test_the_page_is_one_small_file() -> None:
 
 def test_the_policy_permits_nothing_but_the_page_itself() -> None:
     """Scripts and styles run only if they have the hash of those in the file; nothing may be loaded from elsewhere."""
-    request: Any = Request({"type": "http"})
-    headers = asyncio.run(status_page(request)).headers
+    headers = dict(asyncio.run(status_page(Request("GET", "/", "", {}))).headers)
     policy = dict(part.strip().split(" ", 1) for part in headers["content-security-policy"].split(";"))
     assert policy["default-src"] == policy["base-uri"] == policy["frame-ancestors"] == "'none'"
     assert re.fullmatch(r"'sha256-[\w+/=]{44}'", policy["script-src"])

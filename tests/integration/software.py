@@ -20,6 +20,7 @@ PACKAGES = {
     "mkfs.btrfs": "btrfs-progs",
     "mkfs.ext4": "e2fsprogs",
     "mkfs.xfs": "xfsprogs",
+    "nginx": "nginx",
     "pgrep": "procps",
     "bwrap": "bubblewrap",
     "ip": "iproute2",

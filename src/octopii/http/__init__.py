@@ -4,22 +4,32 @@
     HttpServer(node, port=8001)                         beside a node in a program without a web server
     fastapi_app.mount("/octopii", octopii.http.app(node))     in a program that has one
 
-The package needs `pip install 'octopii[http]'`. It uses only public names of the rest of Octopii, and `fork`.
+The package needs `pip install 'octopii[http]'`. It uses a node only as a client would.
 
+admission        calls wait for their turn, and large bodies for room
 application      the paths, and what each says about the node
-calls            calls of a typed state machine with JSON, and the OpenAPI document
-keys             the keys of the built-in store, and watches as server-sent events
+asgi             carries requests of another server, for an application that is mounted
+calls            calls of a typed state machine with JSON
+connection       carries requests of `HttpServer`
+job_reader       asks the node for its queues and schedules
+keys             the keys of the built-in store
+messages         requests and responses, whoever carries them
 metrics          metrics for Prometheus
+openapi          the description of calls, keys and watches
+origins          refuses pages of other sites
+parser           bytes to requests, within limits
 problems         errors as `application/problem+json`
+routes           finds the endpoint of a request
+server           `HttpServer`: a thread with its own event loop, so that clients do not slow down the node
 status_page      the page for people
 status_reader    asks the node for its status, however many clients ask
-server           `HttpServer`: a thread with its own event loop, so that clients do not slow down the node
+watches          changes of keys as server-sent events
 """
 
 try:
+    import httptools as _httptools  # noqa: F401
     import prometheus_client as _prometheus_client  # noqa: F401
     import starlette as _starlette  # noqa: F401
-    import uvicorn as _uvicorn  # noqa: F401
 except ModuleNotFoundError as error:
     raise ModuleNotFoundError(
         f"octopii.http needs {error.name}, which is not installed; run: pip install 'octopii[http]'", name=error.name

@@ -1,4 +1,4 @@
-"""The ASGI application of one node.
+"""The paths of one node.
 
     /                 the status page, for people
     /livez            200 while the process works; 503 if it has to be restarted
@@ -8,7 +8,7 @@
     /v1/jobs/status   the queues and schedules as JSON, like `octopii job status --json`
 
 These paths need no client certificate, because load balancers have none. They show no data of the state machine. The
-paths for calls are in `calls.py`, and those for keys in `keys.py`.
+paths for calls are in `calls.py`, those for keys in `keys.py`, and those for watches in `watches.py`.
 """
 
 from collections.abc import Callable, Mapping
@@ -16,20 +16,21 @@ from typing import Any
 
 from prometheus_client import CONTENT_TYPE_PLAIN_0_0_4
 from starlette.applications import Starlette
-from starlette.exceptions import HTTPException
-from starlette.requests import Request
-from starlette.responses import Response
-from starlette.routing import Route
 
 from octopii import BlockingNode, OctopiiNode, ShuttingDown
+from octopii.http.admission import Admission
+from octopii.http.asgi import asgi_application
 from octopii.http.calls import CallEndpoints, Role
 from octopii.http.job_reader import JobReader
-from octopii.http.keys import KeyEndpoints
+from octopii.http.keys import KeyEndpoint
+from octopii.http.messages import Request, Response, json_response
 from octopii.http.metrics import MetricsWriter
 from octopii.http.openapi import openapi_endpoint
-from octopii.http.problems import Problem, json_response, problem_from_error
+from octopii.http.problems import Problem, problem_from_error
+from octopii.http.routes import Route, Router
 from octopii.http.status_page import status_page
 from octopii.http.status_reader import TIMEOUT_SECONDS, StatusReader
+from octopii.http.watches import WatchEndpoint
 
 
 def app(node: OctopiiNode | BlockingNode, *, calls: bool = False) -> Starlette:
@@ -43,16 +44,19 @@ def app(node: OctopiiNode | BlockingNode, *, calls: bool = False) -> Starlette:
         if not calls:
             raise Problem(403, "calls are off: create the application with octopii.http.app(node, calls=True)")
 
-    return create_application(node, check_access)
+    return asgi_application(create_router(node, check_access, Admission()))
 
 
-def create_application(node: OctopiiNode | BlockingNode, check_access: Callable[[Request, Role], None]) -> Starlette:
-    """Return the application. `check_access(request, role)` raises `Problem` for clients that may not make a call."""
+def create_router(
+    node: OctopiiNode | BlockingNode, check_access: Callable[[Request, Role], None], admission: Admission
+) -> Router:
+    """Return the routes. `check_access(request, role)` raises `Problem` for clients that may not make a call."""
     endpoints = NodeEndpoints(node)
     asyncio_node = node.for_asyncio() if isinstance(node, BlockingNode) else node
-    calls, keys = CallEndpoints(asyncio_node, check_access), KeyEndpoints(asyncio_node, check_access)
-    return Starlette(
-        routes=[
+    calls = CallEndpoints(asyncio_node, check_access, admission)
+    keys = KeyEndpoint(asyncio_node, check_access, admission)
+    return Router(
+        [
             Route("/", status_page),
             Route("/livez", endpoints.livez),
             Route("/readyz", endpoints.readyz),
@@ -60,28 +64,12 @@ def create_application(node: OctopiiNode | BlockingNode, check_access: Callable[
             Route("/v1/status", endpoints.status),
             Route("/v1/jobs/status", endpoints.jobs),
             Route("/v1/openapi.json", openapi_endpoint(calls.methods, check_access)),
-            Route("/v1/call/{name:path}", calls.call, methods=["POST"]),
-            Route("/v1/query/{name:path}", calls.query, methods=["POST"]),
-            Route("/v1/kv/{key:path}", keys.key, methods=["GET", "PUT", "DELETE"]),
-            Route("/v1/watch/{key:path}", keys.watch),
-        ],
-        exception_handlers={Problem: _on_problem, HTTPException: _on_http_exception},
+            Route("/v1/call/{name:path}", calls.call, ("POST",)),
+            Route("/v1/query/{name:path}", calls.query, ("POST",)),
+            Route("/v1/kv/{key:path}", keys.key, ("GET", "HEAD", "PUT", "DELETE")),
+            Route("/v1/watch/{key:path}", WatchEndpoint(asyncio_node, check_access).watch),
+        ]
     )
-
-
-async def _on_problem(_request: Request, problem: Exception) -> Response:
-    assert isinstance(problem, Problem)
-    return problem.response()
-
-
-async def _on_http_exception(request: Request, error: Exception) -> Response:
-    """Answer a request for an unknown path, or with a method that the path does not have."""
-    assert isinstance(error, HTTPException)
-    detail = {
-        404: f"there is nothing at {request.url.path}",
-        405: f"{request.url.path} does not accept {request.method}",
-    }.get(error.status_code, error.detail)
-    return Problem(error.status_code, detail, headers=error.headers).response()
 
 
 class NodeEndpoints:
@@ -129,7 +117,7 @@ class NodeEndpoints:
         except (ShuttingDown, TimeoutError):
             status = None
         jobs = None if status is None else await self._jobs.read(status)
-        return Response(self._metrics.write(status, jobs), media_type=CONTENT_TYPE_PLAIN_0_0_4)
+        return Response(self._metrics.write(status, jobs), (("content-type", CONTENT_TYPE_PLAIN_0_0_4),))
 
     async def read_status(self) -> dict[str, Any]:
         """Return the status of the node; raises `Problem`."""
@@ -144,17 +132,4 @@ class NodeEndpoints:
 
 def missing_to_serve(status: Mapping[str, Any]) -> list[str]:
     """Return why a node cannot serve calls at the moment, according to its status; empty if it can."""
-    disk, missing = status["disk"], []
-    if status["refused"]:
-        missing.append(f"the cluster refuses it: {status['refused']}")
-    if status["failure"]:
-        missing.append(f"it has stopped applying commands at entry {status['halted_at']}: {status['failure']}")
-    elif not status["leader"]:
-        missing.append("it knows no leader" if status["cluster_id"] else "it does not belong to a cluster yet")
-    elif not status.get("caught_up", True):
-        missing.append(f"it has not caught up with the leader; it has applied entry {status['applied_index']}")
-    if stalled := status.get("warnings", {}).get("stalled"):
-        missing.append(stalled)
-    if disk["low"] or disk["blocked"]:
-        missing.append(f"its disk is nearly full: {disk['free']:,} bytes free")
-    return missing
+    return list(status["not_ready"])

@@ -12,31 +12,23 @@ The types come from the annotations of the methods. A page of another site canno
 import inspect
 import re
 import typing
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any, Final, Literal
-from urllib.parse import urlsplit
 
 import msgspec
-from starlette.requests import ClientDisconnect, Request
-from starlette.responses import Response
 
 from octopii import Method, OctopiiError, OctopiiNode
-from octopii.http.problems import Problem, json_response, problem_from_error
+from octopii.http.admission import Admission
+from octopii.http.messages import Request, Response, json_response
+from octopii.http.origins import check_origin
+from octopii.http.problems import Problem, problem_from_error
+from octopii.http.routes import url_options
 from octopii.typed.json_types import JsonType
 from octopii.typed.method import check_idempotency_key, with_request
-
-MAX_CALLS = 64
-"""Maximum number of calls in progress. Their bodies are in memory."""
-
-MAX_BODY_BYTES = 2 << 20
-"""Maximum size of a request's body: room for a command of `max_command_bytes`, whose JSON may be longer."""
 
 MIN_TIMEOUT_SECONDS = 1.0
 MAX_TIMEOUT_SECONDS = 60.0
 """Limits of the parameter `timeout`."""
-
-MAX_NAME_CHARACTERS = 200
-"""Characters of the name in a client's certificate that count, as on the node's own port."""
 
 _QUOTED = re.compile(r'"((?:[^"\\]|\\["\\])*)"')
 
@@ -131,10 +123,10 @@ def _check_keys(node: Any, seen: set[int]) -> None:
 class CallEndpoints:
     """Calls a node for HTTP clients. `check_access(request, role)` raises `Problem` for those who may not."""
 
-    def __init__(self, node: OctopiiNode, check_access: Callable[[Request, Role], None]) -> None:
+    def __init__(self, node: OctopiiNode, check_access: Callable[[Request, Role], None], admission: Admission) -> None:
         self._node = node
         self._check_access = check_access
-        self._running = 0
+        self._admission = admission
         self.methods: Final[dict[str, JsonMethod]] = {}
         self.unsupported: Final[dict[str, str]] = {}
         """The methods that cannot be called with JSON, and why."""
@@ -156,27 +148,23 @@ class CallEndpoints:
 
     async def _run(self, request: Request, *, is_query: bool) -> Response:
         check_origin(request.headers)
-        found = self._find(request.path_params["name"], is_query=is_query)
+        found = self._find(request.name, is_query=is_query)
         key = None if is_query else _idempotency_key(request)
-        method = found.method.options(**_options(found, request), idempotency_key=key)
+        options = msgspec.structs.asdict(url_options(found.options, request))
         if request.headers.get("content-type", "").partition(";")[0].strip().lower() != "application/json":
             raise Problem(415, "send the arguments as a JSON object, with Content-Type: application/json")
-        if self._running >= MAX_CALLS:
-            raise Problem(503, f"{MAX_CALLS} calls are in progress over HTTP; try again")
-        self._running += 1
+        body, options["timeout"] = await self._admission.admit(request, options["timeout"])
+        method = found.method.options(**options, idempotency_key=key)
         try:
-            body = await read_body(request)
             arguments = found.decode(body)
             if method.idempotency_key is not None:
-                method = with_request(method, _with_integers(msgspec.json.decode(body)), principal=_principal(request))
+                method = with_request(method, _with_integers(msgspec.json.decode(body)), principal=request.principal)
             given = {name: value for name, value in arguments.items() if value is not msgspec.UNSET}
             result = await self._node.call(method, **given)
         except TypeError as error:  # before anything was sent
             raise Problem(422, str(error)) from None
         except OctopiiError as error:
             raise problem_from_error(error) from None
-        finally:
-            self._running -= 1
         return json_response(found.output.dump(result))
 
     def _find(self, name: str, *, is_query: bool) -> JsonMethod:
@@ -189,19 +177,11 @@ class CallEndpoints:
         return found
 
 
-def _options(found: JsonMethod, request: Request) -> dict[str, Any]:
-    """Return the parameters of a URL; raises `Problem`."""
-    try:
-        return msgspec.structs.asdict(msgspec.convert(dict(request.query_params), found.options, strict=False))
-    except msgspec.ValidationError as error:
-        raise Problem(422, f"the parameters of the URL: {error}") from None
-
-
 def _idempotency_key(request: Request) -> str | None:
     """Return the key in the header, where it may be in quotes; raises `Problem`."""
-    given = request.headers.getlist("idempotency-key")
-    if not given:
+    if "idempotency-key" not in request.headers:
         return None
+    given = request.headers["idempotency-key"].split("\n")
     if len(given) > 1:
         raise Problem(400, f"a request has one Idempotency-Key, not {len(given)}")
     key = given[0].encode("latin-1").decode(errors="surrogateescape")
@@ -211,35 +191,3 @@ def _idempotency_key(request: Request) -> str | None:
         return check_idempotency_key(key)
     except ValueError as error:
         raise Problem(400, f"Idempotency-Key: {error}") from None
-
-
-def _principal(request: Request) -> str:
-    """Return the name in the certificate that `HttpServer` has verified. Other clients share the node's principal."""
-    connection = request.scope.get("octopii.connection")
-    subject = (connection.certificate or {}).get("subject", ()) if connection is not None else ()
-    return next((value for part in subject for name, value in part if name == "commonName"), "")[:MAX_NAME_CHARACTERS]
-
-
-async def read_body(request: Request) -> bytes:
-    """Return the body; raises `Problem` as soon as it is known to be too long."""
-    too_long = Problem(413, f"the body has more than {MAX_BODY_BYTES} bytes")
-    length = request.headers.get("content-length", "0")
-    if length.isdecimal() and int(length) > MAX_BODY_BYTES:
-        raise too_long
-    body = bytearray()
-    try:
-        async for part in request.stream():
-            body += part
-            if len(body) > MAX_BODY_BYTES:
-                raise too_long
-    except ClientDisconnect:
-        raise Problem(408, "the connection ended before the whole body had arrived") from None
-    return bytes(body)
-
-
-def check_origin(headers: Mapping[str, str]) -> None:
-    """Refuse what a browser sends on behalf of another site; raises `Problem`. Other programs send no `Origin`."""
-    origin, site = headers.get("origin"), headers.get("sec-fetch-site", "none")
-    is_own = origin is None or urlsplit(origin).netloc == headers.get("host")
-    if not is_own or site not in ("none", "same-origin"):
-        raise Problem(403, f"a page of another site ({origin or site}) may not call this node")

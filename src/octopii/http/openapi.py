@@ -9,12 +9,11 @@ from typing import Any, Final
 from urllib.parse import quote
 
 import msgspec
-from starlette.requests import Request
-from starlette.responses import Response
 
 from octopii.http.calls import JsonMethod, Role
-from octopii.http.keys import DeleteOptions, ReadOptions, WatchOptions, WriteOptions
-from octopii.http.problems import json_response
+from octopii.http.keys import DeleteOptions, ReadOptions, WriteOptions
+from octopii.http.messages import Request, Response, json_response
+from octopii.http.watches import WatchOptions
 from octopii.typed.json_types import json_schemas
 from octopii.typed.method import MAX_IDEMPOTENCY_KEY_CHARACTERS
 
@@ -26,7 +25,7 @@ def openapi_endpoint(
 
     async def serve(request: Request) -> Response:
         check_access(request, "read")
-        return json_response(openapi_document(methods, server=request.scope.get("root_path") or "/"))
+        return json_response(openapi_document(methods, server=request.root_path or "/"))
 
     return serve
 
@@ -186,7 +185,8 @@ _KEY_PATHS: Final[dict[str, Any]] = {
             "operationId": "watch_key",
             "summary": "Get every change of a key, or of those with a prefix, as server-sent events.",
             "description": "The id of an event is its revision, and its data are the key. With the id of the last "
-            "event in the header `Last-Event-ID`, a watch continues after it.",
+            "event in the header `Last-Event-ID`, a watch continues after it. If changes since then are no longer "
+            "kept, the status is 409; with `reset=true`, an event `reset` and the present items follow instead.",
             "parameters": _parameters(WatchOptions),
             "responses": _responses({"text/event-stream": {"schema": {"type": "string"}}}),
         },

@@ -11,10 +11,9 @@ Each has the member `outcome`, which says what a program may do next:
 
 from collections.abc import Mapping
 from http import HTTPStatus
-from typing import Any, Literal
+from typing import Literal
 
 import msgspec
-from starlette.responses import Response
 
 from octopii import (
     DiskFull,
@@ -28,6 +27,7 @@ from octopii import (
     TooLarge,
     VersionNotActive,
 )
+from octopii.http.messages import Response
 
 Outcome = Literal["not_applied", "rejected", "outcome_unknown"]
 
@@ -68,24 +68,18 @@ class Problem(Exception):
         self.headers: dict[str, str] = dict(headers or {})
         self.members = members
 
+    def encode(self) -> bytes:
+        """Return the problem as JSON."""
+        known = {"title": self.status.phrase, "status": self.status.value, "detail": self.detail}
+        return msgspec.json.encode({**known, "outcome": self.outcome, **self.members})
+
     def response(self) -> Response:
         """Return the response."""
+        headers = {"content-type": "application/problem+json", "cache-control": "no-store"}
         if self.status is HTTPStatus.SERVICE_UNAVAILABLE:
-            self.headers.setdefault("Retry-After", str(RETRY_AFTER_SECONDS))
-        body: dict[str, Any] = {
-            "title": self.status.phrase,
-            "status": self.status.value,
-            "detail": self.detail,
-            "outcome": self.outcome,
-            **self.members,
-        }
-        headers = {"Cache-Control": "no-store", **self.headers}
-        return Response(msgspec.json.encode(body), self.status, headers, media_type="application/problem+json")
-
-
-def json_response(value: object) -> Response:
-    """Return a value as JSON that no cache keeps."""
-    return Response(msgspec.json.encode(value), headers={"Cache-Control": "no-store"}, media_type="application/json")
+            headers["retry-after"] = str(RETRY_AFTER_SECONDS)
+        headers.update((name.lower(), value) for name, value in self.headers.items())
+        return Response(self.encode(), tuple(headers.items()), self.status.value)
 
 
 def problem_from_error(error: OctopiiError) -> Problem:

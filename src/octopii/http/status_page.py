@@ -10,8 +10,7 @@ import re
 from importlib.resources import files
 from typing import Final
 
-from starlette.requests import Request
-from starlette.responses import Response
+from octopii.http.messages import Request, Response
 
 PAGE: Final = files("octopii.http").joinpath("status_page.html").read_text(encoding="utf-8")
 
@@ -32,7 +31,12 @@ HEADERS: Final = {
     "Cache-Control": "no-cache",
 }
 
+_RESPONSE: Final = Response(
+    PAGE.encode(),
+    (("content-type", "text/html; charset=utf-8"), *((name.lower(), value) for name, value in HEADERS.items())),
+)
+
 
 async def status_page(_request: Request) -> Response:
     """Return the page."""
-    return Response(PAGE, headers=HEADERS, media_type="text/html")
+    return _RESPONSE

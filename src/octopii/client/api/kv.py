@@ -9,7 +9,7 @@ Keys are text, and values are bytes (text is encoded as UTF-8). `BlockingClient`
 without `await`.
 """
 
-from collections.abc import AsyncGenerator, Iterator, Mapping
+from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
 from functools import partial
 from typing import Final
 
@@ -372,6 +372,18 @@ class BlockingKeyValueStore(KeyReads):
     ) -> BlockingRegistration:
         """Keep a key for the length of a block, also after an outage: `with kv.register(key, value, ttl=15)`."""
         return BlockingRegistration(self._calls, _create_put(key, value, None, None), ttl, timeout)
+
+
+def watch_with_progress(
+    kv: KeyValueStore, key: str, after: int | None, *, is_prefix: bool
+) -> tuple[AsyncGenerator[WatchedChanges, None], Callable[[], int]]:
+    """Return the changes of `watch` or `watch_prefix` in groups, and a function that tells how far the watch is.
+
+    That revision also grows while the keys do not change. It is for those who pass a watch on to other programs.
+    """
+    (_check_prefix if is_prefix else _check_key)(key)
+    watch, groups = kv._watch(key, after, None, is_prefix=is_prefix)
+    return groups, lambda: watch.handled_revision
 
 
 # --- arguments --------------------------------------------------------------------------------------------------------

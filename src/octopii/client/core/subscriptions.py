@@ -125,6 +125,8 @@ class PendingWatch(PendingSubscription, kw_only=True):
     """Whether the node has sent changes for the last request, and no error."""
     current_at: float = -math.inf
     """The user has handled every change that was acknowledged before this time. Any thread may read it."""
+    handled_revision: int = 0
+    """The user has handled every change up to this revision, and waits for more. Any thread may read it."""
     _taken_at: float = -math.inf
     """The same for what calls have got, and below for what has arrived."""
     _received_at: float = -math.inf
@@ -163,6 +165,8 @@ class PendingWatch(PendingSubscription, kw_only=True):
             return
         if self._received is None:
             self.after = max(self.after, revision)
+            if self.waiter is not None:
+                self.handled_revision = self.after
         else:
             self._received = max(self._received, revision)
 

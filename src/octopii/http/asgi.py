@@ -1,0 +1,78 @@
+"""Carries requests and responses between an ASGI server and the routes, for an application that is mounted."""
+
+import contextlib
+from urllib.parse import unquote
+
+from starlette import requests, responses, routing
+from starlette.applications import Starlette
+from starlette.types import Receive, Scope, Send
+
+from octopii.http.messages import Request
+from octopii.http.problems import Problem
+from octopii.http.routes import Router
+
+
+class AsgiRequest(Request, kw_only=True):
+    """A request whose body comes from an ASGI server."""
+
+    source: requests.Request
+
+    async def read_body(self, limit: int) -> bytes | None:
+        """See `Request`."""
+        body = bytearray()
+        try:
+            async for part in self.source.stream():
+                body += part
+                if len(body) > limit:
+                    return None
+        except requests.ClientDisconnect:
+            raise Problem(408, "the connection ended before the whole body had arrived") from None
+        return bytes(body)
+
+
+def asgi_application(router: Router) -> Starlette:
+    """Return an application with the router's routes. The router also answers what matches none of them."""
+    serve = _AsgiEndpoint(router)
+
+    async def on_mismatch(_request: requests.Request, _error: Exception) -> "_AsgiEndpoint":
+        return serve
+
+    routes = [routing.Route(route.path, serve, methods=list(route.methods)) for route in router.routes]
+    return Starlette(routes=routes, exception_handlers=dict.fromkeys((404, 405), on_mismatch))
+
+
+class _AsgiEndpoint(responses.Response):
+    """The response to any request, which it computes when it is sent."""
+
+    def __init__(self, router: Router) -> None:
+        super().__init__()
+        self._router = router
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        request = _request_from_scope(scope, receive)
+        async with contextlib.AsyncExitStack() as at_end:
+            at_end.callback(request.end)
+            try:
+                response = await self._router.find(request)(request)
+            except Problem as problem:
+                response = problem.response()
+            body, status, headers = response.body, response.status, dict(response.headers)
+            if isinstance(body, bytes):
+                await responses.Response(body, status, headers)(scope, receive, send)
+            else:
+                at_end.push_async_callback(body.aclose)
+                await responses.StreamingResponse(body, status, headers)(scope, receive, send)
+
+
+def _request_from_scope(scope: Scope, receive: Receive) -> AsgiRequest:
+    source = requests.Request(scope, receive)
+    headers = {name: "\n".join(source.headers.getlist(name)) for name in source.headers}
+    path, root_path = scope["path"], scope.get("root_path", "")
+    if "\N{REPLACEMENT CHARACTER}" in path:  # the server has put it for bytes that are not UTF-8, or it was sent
+        sent = unquote((scope.get("raw_path") or b"").decode("latin-1"), errors="surrogateescape")
+        path += "".join(each for each in sent if "\udc80" <= each <= "\udcff")  # so that the router refuses them
+    path = path.removeprefix(root_path) if path.startswith(f"{root_path}/") else path
+    query = scope["query_string"].decode("latin-1")
+    has_body = headers.get("content-length", "0") != "0" or scope["method"] in ("POST", "PUT")
+    body = None if has_body else b""
+    return AsgiRequest(scope["method"], path, query, headers, root_path=root_path, body=body, source=source)

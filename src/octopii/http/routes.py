@@ -1,0 +1,77 @@
+"""Finds the endpoint of a request, and reads the parameters of its URL."""
+
+import functools
+from collections.abc import Sequence
+from typing import TypeVar, cast
+from urllib.parse import parse_qsl, quote
+
+import msgspec
+
+from octopii.http.messages import Endpoint, Request, Response
+from octopii.http.problems import Problem
+
+MAX_REMEMBERED_QUERIES = 64
+"""Queries of URLs that stay parsed. Most clients send the same few, usually the empty one."""
+
+T = TypeVar("T")
+
+
+class Route(msgspec.Struct, frozen=True):
+    """A path. One that ends with `{...:path}` has two fixed parts before it, and stands for all that begin so."""
+
+    path: str
+    endpoint: Endpoint
+    methods: tuple[str, ...] = ("GET", "HEAD")
+
+
+class Router:
+    """The routes of an application."""
+
+    def __init__(self, routes: Sequence[Route]) -> None:
+        self.routes = routes
+        self._by_path = {route.path.partition("{")[0]: route for route in routes}
+
+    def find(self, request: Request) -> Endpoint:
+        """Return the endpoint, and set the request's `name`; raises `Problem`."""
+        path = request.path
+        if not path.isascii():
+            try:
+                path.encode()
+            except UnicodeEncodeError:
+                raise Problem(400, "the path is not UTF-8; encode text as UTF-8 before you escape it with %") from None
+        end = path.find("/", len("/v1/")) + 1
+        route = self._by_path.get(path[:end])
+        if route is not None:
+            request.name = path[end:]
+        elif (route := self._by_path.get(path)) is None:
+            if _with_other_end(path) in self._by_path:
+                return _redirect
+            raise Problem(404, f"there is nothing at {request.root_path}{path}")
+        if request.method not in route.methods:
+            text = f"{request.root_path}{path} does not accept {request.method}"
+            raise Problem(405, text, headers={"allow": ", ".join(route.methods)})
+        return route.endpoint
+
+
+def _with_other_end(path: str) -> str:
+    """Remove the slash at the end, or add one."""
+    return path.rstrip("/") if path.endswith("/") else f"{path}/"
+
+
+async def _redirect(request: Request) -> Response:
+    location = quote(request.root_path + _with_other_end(request.path))
+    query = f"?{quote(request.query, safe='%&=+')}" if request.query else ""
+    return Response(b"", (("location", location + query),), 307)
+
+
+def url_options(kind: type[T], request: Request) -> T:
+    """Return the parameters of a URL as a frozen struct; raises `Problem`."""
+    return cast("T", _parse_query(cast("type", kind), request.query))
+
+
+@functools.lru_cache(MAX_REMEMBERED_QUERIES)
+def _parse_query(kind: type, query: str) -> object:
+    try:
+        return msgspec.convert(dict(parse_qsl(query, keep_blank_values=True, errors="strict")), kind, strict=False)
+    except (msgspec.ValidationError, UnicodeError) as error:
+        raise Problem(422, f"the parameters of the URL: {error}") from None
