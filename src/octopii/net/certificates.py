@@ -172,17 +172,21 @@ def _private_pem(key: ec.EllipticCurvePrivateKey) -> bytes:
 def read_fields(der: bytes) -> CertificateFields:
     """Return what a certificate states. Raises `ValueError`."""
     certificate = x509.load_der_x509_certificate(der)
-    names = certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
     units = certificate.subject.get_attributes_for_oid(NameOID.ORGANIZATIONAL_UNIT_NAME)
     alternatives = _extension(certificate, x509.SubjectAlternativeName) or x509.SubjectAlternativeName([])
     return CertificateFields(
-        common_name=str(names[0].value) if names else "",
+        common_name=_common_name(certificate.subject),
         units=[str(unit.value) for unit in units],
         dns_names=alternatives.get_values_for_type(x509.DNSName),
         ip_addresses=[str(address) for address in alternatives.get_values_for_type(x509.IPAddress)],
+        issuer=_common_name(certificate.issuer),
         serial=certificate.serial_number,
         valid_until=certificate.not_valid_after_utc.timestamp(),
     )
+
+
+def _common_name(name: x509.Name) -> str:
+    return next((str(each.value) for each in name.get_attributes_for_oid(NameOID.COMMON_NAME)), "")
 
 
 def _extension(certificate: x509.Certificate, kind: type[_Extension]) -> _Extension | None:
@@ -194,12 +198,14 @@ def _extension(certificate: x509.Certificate, kind: type[_Extension]) -> _Extens
 
 def read_revoked(authority: bytes) -> frozenset[int]:
     """Return the serial numbers in the revocation lists of an authority's file. Raises `ValueError`."""
-    return revoked_serials(block.der for block in parse(authority) if block.label == "X509 CRL")
+    lists = [block.der for block in parse(authority) if block.label == "X509 CRL"]
+    return frozenset(serial for _, serial in revoked_certificates(lists))
 
 
-def revoked_serials(revocation_lists: Iterable[bytes]) -> frozenset[int]:
-    """Return the serial numbers in these lists (DER). Raises `ValueError`."""
-    return frozenset(revoked.serial_number for der in revocation_lists for revoked in x509.load_der_x509_crl(der))
+def revoked_certificates(revocation_lists: Iterable[bytes]) -> frozenset[tuple[str, int]]:
+    """Return the issuer's common name and the serial number of all in these lists (DER). Raises `ValueError`."""
+    lists = [(each, _common_name(each.issuer)) for each in map(x509.load_der_x509_crl, revocation_lists)]
+    return frozenset((issuer, revoked.serial_number) for each, issuer in lists for revoked in each)
 
 
 def format_time(seconds: float) -> str:

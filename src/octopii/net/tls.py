@@ -156,6 +156,7 @@ def _fields_from_ssl(certificate: Mapping[str, Any]) -> CertificateFields:
         units=[value for key, value in subject if key == "organizationalUnitName"],
         dns_names=[value for kind, value in alternatives if kind == "DNS"],
         ip_addresses=[value.strip() for kind, value in alternatives if kind == "IP Address"],
+        issuer=next((value for part in certificate["issuer"] for key, value in part if key == "commonName"), ""),
         serial=int(certificate["serialNumber"], 16),
         valid_until=ssl.cert_time_to_seconds(certificate["notAfter"]),
     )
@@ -171,7 +172,8 @@ class TlsContext:
         self._versions = files.versions()
         self._retry_at = math.inf
         self._context = self._load()
-        self._revoked: frozenset[int] = frozenset()  # read when the files change: before, the handshake has checked it
+        # Read when the files change: before, the handshake has checked it.
+        self._revoked: frozenset[tuple[str, int]] = frozenset()
         self.problem: str = ""
         """Why the present files cannot be used. The context is then that of the earlier ones."""
 
@@ -182,12 +184,12 @@ class TlsContext:
         """Return the context for a new connection. Reads the files again if they have changed."""
         versions = self.files.versions()
         if versions != self._versions or time.monotonic() >= self._retry_at:
-            from octopii.net.certificates import revoked_serials
+            from octopii.net.certificates import revoked_certificates
 
             self._versions = versions  # first, because the files may change again while they are read
             try:
                 context = self._load()
-                revoked = revoked_serials(context.revocation_lists)
+                revoked = revoked_certificates(context.revocation_lists)
             except (ConfigError, ValueError) as error:  # for example, the key is not replaced yet
                 self.problem = f"{error}; the earlier files remain in use"
                 self._retry_at = time.monotonic() + RETRY_SECONDS
@@ -206,7 +208,7 @@ class TlsContext:
         """
         if certificate.fields.valid_until <= now:
             return f"the certificate of {certificate.name} has expired"
-        if certificate.fields.serial in self._revoked:
+        if (certificate.fields.issuer, certificate.fields.serial) in self._revoked:
             return f"the certificate of {certificate.name} was revoked"
         return ""
 

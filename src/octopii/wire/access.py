@@ -125,12 +125,13 @@ def is_node_principal(principal: str) -> bool:
 
 
 class CertificateFields(msgspec.Struct, frozen=True, kw_only=True):
-    """What a certificate states. `valid_until` is in seconds since 1970."""
+    """What a certificate states. `issuer` is a common name, and `valid_until` in seconds since 1970."""
 
     common_name: str = ""
     units: Sequence[str] = ()
     dns_names: Sequence[str] = ()
     ip_addresses: Sequence[str] = ()
+    issuer: str = ""
     serial: int = 0
     valid_until: float = 0.0
 

@@ -1,0 +1,241 @@
+"""What a node makes of its TLS files: forms that it reads, faults that it names, and when it warns."""
+
+import base64
+import os
+import textwrap
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
+from cryptography.hazmat.primitives.serialization import (
+    BestAvailableEncryption,
+    Encoding,
+    NoEncryption,
+    PrivateFormat,
+    pkcs7,
+    pkcs12,
+)
+
+from octopii import Config, ConfigError
+from octopii.net import pem, tls
+from octopii.node.certificate import SECONDS_PER_DAY, NodeTls, server_context
+from octopii.wire.access import CertificateFields, NameMapping
+from tests.node.authorities import CLIENT, MAPPING, NODES, ROOT, SERVER, TEAM, Issued, authority, mount
+
+NODE = Issued(TEAM, NODES)
+OTHER = authority("other", ROOT)
+
+
+def start(directory: Path, holder: Issued = NODE, settings: dict[str, Any] = MAPPING, **files: Any) -> NodeTls:
+    """Load the files as a node does at its start."""
+    context = server_context(Config(**mount(directory, holder, **files), **settings))
+    assert context is not None
+    return context
+
+
+@pytest.mark.parametrize(
+    "files",
+    [
+        {"ca": TEAM.pem, "chain": NODE.pem},
+        {"ca": ROOT.pem},
+        {"ca": ROOT.pem + TEAM.pem, "chain": NODE.pem},
+        {"ca": ROOT.pem, "chain": NODE.chain + ROOT.pem},
+        {"ca": ROOT.pem, "chain": ROOT.pem + TEAM.pem + NODE.pem},
+        {"ca": OTHER.pem + TEAM.revocation_list() + TEAM.pem},
+        {"chain": NODE.key_pem + NODE.chain, "key": NODE.chain + NODE.key_pem},
+        {"ca": TEAM.certificate.public_bytes(Encoding.DER), "chain": NODE.certificate.public_bytes(Encoding.DER)},
+    ],
+    ids=["intermediate", "root", "both", "with root", "reversed", "bundle", "one file", "der"],
+)
+def test_chains_in_any_arrangement_work(tmp_path: Path, files: dict[str, bytes]) -> None:
+    """The trusted authority may be the root or an intermediate."""
+    assert start(tmp_path, **files).warning(time.time()) == ""
+
+
+@pytest.mark.parametrize(
+    "generate",
+    [
+        lambda: rsa.generate_private_key(65537, 2048),
+        lambda: ec.generate_private_key(ec.SECP384R1()),
+        ed25519.Ed25519PrivateKey.generate,
+    ],
+    ids=["rsa", "ec", "ed25519"],
+)
+def test_keys_in_any_format_work(tmp_path: Path, generate: Callable[[], Any]) -> None:
+    """PKCS #1, SEC 1 and PKCS #8, as PEM and DER, also if an authority with another type of key comes first."""
+    holder = Issued(TEAM, NODES, key=generate())
+    is_old = not isinstance(holder.key, ed25519.Ed25519PrivateKey)
+    old_form = PrivateFormat.TraditionalOpenSSL if is_old else PrivateFormat.PKCS8
+    for encoding in (Encoding.PEM, Encoding.DER):
+        for form in (old_form, PrivateFormat.PKCS8):
+            key = holder.key.private_bytes(encoding, form, NoEncryption())
+            assert start(tmp_path, holder, key=key, chain=TEAM.pem + holder.pem).warning(time.time()) == ""
+
+
+SAVED: dict[str, Callable[[bytes], bytes]] = {
+    "windows": lambda data: data.replace(b"\n", b"\r\n"),
+    "byte order marks": lambda data: data.replace(b"-----BEGIN", b"\xef\xbb\xbf-----BEGIN"),
+    "utf-16": lambda data: data.decode().encode("utf-16"),
+    "indented": lambda data: textwrap.indent(data.decode(), "    ").encode(),
+    "joined": lambda data: data.replace(b"-----\n-----", b"-" * 10).strip(),
+    "one line": lambda data: data.replace(b"\n", b" "),
+    "escaped": lambda data: data.replace(b"\n", b"\\n"),
+    "commented": lambda data: data.replace(b"-----BEGIN", b"Bag Attributes\n  name: M\xfcller\n-----BEGIN"),
+    "base64": base64.b64encode,
+}
+
+
+@pytest.mark.parametrize("form", SAVED)
+def test_files_work_as_people_save_them(tmp_path: Path, form: str) -> None:
+    """No certificate of a file is skipped."""
+    save = SAVED[form]
+    context = start(tmp_path, ca=save(OTHER.pem + ROOT.pem), chain=save(NODE.chain), key=save(NODE.key_pem))
+    assert context.current().cert_store_stats()["x509"] == 2
+
+
+def test_a_copy_on_disk_is_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only Linux has files in memory."""
+    monkeypatch.delattr(os, "memfd_create", raising=False)
+    (tmp_path / "key").write_bytes(SAVED["indented"](NODE.key_pem))
+    file = pem.PemFile(str(tmp_path / "key"))
+    with file.path_with([file.key()]) as path:
+        assert Path(path).read_bytes() == NODE.key_pem
+        assert Path(path).parent.stat().st_mode & 0o077 == 0
+    assert not Path(path).exists()
+
+
+def _with_password(form: PrivateFormat) -> bytes:
+    return NODE.key.private_bytes(Encoding.PEM, form, BestAvailableEncryption(b"secret"))
+
+
+FAULTS: dict[str, dict[str, Any]] = {
+    r"lacks the extended key usage clientAuth; issue one with .*client auth": {
+        "holder": Issued(TEAM, NODES, usages=[SERVER])
+    },
+    r"lacks the extended key usage serverAuth": {"holder": Issued(TEAM, NODES, usages=[CLIENT])},
+    r"tls.crt has expired at .*; renew it": {"holder": Issued(TEAM, NODES, days=(-9, -1))},
+    r"is not valid before .*check the clock": {"holder": Issued(TEAM, NODES, days=(1, 9))},
+    r"is from 'CN=other', and no chain leads .*ca.crt": {"holder": Issued(OTHER, NODES)},
+    r"is from 'CN=team', .*append the intermediates": {"ca": ROOT.pem, "chain": NODE.pem},
+    r"'CN=old' in .*tls.crt has expired": {"holder": Issued(authority("old", ROOT, (-9, -1)), NODES), "ca": ROOT.pem},
+    r"the revocation list in .*ca.crt has expired": {"ca": TEAM.pem + TEAM.revocation_list(days=(-9, -1))},
+    r"has revocation lists, but none of 'CN=team'": {"ca": ROOT.pem + ROOT.revocation_list()},
+    r"was revoked in": {"ca": TEAM.pem + TEAM.revocation_list(NODE)},
+    r"for 'mail.shop' is not that of a node: tls_node_names does not": {"holder": Issued(TEAM, "mail.shop")},
+    r"for '\*.octopii.shop.svc' is not that of a node.*--tls-node-names": {"settings": {}},
+    r"named 'node-2'; node 1 needs 'node-1'": {"holder": Issued(TEAM, subject="CN=node-2"), "settings": {}},
+    r"not for the member '127.0.0.1:5001'": {"settings": {**MAPPING, "members": ["127.0.0.1:5001"]}},
+    r"the key belongs to another certificate": {"key": Issued(TEAM, NODES).key_pem},
+    r"tls.crt cannot be used: it has no certificate, only: PRIVATE KEY": {"chain": NODE.key_pem},
+    r"tls.key cannot be used: it has no private key, only: CERTIFICATE": {"key": NODE.pem},
+    r"the key has a password": {"key": _with_password(PrivateFormat.PKCS8)},
+    r"has a password; remove it": {"key": _with_password(PrivateFormat.TraditionalOpenSSL)},
+    r"ca.crt cannot be used: it is empty": {"ca": b""},
+    r"a BEGIN line has no END line": {"chain": NODE.chain[:-40]},
+    r"is not Base64": {"chain": NODE.pem.replace(b"\nM", b"\n?", 1)},
+    r"ca.crt cannot be used: .*copy it again": {"ca": pem.Block("CERTIFICATE", b"nothing").encode()},
+    r"neither PEM": {"ca": b"<html>Not found</html>"},
+    r"openssl pkcs7 -print": {"ca": pkcs7.serialize_certificates([TEAM.certificate], Encoding.PEM)},
+    r"openssl pkcs7 -inform der": {"ca": pkcs7.serialize_certificates([TEAM.certificate], Encoding.DER)},
+    r"openssl pkcs12": {
+        "chain": pkcs12.serialize_key_and_certificates(None, NODE.key, NODE.certificate, None, NoEncryption())
+    },
+}
+
+
+@pytest.mark.parametrize("text", FAULTS)
+def test_a_node_that_could_not_talk_to_itself_does_not_start(tmp_path: Path, text: str) -> None:
+    """The error names file, cause and remedy."""
+    with pytest.raises(ConfigError, match=text):
+        start(tmp_path, **FAULTS[text])
+
+
+def test_the_limits_of_a_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Neither a huge file nor a long chain takes long."""
+    with pytest.raises(ConfigError, match="belongs to another certificate"):
+        start(tmp_path, chain=ROOT.pem * tls.MAX_CHAIN_CERTIFICATES + NODE.pem)
+    monkeypatch.setattr(pem, "MAX_FILE_BYTES", len(TEAM.pem) - 1)
+    with pytest.raises(ConfigError, match="it has more than"):
+        start(tmp_path)
+
+
+def test_a_secret_that_all_can_read_names_the_setting_of_kubernetes(tmp_path: Path) -> None:
+    """Its volume is read-only, so chmod would not help."""
+    files = mount(tmp_path, NODE)
+    Path(files["tls_key_file"]).chmod(0o644)
+    with pytest.raises(ConfigError, match="defaultMode: 0440"):
+        server_context(Config(**files, **MAPPING))
+
+
+def test_a_single_node_of_1_0_only_warns(tmp_path: Path) -> None:
+    """It has served its clients without clientAuth, because it dials nobody. With a peer it could not."""
+    holder = Issued(TEAM, subject="CN=node-1", usages=[SERVER])
+    assert "clientAuth" in start(tmp_path, holder, {}).warning(time.time())
+    with pytest.raises(ConfigError, match="clientAuth"):
+        start(tmp_path, holder, {"peers": {2: "127.0.0.1:5002"}})
+
+
+@pytest.mark.parametrize(
+    ("lifetime", "quiet", "warns", "text"),
+    [(1 / 24, 1 / 100, 1 / 480, "3 minutes"), (7, 2, 0.5, "12 hours"), (90, 15, 8, "8 days"), (825, 31, 29, "29 days")],
+)
+def test_the_warning_comes_when_a_renewal_is_overdue(
+    tmp_path: Path, lifetime: float, quiet: float, warns: float, text: str
+) -> None:
+    """That is in the last tenth of the lifetime, and for at most 30 days."""
+    holder = Issued(TEAM, NODES, days=(0, lifetime))
+    context, end = start(tmp_path, holder), holder.certificate.not_valid_after_utc.timestamp()
+    assert context.warning(end - quiet * SECONDS_PER_DAY) == ""
+    assert f"tls.crt of node 1 expires in {text}" in context.warning(end - warns * SECONDS_PER_DAY)
+    assert "has expired" in context.warning(end)
+
+
+def test_a_node_warns_of_all_that_its_certificate_needs(tmp_path: Path) -> None:
+    """An authority that it does not need, or whose successor it trusts, causes no warning."""
+    ending, now = authority("ending", ROOT, (-900, 1)), time.time()
+    holder = Issued(ending, NODES)
+    assert "'CN=ending' in" in start(tmp_path, holder, ca=ROOT.pem).warning(now)
+    assert "ca.crt of node 1 expires in 24 hours" in start(tmp_path, holder, ca=ending.pem).warning(now)
+    assert "revocation list" in start(tmp_path, ca=TEAM.pem + TEAM.revocation_list(days=(-30, 1))).warning(now)
+    assert start(tmp_path, ca=ending.pem + TEAM.pem).warning(now) == ""
+    renewed = Issued(ROOT, subject="CN=ending", key=ending.key, is_authority=True)
+    assert start(tmp_path, holder, ca=renewed.pem).warning(now) == ""
+
+
+def test_a_node_does_not_switch_to_a_certificate_that_fails(tmp_path: Path) -> None:
+    """It warns, and switches to the next good one."""
+    context = start(tmp_path)
+    first = context.current()
+    for bad, text in ((Issued(TEAM, NODES, usages=[SERVER]), "clientAuth"), (Issued(TEAM, "a.b"), "tls_node_names")):
+        mount(tmp_path, bad)
+        assert context.current() is first
+        assert text in context.warning(time.time())
+    mount(tmp_path, Issued(TEAM, NODES))
+    assert context.current() is not first
+    assert context.warning(time.time()) == ""
+
+
+def test_files_that_failed_are_tried_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """If the authority's clock is ahead, a certificate becomes valid without a change of its file."""
+    monkeypatch.setattr(tls, "RETRY_SECONDS", 0)
+    context = start(tmp_path)
+    first = context.current()
+    mount(tmp_path, Issued(TEAM, NODES))
+    with monkeypatch.context() as early:
+        early.setattr(NodeTls, "_check_handshake", lambda *_: "is not valid yet")
+        assert context.current() is first
+    assert context.current() is not first
+
+
+def test_a_revocation_list_counts_even_if_it_has_the_node(tmp_path: Path) -> None:
+    """It ends no certificate of another authority that has the same serial number."""
+    context = start(tmp_path)
+    mount(tmp_path, NODE, ca=TEAM.pem + TEAM.revocation_list(NODE))
+    context.current()
+    assert "was revoked" in context.warning(time.time())
+    for issuer, is_revoked in (("team", True), ("other", False)):
+        fields = CertificateFields(issuer=issuer, serial=NODE.certificate.serial_number, valid_until=2)
+        assert bool(context.fault_of(NameMapping().identify(fields), 1)) == is_revoked
