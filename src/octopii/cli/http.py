@@ -48,7 +48,8 @@ def http_server(node: BlockingNode, config: Config, address: str | None) -> "Abs
     tls = server_context(config, verify_mode=ssl.CERT_OPTIONAL)  # load balancers and Prometheus may have no certificate
     if tls is None:
         return HttpServer(node, host, port)
-    return HttpServer(node, host, port, tls=tls.current, role_of_client=functools.partial(_role_of_client, tls))
+    role, name = functools.partial(_role_of_client, tls), lambda certificate: tls.identify(certificate).name
+    return HttpServer(node, host, port, tls=tls.current, role_of_client=role, name_of_client=name)
 
 
 def _role_of_client(tls: TlsContext, certificate: Mapping[str, Any]) -> str | None:
