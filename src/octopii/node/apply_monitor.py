@@ -72,8 +72,8 @@ class ApplyMonitor:
             self._thread.abandoned = self._replica.queries.abandoned_jobs()
             if queries is not None:
                 self._on_slow_query(*queries, position[2])
-            if now - self._since > self._max_seconds:
-                self._replica.availability.stall = self._describe(job, now - self._since)
+            if (seconds := self._replica.clock.running_since(self._since)) > self._max_seconds:
+                self._replica.availability.stall = self._describe(job, seconds)
         if self._timer is None and now < self._alert_until:
             self._timer = self._loop.call_later(CHECK_SECONDS, self._check_due)
 

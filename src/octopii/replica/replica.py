@@ -144,7 +144,7 @@ class Replica:
         """Start from what is in the data directory. Closes the directory if this fails."""
         self.config = config
         self.directory = directory
-        self.clock: Final = LocalClock(now, 0)
+        self.clock: Final = LocalClock(now, 0, config.tick_interval + config.election_timeout / 4)
         self.clock.set_utc(wall)
         self.outbox: Final = ActionQueue()
         self.identity: Final = directory.identity
@@ -299,8 +299,7 @@ class Replica:
         """Advance the time: elections, heartbeats, retries, schedules, timeouts."""
         if now >= self.exchange.next_message:  # several times a second
             self.directory.check_place()
-        self.clock.now = now
-        self.clock.set_utc(wall)
+        self.clock.tick(now, wall)
         availability = self.availability
         if availability.exclusion is None or availability.was_removed:
             self.raft.tick(now, campaigns=not availability.was_removed)
@@ -333,6 +332,8 @@ class Replica:
         if now >= self.exchange.next_message:
             self.exchange.send()
             self.warnings.log_changes()
+            if not self.leadership.is_leader:
+                self._maybe_forget_leader()
         self.statistics.tick()
         has_become_low = self.directory.disk_space.check()
         if self.directory.disk_space.is_low and self.snapshotter.can_begin:
@@ -351,6 +352,11 @@ class Replica:
         self.snapshotter.tick()
         if availability.failure is not None:
             availability.check_cluster(all_halted=self.health.all_halted, reaches_majority=self.health.reaches_majority)
+
+    def _maybe_forget_leader(self) -> None:
+        """As learner, give up a silent leader when a voter would. Calls are then refused, and the status is true."""
+        if not self.raft.is_voter and self.raft.seconds_since_leader > 2 * self.config.election_timeout:
+            self.raft.forget_leader()
 
     # --- messages and requests ----------------------------------------------------------------------------------------
 
@@ -687,6 +693,7 @@ class Replica:
         self.peers.on_members_change()
         self.admin.on_members_change(index)
         self.quarantine.on_members_change()
+        self.divergence.on_members_change()
         if self.config.node_id in self.membership.members.removed:
             text = f"node {self.config.node_id} was removed from the cluster by entry {index} or earlier"
             self.availability.exclude(RemovedNode(text))

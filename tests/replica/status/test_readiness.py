@@ -2,6 +2,8 @@
 
 import pytest
 
+from octopii.errors import RemovedNode
+from octopii.replica.apply.jobs import FailureCause, LocalFailure
 from octopii.sim.nemesis.cluster import node_config
 from octopii.wire.requests import ChangeMembership, Done, MemberChange, MemberOperation
 from tests.replica.clusters import Cluster, Node
@@ -46,7 +48,7 @@ def test_a_node_is_not_ready_once_it_has_lost_its_connections(leads: bool) -> No
 
 
 def test_a_learner_that_hears_nothing_is_not_ready() -> None:
-    """It starts no election, so it goes on naming its leader."""
+    """It starts no election, and names its leader for a while."""
     cluster = Cluster(1)
     leader, learner = cluster.wait_for_leader(), Node(cluster, node_config(4, 4))
     learner.start()
@@ -54,7 +56,7 @@ def test_a_learner_that_hears_nothing_is_not_ready() -> None:
     assert isinstance(cluster.reply(leader, ChangeMembership(0, [change])), Done)
     wait_until_ready(cluster)
     cluster.world.network.cut_one_way(leader.id, 4)
-    cluster.world.run(1.0)
+    cluster.world.run(0.7)
     assert missing(learner) == f"it gets no messages from its leader, node {leader.id}"
 
 
@@ -80,3 +82,15 @@ def test_a_leader_is_not_ready_from_the_beginning_of_its_stop() -> None:
     cluster.world.at(0.0, lambda: seen.append(missing(leader)))
     leader.stop()
     assert seen == ["it is shutting down"]
+
+
+def test_a_full_disk_a_halt_and_an_exclusion_each_have_a_text() -> None:
+    """All that hold are named."""
+    node = wait_until_ready(Cluster(1)).followers[0]
+    node.replica.writer.is_disk_full = True
+    node.replica.availability.halt(LocalFailure(7, "it diverged", FailureCause.DIVERGENCE))
+    node.replica.availability.exclude(RemovedNode("removed"))
+    refused, halted, disk = node.replica.readiness.missing()
+    assert refused == "the cluster refuses it: removed"
+    assert halted == "it has stopped applying commands at entry 7: it diverged"
+    assert disk.startswith("its disk is nearly full")

@@ -226,7 +226,7 @@ class ClusterBootstrap:
                 ". If another node was also started as initial leader, empty one of the two data directories and "
                 "restart that node"
             )
-        self._peers.refusals[peer] = f"node {own} cannot connect to node {peer} at {address}: {error}{hint}"
+        self._peers.on_refused(peer, f"node {own} cannot connect to node {peer} at {address}: {error}{hint}")
 
     def record_peer(self, hello: Hello) -> None:
         """As leader, write a peer's storage id or new address into the log if the member list does not have it."""

@@ -105,6 +105,13 @@ class DivergenceDetector:
         if index and peer in self._node.directory.membership.members.by_id:
             self._record(peer, Comparison(index, digest, writes or {}, hashes=hashes or {}))
 
+    def on_members_change(self) -> None:
+        """Forget other nodes that were removed."""
+        for member in self._node.directory.membership.members.removed - {self._node.config.node_id}:
+            self.diverged.pop(member, None)
+            for reports in self._digests.values():
+                reports.pop(member, None)
+
     def _record(self, member: int, comparison: Comparison) -> None:
         index = comparison.index
         if index not in self._digests:

@@ -9,7 +9,7 @@ status, moved on by the time in between, so that only the way there and back cou
     The round trip took 10.25 - 10.20 = 0.05 s.
 
 Status messages wait behind what is queued on the way, but not behind data on this host. So the result includes what
-heartbeats and votes have to wait for.
+heartbeats and votes have to wait for. A status that may have waited for a stalled process counts for neither side.
 """
 
 import math
@@ -68,9 +68,12 @@ class PeerMeasurementTable:
         if measured is None:
             return  # it is connected to this node, but this node not to it, so there will be no reply
         measured.heard_at, measured.its_clock = now, status.sent_at
+        timeout = self._node.config.election_timeout
         measured.sync_seconds = status.sync_ns / 1e9
         seconds = now - status.echo / 1e9
-        if status.echo and seconds >= 0:  # the clock may be another one after a restart of the host
+        if self._node.clock.stalled_since(status.echo / 1e9 if status.echo else now - timeout):
+            measured.its_clock = 0
+        elif status.echo and seconds >= 0:  # the clock may be another one after a restart of the host
             last = measured.round_trip_seconds
             measured.round_trip_seconds = seconds if last is None else last + SMOOTHING * (seconds - last)
 

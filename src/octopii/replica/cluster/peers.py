@@ -27,6 +27,9 @@ from octopii.wire.handshake import ConnectionKind, Hello, LocalIdentity, SharedS
 UNREACHABLE_SECONDS = 30.0
 """Seconds without a connection to a member after which the status has a warning. A restart usually takes less."""
 
+REFUSAL_DIALS = 8
+"""Dials without a further refusal after which one is over. They take turns with up to four addresses."""
+
 
 class _Process(msgspec.Struct):
     incarnation: bytes
@@ -85,12 +88,11 @@ class Peers:
         """What each node has said about itself; the newest one is the last."""
         self._settings = shared_settings(node.config)
         self._moved: dict[int, str] = {}  # addresses of members, as other members have last told them
-        self.refusals: dict[int, str] = {}
-        """Why this node cannot connect to another one."""
+        self._refusals: dict[int, tuple[str, float]] = {}  # the text, and when the handshake has failed
+        self._missed: dict[int, float] = {}  # when a member was first missed
         self.admission_changed: bool = False
         """Whether the driver has to check again which connected nodes and clients are still admitted."""
         self._check_members_at = math.inf
-        self._started = node.clock.now
         self._disconnected: dict[int, float] = {}  # when the connection to a node ended
 
     # --- handshakes ---------------------------------------------------------------------------------------------------
@@ -152,7 +154,7 @@ class Peers:
         oldest = next((peer for peer in unknown[:-1] if peer not in self._node.connected), unknown[0])
         del self.hellos[oldest]
         self._disconnected.pop(oldest, None)
-        self.refusals.pop(oldest, None)
+        self._refusals.pop(oldest, None)
         return oldest
 
     def on_cluster_id(self, peer: int, cluster_id: bytes) -> Hello | None:
@@ -173,7 +175,7 @@ class Peers:
     def on_outbound_connected(self, peer: int) -> None:
         """This node can send to a peer."""
         self._node.connected.add(peer)
-        self.refusals.pop(peer, None)
+        self._refusals.pop(peer, None)
         since = self._disconnected.pop(peer, None)
         again = f" again, after {self._node.clock.now - since:.1f} s" if since is not None else ""
         self._node.logger.change("is connected to node %d%s", peer, again, kind=f"peer {peer}")
@@ -184,9 +186,26 @@ class Peers:
         self._disconnected[peer] = self._node.clock.now
         self._node.logger.change("has lost the connection to node %d", peer, kind=f"peer {peer}")
 
+    def on_refused(self, peer: int, text: str) -> None:
+        """A handshake with a peer has failed for this reason."""
+        self._refusals[peer] = text, self._node.clock.now
+
+    @property
+    def refusals(self) -> dict[int, str]:
+        """Why this node cannot connect to others that it needs. A refusal counts as long as further dials repeat it."""
+        if not self._refusals:
+            return {}
+        node, wanted = self._node, self.wanted
+        lasts = max(UNREACHABLE_SECONDS, REFUSAL_DIALS * node.config.reconnect_delay_max)
+        return {
+            peer: text
+            for peer, (text, at) in self._refusals.items()
+            if peer in wanted and (peer in node.connected or node.clock.now - at < lasts)
+        }
+
     def unreachable(self) -> dict[int, str]:
         """What to do about each member that this node has not been connected to for long, by id."""
-        oldest, own = self._node.clock.now - UNREACHABLE_SECONDS, self._node.config.node_id
+        clock, own = self._node.clock, self._node.config.node_id
         members = self._node.directory.membership.members.by_id
         return {
             peer: (
@@ -197,7 +216,8 @@ class Peers:
             if peer != own
             and peer not in self._node.connected
             and peer not in self.refusals
-            and self._disconnected.get(peer, self._started) <= oldest
+            and clock.running_since(self._disconnected.get(peer, self._missed.setdefault(peer, clock.now)))
+            >= UNREACHABLE_SECONDS
         }
 
     def on_inbound_disconnected(self, peer: int, incarnation: bytes) -> None:

@@ -141,7 +141,7 @@ class Quarantine:
         members = self._node.directory.membership.members.by_id
         for peer in [peer for peer in self._acknowledged if peer not in members]:
             del self._acknowledged[peer]
-            self._remove(peer)
+            self.reasons.pop(peer, None)
 
     # --- status -------------------------------------------------------------------------------------------------------
 

@@ -1,5 +1,6 @@
 """What all parts of a replica share."""
 
+import math
 import random
 from collections.abc import Callable
 
@@ -18,16 +19,45 @@ from octopii.wire.requests import TimedRequest
 REPLY_MARGIN = 0.9
 """Fraction of a caller's timeout after which the node replies that it has expired, while the caller still waits."""
 
+MAX_STALLS = 32
+"""Stalls of the process that its clock remembers. Older ones count as time in which it ran."""
+
 
 class LocalClock(msgspec.Struct):
     """The time on this host, as the driver last reported it.
 
     `now` is in monotonic seconds. `utc_ahead` is by how many nanoseconds the wall clock (UTC) was ahead of it at the
     last tick.
+
+    A gap of more than `max_tick_gap` seconds between two ticks is a *stall*: the process was stopped or blocked. What
+    seems to have taken long across a stall says nothing about network, disk or state machine.
     """
 
     now: float
     utc_ahead: int
+    max_tick_gap: float = math.inf
+    _ticked_at: float = math.inf
+    _stalls: list[tuple[float, float]] = []  # beginning and end
+
+    def tick(self, now: float, utc: int) -> None:
+        """Set both clocks."""
+        if now - self._ticked_at > self.max_tick_gap:
+            self._stalls = [*self._stalls[1 - MAX_STALLS :], (self._ticked_at, now)]
+        self.now = self._ticked_at = now
+        self.utc_ahead = utc - int(now * 1e9)
+
+    def stalled_since(self, moment: float) -> float:
+        """Seconds of stalls after a monotonic time, including one that no tick has ended yet."""
+        stalls = self._stalls
+        if self.now - self._ticked_at > self.max_tick_gap:
+            stalls = [*stalls, (self._ticked_at, self.now)]
+        if not stalls or stalls[-1][1] <= moment:
+            return 0.0
+        return sum(end - max(began, moment) for began, end in stalls if end > moment)
+
+    def running_since(self, moment: float) -> float:
+        """Seconds after a monotonic time, without stalls."""
+        return self.now - moment - self.stalled_since(moment)
 
     @property
     def utc(self) -> int:

@@ -27,6 +27,9 @@ from octopii.wire.peer_messages import MemberStatus
 MAX_CLOCK_AGE_ELECTIONS = 2
 """Election timeouts after which a member's wall clock counts as unknown, unless the member has sent it again."""
 
+MAX_STALL_ERROR_SECONDS = 1.0
+"""Seconds by which a stall of this process may falsify the reported skew."""
+
 
 class PeerClock(msgspec.Struct, frozen=True):
     """By how many nanoseconds a member's wall clock was ahead of this node's monotonic clock, and when."""
@@ -117,5 +120,11 @@ class ReplicatedClock:
     @property
     def skew(self) -> float | None:
         """Seconds by which this node's wall clock is ahead of the voters' median; None if that is unknown."""
-        ahead = self._voters_ahead
-        return None if ahead is None else (self._node.clock.utc_ahead - ahead) / 1e9
+        ahead, clock = self._voters_ahead, self._node.clock
+        if ahead is None:
+            return None
+        skew = (clock.utc_ahead - ahead) / 1e9
+        oldest = clock.now - (MAX_CLOCK_AGE_ELECTIONS + 1) * self._node.config.election_timeout
+        if skew > MAX_STALL_ERROR_SECONDS and clock.stalled_since(oldest):
+            return None  # the voters' clocks may have waited in a socket while this process was stalled
+        return skew

@@ -75,8 +75,8 @@ class ReadyWriter:
 
     @property
     def sync_seconds(self) -> float:
-        """Seconds since the running sync began; 0 if there is none."""
-        return self._node.clock.now - self.running_sync.began if self.running_sync is not None else 0.0
+        """Seconds since the running sync began, without stalls of this process; 0 if there is none."""
+        return self._node.clock.running_since(self.running_sync.began) if self.running_sync is not None else 0.0
 
     @property
     def longest_sync_seconds(self) -> float:
@@ -192,10 +192,13 @@ class ReadyWriter:
         assert sync is not None
         assert sync.ticket is ticket
         now = self._node.clock.now
-        if now - sync.began >= self._longest_sync[0] or now - self._longest_sync[1] > RECENT_SECONDS:
-            self._longest_sync = (now - sync.began, now)
+        seconds = now - sync.began
+        if seconds > self._node.clock.max_tick_gap:
+            seconds = self.sync_seconds
+        if seconds >= self._longest_sync[0] or now - self._longest_sync[1] > RECENT_SECONDS:
+            self._longest_sync = (seconds, now)
         self.running_sync = None
-        self._node.statistics.sync.observe(now - sync.began)
+        self._node.statistics.sync.observe(seconds)
         self._node.directory.log.finish_sync(ticket)
         self._on_synced(sync.number, sync.recorded)
 

@@ -107,7 +107,7 @@ class Warnings(msgspec.Struct):
             )
         own_python = sys.version_info.minor
         for peer, hello in self.peers.hellos.items():
-            if hello.python_minor not in (0, own_python):
+            if hello.python_minor not in (0, own_python) and peer in self.node.connected & self.peers.wanted:
                 found[f"python-{peer}"] = (
                     f"node {node_id} runs Python 3.{own_python}, node {peer} Python 3.{hello.python_minor}: use the "
                     "same version on all nodes, or the replicas may diverge"
@@ -129,18 +129,20 @@ class Warnings(msgspec.Struct):
         """The lasting problems with the network between this node and the other members."""
         own, config, now = self.node.config.node_id, self.node.config, self.node.clock.now
         found: dict[str, str] = {}
-        since = now - LASTING_ELECTIONS * config.election_timeout
+        running_since = self.node.clock.running_since
+        lasting = LASTING_ELECTIONS * config.election_timeout
+        since = now - lasting
         for peer in self.node.directory.membership.members.by_id:
             measured, snapshot = self.measurements.find(peer), self.snapshot_sender.find(peer)
             changed_at, heard_at = measured.changed_at, measured.heard_at
             if peer not in self.node.connected:
                 continue  # `Peers.unreachable` reports it
-            if changed_at < since and heard_at < since:
+            if changed_at < since and heard_at < since and running_since(max(changed_at, heard_at)) > lasting:
                 found[f"silent-{peer}"] = (
                     f"node {own} reaches node {peer}, but gets no messages from it: check that node {peer} can connect "
                     f"to {config.effective_advertise_addr}"
                 )
-            if measured.unsent_since < since:
+            if measured.unsent_since < since and running_since(measured.unsent_since) > lasting:
                 found[f"bandwidth-{peer}"] = (
                     f"data for node {peer} has been waiting for {now - measured.unsent_since:.0f} s "
                     f"({measured.unsent_bytes:,} bytes): the cluster writes more than the network to it carries"
@@ -151,7 +153,7 @@ class Warnings(msgspec.Struct):
                     f"election_timeout = {config.election_timeout:g} s: it may take long to find a new leader; raise "
                     "election_timeout to four round trips on all nodes"
                 )
-            if snapshot is not None and snapshot.heard < since:
+            if snapshot is not None and snapshot.heard < since and running_since(snapshot.heard) > lasting:
                 found[f"transfer-{peer}"] = (
                     f"node {peer} has confirmed nothing of a snapshot for {now - snapshot.heard:.0f} s "
                     f"({max(snapshot.confirmed, 0):,} of {snapshot.manifest.size:,} bytes)"
