@@ -364,6 +364,12 @@ def is_loopback(host: str) -> bool:
         return False
 
 
+def is_wildcard(address: str) -> bool:
+    """Whether "host:port" names all interfaces, as 0.0.0.0 and [::] do. Dialling it leads each host to itself."""
+    host = address.rpartition(":")[0].strip("[]").lower().removeprefix("::ffff:")
+    return bool(host) and not host.strip("0.:")
+
+
 def parse_fsync_schedule(value: object) -> FsyncSchedule:
     """Parse a schedule: "sync-each", "no-fsync" or "<n>ms"; raises `ConfigError`."""
     if isinstance(value, FsyncSchedule):
@@ -476,7 +482,7 @@ def _check_addresses(config: Config) -> None:
         host, port = _address(config.advertise_addr, "advertise_addr")
         _require(port > 0, "advertise_addr", "has to name a port", config.advertise_addr)
     field = "bind_addr" if config.advertise_addr is None else "advertise_addr"
-    if host in ("0.0.0.0", "::") and (config.peers or field == "advertise_addr"):
+    if is_wildcard(config.effective_advertise_addr) and (config.peers or field == "advertise_addr"):
         raise ConfigError(
             f"others cannot reach this node at {host}: set advertise_addr to an address that they can reach",
             field="advertise_addr",
