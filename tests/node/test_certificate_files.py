@@ -2,6 +2,7 @@
 
 import base64
 import os
+import ssl
 import textwrap
 import time
 from collections.abc import Callable
@@ -107,6 +108,18 @@ def test_a_copy_on_disk_is_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     assert not Path(path).exists()
 
 
+def test_a_client_takes_its_key_from_a_pipe(tmp_path: Path) -> None:
+    """A shell's `<(command)` keeps the key off the disk."""
+    reading, writing = os.pipe()
+    with open(reading, "rb"):
+        with open(writing, "wb") as pipe:
+            pipe.write(NODE.key_pem)
+        ca, certificate, _ = mount(tmp_path, NODE).values()
+        context = tls.TlsContext(ssl.PROTOCOL_TLS_CLIENT, tls.TlsFiles(ca, certificate, f"/dev/fd/{reading}"))
+        context.current()
+        assert not context.problem
+
+
 def _with_password(form: PrivateFormat) -> bytes:
     return NODE.key.private_bytes(Encoding.PEM, form, BestAvailableEncryption(b"secret"))
 
@@ -128,6 +141,10 @@ FAULTS: dict[str, dict[str, Any]] = {
     r"for '\*.octopii.shop.svc' is not that of a node.*--tls-node-names": {"settings": {}},
     r"named 'node-2'; node 1 needs 'node-1'": {"holder": Issued(TEAM, subject="CN=node-2"), "settings": {}},
     r"not for the member '127.0.0.1:5001'": {"settings": {**MAPPING, "members": ["127.0.0.1:5001"]}},
+    r"is for 'node-1', not for the member": {
+        "holder": Issued(TEAM, subject="CN=node-1"),
+        "settings": {"members": ["127.0.0.1:5001"]},
+    },
     r"the key belongs to another certificate": {"key": Issued(TEAM, NODES).key_pem},
     r"tls.crt cannot be used: it has no certificate, only: PRIVATE KEY": {"chain": NODE.key_pem},
     r"tls.key cannot be used: it has no private key, only: CERTIFICATE": {"key": NODE.pem},

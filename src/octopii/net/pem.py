@@ -74,7 +74,8 @@ class PemFile:
     def path_with(self, blocks: Iterable[Block]) -> Iterator[str]:
         """Give the path of a file that has these blocks in the strict form: this file, or else a private copy."""
         wanted = b"".join(block.encode() for block in blocks)
-        if self._data.replace(b"\r\n", b"\n").strip() == wanted.strip():
+        is_strict = self._data.replace(b"\r\n", b"\n").strip() == wanted.strip()
+        if is_strict and os.path.isfile(self._path):  # a pipe can be read only once
             yield self._path
         elif hasattr(os, "memfd_create") and os.path.isdir("/proc/self/fd"):  # needs no disk that can be written
             with open(os.memfd_create("octopii-tls"), "wb") as file:

@@ -30,7 +30,8 @@ CERTIFICATE_DAYS = 825
 """Default validity of a new certificate, in days."""
 
 RETRY_SECONDS = 5.0
-"""Seconds after which files that could not be used are tried again: a certificate may not have been valid yet."""
+"""Seconds after which files that could not be used are tried again: a certificate may not have been valid yet. The
+delay doubles each time."""
 
 MAX_CHAIN_CERTIFICATES = 16
 """Certificates of a file among which the one for the key is searched. Real chains have up to five."""
@@ -171,6 +172,7 @@ class TlsContext:
         self._names = names or NameMapping()
         self._versions = files.versions()
         self._retry_at = math.inf
+        self._retry_delay = RETRY_SECONDS
         self._context = self._load()
         # Read when the files change: before, the handshake has checked it.
         self._revoked: frozenset[tuple[str, int]] = frozenset()
@@ -186,13 +188,14 @@ class TlsContext:
         if versions != self._versions or time.monotonic() >= self._retry_at:
             from octopii.net.certificates import revoked_certificates
 
+            self._retry_delay = 2 * self._retry_delay if versions == self._versions else RETRY_SECONDS
             self._versions = versions  # first, because the files may change again while they are read
             try:
                 context = self._load()
                 revoked = revoked_certificates(context.revocation_lists)
             except (ConfigError, ValueError) as error:  # for example, the key is not replaced yet
                 self.problem = f"{error}; the earlier files remain in use"
-                self._retry_at = time.monotonic() + RETRY_SECONDS
+                self._retry_at = time.monotonic() + self._retry_delay
             else:
                 self._context, self._revoked, self.problem, self._retry_at = context, revoked, "", math.inf
         return self._context

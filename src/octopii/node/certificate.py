@@ -75,8 +75,9 @@ class NodeTls(TlsContext):
         except ssl.SSLError as error:
             return self._explain(error, server, deadlines)
         assert certificate is not None
-        address, by_name = config.effective_advertise_addr, bool(config.members)
-        if fault := check_node_certificate(certificate, config.node_id, address, by_name=by_name):
+        by_name = bool(config.members)
+        node_id = 0 if by_name else config.node_id  # a generated id changes with the disk
+        if fault := check_node_certificate(certificate, node_id, config.effective_advertise_addr, by_name=by_name):
             raise ConfigError(f"{file} cannot be used: {fault}", field="tls_certificate_file")
         return ""
 
@@ -104,7 +105,8 @@ class NodeTls(TlsContext):
         reason = getattr(error, "verify_message", None) or str(error.reason).replace("_", " ").lower()
         return (
             f"{own} fails a TLS 1.3 handshake with {ca}: {reason}; "
-            "it and its authorities have to be valid for servers and clients, with the key usage digitalSignature"
+            "it and its authorities have to be valid for servers and clients, with the key usage digitalSignature "
+            "and a key that TLS 1.3 supports"
         )
 
     def _read_deadlines(self, context: LoadedContext) -> list[_Deadline]:
