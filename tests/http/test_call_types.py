@@ -4,6 +4,7 @@ import json
 import re
 from collections import Counter, OrderedDict, defaultdict, deque
 from dataclasses import dataclass, field
+from decimal import Decimal
 from typing import Annotated, Literal
 from uuid import UUID, uuid4
 
@@ -20,7 +21,7 @@ from octopii.http.openapi import openapi_document
 from octopii.testing import command_sequences
 from octopii.testing.strategies import generate_queries
 from octopii.typed import typed_methods
-from tests.http.requests import problem
+from tests.http.requests import problem, request
 from tests.http.test_calls import post
 
 Greeted = Annotated[str, AfterValidator(lambda name: f"dear {name}")]
@@ -86,12 +87,38 @@ def test_models_and_collections_pass_through_http(octopii_cluster):
         assert list(notes.items()) == [("b", {"to": "dear x"}), ("a", {"to": "dear y"})]
 
 
+@dataclass
+class Payment:
+    amount: Decimal = Decimal(0)
+
+
+class Till(TypedStateMachine):
+    @command
+    def pay(self, payment: Payment) -> Decimal:
+        return payment.amount
+
+
+def test_a_body_arrives_whole_or_is_refused(octopii_cluster):
+    """An idempotency key sees all digits too, and a byte order mark does no harm."""
+    with HttpServer(octopii_cluster(Till, nodes=1).nodes[1]) as server:
+
+        def pay(key, fields):
+            headers = {"Content-Type": "application/json", "Idempotency-Key": key}
+            body = f'\ufeff{{"payment": {{{fields}}}}}'.encode()
+            return request(server.url, "/v1/call/pay", method="POST", body=body, headers=headers)
+
+        assert pay("a", '"amount": 1.000000000000000001').json == "1.000000000000000001"
+        assert problem(pay("a", '"amount": 1.000000000000000002'))["status"] == 422
+        assert "`Amount` (did you mean `amount`?) - at `$.payment`" in problem(pay("b", '"Amount": 1'))["detail"]
+
+
 def test_openapi_describes_models_and_collections():
     """Every reference leads to a schema."""
     document = openapi_document({name: JsonMethod(one) for name, one in typed_methods(Site()).items()}, server="/")
     schemas = document["components"]["schemas"]
     assert set(re.findall(r'"#/components/schemas/([^"]+)"', json.dumps(document))) == schemas.keys()
     assert schemas["models.User"]["required"] == ["userName", "password"]
+    assert schemas["models.User"]["additionalProperties"] is False
     assert schemas["join_arguments"]["required"] == ["member"]
     assert {one["properties"]["recent"]["type"] for one in schemas.values() if one.get("title") == "Usage"} == {"array"}
 

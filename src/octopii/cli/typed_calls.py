@@ -1,15 +1,23 @@
 """Finds the method of a typed state machine by its name, and converts arguments from the command line to its types."""
 
-from typing import Any
+import contextlib
+import re
+from datetime import timedelta
+from typing import Any, Final
 
 import msgspec
 
 from octopii.cli.common import load_class
 from octopii.errors import ConfigError
 from octopii.typed import Method, TypedStateMachine
+from octopii.typed.exact_json import parse_json
 from octopii.typed.hints import hint_name
 from octopii.typed.json_types import JsonType
 from octopii.typed.method import with_request
+from octopii.units import parse_duration
+
+_FRACTION: Final = re.compile(r"-?[0-9]+[.eE][-+.eE0-9]+")
+_SHOWN_CHARACTERS = 200
 
 
 def load_method(name: str, part: str | None = None) -> Method[..., Any]:
@@ -60,18 +68,27 @@ def _convert(name: str, text: str, hint: Any) -> Any:
     """Convert a text to a type. Where the type has no form as plain text, the text is JSON."""
     if hint is bytes:
         return text.encode("utf-8", "surrogateescape")
+    data = text.encode("utf-8", "surrogateescape")
+    if data.decode("utf-8", "replace") != text:
+        raise ConfigError(f"{name} has to be text in UTF-8, not {data!r:.100}", field=name)
     json_type = JsonType(hint, is_input=True)
+    problem: Exception | None = None
     try:
-        return json_type.convert(text, strict=False)
+        value = json_type.convert(text, strict=False)
+        if not (isinstance(value, int) and _FRACTION.fullmatch(text)):  # that has passed through a float
+            return value
     except msgspec.ValidationError as error:
         problem = error
+    with contextlib.suppress(ValueError, OverflowError):
+        if hint in (timedelta, timedelta | None):
+            return timedelta(seconds=parse_duration(text))
     try:
-        return json_type.decode(text)
-    except msgspec.ValidationError as error:
-        problem = error
-    except msgspec.DecodeError:  # it is no JSON, so the first error says more
-        pass
-    raise ConfigError(f"{name}={text}: {problem}; {name} is {hint_name(hint)}", field=name)
+        return json_type.convert(parse_json(data))
+    except msgspec.DecodeError as error:
+        if problem is None or isinstance(error, msgspec.ValidationError) or text.lstrip().startswith(("[", "{")):
+            problem = error  # otherwise it is not meant as JSON, so the first error says more
+    shown = text if len(text) <= _SHOWN_CHARACTERS else f"{text[:_SHOWN_CHARACTERS]}..."
+    raise ConfigError(f"{name}={shown}: {problem}; {name} is {hint_name(hint)}", field=name)
 
 
 def printable_result(method: Method[..., Any], result: Any) -> Any:

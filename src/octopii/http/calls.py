@@ -23,6 +23,7 @@ from octopii.http.messages import Request, Response, json_response
 from octopii.http.origins import check_origin
 from octopii.http.problems import Problem, problem_from_error
 from octopii.http.routes import url_options
+from octopii.typed.exact_json import canonical, parse_json
 from octopii.typed.json_types import JsonType
 from octopii.typed.method import check_idempotency_key, with_request
 
@@ -78,22 +79,13 @@ class JsonMethod:
     def decode(self, body: bytes) -> dict[str, Any]:
         """Return the arguments in a request's body; raises `Problem`."""
         try:
-            found = _with_integers(msgspec.json.decode(body))
-        except (msgspec.DecodeError, RecursionError) as error:
+            found = parse_json(body)
+        except msgspec.DecodeError as error:
             raise Problem(400, f"the body is not valid JSON: {error}") from None
         try:
-            return msgspec.structs.asdict(self._input.convert(found, str_keys=True))
+            return msgspec.structs.asdict(self._input.convert(found))
         except msgspec.ValidationError as error:
             raise Problem(422, f"{self.method.name}: {error}") from None
-
-
-def _with_integers(value: Any) -> Any:
-    """Return a JSON value with all whole numbers as integers: for JSON Schema, 5.0 is one."""
-    if isinstance(value, list):
-        return [_with_integers(each) for each in value]
-    if isinstance(value, dict):
-        return {name: _with_integers(each) for name, each in value.items()}
-    return int(value) if isinstance(value, float) and value.is_integer() and abs(value) < 1 << 63 else value
 
 
 _NO_JSON_KEYS = (
@@ -158,7 +150,7 @@ class CallEndpoints:
         try:
             arguments = found.decode(body)
             if method.idempotency_key is not None:
-                method = with_request(method, _with_integers(msgspec.json.decode(body)), principal=request.principal)
+                method = with_request(method, canonical(parse_json(body)), principal=request.principal)
             given = {name: value for name, value in arguments.items() if value is not msgspec.UNSET}
             result = await self._node.call(method, **given)
         except TypeError as error:  # before anything was sent

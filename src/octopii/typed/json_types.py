@@ -11,7 +11,9 @@ from typing import Any, ClassVar, Final, Union
 
 import msgspec
 
+from octopii.typed.exact_json import fit_to_type
 from octopii.typed.hints import Hint, annotate, split_hint, union_members
+from octopii.typed.pydantic_json import validate_exactly
 from octopii.typed.pydantic_models import by_field_name, is_model, is_pydantic_dataclass
 from octopii.typed.stored_types import StoredType, Translator
 
@@ -23,13 +25,7 @@ class _Validated:
     options: ClassVar[dict[str, Any]]
 
     def __init__(self, data: Any) -> None:
-        import pydantic
-
-        try:
-            self.value = self.adapter.validate_json(msgspec.json.encode(data), **self.options)
-        except pydantic.ValidationError as error:  # its own text repeats the input, which may be a secret
-            problems = (f"{'.'.join(map(str, one['loc'])) or error.title}: {one['msg']}" for one in error.errors())
-            raise ValueError("; ".join(problems)) from None
+        self.value = validate_exactly(self.adapter, data, self.options)
 
 
 def _validate(cls: type[_Validated], data: Any) -> _Validated:
@@ -77,13 +73,15 @@ class JsonType:
         self._stored = _JsonTranslator(is_input=is_input).translate(hint)
         self.hint: Final = self._stored.hint
 
-    def convert(self, data: Any, **options: Any) -> Any:
-        """Return the value for parsed JSON, with the options of `msgspec.convert`. Raises `msgspec.ValidationError`."""
-        return self._stored.checked_load(msgspec.convert(data, self.hint, dec_hook=_validate, **options))
+    @functools.cached_property
+    def _info(self) -> msgspec.inspect.Type:
+        return msgspec.inspect.type_info(self.hint)
 
-    def decode(self, text: str) -> Any:
-        """Return the value for JSON text. Raises `msgspec.DecodeError`."""
-        return self._stored.checked_load(msgspec.json.decode(text, type=self.hint, dec_hook=_validate))
+    def convert(self, data: Any, *, strict: bool = True) -> Any:
+        """Return the value for a result of `parse_json`. Raises `msgspec.ValidationError`, also for a loss."""
+        fitted = fit_to_type(data, self._info)
+        stored = msgspec.convert(fitted, self.hint, strict=strict, str_keys=True, dec_hook=_validate)
+        return self._stored.checked_load(stored)
 
     def dump(self, value: Any) -> Any:
         """Return a value as msgspec's JSON encoder takes it."""
@@ -111,4 +109,20 @@ def json_schemas(calls: Sequence[tuple[Any, Any]], *, prefix: str) -> tuple[Sequ
     schemas, components = msgspec.json.schema_components(
         hints, schema_hook=described.__getitem__, ref_template=f"{prefix}{{name}}"
     )
-    return schemas, components | models
+    components |= models
+    _close_objects(list(schemas[::2]), components, prefix)
+    return schemas, components
+
+
+def _close_objects(schemas: list[Any], components: dict[str, Any], prefix: str) -> None:
+    """Declare that the records in these schemas, and in those that they refer to, take no unknown fields."""
+    unvisited = {prefix + name: schema for name, schema in components.items()}
+    for schema in schemas:  # it grows
+        if isinstance(schema, list):
+            schemas += schema
+        elif isinstance(schema, dict):
+            if schema.get("type") == "object" and "properties" in schema:
+                schema.setdefault("additionalProperties", False)
+            schemas += [inner for name, inner in schema.items() if name != "default"]
+        elif isinstance(schema, str) and schema in unvisited:
+            schemas.append(unvisited.pop(schema))
