@@ -90,8 +90,10 @@ def test_only_transactional_classes_keep_the_order_of_dicts(transactional, text)
         assert text in repr(call(machine(None, hint, lambda _, value=value: value, transactional=transactional)))
 
 
-@pytest.mark.parametrize("transactional", [False, True])
-@pytest.mark.parametrize("hint", [set[int], list[int], Any, deque[int]])
+@pytest.mark.parametrize(
+    ("hint", "transactional"),  # a transaction refuses a set for `Any`
+    [(Any, False), *((hint, each) for hint in (set[int], list[int], deque[int]) for each in (False, True))],
+)
 @pytest.mark.parametrize("key", ["a", 1])
 def test_the_bytes_of_a_result_do_not_depend_on_the_order_of_a_set(key, hint, transactional):
     """0 and 8 collide, so a built-in set has them in the order in which they were added."""

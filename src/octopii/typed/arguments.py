@@ -31,6 +31,7 @@ import msgspec
 from octopii.errors import MAX_ARGUMENTS_BYTES, CommandError
 from octopii.state_machine import StateMachine
 from octopii.typed.codec import Codec, Decode
+from octopii.typed.losses import untyped_check
 from octopii.typed.ordering import OrderedCodec, encode_sorted
 from octopii.typed.transactional import is_active
 
@@ -149,6 +150,7 @@ class ArgumentsCodec:
         """
         self._function = function
         self._name = name
+        self._is_call = annotated
         parameters = list(resolve_signature(function).parameters.values())[1:]
         for parameter in parameters:
             if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
@@ -204,7 +206,19 @@ class ArgumentsCodec:
             codec.decode_unsorted(payload)
         except msgspec.DecodeError as error:
             raise TypeError(f"{self._name}(): {error}") from None
+        for name, default, check in self._untyped_checks:
+            try:
+                if (value := getattr(values, name)) is not default:
+                    check(value)
+            except TypeError as error:
+                raise TypeError(f"{self._name}(): {name}: {error}") from None
         return payload
+
+    @cached_property
+    def _untyped_checks(self) -> list[tuple[str, Any, Callable[[Any], None]]]:
+        """Name, default and check of each parameter that has `Any`. An error is a result, so it has none."""
+        checks = {name: untyped_check(Codec(hint, name)) for name, hint in self.types.items() if self._is_call}
+        return [(name, self.signature.parameters[name].default, check) for name, check in checks.items() if check]
 
     def _bind(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, ...]:
         """Return the value of each parameter. Raises `TypeError` if the function cannot be called like this."""
@@ -279,9 +293,29 @@ class ResultCodec:
         """The function that decodes a result for the caller. It raises `msgspec.DecodeError`."""
         return self.codec.decode_unsorted
 
+    @cached_property
+    def check_untyped(self) -> Callable[[Any], None] | None:
+        """What raises `TypeError` for a result that would arrive changed; None if the type has no `Any`."""
+        return untyped_check(self.codec)
+
+    def _report_change(self, result: Any, state_machine: StateMachine) -> None:
+        """Raise `TypeError` in a transaction. Other commands cannot be undone, and their logs have to replay alike."""
+        assert self.check_untyped is not None
+        try:
+            self.check_untyped(result)
+        except TypeError as error:
+            text = f"the result of {self._name}(): {error}"
+            if is_active(state_machine):
+                raise TypeError(text) from None
+            state_machine.clock._warn(text)
+        except RecursionError:
+            pass  # the encoder reports it
+
     def encode(self, result: Any, state_machine: StateMachine | None) -> bytes:
         """Encode a result as the declared type: for a float, 0 becomes 0.0 on every replica. Raises `TypeError`."""
         codec = self.codec
+        if self.check_untyped is not None and state_machine is not None:
+            self._report_change(result, state_machine)
         try:
             if state_machine is not None and state_machine.clock._cluster_version < 2:
                 return self._encode_version_1(result)

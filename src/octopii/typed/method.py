@@ -11,6 +11,7 @@ import xxhash
 from octopii.errors import MAX_IDEMPOTENCY_KEY_CHARACTERS as MAX_IDEMPOTENCY_KEY_CHARACTERS
 from octopii.errors import CommandError
 from octopii.typed.transactional import is_declared
+from octopii.units import Duration, to_seconds
 
 if TYPE_CHECKING:
     from octopii.typed.arguments import ErrorCodec
@@ -146,12 +147,12 @@ class Method(Generic[P, R]):
         self,
         *,
         consistency: ConsistencyName | msgspec.UnsetType = msgspec.UNSET,
-        timeout: float | msgspec.UnsetType | None = msgspec.UNSET,
+        timeout: Duration | msgspec.UnsetType | None = msgspec.UNSET,
         part: str | None = None,
         idempotency_key: str | None = None,
         fence: Fence | None = None,
     ) -> "Method[P, R]":
-        """Return the same method with another timeout (in seconds), or another consistency for a query.
+        """Return the same method with another timeout, such as 15 or "15s", or another consistency for a query.
 
         `part` names a part of a `CompositeStateMachine`, as "outer:inner" if it is nested. `encode` needs it; `call`
         only if several parts have the class.
@@ -171,7 +172,7 @@ class Method(Generic[P, R]):
         if consistency is not msgspec.UNSET:
             chosen.consistency = consistency
         if timeout is not msgspec.UNSET:
-            chosen.timeout = timeout
+            chosen.timeout = timeout if timeout is None or type(timeout) is float else to_seconds(timeout)
         if idempotency_key is not None:
             if self.is_query:
                 raise ValueError(
@@ -251,6 +252,8 @@ class Method(Generic[P, R]):
             _encode(result)
         else:
             self._result.encode(result, None)
+            if self._result.check_untyped is not None:
+                self._result.check_untyped(result)
 
     @functools.cached_property
     def run(self) -> Callable[[object, msgspec.Raw], bytes]:
