@@ -5,6 +5,9 @@ Results go to standard output. An error is one line on standard error. The exit 
 
 import os
 import sys
+import traceback
+from collections.abc import Iterator
+from contextlib import contextmanager
 from importlib import import_module
 from typing import Annotated, Any, Final
 
@@ -12,7 +15,8 @@ import typer
 from typer.core import TyperGroup
 from typer.main import get_command
 
-from octopii.cli.exit_codes import EXIT_INTERRUPTED, EXIT_USAGE
+from octopii.cli.exit_codes import EXIT_BUG, EXIT_INTERRUPTED, EXIT_USAGE
+from octopii.cli.terminal import escape_controls, one_line, print_error, set_up_streams
 from octopii.compat.command_line import accept_old_words
 from octopii.errors import OctopiiError
 from octopii.version import __version__
@@ -45,6 +49,19 @@ _COMMANDS = {
 """Module and function of each subcommand, or its group of further ones."""
 
 
+@contextmanager
+def _safe_usage_errors() -> Iterator[None]:
+    """Escape the control characters in the parser's errors, which quote the command line."""
+    try:
+        yield
+    except Exception as error:
+        # By name, because newer versions of typer have their own copy of click. That one is the help.
+        names = [kind.__name__ for kind in type(error).__mro__]
+        if "UsageError" in names and "NoArgsIsHelpError" not in names:
+            vars(error)["message"] = one_line(vars(error)["message"])
+        raise
+
+
 class LazyCommands(TyperGroup):
     """Imports a subcommand when it is used: a call of a client need not load the node or the simulator."""
 
@@ -52,16 +69,22 @@ class LazyCommands(TyperGroup):
         """Return the names, in the order of the help."""
         return list(_COMMANDS)
 
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Parse the options that belong to no subcommand."""
+        with _safe_usage_errors():
+            return super().parse_args(ctx, args)
+
     def invoke(self, ctx: Any) -> Any:
         """Run a subcommand. If the reader of the pipe, such as `head`, has closed it, that is no error."""
         try:
-            result = super().invoke(ctx)
+            with _safe_usage_errors():
+                result = super().invoke(ctx)
             sys.stdout.flush()
         except BrokenPipeError:
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # for what is still in the buffer
             raise typer.Exit from None
         except (OctopiiError, OSError) as error:  # expected errors print one line instead of a traceback
-            print(f"octopii: {error}", file=sys.stderr)
+            print_error(str(error))
             raise typer.Exit(EXIT_USAGE) from None
         return result
 
@@ -116,7 +139,14 @@ def _root(
 
 def main() -> None:
     """Run the command line (console script `octopii`)."""
+    if sys.getfilesystemencoding() == "ascii" and "utf8" not in sys._xoptions:
+        # Python has decoded the arguments already, and cannot change the encoding of paths while it runs.
+        os.execv(sys.executable, [sys.executable, "-X", "utf8", *sys.orig_argv[1:]])
+    set_up_streams()
     try:
         app()
     except KeyboardInterrupt:
         sys.exit(EXIT_INTERRUPTED)
+    except Exception:  # noqa: BLE001  (Python would exit with 1, which for `kv` means that there is no such key)
+        print(escape_controls(traceback.format_exc()), end="", file=sys.stderr)
+        sys.exit(EXIT_BUG)

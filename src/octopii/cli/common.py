@@ -9,9 +9,10 @@ import importlib
 import inspect
 import json
 import math
+import os
 import sys
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from types import ModuleType
@@ -20,9 +21,10 @@ from typing import TYPE_CHECKING, Annotated, Any, NoReturn, TypeVar, cast
 import typer
 
 from octopii.cli.exit_codes import EXIT_INTERRUPTED, exit_code_for
-from octopii.cli.terminal import escape_controls, print_json_text, write_bytes
+from octopii.cli.terminal import print_error, print_json_text, print_text, write_bytes
 from octopii.client.client import BlockingClient, Client
 from octopii.client.core.limits import ClientLimits, ConnectionSettings
+from octopii.config import MIB, parse_address, split_addresses
 from octopii.errors import (
     BadCertificate,
     CallTimeout,
@@ -31,10 +33,12 @@ from octopii.errors import (
     NoCluster,
     NoLeader,
     OctopiiError,
+    TooLarge,
     WrongCluster,
 )
 from octopii.paths import resolve_path
 from octopii.state_machine import StateMachine, check_state_machine
+from octopii.units import parse_duration
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -51,7 +55,7 @@ _ADVICE: tuple[tuple[type[OctopiiError], str], ...] = (
 
 def fail(text: str, code: int) -> NoReturn:
     """Print an error in one line and exit."""
-    print(f"octopii: {escape_controls(' '.join(text.split()))}", file=sys.stderr)
+    print_error(text)
     raise typer.Exit(code)
 
 
@@ -87,6 +91,26 @@ def file_option(text: str, *, metavar: str = "FILE") -> Any:
     return typer.Option(metavar=metavar, parser=parse_path, help=text)
 
 
+MAX_SECONDS = 1e9
+"""Longer durations, of more than 31 years, count as this one: the timers of the operating system have a limit."""
+
+
+def duration_option(text: str, *, minimum: float = 0.001, maximum: float = math.inf) -> Any:
+    """Declare an option that takes a duration, with `text` as its help. The command gets seconds."""
+
+    def parse(given: str | float) -> float:
+        try:
+            seconds = parse_duration(str(given))
+        except ValueError as error:
+            raise typer.BadParameter(str(error)) from None
+        if not minimum <= seconds <= maximum:
+            rule = f"at least {minimum:g} s" if maximum == math.inf else f"from {minimum:g} to {maximum:g} s"
+            raise typer.BadParameter(f"it has to be {rule}, not {given!r:.100}")
+        return min(seconds, MAX_SECONDS)
+
+    return typer.Option(metavar="DURATION", parser=parse, help=text)
+
+
 def print_json(value: object) -> None:
     """Print a value as one line of JSON."""
     print_json_text(json.dumps(value, ensure_ascii=False))
@@ -97,7 +121,7 @@ def print_change(text: str, record: dict[str, object], *, as_json: bool) -> None
     if as_json:
         print_json(record)
     else:
-        print(text)
+        print_text(text)
 
 
 _PIPE_COLUMNS = 400
@@ -122,6 +146,13 @@ DEFAULT_TIMEOUT = 10.0
 """Default of --timeout, in seconds."""
 
 
+def _keep_empty_variable(context: typer.Context, cluster: str) -> str:
+    """Undo that the parser takes an empty OCTOPII_CLUSTER for a missing one: the default may be another cluster."""
+    source = context.get_parameter_source("cluster")
+    is_default = source is not None and source.name == "DEFAULT"
+    return os.environ.get("OCTOPII_CLUSTER", cluster) if is_default else cluster
+
+
 class Cluster:
     """The cluster that the options of a command name."""
 
@@ -133,11 +164,10 @@ class Cluster:
                 metavar="HOST:PORT,...",
                 help="Addresses of one or more nodes; one reachable node is enough.",
                 envvar="OCTOPII_CLUSTER",
+                callback=_keep_empty_variable,
             ),
         ] = DEFAULT_CLUSTER,
-        timeout: Annotated[
-            float, typer.Option(metavar="SECONDS", min=0.001, help="Timeout of the call.")
-        ] = DEFAULT_TIMEOUT,
+        timeout: Annotated[float, duration_option("Timeout of the call, such as 15s or 2m.")] = DEFAULT_TIMEOUT,
         tls_ca: Annotated[
             str | None, typer.Option(metavar="FILE", help="The cluster's CA (PEM).", envvar="OCTOPII_TLS_CA")
         ] = None,
@@ -147,10 +177,33 @@ class Cluster:
         tls_key: Annotated[
             str | None, typer.Option(metavar="FILE", help="The certificate's key (PEM).", envvar="OCTOPII_TLS_KEY")
         ] = None,
+        tls_node_names: Annotated[
+            str | None,
+            typer.Option(
+                metavar="NAME,...",
+                help="Names in the nodes' certificates of another CA.",
+                envvar="OCTOPII_TLS_NODE_NAMES",
+            ),
+        ] = None,
     ) -> None:
-        self.addresses: list[str] = cluster.split(",")
+        self._cluster = cluster
         self.timeout = timeout
         self._tls: dict[str, Any] = {"tls_ca_file": tls_ca, "tls_certificate_file": tls_cert, "tls_key_file": tls_key}
+        self._tls["tls_node_names"] = tls_node_names or ()
+
+    @functools.cached_property
+    def addresses(self) -> list[str]:
+        """The addresses of its nodes; raises `ConfigError`."""
+        addresses = split_addresses(self._cluster)
+        if not addresses:
+            text = "--cluster or OCTOPII_CLUSTER is empty: is a variable not set? Name a node as HOST:PORT"
+            raise ConfigError(text, field="cluster")
+        for address in addresses:
+            try:
+                parse_address(address)
+            except ValueError as error:
+                raise ConfigError(f"--cluster: {error}", field="cluster") from None
+        return addresses
 
     def connect(self, *, longest_call: float = math.inf) -> BlockingClient:
         """Create a client of the cluster, whose calls take up to `longest_call` seconds; raises `ConfigError`."""
@@ -166,6 +219,15 @@ class Cluster:
         return BlockingClient([address], timeout=timeout or self.timeout, limits=limits, **self._tls)
 
 
+def _check_integers(values: Iterable[object]) -> None:
+    """Refuse an id, revision or index that no message can hold; raises `ConfigError`."""
+    for value in values:
+        if isinstance(value, list | tuple):
+            _check_integers(value)
+        elif isinstance(value, int) and abs(value) >= 1 << 63:
+            raise ConfigError(f"the number {value!s:.100} is too large; the maximum is {(1 << 63) - 1}")
+
+
 def cluster_command(*, timeout: float = DEFAULT_TIMEOUT) -> Callable[[Callable[..., None]], Callable[..., None]]:
     """Give a command the options of `Cluster`, which it gets as its first argument, and print errors in one line."""
 
@@ -177,6 +239,7 @@ def cluster_command(*, timeout: float = DEFAULT_TIMEOUT) -> Callable[[Callable[.
         def run(**arguments: Any) -> None:
             cluster = Cluster(**{name: arguments.pop(name) for name in options})
             with one_line_errors():
+                _check_integers(arguments.values())
                 command(cluster, **arguments)
 
         # Typer reads the options from the signature, and their types from the annotations.
@@ -192,9 +255,18 @@ def cluster_command(*, timeout: float = DEFAULT_TIMEOUT) -> Callable[[Callable[.
     return decorate
 
 
-def argument_bytes(argument: str) -> bytes:
-    """Return the exact bytes of the argument, or all of standard input."""
-    return sys.stdin.buffer.read() if argument == "-" else argument.encode("utf-8", "surrogateescape")
+MAX_INPUT_BYTES = 64 * MIB
+"""Maximum size of a command on standard input: the highest `max_command_bytes` that a cluster can have."""
+
+
+def argument_bytes(argument: str, *, limit: int = MAX_INPUT_BYTES) -> bytes:
+    """Return the exact bytes of the argument, or all of standard input; raises `TooLarge` above `limit` bytes of it."""
+    if argument != "-":
+        return argument.encode("utf-8", "surrogateescape")
+    data = sys.stdin.buffer.read(limit + 1)
+    if len(data) > limit:
+        raise TooLarge(f"standard input has more than the {limit:,} bytes allowed", size=len(data), limit=limit)
+    return data
 
 
 def print_result(result: bytes, *, as_json: bool = False) -> None:

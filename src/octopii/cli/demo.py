@@ -15,7 +15,7 @@ from typing import Annotated, Any
 import typer
 from rich.console import Console
 
-from octopii.cli.common import fail, parse_path
+from octopii.cli.common import duration_option, fail, parse_path
 from octopii.cli.exit_codes import EXIT_FAILED, EXIT_INTERRUPTED, EXIT_USAGE
 from octopii.walrus.filesystem import require_unix
 
@@ -23,7 +23,7 @@ from octopii.walrus.filesystem import require_unix
 def demo(
     seconds: Annotated[
         float,
-        typer.Option(metavar="SECONDS", min=0.1, max=30.0, help="Seconds of undisturbed writing between two events."),
+        duration_option("Time of undisturbed writing between two events, up to 30s.", minimum=0.1, maximum=30),
     ] = 2.5,
     keep: Annotated[
         Path | None,

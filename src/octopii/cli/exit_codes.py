@@ -26,6 +26,7 @@ EXIT_NETWORK = 8
 EXIT_LOG = 9
 EXIT_SLOW_STOP = 10
 EXIT_UNAVAILABLE = 11
+EXIT_BUG = 70  # EX_SOFTWARE of sysexits.h
 EXIT_INTERRUPTED = 130
 
 EXCEPTIONS: Final[tuple[tuple[type[OctopiiError], int], ...]] = (
@@ -56,6 +57,7 @@ MEANINGS: Final = {
     "corrupt data was found while the node was running. Another start may help",
     EXIT_SLOW_STOP: "the node or worker did not stop in time and was ended; no acknowledged data is lost",
     EXIT_UNAVAILABLE: "`lock`: the cluster is unreachable or has no leader, so perhaps no host runs the program",
+    EXIT_BUG: "an unexpected exception, which is printed with its traceback; a call may or may not have been applied",
     EXIT_INTERRUPTED: "Ctrl-C ended a command",
 }
 

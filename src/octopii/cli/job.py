@@ -3,7 +3,6 @@
 import asyncio
 import datetime
 import math
-import sys
 from collections.abc import AsyncIterator, Sequence
 from typing import Annotated, Final, Literal
 
@@ -13,7 +12,7 @@ import typer
 from octopii.cli.common import Cluster, JsonOption, cluster_command, fail, print_change
 from octopii.cli.exit_codes import EXIT_FAILED, EXIT_USAGE
 from octopii.cli.json_values import json_from_value
-from octopii.cli.terminal import escape_controls, print_text
+from octopii.cli.terminal import one_line, print_error, print_text
 from octopii.client.api.jobs import JobInfo, Jobs, QueueInfo, ScheduleInfo
 from octopii.errors import JobNotFound
 from octopii.jobs.messages import MAX_LISTED_JOBS, STATES, JobState
@@ -84,7 +83,9 @@ class Filter(msgspec.Struct, frozen=True):
 
     def report_no_match(self) -> None:
         """Say that there is no such job."""
-        _note("no job matches" + ("; a task's name begins with its module" if "." not in (self.task or ".") else ""))
+        print_error(
+            "no job matches" + ("; a task's name begins with its module" if "." not in (self.task or ".") else "")
+        )
 
 
 # --- reading ----------------------------------------------------------------------------------------------------------
@@ -108,7 +109,7 @@ def status(cluster: Cluster, as_json: JsonOption = False) -> None:
         columns = Columns("task", "schedule", "next run", "last run", "last job", "skipped", numbers=(4, 5))
         columns.print(list(map(_schedule_row, found.schedules)))
     for task in (task for queue in found.queues for task in queue.unknown_tasks):
-        print(f"warning: jobs of {_one_line(task)} wait, but no worker has this task; start one with octopii worker")
+        print(f"warning: jobs of {one_line(task)} wait, but no worker has this task; start one with octopii worker")
 
 
 def _queue_row(queue: QueueInfo) -> list[str]:
@@ -181,7 +182,7 @@ def show(
             try:
                 info = client.jobs.get(job_id).info()
             except JobNotFound as error:
-                _note(str(error))
+                print_error(str(error))
                 continue
             print_text(json_from_value(info) if as_json else ("\n" if shown else "") + _describe(info))
             shown += 1
@@ -208,7 +209,7 @@ def _describe(info: JobInfo) -> str:
         "error": info.error,
     }
     width = max(len(name) for name, value in fields.items() if value is not None)
-    lines = [f"{name:{width}}  {_one_line(str(value))}" for name, value in fields.items() if value is not None]
+    lines = [f"{name:{width}}  {one_line(str(value))}" for name, value in fields.items() if value is not None]
     if info.traceback:
         lines += ["", *(f"  {line}" for line in info.traceback.rstrip().split("\n"))]
     return "\n".join(lines)
@@ -284,10 +285,10 @@ def _change(cluster: Cluster, action: Action, chosen: list[int] | Filter, *, as_
             if await (one.retry() if action == "retry" else one.cancel()):
                 changed += 1
             elif isinstance(chosen, list):
-                _note(f"job {job_id} cannot be {done}: its state is {(await one.info()).state}")
+                print_error(f"job {job_id} cannot be {done}: its state is {(await one.info()).state}")
         except JobNotFound as error:
             if isinstance(chosen, list):
-                _note(str(error))
+                print_error(str(error))
 
     async def run() -> None:
         async with cluster.connect_async() as client:
@@ -351,20 +352,12 @@ class Columns:
 
     def print(self, rows: list[list[str]]) -> None:
         """Print rows, each as one line."""
-        rows, self._unprinted = self._unprinted + [list(map(_one_line, row)) for row in rows], []
+        rows, self._unprinted = self._unprinted + [list(map(one_line, row)) for row in rows], []
         self._widths = [max(width, *(len(row[at]) for row in rows)) for at, width in enumerate(self._widths)]
         for row in rows:
             cells = (align(cell, width) for align, cell, width in zip(self._aligners, row, self._widths, strict=True))
             print("  ".join(cells).rstrip())
 
 
-def _one_line(text: str) -> str:
-    return text if text.isprintable() else escape_controls(text).replace("\n", "\\n").replace("\t", "\\t")
-
-
 def _date(date: datetime.datetime) -> str:
     return f"{date:%Y-%m-%dT%H:%M:%SZ}"
-
-
-def _note(text: str) -> None:
-    print(f"octopii: {escape_controls(text)}", file=sys.stderr)

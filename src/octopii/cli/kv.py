@@ -3,6 +3,7 @@
 import codecs
 import io
 import json
+import os
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -10,20 +11,36 @@ from typing import Annotated, Final, cast
 
 import typer
 
-from octopii.cli.common import Cluster, JsonOption, argument_bytes, cluster_command, fail, print_json, print_result
+from octopii.cli.common import (
+    Cluster,
+    JsonOption,
+    argument_bytes,
+    cluster_command,
+    duration_option,
+    fail,
+    print_json,
+    print_result,
+)
 from octopii.cli.exit_codes import EXIT_FAILED, EXIT_USAGE, exit_code_for
 from octopii.cli.terminal import print_json_text, write_bytes
 from octopii.client.api.calls import blocking
+from octopii.client.api.kv import _check_key, _check_prefix
 from octopii.client.api.store_calls import StoreCalls
 from octopii.client.client import BlockingClient
 from octopii.errors import CommandError, ConfigError, NotApplied, TooLarge
-from octopii.store.messages import Change, GetPrefixWithTtls, Item, PageWithTtls, decode_page_with_ttls
+from octopii.store.messages import MAX_VALUE_BYTES, Change, GetPrefixWithTtls, Item, PageWithTtls, decode_page_with_ttls
 
 PAGE_KEYS = 1000
 """Keys that `export` reads at a time."""
 
 EXPORT_FORMAT = 2
 """The `format` of exported lines with a `ttl`. The others have format 1, and do not name it."""
+
+MAX_LINE_CHARACTERS = 8 * MAX_VALUE_BYTES
+"""Maximum length of a line for `import`. JSON needs up to six characters for a byte."""
+
+_MAX_WARNINGS = 10
+_IMPORTED_FIELDS: Final = frozenset({"key", "value", "value_hex", "ttl", "format", "revision"})
 
 kv: Final = typer.Typer(
     help="Use the keys of the built-in store.",
@@ -80,26 +97,50 @@ def _input_lines() -> Iterator[str]:
     encoding = "utf-16" if is_utf16 else "utf-8" if is_utf8 else sys.stdin.encoding
     with io.TextIOWrapper(data, encoding, "surrogateescape") as lines:
         try:
-            for line in lines:
+            for number, line in enumerate(iter(lambda: lines.readline(MAX_LINE_CHARACTERS + 1), ""), 1):
+                if len(line) > MAX_LINE_CHARACTERS:
+                    text = f"line {number} has more than {MAX_LINE_CHARACTERS:,} characters; give each key its own line"
+                    raise ConfigError(text)
                 yield line.removeprefix("\ufeff")
         except UnicodeDecodeError as error:
             raise ConfigError(f"the input is cut off or corrupt: {error}") from None
 
 
-def _from_json(line: str, number: int) -> tuple[str, bytes, float | None]:
-    """Return key, value and ttl of a line that `export` has written. Raises `ConfigError`."""
+def _from_json(line: str, number: int, ignored: set[str]) -> tuple[str, bytes, float | None]:
+    """Return key, value and ttl of a line that `export` has written. Raises `ConfigError`.
+
+    The first unknown fields get a warning, unless they are `ignored` already.
+    """
     try:
         line.encode()
         fields = json.loads(line)
         if isinstance(fields.get("format"), int) and fields["format"] > EXPORT_FORMAT:
             fail(f"line {number} has format {fields['format']!r}; import it with the release that wrote it", EXIT_USAGE)
         key, value = fields["key"], fields.get("value")
+        for name in sorted(fields.keys() - _IMPORTED_FIELDS - ignored)[: _MAX_WARNINGS - len(ignored)]:
+            ignored.add(name)
+            print(f"warning: line {number} has the unknown field {name!r:.100}, which is ignored", file=sys.stderr)
         return key, bytes.fromhex(fields["value_hex"]) if value is None else value.encode(), fields.get("ttl")
     except UnicodeError:
         raise ConfigError(f"line {number} is not valid text; save the file as UTF-8") from None
+    except RecursionError:
+        raise ConfigError(f"line {number} is nested too deeply; a value has to be a string") from None
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         text = f'line {number} is not an object such as {{"key": "a", "value": "1"}}: {error!r}'
         raise ConfigError(text) from None
+
+
+def _checked(text: str, *, is_prefix: bool = False) -> str:
+    """Return a valid key or prefix; raises `ConfigError` or `TooLarge`."""
+    try:
+        (_check_prefix if is_prefix else _check_key)(text)
+    except UnicodeError:
+        raise ConfigError(f"a key has to be text in UTF-8, not {os.fsencode(text)!r:.100}") from None
+    except TooLarge:
+        raise
+    except ValueError as error:
+        raise ConfigError(str(error)) from None
+    return text
 
 
 KeyArgument = Annotated[str, typer.Argument(metavar="KEY", help="The key.")]
@@ -111,7 +152,7 @@ PrefixArgument = Annotated[str, typer.Argument(metavar="[PREFIX]", help="Only ke
 def get(cluster: Cluster, key: KeyArgument, as_json: JsonOption = False) -> None:
     """Print the value of a key, and nothing else. The exit status is 1 if the key does not exist."""
     with cluster.connect() as client:
-        item = client.kv.get(key)
+        item = client.kv.get(_checked(key))
     if item is None:
         fail(f"there is no key {key!r}", EXIT_FAILED)
     if as_json:
@@ -129,12 +170,13 @@ def put(
     if_revision: Annotated[
         int | None, typer.Option(metavar="REVISION", min=0, help="Only if the key has this revision; 0: if it is new.")
     ] = None,
-    ttl: Annotated[float | None, typer.Option(metavar="SECONDS", help="Delete the key after this time.")] = None,
+    ttl: Annotated[float | None, duration_option("Delete the key after this time.")] = None,
     as_json: JsonOption = False,
 ) -> None:
     """Set a key, and print the revision of the change."""
+    key, data = _checked(key), argument_bytes(value, limit=MAX_VALUE_BYTES)
     with cluster.connect() as client:
-        revision = client.kv.put(key, argument_bytes(value), if_revision=if_revision, ttl=ttl)
+        revision = client.kv.put(key, data, if_revision=if_revision, ttl=ttl)
     if as_json:
         print_json({"key": key, "revision": revision})
     else:
@@ -146,7 +188,7 @@ def put(
 def delete(cluster: Cluster, key: KeyArgument, as_json: JsonOption = False) -> None:
     """Delete a key. The exit status is 1 if it did not exist."""
     with cluster.connect() as client:
-        if not client.kv.delete(key):
+        if not client.kv.delete(_checked(key)):
             fail(f"there is no key {key!r}", EXIT_FAILED)
     if as_json:
         print_json({"key": key, "deleted": True})
@@ -160,7 +202,7 @@ def key_range(cluster: Cluster, prefix: PrefixArgument = "", as_json: JsonOption
     Programs should use --json, because a value may contain newlines.
     """
     with cluster.connect() as client:
-        items = client.kv.get_prefix(prefix)
+        items = client.kv.get_prefix(_checked(prefix, is_prefix=True))
     if as_json:
         for line in _items_as_json(items):
             print_json_text(line)
@@ -184,6 +226,7 @@ def export_keys(
     Example:
       octopii kv export config/ > config.jsonl
     """
+    _checked(prefix, is_prefix=True)
     with cluster.connect() as client:
         start: str | None = ""
         while start is not None:
@@ -204,11 +247,11 @@ def import_keys(cluster: Cluster, as_json: JsonOption = False) -> None:
 
     Keys that exist are replaced, and others stay. If a line is wrong, the keys before it may have been set.
     """
-    count = 0
+    count, ignored = 0, set[str]()
     with cluster.connect() as client:
         for number, line in enumerate(_input_lines(), 1):
             if line.strip():
-                key, value, ttl = _from_json(line, number)
+                key, value, ttl = _from_json(line, number, ignored)
                 try:
                     client.kv.put(key, value, ttl=ttl)
                 except (CommandError, TooLarge) as error:
@@ -245,6 +288,7 @@ def watch(
     Example:
       octopii kv watch --prefix config/
     """
+    _checked(key, is_prefix=prefix)
     with cluster.connect() as client:
         events = client.kv.watch_prefix(key, after=after) if prefix else client.kv.watch(key, after=after)
         with suppress(BrokenPipeError):

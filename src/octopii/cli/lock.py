@@ -14,7 +14,7 @@ from typing import Annotated
 
 import typer
 
-from octopii.cli.common import Cluster, cluster_command, fail
+from octopii.cli.common import Cluster, cluster_command, duration_option, fail
 from octopii.cli.exit_codes import EXIT_FAILED, EXIT_UNAVAILABLE, EXIT_USAGE
 from octopii.cli.processes import running_processes
 from octopii.client.api.locks import DEFAULT_TTL, BlockingLock
@@ -47,16 +47,10 @@ def lock(
     cluster: Cluster,
     name: Annotated[str, typer.Argument(metavar="NAME", help="The name of the lock.")],
     command: Annotated[list[str], typer.Argument(metavar="-- COMMAND...", help="The program and its arguments.")],
-    wait: Annotated[
-        float | None, typer.Option(metavar="SECONDS", min=0.0, help="Give up if the lock is not free by then.")
-    ] = None,
+    wait: Annotated[float | None, duration_option("Give up if the lock is not free by then.", minimum=0)] = None,
     ttl: Annotated[
         float | None,
-        typer.Option(
-            metavar="SECONDS",
-            min=0.001,
-            help=f"Time after which the lock is free if this host is gone; default: {DEFAULT_TTL:g}.",
-        ),
+        duration_option(f"Time after which the lock is free if this host is gone; default: {DEFAULT_TTL:g}s."),
     ] = None,
 ) -> None:
     """Run a program while this host holds a lock, on one host of the cluster at a time.

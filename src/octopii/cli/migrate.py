@@ -8,6 +8,7 @@ import typer
 
 from octopii.cli.common import fail, one_line_errors, parse_path
 from octopii.cli.exit_codes import EXIT_CORRUPT, EXIT_LOG, EXIT_USAGE
+from octopii.cli.terminal import print_text
 from octopii.errors import CorruptLogError
 from octopii.migration.backup import migrate_backup
 from octopii.migration.contents import typed_commands
@@ -38,9 +39,9 @@ def migrate(
         except OSError as error:
             fail(f"cannot migrate {path}: {error}; correct that, and run this command again", EXIT_LOG)
     if original is None:
-        print(f"{path} has the current format; nothing to do")
+        print_text(f"{path} has the current format; nothing to do")
     else:
-        print(f"{path} is migrated and verified; the original is in {original}")
+        print_text(f"{path} is migrated and verified; the original is in {original}")
         if path.is_dir() and (names := typed_commands(path)):
             listed = textwrap.shorten(", ".join(map(repr, sorted(names))), _MAX_NAMES_CHARACTERS)
             print(

@@ -23,7 +23,7 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 from rich.table import Table
 
-from octopii.cli.common import JsonOption, load_class, one_line_errors, print_json
+from octopii.cli.common import JsonOption, duration_option, load_class, one_line_errors, print_json
 from octopii.cli.exit_codes import EXIT_FAILED, EXIT_INTERRUPTED
 from octopii.cli.terminal import escape_controls
 from octopii.errors import ConfigError
@@ -325,7 +325,7 @@ def sim(
     jobs: Annotated[int, typer.Option(help="Number of processes.", min=1)] = 1,
     seed: Annotated[int | None, typer.Option(help="Run only this seed and report its result.")] = None,
     members: Annotated[int | None, typer.Option(help="Number of nodes; by default the seed chooses it.")] = None,
-    seconds: Annotated[float | None, typer.Option(help="Maximum simulated seconds with faults.")] = None,
+    seconds: Annotated[float | None, duration_option("Maximum simulated time with faults.", minimum=0)] = None,
     faults: Annotated[
         str, typer.Option(help="With --seed: only these faults, by number, as in 3,7,9; or none.", metavar="NUMBERS")
     ] = "",
@@ -400,7 +400,7 @@ def fault_numbers(text: str) -> frozenset[int] | None:
     if not text:
         return None
     try:
-        return frozenset(int(number) for number in text.split(",") if number != "none")
+        return frozenset(int(number) for number in text.split(",") if number.strip() not in ("", "none"))
     except ValueError:
         message = f"--faults has to be a list of numbers separated by commas, or none, not {text!r}"
         raise ConfigError(message, field="faults") from None

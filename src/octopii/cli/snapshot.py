@@ -22,6 +22,7 @@ from octopii.cli.common import (
 from octopii.cli.exit_codes import EXIT_FAILED, EXIT_USAGE
 from octopii.cli.offline import AcceptReplayOption, OfflineLoader, SkipEntryOption
 from octopii.cli.status import STATUS_TIMEOUT, ClusterReader
+from octopii.cli.terminal import print_text
 from octopii.errors import OctopiiError
 from octopii.paths import partial_file
 from octopii.replica.backup.export import Export, write_backup
@@ -100,7 +101,7 @@ def snapshot_save(
     if as_json:
         print_json({"file": str(file), "bytes": size, "index": index})
     else:
-        print(f"{file}: {size:,} bytes, the state as of entry {index}")
+        print_text(f"{file}: {size:,} bytes, the state as of entry {index}")
 
 
 @snapshot.command("export")
@@ -147,7 +148,7 @@ def snapshot_export(
         record = {"file": str(file), "bytes": done.size, "index": done.index, "term": done.term}
         print_json({**record, "corrupt": corrupt, "intact_after": done.intact_after})
     else:
-        print(f"{file}: {done.size:,} bytes, the state as of entry {done.index} of term {done.term}")
+        print_text(f"{file}: {done.size:,} bytes, the state as of entry {done.index} of term {done.term}")
         _warn_of_corruption(done)
 
 

@@ -18,7 +18,6 @@ from octopii.cli.common import Cluster, JsonOption, cluster_command, fail, print
 from octopii.cli.exit_codes import EXIT_FAILED, EXIT_NOT_APPLIED, EXIT_REFUSED
 from octopii.cli.terminal import escape_controls
 from octopii.client.client import BlockingClient
-from octopii.config import parse_address
 from octopii.errors import ConfigError, NoLeader, OctopiiError, RefusedError, WrongCluster
 
 STATUS_TIMEOUT = 3.0
@@ -111,11 +110,6 @@ class ClusterReader:
 
     def __init__(self, cluster: Cluster, *, timeout: float) -> None:
         """Raises `ConfigError` for an invalid address."""
-        for address in cluster.addresses:
-            try:
-                parse_address(address)
-            except ValueError as error:
-                raise ConfigError(f"--cluster: {error}", field="cluster") from None
         self._cluster = cluster
         self._timeout = timeout
         self._clients: dict[str, BlockingClient] = {}

@@ -3,7 +3,9 @@
 Stored text could otherwise move the cursor, hide other lines or set the clipboard. Pipes and files get it unchanged.
 """
 
+import io
 import json
+import os
 import re
 import sys
 from collections.abc import Callable, Iterator
@@ -19,6 +21,28 @@ def escape_controls(text: str) -> str:
     return _CONTROLS.sub(lambda found: found[0].encode("unicode_escape").decode(), text)
 
 
+def one_line(text: str) -> str:
+    """Return text with escapes for all its control characters, so that it cannot add a line."""
+    return text if text.isprintable() else escape_controls(text).replace("\n", "\\n").replace("\t", "\\t")
+
+
+def print_error(text: str) -> None:
+    """Print an error in one line on standard error."""
+    print(f"octopii: {escape_controls(' '.join(text.split()))}", file=sys.stderr)
+
+
+def set_up_streams() -> None:
+    """Make the standard streams usable: closed ones become empty, and ASCII is taken for the UTF-8 that contains it."""
+    for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
+        stream = getattr(sys, name)
+        if stream is None:
+            setattr(sys, name, open(os.devnull, mode, encoding="utf-8"))  # noqa: SIM115
+        elif isinstance(stream, io.TextIOWrapper) and stream.encoding == "ascii":
+            stream.reconfigure(encoding="utf-8", errors=stream.errors)
+    if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.isatty():
+        sys.stdout.reconfigure(errors="backslashreplace")
+
+
 def print_text(text: str) -> None:
     """Print stored text and a newline."""
     sys.stdout.write((escape_controls(text) if sys.stdout.isatty() else text) + "\n")
@@ -26,6 +50,8 @@ def print_text(text: str) -> None:
 
 def print_json_text(text: str) -> None:
     """Print one line of JSON. The escapes for a terminal are those of JSON, so they change no value."""
+    if not text.isascii() and not (sys.stdout.encoding or "utf-8").lower().startswith("utf"):
+        text = re.sub(r"[^\0-\x7f]", lambda found: json.dumps(found[0])[1:-1], text)
     if sys.stdout.isatty():
         text = _CONTROLS.sub(lambda found: json.dumps(found[0])[1:-1], text)
     sys.stdout.write(text + "\n")

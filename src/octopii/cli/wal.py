@@ -164,7 +164,7 @@ def verify(path: PathArgument, as_json: JsonOption = False) -> None:
         print(f"intact: {len(info):,} topics, {entries:,} entries, {size:,} bytes")
     if corruption:
         if not as_json:
-            print(f"To keep what is intact, run: octopii wal salvage {path} --to NEW", file=sys.stderr)
+            print(f"To keep what is intact, run: octopii wal salvage {_visible(path)} --to NEW", file=sys.stderr)
         raise typer.Exit(EXIT_FAILED)
 
 

@@ -16,7 +16,7 @@ from typing import Annotated, Final
 
 import typer
 
-from octopii.cli.common import Cluster, cluster_command, fail, load_module
+from octopii.cli.common import Cluster, cluster_command, duration_option, fail, load_module
 from octopii.cli.exit_codes import EXIT_FAILED, EXIT_SLOW_STOP, EXIT_USAGE
 from octopii.cli.serve import STOP_SECONDS, LogFormatOption, set_up_logging
 from octopii.client.api.leases import MAX_BLOCKED_TTLS
@@ -42,20 +42,14 @@ def worker(
     ] = None,
     ttl: Annotated[
         float | None,
-        typer.Option(
-            metavar="SECONDS",
-            help=f"Time after which its jobs return if this worker is gone; default: {DEFAULT_TTL:g}.",
-        ),
+        duration_option(f"Time after which its jobs return if this worker is gone; default: {DEFAULT_TTL:g}s."),
     ] = None,
     max_blocked: Annotated[
         float | None,
-        typer.Option(
-            metavar="SECONDS",
-            help=f"The same if its event loop is blocked; default: {MAX_BLOCKED_TTLS:g} times --ttl.",
-        ),
+        duration_option(f"The same if its event loop is blocked; default: {MAX_BLOCKED_TTLS:g} times --ttl."),
     ] = None,
     grace: Annotated[
-        float, typer.Option(metavar="SECONDS", help="Time for running jobs to finish when it stops.")
+        float, duration_option("Time for running jobs to finish when it stops.", minimum=0)
     ] = DEFAULT_GRACE_SECONDS,
     log_format: LogFormatOption = "text",
 ) -> None:

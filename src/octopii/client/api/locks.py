@@ -83,6 +83,8 @@ def check_name(name: str) -> str:
         raise TypeError(f"the name of a lock has to be a str, not {name!r}")
     if not 0 < len(name) <= MAX_NAME_CHARACTERS or RESERVED in name:
         raise ValueError(f"the name of a lock has 1 to {MAX_NAME_CHARACTERS} characters, not zero bytes: {name!r:.50}")
+    if name.encode(errors="replace").decode() != name:
+        raise ValueError(f"the name of a lock has to be valid Unicode, not {name!a:.50}")
     return name
 
 
