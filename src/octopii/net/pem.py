@@ -19,7 +19,8 @@ MAX_FILE_BYTES = 16 << 20
 """Maximum bytes of a file. All public authorities together take 0.2 MiB, and a revoked certificate about 50 bytes."""
 
 _BEGIN = "-----BEGIN "
-_BLOCK = re.compile(r"-----BEGIN ([A-Z0-9 #]+)-----((?:[^-]++|-(?!----))*+)-----END \1-----")
+# Python 3.11.2 needs `(?!)`, which never matches, to give back the `-` of the END line.
+_BLOCK = re.compile(r"-----BEGIN ([A-Z0-9 #]+)-----((?:[^-]++|-(?!----)|(?!))*+)-----END \1-----")
 _LINE_CHARACTERS = 64
 
 

@@ -8,9 +8,10 @@ _QUOTED = r"""(?:'[^']*+'?)++|(?:"[^"]*+"?)++|(?:`[^`]*+`?)++|\[[^\]]*+\]?"""
 _TOKEN = re.compile(rf"{_SPACE}|({_QUOTED}|\?[0-9]*+|[:@]?[\w$]++|.)", re.DOTALL)
 _GAP = re.compile(rf"(?:{_SPACE})*+", re.DOTALL)
 
-# Everything up to a semicolon, or to a quote or comment that the text does not close.
+# Everything up to a semicolon, or to a quote or comment that the text does not close. `(?!)` never matches, but
+# without it, `*+` of Python 3.11.2 keeps what an alternative has read before it failed.
 _BODY = re.compile(
-    r"""(?:[^;'"`\[/-]++|'[^']*+'|"[^"]*+"|`[^`]*+`|\[[^\]]*+\]|--[^\n]*+|/\*.*?\*/|/(?!\*)|-)*+""", re.DOTALL
+    r"""(?:[^;'"`\[/-]++|'[^']*+'|"[^"]*+"|`[^`]*+`|\[[^\]]*+\]|--[^\n]*+|/\*.*?\*/|/(?!\*)|-|(?!))*+""", re.DOTALL
 )
 _CLOSERS = {"'": "'", '"': '"', "`": "`", "[": "]", "/": "*/"}
 _TRIGGER = re.compile(

@@ -24,7 +24,8 @@ from octopii.cli.sql.steps import Step, quote, reading
 from octopii.cli.sql.virtual_tables import VirtualTable, shadow_table_owner
 from octopii.sql.tokens import first_word, tokens, unquote
 
-NAME: Final = r"""(?:(?:"[^"]*+")++|(?:'[^']*+')++|(?:`[^`]*+`)++|\[[^\]]*+\]|[\w$]++)"""
+# Python 3.11.2 needs `(?!)`, which never matches, to give back a quote that is not closed.
+NAME: Final = r"""(?:(?:"[^"]*+"|(?!))++|(?:'[^']*+'|(?!))++|(?:`[^`]*+`|(?!))++|\[[^\]]*+\]|[\w$]++)"""
 """The pattern of a name, with or without quotes."""
 
 _TARGET: Final = re.compile(

@@ -16,10 +16,10 @@ from octopii.cli.sql.script import Piece, place
 from octopii.cli.sql.steps import BATCH_BYTES, Step, error_at, reading, send
 from octopii.sql import Connection, Cursor
 
-# An INSERT whose rows depend on nothing in the database, as dumps write them.
+# An INSERT whose rows depend on nothing in the database, as dumps write them. For `(?!)`, see `NAME`.
 _CONSTANT_INSERT: Final = re.compile(
-    rf"""(insert\ into\ {NAME}\s*+(?:\((?:{NAME}|[\s,])*+\)\s*+)?values)\s*+
-    (\((?:'[^']*+'|[-+.,|()\s\d]++|(?:null|inf|x|e|replace|char|unistr|cast|as|text)(?![a-z_]))*+);?""",
+    rf"""(insert\ into\ {NAME}\s*+(?:\((?:{NAME}|[\s,]|(?!))*+\)\s*+)?values)\s*+
+    (\((?:'[^']*+'|[-+.,|()\s\d]++|(?:null|inf|x|e|replace|char|unistr|cast|as|text)(?![a-z_])|(?!))*+);?""",
     re.IGNORECASE | re.VERBOSE,
 )
 _INFINITY: Final = re.compile(r"('[^']*+')|Inf")  # some dumps have this word, which SQLite does not read
