@@ -8,7 +8,6 @@ from itertools import groupby
 from typing import TypeAlias
 
 import apsw
-from apsw.ext import quote_name_basic
 
 from octopii.sql import Connection
 from octopii.sql.messages import Row
@@ -47,7 +46,8 @@ Step: TypeAlias = str | Rows
 
 def quote(name: str) -> str:
     """Return a name for a statement, in quotes if it needs them."""
-    return quote_name_basic(name)
+    is_plain = name.isascii() and name.isidentifier() and name.upper() not in apsw.keywords
+    return name if is_plain else '"' + name.replace('"', '""') + '"'
 
 
 def quote_all(names: Iterable[str]) -> str:
