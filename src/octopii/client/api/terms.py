@@ -29,6 +29,9 @@ _NO_LOOP: Final = ("no running event loop", "There is no current event loop", "N
 _LOOP_FUNCTIONS: Final = frozenset({"gather", "create_task", "ensure_future", "shield", "run_in_executor"})
 """The functions of asyncio that return a future, and have to be called on the loop."""
 
+_LOADS_OF_CONSTANTS: Final = frozenset({"LOAD_CONST", "LOAD_SMALL_INT", "LOAD_COMMON_CONSTANT"})
+"""Python 3.14 has added the second instruction, and 3.15 loads None with the third."""
+
 
 class Term:
     """What terms for asyncio and for threads have in common."""
@@ -272,7 +275,7 @@ def _returns_nothing(function: Callable[[], Any]) -> bool:
         function = function.func
     code = getattr(function, "__code__", None)
     return code is not None and all(
-        before.opname == "LOAD_CONST" and not each.is_jump_target
+        before.opname in _LOADS_OF_CONSTANTS and not each.is_jump_target
         for before, each in pairwise(dis.get_instructions(code))
         if each.opname == "RETURN_VALUE"
     )
