@@ -23,7 +23,9 @@ def rows(effort: Effort) -> Iterator[Row]:
             contestants = {
                 "three nodes": _calls(three, "propose", count),
                 "five nodes": _calls(five, "propose", count),
-                "typed commands": _calls(typed, "call", count),
+                "typed: change a dataclass": _calls(typed, "call", count, name="change"),
+                "typed: store a new dataclass": _calls(typed, "call", count, name="store"),
+                "typed: set a value in a dict": _calls(typed, "call", count, name="set"),
             }
             figures = measure.take_turns(contestants, rounds=effort.rounds)
         yield Row(
@@ -35,7 +37,7 @@ def rows(effort: Effort) -> Iterator[Row]:
             yield _large_values(three, size, effort)
 
 
-def _calls(cluster: octopii_cluster.Cluster, do: str, count: int, **arguments: int) -> Contestant:
+def _calls(cluster: octopii_cluster.Cluster, do: str, count: int, **arguments: int | str) -> Contestant:
     count = max(count, IN_FLIGHT)
     return lambda: float(cluster.leader().ask(do, in_flight=IN_FLIGHT, count=count, **arguments)["rate"])
 

@@ -10,6 +10,7 @@ import json
 import sys
 import time
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from typing import Any
 
 import uvloop
@@ -24,10 +25,30 @@ ELECTION_SECONDS = 0.5
 Result = dict[str, Any]
 
 
-class TypedKv(TypedStateMachine):
-    """Does what SET does in `KvStateMachine`."""
+@dataclass
+class Record:
+    key: bytes
+    value: bytes
+
+
+class TypedKv(TypedStateMachine, transactional=True):
+    """Does what SET does in `KvStateMachine`, in three ways."""
 
     values: dict[bytes, bytes]
+    records: dict[bytes, Record]
+
+    @command
+    def change(self, key: bytes, value: bytes) -> bytes:
+        if key in self.records:
+            self.records[key].value = value
+        else:
+            self.records[key] = Record(key, value)
+        return b"OK"
+
+    @command
+    def store(self, key: bytes, value: bytes) -> bytes:
+        self.records[key] = Record(key, value)
+        return b"OK"
 
     @command
     def set(self, key: bytes, value: bytes) -> bytes:
@@ -116,14 +137,14 @@ class Measured:
     async def propose(self, in_flight: int, count: int, size: int = 92) -> Result:
         return await many_sets(self._node.propose, in_flight=in_flight, count=count, size=size)
 
-    async def call(self, in_flight: int, count: int) -> Result:
-        """The same for `TypedKv`."""
+    async def call(self, in_flight: int, count: int, name: str = "set") -> Result:
+        """The same for a command of `TypedKv`."""
         call, value, latencies = self._node.call, b"v" * 92, list[float]()
 
         async def client(calls: int) -> None:
             for number in range(calls):
                 start = time.perf_counter()
-                await call(TypedKv.set, b"key%d" % (number % 1000), value)
+                await call(getattr(TypedKv, name), b"key%d" % (number % 1000), value)
                 latencies.append(time.perf_counter() - start)
 
         return await _run_clients(client, latencies, in_flight=in_flight, count=count)

@@ -168,14 +168,14 @@ class TypedStateMachine(StateMachine, metaclass=_Checked):
 
     def _as_command(self, function: Callable[[Any], Any], argument: Any) -> Any:
         """Run a function that may change the state."""
-        if self._tracker.is_version_1 is not (self.clock._cluster_version == 1):
+        clock, outbox = self.clock, ACTIVE.outbox
+        if self._tracker.is_version_1 is not (clock._cluster_version == 1):
             _follow_cluster_version(self)
-        outbox = ACTIVE.outbox
         if outbox is None:  # no replica runs this
-            return run_with_outbox(self.clock._jobs, self._tracker.run, self, function, argument)
+            return run_with_outbox(clock._jobs, self._tracker.run, clock, function, argument)
         earlier = len(outbox.calls) if outbox.calls else 0
         try:
-            return self._tracker.run(self, function, argument)
+            return self._tracker.run(clock, function, argument)
         except BaseException:  # another command may catch it, and succeed
             outbox.discard(earlier)
             raise

@@ -66,6 +66,8 @@ class DeclaredType:
         self.container: type | None = None
         self.key: Any = None
         self.item: Any = None
+        self.exact_key: type | None = None
+        """For a dict or set: the declared class of its keys, if equal keys of that class cannot differ."""
         self.layout: Layout | None = None
         self.fields: dict[Any, DeclaredType] | None = None
         self.options: dict[type, DeclaredType] | None = None
@@ -130,6 +132,8 @@ class DeclaredType:
         self.cls = cls
         self.key = self._inner(arguments[0]) if issubclass(cls, dict) else None
         self.item = self._inner(int if cls is Counter else arguments[-1])
+        if (key := (self.key or self.item).hint) in (str, int, bytes):
+            self.exact_key = key
         self.is_flat = cls is set or not self.item.is_mutable
         self.has_children = not self.is_flat
         if cls is defaultdict:

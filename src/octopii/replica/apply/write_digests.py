@@ -120,12 +120,12 @@ class WriteDigests:
         clock, left = self._clock, results.copy()
         writes, keys, entry = clock._writes, clock._result_keys, clock._index << 32
         assert writes is not None
+        count, digest = len(left), xxhash.xxh3_64_intdigest
         for at, method in clock._methods.items():
-            if 0 <= at - position < len(left) and type(result := left[at - position]) is bytes:
-                left[at - position] = b""
-                if method in keys:
-                    key = keys[method]
-                    writes[key] = writes.get(key, 0) + xxhash.xxh3_64_intdigest(result, entry + at & _MASK)
+            if 0 <= (place := at - position) < count and type(result := left[place]) is bytes:
+                left[place] = b""
+                if key := keys.get(method):
+                    writes[key] = writes.get(key, 0) + digest(result, entry + at & _MASK)
         clock._methods.clear()
         return left
 

@@ -141,7 +141,7 @@ class DictNode(Container, dict[Any, Any]):
         if old is value and not declared_type.is_flat:  # as after `+=`
             return
         value = self._stored(value)
-        key = converted if old is MISSING or declared_type.key.hint in (str, int) else stored_key(self, converted)
+        key = converted if old is MISSING or declared_type.exact_key else stored_key(self, converted)
         self._record(key, old, value)
         self._base.__setitem__(self, key, value)
         if old is MISSING:

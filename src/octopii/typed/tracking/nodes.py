@@ -195,17 +195,19 @@ class Node:
 
     def _add_hash(self: Any, difference: int) -> None:
         """Change the hash of this node, and so those of all nodes above."""
-        node, tracker = self, self._tracker
-        while True:
-            old, parent, key = node._hash, node._parent, node._key
-            node._hash = new = (old + difference) & HASH_MASK
+        tracker, old, parent, key = self._tracker, self._hash, self._parent, self._key
+        self._hash = new = (old + difference) & HASH_MASK
+        # The first step is apart from the loop, because CPython is much faster where a line always sees one class.
+        while parent is not tracker.root:
             if parent is None:  # the commit has taken it out
                 return
-            if parent is tracker.root:
-                key, writes = parent.types[key].digest_key, tracker.writes
-                writes[key] = writes.get(key, 0) + difference
-                return
-            node, difference = parent, xxh3_64_intdigest(encode((key, new))) - xxh3_64_intdigest(encode((key, old)))
+            difference = xxh3_64_intdigest(encode((key, new))) - xxh3_64_intdigest(encode((key, old)))
+            old, key = parent._hash, parent._key
+            parent._hash = new = (old + difference) & HASH_MASK
+            parent = parent._parent
+        if parent is not None:
+            key, writes = parent.types[key].digest_key, tracker.writes
+            writes[key] = writes.get(key, 0) + difference
 
     def _copy(self) -> Any:
         """Return a shallow copy of the contents."""
@@ -270,6 +272,9 @@ class Container(Node):
 RECORDS: Final[dict[int, Any]] = {}
 """The nodes of all records that are in a state, by the `id` of the record."""
 
+find_record: Final = RECORDS.get
+"""`RECORDS.get`, which a module that imports `RECORDS` would bind anew for each call."""
+
 
 def find_node(value: Any) -> Any:
     """Return the node of a value, or None."""
@@ -307,7 +312,7 @@ def children(node: Node) -> Iterator[Node]:
 
 def stored_key(container: Any, key: Any) -> Any:
     """Return the key of a dict or set that equals `key`. It may look different: 1.0 equals 1."""
-    if type(key) in (str, int, bytes) and type(key) is (container._type.key or container._type.item).hint:
+    if type(key) is container._type.exact_key:
         return key
     probe = _Probe(key)
     try:

@@ -17,6 +17,7 @@ from xxhash import xxh3_64_intdigest
 from octopii.typed.layouts import Layout, ObjectLayout, Values, find_layout, is_cached_property
 from octopii.typed.tracking.dicts import DictNode
 from octopii.typed.tracking.nodes import (
+    DETACHED,
     HASH_MASK,
     MISSING,
     NODE_SLOTS,
@@ -24,6 +25,7 @@ from octopii.typed.tracking.nodes import (
     Node,
     Slots,
     encode,
+    find_record,
     sum_hashes,
     summarize,
 )
@@ -60,17 +62,17 @@ class RecordNode(Node):
         self._layout.force(self._value, "__dict__", attributes)
 
     def _detach(self) -> None:
-        super()._detach()
+        self._attach(DETACHED, UNCHECKED, None, None)
         RECORDS.pop(id(self._value), None)
         guarded = getattr(self._value, "__dict__", self._value)
         if type(guarded) in (_GuardedDict, _GuardedBytes):
             guarded.record = None
 
-    def _write_final(self, name: str, old: Any, new: Any) -> None:
+    def _write_final(self: Any, name: str, old: Any, new: Any) -> None:
         """Replace a valid immutable value with another one."""
         self._touch(True)
         self._add_hash(xxh3_64_intdigest(encode((name, new))) - xxh3_64_intdigest(encode((name, old))))
-        self._layout.put(self._value, name, new)
+        self._layout.force(self._value, name, new)
         self._tracker.journal.append((self._write_final, name, new, old))
 
     def _before_write(self, name: Any = None, value: Any = None) -> Any:
@@ -137,11 +139,11 @@ class RecordNode(Node):
 
 def track_objects(slots: Iterable[tuple[Any, Any]], declared_type: Any, parent: Node) -> None:
     """Give nodes to objects that have `get_values`, in their places. This loop is most of the time of a restore."""
-    layout, names, get_values = declared_type.layout, tuple(declared_type.fields), declared_type.get_values
+    layout, names, get_values = declared_type.layout, declared_type.fields, declared_type.get_values
     tracker, has_keys = parent._tracker, parent._has_keys
     _intercept_writes(layout)
     for key, value in slots:
-        if (node := RECORDS.get(id(value))) is None:  # otherwise it has moved here
+        if (node := find_record(id(value))) is None:  # otherwise it has moved here
             node = RECORDS[id(value)] = object.__new__(RecordNode)
             node._value, node._layout = value, layout
             node._tracker, node._change = tracker, None
@@ -167,7 +169,7 @@ def _intercept_writes(layout: ObjectLayout) -> None:
 
     @functools.wraps(set_attribute)
     def set_tracked(self: Any, name: str, value: Any) -> None:
-        record = RECORDS.get(id(self))
+        record = find_record(id(self))
         if record is not None:
             field = record._type.immutable_fields.get(name) if is_plain and type(self) is cls else None
             if field is not None and (record._change is None or record._change.before is None):
@@ -189,7 +191,7 @@ def _intercept_writes(layout: ObjectLayout) -> None:
             record._guard_attributes()  # pydantic replaces the `__dict__`
 
     def delete_tracked(self: Any, name: str) -> None:
-        if (record := RECORDS.get(id(self))) is not None:
+        if (record := find_record(id(self))) is not None:
             if is_cached_property(cls, name):
                 return
             record._before_write()

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from xxhash import xxh3_64_intdigest
 
+from octopii.state_machine import Clock
 from octopii.typed import views
 from octopii.typed.local_errors import is_local_error
 from octopii.typed.snapshot import SnapshotBlock, iter_blocks
@@ -84,12 +85,12 @@ class _Root(Node):
 class TrackedState(Tracker):
     """The state of one state machine. `watched` has copies of class attributes that commands must not change."""
 
-    is_version_1 = False
-
     def __init__(self, state_machine: Any, types: dict[str, DeclaredType], watched: dict[str, Any]) -> None:
         super().__init__()
+        self.is_version_1 = False
         self.root = _Root(self, state_machine, types)
         self.is_transactional = is_declared(type(state_machine))
+        self._in_effect: object = None  # the table of the clock that `is_transactional` follows from
         self._watched, self._commands = watched, 0
         self._pending: list[Any] = []
         self._last_valid: list[tuple[Any, DeclaredType, Any]] = []
@@ -156,16 +157,16 @@ class TrackedState(Tracker):
 
     # --- commands and queries ---------------------------------------------------------------------------------------
 
-    def run(self, state_machine: Any, function: Callable[[Any], Any], argument: Any) -> Any:
+    def run(self, clock: Clock, function: Callable[[Any], Any], argument: Any) -> Any:
         """Run a function that may change the state."""
-        if self.is_running:
+        if self.thread:
+            if not self.is_running:  # a query has called it
+                raise self.refusal()
             return self._run_nested(function, argument) if self.is_transactional else function(argument)
-        if self.thread:  # a query has called it
-            raise self.refusal()
         if self.journal:
             self.commit()
-        clock = state_machine.clock
-        self.is_transactional = is_active(state_machine)
+        if clock._transactional is not self._in_effect:  # it is replaced, never changed
+            self.is_transactional, self._in_effect = is_active(self.root.owner()), clock._transactional
         self.writes = {} if clock._writes is None else clock._writes
         self.is_running = self.is_writable = True
         self.thread = get_ident()
@@ -185,7 +186,7 @@ class TrackedState(Tracker):
         finally:
             self.is_running, self.is_writable, self.thread = False, not clock._follows_log, 0
             if self._watched:
-                self._compare_constants(type(state_machine))
+                self._compare_constants(type(self.root.owner()))
 
     def _on_failure(self, error: BaseException) -> None:
         if self.is_transactional:

@@ -6,6 +6,7 @@ from typing import Any
 
 import msgspec
 
+from octopii.state_machine import Clock
 from octopii.typed.snapshot import SnapshotBlock, iter_blocks
 from octopii.typed.state import StateField
 from octopii.typed.tracking.frozen import FrozenTree
@@ -68,7 +69,7 @@ class Version1State(ChangeTracker):
                 canonical = wrap_container(self._types[name], self, canonical, maxlen=getattr(working, "maxlen", None))
             self._values[name] = canonical
 
-    def run(self, state_machine: Any, function: Callable[[Any], Any], argument: Any) -> Any:
+    def run(self, clock: Clock, function: Callable[[Any], Any], argument: Any) -> Any:
         """Run a function that may change the state, and canonicalize what it touched."""
         if self.is_running:
             return function(argument)
@@ -83,7 +84,7 @@ class Version1State(ChangeTracker):
             self.canonicalize()
             raise
         finally:
-            self.is_running, self.is_writable = False, not state_machine.clock._follows_log
+            self.is_running, self.is_writable = False, not clock._follows_log
 
     def query(self, function: Callable[..., Any], *arguments: Any) -> Any:
         """Run a function that must not change the state."""
