@@ -90,6 +90,53 @@ def executor_work() -> FrameType | None:
     return frame
 
 
+class ThreadFuture:
+    """The part of `concurrent.futures.Future` that a call needs, for one waiter. A plain lock costs far less."""
+
+    __slots__ = ("_error", "_is_cancelled", "_is_done", "_pending", "_result")
+
+    def __init__(self) -> None:
+        self._pending = _thread.allocate_lock()
+        self._pending.acquire()
+        self._is_done = self._is_cancelled = False
+        self._result: object = None
+        self._error: BaseException | None = None
+
+    def result(self, timeout: float) -> object:
+        """Wait for the result. Raises its exception, or `TimeoutError`."""
+        if not self._is_done and not self._pending.acquire(True, timeout) and not self._is_done:
+            raise TimeoutError
+        if self._error is not None:
+            raise self._error
+        return self._result
+
+    def done(self) -> bool:
+        """Whether the result has arrived."""
+        return self._is_done
+
+    def cancel(self) -> None:
+        """Note that nobody waits any more."""
+        self._is_cancelled = not self._is_done
+
+    def cancelled(self) -> bool:
+        """Whether nobody waits any more."""
+        return self._is_cancelled
+
+    def set_running_or_notify_cancel(self) -> bool:
+        """Whether the result is still wanted."""
+        return not self._is_cancelled
+
+    def set_result(self, result: object) -> None:
+        """Wake the waiter with a result."""
+        self._result, self._is_done = result, True
+        self._pending.release()
+
+    def set_exception(self, error: BaseException) -> None:
+        """Wake the waiter with an exception."""
+        self._error = error
+        self.set_result(None)
+
+
 class GreenletFuture:
     """The part of `concurrent.futures.Future` that a call needs: a native thread sets it, and a greenlet waits."""
 
@@ -132,4 +179,4 @@ class GreenletFuture:
 
 def new_future() -> "concurrent.futures.Future[Any]":
     """Return a future that the client's thread sets, and the present thread waits for."""
-    return cast("concurrent.futures.Future[Any]", GreenletFuture()) if uses_gevent() else concurrent.futures.Future()
+    return cast("concurrent.futures.Future[Any]", GreenletFuture() if uses_gevent() else ThreadFuture())

@@ -162,6 +162,7 @@ class ProposalQueue:
         self._node = node
         self._request_numbers = request_numbers
         self._guard = guard
+        self._minimum_ttl_ns = int(MINIMUM_TTL_ELECTIONS * node.config.election_timeout * 1e9)
         self.queue: list[tuple[EntryItem, int]] = []
         """Items that are accepted, but neither in the log nor forwarded yet; each with its size."""
         self._queue_bytes = 0
@@ -254,7 +255,7 @@ class ProposalQueue:
 
     def _check_overload(self, size: int) -> Overloaded | None:
         config = self._node.config
-        pending = max(self._queue_bytes, self._waiting_bytes)
+        pending = self._queue_bytes if self._queue_bytes > self._waiting_bytes else self._waiting_bytes
         if pending and pending + size > config.max_pending_bytes:
             return Overloaded(
                 f"node {config.node_id} is overloaded: {pending} bytes of calls are in flight (max_pending_bytes)",
@@ -327,8 +328,7 @@ class ProposalQueue:
         """As leader, write this cluster's limits into the items that need them, so that all replicas use the same."""
         config = self._node.config
         if isinstance(item, StoreBatch):
-            minimum = MINIMUM_TTL_ELECTIONS * config.election_timeout
-            return msgspec.structs.replace(item, minimum_ttl_ns=int(minimum * 1e9))
+            return msgspec.structs.replace(item, minimum_ttl_ns=self._minimum_ttl_ns)
         if isinstance(item, ConditionalBatch):
             limits = {"ttl_ns": int(config.idempotency_ttl * 1e9), "max_keys": config.max_idempotency_keys}
             return msgspec.structs.replace(item, key=item.key and msgspec.structs.replace(item.key, **limits))

@@ -76,7 +76,7 @@ class CallStatistics:
 
     def on_results(self, results: list[CommandResult], seconds: float) -> None:
         """Count a request that was served."""
-        succeeded = list(map(type, results)).count(bytes)
+        succeeded = type(results[0]) is bytes if len(results) == 1 else list(map(type, results)).count(bytes)
         self._succeeded += succeeded
         self._rejected += len(results) - succeeded
         self.seconds.observe(seconds)
