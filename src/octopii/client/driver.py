@@ -36,7 +36,7 @@ from octopii.net.tls import TlsContext
 from octopii.wire.access import PeerCertificate
 from octopii.wire.frames import FrameType, encode_frame
 from octopii.wire.handshake import Handshake, Hello, NodeBusy, client_handshake
-from octopii.wire.requests import Reply, decode_reply, encode_request
+from octopii.wire.requests import Reply, Request, decode_reply, encode_request
 
 logger: Final = logging.getLogger("octopii.client")
 
@@ -49,6 +49,9 @@ OVERDUE_TIMER_SECONDS = 0.1
 CLOSE_SECONDS = 1.0
 """Seconds that `close` waits for the end of leases, and again for data that is still being sent."""
 
+_REQUEST: Final = FrameType.REQUEST.value  # Python 3.11 is slow to look up a member of an enum
+_REPLY: Final = FrameType.REPLY.value
+
 
 class ClientSettings(msgspec.Struct, frozen=True):
     """Settings of a client, as `ClientBase` has checked them."""
@@ -57,6 +60,10 @@ class ClientSettings(msgspec.Struct, frozen=True):
     tls: TlsContext | None
     timeout: float
     limits: ClientLimits
+
+
+def _encode_frame(request: Request) -> bytes:
+    return encode_frame(_REQUEST, encode_request(request))
 
 
 class _RemoteNode:
@@ -84,7 +91,7 @@ class _RemoteNode:
         """Handle replies."""
         replies = []
         for frame_type, payload in frames:
-            if frame_type == FrameType.REPLY:
+            if frame_type == _REPLY:
                 replies.append(decode_reply(payload))
             elif frame_type == FrameType.ALIVE:
                 self._driver.protocol.on_alive(self.address, boot_time(), is_progress=bytes(payload) == b"\x01")
@@ -175,24 +182,28 @@ class ClientDriver:
 
     def _turn(self) -> None:
         self._turn_due = False
-        now = boot_time()
-        self._batcher.start(self.protocol, now, self._expect)
-        while actions := self.protocol.poll(now):
-            for action in actions:
-                self._execute(action)
-        waits = self.settings.limits.connection.retry_unreachable
-        if waits and not self._warned and (unreachable := self.protocol.unreachable):
-            self._warned = True
-            logger.warning("no node is reachable; calls wait until they time out: %s", format_reasons(unreachable))
-        if self._batcher.waiting:
+        now, protocol, batcher = boot_time(), self.protocol, self._batcher
+        if batcher.inbox or batcher.split_batches:
+            batcher.start(protocol, now, self._resolve.__setitem__)
+        for action in protocol.poll(now):  # a call that begins meanwhile brings another turn
+            self._execute(action)
+        if protocol.connected_to is None:
+            self._warn_if_unreachable()
+        if (batcher.inbox or batcher.split_batches) and batcher.waiting:
             self._wake()
-        wake = self.protocol.next_wake(now)
+        wake, at = protocol.next_wake(now), self._wake_at
         # A timer that fires too early costs less than a new one. An overdue one may have slept with the host.
-        if wake is not None and (max(wake, now) < self._wake_at or self._wake_at < now - OVERDUE_TIMER_SECONDS):
+        if wake is not None and (wake < at > now or at < now - OVERDUE_TIMER_SECONDS):
             if self._timer is not None:
                 self._timer.cancel()
             self._wake_at = max(wake, now)
             self._timer = self.loop.call_later(max(MIN_TIMER_SECONDS, wake - now), self._tick)
+
+    def _warn_if_unreachable(self) -> None:
+        waits = self.settings.limits.connection.retry_unreachable
+        if waits and not self._warned and (unreachable := self.protocol.unreachable):
+            self._warned = True
+            logger.warning("no node is reachable; calls wait until they time out: %s", format_reasons(unreachable))
 
     def _tick(self) -> None:
         self._timer, self._wake_at = None, math.inf
@@ -203,8 +214,7 @@ class ClientDriver:
         if isinstance(action, SendRequests):
             node = self._nodes.get(action.address)
             if node is not None:
-                frames = [encode_frame(FrameType.REQUEST, encode_request(request)) for request in action.requests]
-                node.connection.write(b"".join(frames))
+                node.connection.write(b"".join(map(_encode_frame, action.requests)))
         elif isinstance(action, FinishedCalls):
             for call_id, result in action.results:
                 self._finish_call(call_id, result)
@@ -218,9 +228,6 @@ class ClientDriver:
             node = self._nodes.pop(action.address, None)
             if node is not None:
                 node.connection.close()
-
-    def _expect(self, call_id: int, resolve: Callable[[object], None]) -> None:
-        self._resolve[call_id] = resolve
 
     def _finish_call(self, call_id: int, result: object) -> None:
         if call_id in self._unfinished:
@@ -269,7 +276,8 @@ class ClientDriver:
         for reply in replies:
             self.protocol.receive(node.address, reply, now)
         self._session_to_close.session = self.protocol.session_id
-        self._wake()
+        if not self._turn_due:
+            self._turn()
 
     @property
     def has_unfinished(self) -> bool:
