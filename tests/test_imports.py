@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-MAX_CLIENT_MODULES = 74
+MAX_CLIENT_MODULES = 77
 
 
 def loaded_by(code: str) -> set[str]:

@@ -1,4 +1,4 @@
-"""The table of failures above `_handle_failure` in `client/core/protocol.py`, row by row."""
+"""The table of failures in `client/core/retries.py`, row by row."""
 
 import math
 from typing import NamedTuple, TypeAlias

@@ -72,7 +72,7 @@ class Bench:
         """Start the waiting commands, and return the number of commands in each call."""
         before = set(self.calls)
         self.batcher.start(self.protocol, 0.0, self.calls.__setitem__)
-        begun = [self.protocol._calls[call_id] for call_id in self.calls if call_id not in before]
+        begun = [self.protocol._calls.by_id[call_id] for call_id in self.calls if call_id not in before]
         return [len(call.commands) or len(call.pending_send.template.commands) for call in begun]  # type: ignore[union-attr]
 
     def finish(self) -> None:

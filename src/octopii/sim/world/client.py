@@ -268,7 +268,7 @@ class SimulatedClient:
     def _record_numbers(self, batch: CommandBatch) -> None:
         """Record the session and sequence number that each call was sent with."""
         for call_id, call in self._by_id.items():
-            pending_call = self.protocol._calls.get(call_id)
+            pending_call = self.protocol._calls.by_id.get(call_id)
             send = pending_call.pending_send if pending_call is not None else None
             if isinstance(send, PendingBatch) and (send.session.id, send.base_sequence) == (
                 batch.session,

@@ -1,0 +1,96 @@
+"""Gives a client's proposals their sequence numbers, in batches, and opens the session for that."""
+
+import math
+import random
+
+from octopii.client.core.inflight import InflightRequests
+from octopii.client.core.limits import ClientLimits
+from octopii.client.core.pending_calls import PendingCalls
+from octopii.client.core.session import (
+    ClientSession,
+    PendingCall,
+    PendingSessionOpen,
+    is_cancelled,
+)
+from octopii.wire.requests import (
+    OpenSessionReply,
+)
+
+NONCE_BYTES = 16
+
+
+class BatchBuilder:
+    """Takes the proposals that wait, and submits them as batches of the current session."""
+
+    def __init__(
+        self, limits: ClientLimits, rng: random.Random, calls: PendingCalls, inflight: InflightRequests
+    ) -> None:
+        self._limits = limits
+        self._rng = rng
+        self._calls = calls
+        self._inflight = inflight
+        self.session: ClientSession | None = None
+        self._pending_session: PendingSessionOpen | None = None
+
+    def batch_waiting(self, now: float) -> None:
+        """Group waiting calls into batches as far as the window allows, or open a session first."""
+        if not self._calls.waiting:
+            return
+        session = self.session
+        if session is not None and not session.open_batches and now - session.last_used > session.ttl / 2:
+            self.session = session = None  # idle for long: it may have expired by the time the call arrives
+        if session is None:
+            if self._pending_session is None:
+                ttl_ns = int(self._limits.session_ttl * 1e9)
+                self._pending_session = PendingSessionOpen(nonce=self._rng.randbytes(NONCE_BYTES), ttl_ns=ttl_ns)
+            if not self._pending_session.request_id:
+                self._inflight.submit(self._pending_session)
+            return
+        while self._calls.waiting and (calls := self._take_calls(session)):
+            self._inflight.submit(session.create_batch(calls))
+
+    def _take_calls(self, session: ClientSession) -> list[PendingCall]:
+        """Take the calls of the next batch from the queue; returns none while the window is full."""
+        limits, waiting = self._limits, self._calls.waiting
+        calls: list[PendingCall] = []
+        count = size = 0
+        while waiting:
+            call = waiting[0]
+            if call.waiters and any(map(is_cancelled, call.waiters)) and not self._drop_cancelled(call):
+                self._calls.resolve(waiting.popleft(), [])
+                continue
+            count += len(call.commands)
+            size += call.size
+            if calls and (
+                call.needs_own_batch
+                or calls[0].needs_own_batch
+                or call.min_version != calls[0].min_version
+                or call.for_store is not calls[0].for_store
+            ):
+                break
+            if calls and (count > limits.max_batch_commands or size > limits.max_batch_bytes):
+                break
+            if (calls or session.open_batches) and not session.has_room(count, size):
+                break  # an empty window accepts one call of any size, which could otherwise never be sent
+            calls.append(waiting.popleft())
+        return calls
+
+    def _drop_cancelled(self, call: PendingCall) -> bool:
+        """Remove the cancelled commands of a call without sequence numbers; returns whether any are left."""
+        assert call.waiters is not None
+        kept = [pair for pair in zip(call.commands, call.waiters, strict=True) if not is_cancelled(pair[1])]
+        call.commands[:], call.waiters[:] = [command for command, _ in kept], [waiter for _, waiter in kept]
+        size = sum(map(len, call.commands))
+        self._calls.pending_bytes, call.size = self._calls.pending_bytes - call.size + size, size
+        return bool(kept)
+
+    def on_session_opened(self, reply: OpenSessionReply, now: float) -> None:
+        """Use a new session for the next batches."""
+        limits, self._pending_session = self._limits, None
+        self.session = ClientSession(
+            reply.session,
+            window_calls=limits.session_window_calls,
+            window_bytes=limits.session_window_bytes,
+            ttl=reply.ttl_ns / 1e9 or limits.session_ttl or math.inf,
+            now=now,
+        )

@@ -1,0 +1,229 @@
+"""What a client does after a failure: send the request again, wait, move to another node, or raise.
+
+A call is certain while every try was refused with the guarantee that it was not applied. It is uncertain once a
+try was lost. This table shows what each failure causes (`tests/wire/test_call_failures.py` tests each row):
+
+  failure                         proposal, certain     proposal, uncertain   query, status    change         node
+  ------------------------------  --------------------  --------------------  ---------------  -------------  ----
+  CONNECTION_LOST, CALL_TIMEOUT   same numbers          same numbers          again            raises it      move
+  NO_LEADER                       new numbers           same numbers          again            again          wait
+  SHUTTING_DOWN, refusals         new numbers           same numbers          again            again          move
+  refusals, to a node's own call  raises it             ConnectionLost        raises it        raises it      stay
+  NOT_APPLIED, PERMISSION_DENIED  raises it             ConnectionLost        raises it        raises it      stay
+  SESSION_EXPIRED                 new numbers           raises it             -                -              stay
+  OVERLOADED by cached results    new numbers           same numbers          -                -              wait
+  OVERLOADED by a pause           new numbers, later    same numbers, later   -                -              stay
+  TOO_LARGE, several calls        new numbers, alone    same numbers          -                -              stay
+  OVERLOADED, TOO_LARGE,          raises it             same numbers          raises it        raises it      stay
+    DISK_FULL, VERSION_NOT_ACTIVE
+  anything else                   OutcomeUnknown        OutcomeUnknown        raises it        raises it      stay
+
+  refusals       NO_CLUSTER, REFUSED, REMOVED_NODE, WIPED_NODE, WRONG_CLUSTER, BAD_CERTIFICATE
+  same numbers   resent unchanged; the session ensures that it is applied once
+  new numbers    certainly not applied, so it starts again; the session is kept, except after SESSION_EXPIRED
+  move           wait, and dial another node unless this one names a leader
+  wait           wait, and dial another node after some refusals in a row
+  stay           keep the node; but if a proposal is resent with the same numbers, wait first
+  ConnectionLost has the failure as its `__cause__`
+
+A failure to open a session fails calls only for NOT_APPLIED, PERMISSION_DENIED, and refusals to a node's own
+calls. Otherwise the client asks again. A broken connection is a CONNECTION_LOST for everything in flight on it,
+except that the client dials the next address at once.
+"""
+
+from octopii.client.core.batching import BatchBuilder
+from octopii.client.core.failures import are_too_large_together, format_reasons, lost_before
+from octopii.client.core.inflight import InflightRequests
+from octopii.client.core.limits import ClientLimits
+from octopii.client.core.pending_calls import PendingCalls
+from octopii.client.core.session import (
+    PendingBatch,
+    PendingCall,
+    PendingRequest,
+    PendingSend,
+    PendingSessionOpen,
+    is_cancelled,
+)
+from octopii.client.core.subscriptions import PendingSubscription
+from octopii.errors import (
+    CallTimeout,
+    ConnectionLost,
+    NoLeader,
+    NotApplied,
+    OctopiiError,
+    OutcomeUnknown,
+    Overloaded,
+    RefusedError,
+    Rejected,
+)
+from octopii.wire.failures import NOT_APPLIED_KINDS, error_from_failure
+from octopii.wire.requests import (
+    CACHED_RESULTS,
+    PAUSED,
+    Failure,
+    FailureKind,
+)
+
+PAUSE_RETRY_SECONDS = 0.2
+"""Seconds after which commands are sent again while the cluster has paused them."""
+
+_REFUSED_KINDS = frozenset(
+    {
+        FailureKind.NO_CLUSTER,
+        FailureKind.REFUSED,
+        FailureKind.REMOVED_NODE,
+        FailureKind.WIPED_NODE,
+        FailureKind.WRONG_CLUSTER,
+        FailureKind.BAD_CERTIFICATE,
+    }
+)
+"""The node is not part of the cluster. A client tries another node; a node's own calls fail."""
+
+_TRANSIENT_KINDS = _REFUSED_KINDS | {FailureKind.NO_LEADER, FailureKind.SHUTTING_DOWN}
+"""Refusals caused by the node or by the moment, not by the call: the call is retried, perhaps on another node."""
+
+_FINAL_KINDS = frozenset({FailureKind.NOT_APPLIED, FailureKind.PERMISSION_DENIED})
+"""Refusals that no other node and no later try would change."""
+
+_LOST_KINDS = frozenset({FailureKind.CONNECTION_LOST, FailureKind.CALL_TIMEOUT})
+"""Failures that leave the outcome open. Resending under the same sequence numbers can settle it."""
+
+
+class RetryPolicy:
+    """Handles the failures of one client; see the module's docstring."""
+
+    def __init__(
+        self, limits: ClientLimits, calls: PendingCalls, batches: BatchBuilder, inflight: InflightRequests
+    ) -> None:
+        self._limits = limits
+        self._calls = calls
+        self._batches = batches
+        self._inflight = inflight
+        self.has_retries: bool = False
+        """Whether a batch may be waiting for another try."""
+        self.last_refusal: Failure | None = None
+
+    def retry(self, lost: list[PendingSend]) -> None:
+        """Resend requests whose callers are waiting, where that is safe; fail the others."""
+        for pending in lost:
+            if isinstance(pending, PendingRequest) and pending.uncertain and not pending.is_idempotent:
+                self._calls.fail(pending.call, ConnectionLost("the connection was lost before the reply arrived"))
+            elif not isinstance(pending, PendingSessionOpen):  # `BatchBuilder` resends it when a call needs a session
+                self._inflight.submit(pending)
+                self.has_retries = True
+
+    def drop_cancelled(self) -> None:
+        """End the cancelled calls that wait for another try. Their batch is not sent again if no other is left."""
+        batches = [pending for pending in self._inflight.unsent if isinstance(pending, PendingBatch)]
+        self.has_retries = bool(batches)
+        for call in [call for batch in batches for call in batch.calls if call.id in self._calls.by_id]:
+            if call.waiters and all(map(is_cancelled, call.waiters)):
+                self._calls.fail(call, ConnectionLost("the call was cancelled after a try that may have been applied"))
+
+    def handle_failure(self, pending: PendingSend, failure: Failure, now: float) -> None:
+        """Handle the failure of a request, as the table says."""
+        kind, endpoints = failure.kind, self._inflight.endpoints
+        is_pinned = not self._limits.connection.follow_leader
+        if kind in _LOST_KINDS and not pending.is_idempotent:
+            self._fail_callers(pending, failure)
+        elif kind in _LOST_KINDS:
+            pending.mark_lost()
+            # A node that lost its leader or its leadership, and knows no other leader, may be partitioned.
+            endpoints.on_refusal(now, try_other_node=not failure.leader and not is_pinned)
+            self.retry([pending])
+        elif (kind in _REFUSED_KINDS and is_pinned) or (
+            kind in _FINAL_KINDS and not isinstance(pending, PendingRequest | PendingSubscription)
+        ):
+            self._fail_refused(pending, failure)
+        elif kind in _TRANSIENT_KINDS or isinstance(pending, PendingSessionOpen) or pending.may_retry(kind):
+            self.last_refusal = failure
+            endpoints.on_refusal(now, try_other_node=kind is not FailureKind.NO_LEADER and not failure.leader)
+            if failure.leader_address:
+                endpoints.on_leader_hint(failure.leader, failure.leader_address, now)
+            self._retry_refused(pending, failure)
+        elif isinstance(pending, PendingBatch):
+            self._handle_batch_failure(pending, failure, now)
+        else:
+            self._fail_callers(pending, failure)
+
+    def _fail_refused(self, pending: PendingSend, failure: Failure) -> None:
+        """Fail the affected calls: their only node is not in the cluster, or the cluster accepts no calls."""
+        if isinstance(pending, PendingSubscription):
+            pending.failure = failure
+        for call in list(self._calls.by_id.values()):
+            if call.pending_send is None or call.pending_send is pending:  # other calls in flight get their own replies
+                error = error_from_failure(failure)
+                self._calls.fail(call, error if call.certainly_not_applied else lost_before(error))
+
+    def _retry_refused(self, pending: PendingSend, failure: Failure) -> None:
+        """Retry later: this try was certainly not applied."""
+        if isinstance(pending, PendingBatch) and not pending.uncertain:
+            self._renumber(pending, failure)
+            return
+        if isinstance(pending, PendingRequest):
+            pending.call.refusal = failure
+        self.retry([pending])
+
+    def _handle_batch_failure(self, batch: PendingBatch, failure: Failure, now: float) -> None:
+        kind = failure.kind
+        if kind is FailureKind.SESSION_EXPIRED and self._batches.session is batch.session:
+            self._batches.session = None
+        if kind is FailureKind.OVERLOADED and failure.detail == CACHED_RESULTS:
+            self._inflight.endpoints.on_refusal(now, try_other_node=False)
+            self._retry_refused(batch, failure)  # its next try acknowledges more results, which frees cache space
+        elif kind is FailureKind.OVERLOADED and failure.detail == PAUSED:
+            self._calls.paused.hold(
+                batch, failure, until=now + PAUSE_RETRY_SECONDS, is_waiting=self._calls.by_id.__contains__
+            )
+        elif batch.uncertain and kind in NOT_APPLIED_KINDS:
+            self._inflight.endpoints.on_refusal(now, try_other_node=False)
+            self.retry([batch])  # this try was not applied, but an earlier one may have been
+        elif not batch.uncertain and (kind is FailureKind.SESSION_EXPIRED or are_too_large_together(batch, kind)):
+            self._renumber(batch, failure)
+        else:
+            self._fail_callers(batch, failure)
+
+    def _renumber(self, batch: PendingBatch, failure: Failure) -> None:
+        """Requeue the calls of a batch that was certainly not applied. After `TooLarge`, each gets its own batch."""
+        batch.session.finish_batch(batch)
+        calls = [call for call in batch.calls if call.id in self._calls.by_id]
+        for call in calls:
+            call.pending_send = None
+            call.refusal = failure
+            call.needs_own_batch = call.needs_own_batch or failure.kind is FailureKind.TOO_LARGE
+        self._calls.waiting.extendleft(reversed(calls))
+
+    def _fail_callers(self, pending: PendingSend, failure: Failure) -> None:
+        """Fail all calls that wait for this reply, each with its own exception."""
+        if isinstance(pending, PendingSubscription):
+            pending.failure = failure
+        for call in pending.callers:
+            if call.id in self._calls.by_id:
+                error = error_from_failure(failure)
+                if isinstance(pending, PendingBatch) and not isinstance(error, NotApplied | OutcomeUnknown | Rejected):
+                    cause, error = error, OutcomeUnknown(f"{type(error).__name__}: {failure.text}")
+                    error.__cause__ = cause
+                self._calls.fail(call, error)
+
+    def timeout_error(self, call: PendingCall) -> OctopiiError:
+        """Return the exception for a call whose deadline has passed."""
+        pending, endpoints = call.pending_send, self._inflight.endpoints
+        changes_nothing = isinstance(pending, PendingRequest) and pending.is_idempotent and call.refusal is not None
+        if not call.certainly_not_applied and not changes_nothing:
+            text = "timed out; the call may have been applied, or may still be"
+            if pending is not None and pending.runs_user_query:
+                text = "timed out before the query had returned"
+            reasons = format_reasons(endpoints.unreachable) if endpoints.tried_all else ""
+            return CallTimeout(f"{text}; no node is reachable now: {reasons}" if reasons else text)
+        refusal = call.refusal or self.last_refusal
+        if refusal is not None and refusal.kind in NOT_APPLIED_KINDS:
+            error = error_from_failure(refusal)
+            if not isinstance(error, RefusedError):  # a refusal concerns one node, not the cluster
+                return error
+        if call.pending_send is None and self._batches.session is not None and self._batches.session.open_batches:
+            return Overloaded("the session's window was full until the deadline", limit="session_window_calls")
+        if endpoints.refusal is not None:
+            return endpoints.refusal
+        dialled = dict.fromkeys(endpoints.dialled, "no reply yet")
+        text = refusal.text if refusal else format_reasons(dialled | endpoints.unreachable) or "timed out"
+        return NoLeader(f"no leader was reachable in time: {text}", unreachable=endpoints.unreachable)
