@@ -81,7 +81,7 @@ def test_calls_take_durations(octopii_cluster, minute) -> None:
         session_ttl=minute, max_batch_bytes="1KiB", connection=ConnectionSettings(avoid_seconds=minute)
     )
     assert (limits.session_ttl, limits.max_batch_bytes, limits.connection.avoid_seconds) == (60, 1024, 60)
-    with BlockingClient(cluster.addresses[1], limits=limits) as client:
+    with BlockingClient(f" {cluster.addresses[1]}, ", timeout=minute, limits=limits) as client:
         for calls in (client, cluster.leader):
             calls.propose("SET a 1", timeout=minute)
             calls.kv.put("a", "1", ttl=minute, timeout=minute)

@@ -40,7 +40,7 @@ def test_an_empty_variable_is_not_the_default_node(cluster, monkeypatch) -> None
     [
         (("kv", "get", ""), bytes, EXIT_USAGE, "at least one character"),
         (("kv", "delete", "caf\udce9"), bytes, EXIT_USAGE, "UTF-8"),
-        (("kv", "put", "a", "1", "--ttl", "0"), bytes, EXIT_USAGE, "at least 0.001 s"),
+        (("kv", "put", "a", "1", "--ttl", "0"), bytes, EXIT_USAGE, "from 0.001 on"),
         (("kv", "put", "a", "-"), lambda: bytes(MAX_VALUE_BYTES + 1), EXIT_NOT_APPLIED, "input has more than"),
         (("propose", "-"), lambda: bytes(common.MAX_INPUT_BYTES + 1), EXIT_NOT_APPLIED, "input has more than"),
         (("kv", "import"), lambda: b"\n" + bytes(kv.MAX_LINE_CHARACTERS + 1), EXIT_USAGE, "line 2 has more than"),
@@ -75,6 +75,6 @@ def test_a_bug_has_its_own_status(monkeypatch, capsys) -> None:
 def test_an_ascii_locale_and_closed_input_work(cluster) -> None:
     """Arguments and output are UTF-8 there."""
     environment = os.environ | {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
-    subprocess.run(["sh", "-c", '"$@" <&-', "sh", *OCTOPII, "kv", "put", "é", "-"], env=environment, check=True)
+    subprocess.run(["sh", "-c", '"$@" <&-', "sh", OCTOPII, "kv", "put", "é", "-"], env=environment, check=True)
     assert cluster.client.kv.get("é").value == b""
-    assert '"é"'.encode() in subprocess.check_output([*OCTOPII, "kv", "export"], env=environment)
+    assert '"é"'.encode() in subprocess.check_output([OCTOPII, "kv", "export"], env=environment)

@@ -167,7 +167,7 @@ def test_a_worker_waits_for_its_cluster(directory):
         (TASKS, ["bakery.tasks", "--concurrency", 0], "concurrency has to be a whole number from 1"),
         (TASKS, ["bakery.tasks", "--grace", "nan"], "grace has to be a number of seconds"),
         (TASKS, ["bakery.tasks", "--ttl", -1], "ttl has to be"),
-        (TASKS, ["bakery.tasks", "--max-blocked", -1], "max_blocked has to be"),
+        (TASKS, ["bakery.tasks", "--max-blocked", -1], "--max-blocked has to be"),
     ],
     ids=lambda value: " ".join(map(str, value)) if isinstance(value, list) else "",
 )

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Annotated, Any, NoReturn, TypeVar, cast
 
 import typer
 
-from octopii.cli.exit_codes import EXIT_INTERRUPTED, exit_code_for
+from octopii.cli.exit_codes import EXIT_INTERRUPTED, EXIT_USAGE, exit_code_for
 from octopii.cli.terminal import print_error, print_json_text, print_text, write_bytes
 from octopii.client.client import BlockingClient, Client
 from octopii.client.core.limits import ClientLimits, ConnectionSettings
@@ -100,15 +100,17 @@ def duration_option(text: str, *, minimum: float = 0.001, maximum: float = math.
 
     def parse(given: str | float) -> float:
         try:
-            seconds = parse_duration(str(given))
+            return parse_duration(str(given))
         except ValueError as error:
             raise typer.BadParameter(str(error)) from None
-        if not minimum <= seconds <= maximum:
-            rule = f"at least {minimum:g} s" if maximum == math.inf else f"from {minimum:g} to {maximum:g} s"
-            raise typer.BadParameter(f"it has to be {rule}, not {given!r:.100}")
-        return min(seconds, MAX_SECONDS)
 
-    return typer.Option(metavar="DURATION", parser=parse, help=text)
+    def check(option: typer.CallbackParam, seconds: float | None) -> float | None:
+        if seconds is not None and not minimum <= seconds <= maximum:
+            rule = f"from {minimum:g} on" if maximum == math.inf else f"from {minimum:g} to {maximum:g}"
+            fail(f"{option.opts[0]} has to be a number of seconds {rule}, not {seconds:g}", EXIT_USAGE)
+        return None if seconds is None else min(seconds, MAX_SECONDS)
+
+    return typer.Option(metavar="DURATION", parser=parse, callback=check, help=text)
 
 
 def print_json(value: object) -> None:

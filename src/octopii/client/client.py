@@ -39,12 +39,13 @@ from octopii.client.driver import (
     ClientSettings,
 )
 from octopii.compat.names import add_old_names
-from octopii.config import parse_address
+from octopii.config import parse_address, split_addresses
 from octopii.errors import ConfigError, OpenedBeforeFork, ShuttingDown
 from octopii.fork import leave_at_fork
 from octopii.net.clock import boot_time
 from octopii.net.tls import TlsContext, TlsFiles
 from octopii.paths import resolve_path
+from octopii.units import Duration, to_seconds
 from octopii.wire.access import NameMapping
 from octopii.wire.entries import CommandResult
 from octopii.wire.requests import Done, KeepAlive
@@ -66,9 +67,12 @@ def _addresses(given: Sequence[str] | str | None) -> list[str]:
     if not isinstance(given, Iterable) or isinstance(given, bytes | bytearray):
         text = f'addresses has to be "host:port", or several of these (a list, or separated by commas), not {given!r}'
         raise ConfigError(text, field="addresses")
-    addresses = given.split(",") if isinstance(given, str) else list(given)
+    if isinstance(given, str):
+        addresses = split_addresses(given)
+    else:
+        addresses = [each.strip() if isinstance(each, str) else each for each in given]
     if not addresses:
-        raise ConfigError("a client needs at least one node's address", field="addresses")
+        raise ConfigError(f"a client needs at least one node's address, and {source} has none", field="addresses")
     for address in addresses:
         try:
             if not isinstance(address, str):
@@ -101,7 +105,7 @@ class ClientBase:
         tls_certificate_file: str | None = None,
         tls_key_file: str | None = None,
         tls_node_names: Sequence[str] | str = (),
-        timeout: float = DEFAULT_TIMEOUT,
+        timeout: Duration = DEFAULT_TIMEOUT,
         limits: ClientLimits | None = None,
     ) -> None:
         """Check the settings, without connecting; raises `ConfigError`.
@@ -126,8 +130,10 @@ class ClientBase:
             variables = " (OCTOPII_TLS_CA, OCTOPII_TLS_CERT, OCTOPII_TLS_KEY)" if addresses is None else ""
             raise ConfigError(f"TLS needs all three files: CA, certificate and key{variables}", field="tls_ca_file")
         tls = TlsContext(ssl.PROTOCOL_TLS_CLIENT, TlsFiles(*files), NameMapping(tls_node_names)) if files else None
+        timeout = to_seconds(timeout)
         if isinstance(timeout, bool) or not isinstance(timeout, int | float) or not 0 < timeout < math.inf:
-            raise ConfigError(f"timeout has to be a number of seconds above 0, not {timeout!r}", field="timeout")
+            text = f'timeout has to be like "15s", or a number of seconds above 0, not {timeout!r}'
+            raise ConfigError(text, field="timeout")
         if limits is not None and not isinstance(limits, ClientLimits):
             raise ConfigError(f"limits has to be ClientLimits(...), not {limits!r}", field="limits")
         self._settings = ClientSettings(checked, tls, timeout, limits or ClientLimits())
@@ -156,7 +162,7 @@ class ClientBase:
         state = "closed" if self._closed else f"connected to {node}" if node else "not connected"
         return f"<{type(self).__name__} of {', '.join(self._settings.addresses)}: {state}>"
 
-    def _seconds(self, timeout: float | None) -> float:
+    def _seconds(self, timeout: Duration | None) -> float:
         return self._settings.timeout if timeout is None else check_timeout(timeout)
 
 
@@ -177,7 +183,7 @@ class Client(ClientBase, AsyncOperations):
         if self._driver is not None and not self._driver.loop.is_closed():
             raise RuntimeError("the client belongs to another event loop: create one in each, or use a BlockingClient")
 
-    def _begin_one(self, kind: CallKind, command: bytes, timeout: float | None) -> "asyncio.Future[CommandResult]":
+    def _begin_one(self, kind: CallKind, command: bytes, timeout: Duration | None) -> "asyncio.Future[CommandResult]":
         # What `_started` and `_seconds` do is repeated here, to save function calls for each command.
         driver, loop = self._driver, asyncio.get_running_loop()
         if driver is None or driver.loop is not loop or self._closed or self._is_inherited:
@@ -187,7 +193,7 @@ class Client(ClientBase, AsyncOperations):
         driver.push((kind, seconds, _SAME_LOOP_SINK, command, future))
         return future
 
-    async def _run(self, operation: Operation[T], timeout: float | None) -> T:
+    async def _run(self, operation: Operation[T], timeout: Duration | None) -> T:
         driver, future = self._started(), asyncio.get_running_loop().create_future()
         call_id = driver.begin(operation, self._seconds(timeout), partial(set_result, _SAME_LOOP_SINK, future))
         try:
@@ -248,13 +254,13 @@ class Client(ClientBase, AsyncOperations):
 class BlockingClient(ClientBase, BlockingOperations):
     """A client for plain threads, which may share it. Its connections run on a background thread."""
 
-    async def _begin_one(self, kind: CallKind, command: bytes, timeout: float | None) -> CommandResult:
+    async def _begin_one(self, kind: CallKind, command: bytes, timeout: Duration | None) -> CommandResult:
         seconds = self._seconds(timeout)
         future: concurrent.futures.Future[CommandResult] = new_future()
         self._submit(lambda driver: driver.push((kind, seconds, _THREAD_SINK, command, future)))
         return wait_for_result(future, seconds, grace=CLOSE_SECONDS, where="the client's thread")
 
-    async def _run(self, operation: Operation[T], timeout: float | None) -> T:
+    async def _run(self, operation: Operation[T], timeout: Duration | None) -> T:
         seconds = self._seconds(timeout)
         future: concurrent.futures.Future[object] = new_future()
         cancel = self._begin(operation, seconds, partial(set_result, _THREAD_SINK, future))
