@@ -138,7 +138,7 @@ def _field_texts() -> dict[str, str]:
 
 def _field_default(field: msgspec.structs.FieldInfo) -> str:
     value = field.default_factory() if field.default is msgspec.NODEFAULT else field.default
-    if value is None or value == {}:
+    if value in (None, {}, ()):
         return ""
     if isinstance(value, bool):
         return f"`{str(value).lower()}`"

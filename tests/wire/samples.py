@@ -149,6 +149,12 @@ HELLO = handshake.Hello(
     address="b:1",
     incarnation=b"i" * 8,
 )
+ANSWER = msgspec.structs.replace(
+    HELLO,
+    kind=handshake.ConnectionKind.JOIN,
+    members=handshake.hash_names(["a:1", "b:1"]),
+    admission=handshake.Admission(node_id=4, is_removed=True, wall=5, leader_address="b:1", text="wait"),
+)
 
 
 def decode_raft(data: bytes) -> list[Message]:
@@ -169,7 +175,7 @@ DECODERS: dict[str, tuple[Callable[[Any], bytes], Callable[[bytes], Any], list[A
     "reply": (requests.encode_reply, requests.decode_reply, REPLIES),
     "peer": (peer_messages.encode_peer_message, peer_messages.decode_peer_message, PEER_MESSAGES),
     "raft": (msgspec.msgpack.encode, decode_raft, [RAFT, RAFT[:1], []]),
-    "hello": (handshake.encode_hello, handshake.decode_hello, [HELLO]),
+    "hello": (handshake.encode_hello, handshake.decode_hello, [HELLO, ANSWER]),
     "refusal": (
         handshake.encode_refusal,
         handshake.decode_refusal,

@@ -11,12 +11,23 @@ from typing import Annotated, Any, Final
 import typer
 from rich.table import Table
 
-from octopii.cli.common import Cluster, JsonOption, cluster_command, fail, print_change, print_json, table_console
+from octopii.cli.common import (
+    Cluster,
+    JsonOption,
+    cluster_command,
+    fail,
+    one_line_errors,
+    print_change,
+    print_json,
+    table_console,
+)
 from octopii.cli.exit_codes import EXIT_FAILED, EXIT_NOT_APPLIED, EXIT_USAGE
 from octopii.cli.terminal import escape_controls
 from octopii.client.api.operations import promote_learner, remove_node
 from octopii.client.client import BlockingClient
-from octopii.errors import NotApplied, OctopiiError, OutcomeUnknown
+from octopii.config import MAX_NODE_ID, Config
+from octopii.errors import ConfigError, NotApplied, OctopiiError, OutcomeUnknown
+from octopii.replica.cluster.admission import unused_id
 from octopii.wire.requests import MemberChange
 
 CATCH_UP_TIMEOUT = 3600.0
@@ -37,6 +48,7 @@ member: Final = typer.Typer(
 )
 
 NewId = Annotated[int, typer.Argument(metavar="ID", min=1, help="Id of the new node, never used before.")]
+_NAME_HELP = "Its id, or its address, or the host name in it."
 
 
 @member.command("list")
@@ -88,14 +100,15 @@ def member_add(
 @cluster_command(timeout=CATCH_UP_TIMEOUT)
 def member_promote(
     cluster: Cluster,
-    node_id: Annotated[int, typer.Argument(metavar="ID", min=1, help="The learner.")],
+    node_id: Annotated[str, typer.Argument(metavar="ID", help=f"The learner. {_NAME_HELP}")],
     as_json: JsonOption = False,
 ) -> None:
     """Wait until a learner has caught up, and make it a voter."""
     with cluster.connect(longest_call=_CALL_SECONDS) as client:
-        _require_member(_members(client), node_id)
-        _Change(client, cluster.timeout).complete(node_id, [promote_learner(node_id)])
-    print_change(f"node {node_id} is a voter", {"id": node_id, "role": "voter"}, as_json=as_json)
+        found = _find_id(client, node_id)
+        _require_member(_members(client), found)
+        _Change(client, cluster.timeout).complete(found, [promote_learner(found)])
+    print_change(f"node {found} is a voter", {"id": found, "role": "voter"}, as_json=as_json)
 
 
 @member.command("replace")
@@ -139,36 +152,71 @@ def member_replace(
 @cluster_command()
 def member_remove(
     cluster: Cluster,
-    node_id: Annotated[int, typer.Argument(metavar="ID", min=1, help="The member to remove.")],
+    node_id: Annotated[str, typer.Argument(metavar="ID", help=f"The member to remove. {_NAME_HELP}")],
     as_json: JsonOption = False,
 ) -> None:
     """Remove a member, which may be lost. Its id is never used again."""
     with cluster.connect() as client:
-        client.remove_node(node_id)
-    print_change(f"node {node_id} is removed", {"id": node_id, "role": None}, as_json=as_json)
+        found = _find_id(client, node_id)
+        client.remove_node(found)
+    print_change(f"node {found} is removed", {"id": found, "role": None}, as_json=as_json)
+
+
+@member.command("set")
+@cluster_command(timeout=STOP_TIMEOUT)
+def member_set(
+    cluster: Cluster,
+    names: Annotated[str, typer.Argument(metavar="HOST:PORT,...", help="The new value of serve --members.")],
+    as_json: JsonOption = False,
+) -> None:
+    """Make the members those of a list, in a cluster whose nodes run with --members.
+
+    Removes the members that are not listed; stop their nodes afterwards. For each listed name that is no member, it
+    adds a learner and does not wait for it. Only a node that was removed earlier, and still has its data, needs that.
+
+    \b
+    Example: go from five members to three.
+      octopii member set 127.0.0.1:5001,127.0.0.1:5002,127.0.0.1:5003
+    """
+    with one_line_errors():
+        wanted = list(Config(members=names).members)
+    with cluster.connect(longest_call=_CALL_SECONDS) as client:
+        members = _members(client)
+        current = dict.fromkeys(members[node_id]["address"] for node_id in sorted(members))
+        added, removed = [name for name in wanted if name not in current], [n for n in current if n not in wanted]
+        if added and removed:
+            fail(
+                f"the list would add {', '.join(added)} and remove {', '.join(removed)}, so nothing was changed; spell "
+                "the names as octopii member list does, or add in one step and remove in another",
+                EXIT_USAGE,
+            )
+        _Change(client, cluster.timeout).set_names(wanted)
+    done = [f"{name} is added" for name in added] + [f"{name} is removed" for name in removed]
+    result = {"members": wanted, "added": added, "removed": removed}
+    print_change(escape_controls("; ".join(done)) or "the members are those of the list", result, as_json=as_json)
 
 
 @member.command("leave")
 @cluster_command(timeout=STOP_TIMEOUT)
 def member_leave(
     cluster: Cluster,
-    node_id: Annotated[int, typer.Argument(metavar="ID", min=1, help="The running member.")],
+    node_id: Annotated[str, typer.Argument(metavar="ID", help=f"The running member. {_NAME_HELP}")],
     as_json: JsonOption = False,
 ) -> None:
     """Remove a running member, and wait until it has stopped. Then its host can be switched off."""
     deadline = time.monotonic() + cluster.timeout
     with cluster.connect(longest_call=_CALL_SECONDS) as client:
-        members = _members(client)
-        if node_id not in client.node_status()["removed"]:
-            _require_member(members, node_id)
-            _Change(client, cluster.timeout).remove(node_id)
-    if node_id in members:
-        with cluster.connect_to(members[node_id]["address"], timeout=_CALL_SECONDS) as leaving:
+        found, members = _find_id(client, node_id), _members(client)
+        if found not in client.node_status()["removed"]:
+            _require_member(members, found)
+            _Change(client, cluster.timeout).remove(found)
+    if found in members:
+        with cluster.connect_to(members[found]["address"], timeout=_CALL_SECONDS) as leaving:
             while _takes_part(leaving):
                 if time.monotonic() > deadline:
-                    fail(f"node {node_id} is removed, but its process has not noticed: stop it", EXIT_FAILED)
+                    fail(f"node {found} is removed, but its process has not noticed: stop it", EXIT_FAILED)
                 time.sleep(_LOOK_AGAIN_SECONDS)
-    print_change(f"node {node_id} has left the cluster", {"id": node_id, "role": None}, as_json=as_json)
+    print_change(f"node {found} has left the cluster", {"id": found, "role": None}, as_json=as_json)
 
 
 def _members(client: BlockingClient) -> dict[int, Any]:
@@ -178,6 +226,22 @@ def _members(client: BlockingClient) -> dict[int, Any]:
     while (status := client.node_status())["applied_index"] < index and time.monotonic() < deadline:
         time.sleep(_LOOK_AGAIN_SECONDS)
     return {int(node_id): info for node_id, info in status["members"].items()}
+
+
+def _find_id(client: BlockingClient, text: str) -> int:
+    """Return the id that is given, or that of the member with this address, host, or first label of its host."""
+    if text.isascii() and text.isdigit():
+        if len(text) > len(str(MAX_NODE_ID)) or not 1 <= int(text) <= MAX_NODE_ID:
+            fail(f"an id is a number from 1 to {MAX_NODE_ID}, not {text}", EXIT_USAGE)
+        return int(text)
+    addresses = {node_id: info["address"] for node_id, info in sorted(_members(client).items())}
+    hosts = {node_id: address.rpartition(":")[0] for node_id, address in addresses.items()}
+    found = [each for each, host in hosts.items() if text in (addresses[each], host, host.partition(".")[0])]
+    if len(found) != 1:
+        listed = ", ".join(f"node {each} at {addresses[each]}" for each in found or addresses)
+        problem = "fits several members; choose by id" if found else "is not a member; the members are"
+        fail(f"{text!r} {problem}: {listed}", EXIT_USAGE)
+    return found[0]
 
 
 def _require_member(members: dict[int, Any], node_id: int) -> None:
@@ -238,6 +302,25 @@ class _Change:
                     self._client.remove_node(node_id)
                 return
             except (NotApplied, OutcomeUnknown) as error:
+                self._wait(str(error))
+
+    def set_names(self, names: list[str]) -> None:
+        """Remove the members that have none of these names, those that are down first. Add a learner for new names."""
+        while True:
+            try:
+                members = _members(self._client)
+                unlisted = [node_id for node_id, info in members.items() if info["address"] not in names]
+                present = {info["address"] for info in members.values()}
+                missing = [name for name in names if name not in present]
+                if unlisted:
+                    self._client.remove_node(min(unlisted, key=lambda each: (members[each]["connected"], -each)))
+                elif missing:
+                    used = {*members, *self._client.node_status()["removed"]}
+                    self._client.add_learner(unused_id(names.index(missing[0]) + 1, len(names), used), missing[0])
+                else:
+                    self.final_members()
+                    return
+            except (NotApplied, OutcomeUnknown, ConfigError) as error:  # the leader may have made a change meanwhile
                 self._wait(str(error))
 
     def final_members(self) -> set[int]:

@@ -15,6 +15,8 @@ import socket
 import sys
 import threading
 import time
+from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from types import FrameType
 from typing import Annotated, Any, Literal, NoReturn
@@ -39,11 +41,14 @@ from octopii.node import BlockingNode
 from octopii.node.certificate import server_context
 from octopii.node.collector import limit_gc_pauses
 from octopii.node.descriptors import raise_descriptor_limit
+from octopii.node.driver import Readmitted
 from octopii.node.memory import limit_retained_memory
-from octopii.replica.backup.restore import bootstrap_from_file
+from octopii.node.own_entry import with_own_entry
+from octopii.replica.backup.restore import bootstrap_from_file, check_restorable
 from octopii.replica.core.node_logger import NodeLogger
 from octopii.replica.disk.identity import ID_BYTES
 from octopii.walrus.filesystem import RealFileSystem
+from octopii.wire.entries import MemberInfo
 from octopii.wire.handshake import STORAGE_ID_BYTES
 
 STOP_SECONDS = 10.0
@@ -138,12 +143,41 @@ TlsClientsOption = Annotated[
     list[str] | None,
     typer.Option(metavar="NAME=ROLE,...", help="Names in clients' certificates, each with read, write or admin."),
 ]
+MembersOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="HOST:PORT,...",
+        envvar="OCTOPII_MEMBERS",
+        help="All members, the same on every node; replaces --node-id, --peer and --initial-leader.",
+    ),
+]
+DataDirOption = Annotated[
+    str | None,
+    typer.Option(metavar="DIR", help="Directory of the log and the snapshots.", show_default="octopii-ID"),
+]
+RestoreOption = Annotated[
+    Path | None,
+    file_option("Bootstrap a new cluster from a saved snapshot; needs an empty directory."),
+]
+SkipEntryOption = Annotated[
+    list[int] | None,
+    typer.Option(metavar="INDEX", help="Skip this log entry when applying; see docs/operations.md."),
+]
+OnDivergenceOption = Annotated[
+    Literal["halt", "resync"] | None,
+    typer.Option(
+        metavar="ACTION",
+        help="halt or resync: what to do if this node's state differs from the majority's; see docs/operations.md.",
+        show_default="halt",
+    ),
+]
 AcceptReplayOption = Annotated[
     bool, typer.Option("--accept-replay", help="Serve what changed code makes of the log; see docs/deploy.md.")
 ]
 
 
 def serve(
+    members: MembersOption = None,
     node_id: Annotated[
         int | None, typer.Option(metavar="ID", min=1, help="Id of this node in the cluster.", show_default="1")
     ] = None,
@@ -156,10 +190,7 @@ def serve(
     peer: Annotated[
         list[str] | None, typer.Option(metavar="ID=HOST:PORT", help="Another initial member; repeat for each.")
     ] = None,
-    data_dir: Annotated[
-        str | None,
-        typer.Option(metavar="DIR", help="Directory of the log and the snapshots.", show_default="octopii-ID"),
-    ] = None,
+    data_dir: DataDirOption = None,
     state_machine: Annotated[str, typer.Option(metavar="MODULE:CLASS", help="The state machine.")] = DEFAULT_MACHINE,
     renamed_from: Annotated[
         str, typer.Option(metavar="CLASS", help="Previous name of the state machine's class, if you renamed it.")
@@ -170,22 +201,9 @@ def serve(
         typer.Option("--initial-leader", help="Bootstrap the cluster; if several nodes have it, the lowest id does."),
     ] = False,
     config: Annotated[Path | None, file_option("Settings file; options override it.", metavar="FILE.toml")] = None,
-    restore: Annotated[
-        Path | None,
-        file_option("Bootstrap a new cluster from a saved snapshot; needs an empty directory."),
-    ] = None,
-    skip_entry: Annotated[
-        list[int] | None,
-        typer.Option(metavar="INDEX", help="Skip this log entry when applying; see docs/operations.md."),
-    ] = None,
-    on_divergence: Annotated[
-        Literal["halt", "resync"] | None,
-        typer.Option(
-            metavar="ACTION",
-            help="halt or resync: what to do if this node's state differs from the majority's; see docs/operations.md.",
-            show_default="halt",
-        ),
-    ] = None,
+    restore: RestoreOption = None,
+    skip_entry: SkipEntryOption = None,
+    on_divergence: OnDivergenceOption = None,
     accept_replay: AcceptReplayOption = False,
     tls_ca: Annotated[Path | None, file_option("The cluster's CA (PEM).")] = None,
     tls_cert: Annotated[Path | None, file_option("This node's certificate (PEM).")] = None,
@@ -200,12 +218,13 @@ def serve(
     \b
     A cluster of one node:
       octopii serve --initial-leader
-    The first of three nodes; the others name their peers in the same way:
-      octopii serve --node-id 1 --bind 127.0.0.1:5001 --initial-leader \\
-        --peer 2=127.0.0.1:5002 --peer 3=127.0.0.1:5003
+    The first of three nodes; the others differ in --bind, or in their host name:
+      octopii serve --bind 127.0.0.1:5001 \\
+        --members 127.0.0.1:5001,127.0.0.1:5002,127.0.0.1:5003
     """
     set_up_logging(log_format)
     settings = {
+        "members": members,
         "node_id": node_id,
         "bind_addr": bind,
         "advertise_addr": advertise,
@@ -225,28 +244,70 @@ def serve(
             overrides["peers"] = parse_peers(peer)
         if tls_clients:
             overrides["tls_clients"] = parse_tls_clients(tls_clients)
-        chosen = Config.from_toml(config, **overrides) if config is not None else Config(**overrides)
+        chosen = _read_settings(config, overrides)
         server_context(chosen)  # report bad TLS files before creating the data directory
         loaded = load_machine(state_machine)
         logger = NodeLogger(chosen.node_id, time.monotonic)
         if restore is not None:
-            _restore(restore, chosen)
-            logger.info("belongs to a new cluster, which begins with the state in %s", restore)
+            _prepare_restore(restore, chosen)
         _report_missing_tls(logger, chosen)
-        node = BlockingNode(chosen, loaded, skip_entries=frozenset(skip_entry or ()), renamed_from=renamed_from)
-        _run(node, chosen, http, logger)
+        stop = _StopSignal()
+        while not stop.received:  # again if the cluster has taken back a node that it had removed
+            node = BlockingNode(chosen, loaded, skip_entries=frozenset(skip_entry or ()), renamed_from=renamed_from)
+            if restore is not None and chosen.members:
+                node._thread.restore = partial(_restore, restore)
+            _run(node, chosen, http, stop)
+            loaded = loaded if stop.received else load_machine(state_machine)
 
 
-def _restore(path: Path, config: Config) -> None:
+def _read_settings(file: Path | None, options: dict[str, Any]) -> Config:
+    """Combine the settings file with the options, and find the node's entry in the member list."""
+    config = Config.from_toml(file, **options) if file is not None else Config(**options)
+    if config.members and "node_id" in options:
+        raise ConfigError("with --members, the cluster assigns the ids: remove --node-id", field="node_id")
+    return with_own_entry(config, may_choose_bind=file is None and "bind_addr" not in options)
+
+
+class _StopSignal:
+    """Notes SIGTERM and SIGINT."""
+
+    def __init__(self) -> None:
+        self.received: list[int] = []
+        self._running = threading.Lock()  # no `Event`: its `set` waits for a lock that the interrupted `wait` may hold
+        self._running.acquire()
+
+    def handle(self, number: int, _frame: FrameType | None) -> None:
+        """The signal handler."""
+        self.received.append(number)  # logging here could wait for a lock that the interrupted code holds
+        with contextlib.suppress(RuntimeError):  # a second signal
+            self._running.release()
+
+    def wait(self, seconds: float) -> bool:
+        """Return whether a signal has come within this time."""
+        return self._running.acquire(timeout=seconds)
+
+
+def _restore(path: Path, config: Config, others: Sequence[MemberInfo] = ()) -> None:
     """Fill the node's data directory, which has to be empty, from a saved snapshot."""
+    bootstrap_from_file(
+        config,
+        str(path),
+        vfs=RealFileSystem(),
+        storage_id=secrets.token_bytes(STORAGE_ID_BYTES),
+        cluster_id=secrets.token_bytes(ID_BYTES),
+        others=others,
+    )
+    logger = NodeLogger(config.node_id, time.monotonic)
+    logger.info("belongs to a new cluster, which begins with the state in %s", path)
+
+
+def _prepare_restore(path: Path, config: Config) -> None:
+    """Restore now. With a member list only check: the first node restores when it knows that all are empty."""
     try:
-        bootstrap_from_file(
-            config,
-            str(path),
-            vfs=RealFileSystem(),
-            storage_id=secrets.token_bytes(STORAGE_ID_BYTES),
-            cluster_id=secrets.token_bytes(ID_BYTES),
-        )
+        if config.members:
+            check_restorable(config, str(path), vfs=RealFileSystem())
+        else:
+            _restore(path, config)
     except OSError as error:
         code = EXIT_LOG if error.errno in _DISK_ERRORS else EXIT_USAGE
         fail(f"cannot restore node {config.node_id} from {path}: {error}", code)
@@ -263,7 +324,7 @@ def _report_missing_tls(logger: NodeLogger, config: Config) -> None:
         logger.info(text, "on this host")
 
 
-def _run(node: BlockingNode, config: Config, http: str | None, logger: NodeLogger) -> None:
+def _run(node: BlockingNode, config: Config, http: str | None, stop: _StopSignal) -> None:
     """Start the node, watch it, and shut it down. The HTTP server runs all the time, so that probes get a reason."""
     server = http_server(node, config, http)
     with contextlib.ExitStack() as closing:
@@ -271,36 +332,30 @@ def _run(node: BlockingNode, config: Config, http: str | None, logger: NodeLogge
             started = closing.enter_context(server)
         except OSError as error:
             _cannot_listen(error, str(http), "--http")
-        _run_node(node, config, f", status page: {started.url}" if started is not None else "", logger)
+        _run_node(node, config, f", status page: {started.url}" if started is not None else "", stop)
 
 
-def _run_node(node: BlockingNode, config: Config, status_page: str, logger: NodeLogger) -> None:
-    running = threading.Lock()  # no `Event`: its `set` waits for a lock that the interrupted `wait` may hold
-    running.acquire()
-    received: list[int] = []
-
-    def on_signal(number: int, _frame: FrameType | None) -> None:
-        received.append(number)  # logging here could wait for a lock that the interrupted code holds
-        with contextlib.suppress(RuntimeError):  # a second signal
-            running.release()
-
+def _run_node(node: BlockingNode, config: Config, status_page: str, stop: _StopSignal) -> None:
     raise_descriptor_limit()
     limit_retained_memory()
     limit_gc_pauses()
     for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, on_signal)
+        signal.signal(number, stop.handle)
     if config.uses_tls:  # tools send it after they have renewed a certificate; the node notices that by itself
         signal.signal(signal.SIGHUP, lambda _number, _frame: None)
     try:
         node.start()
     except OSError as error:
         _cannot_start(error, config)
-    print(f"node {config.node_id} listens on {node.address}{status_page}", flush=True)
+    print(f"node {node.id} listens on {node.address}{status_page}", flush=True)
     notifier = ServiceNotifier(os.environ)
-    while not running.acquire(timeout=_WATCH_SECONDS):
+    while not stop.wait(_WATCH_SECONDS):
+        config = node._thread.config  # with a member list, the id may have changed
         if node.failure is not None:
             failure = node.failure
             _shut_down(node, config)
+            if isinstance(failure, Readmitted):
+                return
             if isinstance(failure, CorruptLogError):  # it may be in the part that can be repaired
                 text = "start it again: it repairs its log from the other members, or names the remedy"
                 fail(f"node {config.node_id} has stopped: {failure}; {text}", EXIT_LOG)
@@ -309,11 +364,11 @@ def _run_node(node: BlockingNode, config: Config, status_page: str, logger: Node
             status = node.status
         except (ShuttingDown, TimeoutError):  # look again later; if it never replies, the watchdog ends the process
             continue
-        if status["refused"] is not None:
+        if status["refused"] is not None and not (config.members and status["was_removed"]):  # it may be taken back
             _shut_down(node, config)
             fail(f"node {config.node_id} cannot join the cluster: {status['refused']}", EXIT_REFUSED)
         notifier.report(status)
-    logger.info("received %s and stops", signal.Signals(received[0]).name)
+    NodeLogger(node.id, time.monotonic).info("received %s and stops", signal.Signals(stop.received[0]).name)
     notifier.stopping()
     _shut_down(node, config)
 

@@ -18,12 +18,12 @@ import random
 import secrets
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final
 
 from octopii.config import Config
-from octopii.errors import ConfigError, ShuttingDown
+from octopii.errors import ConfigError, RemovedNode, ShuttingDown
 from octopii.net.clock import MIN_TIMER_SECONDS, boot_time
 from octopii.net.connection import Connection
 from octopii.node.aio import KernelSync
@@ -49,14 +49,25 @@ from octopii.state_machine import StateMachine
 from octopii.version import __version__
 from octopii.walrus import SyncTicket
 from octopii.walrus.filesystem import RealFileSystem
+from octopii.wire.entries import MemberInfo
 from octopii.wire.frames import WireError
-from octopii.wire.requests import Reply
+from octopii.wire.requests import Reply, Request
 
 LAST_SYNC_SECONDS = 0.5
 """The part of a stop that is left for the last sync, however long the snapshot takes."""
 
 SLOW_SYNC_SECONDS = 0.5
 """Log syncs that take longer than this."""
+
+REOPEN_SECONDS = 5.0
+"""Maximum seconds for closing a replica without a cluster, which has no work to finish."""
+
+Restore = Callable[[Config, Sequence[MemberInfo]], None]
+"""Fills a data directory from a backup; gets the other members of the new cluster."""
+
+
+class Readmitted(RemovedNode):
+    """A removed node has got a new id. It has to start again, with a new state machine."""
 
 
 class NodeDriver:
@@ -70,37 +81,54 @@ class NodeDriver:
         sync_threads: SyncThreads,
         skip_entries: frozenset[int],
         renamed_from: str = "",
+        restore: Restore | None = None,
     ) -> None:
-        self.config = config
+        """`restore` fills the data directory when the nodes of a member list may create their cluster."""
         self._loop = asyncio.get_running_loop()
-        rng, now = random.Random(secrets.randbits(128)), boot_time()
+        self._state_machine, self._skip_entries, self._renamed_from = state_machine, skip_entries, renamed_from
+        self._sync_threads = sync_threads
+        self._restore = restore
+        self._rng = random.Random(secrets.randbits(128))
+        self._scratch: ScratchDirectory | None = None
+        self._reopening: asyncio.Task[None] | None = None
+        self._is_open, self._may_reopen = False, True
+        self.failure: BaseException | None = None
         _log_start(config)  # before the log is opened, which may take long
+        self._open(config)
+        self.local_client: Final = LocalClient(self.config, rng=self._rng, request=self._local_request())
+
+    def _open(self, config: Config) -> None:
+        """Open the data directory, and create the replica with its threads and connections."""
+        state_machine, rng, now = self._state_machine, self._rng, boot_time()
         slow = config.slow_apply_threshold
         new_applier = partial(
-            Applier, state_machine, timer=time.perf_counter, skip_entries=skip_entries, slow_seconds=slow
+            Applier, state_machine, timer=time.perf_counter, skip_entries=self._skip_entries, slow_seconds=slow
         )
         applier = new_applier()
         directory = DataDirectory(
             config,
             vfs=RealFileSystem(),
             storage_id=secrets.token_bytes(ID_BYTES),
-            state_machine=describe_state_machine(state_machine, renamed_from=renamed_from),
+            state_machine=describe_state_machine(state_machine, renamed_from=self._renamed_from),
         )
-        state_machine.clock._create_scratch_dir = ScratchDirectory(directory).create
+        self.config: Config = directory.config
+        config = self.config
+        if self._scratch is None:
+            self._scratch = ScratchDirectory(directory)
+            state_machine.clock._create_scratch_dir = self._scratch.create
+        else:
+            self._scratch.continue_with(directory)
         if config.accept_replay:
             with contextlib.ExitStack() as on_error:
                 on_error.callback(directory.log.close)
                 choose_readable_snapshot(directory, new_applier)
                 on_error.pop_all()
             applier = new_applier()
-        self.replica: Final = Replica(config, directory, self._connections(), rng=rng, now=now, wall=time.time_ns())
+        self.replica: Replica = Replica(config, directory, self._connections(), rng=rng, now=now, wall=time.time_ns())
         self._logger = self.replica.node.logger
-        principal = f"node-{config.node_id}"
-        self.local_client: Final = LocalClient(
-            config, rng=rng, request=partial(self.replica.request, LOCAL, principal=principal)
-        )
+        self.replica.joining.restores = self._restore is not None
         try:
-            self.transport: Final = Transport(config, self.replica, rng=rng, call_replica=self._call_replica)
+            self.transport: Transport = Transport(config, self.replica, rng=rng, call_replica=self._call_replica)
         except BaseException:  # for example a bad certificate; release the lock on the data directory
             self.replica.close()
             raise
@@ -111,7 +139,6 @@ class NodeDriver:
             on_result=self._on_job_result,
             on_error=partial(self._from_thread, self.fail),
         )
-        self._sync_threads = sync_threads
         self._kernel_sync: KernelSync | None = None
         with contextlib.suppress(OSError):  # without it, threads run the syncs
             self._kernel_sync = KernelSync(self._loop)
@@ -135,7 +162,10 @@ class NodeDriver:
         self._are_results_due = False
         self._sync_began = 0.0
         self._change: asyncio.Event | None = None  # set when something may have changed; None if nobody waits
-        self.failure: BaseException | None = None
+        self._is_open = True
+
+    def _local_request(self) -> Callable[[Request], None]:
+        return partial(self.replica.request, LOCAL, principal=f"node-{self.config.node_id}")
 
     def _connections(self) -> Connections:
         """The transport is created after the replica, so these look it up when they are called."""
@@ -174,16 +204,50 @@ class NodeDriver:
 
     async def stop(self, timeout: float) -> None:
         """Transfer leadership, finish the work in progress, and close everything, within `timeout` seconds."""
+        self._may_reopen = False
+        if self._reopening is not None:
+            await self._reopening
+        if self._is_open:
+            await self._close(timeout, keeps_calls=False)
+        if isinstance(self.failure, Readmitted) and self._scratch is not None:
+            self._scratch.remove()
+        self._logger.info("has stopped")
+
+    async def _close(self, timeout: float, *, keeps_calls: bool) -> None:
         deadline = boot_time() + timeout
+        self._is_open = False
         self._driver.is_stopped = self.failure is not None
         await self._driver.stop(
             until=lambda condition: self._until(condition, deadline),
-            disconnect=self._disconnect,
-            finish_jobs=self._finish_jobs,
+            disconnect=partial(self._disconnect, keeps_calls=keeps_calls),
+            finish_jobs=partial(self._finish_jobs, keeps_calls=keeps_calls),
         )
         if self._kernel_sync is not None:
             self._kernel_sync.close()
-        self._logger.info("has stopped")
+
+    def _restart(self) -> None:
+        """Continue with the id that the cluster has assigned. A state machine that has state cannot begin again."""
+        if not self.replica.identity.is_empty:
+            node_id = self.replica.identity.identity.node_id
+            self.fail(Readmitted(f"the cluster has taken this node back as node {node_id}: start it again"))
+        elif self._may_reopen and self._reopening is None:
+            self._reopening = self._loop.create_task(self._reopen())
+
+    async def _reopen(self) -> None:
+        """Replace a replica that has no cluster. The calls of this process continue with the new one."""
+        try:
+            await self._close(REOPEN_SECONDS, keeps_calls=True)
+            initial = self.replica.joining.restored_members
+            if initial and self._restore is not None:
+                self._restore(self.config, initial[1:])
+            self._open(self.config)
+            self.local_client.reconnect(self.config.node_id, self._local_request(), boot_time())
+            self.turn_due = True  # for the calls that have arrived meanwhile
+            await self.start()
+        except BaseException as error:  # noqa: BLE001  (nobody waits for this task, so the node has to report it)
+            self.fail(error)
+        finally:
+            self._reopening = None
 
     async def _until(self, condition: Callable[[], bool], deadline: float) -> None:
         """Wait until a condition that changes with turns is true, or until the deadline."""
@@ -197,15 +261,16 @@ class NodeDriver:
         except TimeoutError:
             return
 
-    async def _disconnect(self) -> None:
+    async def _disconnect(self, *, keeps_calls: bool) -> None:
         for timer in (self._tick_timer, self._wake_timer):
             if timer is not None:
                 timer.cancel()
         self._monitor.end_queries()
-        self.local_client.close(boot_time())
+        if not keeps_calls:
+            self.local_client.close(boot_time())
         await self.transport.close()
 
-    async def _finish_jobs(self) -> None:
+    async def _finish_jobs(self, *, keeps_calls: bool) -> None:
         try:
             stopping = self._loop.run_in_executor(None, self._apply.stop)
         except RuntimeError:  # the interpreter is ending
@@ -215,7 +280,8 @@ class NodeDriver:
         self._monitor.close()
         if self._apply.is_left_behind and not isinstance(self._apply.job, SnapshotJob | None):
             self._logger.error("stops although its state machine does not return from %s", self._apply.place)
-        self.local_client.fail_all(ShuttingDown(f"node {self.config.node_id} has stopped"))
+        if not keeps_calls:
+            self.local_client.fail_all(ShuttingDown(f"node {self.config.node_id} has stopped"))
 
     async def _next_change(self) -> None:
         """Wait until a turn, a sync or a job may have changed something."""
@@ -232,7 +298,8 @@ class NodeDriver:
         """Stop the node after an error that it cannot recover from, and log it; an internal one with its traceback."""
         if self.failure is None:
             self.failure = error
-            self._logger.failed(error, with_trace=is_internal)
+            if not isinstance(error, Readmitted):
+                self._logger.failed(error, with_trace=is_internal)
             self.local_client.fail_all(ShuttingDown(f"node {self.config.node_id} has failed ({error})"))
             self.transport.abort()
             self._notify()
@@ -386,6 +453,8 @@ class NodeDriver:
                 return
             self.transport.tick()
             self.turn()
+            if self.replica.joining.needs_restart:
+                self._restart()
 
     # --- completions --------------------------------------------------------------------------------------------
 

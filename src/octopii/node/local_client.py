@@ -146,6 +146,12 @@ class LocalClient:
         """Handle timeouts and delays."""
         self._protocol.tick(now)
 
+    def reconnect(self, node_id: int, request: Callable[[Request], None], now: float) -> None:
+        """Continue with the replica that has replaced one without a cluster. Calls in progress are sent again."""
+        self._node_id, self._request = node_id, request
+        self._protocol.disconnected(LOCAL, now=now, reason="the node has got its id")
+        self.advance(now)
+
     def close(self, now: float) -> None:
         """End all calls in progress. `fail_all` follows when the thread is about to end."""
         self._protocol.close(f"node {self._node_id} is stopping")

@@ -42,6 +42,15 @@ class ScratchDirectory:
             directory.log.close()
             raise
 
+    def continue_with(self, directory: DataDirectory) -> None:
+        """The data directory was opened again, for the same state machine, which keeps its files."""
+        directory.uses_scratch_dir = self._directory.uses_scratch_dir
+        self._directory = directory
+
+    def remove(self) -> None:
+        """Delete the node's own directory. After a change of the storage id, no later start would find it."""
+        shutil.rmtree(self._path, ignore_errors=True)
+
     def create(self) -> str:
         """Return a new, empty directory. Raises `OSError`."""
         self._directory.uses_scratch_dir = True

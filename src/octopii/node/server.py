@@ -35,7 +35,7 @@ from octopii.node.peers import PEER_TIMEOUT_ELECTIONS
 from octopii.replica.core.node_logger import NodeLogger
 from octopii.wire.access import PeerCertificate
 from octopii.wire.frames import FrameType, MalformedMessage
-from octopii.wire.handshake import ConnectionKind, Handshake, Hello, Refusal, RefusalKind
+from octopii.wire.handshake import ConnectionKind, Handshake, Hello, Refusal, RefusalKind, WaitsForId
 from octopii.wire.peers import NodeMessage, decode_peer_frame
 from octopii.wire.requests import (
     PUSHED,
@@ -117,6 +117,10 @@ class ServerHandler(Protocol):
 
     def on_inbound_connected(self, hello: Hello) -> None:
         """Handle a new connection from another node."""
+        ...
+
+    def on_question(self, hello: Hello) -> None:
+        """Handle the question of a node with a member list, which has been answered."""
         ...
 
     def on_inbound_disconnected(self, hello: Hello) -> None:
@@ -305,6 +309,10 @@ class Server:
         if self._end_handshake(connection) is None:
             connection.abort()
             return
+        if peer.kind is ConnectionKind.JOIN:
+            connection.close()  # the answer was part of the handshake
+            self._handler.on_question(peer)
+            return
         self._admitted.add(connection)
         if peer.is_node:
             self._handler.on_inbound_connected(peer)
@@ -327,6 +335,8 @@ class Server:
                 client.backlog_bytes += WAITING_REQUEST_BYTES + payload.nbytes
             self.serve_backlog(connection)
             return
+        if peer.kind is ConnectionKind.JOIN:
+            raise unexpected_frame_error(frames[0][0], "the connection of a node without an id")
         outputs: list[NodeMessage] = []
         for frame_type, payload in frames:
             outputs += decode_peer_frame(frame_type, payload, sender=peer.node_id, to=self._config.node_id)
@@ -426,7 +436,7 @@ class Server:
     def on_closed(self, connection: Connection, error: BaseException | None) -> None:
         """Handle the end of a connection."""
         self._end_handshake(connection)
-        if isinstance(error, OctopiiError):
+        if isinstance(error, OctopiiError) and not isinstance(error, WaitsForId):
             self.log_fault(connection, str(error))
         self._forget_client(connection)
         self._buffers.on_closed(connection)

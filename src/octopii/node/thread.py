@@ -31,8 +31,9 @@ from octopii.client.core.protocol import ClientProtocol
 from octopii.config import Config
 from octopii.errors import ConfigError, OpenedBeforeFork, ShuttingDown
 from octopii.fork import leave_at_fork
-from octopii.node.driver import NodeDriver
+from octopii.node.driver import NodeDriver, Restore
 from octopii.node.local_client import SubmittedOperation
+from octopii.node.own_entry import with_own_entry
 from octopii.node.workers import SyncThreads
 from octopii.state_machine import StateMachine, check_state_machine
 from octopii.units import Duration
@@ -60,10 +61,12 @@ class NodeThread:
         if not isinstance(config, Config):
             raise TypeError(f"config has to be an octopii.Config, not {config!r}")
         check_state_machine(state_machine)
-        self.config = config
+        self._config = with_own_entry(config)
         self.state_machine = state_machine
         self.shared_sync_threads: SyncThreads | None = None
         """Threads for `fdatasync` that several nodes of the process use; None gives the node its own."""
+        self.restore: Restore | None = None
+        """Fills the data directory from a backup, when the nodes of a member list may create their cluster."""
         self._skip_entries = skip_entries
         self._renamed_from = renamed_from
         self._thread: threading.Thread | None = None
@@ -85,6 +88,12 @@ class NodeThread:
         self._left_to_parent: NodeDriver | None = None
         self._is_inherited = False
         leave_at_fork(self)
+
+    @property
+    def config(self) -> Config:
+        """The settings. With a member list, they have the id that the cluster has assigned, once it is known."""
+        driver = self._driver
+        return self._config if driver is None else driver.config
 
     # --- start and stop -----------------------------------------------------------------------------------------
 
@@ -135,6 +144,7 @@ class NodeThread:
                 sync_threads=threads,
                 skip_entries=self._skip_entries,
                 renamed_from=self._renamed_from,
+                restore=self.restore,
             )
             try:
                 await self._start(driver, self._stop)

@@ -3,6 +3,7 @@
 It passes messages between them and the replica, which decides what to do with them.
 """
 
+import asyncio
 import random
 import time
 from collections.abc import Callable
@@ -20,6 +21,7 @@ from octopii.net.connection import (
 from octopii.net.tls import TlsContext
 from octopii.node.certificate import client_context, server_context
 from octopii.node.peers import PeerConnections
+from octopii.node.questions import ask
 from octopii.node.server import Server
 from octopii.replica.core.actions import Origin
 from octopii.replica.replica import Replica
@@ -54,6 +56,7 @@ class Transport:
         self.announced_leader: tuple[int, str] = (0, "")
         """The leader's id and address, as clients know them."""
         self._closing = False
+        self._questions: set[asyncio.Task[None]] = set()
         self.address: str = config.effective_advertise_addr
         self._tls = server_context(config)
         if warning := self.certificate_warning():
@@ -89,15 +92,20 @@ class Transport:
 
     def abort(self) -> None:
         """Close all connections after the node has failed, so that clients turn to another node."""
-        self._closing = True
-        self.peer_connections.close()
+        self._stop_dialling()
         self._server.abort()
 
     async def close(self) -> None:
         """Close all connections, and wait until the port is free."""
+        self._stop_dialling()
+        await asyncio.gather(*self._questions, return_exceptions=True)
+        await self._server.close()
+
+    def _stop_dialling(self) -> None:
         self._closing = True
         self.peer_connections.close()
-        await self._server.close()
+        for question in self._questions:
+            question.cancel()
 
     # --- sending ------------------------------------------------------------------------------------------------
 
@@ -122,6 +130,11 @@ class Transport:
         self._server.tick()
         self.peer_connections.tick()
         self.update_peer_connections()
+        if self._config.members and not self._closing:
+            for address in self._replica.joining.take_due():
+                question = asyncio.get_running_loop().create_task(self._ask(address))
+                self._questions.add(question)
+                question.add_done_callback(self._questions.discard)
         self._ticks += 1
         if self._tls is not None and self._ticks % self._ticks_per_certificate_check == 0:
             self._check_certificates(self._tls)
@@ -168,6 +181,10 @@ class Transport:
         self._call_replica(self._replica.on_inbound_connected, (hello,))
         self.update_peer_connections()
 
+    def on_question(self, hello: Hello) -> None:
+        """Handle the question of a node with a member list."""
+        self._call_replica(self._replica.joining.on_question, (hello,))
+
     def on_inbound_disconnected(self, hello: Hello) -> None:
         """Handle the end of a connection that another node dialled."""
         self._call_replica(self._replica.on_inbound_disconnected, (hello.node_id, hello.incarnation))
@@ -203,9 +220,22 @@ class Transport:
                 return refusal
             return self._server.check_room(hello, principal_from(certificate, accepted_from))
 
-        hello = self._replica.peers.hello(kind, target=target)
+        joining = self._replica.joining
+        hello = joining.question() if kind is ConnectionKind.JOIN else self._replica.peers.hello(kind, target=target)
         hello = msgspec.structs.replace(hello, address=self.address)
-        return Handshake(hello, rules, dialer=dialer, max_frame_bytes=self._config.max_frame_bytes)
+        return Handshake(
+            hello, rules, dialer=dialer, max_frame_bytes=self._config.max_frame_bytes, answer=joining.answer
+        )
+
+    async def _ask(self, address: str) -> None:
+        joining = self._replica.joining
+        answer = await ask(
+            address,
+            lambda certificate: self._handshake(certificate, ConnectionKind.JOIN, 0),
+            tls=self.peer_connections.tls,
+            timeout=self._config.handshake_timeout,
+        )
+        self._call_replica(joining.on_no_answer if isinstance(answer, str) else joining.on_answer, (address, answer))
 
     def _peer_address(self, peer: int, attempt: int) -> str:
         """Return an address of a peer. Attempts take turns with all that are known."""

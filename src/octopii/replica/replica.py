@@ -15,6 +15,7 @@ the actions that `poll` returns:
     replica.on_client_disconnected(origin)              the connection of a client has ended
     replica.on_sync_done(ticket)                        the `run` of a sync ticket has returned
     replica.on_job_done(result)                         the apply thread has finished a job
+    replica.joining                                     with a member list: whom to ask, and what they have answered
 
     actions = replica.poll()                            after each of these events
         send actions.messages and actions.replies
@@ -75,9 +76,11 @@ from octopii.replica.calls.reads import QueryQueue
 from octopii.replica.calls.subscriptions import Subscriptions
 from octopii.replica.calls.upgrades import ClusterUpgrades, UpgradeCoordinator
 from octopii.replica.cluster.admin import Admin, LeaderRequests
+from octopii.replica.cluster.admission import AdmissionControl
 from octopii.replica.cluster.bootstrap import ClusterBootstrap
 from octopii.replica.cluster.catch_up import CatchUp
 from octopii.replica.cluster.divergence import DivergenceDetector, Resync
+from octopii.replica.cluster.joining import Joining
 from octopii.replica.cluster.leadership import ElectionLogger, LeadershipTransfer
 from octopii.replica.cluster.maintenance import LeaderMaintenance
 from octopii.replica.cluster.measurements import PeerMeasurementTable
@@ -218,6 +221,8 @@ class Replica:
         leader_requests = LeaderRequests(node, self.peers, sender, health, self.transfer, self.proposals)
         self.leader_requests = leader_requests
         self.admin = Admin(node, numbers, leader_requests, self.proposals)
+        self.admission = AdmissionControl(node, self.peers, leader_requests, propose)
+        self.joining = Joining(node, rng, self.peers, self.bootstrap, self.admission)
         self.catch_up = CatchUp(node, self.pipeline)
         self.replay = ReplayCheck(
             node, self.pipeline, writer, health, self.divergence, self.resync, self.catch_up, numbers, halt=self._halt
@@ -305,6 +310,8 @@ class Replica:
             self.raft.tick(now, campaigns=not availability.was_removed)
         if availability.exclusion is None:
             self.bootstrap.tick()
+        if self.config.members:
+            self.joining.tick()
         if self.writer.is_disk_full:
             self.writer.write_pending()
         self.peers.tick()
@@ -345,6 +352,8 @@ class Replica:
             self.leases.tick()
             if availability.failure is None:
                 self.leader_maintenance.tick()
+                if self.config.members:
+                    self.admission.tick()
                 if self.pipeline.store_usage.wakeup < math.inf:
                     self.leader_maintenance.wake_jobs(self.pipeline.store_usage.wakeup)
                 if self.divergence.has_news:
@@ -686,6 +695,7 @@ class Replica:
         self.leader_maintenance.on_leadership_change()
         self.leases.on_leadership_change()
         self.bootstrap.on_leadership_change()
+        self.admission.on_leadership_change()
 
     def _on_members_change(self, index: int) -> None:
         """The members or addresses as of entry `index` have taken effect on this node."""

@@ -32,6 +32,7 @@ from octopii.sim.nemesis.faults import KINDS
 from octopii.sim.nemesis.network_faults import SKIPPED
 from octopii.sim.nemesis.plan import Fault, Plan, create_plan
 from octopii.sim.nemesis.profiles import CLOCKS, MAINTENANCE, WALL_CLOCKS
+from octopii.sim.nemesis.scaling import ListedCluster
 from octopii.sim.performance import PerformanceCheck
 from octopii.sim.traffic.jobs import JobPrograms
 from octopii.sim.traffic.programs import Programs
@@ -213,7 +214,8 @@ class SimulationRun:
         factories = tuple(map(self.directories.provide, factories))
         self.checker: Checker = Checker(factories)
         self.world: Final = World(plan.seed, observer=self.checker)
-        self.cluster: Cluster = Cluster(self.world, plan, factories, upgrades_release=upgrades_release)
+        cluster_class = ListedCluster if plan.profile.has_member_list else Cluster
+        self.cluster: Cluster = cluster_class(self.world, plan, factories, upgrades_release=upgrades_release)
         self.checker.cluster = self.cluster
         self.checker.may_have_lost_data = self.cluster.may_have_lost_data
         self.cluster.on_rebuilt = self._on_new_cluster
@@ -426,6 +428,7 @@ class SimulationRun:
         self._wait_until(lambda: self.jobs.are_finished, "jobs", "every job to finish")
         self.jobs.close()
         self._wait_until(lambda: cluster.running_tasks == 0, "liveness", "lost nodes to be replaced")
+        self._wait_until(lambda: cluster.is_settled, "liveness", "the listed nodes to become the members")
         self._wait_until(
             lambda: not cluster.removed_running, "removal", "removed nodes to refuse calls", within=REMOVAL_TIMEOUT
         )

@@ -20,21 +20,26 @@ opened the connection. The rules, in order:
     wiped          The id belongs to a member, but the storage id is not the one that this member had before.
     other process  Another process of the same node is still connected and alive. The new one tries again.
 
+A node with a member list and an empty disk has no id at first, and admits no node. It gets one through handshakes of
+the kind `JOIN`, in which WELCOME has an `Admission`, and after which the connection ends. Ids mean nothing in them, so
+only the first two rules apply, and the certificate has to name the host of the sender's address.
+
 An empty node, which has no cluster yet, always passes the cluster rule. The initial leader thus learns that its peers
 are empty, and a member can reach a node that is about to join.
 """
 
 import enum
-from collections.abc import Callable, Mapping, Set
+from collections.abc import Callable, Iterable, Mapping, Set
 from typing import Annotated, Final
 
 import msgspec
 from msgspec import Meta
+from xxhash import xxh3_64_digest
 
 from octopii.errors import BadCertificate, OctopiiError, RefusedError, RemovedNode, WipedNode, WrongCluster
 from octopii.version import __version__
 from octopii.wire.access import PeerCertificate, node_certificate_name
-from octopii.wire.entries import Address, Buffer, Identifier, Number, checked_decode, truncate_text
+from octopii.wire.entries import MAX_MEMBERS, Address, Buffer, Identifier, Number, checked_decode, truncate_text
 from octopii.wire.frames import (
     DEFAULT_MAX_FRAME_BYTES,
     MAX_HANDSHAKE_FRAME_BYTES,
@@ -56,6 +61,7 @@ from octopii.wire.frames import (
 
 STORAGE_ID_BYTES = 16
 INCARNATION_BYTES = 8
+NAME_HASH_BYTES = 8
 MAX_REFUSAL_CHARACTERS = 500
 """Maximum characters of a refusal's text. It fits a frame of the handshake in any script."""
 
@@ -74,6 +80,8 @@ class ConnectionKind(enum.IntEnum):
     CLIENT = 2
     DATA = 3
     """A node's separate connection for appends, forwarded commands and snapshots."""
+    JOIN = 4
+    """One question of a node with a member list, and its answer."""
 
 
 class RefusalKind(enum.IntEnum):
@@ -90,6 +98,7 @@ class RefusalKind(enum.IntEnum):
     BUSY = 9
     OTHER = 10
     OTHER_PROCESS = 11
+    WAITS_FOR_ID = 12
 
 
 class SharedSettings(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -109,6 +118,28 @@ class SharedSettings(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """0 from a node of 1.0, which has neither of these two settings."""
 
 
+class Admission(msgspec.Struct, array_like=True, frozen=True, kw_only=True, gc=False):
+    """The answer to a hello of the kind `JOIN`.
+
+    - `node_id` is the member that the log binds to the name and the storage id in the question. Only a leader tells.
+    - `is_removed` is set if the id in the question was removed from the cluster in the question.
+    - `is_free` is set if the sender is empty and has heard of no cluster. `wall` is its wall clock (UTC, nanoseconds).
+    - `text` says what the node that asked has to wait for.
+    """
+
+    node_id: Number = 0
+    is_removed: bool = False
+    is_free: bool = False
+    wall: Number = 0
+    leader_address: Address = ""
+    text: Annotated[str, Meta(max_length=MAX_REFUSAL_CHARACTERS)] = ""
+
+
+def hash_names(names: Iterable[str]) -> bytes:
+    """Return a member list as `Hello.members` has it. The names themselves might not fit a frame of the handshake."""
+    return b"".join(xxh3_64_digest(name.encode()) for name in names)
+
+
 class Hello(msgspec.Struct, array_like=True, frozen=True, kw_only=True, gc=False):
     """One side of a handshake. A client has node id 0 and no storage id; an empty node has no cluster id.
 
@@ -118,6 +149,8 @@ class Hello(msgspec.Struct, array_like=True, frozen=True, kw_only=True, gc=False
     - `incarnation` is a random number that each process of a node draws at its start.
     - `is_initial_leader` is set if a node without a cluster was started as initial leader.
     - `settings` are those of a node; None if not stated.
+    - `members` has a hash of each name in a node's member list; empty if it was started without one.
+    - `member_ids` are the members that a node knows; empty if not stated.
     """
 
     kind: ConnectionKind
@@ -133,11 +166,19 @@ class Hello(msgspec.Struct, array_like=True, frozen=True, kw_only=True, gc=False
     incarnation: Identifier = b""
     is_initial_leader: bool = False
     settings: SharedSettings | None = None
+    members: Annotated[bytes, Meta(max_length=MAX_MEMBERS * NAME_HASH_BYTES)] = b""
+    admission: Admission | None = None
+    member_ids: Annotated[tuple[Number, ...], Meta(max_length=MAX_MEMBERS)] = ()
 
     @property
     def is_node(self) -> bool:
         """Whether the sender is a node, not a client."""
         return self.kind is not ConnectionKind.CLIENT
+
+    @property
+    def has_id(self) -> bool:
+        """Whether the sender is a node, and speaks as `node_id`."""
+        return self.kind in (ConnectionKind.NODE, ConnectionKind.DATA)
 
     @property
     def empty(self) -> bool:
@@ -203,6 +244,10 @@ class OtherProcessConnected(RefusedError):
     """Another process of the dialing node is still connected and alive. Dial again later."""
 
 
+class WaitsForId(OtherProcessConnected):
+    """The dialed node has a member list, and no id yet. That is part of every admission. Dial again later."""
+
+
 class NodeBusy(RefusedError):
     """The node has as many connections as it may have. Dial again later, or another node."""
 
@@ -213,6 +258,7 @@ _ERROR_BY_REFUSAL: dict[RefusalKind, type[RefusedError]] = {
     RefusalKind.REMOVED_NODE: RemovedNode,
     RefusalKind.BAD_CERTIFICATE: BadCertificate,
     RefusalKind.OTHER_PROCESS: OtherProcessConnected,
+    RefusalKind.WAITS_FOR_ID: WaitsForId,
     RefusalKind.BUSY: NodeBusy,
 }
 
@@ -232,6 +278,7 @@ class LocalIdentity(msgspec.Struct, frozen=True, kw_only=True):
     - `member_incarnations` has the incarnation of each node that is connected and alive.
     - `uses_tls` is set if connections use TLS.
     - `has_member_names` is set if members are known by their addresses, and their ids are generated.
+    - `has_id` is set unless the node waits for its id.
 
     A client has node id 0. Its cluster id is empty if it accepts any cluster.
     """
@@ -244,6 +291,7 @@ class LocalIdentity(msgspec.Struct, frozen=True, kw_only=True):
     member_incarnations: Mapping[int, bytes] = {}
     uses_tls: bool = False
     has_member_names: bool = False
+    has_id: bool = True
 
 
 def check_hello(
@@ -257,7 +305,7 @@ def check_hello(
     for rule in (_check_certificate(hello, local, certificate), _check_target(hello, local, expected)):
         if rule is not None:
             return rule
-    return _check_member(hello, local) if hello.is_node and local.node_id else None
+    return _check_member(hello, local) if hello.has_id and local.node_id else None
 
 
 def _refuse(local: LocalIdentity, kind: RefusalKind, text: str) -> Refusal:
@@ -271,6 +319,8 @@ def _check_certificate(hello: Hello, local: LocalIdentity, certificate: PeerCert
         fault = "the peer sent no certificate; check its TLS settings"
     elif not hello.is_node:
         fault = _check_client_certificate(certificate, local)
+    elif hello.kind is ConnectionKind.JOIN:
+        fault = check_node_certificate(certificate, 0, hello.address, by_name=True)
     elif local.node_id:
         fault = check_node_certificate(certificate, hello.node_id, hello.address, by_name=local.has_member_names)
     else:  # to a client, one node is as good as another
@@ -285,7 +335,7 @@ def check_node_certificate(certificate: PeerCertificate, node_id: int, address: 
     by their addresses (`by_name`), the certificate has to name the host of the address.
     """
     wanted = node_certificate_name(node_id)
-    if certificate.name == wanted:
+    if node_id and certificate.name == wanted:
         return ""
     if not certificate.is_node:
         return _no_node(certificate)
@@ -325,6 +375,10 @@ def _check_target(hello: Hello, local: LocalIdentity, expected: int) -> Refusal 
     own = local.node_id
     if hello.group != DEFAULT_GROUP:
         return _refuse(local, RefusalKind.WRONG_GROUP, f"group {hello.group} does not exist on this node")
+    if hello.kind is ConnectionKind.JOIN:
+        return None
+    if hello.is_node and not local.has_id:
+        return _refuse(local, RefusalKind.WAITS_FOR_ID, "the node at this address waits for an id")
     if hello.is_node and own and hello.node_id == own:
         if hello.storage_id == local.storage_id:
             return _refuse(
@@ -412,7 +466,10 @@ class Handshake:
         dialer: bool,
         max_frame_bytes: int = DEFAULT_MAX_FRAME_BYTES,
         versions: tuple[int, int] = (OLDEST_VERSION, NEWEST_VERSION),
+        answer: Callable[[Hello], Hello] | None = None,
     ) -> None:
+        """`answer` returns an acceptor's hello for one of the kind `JOIN`."""
+        self._answer = answer
         self.peer: Hello | None = None
         self.error: OctopiiError | None = None
         self.was_refused: bool = False
@@ -498,10 +555,14 @@ class Handshake:
         hello = decode_hello(payload)
         if self._dialer and not hello.is_node:
             raise UnexpectedMessage("the dialed node replied as a client")
+        if self._dialer and (hello.kind is ConnectionKind.JOIN) != (self._hello.kind is ConnectionKind.JOIN):
+            raise UnexpectedMessage("the dialed node replied with another kind of hello")
         refusal = self._check_hello(hello)
         if refusal is not None:
             return self._send_refusal(refusal)
         self.peer = hello
+        if hello.kind is ConnectionKind.JOIN and self._answer is not None and not self._dialer:
+            return encode_frame(FrameType.WELCOME, encode_hello(self._answer(hello)))
         self.decoder.max_frame_bytes = frame_limit(hello, self._max_frame_bytes, dialer=self._dialer)
         return b"" if self._dialer else encode_frame(FrameType.WELCOME, encode_hello(self._hello))
 

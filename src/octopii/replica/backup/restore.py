@@ -1,5 +1,8 @@
 """Creates the first data directory of a new cluster from a backup."""
 
+from collections.abc import Sequence
+from contextlib import closing
+
 import msgspec
 from xxhash import xxh3_64_digest
 
@@ -10,7 +13,7 @@ from octopii.raft import (
     ConfState,
 )
 from octopii.replica.apply.jobs import CapturedSnapshot, SnapshotFailed, SnapshotManifest
-from octopii.replica.apply.members import Member, Members
+from octopii.replica.apply.members import Member, Members, members_from_info
 from octopii.replica.backup.backup_file import read_header, verify_file
 from octopii.replica.backup.export import read_identity
 from octopii.replica.disk.data_directory import TOPIC_PREFIX, sync_log
@@ -19,6 +22,7 @@ from octopii.replica.disk.snapshots import COPY_BYTES, SnapshotStore
 from octopii.state_machine import SnapshotChunks
 from octopii.walrus import Log, SyncEach
 from octopii.walrus.filesystem import File, FileSystem
+from octopii.wire.entries import MemberInfo
 
 _HASHED_FIELDS = 14
 """The fields of a manifest that release 1.0 knows. Both releases have to recognise a directory that either restored."""
@@ -26,14 +30,21 @@ _HASHED_FIELDS = 14
 
 # --- a new cluster from a snapshot ------------------------------------------------------------------------------
 def bootstrap_from_file(
-    config: Config, path: str, *, vfs: FileSystem, storage_id: bytes, cluster_id: bytes
+    config: Config,
+    path: str,
+    *,
+    vfs: FileSystem,
+    storage_id: bytes,
+    cluster_id: bytes,
+    others: Sequence[MemberInfo] = (),
 ) -> SnapshotManifest:
     """Fill an empty data directory with a saved snapshot. The node becomes the initial leader of a cluster with a new
     id.
 
-    `config.peers` are the other initial members. They have to be empty; the node adds them when it runs and they
-    connect. The cluster accepts calls once a majority of all members has the state. The new directory only counts after
-    the last sync: after a crash before it, the node belongs to no cluster.
+    `config.peers` are the other initial members, or `others` if the node has a member list.
+    They have to be empty; the node adds them when it runs and they connect. The cluster accepts calls once a majority
+    of all members has the state. The new directory only counts after the last sync: after a crash before it, the node
+    belongs to no cluster.
 
     Does nothing if the directory was filled from this file before, so a service may restart with the same options. The
     second half of the cluster id is a hash of the backup, which tells this.
@@ -44,26 +55,19 @@ def bootstrap_from_file(
     file = vfs.open(path, writable=False)
     try:
         saved, start = read_header(file)
-        backup_hash = xxh3_64_digest(msgspec.msgpack.encode(msgspec.structs.astuple(saved)[:_HASHED_FIELDS]))
+        if _is_restored(config, saved, vfs):
+            return saved
+        backup_hash = _hash(saved)
         cluster_id = cluster_id[: -len(backup_hash)] + backup_hash
-        if vfs.exists(directory) and not is_empty_directory(vfs.list_directory(directory)):
-            found = read_identity(directory, vfs=vfs)
-            if found is not None and found.cluster_id.endswith(backup_hash):
-                return saved
-            raise ConfigError(
-                f"{directory} is not empty: a snapshot can only be restored into a new data directory; choose another "
-                "--data-dir, or start without --restore",
-                field="data_dir",
-            )
         verify_file(file)
-        members = {config.node_id: Member(config.effective_advertise_addr, storage_id)}
-        members |= {peer: Member(address) for peer, address in config.peers.items()}
-        cluster_members = Members(cluster_id=cluster_id, by_id=members, pending_voters=set(config.peers))
-        manifest = msgspec.structs.replace(
-            saved, conf_state=ConfState(voters=[config.node_id]), members=cluster_members
-        )
+        peers = {peer: Member(address) for peer, address in config.peers.items()} | members_from_info(list(others))
         with Log(directory, vfs=vfs, fsync_schedule=SyncEach()) as log:
             identity = IdentityStore(log, prefix=TOPIC_PREFIX, node_id=config.node_id, new_storage_id=storage_id)
+            members = {config.node_id: Member(config.effective_advertise_addr, identity.identity.storage_id), **peers}
+            cluster_members = Members(cluster_id=cluster_id, by_id=members, pending_voters=set(peers))
+            manifest = msgspec.structs.replace(
+                saved, conf_state=ConfState(voters=[config.node_id]), members=cluster_members
+            )
             snapshots = SnapshotStore(log, prefix=TOPIC_PREFIX, vfs=vfs, directory=directory)
             state = _read_chunks(file, start, start + saved.state_size)
             store = _read_chunks(file, start + saved.state_size, start + saved.state_size + saved.store_size)
@@ -78,6 +82,34 @@ def bootstrap_from_file(
     finally:
         file.close()
     return written.manifest
+
+
+def check_restorable(config: Config, path: str, *, vfs: FileSystem) -> None:
+    """Raise what `bootstrap_from_file` would raise for this directory and this file, but write nothing."""
+    with closing(vfs.open(path, writable=False)) as file:
+        if not _is_restored(config, read_header(file)[0], vfs):
+            verify_file(file)
+
+
+def _hash(saved: SnapshotManifest) -> bytes:
+    return xxh3_64_digest(msgspec.msgpack.encode(msgspec.structs.astuple(saved)[:_HASHED_FIELDS]))
+
+
+def _is_restored(config: Config, saved: SnapshotManifest, vfs: FileSystem) -> bool:
+    """Whether the data directory belongs to a cluster that began with this backup. Raises if it has other data."""
+    directory = str(config.effective_data_dir)
+    if not vfs.exists(directory) or is_empty_directory(vfs.list_directory(directory)):
+        return False
+    found = read_identity(directory, vfs=vfs)
+    if found is not None and found.cluster_id.endswith(_hash(saved)):
+        return True
+    if found is not None and config.members and not found.cluster_id:
+        return False  # the node has only waited for the others
+    raise ConfigError(
+        f"{directory} is not empty: a snapshot can only be restored into a new data directory; choose another "
+        "--data-dir, or start without --restore",
+        field="data_dir",
+    )
 
 
 def _read_chunks(file: File, start: int, end: int) -> SnapshotChunks:

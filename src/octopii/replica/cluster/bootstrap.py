@@ -13,6 +13,8 @@
 
 If two nodes create a cluster each, only one of them can bring a majority to step 5.
 
+With a member list, `joining.py` takes the place of step 1.
+
 **Joining.** An empty node joins the first cluster whose leader sends it a Raft message. See
 `ClusterBootstrap.join`.
 
@@ -79,8 +81,9 @@ class BootstrapCheck:
     Suppose the initial leader and some others have lost their disks. The one member that still has all data may only be
     late, and a second, empty cluster would accept calls beside it.
 
-    A peer that already belongs to a cluster is an error: this node was wiped, or an address is wrong. If several nodes
-    were started as initial leader, the one with the lowest id creates the cluster.
+    If several nodes were started as initial leader, the one with the lowest id creates the cluster. The others may
+    first meet a peer when it has joined already. A peer in a cluster that does not have this node as a member is
+    an error: this node was wiped, or an address is wrong.
     """
 
     def __init__(self, config: Config, *, storage_id: bytes) -> None:
@@ -96,7 +99,9 @@ class BootstrapCheck:
         peer, own = info.node_id, self._config.node_id
         if peer not in self._config.peers:
             return
-        if info.cluster_id and peer in self._were_empty:
+        # A peer that has just joined knows no members yet, and one of release 1.0 does not name them.
+        is_expected = own in info.member_ids if info.member_ids else min(self._config.peers) < own
+        if info.cluster_id and (peer in self._were_empty or is_expected):
             self.is_superseded = True
             return
         if info.cluster_id:
@@ -126,15 +131,15 @@ class BootstrapCheck:
             info.is_initial_leader and peer < own for peer, info in self._empty_peers.items()
         )
 
-    def create_entry(self, cluster_id: bytes) -> Bootstrap:
-        """The content of entry 1. Its first member is this node, at first the only voter."""
+    def initial_members(self) -> list[MemberInfo]:
+        """The members of entry 1. The first is this node, at first the only voter."""
         config = self._config
         leader = MemberInfo(config.node_id, config.effective_advertise_addr, self._storage_id)
         others = [
             MemberInfo(peer, address, self._empty_peers[peer].storage_id)
             for peer, address in sorted(config.peers.items())
         ]
-        return Bootstrap(cluster_id=cluster_id, members=[leader, *others])
+        return [leader, *others]
 
 
 class ClusterBootstrap:
@@ -167,7 +172,7 @@ class ClusterBootstrap:
         is_empty = node.directory.identity.is_empty
         if is_empty and node.config.is_initial_leader:
             self._check = BootstrapCheck(node.config, storage_id=node.directory.identity.identity.storage_id)
-        elif is_empty and not node.config.peers:
+        elif is_empty and not node.config.peers and not node.config.members:
             # The node may have been wiped, or is about to be added to a cluster. It cannot create one by itself.
             own = node.config.node_id
             self._no_cluster = (
@@ -191,6 +196,10 @@ class ClusterBootstrap:
                 self._check = None
                 self._node.availability.exclude(error)
 
+    def on_progress(self) -> None:
+        """A node with a member list has come a step closer to a cluster, so it has nothing to report yet."""
+        self._waiting_since = self._node.clock.now
+
     def on_peer_disconnected(self, peer: int) -> None:
         """The connection to a peer has ended."""
         if self._check is not None:
@@ -211,6 +220,8 @@ class ClusterBootstrap:
         """A handshake with `peer` at `address` failed: it refused this node, or this node refused it."""
         own = self._node.config.node_id
         if isinstance(error, WipedNode | RemovedNode):
+            if self._node.config.members and self._node.directory.identity.is_empty:
+                return  # it goes on asking, and gets another id
             if (
                 self._node.directory.identity.is_empty
             ):  # so it is not certain that this is the cluster that the user means
@@ -253,7 +264,7 @@ class ClusterBootstrap:
         if check is not None and check.is_ready:
             date = self._clock.date_among([self._node.config.node_id, *self._node.config.peers])
             if date:  # a majority has sent its time, as all nodes do several times per election timeout
-                self._create(check.create_entry(self._rng.randbytes(ID_BYTES)), date)
+                self.create(check.initial_members(), date)
         if self._node.leadership.is_leader and not self._is_complete:
             self._add_initial_members()
 
@@ -262,13 +273,16 @@ class ClusterBootstrap:
         """What is missing for this node to belong to a cluster; empty if it does, or has not waited for long."""
         config, check = self._node.config, self._check
         if not self._node.directory.identity.is_empty:
-            return ""
+            reason = self._node.leadership.waits_for
+            return f"node {config.node_id} was removed, and keeps its data: {reason}" if reason else ""
         if self._no_cluster and not self._knows_cluster:
             return self._no_cluster
         if self._node.clock.now - self._waiting_since <= REPORT_WAITING_AFTER_ELECTIONS * config.election_timeout:
             return ""
         who = f"node {config.node_id} does not belong to a cluster yet"
-        if check is not None and check.missing:
+        if config.members:
+            return f"{who}: {self._node.leadership.waits_for}"
+        if check is not None and check.missing and not check.is_superseded:
             missing = ", ".join(f"node {peer} at {config.peers[peer]}" for peer in check.missing)
             return (
                 f"{who}: it is waiting for {missing}. A new cluster needs all of its peers to start. To start without "
@@ -310,8 +324,9 @@ class ClusterBootstrap:
         """Whether all initial members are voters."""
         return not self._node.directory.membership.members.pending_voters
 
-    def _create(self, entry: Bootstrap, date: int) -> None:
-        """Create a cluster, and restart Raft as its only voter."""
+    def create(self, initial: list[MemberInfo], date: int) -> None:
+        """Create a cluster, and restart Raft as its only voter. This node is the first of the members."""
+        entry = Bootstrap(cluster_id=self._rng.randbytes(ID_BYTES), members=initial)
         directory, own = self._node.directory, self._node.config.node_id
         data = encode_entry(EntryPayload(ReplicatedTime(utc=date), [entry]))
         directory.store.append([Entry(term=1, index=1, kind=EntryKind.NORMAL, data=data)])

@@ -22,7 +22,8 @@ import msgspec
 
 from octopii.config import Config
 from octopii.replica.core.local_node import LocalNode
-from octopii.wire.handshake import ConnectionKind, Hello, LocalIdentity, SharedSettings
+from octopii.wire.entries import MAX_MEMBERS
+from octopii.wire.handshake import ConnectionKind, Hello, LocalIdentity, SharedSettings, hash_names
 
 UNREACHABLE_SECONDS = 30.0
 """Seconds without a connection to a member after which the status has a warning. A restart usually takes less."""
@@ -93,6 +94,9 @@ class Peers:
         self.admission_changed: bool = False
         """Whether the driver has to check again which connected nodes and clients are still admitted."""
         self._check_members_at = math.inf
+        self.has_id: bool = not (node.config.members and node.directory.identity.is_empty)
+        """Whether the id of this node counts. Without one, it is connected to no other node; see `joining.py`."""
+        self._listed = hash_names(node.config.members)
         self._disconnected: dict[int, float] = {}  # when the connection to a node ended
 
     # --- handshakes ---------------------------------------------------------------------------------------------------
@@ -100,6 +104,7 @@ class Peers:
     def hello(self, kind: ConnectionKind = ConnectionKind.NODE, *, target: int = 0) -> Hello:
         """What this node says about itself in a handshake."""
         identity, last = self._node.directory.identity.identity, self._node.directory.store.last_index()
+        members = self._node.directory.membership.members.by_id
         return Hello(
             kind=kind,
             node_id=identity.node_id,
@@ -113,7 +118,14 @@ class Peers:
             incarnation=self._incarnation,
             is_initial_leader=self._node.config.is_initial_leader and not identity.cluster_id,
             settings=self._settings,
+            members=self._listed,
+            member_ids=tuple(sorted(members)) if len(members) <= MAX_MEMBERS else (),
         )
+
+    def set_has_id(self, has_id: bool) -> None:
+        """Change `has_id`, and have the connections checked."""
+        if has_id != self.has_id:
+            self.has_id, self.admission_changed = has_id, True
 
     def local_identity(self, *, uses_tls: bool = False) -> LocalIdentity:
         """What this node checks other nodes against in a handshake."""
@@ -126,6 +138,8 @@ class Peers:
             removed_members=frozenset(members.removed),
             member_incarnations=self.processes.alive(self._node.clock.now),
             uses_tls=uses_tls,
+            has_member_names=bool(self._node.config.members),
+            has_id=self.has_id,
         )
 
     def on_hello(self, hello: Hello) -> int:
@@ -210,7 +224,7 @@ class Peers:
         return {
             peer: (
                 f"node {own} cannot reach node {peer} at {members[peer].address}: start it, or check the network "
-                f"between them. If its host or disk is lost: octopii member replace {peer} --with NEW-ID HOST:PORT"
+                f"between them. If its host or disk is lost: {self._replacement(peer)}"
             )
             for peer in members
             if peer != own
@@ -219,6 +233,11 @@ class Peers:
             and clock.running_since(self._disconnected.get(peer, self._missed.setdefault(peer, clock.now)))
             >= UNREACHABLE_SECONDS
         }
+
+    def _replacement(self, peer: int) -> str:
+        if self._node.config.members:
+            return "start a node under the same name with an empty data directory"
+        return f"octopii member replace {peer} --with NEW-ID HOST:PORT"
 
     def on_inbound_disconnected(self, peer: int, incarnation: bytes) -> None:
         """No more messages of that process of the peer follow."""
@@ -298,6 +317,8 @@ class Peers:
         node was down. Its leader, or a candidate that needs its vote, then connects to it although this node does not
         know it as a member. This node can only reply over a connection that it has opened itself.
         """
+        if not self.has_id:
+            return set()
         conf, leader, members = (
             self._node.raft.conf_state,
             self._node.leadership.leader,

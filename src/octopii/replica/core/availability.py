@@ -24,10 +24,14 @@ class Leadership(msgspec.Struct):
     """When this node learnt of the current leader, in monotonic seconds."""
     has_no_cluster: bool = False
     """Whether this node does not belong to a cluster yet."""
+    waits_for: str = ""
+    """Why a node with a member list is no member at the moment."""
 
     def no_leader(self, text: str = "the cluster has no leader at the moment") -> NoLeader:
         """The error for a call that found no leader. `text` is not used while the node has no cluster."""
-        if self.has_no_cluster:
+        if self.has_no_cluster and self.waits_for:
+            text = f"node {self.node_id} does not belong to a cluster yet: {self.waits_for}"
+        elif self.has_no_cluster:
             text = (
                 f"node {self.node_id} does not belong to a cluster yet: a new cluster begins when all initial members "
                 "run, one of them with --initial-leader (is_initial_leader when embedded)"

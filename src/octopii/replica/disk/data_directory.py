@@ -157,8 +157,14 @@ class DataDirectory:
         try:
             self.disk_space: Final = DiskSpace(config, vfs=vfs, directory=self.path)
             self.identity: Final = IdentityStore(
-                log, prefix=TOPIC_PREFIX, node_id=config.node_id, new_storage_id=storage_id
+                log,
+                prefix=TOPIC_PREFIX,
+                node_id=config.node_id,
+                new_storage_id=storage_id,
+                accepts_any_id=bool(config.members),
             )
+            self.config: Final = config.replace(node_id=self.identity.identity.node_id) if config.members else config
+            """The settings, with the id that the cluster has assigned to this directory."""
             self.snapshots: Final = SnapshotStore(
                 log, prefix=TOPIC_PREFIX, vfs=vfs, directory=self.path, sync_bytes=config.snapshot_sync_bytes
             )
@@ -275,9 +281,12 @@ def _with_remedy(error: CorruptLogError, config: Config) -> CorruptLogError:
     own = config.node_id
     if error.offsets and error.topic == f"{TOPIC_PREFIX}/log":  # `repair_log` repairs it if there are other voters
         remedy = (
-            f"node {own} is the only voter, so no other node has these entries. To start a new cluster with what is "
-            f"before them, run: octopii snapshot export {config.effective_data_dir} FILE"
+            f"{'this node' if config.members else f'node {own}'} is the only voter, so no other node has these "
+            "entries. To start a new cluster with what is before them, run: octopii snapshot export "
+            f"{config.effective_data_dir} FILE"
         )
+    elif config.members:
+        remedy = "to replace this member while a majority of the others runs, start it with an empty data directory"
     else:
         remedy = f"to replace this member, run: octopii member replace {own} --with ID HOST:PORT"
     return CorruptLogError(

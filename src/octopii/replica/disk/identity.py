@@ -56,7 +56,10 @@ def decode_identity(record: bytes) -> Identity:
 class IdentityStore:
     """The topic `identity` of one node."""
 
-    def __init__(self, log: Log, *, prefix: str, node_id: int, new_storage_id: bytes) -> None:
+    def __init__(
+        self, log: Log, *, prefix: str, node_id: int, new_storage_id: bytes, accepts_any_id: bool = False
+    ) -> None:
+        """With `accepts_any_id`, `node_id` counts only for a new directory."""
         self._log = log
         self._topic = f"{prefix}/identity"
         self.identity: Identity = Identity(node_id, new_storage_id)
@@ -65,7 +68,7 @@ class IdentityStore:
             self._save(self.identity)
         else:
             self.identity = identity
-        if self.identity.node_id != node_id:
+        if self.identity.node_id != node_id and not accepts_any_id:
             raise ConfigError(
                 f"{log.path} belongs to node {self.identity.node_id}, not to node {node_id}; give each node its own "
                 "data directory",
@@ -93,6 +96,10 @@ class IdentityStore:
     def join_cluster(self, cluster_id: bytes) -> None:
         """Belong to a cluster; durable with the next sync. Raises `LogFull`."""
         self._save(msgspec.structs.replace(self.identity, cluster_id=cluster_id))
+
+    def renumber(self, node_id: int, storage_id: bytes) -> None:
+        """Become a new member, which has acknowledged nothing; durable with the next sync. Raises `LogFull`."""
+        self._save(msgspec.structs.replace(self.identity, node_id=node_id, storage_id=storage_id, lost=None))
 
     def record_lost(self, held: LostLogEnd) -> None:
         """Record what this node has lost; durable with the next sync. Raises `LogFull`."""

@@ -62,11 +62,15 @@ class Readiness:
 
     def _missing_leader(self) -> str:
         node, leader = self._node, self._node.leadership.leader
+        if not leader and node.leadership.waits_for:
+            return f"it is not a member of a cluster: {node.leadership.waits_for}"
         if not leader:
             return "it does not belong to a cluster yet" if node.leadership.has_no_cluster else "it knows no leader"
         members = node.directory.membership.members
         if members.pending_voters or not members.by_id:
             return "its cluster is being created" if members.by_id else "it is joining its cluster"
+        if node.config.members and not node.raft.is_voter:  # a rolling restart must not count on it
+            return "it is not a voter yet"
         if node.leadership.is_leader:
             return "" if self._health.reaches_majority else "it leads, but cannot reach a majority of the voters"
         if leader not in node.connected:

@@ -127,6 +127,7 @@ class StatusReporter(msgspec.Struct):
             "halted_at": failure.index if failure is not None else None,
             "cluster_halted": self.node.availability.cluster_halt or None,
             "refused": str(exclusion) if exclusion is not None else None,
+            "was_removed": self.node.availability.was_removed,
             "not_ready": self.not_ready(),
             "warnings": self.warnings(),
             "statistics": self.node.statistics.report(),

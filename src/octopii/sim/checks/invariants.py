@@ -11,6 +11,7 @@ state-machine safety. In addition:
 - A node whose code has applied a command with another effect than was acknowledged serves nobody.
 - Each call of a session is executed once.
 - There is one membership for each log index.
+- An id that the cluster has assigned belongs to one disk.
 - Queues are bounded.
 
 Log matching is checked by induction. A table maps each (index, term) to its entry and to the term of the entry before
@@ -146,6 +147,8 @@ class Checker(Observer):
         replica = node.replica
         storage = replica.identity.identity.storage_id
         view = self.views.get(node.id)
+        if view is not None and view.storage != storage and node.config.members:
+            self._fail(node, "one disk per id", "it has taken the id of a member with another disk")
         if view is None or view.storage != storage or replica.identity.is_empty:
             view = self.views[node.id] = NodeView(storage)
         elif node.id not in self.may_have_lost_data:

@@ -154,6 +154,11 @@ class Cluster:
             return []
         return [self.nodes[node_id] for node_id in members]
 
+    @property
+    def is_settled(self) -> bool:
+        """Whether the cluster has made the changes of its members that need no operator."""
+        return True
+
     # --- restarts -----------------------------------------------------------------------------------------------
 
     def start(self) -> None:

@@ -24,6 +24,7 @@ from octopii.sim.nemesis.network_faults import (
 )
 from octopii.sim.nemesis.plan import KIB, Fault
 from octopii.sim.nemesis.rebuilding import complete_nodes, create_backup, lose_other_disks, rebuild
+from octopii.sim.nemesis.scaling import SCALING_KINDS
 from octopii.sim.world.disk import arm_fault, flip_random_bit, used_bytes
 from octopii.sim.world.node import SimulatedNode
 from octopii.wire import requests
@@ -622,5 +623,6 @@ KINDS: dict[str, Callable[[Cluster, Fault], EndFault]] = {
     "rolling upgrade": rolling_upgrade,
     "harmless deploy": harmless_deploy,
     "harmful deploy": harmful_deploy,
+    **SCALING_KINDS,
 }
 """The functions by the names that profiles use."""

@@ -80,6 +80,8 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
     """Whether no fault of this profile is a reason for an election."""
     local_clients: bool = False
     """Whether each node has an additional client that knows only this node, like a program on the same host."""
+    has_member_list: bool = False
+    """Whether all nodes are started with one member list, and get their ids from the cluster."""
     has_bursts: bool = False
     """Whether disks are fast, and each fault comes at the end of a burst of commands."""
     restart_delay: tuple[float, float] = (0.05, 2.5)
@@ -172,6 +174,16 @@ PROFILES: dict[str, Profile] = {
         | {"crash": 6.0, "cut link": 6.0, "isolated leader": 6.0, "wiped node": 2.0}
         | MAINTENANCE,
         loss=0.03,
+    ),
+    "scaling": Profile(
+        summary="one member list for all nodes: it grows and shrinks, volumes are lost, others claim a name",
+        rates={"list grown": 30.0, "list shrunk": 20.0, "volume lost": 30.0, "volumes detached": 8.0, "intruder": 15.0}
+        | {"crash": 6.0, "leader crash": 4.0, "crash at an operation": 8.0, "kill": 4.0, "pause": 4.0}
+        | {"cut link": 6.0, "one-way cut": 4.0, "isolated node": 6.0, "isolated leader": 4.0, "split": 4.0}
+        | {"slow link": 4.0, "snapshot": 5.0},
+        loss=0.03,
+        restart_delay=(0.05, 1.5),
+        has_member_list=True,
     ),
     "bursts": Profile(
         summary="faults during bursts of commands, while the members that the quorum does not need lack entries",

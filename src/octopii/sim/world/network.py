@@ -27,7 +27,15 @@ from octopii.replica.replica import Replica
 from octopii.sim.world.links import Link, LinkConditions, TrafficMeter
 from octopii.sim.world.timeline import Timeline
 from octopii.wire.frames import FrameDecoder
-from octopii.wire.handshake import Hello, OtherProcessConnected, Refusal, check_hello, error_from_refusal
+from octopii.wire.handshake import (
+    Hello,
+    OtherProcessConnected,
+    Refusal,
+    check_hello,
+    decode_hello,
+    encode_hello,
+    error_from_refusal,
+)
 from octopii.wire.peer_messages import MemberStatus, SnapshotChunk, SnapshotOffer
 from octopii.wire.peers import NodeMessage, decode_peer_frame, encode_peer_frames, is_data
 
@@ -187,6 +195,30 @@ class Network:
                 node.enter(lambda: node.replica.on_outbound_refused(target, error, address))
 
         timeline.at(self.delay(node.id, target), arrive)
+
+    def ask(self, node: Endpoint, address: str) -> None:
+        """Carry a question of a node with a member list, and its answer. See `node/questions.py`."""
+        timeline, joining, incarnation = self._timeline, node.replica.joining, node.incarnation
+        other = next((each for each in self._nodes.values() if each.address == address), None)
+        question = joining.question()
+
+        def finish(answer: Hello | None) -> None:
+            if node.incarnation != incarnation:
+                return
+            if answer is None or other is None or self._is_severed(node.id, other.id):
+                node.enter(lambda: joining.on_no_answer(address, "connection timed out"))
+            else:
+                node.enter(lambda: joining.on_answer(address, answer))
+
+        def arrive() -> None:
+            if other is None or not other.up or other.paused or self._is_severed(node.id, other.id):
+                timeline.at(timeline.between(DETECTION_DELAY), lambda: finish(None))
+                return
+            answer = decode_hello(encode_hello(other.replica.joining.answer(question)))
+            other.enter(lambda: other.replica.joining.on_question(question))
+            timeline.at(self.delay(other.id, node.id), lambda: finish(answer))
+
+        timeline.at(self.delay(node.id, other.id if other is not None else 0), arrive)
 
     def _is_severed(self, one: int, other: int) -> bool:
         return self.is_cut(one, other) or self.is_cut(other, one)

@@ -10,6 +10,7 @@ import types
 from collections import Counter, deque
 from collections.abc import Callable, Coroutine, Generator
 from functools import partial
+from itertools import count
 from typing import Final
 
 import msgspec
@@ -157,6 +158,7 @@ class ObservedReplica(Replica):
     def poll(self) -> Actions:
         """Do what a replica does, and check the result."""
         actions, node, world = super().poll(), self.simulated, self.simulated.world
+        node.on_polled()
         world.trace.note(world.now, node.id, "step", node.vfs.operations.to_bytes(8, "little"), quiet=True)
         if not actions.more:  # before that, the log lags behind the state of the Raft core
             world.observer.on_step(node)
@@ -173,6 +175,9 @@ StateMachineFactory = Callable[[], StateMachine]
 
 START_WALL = 1_800_000_000 * 10**9
 """Wall clock of all nodes at time 0, in UTC nanoseconds."""
+
+FIRST_SPARE_ID = 1001
+"""From here on, numbers stand for nodes that have no id yet."""
 
 BLOCK_BYTES = 4096
 SEGMENT_BLOCKS = 64
@@ -302,7 +307,7 @@ class SimulatedNode:
                 segment_blocks=SEGMENT_BLOCKS,
             )
             self.replica = replica = ObservedReplica(
-                self.config, directory, self._connections(), rng=rng, now=self.now, wall=self.wall
+                directory.config, directory, self._connections(), rng=rng, now=self.now, wall=self.wall
             )
         except PowerLoss:
             self.crash()
@@ -327,10 +332,17 @@ class SimulatedNode:
             start_sync=self.syncs.submit,
             close_where=self._close_where,
         )
+        self.on_opened()
         world.observer.on_start(self)
         self.enter(_nothing)
         self.keep_connections()
         self._tick_later()
+
+    def on_opened(self) -> None:
+        """Called when the node has a new replica, before the observer sees it."""
+
+    def on_polled(self) -> None:
+        """Called after each step of the replica, before the observer sees it."""
 
     def _connections(self) -> Connections:
         outgoing = partial(self.world.network.connections_from, self.id)
@@ -636,6 +648,7 @@ class World(Timeline):
     def __init__(self, seed: int, *, observer: Observer | None = None) -> None:
         super().__init__(seed)
         self.nodes: dict[int, SimulatedNode] = {}
+        self.spare_ids: Final = count(FIRST_SPARE_ID)
         self.network: Final = Network(self, self.nodes)
         self.observer: Observer = observer or Observer()
 

@@ -1,0 +1,80 @@
+"""Finds a node's own entry in its member list."""
+
+import socket
+from pathlib import Path
+
+from octopii.config import Config, is_loopback, parse_address
+from octopii.errors import ConfigError
+
+_ANY_HOST = ("0.0.0.0", "::")
+
+
+def with_own_entry(config: Config, *, may_choose_bind: bool = False) -> Config:
+    """Return the settings with what follows from the node's entry in `members`. Raises `ConfigError`.
+
+    The entry becomes `advertise_addr`. Its position is the id until the disk or the cluster has another, and names the
+    default data directory. With `may_choose_bind`, the node listens where its entry says.
+    """
+    if not config.members:
+        return config
+    name = find_entry(config, socket.gethostname(), ignores_bind=may_choose_bind)
+    position, (host, port) = config.members.index(name) + 1, parse_address(name)
+    bind = config.bind_addr
+    if config.advertise_addr is None:
+        if may_choose_bind:
+            bind = name if is_loopback(host) else f"0.0.0.0:{port}"
+        elif name != bind and is_loopback(parse_address(bind)[0]) and not is_loopback(host):
+            raise ConfigError(
+                f"this node is {name}, but others cannot reach it at {bind}: set bind_addr (--bind) to 0.0.0.0:{port}",
+                field="bind_addr",
+            )
+    data_dir = config.data_dir if config.data_dir is not None else _default_directory(config, position)
+    return config.replace(node_id=position, advertise_addr=name, bind_addr=bind, data_dir=data_dir)
+
+
+def find_entry(config: Config, hostname: str, *, ignores_bind: bool = False) -> str:
+    """Return the entry that is `advertise_addr`, or else `bind_addr`, or else has this host's name."""
+    listed = ", ".join(config.members)
+    if config.advertise_addr is not None:
+        if config.advertise_addr not in config.members:
+            text = f"advertise_addr (--advertise) {config.advertise_addr} is none of the members: {listed}"
+            raise ConfigError(text, field="advertise_addr")
+        return config.advertise_addr
+    entries = {name: parse_address(name) for name in config.members}
+    bind_host, bind_port = parse_address(config.bind_addr)
+    bound = [name for name, at in entries.items() if at == (bind_host, bind_port)]
+    named = [name for name, (host, _) in entries.items() if _is_same_host(host.lower(), hostname.lower())]
+    local = [name for name, (host, port) in entries.items() if is_loopback(host) and port == bind_port]
+    if ignores_bind:
+        found = named or bound
+    else:
+        found = bound or named or (local if is_loopback(bind_host) or bind_host in _ANY_HOST else [])
+        if len(found) > 1:
+            found = [name for name in found if entries[name][1] == bind_port] or found
+    if len(found) == 1:
+        return found[0]
+    problem = f"fits several members: {', '.join(found)}" if found else f"is none of the members: {listed}"
+    raise ConfigError(
+        f"this node, on host {hostname!r} with the address {config.bind_addr}, {problem}; name its entry with "
+        "--advertise or --bind (advertise_addr, bind_addr)",
+        field="members",
+    )
+
+
+def _is_same_host(host: str, hostname: str) -> bool:
+    """Whether two names are equal, or one is the first label of the other."""
+    return hostname in (host, host.partition(".")[0]) or host == hostname.partition(".")[0]
+
+
+def _default_directory(config: Config, position: int) -> str:
+    """Return "octopii-<position>", unless the node would overlook its data under another number."""
+    directory = f"octopii-{position}"
+    hosts = [parse_address(name)[0] for name in config.members]
+    own = hosts[position - 1]
+    if Path(directory).exists() or is_loopback(own) or hosts.count(own) > 1:
+        return directory
+    others = sorted(path.name for path in Path().glob("octopii-*") if path.name.removeprefix("octopii-").isdigit())
+    if others:
+        text = f"this node would use {directory}, but {others[0]} exists: choose one with data_dir (--data-dir)"
+        raise ConfigError(text, field="data_dir")
+    return directory

@@ -1,0 +1,139 @@
+"""Processes that all have the same command line, apart from their address: `octopii serve --members`."""
+
+import asyncio
+import json
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+
+from octopii import Client
+from tests.cli.processes import invoke
+from tests.node.cluster import TIMEOUT, eventually
+from tests.node.processes import ProcessCluster, retried, toml
+
+pytestmark = pytest.mark.integration
+
+
+class Pods(ProcessCluster):
+    """Processes by their position in the list. `listed` is the length of the list for those that start next."""
+
+    def __init__(self, directory: Path, size: int) -> None:
+        super().__init__(directory, size)
+        self.listed = 3
+        self.options: list[str] = []
+
+    @property
+    def names(self) -> list[str]:
+        """The current list."""
+        return self.all_addresses[: self.listed]
+
+    def command(self, node_id: int) -> list[str]:
+        """Return the command line, which has no id and no data directory."""
+        settings = self.directory / f"node-{node_id}.toml"
+        settings.write_text(toml(self._settings))
+        options = ["--config", str(settings), "--members", ",".join(self.names), "--bind", self.addresses[node_id]]
+        return [sys.executable, "-m", "octopii", "serve", *options, *self.options]
+
+    def wipe(self, *positions: int) -> None:
+        """Kill processes, and delete their data."""
+        self.kill(*positions)
+        for position in positions:
+            shutil.rmtree(self.directory / f"octopii-{position}")
+
+    async def status(self, position: int) -> dict:
+        """Return the status of one process."""
+        async with Client([self.addresses[position]]) as client:
+            return await client.node_status(timeout=TIMEOUT)
+
+    async def settled(self) -> list[int]:
+        """Wait until the listed processes are ready and the only members. Return their ids."""
+        ids: list[int] = []
+
+        async def is_settled() -> bool:
+            statuses = [await self.status(position) for position in range(1, self.listed + 1)]
+            ids[:] = [status["id"] for status in statuses]
+            wanted = {str(status["id"]): name for status, name in zip(statuses, self.names, strict=True)}
+            return all(
+                not status["not_ready"] and {key: each["address"] for key, each in status["members"].items()} == wanted
+                for status in statuses
+            )
+
+        await eventually(is_settled, "the listed nodes are the members")
+        return ids
+
+    async def run(self, *arguments: str) -> dict:
+        """Run a command of `octopii`, and return its JSON."""
+        result = await asyncio.to_thread(invoke, *arguments, "--cluster", ",".join(self.all_addresses[:3]), "--json")
+        assert result.returncode == 0, result.stderr
+        return json.loads(result.stdout)
+
+
+@pytest.fixture
+def pods(tmp_path):
+    """Five addresses, of which three are listed."""
+    pods = Pods(tmp_path, 5)
+    yield pods
+    pods.kill()
+
+
+def test_a_cluster_grows_shrinks_grows_again_and_replaces_a_lost_volume(pods):
+    """Only shrinking, and taking back old data, need a command. The first three never get the long list."""
+
+    async def play() -> None:
+        await pods.start(1, 2, 3)
+        assert await pods.settled() == [1, 2, 3]
+        async with Client(pods.names) as client:
+            await retried(client, b"SET key value")
+        pods.listed = 5
+        await pods.start(4, 5)
+        assert await pods.settled() == [1, 2, 3, 4, 5]
+
+        pods.listed = 3
+        assert (await pods.run("member", "set", ",".join(pods.names)))["removed"] == pods.all_addresses[3:]
+        assert await pods.settled() == [1, 2, 3]
+
+        async def knows_remedy() -> bool:
+            return "octopii member set" in (await pods.status(4))["warnings"].get("waiting", "")
+
+        await eventually(knows_remedy, "the removed node names the remedy")
+        await pods.end(5)
+        pods.listed = 5
+        await pods.start(5)
+        assert (await pods.run("member", "set", ",".join(pods.names)))["added"] == pods.all_addresses[3:]
+        assert await pods.settled() == [1, 2, 3, 6, 7]
+
+        pods.wipe(1)
+        await pods.start(1)
+        assert await pods.settled() == [8, 2, 3, 6, 7]
+        assert set((await pods.ask_each(b"GET key")).values()) == {b"value"}
+        assert (await pods.run("member", "leave", pods.addresses[5]))["id"] == 7
+        await pods.end()
+
+    asyncio.run(play())
+
+
+def test_a_backup_is_restored_with_the_same_option_on_all_nodes(pods):
+    """The option does no harm when the first node later returns with an empty volume."""
+
+    async def play() -> None:
+        pods.listed = 1
+        await pods.start(1)
+        async with Client(pods.names) as client:
+            await retried(client, b"SET key saved")
+        backup = str(pods.directory / "backup")
+        await pods.run("snapshot", "save", backup)
+        pods.wipe(1)
+        pods.listed, pods.options = 3, ["--restore", backup]
+        await pods.start(1, 2, 3)
+        assert await pods.settled() == [1, 2, 3]
+        async with Client(pods.names) as client:
+            await retried(client, b"SET later write")
+        pods.wipe(1)
+        await pods.start(1)
+        assert await pods.settled() == [4, 2, 3]
+        assert set((await pods.ask_each(b"GET key")).values()) == {b"saved"}
+        assert set((await pods.ask_each(b"GET later")).values()) == {b"write"}
+
+    asyncio.run(play())
