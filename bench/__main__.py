@@ -44,6 +44,7 @@ ROWS = (
     "cluster_slow_links",
     "cluster_memory",
     "large_state",
+    "observed_queries",
 )
 
 _quick = Effort(rounds=1, share=0.02)

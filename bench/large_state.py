@@ -24,11 +24,15 @@ ITEMS = 1_000_000
 _STEP = 250  # items that one write stores
 _TIMEOUT_SECONDS = 120
 _MEBIBYTE = 1 << 20
+_PATIENT = octopii.ClientLimits(connection=octopii.ConnectionSettings(silence_timeout=_TIMEOUT_SECONDS))
 
 _EMBEDDED = "-m bench.large_state {address} {directory}"
+SERVE = (
+    "-m octopii serve --node-id 1 --bind {address} --data-dir {directory} --initial-leader "
+    "--state-machine bench.large_state:Stock"
+)
 _PROGRAMS = {
-    "octopii serve": "-m octopii serve --node-id 1 --bind {address} --data-dir {directory} --initial-leader "
-    "--state-machine bench.large_state:Stock",
+    "octopii serve": SERVE,
     "embedded, limit_gc_pauses()": f"{_EMBEDDED} limit",
     "embedded": _EMBEDDED,
 }
@@ -51,6 +55,10 @@ class Stock(TypedStateMachine, transactional=True):
     @command
     def add(self, number: int) -> None:
         self.items[f"item {number}"].count += 1
+
+    @query
+    def count(self, number: int) -> int:
+        return self.items[f"item {number}"].count
 
     @query
     def size(self) -> int:
@@ -76,7 +84,7 @@ def rows(effort: Effort) -> Iterator[Row]:
 def _measure(program: str, items: int) -> dict[str, float]:
     waits, works = list[float](), list[float]()
     with measure.scratch_directory() as directory, ThreadPoolExecutor(1) as pool:
-        with _running(program, directory, address := f"127.0.0.1:{free_ports(1)[0]}") as (pid, client):
+        with running(program, directory, address := f"127.0.0.1:{free_ports(1)[0]}") as (pid, client):
             cpu_clock = (~pid << 3) | 2  # what `clock_getcpuclockid` returns on Linux
 
             def write(method: octopii.Method[..., None], *arguments: int) -> None:
@@ -89,14 +97,14 @@ def _measure(program: str, items: int) -> dict[str, float]:
             for first in range(0, items, _STEP):
                 write(Stock.store, first, _STEP)
             memory = _own_bytes(pid)
-            for first in range(0, items // 10, _STEP):
+            for first in range(0, items // 20, _STEP):
                 write(Stock.store, first, _STEP)
             snapshot = pool.submit(client.force_snapshot, timeout=_TIMEOUT_SECONDS)
             while not snapshot.done():
                 write(Stock.add, len(waits) * 7919 % items)
             snapshot.result()
         began, highest = time.perf_counter(), 0
-        with _running(program, directory, address) as (pid, client):
+        with running(program, directory, address) as (pid, client):
             size = pool.submit(client.call, Stock.size.options(timeout=_TIMEOUT_SECONDS))
             while not size.done():
                 time.sleep(0.005)
@@ -113,14 +121,16 @@ def _measure(program: str, items: int) -> dict[str, float]:
 
 
 @contextlib.contextmanager
-def _running(program: str, directory: str, address: str) -> Iterator[tuple[int, BlockingClient]]:
+def running(program: str, directory: str, address: str) -> Iterator[tuple[int, BlockingClient]]:
     """Start a node; yield its process id and a client."""
     arguments = [word.format(address=address, directory=directory) for word in program.split()]
-    with subprocess.Popen([sys.executable, *arguments], cwd=measure.WORK.parent.parent, stdout=subprocess.PIPE) as node:
+    with subprocess.Popen(
+        [sys.executable, *arguments], cwd=measure.WORK.parent.parent, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
+    ) as node:
         try:
             assert node.stdout is not None
-            assert node.stdout.readline(), "the node has not started"
-            with BlockingClient([address]) as client:
+            assert node.stdout.readline(), f"the node has not started; to see why, run: python {' '.join(arguments)}"
+            with BlockingClient([address], limits=_PATIENT) as client:
                 yield node.pid, client
         finally:
             node.kill()

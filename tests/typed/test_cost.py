@@ -46,6 +46,15 @@ def test_a_small_change_costs_the_same_in_a_large_state(name):
     assert allocated < 5000 * 4
 
 
+@pytest.mark.parametrize(
+    ("name", "limit"),
+    [("count in a dict", 88), ("change a dataclass in a dict", 87), ("store a dataclass in a dict", 280)],
+)
+def test_the_most_frequent_commands_stay_cheap(name, limit):
+    """The limits are lines of Python. Lower one when you have improved it."""
+    assert cost(COMMANDS[name], 100)[0] <= limit
+
+
 @pytest.mark.parametrize("name", SCANS)
 def test_a_scan_runs_no_code_for_each_item(name):
     """A query iterates with the built-in iterators."""

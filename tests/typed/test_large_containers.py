@@ -1,5 +1,6 @@
 """Snapshots read large dicts and sets while commands change them."""
 
+from collections import OrderedDict
 from typing import Any
 
 import msgspec
@@ -19,12 +20,14 @@ class Stock(TypedStateMachine):
     counts: dict[int, int]
     items: dict[int, Item]
     keys: set[int]
+    recent: OrderedDict[int, int]
 
     @command
     def change(self, action: int, key: int) -> None:
         """Change dicts and set in one of the ways that there are."""
         item = self.items.get(key)
         self.change_keys(action, key)
+        self.change_recent(action, key)
         if action == 0:
             self.counts.pop(key, None)
             self.items.pop(key, None)
@@ -40,6 +43,14 @@ class Stock(TypedStateMachine):
         else:
             self.counts[key] = self.counts.get(key, 0) + action
             self.items[key] = Item(action)
+
+    def change_recent(self, action: int, key: int) -> None:
+        if action == 0:
+            self.recent.pop(key, None)
+        elif action in (1, 2) and key in self.recent:
+            self.recent.move_to_end(key, last=action == 1)
+        else:
+            self.recent[key] = action
 
     def change_keys(self, action: int, key: int) -> None:
         if action == 0:
@@ -69,7 +80,7 @@ def small_limits() -> Any:
 
 def contents(state_machine: Stock) -> tuple[list[Any], ...]:
     items = [(key, item.count) for key, item in state_machine.items.items()]
-    return list(state_machine.counts.items()), items, list(state_machine.keys)
+    return list(state_machine.counts.items()), items, list(state_machine.keys), list(state_machine.recent.items())
 
 
 changes = st.lists(st.tuples(st.integers(0, 9), st.integers(0, 11)), max_size=25)
@@ -91,3 +102,13 @@ def test_a_view_is_the_container_of_its_moment(before: Any, between: Any, after:
         copy = Stock()
         copy.restore(memoryview(b"".join([*read, *source])))
         assert contents(copy) == expected
+
+
+def test_a_snapshot_copies_no_large_ordered_dict(monkeypatch: pytest.MonkeyPatch) -> None:
+    """That would run Python code for each item, while commands wait."""
+    state_machine = Stock()
+    state_machine.recent.update(dict.fromkeys(range(8), 0))
+    monkeypatch.setattr(type(state_machine.recent), "_copy", None)
+    copy = Stock()
+    copy.restore(memoryview(b"".join(SnapshotChunks(state_machine.snapshot()))))
+    assert list(copy.recent) == list(range(8))

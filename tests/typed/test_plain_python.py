@@ -152,6 +152,7 @@ def first_seed(request, monkeypatch):
     monkeypatch.setattr(views, "LARGE_CONTAINER_ITEMS", 3)
     monkeypatch.setattr(views, "MAX_BLOCK_ITEMS", 2)
     monkeypatch.setattr(sets, "MIN_INDEXED_ITEMS", 2)
+    monkeypatch.setattr("octopii.typed.tracking.nodes.HASH_STEP_ITEMS", 2)
     monkeypatch.setattr(dicts, "MIN_ORDER_KEYS", 0)
     monkeypatch.setattr(snapshot, "TARGET_BLOCK_BYTES", 3)
     return 100_000

@@ -1,5 +1,6 @@
 """Large containers within other containers are written and read in parts."""
 
+import tracemalloc
 from collections import deque
 from typing import Any
 
@@ -90,6 +91,7 @@ def raw(value: object) -> msgspec.Raw:
         SnapshotBlock("by_name", raw([1]), [raw(7)]),
         SnapshotBlock("by_name", raw([1]), [raw("there"), raw(0)]),
         SnapshotBlock("by_name", raw(["x"]), [raw("there")]),
+        SnapshotBlock("by_name", raw({"later": ["x"]})),
         SnapshotBlock("rows", raw({}), [raw(5)]),
         SnapshotBlock("rows", raw({}), [raw("a")]),
         SnapshotBlock("by_place", raw([1]), [raw([1, 2]), raw("a")]),
@@ -105,6 +107,22 @@ def test_parts_that_fit_nowhere_change_nothing(block: SnapshotBlock) -> None:
     with pytest.raises(ValueError, match="the snapshot's field"):
         state_machine.restore(memoryview(data))
     assert state_machine.small == {"kept": [1]}
+
+
+def test_a_restore_needs_no_room_for_a_second_state(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It frees the old items first, and holds only one block in its plain form."""
+    monkeypatch.setattr("octopii.typed.snapshot.MAX_BLOCK_ITEMS", 50)
+    tracemalloc.start()
+    try:
+        state_machine = Deep()
+        state_machine.small = {f"key {n}": [n] for n in range(2000)}
+        data = memoryview(b"".join(state_machine.snapshot()()))
+        built = tracemalloc.get_traced_memory()[0]
+        tracemalloc.reset_peak()
+        state_machine.restore(data)
+        assert tracemalloc.get_traced_memory()[1] < 1.2 * built  # a growing dict has two tables for a moment
+    finally:
+        tracemalloc.stop()
 
 
 def test_blocks_without_a_path_are_as_they_were() -> None:

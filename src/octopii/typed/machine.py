@@ -35,8 +35,8 @@ from octopii.typed.snapshot import (
     FORMAT_NAME,
     SHAPES_VERSION,
     SnapshotBlock,
-    add_block,
     check_block,
+    read_field,
     read_typed_blocks,
     with_shapes,
     without_shapes,
@@ -303,16 +303,13 @@ def _load(state_machine: TypedStateMachine, blocks: Iterable[SnapshotBlock]) -> 
     cls, old = type(state_machine), state_machine._tracker
     is_version_1 = old.is_version_1 if old.is_running else state_machine.clock._cluster_version == 1
     fields = _fields_of(cls)
-    values: dict[str, Any] = {}
+    by_field: dict[str, list[SnapshotBlock]] = {}
     for block in blocks:
-        name = block.field
-        declared_type = fields[name].declared_type
-        if declared_type.container is None:
-            if name in values or block.path:
-                raise ValueError(f"the snapshot has field {name!r} twice")
-        elif name not in values:
-            values[name] = declared_type.empty(getattr(vars(state_machine)[name], "maxlen", None))
-        values[name] = add_block(block, values.get(name), declared_type, sorts_sets=not is_version_1)
+        by_field.setdefault(block.field, []).append(block)
+    values = {
+        name: read_field(own, fields[name].declared_type, vars(state_machine).get(name), is_version_1=is_version_1)
+        for name, own in by_field.items()
+    }
     if values.keys() != fields.keys():
         # Fields that this version has added get the values of a new instance.
         args, kwargs = state_machine._init_arguments

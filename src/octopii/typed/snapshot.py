@@ -212,7 +212,31 @@ def read_typed_blocks(data: memoryview) -> Iterator[ShapedBlock]:
     return read_blocks(FORMAT_NAME, data, _block_decoder)
 
 
-def add_block(block: SnapshotBlock, root: Any, declared_type: DeclaredType, *, sorts_sets: bool) -> Any:
+class CheckedParts(msgspec.Struct):
+    """A container whose blocks are valid. They are decoded again one by one, once the old state has been freed."""
+
+    empty: Any
+    parts: Iterator[Any]
+
+
+def read_field(blocks: list[SnapshotBlock], declared_type: DeclaredType, old: Any, *, is_version_1: bool) -> Any:
+    """Return the value that replaces `old`, or `CheckedParts`. Raises `ValueError` if the blocks do not match."""
+    value, has_paths = None, any(block.path for block in blocks)
+    if declared_type.container is None:
+        if len(blocks) > 1 or has_paths:
+            raise ValueError(f"the snapshot has field {blocks[0].field!r} twice")
+    else:
+        value = declared_type.empty(maxlen := getattr(old, "maxlen", None))
+        if not (is_version_1 or has_paths) and maxlen is None:
+            for block in blocks:
+                check_block(block, declared_type)
+            return CheckedParts(value, (_decode(block, declared_type) for block in blocks))
+    for block in blocks:
+        value = _add_block(block, value, declared_type, sorts_sets=not is_version_1)
+    return value
+
+
+def _add_block(block: SnapshotBlock, root: Any, declared_type: DeclaredType, *, sorts_sets: bool) -> Any:
     """Add the items of a block below `root`, or return the value of a field that is no container.
 
     Raises `ValueError` if they do not belong there.

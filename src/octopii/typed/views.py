@@ -1,18 +1,17 @@
 """Snapshots of large dicts and sets that are read while commands change them."""
 
 import weakref
-from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import chain, repeat
 from typing import Any
 
-from octopii.snapshot_format import MAX_BLOCK_ITEMS
+from octopii.snapshot_format import MAX_BLOCK_ITEMS, copy_references
 
 LARGE_CONTAINER_ITEMS = 100_000
 """Number of items from which a snapshot does not copy a dict or set. Copying a smaller one takes a few milliseconds.
 
-Lists, deques and OrderedDicts are always copied: 5 million references of a list take a tenth of a second.
+Lists and deques are always copied: 5 million references of a list take a tenth of a second.
 """
 
 _MISSING: Any = object()
@@ -21,7 +20,7 @@ _MISSING: Any = object()
 def update_views(container: Any) -> None:
     """Prepare a dict or set for views when it has become a large field, before a snapshot needs one. Stop otherwise."""
     declared_type = container._type
-    is_field = declared_type.digest_key and declared_type.container and declared_type.cls is not OrderedDict
+    is_field = declared_type.digest_key and declared_type.container
     if is_field and len(container) >= LARGE_CONTAINER_ITEMS:
         container._views = container._views or SnapshotViews(container)
     elif container._views is not None and not container._views.is_read:
@@ -36,19 +35,21 @@ class SnapshotViews:
     set are keys without a value.
     """
 
-    __slots__ = ("_keys", "_removed", "_skip_counts", "_views")
+    __slots__ = ("_keys", "_removed", "_skip_counts", "_views", "is_reordered")
 
     def __init__(self, live: Any) -> None:
         self._views: list[weakref.ref[ContainerView]] = []
         self._read_keys(live)
 
     def _read_keys(self, live: Any) -> None:
-        self._keys = list((dict if isinstance(live, dict) else set).__iter__(live))
+        self._keys = copy_references(live if isinstance(live, dict) else set.__iter__(live))
         """All keys in insertion order, including removed ones. A key that was removed and added again occurs twice."""
         self._removed: set[Any] = set()
         """Keys in `_keys` that are no longer in the container."""
         self._skip_counts: dict[Any, int] = {}
         """For each key that was removed and added again, how many of its earlier occurrences to skip."""
+        self.is_reordered = False
+        """Whether an OrderedDict has moved a key, so that `_keys` has to be read again."""
 
     @property
     def is_read(self) -> bool:
@@ -57,7 +58,7 @@ class SnapshotViews:
 
     def view(self, live: Any) -> "ContainerView":
         """Return a view of the container as it is now."""
-        if len(self._keys) > 2 * len(live):
+        if len(self._keys) > 2 * len(live) or self.is_reordered:
             self._read_keys(live)
         view = ContainerView(live, self._keys, dict(self._skip_counts))
         self._views = [each for each in self._views if each() is not None] + [weakref.ref(view)]

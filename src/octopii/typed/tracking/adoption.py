@@ -1,7 +1,7 @@
 """Turns plain values that have been checked into nodes of the state."""
 
 import copy
-from collections.abc import Container
+from collections.abc import Callable, Container, Iterable
 from typing import Any, Final
 
 from octopii.typed.layouts import Layout, TupleLayout, find_layout
@@ -52,6 +52,21 @@ class Adoption:
         self._adopt_children()
         return value
 
+    def adopt_parts(self, empty: Any, parts: Iterable[Any], declared_type: DeclaredType, parent: Node, key: Any) -> Any:
+        """Return a tracked container like `empty`, with the items of these dicts or lists.
+
+        Each part reuses the memory that the plain form of the one before has left.
+        """
+        node = CONTAINERS[plain_class(empty)]._wrap(empty)
+        node._attach(self._tracker, declared_type, parent, key)
+        for part in parts:
+            if declared_type.has_children:
+                self._adopt_items(node, slots(part), part.__setitem__)
+                self._adopt_children()
+            node._fill(part)
+        node._hash = node._compute_hash() & HASH_MASK
+        return node
+
     def overwrite(self, record: Any, value: Any) -> None:
         """Give a record of the state the contents of `value`, which nothing else may refer to."""
         record._layout.write(record._value, record._layout.read(value))
@@ -65,18 +80,21 @@ class Adoption:
     def _adopt_children(self) -> None:
         for node in self._created:  # it grows
             if node._type.has_children and not isinstance(node._value, tuple):
-                item_type, has_keys = node._type.item, node._has_keys
-                if item_type is not None and item_type.get_values and not item_type.is_rechecked:
-                    track_objects(node._slots(), item_type, node)
-                    continue
-                for name, item in list(node._slots()):
-                    tracked = self._wrap(item, item_type or node._type_at(name), node, name if has_keys else None)
-                    if tracked is not item:
-                        node._replace(name, tracked)
+                self._adopt_items(node, node._slots(), node._replace)
         for node in reversed(self._created):
             if node._type is not UNCHECKED:
                 node._hash = node._compute_hash() & HASH_MASK
         self._created.clear()
+
+    def _adopt_items(self, node: Node, items: Iterable[tuple[Any, Any]], replace: Callable[[Any, Any], None]) -> None:
+        item_type, has_keys = node._type.item, node._has_keys
+        if item_type is not None and item_type.get_values and not item_type.is_rechecked:
+            track_objects(items, item_type, node)
+            return
+        for name, item in list(items):
+            tracked = self._wrap(item, item_type or node._type_at(name), node, name if has_keys else None)
+            if tracked is not item:
+                replace(name, tracked)
 
     def _wrap(self, value: Any, declared_type: DeclaredType, parent: Node | None, key: Any) -> Any:
         if declared_type is UNCHECKED:

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple, Self
 from xxhash import xxh3_64_intdigest
 
 from octopii.typed import views
-from octopii.typed.tracking.nodes import MISSING, NODE_SLOTS, Container, Slots, encode, stored_key, sum_hashes
+from octopii.typed.tracking.nodes import MISSING, NODE_SLOTS, Container, Slots, encode, stored_key, sum_hashes_in_steps
 
 MIN_ORDER_KEYS = 16
 """Length up to which the list of inserted keys is never compacted."""
@@ -72,7 +72,7 @@ class DictNode(Container, dict[Any, Any]):
         self._base.__setitem__(self, key, value)
 
     def _compute_hash(self) -> int:
-        return sum_hashes(self.items()) if self._type.is_flat else super()._compute_hash()
+        return sum_hashes_in_steps(self.items(), len(self)) if self._type.is_flat else super()._compute_hash()
 
     # --- all writes go through these ---
 
@@ -219,8 +219,11 @@ class TrackedDefaultDict(DictNode, defaultdict[Any, Any]):
     __slots__ = _SLOTS
     _plain = _base = defaultdict
 
-    def _fill(self, items: Any) -> None:
-        defaultdict.__init__(self, items.default_factory, items)
+    @classmethod
+    def _wrap(cls, items: Any) -> Any:
+        node = super()._wrap(items)
+        defaultdict.__init__(node, items.default_factory)
+        return node
 
     @property
     def default_factory(self) -> Any:  # type: ignore[override]
@@ -253,6 +256,8 @@ class TrackedOrderedDict(DictNode, OrderedDict[Any, Any]):
         self._touch(True)
         self._remember_order()
         OrderedDict.move_to_end(self, key, last)
+        if self._views is not None:
+            self._views.is_reordered = True
         key = stored_key(self, key)
         self._order.append(key if last else _Front(key))
         self._tracker.journal.append((self._undo_move, key))

@@ -3,7 +3,7 @@
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from itertools import repeat
+from itertools import islice, repeat
 from threading import get_ident
 from typing import Any, ClassVar, Final
 
@@ -15,6 +15,9 @@ from octopii.typed.values import PLAIN_CLASSES, UNCHECKED, DeclaredType
 
 MISSING: Final[Any] = object()
 HASH_MASK = (1 << 64) - 1
+
+HASH_STEP_ITEMS = 4096
+"""Items of a container that one call into C hashes, in about a millisecond."""
 
 Slots = list[tuple[Any, Any]]
 """Values with their keys, indexes or names."""
@@ -268,6 +271,10 @@ class Container(Node):
     def _value(self) -> Any:
         return self
 
+    def _fill(self: Any, items: Any) -> None:
+        """Add items without a check, a journal or a hash, while the container is being adopted."""
+        (self._plain.update if self._plain is set else self._plain.extend)(self, items)
+
 
 RECORDS: Final[dict[int, Any]] = {}
 """The nodes of all records that are in a state, by the `id` of the record."""
@@ -290,6 +297,14 @@ def summarize(value: Any) -> Any:
 def sum_hashes(values: Iterable[Any]) -> int:
     """Return a hash of immutable values that does not depend on their order."""
     return sum(map(xxh3_64_intdigest, map(encode, values)))
+
+
+def sum_hashes_in_steps(values: Iterable[Any], count: int) -> int:
+    """Do the same for `count` values that may be many. Other threads can run between the steps."""
+    if count <= HASH_STEP_ITEMS:
+        return sum_hashes(values)
+    rest = iter(values)
+    return sum(sum_hashes(islice(rest, HASH_STEP_ITEMS)) for _ in range(0, count, HASH_STEP_ITEMS))
 
 
 def detach(nodes: list[Node]) -> None:

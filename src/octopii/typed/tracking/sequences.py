@@ -12,7 +12,7 @@ from typing import Any, Self, SupportsIndex
 
 from xxhash import xxh3_64_intdigest
 
-from octopii.typed.tracking.nodes import NODE_SLOTS, Container, Slots, encode, sum_hashes
+from octopii.typed.tracking.nodes import NODE_SLOTS, Container, Slots, encode, sum_hashes, sum_hashes_in_steps
 
 _START = b"start"
 """The left neighbour of the first item."""
@@ -72,7 +72,9 @@ class SequenceNode(Container):
         self._plain.__setitem__(self, key, value)
 
     def _compute_hash(self: Any) -> int:
-        return sum_hashes(pairwise(chain((_START,), self))) if self._type.is_flat else super()._compute_hash()
+        if self._type.is_flat:
+            return sum_hashes_in_steps(pairwise(chain((_START,), self)), len(self))
+        return super()._compute_hash()
 
     # --- all writes go through these ---
 

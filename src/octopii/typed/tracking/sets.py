@@ -13,7 +13,7 @@ from xxhash import xxh3_64_intdigest
 
 from octopii.typed import views
 from octopii.typed.sorted_sets import SortedFrozenSet, SortedSet, sort_key
-from octopii.typed.tracking.nodes import NODE_SLOTS, Container, encode, stored_key, sum_hashes
+from octopii.typed.tracking.nodes import NODE_SLOTS, Container, encode, stored_key, sum_hashes_in_steps
 from octopii.typed.values import PLAIN_CLASSES
 
 MIN_INDEXED_ITEMS = 32
@@ -93,7 +93,7 @@ class TrackedSet(Container, SortedSet):  # type: ignore[misc]
         return ()
 
     def _compute_hash(self) -> int:
-        return sum_hashes(set.__iter__(self))
+        return sum_hashes_in_steps(set.__iter__(self), len(self))
 
     def _write(self, item: Any, is_added: bool) -> None:
         """Add a checked item that is missing, or remove one of the items. All writes go through here."""

@@ -16,7 +16,7 @@ from xxhash import xxh3_64_intdigest
 from octopii.state_machine import Clock
 from octopii.typed import views
 from octopii.typed.local_errors import is_local_error
-from octopii.typed.snapshot import SnapshotBlock, iter_blocks
+from octopii.typed.snapshot import CheckedParts, SnapshotBlock, iter_blocks
 from octopii.typed.tracking import constants, pending
 from octopii.typed.tracking.adoption import Adoption
 from octopii.typed.tracking.commit import Commit
@@ -310,11 +310,15 @@ class TrackedState(Tracker):
         return chain(*parts)
 
     def restore(self, values: dict[str, Any]) -> None:
-        """Replace all fields with values that have been decoded."""
+        """Replace all fields with values that have been decoded, or with `CheckedParts`."""
         self.close()
+        emptied = {name: value.empty for name, value in values.items() if type(value) is CheckedParts}
+        vars(self.root.owner()).update(emptied)  # frees the old containers first
         for name, value in values.items():
             declared_type = self.root.types[name]
-            if declared_type.is_mutable:
+            if type(value) is CheckedParts:
+                value = Adoption(self).adopt_parts(value.empty, value.parts, declared_type, self.root, name)
+            elif declared_type.is_mutable:
                 value = Adoption(self).adopt(value, declared_type, self.root, name)
             self.root._replace(name, value)
         self._update_views()
