@@ -48,7 +48,7 @@ def lose_the_connection(_client):
 def test_a_backup_asks_again_until_it_is_complete(sql, first_try, tmp_path, monkeypatch):
     """The old snapshot is never saved."""
     tries = iter([first_try, BlockingClient.force_snapshot])
-    monkeypatch.setattr(BlockingClient, "force_snapshot", lambda client: next(tries)(client))
+    monkeypatch.setattr(BlockingClient, "force_snapshot", lambda client, node_id: next(tries)(client))
     assert sql(".backup copy.db").returncode == 0
     with closing(sqlite3.connect(tmp_path / "saved" / "copy.db")) as copy:
         assert copy.execute("SELECT * FROM job").fetchall() == [("new",)]

@@ -19,19 +19,19 @@ MAX_ATTEMPTS = 3
 _LOOK_AGAIN_SECONDS = 0.1
 
 
-def take_snapshot(client: BlockingClient, index: int, timeout: float) -> int:
+def take_snapshot(client: BlockingClient, index: int, timeout: float, *, node_id: int = 0) -> int:
     """Take a snapshot that includes entry `index`, and return its own index. Raises `CallTimeout`.
 
     One request is enough, except for a node of 1.0, which may reply with an older snapshot.
     """
     deadline = time.monotonic() + timeout
-    taken = client.force_snapshot()
+    taken = client.force_snapshot(node_id=node_id)
     while taken < index:
         if time.monotonic() > deadline:
             raise CallTimeout(f"the node has no snapshot with entry {index} after {timeout:g} s; raise --timeout")
         time.sleep(_LOOK_AGAIN_SECONDS)
-        if client.node_status()["applied_index"] >= index:
-            taken = client.force_snapshot()
+        if client.node_status(node_id=node_id)["applied_index"] >= index:
+            taken = client.force_snapshot(node_id=node_id)
     return taken
 
 

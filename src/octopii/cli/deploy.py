@@ -5,9 +5,9 @@ from typing import Annotated, Final
 
 import typer
 
+from octopii.cli.cluster_reader import STATUS_TIMEOUT, ClusterReader, Node
 from octopii.cli.common import Cluster, JsonOption, cluster_command, fail, print_change
 from octopii.cli.exit_codes import EXIT_FAILED
-from octopii.cli.status import STATUS_TIMEOUT, ClusterReader, Node
 
 deploy: Final = typer.Typer(
     help="Change what commands do: pause them, restart the nodes one by one, resume.",

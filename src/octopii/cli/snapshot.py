@@ -9,6 +9,7 @@ from typing import Annotated, Final
 import typer
 
 from octopii.cli.backup import download_snapshot, new_file, take_snapshot
+from octopii.cli.cluster_reader import STATUS_TIMEOUT, ClusterReader
 from octopii.cli.common import (
     DEFAULT_MACHINE,
     Cluster,
@@ -21,9 +22,9 @@ from octopii.cli.common import (
 )
 from octopii.cli.exit_codes import EXIT_FAILED, EXIT_USAGE
 from octopii.cli.offline import AcceptReplayOption, OfflineLoader, SkipEntryOption
-from octopii.cli.status import STATUS_TIMEOUT, ClusterReader
 from octopii.cli.terminal import print_text
-from octopii.errors import OctopiiError
+from octopii.client.client import BlockingClient
+from octopii.errors import NotApplied, OctopiiError
 from octopii.paths import partial_file
 from octopii.replica.backup.export import Export, write_backup
 from octopii.walrus.filesystem import RealFileSystem
@@ -52,9 +53,10 @@ def snapshot_create(
     It contains everything that was acknowledged before the command started.
     """
     with cluster.connect() as client:
-        acknowledged = client.read_index()  # after this call, the client is connected to the leader
+        acknowledged = client.read_index()
         if not every_node:
-            index = take_snapshot(client, acknowledged, cluster.timeout)
+            leader = client.node_status()["leader"]
+            index = take_snapshot(client, acknowledged, cluster.timeout, node_id=_relayed(client, leader))
             if as_json:
                 print_json({"index": index})
             else:
@@ -63,12 +65,24 @@ def snapshot_create(
         with ClusterReader(cluster, timeout=min(cluster.timeout, STATUS_TIMEOUT)) as reader:
             nodes = reader.read()
         for node in nodes:
-            with cluster.connect_to(node["address"]) as one:
-                index = take_snapshot(one, acknowledged, cluster.timeout)
+            if node_id := _relayed(client, node.get("id", 0)):
+                index = take_snapshot(client, acknowledged, cluster.timeout, node_id=node_id)
+            else:
+                with cluster.connect_to(node["address"]) as one:
+                    index = take_snapshot(one, acknowledged, cluster.timeout)
             if as_json:
                 print_json({"id": node.get("id"), "index": index})
             else:
                 print(f"node {node.get('id', '?')}: snapshot at entry {index}", flush=True)
+
+
+def _relayed(client: BlockingClient, node_id: int) -> int:
+    """Return the id of a member if the client's node passes requests on to it, and otherwise 0."""
+    try:
+        client.node_status(node_id=node_id)
+    except NotApplied:
+        return 0
+    return node_id
 
 
 @snapshot.command("save")

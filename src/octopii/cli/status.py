@@ -3,10 +3,8 @@
 import sys
 import time
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from types import TracebackType
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 from rich.console import Console, Group, RenderableType
@@ -14,22 +12,13 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
+from octopii.cli.cluster_reader import STATUS_TIMEOUT, ClusterReader, Node
 from octopii.cli.common import Cluster, JsonOption, cluster_command, fail, print_json, table_console
 from octopii.cli.exit_codes import EXIT_FAILED, EXIT_NOT_APPLIED, EXIT_REFUSED
 from octopii.cli.terminal import escape_controls
-from octopii.client.client import BlockingClient
-from octopii.errors import ConfigError, NoLeader, OctopiiError, RefusedError, WrongCluster
-
-STATUS_TIMEOUT = 3.0
-"""Default timeout of a status request, in seconds."""
 
 WATCH_SECONDS = 1.0
 """Seconds between two updates of `status --watch`."""
-
-MAX_ASKED_AT_ONCE = 16
-
-Node = dict[str, Any]
-"""The status of a node, or its address and `error` if it did not reply."""
 
 
 @cluster_command(timeout=STATUS_TIMEOUT)
@@ -59,7 +48,7 @@ def status(
         fail(no_leader_text(replying), EXIT_FAILED)
 
 
-def _watch(reader: "ClusterReader", *, as_json: bool) -> None:
+def _watch(reader: ClusterReader, *, as_json: bool) -> None:
     """Show the status again and again. On a terminal, it stays in its place."""
     console, before, read_at = table_console(), dict[int, int](), time.monotonic()
     with _screen(console, hidden=as_json) as screen:
@@ -102,86 +91,7 @@ def code_of(node: Node) -> str:
     return str(node.get("state_machine", {}).get("code") or "")
 
 
-# --- reading ----------------------------------------------------------------------------------------------------------
-
-
-class ClusterReader:
-    """Asks the nodes of a cluster for their status, and keeps the connections."""
-
-    def __init__(self, cluster: Cluster, *, timeout: float) -> None:
-        """Raises `ConfigError` for an invalid address."""
-        self._cluster = cluster
-        self._timeout = timeout
-        self._clients: dict[str, BlockingClient] = {}
-        self._known: list[str] = list(dict.fromkeys(cluster.addresses))
-
-    def __enter__(self) -> "ClusterReader":
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        while self._clients:
-            self._clients.popitem()[1].close()
-
-    def read(self) -> list[Node]:
-        """Ask the given nodes, and the members that they name. Raises `WrongCluster` if they are of several clusters.
-
-        Returns one record per node, sorted by id. A node that replied has `lag`, the entries that it is behind.
-        """
-        statuses: dict[str, Node] = {}
-        wanted = self._known
-        with ThreadPoolExecutor(MAX_ASKED_AT_ONCE) as pool:
-            while wanted:
-                statuses.update(zip(wanted, pool.map(self._fetch, wanted), strict=True))
-                seen = {node["id"] for node in statuses.values() if "id" in node}
-                named = {
-                    member["address"]
-                    for node in statuses.values()
-                    for node_id, member in node.get("members", {}).items()
-                    if int(node_id) not in seen
-                }
-                wanted = sorted(named - statuses.keys())
-        clusters = {node["cluster_id"]: address for address, node in statuses.items() if node.get("cluster_id")}
-        if len(clusters) > 1:
-            raise WrongCluster(
-                "; ".join(f"{address} belongs to cluster {found}" for found, address in clusters.items())
-            )
-        nodes = _completed(statuses)
-        self._known = list(dict.fromkeys([*self._cluster.addresses, *(node["address"] for node in nodes)]))
-        return nodes
-
-    def _fetch(self, address: str) -> Node:
-        """Return a node's own status, even if another node leads."""
-        client = self._clients.pop(address, None) or self._cluster.connect_to(address, timeout=self._timeout)
-        try:
-            found = {"address": address, **client.node_status()}
-        except ConfigError:
-            client.close()
-            raise
-        except OctopiiError as error:
-            client.close()  # the next attempt begins at once, without the delay of a client that has failed
-            if isinstance(error, RefusedError):
-                return {"address": address, "error": str(error), "refused": True}
-            reason = error.unreachable.get(address) if isinstance(error, NoLeader) else None
-            return {"address": address, "error": reason or str(error)}
-        self._clients[address] = client
-        return found
-
-
-def _completed(statuses: dict[str, Node]) -> list[Node]:
-    by_id: dict[object, Node] = {}
-    for address, node in statuses.items():
-        by_id.setdefault(node.get("id", address), node)
-    ids = {member["address"]: int(i) for n in by_id.values() for i, member in n.get("members", {}).items()}
-    commit = max((node["commit_index"] for node in by_id.values() if "commit_index" in node), default=0)
-    for node in by_id.values():
-        if "error" in node:
-            if node["address"] in ids:
-                node["id"] = ids[node["address"]]
-        else:
-            node["lag"] = max(0, commit - node["applied_index"])
-    return sorted(by_id.values(), key=lambda node: (node.get("id", 1 << 63), node["address"]))
+# --- judging ----------------------------------------------------------------------------------------------------------
 
 
 def find_leader(nodes: list[Node]) -> int:

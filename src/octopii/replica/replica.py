@@ -87,6 +87,7 @@ from octopii.replica.cluster.measurements import PeerMeasurementTable
 from octopii.replica.cluster.message_handler import RaftMessageHandler
 from octopii.replica.cluster.peers import Peers
 from octopii.replica.cluster.quarantine import Quarantine
+from octopii.replica.cluster.relay import RelayableRequest, RequestRelay
 from octopii.replica.cluster.replay import ReplayCheck
 from octopii.replica.core.actions import ActionQueue, Actions, Origin, PeerOrigin
 from octopii.replica.core.apply_pipeline import ApplyPipeline
@@ -207,6 +208,7 @@ class Replica:
         self.snapshot_requests = SnapshotRequests(node, self.pipeline, self.snapshotter, numbers)
         self.snapshot_sender = SnapshotSender(node, numbers)
         self.retention = Retention(node, self.pipeline, self.snapshot_sender)
+        self.relay = RequestRelay(node, numbers)
         self.downloads = SnapshotDownloads(node)
         self.leader_maintenance = LeaderMaintenance(node, self.snapshot_sender, clock, propose)
         self.leases = LeaseTimers(node, propose)
@@ -325,6 +327,8 @@ class Replica:
         if self.snapshot_requests.waiting:
             self.snapshot_requests.tick()
         self.downloads.tick()
+        if self.relay.pending:
+            self.relay.tick()
         self.admin.tick()
         self.upgrades.tick()
         if not self.cluster_upgrades.is_idle:
@@ -390,6 +394,7 @@ class Replica:
             self.request(PeerOrigin(peer), message.request)
         elif isinstance(message, peer_messages.ForwardedReply):
             self.admin.handle_forwarded_reply(peer, message)
+            self.relay.handle_reply(peer, message.reply)
         elif isinstance(message, peer_messages.LostEntriesNotice):
             self.raft_messages.check_terms(peer, message.term, message.log_term)
             self.quarantine.handle_acknowledged(peer, message)
@@ -467,6 +472,8 @@ class Replica:
             self.proposals.end_session(origin, request, principal)
         elif isinstance(request, requests.ReadIndex):
             self.queries.read_index(origin, request)
+        elif isinstance(request, RelayableRequest) and request.member not in (0, self.config.node_id):
+            self.relay.relay(origin, request)
         elif isinstance(request, requests.StatusRequest):
             self.status.reply(origin, request)
         elif isinstance(request, requests.ForceSnapshot):

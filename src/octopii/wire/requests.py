@@ -133,9 +133,10 @@ class Query(msgspec.Struct, array_like=True, tag=4, frozen=True, kw_only=True, g
 
 
 class StatusRequest(msgspec.Struct, array_like=True, tag=5, frozen=True, gc=False):
-    """Get the status of this node. The reply is `StatusReply`."""
+    """Get the status of a `member`; 0 means this node. The reply is `StatusReply`."""
 
     request_id: Number
+    member: Number = 0
 
 
 class PeerProgressRequest(msgspec.Struct, array_like=True, tag=6, frozen=True, gc=False):
@@ -171,11 +172,12 @@ class TransferLeader(msgspec.Struct, array_like=True, tag=9, frozen=True, gc=Fal
 
 
 class ForceSnapshot(msgspec.Struct, array_like=True, tag=10, frozen=True, gc=False):
-    """Take a snapshot on this node, as fresh as a query. The reply is `Done` with the snapshot's index."""
+    """Take a snapshot on a `member` (0: this node), as fresh as a query. The reply is `Done` with its index."""
 
     request_id: Number
     timeout_ns: Number = 0
     consistency: Consistency = Consistency.LINEARIZABLE
+    member: Number = 0
 
 
 class ForceSnapshotToPeer(msgspec.Struct, array_like=True, tag=11, frozen=True, gc=False):

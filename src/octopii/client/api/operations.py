@@ -426,14 +426,14 @@ class AsyncOperations:
         return await self._run(_progress(node_id, lambda reply: bool(_decode_status(reply)["caught_up"])), timeout)
 
     async def force_snapshot(
-        self, *, consistency: ConsistencyName = "linearizable", timeout: Duration | None = None
+        self, *, node_id: int = 0, consistency: ConsistencyName = "linearizable", timeout: Duration | None = None
     ) -> int:
-        """Take a snapshot on the node that gets the call; returns its log index once it is durable.
+        """Take a snapshot on a member (0: the node that gets the call); returns its log index once it is durable.
 
         It has every command that was acknowledged before the call, so it raises `NoLeader` without a quorum. With
         `consistency="stale"`, it needs no other node, and has what this one has applied.
         """
-        request = requests.ForceSnapshot(0, consistency=query_kind(consistency))
+        request = requests.ForceSnapshot(0, consistency=query_kind(consistency), member=node_id)
         return await self._run(_request(request, _index), timeout)
 
     async def fetch_snapshot(
@@ -466,9 +466,12 @@ class AsyncOperations:
         """Make the node that gets the call start an election."""
         await self._run(_request(requests.Campaign(0), _nothing), timeout)
 
-    async def node_status(self, *, timeout: Duration | None = None) -> dict[str, Any]:
-        """Return the status of the node that gets the call: role, term, members, disk, warnings and more."""
-        return await self._run(_request(requests.StatusRequest(0), _decode_status), timeout)
+    async def node_status(self, *, node_id: int = 0, timeout: Duration | None = None) -> dict[str, Any]:
+        """Return the status of a member (0: the node that gets the call): role, term, members, disk, warnings and more.
+
+        The node that gets the call asks the member, and raises `NotApplied` if it is not connected to it.
+        """
+        return await self._run(_request(requests.StatusRequest(0, node_id), _decode_status), timeout)
 
 
 class BlockingOperations:

@@ -24,6 +24,7 @@ from octopii.wire.handshake import SharedSettings
 from octopii.wire.requests import (
     Failure,
     FailureKind,
+    ForceSnapshot,
     KeepAlive,
     OpenSessionRequest,
     PauseRequest,
@@ -278,7 +279,11 @@ class PausedCommands:
 
 
 def too_new(pending: PendingSend) -> Failure | None:
-    """Return the failure of a request that a node of 1.0 cannot decode, or None. It would close the connection."""
+    """Return the failure of a request that a node of 1.0 would misread or cannot decode, or None."""
+    request = pending.template if isinstance(pending, PendingRequest) else None
+    if isinstance(request, StatusRequest | ForceSnapshot) and request.member:
+        text = f"a node of Octopii 1.0 cannot pass a request on to node {request.member}; connect to that node"
+        return Failure(request_id=0, kind=FailureKind.NOT_APPLIED, text=text)
     if not isinstance(pending, PendingBatch) or (conditions := pending.calls[0].conditions) is None:
         return None
     what = "an idempotency key" if conditions.key else "a fence"
