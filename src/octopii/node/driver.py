@@ -463,7 +463,10 @@ class NodeDriver:
         took = now - self._sync_began
         if self._change is not None:
             self._notify()
-        if took > SLOW_SYNC_SECONDS:
+        if (
+            took > SLOW_SYNC_SECONDS
+            and (took := self.replica.clock.running_since(self._sync_began)) > SLOW_SYNC_SECONDS
+        ):
             self._logger.warning("a sync of the log took %.1f s; check the disk", took, seconds=took)
         try:
             self._driver.on_sync_done(ticket)
