@@ -512,7 +512,7 @@ def _check_members(config: Config) -> None:
     seen: set[tuple[str, int]] = set()
     for name in names:
         host, port = _address(name, "members")
-        is_usable = port > 0 and host not in ("0.0.0.0", "::") and "=" not in host and len(name) <= MAX_NAME_CHARACTERS
+        is_usable = port > 0 and not is_wildcard(name) and "=" not in host and len(name) <= MAX_NAME_CHARACTERS
         _require(is_usable, "members", 'has to list each node as the "host:port" at which others reach it', name)
         if (host.lower(), port) in seen:
             raise ConfigError(f"members lists {name} twice", field="members")

@@ -218,7 +218,10 @@ class Transport:
             refusal = check_hello(hello, local_identity, certificate=certificate, expected=target)
             if refusal is not None or dialer:
                 return refusal
-            return self._server.check_room(hello, principal_from(certificate, accepted_from))
+            refusal = self._server.check_room(hello, principal_from(certificate, accepted_from))
+            if refusal is None:
+                self._replica.peers.on_dialled_from(hello, accepted_from)
+            return refusal
 
         joining = self._replica.joining
         hello = joining.question() if kind is ConnectionKind.JOIN else self._replica.peers.hello(kind, target=target)

@@ -9,6 +9,7 @@ means that the member was added but has never connected. The leader records the 
 
 import msgspec
 
+from octopii.config import is_wildcard
 from octopii.raft import (
     ConfState,
 )
@@ -76,6 +77,11 @@ class Members(msgspec.Struct, array_like=True, kw_only=True):
             not conf_state.voters_outgoing
         ):  # in the joint membership before this, the initial leader alone could still block a quorum
             self.pending_voters &= present - set(conf_state.voters)
+
+
+def member_address(address: str) -> str:
+    """What the member list may have for a node's address: nothing for a wildcard, which leads each host to itself."""
+    return "" if is_wildcard(address) else address
 
 
 def members_from_info(facts: list[MemberInfo]) -> dict[int, Member]:

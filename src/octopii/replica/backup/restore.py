@@ -13,7 +13,7 @@ from octopii.raft import (
     ConfState,
 )
 from octopii.replica.apply.jobs import CapturedSnapshot, SnapshotFailed, SnapshotManifest
-from octopii.replica.apply.members import Member, Members, members_from_info
+from octopii.replica.apply.members import Member, Members, member_address, members_from_info
 from octopii.replica.backup.backup_file import read_header, verify_file
 from octopii.replica.backup.export import read_identity
 from octopii.replica.disk.data_directory import TOPIC_PREFIX, sync_log
@@ -60,10 +60,14 @@ def bootstrap_from_file(
         backup_hash = _hash(saved)
         cluster_id = cluster_id[: -len(backup_hash)] + backup_hash
         verify_file(file)
-        peers = {peer: Member(address) for peer, address in config.peers.items()} | members_from_info(list(others))
+        peers = {peer: Member(member_address(address)) for peer, address in config.peers.items()}
+        peers |= members_from_info(list(others))
         with Log(directory, vfs=vfs, fsync_schedule=SyncEach()) as log:
             identity = IdentityStore(log, prefix=TOPIC_PREFIX, node_id=config.node_id, new_storage_id=storage_id)
-            members = {config.node_id: Member(config.effective_advertise_addr, identity.identity.storage_id), **peers}
+            members = {
+                config.node_id: Member(member_address(config.effective_advertise_addr), identity.identity.storage_id),
+                **peers,
+            }
             cluster_members = Members(cluster_id=cluster_id, by_id=members, pending_voters=set(peers))
             manifest = msgspec.structs.replace(
                 saved, conf_state=ConfState(voters=[config.node_id]), members=cluster_members

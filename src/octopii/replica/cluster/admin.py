@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 
 import msgspec
 
+from octopii.config import is_wildcard
 from octopii.errors import ConfigError, NoLeader, NotApplied, OctopiiError, Overloaded
 from octopii.raft import (
     ChangeInProgress,
@@ -75,6 +76,12 @@ class ExpectedChange(msgspec.Struct, frozen=True):
         return "the members have not changed yet"
 
 
+def _check_address(address: str) -> None:
+    if is_wildcard(address):
+        text = f"{address} names all interfaces of a host; give the address at which the other nodes reach this member"
+        raise ConfigError(text, field="address")
+
+
 class LeaderRequests:
     """Serves the requests that only a leader can serve. All errors are raised."""
 
@@ -113,6 +120,7 @@ class LeaderRequests:
         if node_id not in self._node.directory.membership.members.by_id:
             raise ConfigError(f"node {node_id} is not a member of the cluster", field="node_id")
         if isinstance(request, requests.ChangeAddress):
+            _check_address(request.address)
             self._proposals.propose_system(UpdateAddress(node_id, request.address))
             return ExpectedChange("address", node_id, request.address)
         if isinstance(request, requests.ForceSnapshotToPeer):
@@ -240,6 +248,7 @@ class LeaderRequests:
                 )
             if not change.address:
                 raise ConfigError("a new member needs an address", field="address")
+            _check_address(change.address)
             return MembershipStep(ChangeOperation.ADD_LEARNER, node_id)
         if node_id not in members.by_id:
             raise ConfigError(f"node {node_id} is not a member of the cluster", field="node_id")

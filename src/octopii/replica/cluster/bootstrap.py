@@ -39,7 +39,7 @@ from octopii.raft import (
     ProposalDropped,
     Transition,
 )
-from octopii.replica.apply.members import Members
+from octopii.replica.apply.members import Members, member_address
 from octopii.replica.cluster.peers import Peers
 from octopii.replica.core.apply_pipeline import ApplyPipeline
 from octopii.replica.core.local_node import LocalNode
@@ -134,9 +134,9 @@ class BootstrapCheck:
     def initial_members(self) -> list[MemberInfo]:
         """The members of entry 1. The first is this node, at first the only voter."""
         config = self._config
-        leader = MemberInfo(config.node_id, config.effective_advertise_addr, self._storage_id)
+        leader = MemberInfo(config.node_id, member_address(config.effective_advertise_addr), self._storage_id)
         others = [
-            MemberInfo(peer, address, self._empty_peers[peer].storage_id)
+            MemberInfo(peer, member_address(address), self._empty_peers[peer].storage_id)
             for peer, address in sorted(config.peers.items())
         ]
         return [leader, *others]
@@ -246,7 +246,7 @@ class ClusterBootstrap:
             return
         if not member.storage_id and hello.storage_id:
             self._propose(BindStorage(hello.node_id, hello.storage_id))
-        if hello.address and member.address != hello.address:
+        if member_address(hello.address) not in ("", member.address):
             self._propose(UpdateAddress(hello.node_id, hello.address))
 
     def on_leadership_change(self) -> None:
@@ -289,7 +289,8 @@ class ClusterBootstrap:
                 "one, remove it from the peers of every node, and add it later"
             )
         if self._knows_cluster:
-            return f"{who}; to add it, run: octopii member add {config.node_id} {config.effective_advertise_addr}"
+            address = self._peers.address(config.node_id) or "HOST:PORT"
+            return f"{who}; to add it, run: octopii member add {config.node_id} {address}"
         return (
             f"{who}: it is waiting for the node that is started with --initial-leader. If there is none, restart one "
             "of the nodes with this option"

@@ -20,7 +20,8 @@ from typing import Final
 
 import msgspec
 
-from octopii.config import Config
+from octopii.config import Config, is_wildcard
+from octopii.replica.apply.members import member_address
 from octopii.replica.core.local_node import LocalNode
 from octopii.wire.entries import MAX_MEMBERS
 from octopii.wire.handshake import ConnectionKind, Hello, LocalIdentity, SharedSettings, hash_names
@@ -89,6 +90,7 @@ class Peers:
         """What each node has said about itself; the newest one is the last."""
         self._settings = shared_settings(node.config)
         self._moved: dict[int, str] = {}  # addresses of members, as other members have last told them
+        self._sources: dict[int, str] = {}  # the hosts that nodes with a wildcard address have dialled from
         self._refusals: dict[int, tuple[str, float]] = {}  # the text, and when the handshake has failed
         self._missed: dict[int, float] = {}  # when a member was first missed
         self.admission_changed: bool = False
@@ -169,6 +171,7 @@ class Peers:
         del self.hellos[oldest]
         self._disconnected.pop(oldest, None)
         self._refusals.pop(oldest, None)
+        self._sources.pop(oldest, None)
         return oldest
 
     def on_cluster_id(self, peer: int, cluster_id: bytes) -> Hello | None:
@@ -288,6 +291,7 @@ class Peers:
             peer: self.hellos[peer].address
             for peer in members.keys() & self._node.connected & self.hellos.keys()
             if self.hellos[peer].address not in ("", members[peer].address)
+            and not is_wildcard(self.hellos[peer].address)
         }
 
     def on_moved(self, moved: dict[int, str]) -> None:
@@ -295,18 +299,32 @@ class Peers:
         members = self._node.directory.membership.members.by_id
         self._moved |= {peer: address for peer, address in moved.items() if peer in members}
 
+    def on_dialled_from(self, hello: Hello, source: str) -> None:
+        """Note the "host:port" that an admitted connection comes from, if the node does not know its own address."""
+        if hello.kind is ConnectionKind.NODE and is_wildcard(hello.address):
+            host = source.rpartition(":")[0]
+            self._sources[hello.node_id] = f"[{host}]" if ":" in host else host
+
     def addresses(self, peer: int) -> list[str]:
         """The known addresses of a node ("host:port"), the best one first."""
         members, hello = self._node.directory.membership.members.by_id, self.hellos.get(peer)
         configured, reported = self._node.config.peers.get(peer, ""), hello.address if hello is not None else ""
         in_log = members[peer].address if peer in members else ""
         found = (in_log, reported, self._moved.get(peer, ""), configured) if members else (configured, reported)
-        return [address for address in dict.fromkeys(found) if address]
+        return [address for address in dict.fromkeys(self._dialable(peer, each) for each in found if each) if address]
+
+    def _dialable(self, peer: int, address: str) -> str:
+        """A wildcard tells only the port. The host is where the peer has dialled from, if it has."""
+        if not is_wildcard(address):
+            return address
+        return f"{self._sources[peer]}:{address.rpartition(':')[2]}" if peer in self._sources else ""
 
     def address(self, node_id: int) -> str:
         """The best known address of this or another node; empty if there is none."""
         if node_id == self._node.config.node_id:
-            return self._node.config.effective_advertise_addr
+            member = self._node.directory.membership.members.by_id.get(node_id)
+            in_log = member.address if member is not None else ""
+            return member_address(self._node.config.effective_advertise_addr) or member_address(in_log)
         return next(iter(self.addresses(node_id)), "")
 
     @property

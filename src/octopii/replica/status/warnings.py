@@ -100,6 +100,12 @@ class Warnings(msgspec.Struct):
             "jobs": self._jobs_warning(),
             "certificate": self.node.connections.certificate_warning(),
         }
+        members = self.node.directory.membership.members.by_id
+        if node_id in members and not members[node_id].address and len(members) > 1 and not self.peers.address(node_id):
+            found["address"] = (
+                f"node {node_id} listens on all interfaces and has no address, so others find it only when it calls "
+                "them: restart it with --advertise HOST:PORT (advertise_addr)"
+            )
         if skew is not None and abs(skew) > CLOCK_WARNING_SECONDS:
             found["clock"] = (
                 f"the wall clock of node {node_id} differs from the voters' median by {skew:+.1f} s; check its time "
@@ -140,7 +146,7 @@ class Warnings(msgspec.Struct):
             if changed_at < since and heard_at < since and running_since(max(changed_at, heard_at)) > lasting:
                 found[f"silent-{peer}"] = (
                     f"node {own} reaches node {peer}, but gets no messages from it: check that node {peer} can connect "
-                    f"to {config.effective_advertise_addr}"
+                    f"to {self.peers.address(own) or 'it'}"
                 )
             if measured.unsent_since < since and running_since(measured.unsent_since) > lasting:
                 found[f"bandwidth-{peer}"] = (
