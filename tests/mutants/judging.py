@@ -10,7 +10,7 @@ from types import FrameType
 import msgspec
 
 from octopii.sim.nemesis.profiles import PROFILES
-from tests.mutants import raft, replica, slow_networks, subscriptions, walrus
+from tests.mutants import joining, raft, replica, slow_networks, subscriptions, walrus
 from tests.mutants.planting import Mutant, catchers, planted
 
 CLASSES = {
@@ -113,6 +113,7 @@ def _first(caught: dict[str, str | None]) -> str | None:
 
 
 SUITES: dict[str, tuple[list[Mutant], Callable[[Mutant], str | None]]] = {
+    "joining": (joining.MUTANTS, lambda mutant: _first(catchers(mutant, joining.families()))),
     "raft": (raft.MUTANTS, raft_test),
     "replica": (replica.MUTANTS, replica_test),
     "slow networks": (slow_networks.MUTANTS, slow_network_test),

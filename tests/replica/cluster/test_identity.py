@@ -122,6 +122,22 @@ def test_of_several_initial_leaders_the_first_begins_the_cluster() -> None:
         cluster.write(cluster.client(), 2)
 
 
+def test_an_initial_leader_that_first_meets_a_peer_after_that_has_joined_waits() -> None:
+    """All have the option. Nobody reaches node 3 at first, and node 3 reaches node 2 only when that is a member."""
+    cluster = Cluster(20, start=False, is_initial_leader=True)
+    network, late = cluster.world.network, cluster.nodes[3]
+    address, late.address = late.address, "not resolved yet:1"
+    network.cut(2, 3)
+    for node in cluster.nodes.values():
+        node.start()
+    cluster.world.run_until(lambda: bool(cluster.nodes[2].replica.membership.members.by_id), what="node 2 has joined")
+    network.restore_link(2, 3)
+    cluster.world.run(1.0)
+    assert late.replica.availability.exclusion is None
+    late.address = address
+    cluster.world.run_until(cluster.is_complete, what="node 3 has joined")
+
+
 def test_an_initial_leader_that_meets_a_cluster_is_told_to_start_without_that() -> None:
     """The error names the most likely remedy first, and a lost disk last."""
     cluster = Cluster(21)

@@ -123,11 +123,11 @@ class ListedCluster(Cluster):
         yield 1.0
         for name in returning:
             self.unwanted.discard(name)
-            yield from self._add_seat(name)
+            yield from self.add_seat(name)
         if rolls:
             yield from self.rolling_restart(upgrade=False)
 
-    def _add_seat(self, name: str) -> OperatorTask:
+    def add_seat(self, name: str) -> OperatorTask:
         """Do what `octopii member set` does for a new name."""
         while name not in self.member_names().values():
             if self.leader is not None:

@@ -1,0 +1,213 @@
+"""Simulated nodes with one member list: who creates the cluster, who is admitted, and under which id."""
+
+import msgspec
+import pytest
+
+from octopii.config import MAX_PEERS
+from octopii.machines import KvStateMachine
+from octopii.replica.apply.members import Member
+from octopii.sim.checks.invariants import Checker
+from octopii.sim.nemesis.plan import create_plan
+from octopii.sim.nemesis.scaling import STRANGER, ListedCluster, member_names
+from octopii.sim.world.client import SimulatedClient
+from octopii.sim.world.node import World
+
+A, B, C, D, E = member_names(5)
+LONG = 3.0
+"""Seconds in which a node would have created a cluster or joined one."""
+
+
+def listed_cluster(size: int = 3, *, start: bool = True) -> ListedCluster:
+    """Return a cluster with all invariants checked, whose stopped nodes start again by themselves."""
+    checker = Checker((KvStateMachine,))
+    cluster = ListedCluster(World(1, observer=checker), create_plan(1, "scaling", members=size), (KvStateMachine,))
+    checker.cluster = cluster
+    if start:
+        cluster.start()
+        settle(cluster)
+    return cluster
+
+
+def settle(cluster: ListedCluster) -> list[int]:
+    """Wait until the listed nodes are the voters, and return their ids."""
+    cluster.world.run_until(lambda: cluster.is_settled and not cluster.running_tasks, what="the list is in effect")
+    return [cluster.by_name[name].id for name in cluster.names]
+
+
+def waits_for(node) -> str:
+    """Return the warning of a node that is no member."""
+    return node.replica.warnings.find().get("waiting", "")
+
+
+def switch_off(cluster: ListedCluster, name: str) -> None:
+    """Keep a node down until it is launched."""
+    cluster.held_back = cluster.by_name[name]
+    cluster.by_name[name].kill()
+
+
+def test_a_cluster_begins_when_the_last_listed_node_starts():
+    """Until then the others name it. The ids are the positions in the list."""
+    cluster = listed_cluster(start=False)
+    for name in (A, B):
+        cluster.by_name[name].start()
+    cluster.world.run(LONG)
+    assert all(node.replica.identity.is_empty and f"waiting for {C}" in waits_for(node) for node in cluster.running)
+    cluster.by_name[C].start()
+    assert settle(cluster) == [1, 2, 3]
+
+
+@pytest.mark.parametrize("other", [[A, B, C, D], [B, A, C]])
+def test_nodes_with_different_lists_create_no_cluster(other):
+    """In the second case, two nodes are each the first of their list."""
+    cluster = listed_cluster(start=False)
+    cluster.by_name[B].config = cluster.by_name[B].config.replace(members=other)
+    cluster.start()
+    cluster.world.run(LONG)
+    assert all(node.replica.identity.is_empty for node in cluster.running)
+    assert f"{B} has another member list" in waits_for(cluster.by_name[A])
+
+
+def test_wiped_nodes_create_no_cluster_beside_a_member_with_data():
+    """Not while it is down, and not when it runs. They name the recipe."""
+    cluster = listed_cluster()
+    switch_off(cluster, C)
+    for name in (A, B):
+        cluster.lose_disk(cluster.by_name[name])
+        cluster.launch(cluster.by_name[name])
+    cluster.world.run(LONG)
+    cluster.held_back = None
+    cluster.launch(cluster.by_name[C])
+    cluster.world.run(LONG)
+    for name in (A, B):
+        assert cluster.by_name[name].replica.identity.is_empty
+        assert f"{C} has data" in waits_for(cluster.by_name[name])
+        assert "Loss of a majority" in waits_for(cluster.by_name[name])
+
+
+def test_wiped_nodes_with_an_old_short_list_hear_from_the_members_that_it_lacks():
+    """The first node alone has the list of one node, with which the cluster began."""
+    cluster = listed_cluster(1)
+    cluster.run_task(cluster.grow(2, keeps_disks=False, rolls=False))
+    settle(cluster)
+    first = cluster.by_name[A]
+    first.config = first.config.replace(members=[A])
+    cluster.lose_disk(first)
+    cluster.launch(first)
+    cluster.world.run(LONG)
+    assert first.replica.identity.is_empty
+    assert "belongs to a cluster that lists this node" in waits_for(first)
+    first.kill()
+    cluster.set_names(cluster.names)
+    assert settle(cluster) == [4, 2, 3]
+
+
+def test_disks_that_were_empty_one_after_the_other_are_not_enough():
+    """B answers once. It may get data before C loses its own, so B has to answer again after C."""
+    cluster = listed_cluster(start=False)
+    cluster.start()
+    first, world = cluster.by_name[A], cluster.world
+    joining, ask = first.replica.joining, world.network.ask
+    world.network.ask = lambda node, address: None if node is first else ask(node, address)
+    for name in (B, C):
+        world.run(1.0)
+        joining.on_answer(name, cluster.by_name[name].replica.joining.answer(joining.question()))
+    world.run(LONG)
+    assert first.replica.identity.is_empty
+    for name in (B, C):
+        ask(first, name)
+    world.network.ask = ask
+    settle(cluster)
+
+
+def test_a_node_with_an_empty_disk_replaces_its_predecessor_under_a_new_id():
+    """It is not ready while it is a learner, so that a rolling restart does not count on its vote."""
+    cluster = listed_cluster()
+    client = SimulatedClient(cluster.world, "client")
+    written = client.propose(b"SET key value")
+    cluster.world.run_until(lambda: written.done, what="a value is written")
+    node = cluster.by_name[A]
+    cluster.lose_disk(node)
+
+    def is_ready() -> bool:
+        return node.up and not node.replica.readiness.missing()
+
+    cluster.world.run_until(is_ready, what="the successor is ready")
+    assert node.replica.raft.is_voter
+    assert settle(cluster) == [4, 2, 3]
+    assert node.state_machine.query(b"GET key") == b"value"
+
+
+def test_a_node_that_claims_the_name_of_a_running_member_changes_nothing():
+    """It is told why."""
+    cluster = listed_cluster()
+    second = cluster.build(C, cluster.names)
+    second.address = "127.0.0.1:7000"
+    second.start()
+    cluster.world.run(LONG)
+    assert cluster.members() == [1, 2, 3]
+    assert f"node 3 has the name {C}, and is running" in waits_for(second)
+
+
+def test_a_node_that_claims_the_name_of_a_stopped_member_does_not_evict_it():
+    """It is not reached under that name. Its learner is removed when the member is back."""
+    cluster = listed_cluster()
+    switch_off(cluster, C)
+    second = cluster.build(C, cluster.names)
+    second.address = "127.0.0.1:7000"
+    second.start()
+    cluster.world.run_until(lambda: 4 in cluster.members(), what="there is a learner")
+    cluster.world.run(LONG)
+    cluster.held_back = None
+    cluster.launch(cluster.by_name[C])
+    assert settle(cluster) == [1, 2, 3]
+
+
+def test_a_node_of_another_list_is_not_admitted():
+    """One of its addresses is wrong, and leads to this cluster."""
+    cluster = listed_cluster()
+    stranger = cluster.build(STRANGER, [STRANGER, B])
+    stranger.start()
+    cluster.world.run(LONG)
+    assert cluster.members() == [1, 2, 3]
+    assert f"its own list lacks the member {A}" in waits_for(stranger)
+    assert stranger.replica.identity.is_empty
+
+
+def test_a_removed_node_stays_out_until_it_has_a_seat_and_then_keeps_its_log():
+    """It was down at its removal, and its list has its name all the time."""
+    cluster = listed_cluster()
+    node = cluster.by_name[C]
+    switch_off(cluster, C)
+    cluster.run_task(cluster.remove_member(3, switch_off=False))
+    cluster.world.run_until(lambda: not cluster.running_tasks, what="node 3 is removed")
+    cluster.held_back = None
+    cluster.launch(node)
+    last = node.replica.store.last_index()
+    cluster.world.run(LONG)
+    assert cluster.members() == [1, 2]
+    assert "octopii member set" in waits_for(node)
+    cluster.run_task(cluster.add_seat(C))
+    cluster.world.run_until(lambda: node.id == 4, what="the node has a new id")
+    assert node.replica.store.last_index() >= last > 0
+    assert settle(cluster) == [1, 2, 4]
+
+
+def test_members_find_each_other_when_all_names_have_changed():
+    """The log has only the old addresses."""
+    cluster = listed_cluster()
+    nodes, names = list(cluster.by_name.values()), [f"127.0.0.1:{port}" for port in (8001, 8002, 8003)]
+    for node, name in zip(nodes, names, strict=True):
+        node.kill()
+        node.address, node.config = name, node.config.replace(members=names, bind_addr=name)
+    cluster.world.run_until(lambda: sorted(cluster.member_names().values()) == names, what="the log has the names")
+    assert cluster.members() == [1, 2, 3]
+
+
+def test_a_cluster_at_its_maximum_admits_no_further_name():
+    """A longer member list would not fit the messages that carry it."""
+    cluster = listed_cluster(1)
+    cluster.world.run_until(lambda: cluster.leader is not None, what="there is a leader")
+    leader = cluster.by_name[A].replica
+    leader.membership.members.by_id |= {node_id: Member(f"host:{node_id}") for node_id in range(2, MAX_PEERS + 2)}
+    question = msgspec.structs.replace(leader.joining.question(), address=B, cluster_id=b"")
+    assert "64 members, its maximum" in leader.joining.answer(question).admission.text
