@@ -11,6 +11,7 @@ from octopii.sim.nemesis.plan import create_plan
 from octopii.sim.nemesis.scaling import STRANGER, ListedCluster, member_names
 from octopii.sim.world.client import SimulatedClient
 from octopii.sim.world.node import World
+from octopii.wire.handshake import hash_names
 
 A, B, C, D, E = member_names(5)
 LONG = 3.0
@@ -209,5 +210,5 @@ def test_a_cluster_at_its_maximum_admits_no_further_name():
     cluster.world.run_until(lambda: cluster.leader is not None, what="there is a leader")
     leader = cluster.by_name[A].replica
     leader.membership.members.by_id |= {node_id: Member(f"host:{node_id}") for node_id in range(2, MAX_PEERS + 2)}
-    question = msgspec.structs.replace(leader.joining.question(), address=B, cluster_id=b"")
+    question = msgspec.structs.replace(leader.joining.question(), address=B, cluster_id=b"", members=hash_names([A, B]))
     assert "64 members, its maximum" in leader.joining.answer(question).admission.text

@@ -91,7 +91,8 @@ class AdmissionControl:
     def _decide(self, hello: Hello) -> _Decision:
         node, name = self._node, hello.address
         members, voters = node.directory.membership.members, node.raft.conf_state.voters
-        if not node.leadership.is_leader or not hello.members or (hello.cluster_id and not self._is_removed(hello)):
+        wants_id = _position(name, hello.members) and (not hello.cluster_id or self._is_removed(hello))
+        if not node.leadership.is_leader or not wants_id:
             return _Decision("")
         if not node.config.members:
             return _Decision(f"the leader, node {node.config.node_id}, runs without --members, and admits nobody")
