@@ -122,3 +122,19 @@ def test_a_corrupt_authority_is_one_line(tmp_path: Path) -> None:
     refused = invoke("certs", "issue", "node-1", "--dir", tmp_path)
     assert refused.returncode == 2
     assert str(tmp_path) in one_line(refused)
+
+
+def test_odd_input_gets_one_line(tmp_path: Path) -> None:
+    """It names the option, and leaves no files behind."""
+    new, days = tmp_path / "new", 10**12
+    assert invoke("certs", "init", "--dir", tmp_path).returncode == 0
+    for arguments, option in (
+        (["init", "--dir", new, "--name", ""], "--name"),
+        (["init", "--dir", new, "--name", "x" * 65], "--name"),
+        (["init", "--dir", new, "--name", "\udcff"], "--name"),
+        (["init", "--dir", new, "--days", days], "--days"),
+        (["init", "--dir", tmp_path / "ca.pem"], "--dir"),
+        (["issue", "node-1", "--dir", tmp_path, "--days", days], "--days"),
+    ):
+        assert option in one_line(invoke("certs", *arguments))
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["ca.key", "ca.pem"]

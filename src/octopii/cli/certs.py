@@ -14,7 +14,8 @@ from rich.table import Table
 
 from octopii.cli.common import JsonOption, fail, parse_path, print_json, table_console
 from octopii.cli.exit_codes import EXIT_USAGE
-from octopii.cli.terminal import escape_controls
+from octopii.cli.terminal import escape_controls, print_text
+from octopii.net.pem import PemFile, read_limited
 from octopii.net.tls import AUTHORITY_DAYS, CERTIFICATE_DAYS
 from octopii.paths import partial_file
 from octopii.wire.access import (
@@ -34,6 +35,8 @@ certs: Final = typer.Typer(
 
 REPLACED = "replaced"
 """Subdirectory for certificates that were renewed or revoked."""
+
+_TOO_MANY_DAYS = "--days is too large: a certificate has to end before the year 10000"
 
 DirectoryOption = Annotated[
     Path, typer.Option("--dir", metavar="DIR", parser=parse_path, help="Directory of the certificate files.")
@@ -69,7 +72,7 @@ def _print_paths(paths: dict[str, Path], *, as_json: bool) -> None:
     if as_json:
         print_json({kind: str(path) for kind, path in paths.items()})
     else:
-        print(*paths.values(), sep="\n")
+        print_text("\n".join(map(str, paths.values())))
 
 
 @certs.command("init")
@@ -85,8 +88,16 @@ def init(
     """
     from octopii.net.certificates import create_authority
 
-    directory.mkdir(parents=True, exist_ok=True)
-    certificate, key = create_authority(name=name, now=_now(), days=days)
+    try:
+        certificate, key = create_authority(name=name, now=_now(), days=days)
+    except ValueError:
+        fail(f"--name has to be text of 1 to 64 bytes, not {name!r}", EXIT_USAGE)
+    except OverflowError:
+        fail(_TOO_MANY_DAYS, EXIT_USAGE)
+    try:
+        directory.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        fail(f"cannot create the directory {directory}: {error.strerror}; choose another --dir", EXIT_USAGE)
     _write_pair(directory, "ca", certificate, key, as_json=as_json)
 
 
@@ -185,7 +196,7 @@ def revoke(names: NamesArgument, directory: DirectoryOption = Path("certs"), as_
 @certs.command("show")
 def show(directory: DirectoryOption = Path("certs"), as_json: JsonOption = False) -> None:
     """List the certificates in DIR: their roles, and until when they are valid."""
-    from octopii.net.certificates import read_revoked
+    from octopii.net.inspection import read_revoked
 
     _read_certificate(directory / "ca.pem")
     revoked, now = read_revoked(_read(directory / "ca.pem")), _now()
@@ -234,14 +245,15 @@ def _now() -> datetime.datetime:
 
 def _read(path: Path) -> bytes:
     try:
-        return path.read_bytes()
+        return read_limited(path)
     except OSError as error:
         fail(f"cannot read {path}: {error.strerror}; octopii certs show lists what is there", EXIT_USAGE)
+    except ValueError as error:
+        fail(f"cannot read {path}: {error}", EXIT_USAGE)
 
 
 def _read_certificate(path: Path) -> CertificateFields:
-    from octopii.net.certificates import read_fields
-    from octopii.net.pem import PemFile
+    from octopii.net.inspection import read_fields
 
     try:
         return read_fields(PemFile(str(path)).certificates()[0].der)
@@ -253,9 +265,11 @@ def _read_certificate(path: Path) -> CertificateFields:
 
 def _read_authority(directory: Path) -> tuple[bytes, bytes]:
     try:
-        return (directory / "ca.pem").read_bytes(), (directory / "ca.key").read_bytes()
+        return read_limited(directory / "ca.pem"), read_limited(directory / "ca.key")
     except OSError as error:
         fail(f"{error.filename}: {error.strerror}; create the authority first with: octopii certs init", EXIT_USAGE)
+    except ValueError as error:
+        fail(f"cannot use the authority in {directory}: {error}", EXIT_USAGE)
 
 
 def _sign(
@@ -283,3 +297,5 @@ def _sign(
         )
     except (ValueError, TypeError) as error:
         fail(f"cannot sign a certificate for {name} with the authority in {directory}: {error}", EXIT_USAGE)
+    except OverflowError:
+        fail(_TOO_MANY_DAYS, EXIT_USAGE)

@@ -42,10 +42,7 @@ class PemFile:
 
     def __init__(self, path: str) -> None:
         self._path = path
-        with open(path, "rb") as file:
-            self._data = file.read(MAX_FILE_BYTES + 1)
-        if len(self._data) > MAX_FILE_BYTES:
-            raise ValueError(f"it has more than {MAX_FILE_BYTES >> 20} MiB; check the path")
+        self._data = read_limited(path)
         self._blocks = parse(self._data)
 
     def certificates(self) -> list[Block]:
@@ -88,6 +85,15 @@ class PemFile:
                 with open(os.path.join(directory, "copy.pem"), "wb") as file:
                     file.write(wanted)
                 yield file.name
+
+
+def read_limited(path: str | os.PathLike[str]) -> bytes:
+    """Return the content of a file. Raises `OSError`, or `ValueError` if it is too large."""
+    with open(path, "rb") as file:
+        data = file.read(MAX_FILE_BYTES + 1)
+    if len(data) > MAX_FILE_BYTES:
+        raise ValueError(f"it has more than {MAX_FILE_BYTES >> 20} MiB; check the path")
+    return data
 
 
 def parse(data: bytes) -> list[Block]:

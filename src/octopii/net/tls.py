@@ -6,7 +6,7 @@ TLS checks that a trusted authority has issued a certificate: any in the CA file
 The CA file may also contain the authority's revocation list (RFC 5280): whoever trusts the authority then knows which
 certificates no longer count. All files are read again when they have changed.
 
-`cryptography` is slow to import, so `certificates.py` is loaded only by nodes, after a change, and to explain an error.
+`cryptography` is slow to import, so `inspection.py` is loaded only by nodes, after a change, and to explain an error.
 """
 
 import math
@@ -186,7 +186,7 @@ class TlsContext:
         """Return the context for a new connection. Reads the files again if they have changed."""
         versions = self.files.versions()
         if versions != self._versions or time.monotonic() >= self._retry_at:
-            from octopii.net.certificates import revoked_certificates
+            from octopii.net.inspection import revoked_certificates
 
             self._retry_delay = 2 * self._retry_delay if versions == self._versions else RETRY_SECONDS
             self._versions = versions  # first, because the files may change again while they are read
@@ -217,7 +217,7 @@ class TlsContext:
 
     def explain(self, error: BadCertificate) -> BadCertificate:
         """Return a client's error with the cause, if that is its own certificate: TLS does not always tell it."""
-        from octopii.net.certificates import find_fault
+        from octopii.net.inspection import find_fault
 
         fault = find_fault(self._context.chain[0], time.time(), is_node=False)
         return BadCertificate(f"the certificate {self.files.certificate} {fault}") if fault else error

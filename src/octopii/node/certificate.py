@@ -82,7 +82,7 @@ class NodeTls(TlsContext):
         return ""
 
     def _explain(self, error: ssl.SSLError, context: LoadedContext, deadlines: list[_Deadline]) -> str:
-        from octopii.net.certificates import find_fault, format_time, read_issuer
+        from octopii.net.inspection import find_fault, format_time, read_issuer
 
         now, own, ca = time.time(), f"the certificate {self.files.certificate}", self.files.ca
         if fault := find_fault(context.chain[0], now, is_node=True):
@@ -110,7 +110,7 @@ class NodeTls(TlsContext):
         )
 
     def _read_deadlines(self, context: LoadedContext) -> list[_Deadline]:
-        from octopii.net.certificates import read_fields, read_validities
+        from octopii.net.inspection import read_fields, read_validities
 
         files, deadlines = self.files, []
         with suppress(ValueError):  # OpenSSL is less strict, and it decides
