@@ -2,13 +2,15 @@
 
 import asyncio
 import json
+import shutil
 import ssl
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from octopii import BadCertificate, Client, PermissionDenied
+from octopii import BadCertificate, BlockingClient, Client, Config, OctopiiNode, PermissionDenied, task
+from octopii.testing.cluster import FAST_SETTINGS
 from tests.cli.processes import Servers, WorkerProcess, invoke, one_line
 from tests.http.requests import request
 from tests.node.authorities import CLIENT, MAPPING, NODES, ROOT, SERVER, TEAM, Issued, authority, mount
@@ -110,6 +112,50 @@ def test_calls_continue_while_short_certificates_are_renewed(tmp_path: Path, mon
     asyncio.run(play())
 
 
+@pytest.mark.integration
+def test_one_certificate_serves_a_member_list(tmp_path: Path) -> None:
+    """A node returns with an empty disk, and a new one joins. Another service with the same host does not."""
+
+    async def play() -> None:
+        addresses, nodes = free_addresses(5), {}
+        shared = mount(tmp_path / "node", Issued(TEAM, NODES, "127.0.0.1")) | MAPPING
+        other = mount(tmp_path / "other", Issued(TEAM, "search.shop", "127.0.0.1", subject="CN=node-5"))
+
+        async def start(number: int, size: int, settings: dict[str, Any]) -> None:
+            own = {"members": addresses[:size], "bind_addr": addresses[number], "data_dir": tmp_path / str(number)}
+            nodes[number] = OctopiiNode(Config(**own, **FAST_SETTINGS, **settings))
+            await nodes[number].start()
+
+        def are_voters(*numbers: int) -> bool:
+            return set(nodes[0].conf_state.voters) == {nodes[number].id for number in numbers}
+
+        try:
+            for number in range(3):
+                await start(number, 3, shared)
+            await until(lambda: all(node.leader for node in nodes.values()) and are_voters(0, 1, 2), "three vote")
+            earlier = nodes[2].id
+            await nodes.pop(2).shutdown()
+            shutil.rmtree(tmp_path / "2")
+            await start(2, 3, shared)
+            await until(lambda: nodes[2].id != earlier and are_voters(0, 1, 2), "the successor votes")
+            await start(4, 5, other | {"tls_node_names": [NODES, "search.shop"]})
+            await start(3, 4, shared)
+            await until(lambda: are_voters(0, 1, 2, 3), "the fourth votes")
+            await until(lambda: "is not that of a node" in str(nodes[4].status["warnings"]), "the other is told why")
+            assert len(nodes[0].status["members"]) == 4
+            async with Client(addresses[3], **client_settings(tmp_path / "app", Issued(TEAM, "app.shop"))) as client:
+                await client.kv.put("a", "1")
+        finally:
+            await asyncio.gather(*(node.shutdown() for node in nodes.values()))
+
+    asyncio.run(play())
+
+
+@task(name="greet")
+def greet() -> None:
+    """Stand for the task of the program below."""
+
+
 PROGRAM = """
 from octopii import TypedStateMachine, command, task
 
@@ -121,7 +167,7 @@ class Tickets(TypedStateMachine):
         self.sold += 1
         return self.sold
 
-@task
+@task(name="greet")
 def greet() -> None:
     print("hello from the worker", flush=True)
 """
@@ -159,7 +205,8 @@ def test_the_command_line_a_worker_and_http_use_the_mapping(tmp_path: Path, monk
         monkeypatch.setenv("OCTOPII_TLS_NODE_NAMES", NODES)
         assert invoke("kv", "put", "a", "1").returncode == 0
         worker.start()
-        assert invoke("job", "enqueue", "shop.greet").returncode == 0
+        with BlockingClient() as client:
+            client.enqueue(greet)
         worker.wait_for_log("hello from the worker")
         become("mail.shop")
         assert "--tls-clients" in one_line(invoke("kv", "get", "a"))
