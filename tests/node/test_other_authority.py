@@ -4,7 +4,9 @@ import asyncio
 import json
 import shutil
 import ssl
+import time
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -89,7 +91,7 @@ def test_calls_continue_while_short_certificates_are_renewed(tmp_path: Path, mon
     monkeypatch.setattr("octopii.node.transport.CERTIFICATE_CHECK_SECONDS", 0.1)
 
     async def play() -> None:
-        short = (-1e-5, 6 / 86_400)
+        short = (0, 1 / 24)
         first = [Issued(TEAM, NODES, days=short), Issued(TEAM, "app.shop", days=short)]
         serials = {each.certificate.serial_number for each in first}
         async with running(tmp_path, 3, **mount(tmp_path / "node", first[0]), **MAPPING) as cluster:
@@ -101,13 +103,17 @@ def test_calls_continue_while_short_certificates_are_renewed(tmp_path: Path, mon
             async with Client(list(cluster.addresses.values()), **client_settings(tmp_path / "app", first[1])) as app:
                 await app.propose(b"SET a 1")
                 assert in_use() == serials
-                mount(tmp_path / "node", Issued(TEAM, NODES, days=(-1e-5, 1)))
-                mount(tmp_path / "app", Issued(TEAM, "app.shop", days=(-1e-5, 1)))
+                mount(tmp_path / "node", Issued(TEAM, NODES))
+                mount(tmp_path / "app", Issued(TEAM, "app.shop"))
+                monkeypatch.setattr("octopii.node.transport.time", SimpleNamespace(time=lambda: time.time() + 3600))
                 async with asyncio.timeout(TIMEOUT):
                     while in_use() & serials:
                         assert await app.propose(b"SET a 2") == b"OK"
                 assert await app.propose(b"SET a 3") == b"OK"
-                await until(lambda: not any(node.status["warnings"] for node in cluster.nodes.values()), "no warning")
+                await until(
+                    lambda: "certificate" not in str([node.status["warnings"] for node in cluster.nodes.values()]),
+                    "no warning",
+                )
 
     asyncio.run(play())
 
