@@ -192,7 +192,7 @@ def member_set(
             )
         _Change(client, cluster.timeout).set_names(wanted)
     done = [f"{name} is added" for name in added] + [f"{name} is removed" for name in removed]
-    result = {"members": wanted, "added": added, "removed": removed}
+    result: dict[str, object] = {"members": wanted, "added": added, "removed": removed}
     print_change(escape_controls("; ".join(done)) or "the members are those of the list", result, as_json=as_json)
 
 
