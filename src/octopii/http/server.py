@@ -8,9 +8,9 @@ no file descriptor.
 
 import asyncio
 import contextlib
-import resource
 import socket
 import ssl
+import sys
 import threading
 import time
 from collections.abc import Callable, Mapping
@@ -18,8 +18,6 @@ from concurrent.futures import Future
 from email.utils import formatdate
 from types import TracebackType
 from typing import Any
-
-import uvloop
 
 from octopii import BlockingNode, OctopiiNode
 from octopii.fork import leave_at_fork, leave_descriptor
@@ -30,6 +28,11 @@ from octopii.http.connection import Connection, SharedState
 from octopii.http.messages import Request
 from octopii.http.origins import LOOPBACK_HOSTS, check_loopback_host
 from octopii.http.problems import Problem
+
+if sys.platform != "win32":  # no node runs there, but tools import this module
+    import resource
+
+    import uvloop
 
 MAX_CONNECTIONS = 1280
 """Maximum number of connections: for 1,024 callers, all watches, and probes. More clients than this take turns."""
