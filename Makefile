@@ -2,12 +2,15 @@
 #
 #   make demo    watch it work                     make bench   the benchmarks, beside other systems
 #   make test    the test suite, about 4 minutes   make sim     1,000 seeds of the simulator, under 15 minutes
-#   make test-all  the same on every Python from 3.11 to 3.14 that is there
+#   make test-all  the same on every Python from 3.11 to 3.15 that is there
 #   make check   format, lint, types, tidiness     make chaos   real processes, and a nemesis
 #   make integration  Prometheus, a browser        make heavy   the long and large versions of all other tests
 #   make docs    the documentation site            make dist    the wheel, tried on each Python
 
-PYTHON ?= $(shell command -v python3.11 || command -v python3)
+# The system's Python is built with profile-guided optimisation, and one from pyenv is not, so tests take longer on it.
+# Debian's can create no environment without the package python3-venv.
+PYTHON ?= $(shell /usr/bin/python3.11 -c 'import ensurepip' 2>/dev/null && echo /usr/bin/python3.11 \
+	|| command -v python3.11 || command -v python3)
 VENV   ?= .venv
 BIN    := $(VENV)/bin
 # Order and random data of the tests follow from this number: `make test SEED=7`, or `SEED=random` for a new one.
@@ -21,15 +24,21 @@ seed_option := --randomly-seed=$(SEED)
 endif
 
 # Interpreters of `make test-all` and `make test-pythons`, for example PYTHONS="python3.12 /opt/python3.14/bin/python3".
-# Unless given: each of 3.11 to 3.14 that runs, by its name or as pyenv installs it.
-PYTHONS ?= $(shell for minor in 11 12 13 14; do \
+# Unless given: each of 3.11 to 3.15 that runs, by its name or as pyenv installs it.
+PYTHONS ?= $(shell for minor in 11 12 13 14 15; do \
 	for python in python3.$$minor "$$HOME"/.pyenv/versions/3.$$minor.*/bin/python; do \
 	"$$python" -c '' 2>/dev/null && echo "$$python" && break; done; done; true)
 # What may differ between versions of Python: annotations, and the order of everything.
 PORTABLE := tests/typed tests/test_state_machine.py tests/test_snapshot_format.py tests/test_docs.py tests/walrus/test_interruptions.py \
-	tests/node/test_elections.py tests/jobs/test_workers.py
+	tests/node/test_elections.py tests/jobs/test_workers.py tests/cli/sql/test_dumps.py
+# What uses each dependency, for `make test-floors`.
+DEPENDENT := tests/cli/test_help.py tests/cli/test_kv.py tests/cli/test_certs.py tests/cli/test_terminal.py \
+	tests/cli/sql/test_rows.py tests/http/test_calls.py tests/http/test_keys.py tests/http/test_metrics.py \
+	tests/sql/test_determinism.py tests/sql/test_dialect.py tests/wire/test_format.py tests/wire/test_decoders.py \
+	tests/jobs/test_schedules.py tests/typed/test_large_containers.py tests/node/test_unreachable.py \
+	tests/node/test_tls.py::test_a_cluster_and_its_clients_speak_over_mutual_tls
 
-.PHONY: demo test test-all test-pythons integration check docs dist format bench sim heavy chaos mutants install clean
+.PHONY: demo test test-all test-pythons test-floors integration check docs dist format bench sim heavy chaos mutants install clean
 .DEFAULT_GOAL := help
 
 help: ; @sed -n '3,9s/^# \{0,1\}//p' Makefile
@@ -85,7 +94,7 @@ test: $(VENV)/.ready
 
 # Each interpreter has an environment of its own, .venv/python3.N.
 test-all:
-	@test -n "$(strip $(PYTHONS))" || { echo "make: no Python 3.11 to 3.14 found: set PYTHONS" >&2; exit 1; }
+	@test -n "$(strip $(PYTHONS))" || { echo "make: no Python 3.11 to 3.15 found: set PYTHONS" >&2; exit 1; }
 	@set -e; for python in $(PYTHONS); do \
 		version=$$("$$python" -c 'import sys; print("python%d.%d" % sys.version_info[:2])'); \
 		echo "== $$version: $$python"; \
@@ -95,6 +104,24 @@ test-all:
 test-pythons:
 	@$(MAKE) --no-print-directory test-all ARGS="$(PORTABLE) $(ARGS)"
 
+# An environment with the minimum versions of pyproject.toml. It compiles only the modules that the tests import.
+FLOORS := $(VENV)/floors
+install_floors := $(BIN)/python -m pip --python $(FLOORS)/bin/python install --quiet --disable-pip-version-check \
+	--only-binary :all: --no-compile -c $(FLOORS)/constraints.txt
+
+$(FLOORS)/.ready: $(VENV)/.ready tests/floors.py
+	$(BIN)/python -m venv --clear --without-pip $(FLOORS)
+	$(BIN)/python -m tests.floors > $(FLOORS)/constraints.txt
+	$(install_floors) setuptools
+	$(install_floors) --no-build-isolation -e '.[http,sql]' hypothesis pytest pytest-randomly pytest-timeout \
+		pytest-xdist pyyaml
+	@touch $@
+
+# The oldest Typer imports names that today's Click deprecates.
+test-floors: $(FLOORS)/.ready
+	env -u PYTHONDONTWRITEBYTECODE $(FLOORS)/bin/python -m pytest -n 3 --dist worksteal $(seed_option) \
+		-m 'not heavy and not integration' -W "ignore:'click.:DeprecationWarning" $(DEPENDENT) $(ARGS)
+
 check: $(VENV)/.ready
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
@@ -102,9 +129,10 @@ check: $(VENV)/.ready
 	$(BIN)/mypy
 	$(BIN)/python -m pytest -q -p no:randomly tests/test_tidy.py tests/test_exports.py
 
+# Most of these tests wait. Those with the same `xdist_group` run one after another, on one worker.
 integration: $(VENV)/.ready-integration
 	$(BIN)/python -m tests.integration.software
-	$(BIN)/python -m pytest -m integration $(seed_option) --timeout=900 $(ARGS)
+	$(BIN)/python -m pytest -n 3 --dist loadgroup -m integration $(seed_option) --timeout=900 $(ARGS)
 
 format: $(VENV)/.ready
 	$(BIN)/ruff format .

@@ -20,6 +20,7 @@ SHORT = ("kill the leader", "partition: leader alone", "partition: one way", "pa
 
 @pytest.mark.timeout(300)
 @pytest.mark.integration
+@pytest.mark.xdist_group("processors")
 def test_a_short_run_loses_nothing_and_is_linearizable() -> None:
     """Three processes behind the proxy survive crashes, cut links, a pause and a replaced member."""
     said: list[str] = []

@@ -13,7 +13,7 @@ from octopii import CommandError, TypedStateMachine, command, query
 from octopii.http import HttpServer
 from octopii.testing.cluster import LocalCluster
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("processors")]
 
 SEED = "1"
 EXAMPLES_PER_OPERATION = "60"

@@ -15,7 +15,7 @@ from tests.cli.processes import Server, octopii, one_line
 from tests.integration.software import require
 from tests.node.cluster import free_addresses
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("mounts")]
 
 
 @pytest.fixture

@@ -40,6 +40,7 @@ def test_a_volume_without_holes_keeps_its_space(tmp_path):
     assert python("-c", WITHOUT_HOLES, tmp_path / "file") == "False True False\n"
 
 
+@pytest.mark.xdist_group("processors")
 def test_logs_and_restarts_work(tmp_path):
     """The tests of Walrus pass, and those that kill, restart and restore real nodes."""
     options = ["--assert=plain", "--randomly-seed=1", f"--basetemp={tmp_path}", "-n", "2", "-m", "not heavy"]

@@ -246,6 +246,7 @@ def test_earlier_versions_of_sqlalchemy(version: str) -> None:
         subprocess.run([sys.executable, *arguments], cwd=Path(__file__).parents[2], env=environment, check=True)
 
 
+@pytest.mark.xdist_group("processors")
 @pytest.mark.parametrize(
     "scheme",
     [

@@ -63,7 +63,10 @@ def test_a_dump_deletes_no_rows_of_other_tables(shell: Shell) -> None:
 def dump_of_iterdump(path: Path) -> bytes:
     """Return the dump of Python's module."""
     with contextlib.closing(sqlite3.connect(path)) as db:
-        return "\n".join(db.iterdump()).encode()
+        dump = "\n".join(db.iterdump()).encode()
+    if b"CREATE VIRTUAL TABLE" in dump and b"writable_schema" not in dump:
+        pytest.skip("the dump of this Python has virtual tables in a form that SQLite cannot load")
+    return dump
 
 
 def dump_of_release_1_0(path: Path) -> bytes:
