@@ -138,6 +138,18 @@ def test_a_node_with_an_empty_disk_replaces_its_predecessor_under_a_new_id():
     assert node.state_machine.query(b"GET key") == b"value"
 
 
+def test_nobody_is_told_to_check_the_address_of_a_predecessor():
+    """While the successor catches up, the dials for both ids reach it."""
+    cluster = listed_cluster()
+    node = cluster.by_name[C]
+    cluster.lose_disk(node)
+    node.slow_apply = 1.0
+    cluster.world.run_until(lambda: node.id == 4, what="the successor has its id")
+    cluster.world.run(0.5)
+    assert cluster.members() == [1, 2, 3, 4]
+    assert [each.replica.peers.refusals for each in cluster.running] == [{}, {}, {}]
+
+
 def test_a_node_that_claims_the_name_of_a_running_member_changes_nothing():
     """It is told why."""
     cluster = listed_cluster()

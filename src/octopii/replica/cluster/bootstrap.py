@@ -231,6 +231,8 @@ class ClusterBootstrap:
                 )
             self._node.availability.exclude(error)
             return
+        if type(error) is RefusedError and self._has_successor(peer, address):
+            return
         hint = ""
         if isinstance(error, WrongCluster) and self._node.leadership.is_leader and not self._is_complete:
             hint = (
@@ -238,6 +240,12 @@ class ClusterBootstrap:
                 "restart that node"
             )
         self._peers.on_refused(peer, f"node {own} cannot connect to node {peer} at {address}: {error}{hint}")
+
+    def _has_successor(self, peer: int, address: str) -> bool:
+        """Whether this node or another member has taken over the name of a peer, which is about to be removed."""
+        config, members = self._node.config, self._node.directory.membership.members.by_id
+        names = [config.effective_advertise_addr, *(each.address for other, each in members.items() if other != peer)]
+        return bool(config.members) and address in names
 
     def record_peer(self, hello: Hello) -> None:
         """As leader, write a peer's storage id or new address into the log if the member list does not have it."""
