@@ -33,7 +33,9 @@ class Events:
     def __init__(self, url: str, path: str, **headers: str) -> None:
         self._connection = http.client.HTTPConnection(urlsplit(url).netloc, timeout=20.0)
         self._connection.request(
-            "GET", f"/v1/watch/{path}", headers={name.replace("_", "-"): value for name, value in headers.items()}
+            "GET",
+            f"{urlsplit(url).path}v1/watch/{path}",
+            headers={name.replace("_", "-"): value for name, value in headers.items()},
         )
         self.response = self._connection.getresponse()
 
@@ -70,6 +72,15 @@ def test_keys_are_read_and_changed(url: str) -> None:
         assert problem(put(url, f"a?{wrong}", b""))["status"] == 422
     assert problem(put(url, "a?ttl=0.1", b""))["error"] == "TtlTooShort"
     assert problem(put(url, "%00a", b""))["status"] == 422
+
+
+def test_a_write_with_an_idempotency_key_is_refused(url: str) -> None:
+    """Its client would repeat it in the belief that it is applied once."""
+    put(url, "a", b"1")
+    for method in ("PUT", "DELETE"):
+        found = problem(request(url, "/v1/kv/a", method=method, body=b"2", headers={"Idempotency-Key": "k"}))
+        assert (found["status"], found["outcome"], "if_revision" in found["detail"]) == (400, "not_applied", True)
+    assert request(url, "/v1/kv/a", headers={"Idempotency-Key": "k"}).json["value"] == "1"
 
 
 def test_a_watch_continues_after_the_last_event(url: str) -> None:

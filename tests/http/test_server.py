@@ -14,6 +14,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
+from octopii import BlockingNode, Config
 from octopii.http import HttpServer, connection, parser, server
 from octopii.machines import KvStateMachine
 from octopii.testing.cluster import LocalCluster
@@ -155,6 +156,14 @@ def test_closing_the_server_frees_the_address(octopii_cluster: Callable[..., Loc
         first.close()
         with HttpServer(node, port=port) as second:
             assert request(second.url, "/").status == 200
+
+
+def test_the_wildcard_of_ipv6_takes_ipv4_too(tmp_path: Path) -> None:
+    """As on the node's own port."""
+    if not socket.has_dualstack_ipv6():
+        pytest.skip("this host has no IPv6")
+    with HttpServer(BlockingNode(Config(data_dir=tmp_path)), "::") as running:
+        assert request(f"http://127.0.0.1:{urlsplit(running.url).port}", "/").status == 200
 
 
 def test_a_forked_child_leaves_the_port_and_the_connections_to_its_parent(tmp_path: Path) -> None:

@@ -74,7 +74,7 @@ def test_lost_changes_are_never_passed_over_in_silence(node: BlockingNode, watch
     assert same.next() == {"id": str(newest)}
     for path in ("c/changed", "c/deleted", "c/?prefix=true"):
         assert watch(path, Last_Event_ID=last, Accept="text/event-stream").response.status == 409
-    for wrong in (last, str(1 << 50)):
+    for wrong in (last, str(1 << 59)):
         events = watch("c/?prefix=true&reset=true", Last_Event_ID=wrong)
         assert events.next() == {"id": "0", "event": "reset", "data": "{}"}
         assert [json.loads(events.next()["data"])["value"] for _ in range(2)] == ["old", "new"]

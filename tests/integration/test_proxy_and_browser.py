@@ -152,14 +152,14 @@ def test_a_page_follows_keys_through_restarts_and_gaps(browser: Any, tmp_path: P
     with nginx(tmp_path, block_with("proxy_pass").replace("127.0.0.1:8001", web)) as (plain, _):
         node = new_node(tmp_path, address)
         with server_of(node), node:
-            node.kv.put("config/a", "1")
+            first = node.kv.put("config/a", "1")
             page.goto(f"http://shop.test:{plain}/page" if is_proxied else f"http://{web}/livez")
             page.add_script_tag(content=block_with("new EventSource"))
             for path in ("config/a", "config/?prefix=true"):
                 page.evaluate(RECORD, f"/v1/watch/{path}")
             wait_for_all("1")
             forget_history(node)
-            assert request(f"http://{web}", "/v1/watch/config/?prefix=true&after=1").status == 409
+            assert request(f"http://{web}", f"/v1/watch/config/?prefix=true&after={first}").status == 409
             page.wait_for_timeout(3000)  # a page cannot see the newer ids arrive
         wait_for_all("error")
         wait_for_all("error")  # an attempt while nothing listens

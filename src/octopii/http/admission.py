@@ -5,10 +5,10 @@ keeps both until its response has been sent. So clients that are slow to send ho
 """
 
 import asyncio
-import math
 import time
 from collections import OrderedDict
 from functools import partial
+from itertools import islice
 
 from octopii.http.messages import Request
 from octopii.http.problems import Problem
@@ -31,32 +31,55 @@ class Quota:
 
     def __init__(self, amount: int) -> None:
         self.free = amount
-        self.waiting: OrderedDict[asyncio.Future[None], int] = OrderedDict()
+        self.waiting: OrderedDict[asyncio.Future[bool], tuple[int, float]] = OrderedDict()
+        """What each wants, and since when. The result of the future is whether it was granted."""
 
-    async def take(self, amount: int, seconds: float) -> None:
-        """Wait for an amount; raises `TimeoutError`."""
-        granted = asyncio.get_running_loop().create_future()
-        self.waiting[granted] = amount
-        self.give_back(0)
+    async def take(self, amount: int, timeout: float) -> float:
+        """Wait for an amount, and return what is left of the timeout; raises `Problem`."""
+        if amount <= self.free and not self.waiting:
+            self.free -= amount
+            return timeout
+        loop, began = asyncio.get_running_loop(), time.monotonic()
+        granted: asyncio.Future[bool] = loop.create_future()
+        self.waiting[granted] = amount, began
+        timer = loop.call_later(timeout, self._refuse, granted)
         try:
-            async with asyncio.timeout(seconds):
-                await granted
-        except BaseException:
-            self.waiting.pop(granted, None)
-            self.give_back(amount if granted.done() and not granted.cancelled() else 0)
+            await granted
+        except asyncio.CancelledError:
+            self._refuse(granted)
+            if not granted.cancelled() and granted.result():
+                self.give_back(amount)
             raise
+        finally:
+            timer.cancel()
+        waited = time.monotonic() - began
+        if not granted.result():
+            raise Problem(503, f"the call has waited {waited:.0f} s behind others; try again, or on another node")
+        return max(1.0, timeout - int(waited))  # whole seconds, because only calls with equal timeouts share a batch
 
     def give_back(self, amount: int = 1) -> None:
         """Free an amount, and pass it on to those who wait."""
         self.free += amount
         while self.waiting:
-            granted, wanted = next(iter(self.waiting.items()))
+            granted, (wanted, _) = next(iter(self.waiting.items()))
             if not granted.cancelled():
                 if wanted > self.free:
                     return
                 self.free -= wanted
-                granted.set_result(None)
+                granted.set_result(True)
             del self.waiting[granted]
+
+    def refuse_oldest(self, before: float, count: int) -> None:
+        """Refuse up to `count` of those who began to wait before a time."""
+        for granted, (_, since) in list(islice(self.waiting.items(), count)):
+            if since < before:
+                self._refuse(granted)
+
+    def _refuse(self, granted: "asyncio.Future[bool]") -> None:
+        self.waiting.pop(granted, None)
+        if not granted.done():
+            granted.set_result(False)
+        self.give_back(0)  # the next one may want less
 
 
 class Admission:
@@ -71,6 +94,11 @@ class Admission:
         """Whether calls wait for a turn."""
         return bool(self._turns.waiting)
 
+    def refuse_oldest(self, before: float, count: int) -> None:
+        """Refuse up to `count` calls that wait for a turn, and as many that wait for room, since before a time."""
+        self._turns.refuse_oldest(before, count)
+        self._room.refuse_oldest(before, count)
+
     async def admit(self, request: Request, timeout: float) -> tuple[bytes, float]:
         """Wait for the body and for a turn. Return the body and what is left of the timeout; raises `Problem`."""
         body, turns = request.body, self._turns
@@ -79,28 +107,22 @@ class Admission:
         if turns.free:  # then nobody waits
             turns.free -= 1
         else:
-            timeout = await _wait_for(turns, 1, timeout)
+            timeout = await turns.take(1, timeout)
         request.on_end.append(turns.give_back)
         return body, timeout
 
     async def _read_body(self, request: Request, timeout: float) -> tuple[bytes, float]:
         length = request.headers.get("content-length", "")
         size = int(length) if length.isdecimal() else MAX_BODY_BYTES
-        if SMALL_BODY_BYTES < size <= MAX_BODY_BYTES:
-            timeout = await _wait_for(self._room, size, timeout)
-            request.on_end.append(partial(self._room.give_back, size))
-        if size > MAX_BODY_BYTES or (body := await request.read_body(MAX_BODY_BYTES)) is None:
-            raise Problem(413, f"the body has more than {MAX_BODY_BYTES} bytes")
+        room = size if SMALL_BODY_BYTES < size <= MAX_BODY_BYTES else 0
+        if room:
+            timeout = await self._room.take(room, timeout)
+        kept = 0
+        try:
+            if size > MAX_BODY_BYTES or (body := await request.read_body(MAX_BODY_BYTES)) is None:
+                raise Problem(413, f"the body has more than {MAX_BODY_BYTES} bytes")
+            kept = min(room, len(body))  # a body in chunks has taken room for the largest one
+        finally:
+            self._room.give_back(room - kept)
+        request.on_end.append(partial(self._room.give_back, kept))
         return body, timeout
-
-
-async def _wait_for(quota: Quota, amount: int, timeout: float) -> float:
-    """Take an amount, and return what is left of the timeout; raises `Problem`."""
-    began = time.monotonic()
-    try:
-        await quota.take(amount, timeout)
-    except TimeoutError:
-        text = f"the call has waited {timeout:g} s behind others over HTTP; try again, or on another node"
-        raise Problem(503, text) from None
-    # Whole seconds, because only calls with equal timeouts share a batch.
-    return max(1.0, timeout - math.floor(time.monotonic() - began))

@@ -67,7 +67,7 @@ class _AsgiEndpoint(responses.Response):
 def _request_from_scope(scope: Scope, receive: Receive) -> AsgiRequest:
     source = requests.Request(scope, receive)
     headers = {name: "\n".join(source.headers.getlist(name)) for name in source.headers}
-    path, root_path = scope["path"], scope.get("root_path", "")
+    path, root_path = scope["path"], scope.get("root_path", "").rstrip("/")
     if "\N{REPLACEMENT CHARACTER}" in path:  # the server has put it for bytes that are not UTF-8, or it was sent
         sent = unquote((scope.get("raw_path") or b"").decode("latin-1"), errors="surrogateescape")
         path += "".join(each for each in sent if "\udc80" <= each <= "\udcff")  # so that the router refuses them

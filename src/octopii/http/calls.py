@@ -9,6 +9,7 @@ The types come from the annotations of the methods. A page of another site canno
 `check_origin` refuses it.
 """
 
+import functools
 import inspect
 import re
 import typing
@@ -30,6 +31,9 @@ from octopii.typed.method import check_idempotency_key, with_request
 MIN_TIMEOUT_SECONDS = 1.0
 MAX_TIMEOUT_SECONDS = 60.0
 """Limits of the parameter `timeout`."""
+
+MAX_REMEMBERED_OPTIONS = 8
+"""Combinations of options for which a method stays prepared. Most clients use one."""
 
 _QUOTED = re.compile(r'"((?:[^"\\]|\\["\\])*)"')
 
@@ -55,6 +59,7 @@ class JsonMethod:
     def __init__(self, method: Method[..., Any]) -> None:
         """Raises `TypeError` if JSON cannot represent a type of the method, such as a dict with tuples as keys."""
         self.method: Final = method
+        self.with_options: Final = functools.lru_cache(MAX_REMEMBERED_OPTIONS)(method.options)
         self.options: Final = QueryOptions if method.is_query else CallOptions
         parameters = list(inspect.signature(method.function).parameters.values())[1:]
         # A parameter that is left out gets its default where the call is encoded.
@@ -146,10 +151,11 @@ class CallEndpoints:
         if request.headers.get("content-type", "").partition(";")[0].strip().lower() != "application/json":
             raise Problem(415, "send the arguments as a JSON object, with Content-Type: application/json")
         body, options["timeout"] = await self._admission.admit(request, options["timeout"])
-        method = found.method.options(**options, idempotency_key=key)
+        method = found.with_options(**options)
         try:
             arguments = found.decode(body)
-            if method.idempotency_key is not None:
+            if key is not None:
+                method = method.options(idempotency_key=key)
                 method = with_request(method, canonical(parse_json(body)), principal=request.principal)
             given = {name: value for name, value in arguments.items() if value is not msgspec.UNSET}
             result = await self._node.call(method, **given)

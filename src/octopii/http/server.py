@@ -49,6 +49,9 @@ HURRIED_CLIENT_SECONDS = 1.0
 MAX_HURRIED_CLIENTS = 128
 """Maximum number of clients that are disconnected at once to make room."""
 
+WATCH_SECONDS = 1.0
+"""Seconds between two looks at all connections."""
+
 HANDSHAKE_SECONDS = 5.0
 """Seconds for a TLS handshake."""
 
@@ -273,7 +276,9 @@ class HttpServer:
                 seconds = HURRIED_CLIENT_SECONDS if is_crowded and connection.is_blocked else CLIENT_SECONDS
                 if connection.waiting_since is not None and connection.waiting_since < now - seconds:
                     connection.give_up()
-            await asyncio.sleep(1.0)
+            if self._shared.is_full:  # calls that make no progress must not keep probes out
+                self._admission.refuse_oldest(now - HURRIED_CLIENT_SECONDS, MAX_HURRIED_CLIENTS)
+            await asyncio.sleep(WATCH_SECONDS)
 
 
 def _places() -> int:

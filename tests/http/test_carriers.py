@@ -1,0 +1,119 @@
+"""`HttpServer` and a mounted application give the same responses; and what only a connection has to get right."""
+
+import asyncio
+import contextlib
+import re
+import socket
+import ssl
+import threading
+from collections.abc import Callable, Iterator
+
+import pytest
+import uvicorn
+from starlette.applications import Starlette
+from starlette.routing import Mount
+
+import octopii.http
+from octopii import BlockingNode, Config
+from octopii.cli.http import http_server
+from octopii.http import HttpServer, admission, application, connection
+from octopii.machines import KvStateMachine
+from octopii.testing.cluster import LocalCluster
+from octopii.wire.access import ClientRole
+from tests.http.requests import problem, request
+from tests.http.test_admission import put_head
+from tests.http.test_keys import Events
+from tests.http.test_server import Clients, read_all
+from tests.node.certificates import Certificates
+from tests.node.cluster import until
+
+
+@pytest.fixture
+def node(octopii_cluster: Callable[..., LocalCluster]) -> BlockingNode:
+    """A single node."""
+    return octopii_cluster(KvStateMachine, nodes=1).nodes[1]
+
+
+@contextlib.contextmanager
+def mounted(node: BlockingNode) -> Iterator[str]:
+    """Serve the application below /in/ of another one; yields its URL."""
+    program = Starlette(routes=[Mount("/in", octopii.http.app(node, calls=True))])
+    server = uvicorn.Server(uvicorn.Config(program, log_config=None, ws="none", lifespan="off", loop="asyncio"))
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        thread = threading.Thread(target=server.run, args=([listener],))
+        thread.start()
+        try:
+            yield f"http://127.0.0.1:{listener.getsockname()[1]}/in/"
+        finally:
+            server.should_exit = True
+            thread.join()
+
+
+@pytest.mark.parametrize("is_mounted", [False, True])
+def test_both_carry_the_same(node: BlockingNode, is_mounted: bool) -> None:
+    """Keys arrive exactly, bodies are limited, wrong requests are problems, and a watch ends with its client."""
+    with contextlib.ExitStack() as opened:
+        url = opened.enter_context(mounted(node)) if is_mounted else opened.enter_context(HttpServer(node)).url
+        root = "/in" if is_mounted else ""
+        for escaped, key in {"a%0A": "a\n", "b%2F%25": "b/%", "%EF%BF%BD+": "\ufffd+"}.items():
+            assert request(url, f"v1/kv/{escaped}", method="PUT", body=iter([b"1", b"2"])).status == 200
+            assert request(url, f"v1/kv/{escaped}").json["key"] == key
+            assert node.kv.get(key).value == b"12"
+        for status, answer in (
+            (400, request(url, "v1/kv/%FF", method="PUT")),
+            (422, request(url, "v1/kv/?prefix=true&start=%FF")),
+            (404, request(url, "v1/unknown")),
+            (405, request(url, "v1/kv/a", method="POST")),
+            (413, request(url, "v1/kv/a", method="PUT", body=iter([bytes(admission.MAX_BODY_BYTES + 1)]))),
+        ):
+            assert problem(answer)["status"] == status
+        moved = request(url, "livez/?a=1")
+        assert (moved.status, moved.headers["location"].endswith(f"{root}/livez?a=1")) == (307, True)
+        head = request(url, "", method="HEAD")
+        assert (head.body, int(head.headers["content-length"])) == (b"", len(request(url, "").body))
+        assert request(url, "v1/openapi.json").json["servers"] == [{"url": root or "/"}]
+        with contextlib.closing(Events(url, "a%0A")) as events:
+            assert events.next()["event"] == "put"
+        asyncio.run(until(lambda: node.status["subscriptions"] == 0, "the watch has ended"))
+
+
+def test_requests_that_are_sent_at_once_are_answered_in_order(node: BlockingNode, monkeypatch) -> None:
+    """More than one read takes, with bodies that are used and skipped. What is malformed comes last."""
+    monkeypatch.setattr(connection, "LEAVING_SECONDS", 0.05)
+    large = 3 * connection.READ_BYTES
+    some = put_head("a", large) + bytes(large) + put_head("a?wrong", large) + bytes(large) + 60 * put_head("a", 0)
+    with HttpServer(node) as server, Clients(server.url) as clients:
+        statuses = re.findall(rb"HTTP/1.1 (\d+) ", read_all(clients.connect(2 * some + b"nonsense\r\n")))
+    assert statuses == 2 * [b"200", b"422", *60 * [b"200"]] + [b"400"]
+
+
+def test_a_body_that_is_not_whole_is_not_applied(node: BlockingNode, monkeypatch) -> None:
+    """It may stop, or turn into nonsense. A client that waits for permission to send is refused without it."""
+    monkeypatch.setattr(octopii.http.server, "CLIENT_SECONDS", 0.3)
+    monkeypatch.setattr(octopii.http.server, "WATCH_SECONDS", 0.05)
+    chunked = b"PUT /v1/kv/a HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n1\r\nx\r\nzz\r\n"
+    sent = {408: put_head("a", 2) + b"1", 400: chunked, 413: put_head("a", 1 << 30, "Expect: 100-continue")}
+    with HttpServer(node) as server, Clients(server.url) as clients:
+        for status, data in sent.items():
+            assert re.findall(rb"HTTP/1.1 (\d+) ", read_all(clients.connect(data))) == [b"%d" % status]
+    assert node.kv.get("a") is None
+
+
+def test_large_bodies_pass_through_tls(node: BlockingNode, tmp_path) -> None:
+    """TLS has buffers of its own, which have to follow when the connection stops and resumes reading."""
+    certificates, value = Certificates(tmp_path / "certificates"), "0123456789" * 50_000
+    context = ssl.create_default_context(cafile=certificates.ca)
+    context.check_hostname = False
+    context.load_cert_chain(*certificates.issue("client-a", role=ClientRole.WRITE))
+    with http_server(node, Config(**certificates.node(1)), "127.0.0.1:0") as server:
+        assert request(server.url, "/v1/kv/a", method="PUT", body=value.encode(), tls=context).status == 200
+        assert request(server.url, "/v1/kv/a", tls=context).json["value"] == value
+        assert request(server.url, "/v1/kv/a", method="PUT", body=5 * value.encode(), tls=context).status == 413
+
+
+def test_a_bug_in_an_endpoint_gets_500(node: BlockingNode, monkeypatch, caplog) -> None:
+    """The log output has the traceback, and the client learns that the outcome is unknown."""
+    monkeypatch.setattr(application, "status_page", lambda _request: 1 / 0)
+    with HttpServer(node) as server:
+        found = problem(request(server.url, "/"))
+    assert (found["status"], found["outcome"], "ZeroDivisionError" in caplog.text) == (500, "outcome_unknown", True)
