@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-MAX_CLIENT_MODULES = 77
+MAX_CLIENT_MODULES = 78
 
 
 def loaded_by(code: str) -> set[str]:

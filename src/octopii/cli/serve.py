@@ -34,9 +34,9 @@ from octopii.cli.exit_codes import (
 )
 from octopii.cli.http import HttpOption, http_server
 from octopii.cli.systemd import ServiceNotifier
-from octopii.cli.terminal import escape_controls
 from octopii.config import Config, split_addresses
 from octopii.errors import ConfigError, CorruptLogError, ShuttingDown
+from octopii.log_text import log_text
 from octopii.node import BlockingNode
 from octopii.node.certificate import server_context
 from octopii.node.collector import limit_gc_pauses
@@ -88,7 +88,7 @@ class TextLines(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         """Format one record."""
-        return escape_controls(super().format(record))
+        return log_text(super().format(record))
 
 
 LogFormatOption = Annotated[

@@ -10,15 +10,9 @@ import re
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Final
 
-# All control characters but tab and newline; those that break or reorder a line; and halves of surrogate pairs.
-_CONTROLS: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
-
-
-def escape_controls(text: str) -> str:
-    """Return text with Python's escapes for its control characters, except for tab and newline."""
-    return _CONTROLS.sub(lambda found: found[0].encode("unicode_escape").decode(), text)
+from octopii.log_text import CONTROLS
+from octopii.log_text import escape_controls as escape_controls
 
 
 def one_line(text: str) -> str:
@@ -53,7 +47,7 @@ def print_json_text(text: str) -> None:
     if not text.isascii() and not (sys.stdout.encoding or "utf-8").lower().startswith("utf"):
         text = re.sub(r"[^\0-\x7f]", lambda found: json.dumps(found[0])[1:-1], text)
     if sys.stdout.isatty():
-        text = _CONTROLS.sub(lambda found: json.dumps(found[0])[1:-1], text)
+        text = CONTROLS.sub(lambda found: json.dumps(found[0])[1:-1], text)
     sys.stdout.write(text + "\n")
 
 
