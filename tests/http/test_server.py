@@ -158,6 +158,13 @@ def test_closing_the_server_frees_the_address(octopii_cluster: Callable[..., Loc
             assert request(second.url, "/").status == 200
 
 
+def test_a_server_without_an_event_loop_does_not_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its caller gets the error, instead of waiting for a thread that has ended."""
+    monkeypatch.setattr("uvloop.new_event_loop", lambda: os.dup(-1))
+    with pytest.raises(OSError, match="descriptor"):
+        HttpServer(BlockingNode(Config(data_dir=tmp_path))).start()
+
+
 def test_the_wildcard_of_ipv6_takes_ipv4_too(tmp_path: Path) -> None:
     """As on the node's own port."""
     if not socket.has_dualstack_ipv6():

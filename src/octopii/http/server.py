@@ -14,7 +14,6 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Mapping
-from concurrent.futures import Future
 from email.utils import formatdate
 from types import TracebackType
 from typing import Any
@@ -135,11 +134,14 @@ class HttpServer:
             address[:2], family=family, backlog=MAX_WAITING_CONNECTIONS, dualstack_ipv6=address[0] == "::"
         )
         self._listener.setblocking(False)
-        started: Future[None] = Future()
+        try:
+            loop = self._loop = uvloop.new_event_loop()
+        except BaseException:
+            self._listener.close()
+            raise
         leave_at_fork(self)
-        self._thread = threading.Thread(target=self._run, args=(started,), name=self._name, daemon=True)
+        self._thread = threading.Thread(target=self._run, args=(loop,), name=self._name, daemon=True)
         self._thread.start()
-        started.result()
 
     def close(self) -> None:
         """Finish the requests in progress and end the thread."""
@@ -182,10 +184,8 @@ class HttpServer:
 
     # --- on the server's thread ---------------------------------------------------------------------------------
 
-    def _run(self, started: "Future[None]") -> None:
-        with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            self._loop = runner.get_loop()
-            started.set_result(None)
+    def _run(self, loop: asyncio.AbstractEventLoop) -> None:
+        with asyncio.Runner(loop_factory=lambda: loop) as runner:
             runner.run(self._serve())
 
     async def _serve(self) -> None:
