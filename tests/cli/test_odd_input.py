@@ -82,7 +82,7 @@ def fault(words: list[str]) -> str | None:
     return "status 1" if words[0] == "kv" and status == 1 and "there is no key" not in screen.text else None
 
 
-@pytest.mark.parametrize("sample", [60, pytest.param(None, marks=pytest.mark.heavy)])
+@pytest.mark.parametrize("sample", [60, pytest.param(None, marks=[pytest.mark.heavy, pytest.mark.timeout(900)])])
 def test_no_value_ends_in_a_traceback(octopii_cluster, tmp_path, monkeypatch, sample) -> None:
     """Nor does it reach the terminal as it is, or pass for a missing key."""
     cluster = octopii_cluster(KvStateMachine, nodes=1)
