@@ -1,7 +1,7 @@
 """A million dataclasses in one node: the longest wait of a write, and the memory before and after a restart.
 
-One client writes all the time, while the state grows, while a snapshot is written, and while records are replaced. As a
-program, this is the embedded node: `python -m bench.large_state ADDRESS DIRECTORY [limit]`.
+One client writes all the time, while the state grows, while records are replaced, and while a snapshot is written. As a
+program, this is the embedded node: `python -m bench.large_state ADDRESS DIRECTORY`.
 """
 
 import contextlib
@@ -26,15 +26,13 @@ _TIMEOUT_SECONDS = 120
 _MEBIBYTE = 1 << 20
 _PATIENT = octopii.ClientLimits(connection=octopii.ConnectionSettings(silence_timeout=_TIMEOUT_SECONDS))
 
-_EMBEDDED = "-m bench.large_state {address} {directory}"
 SERVE = (
     "-m octopii serve --node-id 1 --bind {address} --data-dir {directory} --initial-leader "
     "--state-machine bench.large_state:Stock"
 )
 _PROGRAMS = {
     "octopii serve": SERVE,
-    "embedded, limit_gc_pauses()": f"{_EMBEDDED} limit",
-    "embedded": _EMBEDDED,
+    "embedded, limit_gc_pauses()": "-m bench.large_state {address} {directory}",
 }
 
 
@@ -74,8 +72,9 @@ def rows(effort: Effort) -> Iterator[Row]:
         figures = {name: [each[figure]] for name, each in found.items()}
         return Row(title=f"{items:,} dataclasses: {title}", unit=unit, digits=digits, figures=figures, note=note)
 
-    yield row("wait", "longest wait of a write", "ms")
-    yield row("work", "most CPU time of the node during one write", "ms", note="A busy host does not lengthen it.")
+    yield row("wait", "longest wait of a write at that size, with a snapshot", "ms")
+    yield row("growing", "longest wait of a write on the way there", "ms", note="A dict grows at 699,051 items.")
+    yield row("work", "most CPU time of the node during any write", "ms", note="It leaves out waits for a processor.")
     yield row("memory", "memory as commands have built them", "MiB")
     yield row("restored", "highest memory of a restart, relative to that", "times", digits=2)
     yield row("restart", "restart from the snapshot", "s", digits=1)
@@ -96,7 +95,7 @@ def _measure(program: str, items: int) -> dict[str, float]:
             client.call(Stock.store, 0, 1)  # waits for the election
             for first in range(0, items, _STEP):
                 write(Stock.store, first, _STEP)
-            memory = _own_bytes(pid)
+            memory, grown = _own_bytes(pid), len(waits)
             for first in range(0, items // 20, _STEP):
                 write(Stock.store, first, _STEP)
             snapshot = pool.submit(client.force_snapshot, timeout=_TIMEOUT_SECONDS)
@@ -112,7 +111,8 @@ def _measure(program: str, items: int) -> dict[str, float]:
             assert size.result() == items
             restart = time.perf_counter() - began
     return {
-        "wait": max(waits) * 1e3,
+        "wait": max(waits[grown:]) * 1e3,
+        "growing": max(waits[:grown]) * 1e3,
         "work": max(works) * 1e3,
         "memory": memory / _MEBIBYTE,
         "restored": highest / memory,
@@ -143,8 +143,7 @@ def _own_bytes(pid: int) -> int:
 
 
 if __name__ == "__main__":
-    if sys.argv[3:]:
-        octopii.limit_gc_pauses()
+    octopii.limit_gc_pauses()
     with BlockingNode(Config(node_id=1, bind_addr=sys.argv[1], data_dir=sys.argv[2], is_initial_leader=True), Stock()):
         print("started", flush=True)
         signal.pause()
