@@ -169,6 +169,7 @@ def measure_cluster(directory: Path) -> Iterator[tuple[str, Measured]]:
 
         client, program = Client([leader.address]), cluster.client_program
         yield "client's propose, in the leader", measure(lambda: client.propose(command))
+        yield "client's put, in the leader", measure(lambda: client.kv.put("key", "value"))
         process = program.process
         yield "client's propose, in the client", measure(lambda: client.propose(command))
         cluster.call(program, client.close())

@@ -137,6 +137,7 @@ class NodeDriver:
             self.replica.snapshots,
             name=f"octopii-{config.node_id}",
             on_result=self._on_job_result,
+            on_brief_result=self._on_brief_result,
             on_error=partial(self._from_thread, self.fail),
         )
         self._kernel_sync: KernelSync | None = None
@@ -160,6 +161,7 @@ class NodeDriver:
         self._wake_at = math.inf  # of that timer
         self._job_results: deque[JobResult] = deque()
         self._are_results_due = False
+        self._has_brief_result = False  # of a job that has run on this thread
         self._sync_began = 0.0
         self._change: asyncio.Event | None = None  # set when something may have changed; None if nobody waits
         self._is_open = True
@@ -344,6 +346,11 @@ class NodeDriver:
                 local.begin(now)
                 local.advance(now)
             driver.turn()
+            while self._has_brief_result and self.failure is None:
+                self._has_brief_result = False
+                self.replica.clock.now = now = boot_time()  # a lease has to be valid after the state was read
+                self._report_jobs()
+                driver.turn()
             # A timer that fires in a moment is early enough for the deadlines of calls.
             if (local.is_wake_stale and self._wake_at > now + DEFER_SECONDS) or driver.next_wake < self._wake_at:
                 self._schedule_wake(now)
@@ -481,6 +488,10 @@ class NodeDriver:
         if not self._are_results_due:
             self._are_results_due = True
             self._from_thread(self._jobs_done)
+
+    def _on_brief_result(self, result: JobResult) -> None:
+        self._job_results.append(result)
+        self._has_brief_result = True
 
     def _jobs_done(self) -> None:
         self._are_results_due = False

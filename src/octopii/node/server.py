@@ -91,6 +91,8 @@ WAITING_REQUEST_BYTES = 256
 CLOSE_SECONDS = 1.0
 """Maximum seconds in which open connections can send what was written when the node stops."""
 
+_CLIENT, _JOIN, _REQUEST = ConnectionKind.CLIENT, ConnectionKind.JOIN, FrameType.REQUEST.value  # quicker to look up
+
 
 class _Opening(msgspec.Struct):
     """An accepted connection whose handshake is not complete: its timeout, and the task that does the TLS part."""
@@ -326,16 +328,16 @@ class Server:
         """Decode frames and pass them on as messages."""
         peer = connection.peer
         assert peer is not None
-        if peer.kind is ConnectionKind.CLIENT:
+        if peer.kind is _CLIENT:
             client = self._clients[connection]
             for frame_type, payload in frames:
-                if frame_type != FrameType.REQUEST:
+                if frame_type != _REQUEST:
                     raise unexpected_frame_error(frame_type, "a client's connection")
                 client.backlog.append(payload)
                 client.backlog_bytes += WAITING_REQUEST_BYTES + payload.nbytes
             self.serve_backlog(connection)
             return
-        if peer.kind is ConnectionKind.JOIN:
+        if peer.kind is _JOIN:
             raise unexpected_frame_error(frames[0][0], "the connection of a node without an id")
         outputs: list[NodeMessage] = []
         for frame_type, payload in frames:
@@ -350,7 +352,7 @@ class Server:
         client = self._clients.get(connection)
         if client is None:
             return
-        client.in_flight = max(0, client.in_flight - answered)
+        client.in_flight = client.in_flight - answered if client.in_flight > answered else 0
         full = connection.is_write_paused and connection.unsent_bytes > self._config.client_queue_bytes
         ready: list[Request] = []
         while client.backlog and client.in_flight < MAX_CLIENT_REQUESTS and not full:
@@ -361,7 +363,7 @@ class Server:
             except MalformedMessage as error:
                 self._disconnect(connection, str(error))
                 return
-            client.in_flight += not isinstance(request, WITHOUT_REPLY)
+            client.in_flight += type(request) not in WITHOUT_REPLY
             ready.append(request)
         if ready:
             self._handler.on_client_requests(connection, ready)
@@ -533,4 +535,4 @@ def _host(connection: Connection) -> str:
 
 def _ends_request(reply: Reply) -> bool:
     """Whether a reply is the last one to its request."""
-    return not isinstance(reply, PUSHED) and not (isinstance(reply, QueryReply) and reply.more)
+    return not reply.more if type(reply) is QueryReply else type(reply) not in PUSHED

@@ -26,7 +26,7 @@ from octopii.client.api.batcher import (
 )
 from octopii.client.api.calls import CallKind, Operation
 from octopii.client.api.operations import check_timeout
-from octopii.client.api.threads import uses_gevent
+from octopii.client.api.threads import new_future, uses_gevent
 from octopii.client.core.protocol import ClientProtocol
 from octopii.config import Config
 from octopii.errors import ConfigError, OpenedBeforeFork, ShuttingDown
@@ -268,7 +268,7 @@ class NodeThread:
 
     def run_blocking(self, operation: Operation[T], timeout: Duration | None) -> T:
         """Run an operation for a plain thread."""
-        future: concurrent.futures.Future[object] = concurrent.futures.Future()
+        future: concurrent.futures.Future[object] = new_future()
         started = self._submit(operation, timeout, partial(set_result, self._thread_sink, future))
         try:
             return operation.convert(self._wait(future, timeout))
@@ -303,7 +303,7 @@ class NodeThread:
 
     def run_one_blocking(self, kind: CallKind, command: bytes, timeout: Duration | None) -> CommandResult:
         """Run one command for a plain thread."""
-        future: concurrent.futures.Future[CommandResult] = concurrent.futures.Future()
+        future: concurrent.futures.Future[CommandResult] = new_future()
         self.begin_one(kind, command, timeout, future)
         return self._wait(future, timeout)
 

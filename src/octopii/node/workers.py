@@ -13,6 +13,7 @@ from octopii.node.interrupter import Interrupter
 from octopii.node.watchdog import describe_stack
 from octopii.replica.apply.applier import Applier
 from octopii.replica.apply.jobs import (
+    ApplyJob,
     BackgroundJob,
     CapturedSnapshot,
     Job,
@@ -26,6 +27,7 @@ from octopii.replica.apply.jobs import (
 )
 from octopii.replica.disk.snapshots import SnapshotStore
 from octopii.walrus import SyncTicket
+from octopii.wire.entries import StoreBatch
 
 logger: Final = logging.getLogger("octopii.node")
 
@@ -41,6 +43,26 @@ STOP_CALL_SECONDS = 15.0
 ABANDON_SECONDS = 0.25
 """Seconds that a stop waits for an abandoned snapshot, which may be stuck in the user's code."""
 
+MAX_BRIEF_COMMANDS = 4
+"""Commands or queries of the built-in store that a job may have to run on the node's thread. More share a wake-up."""
+
+MAX_BRIEF_BYTES = 4096
+"""Bytes of the log entry of such a job."""
+
+
+def is_brief(job: Job) -> bool:
+    """Whether a job runs no code of the user, and so little that waking the apply thread would take longer."""
+    if type(job) is QueryJob:
+        return job.for_store and len(job.commands) <= MAX_BRIEF_COMMANDS
+    if type(job) is not ApplyJob or len(job.entries) != 1 or len(job.entries[0].data) > MAX_BRIEF_BYTES:
+        return False
+    payload, count = job.payloads.get(job.entries[0].index), 0
+    for item in () if payload is None else payload.items:
+        if type(item) is not StoreBatch:
+            return False
+        count += len(item.commands)
+    return 0 < count <= MAX_BRIEF_COMMANDS
+
 
 class ApplyThread:
     """Runs the jobs of an `Applier`, in order, on its own thread."""
@@ -52,14 +74,17 @@ class ApplyThread:
         *,
         name: str,
         on_result: Callable[[JobResult], None],
+        on_brief_result: Callable[[JobResult], None],
         on_error: Callable[[BaseException], None],
     ) -> None:
         self._applier = applier
         self._snapshots = snapshots
         self._on_result = on_result
+        self._on_brief_result = on_brief_result
         self._on_error = on_error
         self._queue: queue.SimpleQueue[list[Job] | None] = queue.SimpleQueue()
         self._stopping = threading.Event()
+        self._submitted = self._finished = 0  # lists of jobs; one thread writes each number
         self._next_pause = 0.0
         self._name = name
         self._background: threading.Thread | None = None
@@ -77,8 +102,16 @@ class ApplyThread:
         self.ident: Final = self._thread.ident or 0
 
     def submit(self, jobs: list[Job]) -> None:
-        """Queue jobs. Their results are delivered in the same order, except for those of a `BackgroundJob`."""
-        self._queue.put(jobs)
+        """Queue jobs. Their results are delivered in the same order, except for those of a `BackgroundJob`.
+
+        If the thread is idle and the only job `is_brief`, run that one here, and call `on_brief_result` instead.
+        """
+        if self._submitted == self._finished and len(jobs) == 1 and is_brief(job := jobs[0]):
+            assert not isinstance(job, BackgroundJob)
+            self._on_brief_result(self._applier.run(job))
+        else:
+            self._submitted += 1
+            self._queue.put(jobs)
 
     @property
     def place(self) -> str:
@@ -134,6 +167,7 @@ class ApplyThread:
                         else:
                             self._on_result(result)
                         self._is_in_snapshot = False
+                    self._finished += 1
         except BaseException as error:
             logger.exception("the thread %s has died", self._thread.name)
             self._on_error(error)

@@ -397,6 +397,7 @@ PUSHED = (*get_args(Unrequested), Event, SubscriptionEnded)
 
 
 # --- encoding ---------------------------------------------------------------------------------------------------------
+_REPLY = FrameType.REPLY.value
 _encoder = msgspec.msgpack.Encoder()
 _request_decoder: msgspec.msgpack.Decoder[Request] = msgspec.msgpack.Decoder(Request)
 _reply_decoder: msgspec.msgpack.Decoder[Reply] = msgspec.msgpack.Decoder(Reply)
@@ -451,7 +452,7 @@ def encode_replies(replies: list[Reply]) -> Iterator[bytes]:
             for part in split_results(reply):
                 yield encode_frame(FrameType.REPLY, encode_reply(part))
         else:
-            yield encode_frame(FrameType.REPLY, payload)
+            yield encode_frame(_REPLY, payload)
 
 
 def split_results(reply: ProposeReply | QueryReply) -> list[ProposeReply | QueryReply]:
