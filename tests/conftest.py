@@ -32,6 +32,9 @@ for _name in ("OCTOPII_CLUSTER", "OCTOPII_TLS_CA", "OCTOPII_TLS_CERT", "OCTOPII_
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
+YOUNG_OBJECTS = 10_000
+"""New objects that start a garbage collection. With Python's 700, collections take a twentieth of the tests' time."""
+
 
 def pytest_runtest_setup() -> None:
     """Let each test see log output, even if an earlier one has run `octopii sim`, which silences its process."""
@@ -47,6 +50,7 @@ def pytest_collection() -> Generator[None, object, object]:
     finally:
         gc.collect()
         gc.freeze()
+        gc.set_threshold(YOUNG_OBJECTS)
         gc.enable()
 
 

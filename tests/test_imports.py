@@ -33,6 +33,19 @@ def test_a_part_loads_no_other_part(code: str, unwanted: set[str]) -> None:
     assert not loaded_by(code) & unwanted
 
 
+def test_the_command_line_hides_its_modules_from_the_garbage_collector() -> None:
+    """Scanning them slows every start and exit. What a command creates later is collected as usual."""
+    code = """
+import contextlib, gc, sys
+from octopii.cli import main
+sys.argv = ["octopii", "kv", "--help"]
+with contextlib.suppress(SystemExit):
+    main()
+assert gc.isenabled() and not any(each is vars(sys.modules["octopii.cli.kv"]) for each in gc.get_objects())
+"""
+    assert "octopii.cli.kv" in loaded_by(code)
+
+
 def test_the_plugin_is_the_installed_one() -> None:
     """Pytest starts with the module that the test above measures."""
     from importlib.metadata import entry_points

@@ -3,6 +3,7 @@
 Results go to standard output. An error is one line on standard error. The exit codes are in `exit_codes.py`.
 """
 
+import gc
 import os
 import sys
 import traceback
@@ -137,6 +138,17 @@ def _root(
     """Carry the options that belong to no subcommand."""
 
 
+def _import_command(name: str) -> None:
+    """Import a subcommand, and hide all modules from the garbage collector, which would scan them again and again."""
+    gc.disable()
+    try:
+        if name in _COMMANDS:
+            import_module(f"octopii.cli.{_COMMANDS[name][0]}")
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
 def main() -> None:
     """Run the command line (console script `octopii`)."""
     if sys.getfilesystemencoding() == "ascii" and "utf8" not in sys._xoptions:
@@ -144,6 +156,7 @@ def main() -> None:
         os.execv(sys.executable, [sys.executable, "-X", "utf8", *sys.orig_argv[1:]])
     set_up_streams()
     try:
+        _import_command("".join(sys.argv[1:2]))
         app()
     except KeyboardInterrupt:
         sys.exit(EXIT_INTERRUPTED)

@@ -25,6 +25,16 @@ WALL_CLOCK_START = 1_600_000_000.0
 WALL_CLOCK_STEP_NS = 1_000_000
 """Nanoseconds by which each reading advances a child's clock. It does not run otherwise, so runs are repeatable."""
 
+_CHILD_PROGRAM = """
+import gc
+gc.disable()
+from octopii.testing.child_process import run_for_parent
+gc.freeze()
+gc.enable()
+run_for_parent()
+"""
+"""The garbage collector would scan the imported modules several times, also at exit."""
+
 
 class ProcessEnvironment(msgspec.Struct, frozen=True, array_like=True):
     """Conditions of a child process: Python's hash seed, the shift of the wall clock in seconds, the random seed."""
@@ -74,7 +84,7 @@ def run_in_child(
     path = [entry or os.getcwd() for entry in sys.path]
     request = RunRequest(*importable_name(factory), path, environment, [*commands], [*queries], snapshot_every)
     done = subprocess.run(
-        [sys.executable, "-c", "from octopii.testing.child_process import run_for_parent; run_for_parent()"],
+        [sys.executable, "-c", _CHILD_PROGRAM],
         input=msgspec.msgpack.encode(request),
         env={**os.environ, "PYTHONHASHSEED": str(environment.hash_seed), "PYTHONPATH": os.pathsep.join(path)},
         capture_output=True,
