@@ -109,12 +109,12 @@ def test_disks_that_were_empty_one_after_the_other_are_not_enough():
     first, world = cluster.by_name[A], cluster.world
     joining, ask = first.replica.joining, world.network.ask
     world.network.ask = lambda node, address: None if node is first else ask(node, address)
-    for name in (B, C):
+    for name in (A, B, C):
         world.run(1.0)
         joining.on_answer(name, cluster.by_name[name].replica.joining.answer(joining.question()))
     world.run(LONG)
     assert first.replica.identity.is_empty
-    for name in (B, C):
+    for name in (A, B, C):
         ask(first, name)
     world.network.ask = ask
     settle(cluster)
@@ -148,6 +148,17 @@ def test_nobody_is_told_to_check_the_address_of_a_predecessor():
     cluster.world.run(0.5)
     assert cluster.members() == [1, 2, 3, 4]
     assert [each.replica.peers.refusals for each in cluster.running] == [{}, {}, {}]
+
+
+def test_a_second_process_with_the_first_name_creates_no_cluster():
+    """With a list of one, nobody else could stop it."""
+    cluster = listed_cluster(1, start=False)
+    second = cluster.build(A, [A])
+    second.address = "127.0.0.1:7000"
+    cluster.start()
+    cluster.world.run(LONG)
+    assert second.replica.identity.is_empty
+    assert settle(cluster) == [1]
 
 
 def test_a_node_that_claims_the_name_of_a_running_member_changes_nothing():

@@ -6,8 +6,9 @@ handshake of the kind `JOIN`, several times per election timeout. One of two thi
 
 - The leader of a cluster answers that the node's storage id is bound to a member (see `admission.py`). The node takes
   that id, and joins as any empty node does, when the leader contacts it.
-- The first node of the list finds that all have the same list, and that there was a moment when all were empty. It
-  creates the cluster, with the positions in the list as ids. The others learn theirs in the first way.
+- The first node of the list finds that all have the same list, that there was a moment when all were empty, and that
+  its own name leads to itself. It creates the cluster, with the positions in the list as ids. The others learn theirs
+  in the first way.
 
 Members ask too, but only the listed nodes that they are not connected to. So a member that was away learns of its
 removal and of new addresses, and empty nodes with a shorter list learn that there is a cluster already.
@@ -99,11 +100,11 @@ class Joining:
         is_empty = self._identity.is_empty
         self._next_questions = now + node.config.election_timeout / (QUESTIONS_PER_ELECTION if is_empty else 1)
         if is_empty or node.availability.was_removed:
-            names = [*self._others, self._leader]
+            names = [*node.config.members, self._leader]
         else:
             connected = {self._peers.hellos[peer].address for peer in node.connected & self._peers.hellos.keys()}
             names = [name for name in self._others if name not in connected]
-        due = [name for name in dict.fromkeys(names) if name not in ("", self._name, *self._asked)]
+        due = [name for name in dict.fromkeys(names) if name and name not in self._asked]
         self._asked |= dict.fromkeys(due, now)
         return due
 
@@ -115,7 +116,7 @@ class Joining:
         """A node could not be asked."""
         del self._asked[address]
         self._reports.pop(address, None)
-        if address in self._others:
+        if address in self._node.config.members:
             self._failures[address] = reason
 
     def on_answer(self, address: str, hello: Hello) -> None:
@@ -137,7 +138,7 @@ class Joining:
         else:
             return
         if admission.leader_address and admission.leader_address != self._leader:
-            if self._leader not in self._others:
+            if self._leader not in self._node.config.members:
                 self._reports.pop(self._leader, None)
             self._leader = admission.leader_address
         if admission.node_id and (self._identity.is_empty or admission.is_removed):
@@ -202,8 +203,8 @@ class Joining:
 
     def _were_empty_together(self) -> bool:
         """Whether there was a moment when all were empty. One after the other is not enough: data can move."""
-        reports = [self._reports[name] for name in self._others]
-        return not reports or max(each.since for each in reports) < min(each.asked_at for each in reports)
+        reports = [self._reports[name] for name in self._node.config.members]
+        return max(each.since for each in reports) < min(each.asked_at for each in reports)
 
     def _found(self) -> None:
         if self._node.config.node_id != 1:
@@ -226,7 +227,7 @@ class Joining:
             return self._leader_answer()
         missing = [
             f"{name} ({self._failures.get(name, 'no answer yet')})"
-            for name in self._others
+            for name in self._node.config.members
             if name not in self._reports
         ]
         if missing:
@@ -234,6 +235,8 @@ class Joining:
                 f"it is waiting for {', '.join(missing)}. A new cluster needs all listed members to start, because one "
                 "of them may have data"
             )
+        if self._reports[self._name].hello.storage_id != self._storage_id:
+            return f"another process answers at {self._name}, the name of this node; stop one of the two"
         own_list = hash_names(self._node.config.members)
         for name in self._others:
             report = self._reports[name]
@@ -254,7 +257,7 @@ class Joining:
             return f"it cannot ask the leader at {self._leader}: {self._failures[self._leader]}"
         if not self._identity.is_empty:
             return "it finds no leader that could take it back"
-        if self._cluster_witness not in self._others:
+        if self._cluster_witness not in self._node.config.members:
             return f"{self._cluster_witness} belongs to a cluster that lists this node; start this node with that list"
         return (
             f"{self._cluster_witness} has data, but this node finds no leader that could admit it. Start the other "

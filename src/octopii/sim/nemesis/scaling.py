@@ -229,6 +229,8 @@ def _grow(cluster: ListedCluster, fault: Fault) -> EndFault:
 
 
 def _shrink(cluster: ListedCluster, fault: Fault) -> EndFault:
+    if len(cluster.nodes) > len(cluster.names):
+        return SKIPPED  # an intruder may have a name that is removed, and any empty node with the long list is admitted
     count = min(1 + int(2 * fault.pick), len(cluster.names) - 1)
     cluster.run_task(cluster.shrink(count, lingers=2.0 * fault.amount))
     return no_end
