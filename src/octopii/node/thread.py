@@ -14,8 +14,6 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeVar
 
-import uvloop
-
 from octopii.client.api.batcher import (
     EventLoopSink,
     ResultSink,
@@ -26,7 +24,7 @@ from octopii.client.api.batcher import (
 )
 from octopii.client.api.calls import CallKind, Operation
 from octopii.client.api.operations import check_timeout
-from octopii.client.api.threads import new_future, uses_gevent
+from octopii.client.api.threads import new_event_loop, new_future, uses_gevent
 from octopii.client.core.protocol import ClientProtocol
 from octopii.config import Config
 from octopii.errors import ConfigError, OpenedBeforeFork, ShuttingDown
@@ -37,6 +35,7 @@ from octopii.node.own_entry import with_own_entry
 from octopii.node.workers import SyncThreads
 from octopii.state_machine import StateMachine, check_state_machine
 from octopii.units import Duration
+from octopii.walrus.filesystem import require_unix
 from octopii.wire.entries import CommandResult
 
 logger: Final = logging.getLogger("octopii.node")
@@ -60,6 +59,7 @@ class NodeThread:
     ) -> None:
         if not isinstance(config, Config):
             raise TypeError(f"config has to be an octopii.Config, not {config!r}")
+        require_unix("a node")
         check_state_machine(state_machine)
         self._config = with_own_entry(config)
         self.state_machine = state_machine
@@ -120,7 +120,7 @@ class NodeThread:
 
     def _run(self) -> None:
         try:
-            with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+            with asyncio.Runner(loop_factory=new_event_loop) as runner:
                 runner.run(self._main())
         except BaseException as error:
             if not self._started.done():
