@@ -276,3 +276,23 @@ def test_a_stop_interrupts_a_query(tmp_path: Path) -> None:
 
         asyncio.run(play())
         assert cluster.leader.status["snapshot"]["index"] > 0
+
+
+def test_a_long_restore_is_not_called_a_stuck_call(tmp_path, monkeypatch, caplog) -> None:
+    """A large state takes its time. The warning says what the node is doing, and ends with the restore."""
+    monkeypatch.setattr(apply_monitor, "MIN_STALL_SECONDS", 0.1)
+
+    def restore_until_warned(book, data):
+        asyncio.run(until(lambda: "calls to this node wait" in caplog.text, "the node warns"))
+        restore(book, data)
+
+    with LocalCluster(Book, directory=tmp_path, nodes=1, election_timeout=0.05, heartbeat_interval=0.01) as cluster:
+        cluster.leader.call(Book.publish)
+        cluster.leader.force_snapshot()
+        cluster.kill(1)
+        restore = Book.restore
+        monkeypatch.setattr(Book, "restore", restore_until_warned)
+        cluster.restart(1)
+        assert cluster.leader.call(Book.current) == 1
+    assert "node 1 is still restoring a snapshot" in caplog.text
+    assert "does not return" not in caplog.text

@@ -9,7 +9,7 @@ from octopii.node.interrupter import Interruption, user_frames
 from octopii.node.watchdog import MAX_FRAMES, describe_stack
 from octopii.node.workers import ApplyThread
 from octopii.replica.apply.applier import Applier
-from octopii.replica.apply.jobs import ApplyJob, Job, QueryJob
+from octopii.replica.apply.jobs import ApplyJob, Job, QueryJob, RestoreJob, SnapshotJob
 from octopii.replica.core.availability import ApplyStall
 from octopii.replica.replica import Replica
 from octopii.typed.commands import called_name, split_prefix
@@ -124,7 +124,10 @@ class ApplyMonitor:
         frames = list(user_frames(sys._current_frames().get(self._thread.ident)))
         calls = [f"{each.f_code.co_name} ({each.f_code.co_filename}:{each.f_lineno})" for each in frames[:MAX_FRAMES]]
         place = ", ".join(reversed(calls)) or describe_stack(self._thread.ident)
-        index, command = self._position[0], self._applier.running.command
+        index, command, applied = self._position[0], self._applier.running.command, self._replica.pipeline.applied_index
+        if isinstance(job, RestoreJob | SnapshotJob):
+            activity = f"is still {'restoring' if isinstance(job, RestoreJob) else 'taking'} a snapshot"
+            return ApplyStall(seconds, applied, place, activity, f"a large state takes its time, but {_OTHER_REMEDY}")
         if self._queries is not None:
             queries, position = self._queries[0].commands, self._position[2]
             call, remedy = _name("query", queries[min(position, len(queries) - 1)]), _QUERY_REMEDY
@@ -136,7 +139,7 @@ class ApplyMonitor:
             remedy = _COMMAND_REMEDY if is_compaction else _OTHER_REMEDY
         else:
             call, remedy = f"a call after entry {index}", _OTHER_REMEDY
-        return ApplyStall(seconds, self._replica.pipeline.applied_index, place, call, remedy.format(index=index))
+        return ApplyStall(seconds, applied, place, f"does not return from {call}", remedy.format(index=index))
 
 
 def _name(kind: str, call: bytes) -> str:

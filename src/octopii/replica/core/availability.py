@@ -54,7 +54,7 @@ class ApplyStall(msgspec.Struct, frozen=True):
     seconds: float
     applied_index: int
     place: str
-    call: str
+    activity: str
     remedy: str
 
 

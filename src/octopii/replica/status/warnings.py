@@ -42,7 +42,7 @@ def stall_warning(node: LocalNode) -> str:
     if stall is None:
         return ""
     return (
-        f"the state machine of node {node.config.node_id} does not return from {stall.call}: "
+        f"the state machine of node {node.config.node_id} {stall.activity}: "
         f"{stall.place}; calls to this node wait; {stall.remedy}"
     )
 
