@@ -26,6 +26,7 @@ def batch(kind, *commands):
 
 
 def test_only_a_few_small_calls_of_the_store_are_brief():
+    """Anything else may take long, or run code of the user."""
     most = [b"x"] * MAX_BRIEF_COMMANDS
     assert is_brief(job(batch(StoreBatch, *most)))
     assert is_brief(QueryJob(1, most, for_store=True))
@@ -52,6 +53,7 @@ def threads(monkeypatch):
 
 
 def test_a_put_needs_no_other_thread_but_waits_for_a_command_before_it(octopii_cluster, threads):
+    """While the apply thread is busy, the put queues behind its job, and the node still answers."""
     began, may_end = threading.Event(), threading.Event()
 
     class Waiting(KvStateMachine):
