@@ -244,6 +244,7 @@ def _intrude(cluster: Cluster, fault: Fault) -> EndFault:
         node = cluster.build(STRANGER, [STRANGER, "127.0.0.1:6001", name])
         cluster.run_task(_visit(cluster, node, 1.0))  # as a task, so that the cluster does not shrink to that member
     else:
+        cluster.unwanted.discard(name)  # an empty node needs no seat, even under a name that was removed
         node = cluster.build(name, cluster.names)
         node.address = f"127.0.0.1:{7000 + fault.number}"
         cluster.launch(node)
