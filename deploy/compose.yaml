@@ -13,9 +13,11 @@ name: octopii
 
 x-node: &node
   image: octopii
-  build:
-    context: ..
-    dockerfile: deploy/Dockerfile
+  pull_policy: never
+  # Each node finds its own entry by its host name.
+  command: >-
+    serve --members node1:5001,node2:5001,node3:5001 --bind 0.0.0.0:5001 --data-dir /var/lib/octopii/node
+    --http 0.0.0.0:8001 --insecure
   environment:
     OCTOPII_CLUSTER: node1:5001,node2:5001,node3:5001
   restart: on-failure
@@ -24,23 +26,22 @@ x-node: &node
 services:
   node1:
     <<: *node
-    command: >-
-      serve --node-id 1 --bind 0.0.0.0:5001 --advertise node1:5001 --peer 2=node2:5001 --peer 3=node3:5001
-      --initial-leader --data-dir /var/lib/octopii/node --http 0.0.0.0:8001 --insecure
+    # Only this service builds the image. Several builds of one name would conflict.
+    build:
+      context: ..
+      dockerfile: deploy/Dockerfile
+    pull_policy: build
+    hostname: node1
     ports: ["127.0.0.1:8001:8001"]
     volumes: ["node1:/var/lib/octopii"]
   node2:
     <<: *node
-    command: >-
-      serve --node-id 2 --bind 0.0.0.0:5001 --advertise node2:5001 --peer 1=node1:5001 --peer 3=node3:5001
-      --data-dir /var/lib/octopii/node --http 0.0.0.0:8001 --insecure
+    hostname: node2
     ports: ["127.0.0.1:8002:8001"]
     volumes: ["node2:/var/lib/octopii"]
   node3:
     <<: *node
-    command: >-
-      serve --node-id 3 --bind 0.0.0.0:5001 --advertise node3:5001 --peer 1=node1:5001 --peer 2=node2:5001
-      --data-dir /var/lib/octopii/node --http 0.0.0.0:8001 --insecure
+    hostname: node3
     ports: ["127.0.0.1:8003:8001"]
     volumes: ["node3:/var/lib/octopii"]
   prometheus:
