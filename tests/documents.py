@@ -16,6 +16,8 @@ NOT_RUN = {
     r"(\S+/)?pip install ": "it needs a package registry; `make dist` installs the wheel",
     r"python3\S* -m venv ": "the environment would stay empty without pip",
     r"useradd |ln -s /opt/|mkdir /etc/": "it needs root, and changes the host",
+    r"docker |kubectl ": "it needs a container engine",
+    r"helm ": "it needs an API server; tests/integration/test_helm_chart.py starts one, and runs it",
     r"systemctl ": "it needs systemd; the tests of operations.md start and stop the unit's process instead",
 }
 """How such a command begins, and the reason. `tests/test_code_blocks.py` checks what can be checked."""

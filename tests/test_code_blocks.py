@@ -37,6 +37,7 @@ TESTED_BY = {
     "docs/jobs.md": dict.fromkeys(
         ("BlockingClient()", "shop.buy(7)", "def lifespan"), "test_the_parts_of_the_page_on_jobs_work"
     ),
+    "docs/kubernetes.md": dict.fromkeys(("issuerRef", "modules:"), "test_the_commands_of_the_page_work"),
     "docs/operations.md": {
         "certs init --dir": "test_three_nodes_are_deployed_with_tls",
         "both.pem": "test_the_authority_is_rotated",

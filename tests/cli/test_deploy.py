@@ -18,9 +18,12 @@ import yaml  # type: ignore[import-untyped]
 from octopii import Config
 from octopii.cli.app import app
 from octopii.cli.exit_codes import FINAL
-from octopii.cli.serve import STOP_SECONDS, parse_peers
+from octopii.cli.serve import STOP_SECONDS
 from octopii.cli.systemd import ServiceNotifier
+from octopii.node.own_entry import find_entry
+from octopii.version import __version__
 from tests.cli.processes import OCTOPII, Server
+from tests.integration.software import require
 from tests.node.cluster import free_addresses
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -70,27 +73,36 @@ def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
 
 
 def test_the_nodes_of_the_compose_file_are_one_cluster() -> None:
-    """Each service is a valid `octopii serve`. The nodes name each other, and one of them creates the cluster."""
+    """Each service is a valid `octopii serve` that finds itself in the member list, and one builds the image."""
     compose = yaml.safe_load((DEPLOY / "compose.yaml").read_text(encoding="utf-8"))
     nodes = {name: one for name, one in compose["services"].items() if name.startswith("node")}
-    configs = {}
     for name, one in nodes.items():
         options = parse_serve(shlex.split(one["command"]))
-        configs[name] = Config(
-            node_id=options["node_id"],
-            bind_addr=options["bind"],
-            advertise_addr=options["advertise"],
-            peers=parse_peers(options["peer"]),
-            is_initial_leader=options["initial_leader"],
-            insecure=options["insecure"],
-        )
+        config = Config(members=options["members"], bind_addr=options["bind"], insecure=options["insecure"])
+        assert list(config.members) == [f"{each}:5001" for each in nodes]
+        assert find_entry(config, one["hostname"]) == f"{name}:5001"
         assert options["http"].endswith(one["ports"][0].rpartition(":")[2])
         assert str(options["data_dir"]).startswith(one["volumes"][0].partition(":")[2])
         assert one["volumes"][0].partition(":")[0] in compose["volumes"]
-    addresses = {config.node_id: config.effective_advertise_addr for config in configs.values()}
-    assert all({**config.peers, config.node_id: addresses[config.node_id]} == addresses for config in configs.values())
-    assert sum(config.is_initial_leader for config in configs.values()) == 1
-    assert all(address.partition(":")[0] in nodes for address in addresses.values())
+    policies = [("build" in one, one["pull_policy"]) for one in nodes.values()]
+    assert policies == [(True, "build"), (False, "never"), (False, "never")]
+
+
+@pytest.mark.integration
+def test_compose_accepts_its_file() -> None:
+    """`docker-compose config` has neither an error nor a warning."""
+    command = [require("docker-compose"), "--file", str(DEPLOY / "compose.yaml"), "config", "--quiet"]
+    ran = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert (ran.returncode, ran.stderr) == (0, "")
+
+
+def test_the_chart_fits_the_image() -> None:
+    """It has the version of the package, and its pods have the numeric user of the Dockerfile."""
+    chart = yaml.safe_load((DEPLOY / "helm/Chart.yaml").read_text(encoding="utf-8"))
+    assert chart["version"] == chart["appVersion"] == __version__
+    security = yaml.safe_load((DEPLOY / "helm/values.yaml").read_text(encoding="utf-8"))["podSecurityContext"]
+    users = re.findall(r"^USER (.*)$", (DEPLOY / "Dockerfile").read_text(encoding="utf-8"), re.MULTILINE)
+    assert users == [f"{security['runAsUser']}:{security['runAsGroup']}"]
 
 
 def test_the_image_starts_a_node() -> None:

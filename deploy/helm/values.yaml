@@ -1,0 +1,156 @@
+# docs/kubernetes.md explains how to install, scale and restore. You have to set `image.repository` and one choice of `tls`.
+
+image:
+  # Your image: deploy/Dockerfile, and the package of your state machine on top of it.
+  repository: ""
+  # Empty: the chart's appVersion.
+  tag: ""
+  # sha256:...; it replaces the tag.
+  digest: ""
+  pullPolicy: IfNotPresent
+imagePullSecrets: []
+
+# MODULE:CLASS. Empty: the built-in key-value store.
+stateMachine: ""
+
+# Three nodes survive the loss of one, five the loss of two. Change it with `helm upgrade`, not with `kubectl scale`.
+replicaCount: 3
+
+# Further settings of the nodes, as the text of a TOML file; see docs/reference.md.
+config: ""
+# Further options of `octopii serve`.
+extraArgs: []
+# text or json.
+logFormat: json
+
+tls:
+  # Without TLS, everyone who reaches a node is an administrator.
+  enabled: true
+  # Either let cert-manager issue all certificates, for example {kind: ClusterIssuer, name: company-ca},
+  issuerRef: {}
+  # or name a secret with tls.crt, tls.key and ca.crt. All nodes share it.
+  secretName: ""
+  # The role of each of your applications, by a DNS name in its certificate, for example {shop.example.com: write}.
+  clients: {}
+
+# Kubernetes does not let you change these after the installation. Volumes outlive their pods and the release.
+persistence:
+  size: 10Gi
+  # Empty: the default class. Every write waits for a sync of this volume.
+  storageClassName: ""
+
+# A node needs about 200 MiB, plus twice your state. A CPU limit would stall heartbeats.
+resources:
+  requests: {cpu: 500m, memory: 512Mi}
+
+# required: no two nodes share a host, so there have to be `replicaCount` hosts. preferred: they may, as in kind or minikube.
+podAntiAffinity: required
+nodeAffinity: {}
+# Empty: spread over zones where possible. A constraint without `labelSelector` gets that of the nodes.
+topologySpreadConstraints: []
+nodeSelector: {}
+tolerations: []
+priorityClassName: ""
+podAnnotations: {}
+podLabels: {}
+extraEnv: []
+extraEnvFrom: []
+extraVolumes: []
+extraVolumeMounts: []
+
+# Passes once the node has loaded its state, with or without a leader. That may take an hour.
+startupProbe: {periodSeconds: 1, timeoutSeconds: 5, failureThreshold: 3600}
+# Passes while the node has caught up and accepts calls. A rolling update waits for it.
+readinessProbe: {periodSeconds: 2, timeoutSeconds: 5, failureThreshold: 3}
+# Fails only if the process hangs. Decoding a large snapshot can silence it for a while, so it has two minutes.
+livenessProbe: {periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 12}
+
+# Seconds that a node goes on after its pod is deleted, so that the Service stops sending it new connections first.
+preStopSeconds: 3
+
+# Lets a drain evict one node at a time.
+podDisruptionBudget:
+  enabled: true
+
+# The address for clients. It leads to the nodes that are ready.
+service:
+  annotations: {}
+
+# Admits only the pods of this release and the peers in `from`, such as [{podSelector: {matchLabels: {app: shop}}}].
+networkPolicy:
+  enabled: false
+  from: []
+
+# `octopii worker`, in the same image; see docs/jobs.md.
+workers:
+  enabled: false
+  # Modules with tasks, such as [shop.tasks].
+  modules: []
+  replicaCount: 2
+  concurrency: 8
+  # Time for running jobs to finish when a worker stops.
+  graceSeconds: 25
+  extraArgs: []
+  # Needed with `tls.secretName`.
+  tlsSecretName: ""
+  resources:
+    requests: {cpu: 100m, memory: 128Mi}
+  serviceAccountName: ""
+  affinity: {}
+  nodeSelector: {}
+  tolerations: []
+  podAnnotations: {}
+  podLabels: {}
+  extraEnv: []
+  extraEnvFrom: []
+  extraVolumes: []
+  extraVolumeMounts: []
+
+# `octopii snapshot save` on a schedule.
+backup:
+  enabled: false
+  # An existing PersistentVolumeClaim. The files are named NAME-20270120T030000Z.snapshot.
+  claimName: ""
+  schedule: "0 3 * * *"
+  timeZone: Etc/UTC
+  # Number of files to keep. Older ones are deleted after a backup has succeeded.
+  keep: 7
+  # Time for one backup with its retries.
+  deadlineSeconds: 3600
+  # Needed with `tls.secretName`.
+  tlsSecretName: ""
+  resources:
+    requests: {cpu: 100m, memory: 128Mi}
+  nodeSelector: {}
+  tolerations: []
+  podAnnotations: {}
+  podLabels: {}
+
+# The Job that changes the members before an upgrade or a rollback. It has the nodes' nodeSelector and tolerations.
+scaleHook:
+  resources:
+    requests: {cpu: 100m, memory: 128Mi}
+  podAnnotations: {}
+  podLabels: {}
+
+# Begins a new cluster with a backup. It needs `replicaCount: 1`; grow afterwards.
+restore:
+  claimName: ""
+  file: ""
+
+# For all pods. They meet the Pod Security Standard `restricted`, and do not use the Kubernetes API.
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 5001
+  runAsGroup: 5001
+  fsGroup: 5001
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+
+clusterDomain: cluster.local
+nameOverride: ""
+fullnameOverride: ""

@@ -1,0 +1,149 @@
+"""Helm accepts the chart, a real API server accepts what it renders, and wrong values get an error with the remedy."""
+
+import re
+import shlex
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml  # type: ignore[import-untyped]
+
+from tests.documents import BLOCKS, blocks
+from tests.integration.kubernetes.control_plane import CHART, ApiError, ControlPlane, control_plane, run_helm
+
+pytestmark = pytest.mark.integration
+
+PAGE = "docs/kubernetes.md"
+LONGEST_RELEASE = "r" * 53
+
+MINIMAL: dict[str, Any] = {"image": {"repository": "shop"}, "tls": {"enabled": False}}
+
+_POD = {
+    "nodeSelector": {"pool": "state"},
+    "tolerations": [{"key": "state", "operator": "Exists"}],
+    "podAnnotations": {"example.com/port": "8001"},
+    "podLabels": {"team": "1", "app.kubernetes.io/component": "ignored"},
+}
+_EXTRA = {
+    "extraArgs": ["--timeout", "5"],
+    "extraEnv": [{"name": "COLOR", "value": "blue"}],
+    "extraEnvFrom": [{"secretRef": {"name": "passwords"}}],
+    "extraVolumes": [{"name": "cache", "emptyDir": {}}],
+    "extraVolumeMounts": [{"name": "cache", "mountPath": "/cache"}],
+}
+_AFFINITY = {
+    "preferredDuringSchedulingIgnoredDuringExecution": [
+        {"weight": 1, "preference": {"matchExpressions": [{"key": "ssd", "operator": "Exists"}]}}
+    ]
+}
+EVERYTHING: dict[str, Any] = {
+    **_POD,
+    **_EXTRA,
+    "image": {"repository": "example.com/shop", "digest": "sha256:" + "0" * 64},
+    "imagePullSecrets": [{"name": "registry"}],
+    "replicaCount": 1,
+    "config": 'session_ttl = "2h"\n',
+    "tls": {"secretName": "nodes", "clients": {"*.example.com": "read"}},
+    "persistence": {"storageClassName": "fast"},
+    "podAntiAffinity": "preferred",
+    "nodeAffinity": _AFFINITY,
+    "topologySpreadConstraints": [{"topologyKey": "rack", "maxSkew": 1, "whenUnsatisfiable": "DoNotSchedule"}],
+    "priorityClassName": "system-cluster-critical",
+    "preStopSeconds": 0,
+    "service": {"annotations": {"example.com/owner": "shop"}},
+    "networkPolicy": {"enabled": True, "from": [{"podSelector": {"matchLabels": {"app": "shop"}}}]},
+    "workers": {
+        **_POD,
+        **_EXTRA,
+        "enabled": True,
+        "modules": ["shop.tasks"],
+        "tlsSecretName": "workers",
+        "serviceAccountName": "default",
+        "affinity": {"nodeAffinity": _AFFINITY},
+    },
+    "backup": {**_POD, "enabled": True, "claimName": "backups", "tlsSecretName": "backup", "deadlineSeconds": 10**7},
+    "restore": {"claimName": "backups", "file": "monday: 1.snapshot"},
+}
+
+
+@pytest.fixture(scope="module")
+def plane(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ControlPlane]:
+    """An API server without controllers."""
+    with control_plane(tmp_path_factory.mktemp("control-plane"), with_controllers=False) as running:
+        yield running
+
+
+def submit(plane: ControlPlane, release: str, values: dict[str, Any]) -> list[str]:
+    """Let the API server check each rendered object, hooks too, and a pod of each template. Returns their kinds."""
+    objects = [each for each in yaml.safe_load_all(plane.helm("template", release, CHART, values=values)) if each]
+    for each in objects:
+        group = "api" if each["apiVersion"] == "v1" else "apis"
+        resource = re.sub("y$", "ie", each["kind"].lower()) + "s"
+        path = f"/{group}/{each['apiVersion']}/namespaces/{each['metadata']['namespace']}/{resource}"
+        plane.request("POST", f"{path}?dryRun=All&fieldValidation=Strict", each)
+        spec = each.get("spec", {})
+        if pod := spec.get("jobTemplate", {"spec": spec})["spec"].get("template"):
+            for claim in spec.get("volumeClaimTemplates", ()):
+                name = claim["metadata"]["name"]
+                pod["spec"]["volumes"].append({"name": name, "persistentVolumeClaim": {"claimName": name}})
+            pod["metadata"]["name"] = "trial"
+            plane.request("POST", "pods?dryRun=All&fieldValidation=Strict", pod)
+    return [each["kind"] for each in objects]
+
+
+def test_the_api_server_accepts_all_objects(plane: ControlPlane) -> None:
+    """With the fewest values, and with all and the longest name, no field is unknown and each pod is restricted."""
+    for values in (MINIMAL, EVERYTHING):
+        plane.helm("lint", "--strict", CHART, values=values)
+    always = ["ConfigMap", "Job", "PodDisruptionBudget", "Service", "Service", "StatefulSet"]
+    assert sorted(submit(plane, "on", MINIMAL)) == always
+    optional = ["CronJob", "Deployment", "NetworkPolicy"]
+    assert sorted(submit(plane, LONGEST_RELEASE, EVERYTHING)) == sorted(always + optional)
+
+
+def test_the_api_server_refuses_what_is_wrong(plane: ControlPlane) -> None:
+    """So the test above can fail."""
+    with pytest.raises(ApiError, match="violates PodSecurity"):
+        submit(plane, "octopii", MINIMAL | {"securityContext": {"allowPrivilegeEscalation": True}})
+    with pytest.raises(ApiError, match="unknown field"):
+        submit(plane, "octopii", MINIMAL | {"resources": {"request": {}}})
+
+
+def test_the_commands_of_the_page_work(plane: ControlPlane, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """Its Helm commands succeed in their order, with its values. Without controllers, no hook can run."""
+    (tmp_path / "values.yaml").write_text("".join(blocks(PAGE, "yaml")), encoding="utf-8")
+    (tmp_path / "deploy").symlink_to(CHART.parent)
+    monkeypatch.chdir(tmp_path)
+    commands = [shlex.split(command) for block in BLOCKS if block.page == PAGE for command in block.commands]
+    output = "".join(plane.helm(*words, "--no-hooks", values={}) for program, *words in commands if program == "helm")
+    assert "OCTOPII_CLUSTER=octopii.shop.svc.cluster.local:5001" in output
+    names = {name for each in plane.items("certificates") for name in each["spec"]["dnsNames"]}
+    assert len(names) == 4
+    assert all(f"`{name}`" in (CHART.parents[1] / PAGE).read_text(encoding="utf-8") for name in names)
+
+
+@pytest.mark.parametrize(
+    ("values", "message"),
+    [
+        ({"image": {"repository": ""}}, "set image.repository"),
+        ({"tls": {}}, "set tls.issuerRef.name for cert-manager, or tls.secretName"),
+        ({"tls": {"enabled": False, "secretName": "nodes"}}, "no effect with tls.enabled=false"),
+        ({"tls": {"secretName": "nodes"}, "backup": {"enabled": True}}, "set backup.tlsSecretName"),
+        ({"tls": {"secretName": "nodes", "clients": {"shop": "root"}}}, "tls.clients.shop"),
+        ({"workers": {"enabled": True}}, "set workers.modules"),
+        ({"backup": {"enabled": True}}, "set backup.claimName"),
+        ({"backup": {"keep": 0}}, "backup.keep"),
+        ({"backup": {"keep": None}}, "keep"),
+        ({"restore": {"file": "monday"}}, "set both restore.claimName and restore.file"),
+        ({"restore": {"file": "monday", "claimName": "backups"}}, "restore with replicaCount=1"),
+        ({"replicaCount": 0}, "replicaCount"),
+        ({"replicas": 5}, "replicas"),
+        ({"stateMachine": "shop.Shop"}, "stateMachine"),
+    ],
+)
+def test_wrong_values_are_refused(tmp_path: Path, values: dict[str, Any], message: str) -> None:
+    """The error names the value."""
+    ran = run_helm(tmp_path, "template", "--kube-version=1.30.0", CHART, values=MINIMAL | values)
+    assert ran.returncode == 1
+    assert re.search(message, ran.stderr), ran.stderr

@@ -1,0 +1,167 @@
+"""Helm and the real controllers of Kubernetes run the chart, with processes as pods, while a client writes."""
+
+import json
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.integration.kubernetes.cert_manager import Issuer
+from tests.integration.kubernetes.cluster import Cluster, running_cluster
+from tests.integration.kubernetes.control_plane import ApiError, wait_for
+
+pytestmark = pytest.mark.integration
+
+VALUES: dict[str, Any] = {
+    "image": {"repository": "ledger"},
+    "stateMachine": "ledger:Ledger",
+    "preStopSeconds": 1,
+    "readinessProbe": {"periodSeconds": 1},
+    "backup": {"enabled": True, "claimName": "backups", "keep": 2},
+}
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[Cluster]:
+    """An empty cluster with a claim for backups. No pod may crash, fail a probe or have to be killed."""
+    with running_cluster(tmp_path) as running:
+        running.create_claim("backups")
+        yield running
+        assert running.faults == []
+
+
+def start_writer(cluster: Cluster, secret: str | None) -> None:
+    """Start an application that knows only the Service. It has the settings of a backup's pod, and its own secret."""
+    pod = cluster.plane.request("GET", "cronjobs/octopii-backup")["spec"]["jobTemplate"]["spec"]["template"]["spec"]
+    pod["containers"][0] |= {"command": ["python", "-c", "import ledger; ledger.write()"], "args": []}
+    for volume in pod["volumes"]:
+        if "secret" in volume:
+            volume["secret"]["secretName"] = secret
+    cluster.plane.create("pods", "writer", spec=pod)
+    wait_for(lambda: any(pod.name == "writer" for pod in cluster.kubelet.pods), "the writer")
+
+
+def acknowledged(cluster: Cluster) -> int:
+    """Return the number of the writer's acknowledged writes."""
+    return cluster.kubelet.pod("writer").log.count("acknowledged")
+
+
+def wait_for_writes(cluster: Cluster, count: int = 3) -> None:
+    """Wait until the cluster has acknowledged further writes."""
+    wanted = acknowledged(cluster) + count
+    wait_for(lambda: acknowledged(cluster) >= wanted or cluster.faults, "writes")
+
+
+def assert_have_writes(cluster: Cluster, size: int, count: int) -> None:
+    """Check that all nodes have the first writes, and none twice."""
+    assert count > 0
+    addresses = {node.name: f"{node.address}:5001" for node in map(cluster.node, range(size))}
+    cluster.node(0).execute("python", "-c", f"import ledger; ledger.check({count}, {addresses})")
+
+
+def settle(cluster: Cluster, size: int) -> dict[int, int]:
+    """Wait until exactly the first pods are the members, all vote, and writes go on. Returns the id of each ordinal."""
+    cluster.wait_for_rollout()
+    wait_for_writes(cluster)
+    members = json.loads(cluster.node(0).execute("octopii", "member", "list", "--json", "--timeout=60"))
+    ids = {int(re.split(r"[-.]", member["address"])[1]): member["id"] for member in members}
+    assert (sorted(ids), [member["role"] for member in members]) == (list(range(size)), ["voter"] * size)
+    return ids
+
+
+def back_up(cluster: Cluster) -> list[str]:
+    """Do what `kubectl create job --from=cronjob/octopii-backup` does; returns the files on the volume."""
+    template = cluster.plane.request("GET", "cronjobs/octopii-backup")["spec"]["jobTemplate"]
+    cluster.plane.create("jobs", "backup", spec=template["spec"])
+    wait_for(lambda: cluster.plane.request("GET", "jobs/backup")["status"].get("succeeded") or cluster.faults, "backup")
+    return sorted(cluster.kubelet.pod("writer").execute("ls", "/backup").split())
+
+
+def update_with_a_slow_node(cluster: Cluster, values: dict[str, Any]) -> None:
+    """Replace all pods. While one restores its snapshot, neither the update nor a drain takes a second one."""
+    old = [cluster.node(ordinal) for ordinal in range(3)]
+    cluster.kubelet.most_unready = 0
+    cluster.upgrade(values)
+    wait_for(lambda: "restoring" in cluster.node(2).log or cluster.faults, "the restore")
+    wait_for_writes(cluster, 20)
+    assert (cluster.node(2).has_started, cluster.node(2).is_ready) == (False, False)
+    with pytest.raises(ApiError, match="disruption budget"):
+        cluster.plane.create("pods/octopii-0/eviction", "octopii-0", apiVersion="policy/v1", kind="Eviction")
+    assert [pod.is_deleted.is_set() for pod in old] == [False, False, True]
+    cluster.node(2).execute("touch", "restored")
+    cluster.wait_for_rollout()
+    assert cluster.kubelet.most_unready == 1
+    assert all("received SIGTERM" in pod.log for pod in old)
+
+
+def lose_volume(cluster: Cluster, ordinal: int) -> None:
+    """Kill a node, and delete its claim and its pod."""
+    lost = cluster.node(ordinal)
+    cluster.plane.request("DELETE", f"persistentvolumeclaims/data-{lost.name}")
+    lost.is_killed.set()
+    cluster.plane.request("DELETE", f"pods/{lost.name}")
+    wait_for(lambda: cluster.node(ordinal) is not lost and cluster.node(ordinal).is_ready, "the new pod")
+
+
+def test_no_write_is_lost_in_the_life_of_a_release(cluster: Cluster) -> None:
+    """With certificates as cert-manager writes them, no call fails or is lost, and each step is one Helm command."""
+    tls = {"issuerRef": {"name": "company-ca"}, "clients": {"shop.example.com": "write"}}
+    values = VALUES | {"tls": tls, "workers": {"enabled": True, "modules": ["ledger"], "replicaCount": 1}}
+    cluster.upgrade(values)
+    issuer = Issuer()
+    shop = {"secretName": "shop-tls", "dnsNames": ["shop.example.com"], "usages": ["client auth"]}
+    for spec in (shop, *(certificate["spec"] for certificate in cluster.plane.items("certificates"))):
+        issuer.issue(cluster.plane, spec)
+    start_writer(cluster, "shop-tls")
+    first = settle(cluster, 3)
+    wait_for(lambda: "hello from a task" in cluster.kubelet.pod("octopii-worker").log, "a task")
+
+    slow = values | {"extraEnv": [{"name": "LEDGER_SLOW_HOST", "value": "octopii-2"}]}
+    update_with_a_slow_node(cluster, slow)
+    assert settle(cluster, 3) == first
+
+    lose_volume(cluster, 0)
+    replaced = settle(cluster, 3)
+    assert replaced[0] not in first.values()
+
+    kept = [cluster.node(ordinal) for ordinal in range(3)]
+    for size in (5, 3, 5):
+        cluster.upgrade(slow | {"replicaCount": size})
+        assert settle(cluster, size).items() >= replaced.items()
+    assert [cluster.node(ordinal) for ordinal in range(3)] == kept
+    hosts = [pod["spec"]["nodeName"] for pod in cluster.plane.items("pods") if "subdomain" in pod["spec"]]
+    assert len(set(hosts)) == 5
+
+    assert len(back_up(cluster)) == 2
+    assert_have_writes(cluster, 5, acknowledged(cluster))
+    assert [node["warnings"] for node in cluster.status()["nodes"] if node["warnings"]] == []
+
+
+def test_a_backup_becomes_a_new_release(cluster: Cluster) -> None:
+    """Without TLS: one node is backed up, restored, grown to three, and rolled back to one."""
+    values = VALUES | {"tls": {"enabled": False}, "replicaCount": 1}
+    cluster.upgrade(values)
+    start_writer(cluster, None)
+    wait_for_writes(cluster)
+    old = [f"octopii-2020010{day}T030000Z.snapshot" for day in (1, 2)]
+    foreign = "octopii-test-20200101T030000Z.snapshot"
+    cluster.kubelet.pod("writer").execute("touch", *(f"/backup/{name}" for name in (*old, foreign)))
+    count = acknowledged(cluster)
+    *before, saved, after = back_up(cluster)
+    assert (before, after) == (["lost+found", old[1]], foreign)
+
+    cluster.plane.request("DELETE", "pods/writer")
+    cluster.plane.helm("uninstall", "octopii", values={})
+    cluster.plane.request("DELETE", "persistentvolumeclaims/data-octopii-0")
+    wait_for(lambda: cluster.plane.find("persistentvolumeclaims/data-octopii-0") is None, "the end of the release")
+    cluster.upgrade(values | {"restore": {"claimName": "backups", "file": saved}})
+    cluster.wait_for_rollout()
+    cluster.upgrade(values | {"replicaCount": 3})
+    cluster.wait_for_rollout()
+    assert_have_writes(cluster, 3, count)
+
+    cluster.plane.helm("rollback", "--timeout=2m", "octopii", values={})
+    cluster.wait_for_rollout()
+    assert_have_writes(cluster, 1, count)
