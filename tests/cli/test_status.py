@@ -13,7 +13,7 @@ def node(node_id: int, *, leads: bool = False, **changes: Any) -> dict[str, Any]
     """Return the status of a working node."""
     role, leader = ("leader", node_id) if leads else ("follower", 1)
     status = {"id": node_id, "role": role, "leader": leader, "term": 2, "commit_index": 5, "conf_state": VOTERS}
-    return {**status, "failure": None, "quarantined": {}, **changes}
+    return {**status, "cluster_id": "c1", "failure": None, "quarantined": {}, **changes}
 
 
 @pytest.mark.parametrize(
@@ -34,3 +34,9 @@ def test_a_lost_majority_is_explained() -> None:
     assert "1 of 3 voters are working, and 2 are needed" in text
     assert "while their disks exist, no data is lost" in text
     assert "octopii snapshot export" in text
+
+
+def test_an_empty_node_is_not_the_voter_whose_id_it_shows() -> None:
+    """With a member list, it shows its position. No election will come, so the text has to name the recovery."""
+    empty = node(2, leader=0, commit_index=0, cluster_id="")
+    assert "1 of 3 voters are working, and 2 are needed" in no_leader_text([empty, node(3, leader=0)])

@@ -137,6 +137,8 @@ def quorum_warning(nodes: list[Node]) -> list[str]:
 
 def _is_working(node: Node) -> bool:
     """Whether a node that replied can help to elect a leader that serves."""
+    if not node["cluster_id"]:  # an empty disk, whatever id it shows
+        return False
     return node.get("failure") is None and str(node["id"]) not in node.get("quarantined", {})
 
 
