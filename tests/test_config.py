@@ -222,6 +222,13 @@ def test_wrong_addresses_are_refused(text: str) -> None:
         parse_address(text)
 
 
+@pytest.mark.parametrize("text", ["a:1 b:2", "a:1;b:2", "[::1]:1 [::1]:2"])
+def test_addresses_with_another_separator_are_told_to_use_commas(text: str) -> None:
+    """They are not mistaken for an IPv6 address."""
+    with pytest.raises(ValueError, match="commas"):
+        parse_address(text)
+
+
 TOML = """
 node_id = 2
 bind_addr = "127.0.0.1:5002"

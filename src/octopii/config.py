@@ -13,6 +13,7 @@ import difflib
 import ipaddress
 import math
 import os
+import re
 import tomllib
 import typing
 from collections.abc import Mapping, Sequence
@@ -336,6 +337,8 @@ def parse_address(text: str) -> tuple[str, int]:
     """Split "host:port" (IPv6 in brackets) into host and port; raises `ValueError`."""
     if "://" in text:
         raise ValueError(f'an address has to be "host:port", without {text.partition("://")[0]}://, not {text!r}')
+    if re.search(r":\d+[\s;]+\S", text):
+        raise ValueError(f'an address has to be one "host:port", and a list needs commas, not {text!r}')
     host, colon, digits = text.rpartition(":")
     if not colon or not digits.isascii() or not digits.isdigit() or len(digits) > 20 or int(digits) > 65_535:
         raise ValueError(f'an address has to be "host:port" with a port up to 65535, not {text!r}')
