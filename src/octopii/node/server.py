@@ -35,7 +35,7 @@ from octopii.node.peers import PEER_TIMEOUT_ELECTIONS
 from octopii.replica.core.node_logger import NodeLogger
 from octopii.wire.access import PeerCertificate
 from octopii.wire.frames import FrameType, MalformedMessage
-from octopii.wire.handshake import ConnectionKind, Handshake, Hello, Refusal, RefusalKind, WaitsForId
+from octopii.wire.handshake import ConnectionKind, Handshake, Hello, OtherId, Refusal, RefusalKind, WaitsForId
 from octopii.wire.peers import NodeMessage, decode_peer_frame
 from octopii.wire.requests import (
     PUSHED,
@@ -438,7 +438,8 @@ class Server:
     def on_closed(self, connection: Connection, error: BaseException | None) -> None:
         """Handle the end of a connection."""
         self._end_handshake(connection)
-        if isinstance(error, OctopiiError) and not isinstance(error, WaitsForId):
+        is_routine = self._config.members and isinstance(error, WaitsForId | OtherId)  # the dialer warns if it lasts
+        if isinstance(error, OctopiiError) and not is_routine:
             self.log_fault(connection, str(error))
         self._forget_client(connection)
         self._buffers.on_closed(connection)

@@ -125,6 +125,7 @@ class Admission(msgspec.Struct, array_like=True, frozen=True, kw_only=True, gc=F
     - `is_removed` is set if the id in the question was removed from the cluster in the question.
     - `is_free` is set if the sender is empty and has heard of no cluster. `wall` is its wall clock (UTC, nanoseconds).
     - `text` says what the node that asked has to wait for.
+    - `restores` is set if the sender was started with a backup.
     """
 
     node_id: Number = 0
@@ -133,6 +134,7 @@ class Admission(msgspec.Struct, array_like=True, frozen=True, kw_only=True, gc=F
     wall: Number = 0
     leader_address: Address = ""
     text: Annotated[str, Meta(max_length=MAX_REFUSAL_CHARACTERS)] = ""
+    restores: bool = False
 
 
 def hash_names(names: Iterable[str]) -> bytes:
@@ -248,6 +250,10 @@ class WaitsForId(OtherProcessConnected):
     """The dialed node has a member list, and no id yet. That is part of every admission. Dial again later."""
 
 
+class OtherId(RefusedError):
+    """The node at an address is not the one that was dialed. With a member list, that happens while an id changes."""
+
+
 class NodeBusy(RefusedError):
     """The node has as many connections as it may have. Dial again later, or another node."""
 
@@ -257,6 +263,8 @@ _ERROR_BY_REFUSAL: dict[RefusalKind, type[RefusedError]] = {
     RefusalKind.WIPED_NODE: WipedNode,
     RefusalKind.REMOVED_NODE: RemovedNode,
     RefusalKind.BAD_CERTIFICATE: BadCertificate,
+    RefusalKind.SELF_CONNECTION: OtherId,
+    RefusalKind.WRONG_NODE: OtherId,
     RefusalKind.OTHER_PROCESS: OtherProcessConnected,
     RefusalKind.WAITS_FOR_ID: WaitsForId,
     RefusalKind.BUSY: NodeBusy,

@@ -4,8 +4,10 @@ import msgspec
 import pytest
 
 from octopii.config import MAX_PEERS
+from octopii.errors import ConfigError
 from octopii.machines import KvStateMachine
 from octopii.replica.apply.members import Member
+from octopii.replica.disk.data_directory import DataDirectory
 from octopii.sim.checks.invariants import Checker
 from octopii.sim.nemesis.plan import create_plan
 from octopii.sim.nemesis.scaling import STRANGER, ListedCluster, member_names
@@ -235,3 +237,55 @@ def test_a_cluster_at_its_maximum_admits_no_further_name():
     leader.membership.members.by_id |= {node_id: Member(f"host:{node_id}") for node_id in range(2, MAX_PEERS + 2)}
     question = msgspec.structs.replace(leader.joining.question(), address=B, cluster_id=b"", members=hash_names([A, B]))
     assert "64 members, its maximum" in leader.joining.answer(question).admission.text
+
+
+def test_no_empty_cluster_is_created_while_another_node_has_a_backup_to_restore():
+    """Only the first node restores. Without the option there, the backup would be ignored."""
+    cluster = listed_cluster(start=False)
+    cluster.start()
+    cluster.by_name[C].replica.joining.restores = True
+    cluster.world.run(LONG)
+    assert all(node.replica.identity.is_empty for node in cluster.running)
+    assert all(f"start {A} with --restore" in waits_for(node) for node in cluster.running)
+
+
+def test_waiting_for_another_reason_is_not_logged_as_resolved(caplog):
+    """The missing node starts, but with another list."""
+    caplog.set_level("INFO", "octopii")
+    cluster = listed_cluster(start=False)
+    cluster.by_name[C].config = cluster.by_name[C].config.replace(members=[C, A, B])
+    for name in (A, B, C):
+        cluster.by_name[name].start()
+        cluster.world.run(LONG)
+    assert f"{C} has another member list" in caplog.text
+    assert "resolved" not in caplog.text
+
+
+def test_a_list_in_another_order_does_not_lead_to_the_data_of_another_member():
+    """On one host, the default directory of the new position exists. A directory that was chosen is accepted."""
+    cluster = listed_cluster(start=False)
+    first = cluster.by_name[A]
+    first.config = first.config.replace(data_dir="octopii-1")
+    cluster.start()
+    settle(cluster)
+    switch_off(cluster, A)
+    disk, config = first.vfs, first.config.replace(members=[C, A, B], advertise_addr=C)
+    with pytest.raises(ConfigError, match=f"has the data of {A}"):
+        DataDirectory(config, vfs=disk, storage_id=b"s" * 16)
+    DataDirectory(config.replace(data_dir="./octopii-1"), vfs=disk, storage_id=b"s" * 16).log.close()
+
+
+def test_nodes_that_are_taken_back_cause_no_warning_about_addresses():
+    """Each answers with its old id until it has restarted, and then dials the old ids that its log has."""
+    cluster = listed_cluster(5)
+    cluster.run_task(cluster.shrink(2, lingers=0.0))
+    settle(cluster)
+    refusals = set()
+
+    def is_done() -> bool:
+        refusals.update(text for node in cluster.running for text in node.replica.peers.refusals.values())
+        return cluster.is_settled and not cluster.running_tasks
+
+    cluster.run_task(cluster.grow(2, keeps_disks=True, rolls=False))
+    cluster.world.run_until(is_done, what="they are back")
+    assert not refusals

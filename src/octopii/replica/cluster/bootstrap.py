@@ -58,7 +58,7 @@ from octopii.wire.entries import (
     encode_entry,
     encode_members,
 )
-from octopii.wire.handshake import Hello
+from octopii.wire.handshake import Hello, OtherId
 
 # --- bootstrap --------------------------------------------------------------------------------------------------------
 
@@ -231,7 +231,7 @@ class ClusterBootstrap:
                 )
             self._node.availability.exclude(error)
             return
-        if type(error) is RefusedError and self._has_successor(peer, address):
+        if isinstance(error, OtherId) and self._id_is_changing(peer, address):
             return
         hint = ""
         if isinstance(error, WrongCluster) and self._node.leadership.is_leader and not self._is_complete:
@@ -241,11 +241,12 @@ class ClusterBootstrap:
             )
         self._peers.on_refused(peer, f"node {own} cannot connect to node {peer} at {address}: {error}{hint}")
 
-    def _has_successor(self, peer: int, address: str) -> bool:
-        """Whether this node or another member has taken over the name of a peer, which is about to be removed."""
+    def _id_is_changing(self, peer: int, address: str) -> bool:
+        """Whether another id at the name of a peer is no fault: it has a successor, or has been away only briefly."""
         config, members = self._node.config, self._node.directory.membership.members.by_id
         names = [config.effective_advertise_addr, *(each.address for other, each in members.items() if other != peer)]
-        return bool(config.members) and address in names
+        lasts = peer in self._peers.refusals or peer in self._peers.unreachable()
+        return bool(config.members) and (address in names or not lasts)
 
     def record_peer(self, hello: Hello) -> None:
         """As leader, write a peer's storage id or new address into the log if the member list does not have it."""

@@ -177,7 +177,9 @@ class Joining:
     def answer(self, hello: Hello) -> Hello:
         """The hello with which this node answers. Changes nothing."""
         is_free = self._identity.is_empty and not self.needs_restart and not self._is_recent(self._cluster_seen)
-        admission = msgspec.structs.replace(self._admission.answer(hello), is_free=is_free, wall=self._node.clock.utc)
+        admission = msgspec.structs.replace(
+            self._admission.answer(hello), is_free=is_free, wall=self._node.clock.utc, restores=self.restores
+        )
         return msgspec.structs.replace(self._peers.hello(ConnectionKind.JOIN), admission=admission)
 
     def _is_recent(self, time: float) -> bool:
@@ -246,6 +248,13 @@ class Joining:
                 return f"{name} has heard of an existing cluster, so no new one is created; see its log output"
             if report.hello.members != own_list:
                 return f"{name} has another member list; a new cluster needs the same list, in the same order, on all"
+        first, *_ = names = self._node.config.members
+        with_backup = [name for name in names if self._reports[name].admission.restores]
+        if with_backup and first not in with_backup:
+            return (
+                f"{with_backup[0]} has a backup, but only the first listed node restores one: start {first} with "
+                "--restore and a copy of that file"
+            )
         return ""
 
     def _leader_answer(self) -> str:
@@ -256,7 +265,7 @@ class Joining:
         if self._leader in self._failures and any(each.admission.leader_address for each in self._reports.values()):
             return f"it cannot ask the leader at {self._leader}: {self._failures[self._leader]}"
         if not self._identity.is_empty:
-            return "it finds no leader that could take it back"
+            return "to take it back, run octopii member set with a list that has its name; that needs a leader"
         if self._cluster_witness not in self._node.config.members:
             return f"{self._cluster_witness} belongs to a cluster that lists this node; start this node with that list"
         return (

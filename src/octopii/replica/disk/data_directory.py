@@ -4,7 +4,7 @@ import contextlib
 from typing import Final
 
 from octopii.config import Config
-from octopii.errors import CorruptLogError, LogInUse
+from octopii.errors import ConfigError, CorruptLogError, LogInUse
 from octopii.raft import HardState
 from octopii.replica.apply.jobs import SnapshotManifest
 from octopii.replica.disk.checkpoint import CheckpointStore
@@ -151,6 +151,8 @@ class DataDirectory:
                 " another data_dir (--data-dir); several workers of one application cannot each embed a node, so run"
                 " one octopii serve on the host, and give each worker a Client"
             )
+            if _is_default_of_position(config):
+                text += ". The directory is named after the position in --members, so give all nodes the same order"
             raise LogInUse(text, path=error.path) from None
         self.log: Final = log
         self.path: str = log.path
@@ -172,6 +174,7 @@ class DataDirectory:
             self.store: Final = self._open_store(config)
             self.has_cut_entries: bool = log.has_topic(cut_topic(TOPIC_PREFIX))
             self.membership: Final = MembershipStore(log, self.store, prefix=TOPIC_PREFIX)
+            self._check_name()
             self._check(state_machine)
             if self.snapshots.newest is not None:
                 self.snapshots.verify(self.snapshots.newest)
@@ -204,6 +207,19 @@ class DataDirectory:
         if self.has_cut_entries:
             self.log.delete_topic(cut_topic(TOPIC_PREFIX))
             self.has_cut_entries = False
+
+    def _check_name(self) -> None:
+        """Raise `ConfigError` if the order of the member list has led to the directory of another listed node."""
+        config, member = self.config, self.membership.members.by_id.get(self.config.node_id)
+        if self.identity.is_empty or member is None or not _is_default_of_position(config):
+            return
+        if member.address != config.effective_advertise_addr and member.address in config.members:
+            raise ConfigError(
+                f"this node is {config.effective_advertise_addr}, but {config.effective_data_dir}, the default for its "
+                f"position in --members, has the data of {member.address}: name its own directory with data_dir "
+                "(--data-dir), or list the members in their earlier order",
+                field="data_dir",
+            )
 
     def _check(self, state_machine: StateMachineInfo) -> None:
         """Raise `ConfigError` if the program cannot continue with this state."""
@@ -272,6 +288,12 @@ class DataDirectory:
     def sync(self) -> None:
         """Sync and wait. Only for the few steps that nothing may overtake: opening, and creating a cluster."""
         sync_log(self.log)
+
+
+def _is_default_of_position(config: Config) -> bool:
+    """Whether a node with a member list has the data directory that its position gives it."""
+    name = config.effective_advertise_addr
+    return name in config.members and config.data_dir == f"octopii-{config.members.index(name) + 1}"
 
 
 def _with_remedy(error: CorruptLogError, config: Config) -> CorruptLogError:

@@ -71,6 +71,8 @@ class Warnings(msgspec.Struct):
         """Log the warnings that have begun or ended."""
         warnings = self.find()
         for key in sorted(self.logged.keys() - warnings.keys()):
+            if key == "waiting" and self.node.directory.identity.is_empty:
+                continue  # it waits for something else now
             self.node.logger.change("resolved: %s", self.logged[key].partition(": ")[0], kind=f"resolved {key}")
         for key in sorted(warnings.keys() - self.logged.keys()):
             level = logging.ERROR if key in SEVERE else logging.WARNING
