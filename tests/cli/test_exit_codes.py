@@ -51,6 +51,7 @@ CLUSTER_COMMANDS = {
     "member list": [],
     "member promote": ["4"],
     "member remove": ["4"],
+    "member set": ["127.0.0.1:5001"],
     "member replace": ["3", "--with", "4", "127.0.0.1:5004"],
     "propose": ["SET a 1"],
     "query": ["GET a"],

@@ -260,7 +260,7 @@ class Joining:
     def _leader_answer(self) -> str:
         """What the cluster that exists has said to this node."""
         report = self._reports.get(self._leader)
-        if report is not None and report.admission.text:
+        if report is not None and report.admission.text and (self._identity.is_empty or report.admission.is_removed):
             return report.admission.text
         if self._leader in self._failures and any(each.admission.leader_address for each in self._reports.values()):
             return f"it cannot ask the leader at {self._leader}: {self._failures[self._leader]}"
