@@ -2,21 +2,20 @@
 
 import logging
 import re
+import subprocess
+import sys
 from pathlib import Path
-
-import pytest
 
 import octopii
 from octopii.cli.serve import TextLines
-from octopii.log_text import LOGGERS, log_text
+from octopii.log_text import get_logger, log_text
 
 FORGED = "x\x1b[2J\r\n2030-01-01 00:00:00,000 CRITICAL node 1: has failed"
 
 
-@pytest.mark.parametrize("name", LOGGERS)
-def test_no_text_forges_a_record(name: str, caplog) -> None:
+def test_no_text_forges_a_record(caplog) -> None:
     """That holds for messages and tracebacks, with a handler that knows nothing of it."""
-    logging.getLogger(name).error("failed: %s", FORGED, exc_info=ValueError(FORGED))
+    get_logger("octopii.client").error("failed: %s", FORGED, exc_info=ValueError(FORGED))
     first, *others = caplog.text.splitlines()
     assert first.endswith(r"failed: x\x1b[2J\r")
     assert len(others) == 3
@@ -25,10 +24,17 @@ def test_no_text_forges_a_record(name: str, caplog) -> None:
 
 
 def test_every_logger_is_protected() -> None:
-    """A new logger has to be added to the list."""
+    """A new logger has to come from `get_logger`."""
     source = "".join(path.read_text() for path in Path(octopii.__file__).parent.rglob("*.py"))
-    assert set(re.findall(r'getLogger\("(octopii[^"]*)"\)', source)) == set(LOGGERS)
+    protected = set(re.findall(r'get_logger\("(octopii[^"]*)"\)', source))
+    assert set(re.findall(r'getLogger\("(octopii[^"]*)"\)', source)) <= protected
     assert "getLogger(__name__)" not in source
+
+
+def test_importing_the_package_creates_no_logger() -> None:
+    """`logging.config.dictConfig` disables those that exist, so a node that starts after it would be silent."""
+    program = "import logging, octopii; print(*logging.root.manager.loggerDict)"
+    assert "octopii" not in subprocess.check_output([sys.executable, "-c", program], text=True, timeout=60)
 
 
 def test_a_worker_protects_what_its_tasks_log() -> None:

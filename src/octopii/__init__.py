@@ -9,8 +9,8 @@
 `octopii.walrus` is the write-ahead log, usable by itself. `octopii.raft` is the consensus core, `octopii.machines`
 has ready-made state machines, and `octopii.testing` checks that your state machine is deterministic.
 
-Importing the package loads only the exceptions and a filter for its logs. Every other name loads its module when it is
-first used, so that a program with only a client does not load a node.
+Importing the package loads only the exceptions. Every other name loads its module when it is first used, so that a
+program with only a client does not load a node.
 """
 
 from importlib import import_module
@@ -72,7 +72,6 @@ from octopii.errors import (
     WipedNode,
     WrongCluster,
 )
-from octopii.log_text import protect_loggers as _protect_loggers
 
 if TYPE_CHECKING:
     from octopii.client.api.elections import BlockingElection, Election
@@ -291,8 +290,6 @@ _MODULES = {
     "octopii.wire.requests": ("MemberChange", "MemberOperation", "SnapshotPart"),
 }
 """The same names as in the imports for type checkers above, by module."""
-
-_protect_loggers()
 
 if not TYPE_CHECKING:  # a type checker would take `__getattr__` as a promise that every name exists
 

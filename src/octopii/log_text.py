@@ -13,9 +13,6 @@ CONTROLS: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028-\u202e\u2066-\
 _MARGIN: Final = "  | "
 _WITHOUT_MARGIN: Final = re.compile(rf"\n(?!{re.escape(_MARGIN)})")
 
-LOGGERS: Final = ("octopii", "octopii.client", "octopii.http", "octopii.node", "octopii.walrus", "octopii.worker")
-"""All loggers of the package: the filter of one does not see the records of its children."""
-
 
 def escape_controls(text: str) -> str:
     """Return text with Python's escapes for its control characters, except for tab and newline."""
@@ -39,7 +36,8 @@ def _clean(record: logging.LogRecord) -> bool:
     return True
 
 
-def protect_loggers() -> None:
-    """Apply `log_text` to all that the package logs."""
-    for name in LOGGERS:
-        logging.getLogger(name).addFilter(_clean)
+def get_logger(name: str) -> logging.Logger:
+    """Return a logger whose records pass through `log_text`. The filter of its parent would not see them."""
+    logger = logging.getLogger(name)
+    logger.addFilter(_clean)
+    return logger

@@ -1,15 +1,15 @@
 """The paths that users give: how they are read, and how a file is written there without harming another."""
 
 import functools
-import logging
 import os
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Final
 
 from octopii.errors import ConfigError
+from octopii.log_text import get_logger
 
-logger: Final = logging.getLogger("octopii")
+logger: Final = get_logger("octopii")
 
 _REMEMBERED_WARNINGS = 128
 """Number of paths that are not warned of twice. A process has a few, and reads each several times."""

@@ -23,10 +23,11 @@ from octopii.client.api.leases import MAX_BLOCKED_TTLS
 from octopii.client.api.locks import DEFAULT_TTL
 from octopii.errors import ConfigError, TtlTooShort
 from octopii.fork import call_after_fork
+from octopii.log_text import get_logger
 from octopii.node.descriptors import raise_descriptor_limit
 from octopii.worker.worker import DEFAULT_CONCURRENCY, DEFAULT_GRACE_SECONDS, BlockingWorker
 
-logger: Final = logging.getLogger("octopii.worker")
+logger: Final = get_logger("octopii.worker")
 
 
 @cluster_command()

@@ -1,7 +1,6 @@
 """Runs a `ClientProtocol` on an event loop: dials, transfers bytes and wakes callers."""
 
 import asyncio
-import logging
 import math
 import random
 import secrets
@@ -23,6 +22,7 @@ from octopii.client.core.inflight import SendRequests
 from octopii.client.core.protocol import ClientLimits, ClientProtocol, FailedCall, FinishedCalls
 from octopii.client.open_sessions import SessionToClose, register, unregister
 from octopii.errors import BadCertificate, OctopiiError, RefusedError, ShuttingDown
+from octopii.log_text import get_logger
 from octopii.net.clock import MIN_TIMER_SECONDS, boot_time
 from octopii.net.connection import (
     Connection,
@@ -38,7 +38,7 @@ from octopii.wire.frames import FrameType, encode_frame
 from octopii.wire.handshake import Handshake, Hello, NodeBusy, client_handshake
 from octopii.wire.requests import Reply, Request, decode_reply, encode_request
 
-logger: Final = logging.getLogger("octopii.client")
+logger: Final = get_logger("octopii.client")
 
 DIAL_SECONDS = 5.0
 """Timeout of connecting to a node, in seconds."""

@@ -4,7 +4,6 @@ The calls use a `ClientProtocol` with one session, as a remote client's do, but 
 All calls that arrive while the node is busy are handled in the next turn.
 """
 
-import logging
 import math
 import random
 from collections import deque
@@ -20,9 +19,10 @@ from octopii.client.core.limits import ConnectionSettings
 from octopii.client.core.protocol import ClientLimits, ClientProtocol, FailedCall, FinishedCalls
 from octopii.config import Config
 from octopii.errors import NotApplied, OctopiiError
+from octopii.log_text import get_logger
 from octopii.wire.requests import Failure, Reply, Request
 
-logger: Final = logging.getLogger("octopii.client")
+logger: Final = get_logger("octopii.client")
 
 LOCAL = "this node"
 """The protocol's address of this node, and the replica's name for the origin of these calls."""

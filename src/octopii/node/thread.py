@@ -6,7 +6,6 @@ the same event loop.
 
 import asyncio
 import concurrent.futures
-import logging
 import threading
 import weakref
 from collections.abc import Callable
@@ -29,6 +28,7 @@ from octopii.client.core.protocol import ClientProtocol
 from octopii.config import Config
 from octopii.errors import ConfigError, OpenedBeforeFork, ShuttingDown
 from octopii.fork import leave_at_fork
+from octopii.log_text import get_logger
 from octopii.node.driver import NodeDriver, Restore
 from octopii.node.local_client import SubmittedOperation
 from octopii.node.own_entry import with_own_entry
@@ -38,7 +38,7 @@ from octopii.units import Duration
 from octopii.walrus.filesystem import require_unix
 from octopii.wire.entries import CommandResult
 
-logger: Final = logging.getLogger("octopii.node")
+logger: Final = get_logger("octopii.node")
 
 T = TypeVar("T")
 

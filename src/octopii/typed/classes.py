@@ -10,13 +10,13 @@ the caller may have a stub or a renamed class. Its call is sent with a warning, 
 import contextlib
 import functools
 import inspect
-import logging
 from collections.abc import Sequence
 from typing import Any, Final
 
 import msgspec
 
 from octopii.errors import ConfigError
+from octopii.log_text import get_logger
 from octopii.state_machine import StateMachine
 from octopii.typed.arguments import own_annotations
 from octopii.typed.machine import SETTINGS, TypedStateMachine
@@ -24,7 +24,7 @@ from octopii.typed.method import Method
 from octopii.typed.parts import routed_parts
 from octopii.typed.transactional import is_declared
 
-logger: Final = logging.getLogger("octopii.client")
+logger: Final = get_logger("octopii.client")
 
 _REMEMBERED_WARNINGS = 128
 """Number of pairs of classes that are not warned of twice. A client compares them again after each reconnect."""

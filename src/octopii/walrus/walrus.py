@@ -11,7 +11,6 @@ are started with `_thread`, because such an exception can break `threading.Threa
 """
 
 import _thread
-import logging
 import math
 import os
 import sys
@@ -25,6 +24,7 @@ from typing import Final, Literal, ParamSpec, TypeVar, overload
 
 from octopii.durability import FsyncSchedule, Milliseconds, NoFsync, SyncEach
 from octopii.errors import WalrusError
+from octopii.log_text import get_logger
 from octopii.units import Duration
 from octopii.walrus.catalog import Consistency
 from octopii.walrus.filesystem import Buffer, FileSystem
@@ -46,7 +46,7 @@ _LOGGED_CORRUPTION: Final = 10  # corrupt places to log when a log is opened
 
 _RETRY_SECONDS: Final = 0.05  # a thread tries again after this time, if an interrupted call has not woken it
 
-logger: Final = logging.getLogger("octopii.walrus")
+logger: Final = get_logger("octopii.walrus")
 
 P = ParamSpec("P")
 Result = TypeVar("Result")

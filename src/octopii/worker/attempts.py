@@ -7,7 +7,6 @@ An attempt that is stopped has no further outcome. Its coroutine is cancelled; i
 import asyncio
 import contextvars
 import inspect
-import logging
 import os
 import queue
 import random
@@ -21,8 +20,9 @@ from typing import Any, Final
 from octopii.jobs.messages import MAX_ERROR_CHARACTERS, MAX_TRACEBACK_CHARACTERS, ClaimedJob, Outcome
 from octopii.jobs.table import KEEP_FAILED_SECONDS
 from octopii.jobs.tasks import CURRENT_JOB, RunningJob, Task
+from octopii.log_text import get_logger
 
-logger: Final = logging.getLogger("octopii.worker")
+logger: Final = get_logger("octopii.worker")
 
 MAX_DOUBLINGS = 40
 """Doublings of a delay after which every `max_backoff` is reached."""

@@ -1,7 +1,6 @@
 """Sends the ticks of one schedule. Every worker that has it does so, and the cluster takes the first of each."""
 
 import asyncio
-import logging
 import math
 from contextlib import aclosing
 from typing import Any, Final
@@ -13,9 +12,10 @@ from octopii.errors import NotApplied, OutcomeUnknown, ShuttingDown, WrongCluste
 from octopii.jobs.messages import GetSchedule, ScheduleRecord, Tick
 from octopii.jobs.tasks import Task
 from octopii.jobs.ticks import Ticks
+from octopii.log_text import get_logger
 from octopii.net.clock import boot_time
 
-logger: Final = logging.getLogger("octopii.worker")
+logger: Final = get_logger("octopii.worker")
 
 MISSED_SECONDS = 60.0
 """Seconds after which a tick counts as missed. Without `catch_up`, it then makes no job."""

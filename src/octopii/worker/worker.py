@@ -7,7 +7,6 @@ async with Worker(client, shop, concurrency=8):        # in the background, unti
 import asyncio
 import concurrent.futures
 import inspect
-import logging
 import math
 import sys
 import threading
@@ -47,6 +46,7 @@ from octopii.jobs.messages import (
     Work,
 )
 from octopii.jobs.tasks import Task
+from octopii.log_text import get_logger
 from octopii.net.clock import boot_time
 from octopii.node.node import BlockingNode, OctopiiNode
 from octopii.units import Duration, to_seconds
@@ -54,7 +54,7 @@ from octopii.worker.attempts import Attempt, Threads
 from octopii.worker.claims import Claims
 from octopii.worker.scheduler import RETRY_SECONDS, Scheduler
 
-logger: Final = logging.getLogger("octopii.worker")
+logger: Final = get_logger("octopii.worker")
 
 DEFAULT_CONCURRENCY = 8
 DEFAULT_GRACE_SECONDS = 25.0

@@ -1,7 +1,6 @@
 """Leaves all queues and elections before a client or node is closed; see `lock_users.py`."""
 
 import asyncio
-import logging
 import time
 import weakref
 from collections.abc import Awaitable, Callable
@@ -11,10 +10,11 @@ from typing import Any, Final
 from octopii.client.api.calls import Calls, blocking
 from octopii.client.api.store_calls import StoreCalls
 from octopii.errors import OctopiiError
+from octopii.log_text import get_logger
 from octopii.net.clock import boot_time
 from octopii.store.messages import EndLeases
 
-logger: Final = logging.getLogger("octopii.client")
+logger: Final = get_logger("octopii.client")
 
 LEAVE_SECONDS = 2.0
 """Maximum seconds that closing a client or node waits for cancelled tasks, and for the functions of leaders, to end."""

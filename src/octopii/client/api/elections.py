@@ -26,10 +26,11 @@ from octopii.client.api.store_calls import StoreCalls
 from octopii.client.api.terms import AsyncTerm, BlockingTerm, Term, is_on_loop
 from octopii.client.api.threads import executor_work
 from octopii.errors import LockLost, NotApplied, OutcomeUnknown, RefusedError, ShuttingDown, StoreFull
+from octopii.log_text import get_logger
 from octopii.store.messages import GetHolders, decode_holders, queue_name
 from octopii.units import Duration
 
-logger: Final = logging.getLogger("octopii.client")
+logger: Final = get_logger("octopii.client")
 
 PAUSE_SECONDS = 1.0
 """Seconds between a failure of the function, or of the cluster, and the next campaign."""

@@ -8,7 +8,6 @@
 
 import datetime
 import functools
-import logging
 import math
 import time
 from contextlib import suppress
@@ -36,13 +35,14 @@ from octopii.errors import (
 from octopii.jobs import messages
 from octopii.jobs.messages import KEY_REUSED, MAX_LISTED_JOBS, STATES, FoundJob, JobRecord, JobState
 from octopii.jobs.tasks import CURRENT_JOB, Task
+from octopii.log_text import get_logger
 from octopii.net.clock import boot_time
 from octopii.store.messages import decode_error, encode
 from octopii.typed import ConsistencyName
 from octopii.units import Duration
 from octopii.version import JOBS_VERSION
 
-logger: Final = logging.getLogger("octopii.worker")
+logger: Final = get_logger("octopii.worker")
 
 R = TypeVar("R", covariant=True)
 T = TypeVar("T")

@@ -9,7 +9,6 @@ keys are deleted. If the program ends without that, or cannot reach the cluster,
 
 import asyncio
 import inspect
-import logging
 import secrets
 from collections.abc import Callable
 from contextlib import suppress
@@ -19,11 +18,12 @@ from octopii.client.api.calls import Calls, Operation, blocking
 from octopii.client.api.store_calls import StoreCalls
 from octopii.client.core.lease_keeper import HeldLease, lost_error
 from octopii.errors import NotApplied, OctopiiError, OutcomeUnknown, ShuttingDown
+from octopii.log_text import get_logger
 from octopii.net.clock import boot_time
 from octopii.store.messages import FIRST_CLIENT_LEASE, EndLeases, KeyChange, NewLease, Write, encode
 from octopii.units import Duration, to_seconds
 
-logger: Final = logging.getLogger("octopii.client")
+logger: Final = get_logger("octopii.client")
 
 MAX_BLOCKED_TTLS = 10
 """By default, a lease outlasts a blocked event loop for this many times its ttl."""

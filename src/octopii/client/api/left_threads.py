@@ -6,7 +6,6 @@ meanwhile, and which is found in the frame of `to_thread`.
 
 import asyncio
 import inspect
-import logging
 import traceback
 from contextvars import Context
 from types import FrameType
@@ -14,8 +13,9 @@ from typing import Any, Final
 
 from octopii.client.api.closing import POLL_SECONDS
 from octopii.client.api.leases import LeaseHandle
+from octopii.log_text import get_logger
 
-logger: Final = logging.getLogger("octopii.client")
+logger: Final = get_logger("octopii.client")
 
 
 class LeftThreads:

@@ -12,7 +12,6 @@ stop. A program that was paused learns of the loss too late, and only the token 
 """
 
 import asyncio
-import logging
 import math
 import os
 import socket
@@ -41,6 +40,7 @@ from octopii.errors import (
     ShuttingDown,
     TtlTooShort,
 )
+from octopii.log_text import get_logger
 from octopii.net.clock import boot_time
 from octopii.store.messages import (
     MAX_KEY_CHARACTERS,
@@ -62,7 +62,7 @@ from octopii.store.messages import (
 )
 from octopii.units import Duration
 
-logger: Final = logging.getLogger("octopii.client")
+logger: Final = get_logger("octopii.client")
 
 DEFAULT_TTL = 15.0
 """Default seconds after which a lock is free if its holder is gone; more if the cluster's minimum is higher."""

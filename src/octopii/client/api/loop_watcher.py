@@ -7,7 +7,6 @@ seconds, also that of an embedded node, so that a program that hangs makes way f
 """
 
 import asyncio
-import logging
 import sys
 import threading
 import traceback
@@ -19,9 +18,10 @@ from octopii.client.api.leases import LeaseHandle
 from octopii.client.core.lease_keeper import KEEP_ALIVES_PER_TTL, TRUSTED_PART, HeldLease
 from octopii.errors import LeaseEnded
 from octopii.fork import call_after_fork
+from octopii.log_text import get_logger
 from octopii.net.clock import boot_time
 
-logger: Final = logging.getLogger("octopii.client")
+logger: Final = get_logger("octopii.client")
 
 CHECKS_PER_TTL = 10
 """Checks of the loop in the shortest time to live of its leases."""

@@ -9,7 +9,6 @@ the registration looks for its key now and then.
 """
 
 import asyncio
-import logging
 import threading
 import warnings
 from collections.abc import Callable
@@ -20,10 +19,11 @@ from octopii.client.api.calls import Calls, blocking
 from octopii.client.api.leases import LeaseHandle, check_ttl
 from octopii.client.api.store_calls import StoreCalls
 from octopii.errors import OctopiiError, ShuttingDown, WrongCluster
+from octopii.log_text import get_logger
 from octopii.store.messages import GetKey, KeyChange, KeyRead, Write, decode_item
 from octopii.units import Duration
 
-logger: Final = logging.getLogger("octopii.client")
+logger: Final = get_logger("octopii.client")
 
 RETRY_SECONDS = 0.5
 """Seconds between two tries to put the key again."""

@@ -8,7 +8,6 @@ import asyncio
 import contextvars
 import dis
 import inspect
-import logging
 import threading
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -20,8 +19,9 @@ from octopii.client.api.grants import Grant
 from octopii.client.api.left_threads import LeftThreads
 from octopii.client.api.threads import start_thread
 from octopii.errors import LeadershipLost, LockLost
+from octopii.log_text import get_logger
 
-logger: Final = logging.getLogger("octopii.client")
+logger: Final = get_logger("octopii.client")
 
 _NO_LOOP: Final = ("no running event loop", "There is no current event loop", "Non-thread-safe operation")
 """How the errors of asyncio begin if a thread does what only the loop's thread may do."""

@@ -12,7 +12,9 @@ from typing import Final
 
 import msgspec
 
-logger: Final = logging.getLogger("octopii.node")
+from octopii.log_text import get_logger
+
+logger: Final = get_logger("octopii.node")
 
 INTERVAL_SECONDS = 60.0
 """Seconds for which further lines of a kind are counted."""
