@@ -87,6 +87,26 @@ def test_requests_that_are_sent_at_once_are_answered_in_order(node: BlockingNode
     assert statuses == 2 * [b"200", b"422", *60 * [b"200"]] + [b"400"]
 
 
+def test_a_client_that_has_finished_sending_gets_its_responses(node: BlockingNode) -> None:
+    """`nc -N` and `socat` shut down their half of the connection. A watch takes that for the end."""
+    watch = b"GET /v1/watch/a HTTP/1.1\r\nHost: localhost\r\n\r\n"
+    sent = {put_head("a", 0) * 2: [b"200", b"200"], put_head("b", 2) + b"1": [b"408"], watch: [b"200"], b"": []}
+    with HttpServer(node) as server, Clients(server.url) as clients:
+        for data, statuses in sent.items():
+            client = clients.connect(data)
+            client.shutdown(socket.SHUT_WR)
+            assert re.findall(rb"HTTP/1.1 (\d+) ", read_all(client)) == statuses
+    assert node.kv.get("b") is None
+
+
+def test_a_connection_is_kept_after_a_watch(node: BlockingNode) -> None:
+    """Its response does not say otherwise, so a client or a proxy sends the next request there."""
+    watch = b"HEAD /v1/watch/a HTTP/1.1\r\nHost: localhost\r\n\r\n"
+    with HttpServer(node) as server, Clients(server.url) as clients:
+        received = read_all(clients.connect(watch + put_head("a", 0, "Connection: close")))
+    assert [part[:12] for part in received.split(b"\r\n\r\n")[:2]] == 2 * [b"HTTP/1.1 200"]
+
+
 def test_a_body_that_is_not_whole_is_not_applied(node: BlockingNode, monkeypatch) -> None:
     """It may stop, or turn into nonsense. A client that waits for permission to send is refused without it."""
     monkeypatch.setattr(octopii.http.server, "CLIENT_SECONDS", 0.3)

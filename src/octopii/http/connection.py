@@ -8,7 +8,6 @@ long.
 import asyncio
 import contextlib
 import functools
-import logging
 import socket
 import time
 from collections.abc import Callable
@@ -21,6 +20,7 @@ from octopii.http.admission import SMALL_BODY_BYTES
 from octopii.http.messages import Endpoint, Headers, Request, Response, Stream
 from octopii.http.parser import ParsedRequest, RequestParser
 from octopii.http.problems import Problem
+from octopii.log_text import get_logger
 
 READ_BYTES = 32 << 10
 """Bytes that are read at once. A connection that stops reading keeps at most so many unparsed."""
@@ -34,7 +34,7 @@ MAX_REMEMBERED_HEADS = 64
 _CLOSE: Final = ("connection", "close")
 _NOTHING: Final = memoryview(b"")
 
-logger: Final = logging.getLogger("octopii.http")
+logger: Final = get_logger("octopii.http")
 
 
 class SharedState(msgspec.Struct):
@@ -68,7 +68,7 @@ class Connection(asyncio.BufferedProtocol):
         self._news: asyncio.Future[None] | None = None
         self._failure: Problem | None = None  # why nothing more is parsed
         self._is_open = self._is_lost = self._is_paused = self._is_streaming = False
-        self._has_responded = self._is_stopping = False
+        self._has_responded = self._is_stopping = self._is_at_eof = False
 
     # --- for the server -----------------------------------------------------------------------------------------
 
@@ -116,10 +116,18 @@ class Connection(asyncio.BufferedProtocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         """End a stream. A call goes on, and keeps its turn for as long as the node works on it."""
-        self._is_lost, self.is_blocked = True, False
+        self._is_lost, self._is_at_eof, self.is_blocked = True, True, False
         self._fail(Problem(408, "the connection ended before the whole request had arrived"))
         if self._is_streaming and self.task is not None:
             self.task.cancel()
+
+    def eof_received(self) -> bool:
+        """Return whether to stay open: a client that has finished sending may wait for its responses."""
+        self._is_at_eof, requests = True, self._parser.requests
+        if requests and requests[-1].body is None:
+            self._fail(Problem(408, "the connection ended before the whole request had arrived"))
+        self._wake()
+        return not self._is_streaming and self._transport.can_write_eof()  # asyncio has no half-close with TLS
 
     def get_buffer(self, sizehint: int) -> memoryview:
         """Return where to read to."""
@@ -204,13 +212,13 @@ class Connection(asyncio.BufferedProtocol):
     async def _answer_requests(self) -> None:
         requests, shared = self._parser.requests, self._shared
         while True:
-            while not requests and self._failure is None:
+            while not requests and self._failure is None and not self._is_at_eof:
                 await self._next_news()
             if self._is_lost:
                 return
             if not requests:
-                assert self._failure is not None
-                self._send(self._failure.response(), keep_alive=False)
+                if self._failure is not None:
+                    self._send(self._failure.response(), keep_alive=False)
                 return
             request, self.waiting_since = requests[0], None
             try:
@@ -219,11 +227,11 @@ class Connection(asyncio.BufferedProtocol):
                 except Exception as error:  # noqa: BLE001  (the client gets a response, and the server goes on)
                     response = _response_from_error(error, request)
                 request.is_answered, request.received = True, None
-                if not isinstance(response.body, bytes):
-                    await self._stream(request, response, response.body)
-                    return
                 keep_alive = self._may_keep_alive(request, response)
-                self._send(response, keep_alive=keep_alive, with_body=request.method != "HEAD")
+                if isinstance(response.body, bytes):
+                    self._send(response, keep_alive=keep_alive, with_body=request.method != "HEAD")
+                else:
+                    await self._stream(request, response, response.body, keep_alive=keep_alive)
                 while self.is_blocked:
                     await self._next_news()
             finally:
@@ -262,26 +270,29 @@ class Connection(asyncio.BufferedProtocol):
         if not self._transport.is_closing():
             self._transport.write(data)
 
-    async def _stream(self, request: ParsedRequest, response: Response, stream: Stream) -> None:
+    async def _stream(self, request: ParsedRequest, response: Response, stream: Stream, *, keep_alive: bool) -> None:
         """Send a body in parts. In HTTP/1.0, which nginx speaks by default, it ends with the connection."""
         is_chunked = request.version == "1.1"
         headers = (*response.headers, ("transfer-encoding", "chunked")) if is_chunked else response.headers
         async with contextlib.aclosing(stream):
-            head = _encode_head(response.status, headers, is_chunked)
-            self._write(b"%bdate: %b\r\n\r\n" % (head, self._shared.date))
-            if request.method == "HEAD" or self._is_lost or self._is_stopping:
-                return
-            self._is_streaming = True
-            try:
-                async for part in stream:
-                    self._write(b"%x\r\n%b\r\n" % (len(part), part) if is_chunked else part)
-                    self.waiting_since = time.monotonic()
-                    while self.is_blocked:
-                        await self._next_news()
-                    self.waiting_since = None
-            finally:
-                self._is_streaming = False
-            self._write(b"0\r\n\r\n" if is_chunked else b"")
+            self._write(b"%bdate: %b\r\n\r\n" % (_encode_head(response.status, headers, keep_alive), self._shared.date))
+            if request.method != "HEAD":
+                if not (self._is_at_eof or self._is_stopping):
+                    await self._send_parts(stream, is_chunked=is_chunked)
+                self._write(b"0\r\n\r\n" if is_chunked else b"")
+        self.waiting_since, self._has_responded = time.monotonic(), True
+
+    async def _send_parts(self, stream: Stream, *, is_chunked: bool) -> None:
+        self._is_streaming = True
+        try:
+            async for part in stream:
+                self._write(b"%x\r\n%b\r\n" % (len(part), part) if is_chunked else part)
+                self.waiting_since = time.monotonic()
+                while self.is_blocked:
+                    await self._next_news()
+                self.waiting_since = None
+        finally:
+            self._is_streaming = False
 
     async def _linger(self) -> None:
         """Give the client time to read. Closing at once would discard the response while it is still sending."""
@@ -292,7 +303,7 @@ class Connection(asyncio.BufferedProtocol):
             self._transport.write_eof()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(LEAVING_SECONDS):
-                while not self._is_lost:
+                while not self._is_at_eof:
                     await self._next_news()
 
 
