@@ -74,13 +74,13 @@ def test_keys_are_read_and_changed(url: str) -> None:
     assert problem(put(url, "%00a", b""))["status"] == 422
 
 
-def test_a_write_with_an_idempotency_key_is_refused(url: str) -> None:
-    """Its client would repeat it in the belief that it is applied once."""
-    put(url, "a", b"1")
-    for method in ("PUT", "DELETE"):
-        found = problem(request(url, "/v1/kv/a", method=method, body=b"2", headers={"Idempotency-Key": "k"}))
-        assert (found["status"], found["outcome"], "if_revision" in found["detail"]) == (400, "not_applied", True)
-    assert request(url, "/v1/kv/a", headers={"Idempotency-Key": "k"}).json["value"] == "1"
+def test_a_write_with_an_idempotency_key_is_applied(url: str, caplog) -> None:
+    """Some libraries send one with every write. The node says once that it has no effect."""
+    headers = {"Idempotency-Key": "k"}
+    assert request(url, "/v1/kv/a", method="PUT", body=b"1", headers=headers).status == 200
+    assert request(url, "/v1/kv/a", headers=headers).json["value"] == "1"
+    assert request(url, "/v1/kv/a", method="DELETE", headers=headers).json == {"deleted": True}
+    assert caplog.text.count("ignores Idempotency-Key") == 1
 
 
 def test_a_watch_continues_after_the_last_event(url: str) -> None:

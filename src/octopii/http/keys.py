@@ -9,7 +9,7 @@ A value that is no UTF-8 text is in `value_hex` instead of `value`.
 """
 
 from collections.abc import Callable
-from typing import Annotated, Any
+from typing import Annotated, Any, Final
 
 import msgspec
 
@@ -20,6 +20,9 @@ from octopii.http.messages import Request, Response, json_response
 from octopii.http.origins import check_origin
 from octopii.http.problems import Problem, problem_from_error
 from octopii.http.routes import url_options
+from octopii.log_text import get_logger
+
+logger: Final = get_logger("octopii.http")
 
 Revision = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 
@@ -51,6 +54,7 @@ class KeyEndpoint:
         self._kv = node.kv
         self._check_access = check_access
         self._admit = admission.admit
+        self._has_warned = False
 
     async def key(self, request: Request) -> Response:
         """Serve `/v1/kv/`."""
@@ -65,8 +69,9 @@ class KeyEndpoint:
             raise Problem(422, str(error)) from None
 
     async def _write(self, request: Request) -> dict[str, Any]:
-        if "idempotency-key" in request.headers:
-            raise Problem(400, "/v1/kv/ has no Idempotency-Key; a write with ?if_revision= is safe to repeat")
+        if "idempotency-key" in request.headers and not self._has_warned:  # some libraries always send one
+            self._has_warned = True
+            logger.warning("/v1/kv/ ignores Idempotency-Key; add ?if_revision= to writes that a client may repeat")
         if request.method == "DELETE":
             delete = url_options(DeleteOptions, request)
             _, timeout = await self._admit(request, delete.timeout)

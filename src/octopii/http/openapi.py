@@ -40,7 +40,8 @@ _PROBLEM = {
         "outcome": {
             "enum": ["not_applied", "rejected", "outcome_unknown"],
             "description": "not_applied: it is safe to repeat the call. rejected: the state machine returned an error. "
-            "outcome_unknown: the call may have been applied, so repeat it only with the same Idempotency-Key.",
+            "outcome_unknown: the call may have been applied, so repeat a command only with the same Idempotency-Key, "
+            "and a write of a key only with if_revision.",
         },
         "error": {"type": "string", "description": "The name of the exception in Python."},
     },
