@@ -43,15 +43,28 @@ def test_an_argument_that_would_change_is_refused(value: Any) -> None:
     """The caller gets the error, before anything is sent."""
     cause = f"a {type(value).__name__} in it would arrive changed"
     with pytest.raises(TypeError, match=f"event: {cause}"):
-        Plain.echo.encode(Event({"a": [value]}))
+        Transactional.echo.encode(Event({"a": [value]}))
     with pytest.raises(TypeError, match=f"key: {cause}"):
-        Plain.get.encode(value)
+        Transactional.get.encode(value)
+
+
+def test_other_classes_send_such_an_argument_and_warn_once(caplog) -> None:
+    """Programs for release 1.0 pass tuples, and expect lists."""
+
+    class Old(TypedStateMachine):
+        @query
+        def show(self, value: Any) -> str:
+            return repr(value)
+
+    for _ in range(2):
+        assert Old.show.decode(Old().query(Old.show.encode({"at": (1, 2)}))) == "{'at': [1, 2]}"
+    assert caplog.text.count("Old.show(): value: a tuple in it would arrive changed") == 1
 
 
 def test_plain_values_and_logged_calls_pass() -> None:
     """A default is not the caller's to change, and a call in the log is applied as it was."""
     details = {"a": [1, 2.5, "x", b"y", None, {"at": datetime.datetime(2030, 1, 1, tzinfo=datetime.UTC)}]}
-    assert Plain.echo.decode(Plain().apply(Plain.echo.encode(Event(details)))) == details
+    assert Plain.echo.decode(Plain().apply(Transactional.echo.encode(Event(details)))) == details
     logged = msgspec.msgpack.encode(("echo", [Event({"a": Decimal(1)})]))
     assert Plain.echo.decode(Plain().apply(logged)) == {"a": "1"}
 

@@ -29,11 +29,14 @@ from typing import Any, Final
 import msgspec
 
 from octopii.errors import MAX_ARGUMENTS_BYTES, CommandError
+from octopii.log_text import get_logger
 from octopii.state_machine import StateMachine
 from octopii.typed.codec import Codec, Decode
 from octopii.typed.losses import untyped_check
 from octopii.typed.ordering import OrderedCodec, encode_sorted
 from octopii.typed.transactional import is_active
+
+logger: Final = get_logger("octopii.client")
 
 
 def resolve_annotations(thing: type | Callable[..., Any], name: str) -> dict[str, Any]:
@@ -151,6 +154,7 @@ class ArgumentsCodec:
         self._function = function
         self._name = name
         self._is_call = annotated
+        self._warned: set[str] = set()
         parameters = list(resolve_signature(function).parameters.values())[1:]
         for parameter in parameters:
             if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
@@ -186,8 +190,12 @@ class ArgumentsCodec:
         types = list(self.types.values())
         return types if not self.has_keywords and all(hint in _EXACT_TYPES for hint in types) else None
 
-    def encode(self, args: tuple[Any, ...], kwargs: dict[str, Any], keeps_order: bool) -> bytes:
-        """Return the array, with all defaults filled in. Raises `TypeError` for arguments that do not match."""
+    def encode(self, args: tuple[Any, ...], kwargs: dict[str, Any], is_transactional: bool) -> bytes:
+        """Return the array, with all defaults filled in. Raises `TypeError` for arguments that do not match.
+
+        For a transactional class, dicts keep their order, and a value that `Any` would change does not match. Other
+        classes get one warning for each such parameter, because programs for release 1.0 pass them.
+        """
         struct, codec = self._struct, self.codec
         # The struct binds arguments much faster than the signature, but takes each both by position and by name.
         try:
@@ -197,7 +205,7 @@ class ArgumentsCodec:
         if values is None:
             values = struct(*self._bind(args, kwargs))
         try:
-            payload = codec.encode_ordered(values, keeps_order)
+            payload = codec.encode_ordered(values, is_transactional)
         except TypeError as error:
             raise TypeError(f"{self._name}(): {error}") from None
         except OverflowError:
@@ -208,10 +216,13 @@ class ArgumentsCodec:
             raise TypeError(f"{self._name}(): {error}") from None
         for name, default, check in self._untyped_checks:
             try:
-                if (value := getattr(values, name)) is not default:
+                if (value := getattr(values, name)) is not default and (is_transactional or name not in self._warned):
                     check(value)
             except TypeError as error:
-                raise TypeError(f"{self._name}(): {name}: {error}") from None
+                if is_transactional:
+                    raise TypeError(f"{self._name}(): {name}: {error}") from None
+                self._warned.add(name)
+                logger.warning("%s(): %s: %s", self._name, name, error)
         return payload
 
     @cached_property
