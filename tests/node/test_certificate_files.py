@@ -28,6 +28,7 @@ from tests.node.authorities import CLIENT, MAPPING, NODES, ROOT, SERVER, TEAM, I
 
 NODE = Issued(TEAM, NODES)
 OTHER = authority("other", ROOT)
+PEERS = {"peers": {2: "127.0.0.1:5002"}}
 
 
 def start(directory: Path, holder: Issued = NODE, settings: dict[str, Any] = MAPPING, **files: Any) -> NodeTls:
@@ -138,8 +139,8 @@ FAULTS: dict[str, dict[str, Any]] = {
     r"has revocation lists, but none of 'CN=team'": {"ca": ROOT.pem + ROOT.revocation_list()},
     r"was revoked in": {"ca": TEAM.pem + TEAM.revocation_list(NODE)},
     r"for 'mail.shop' is not that of a node: tls_node_names does not": {"holder": Issued(TEAM, "mail.shop")},
-    r"for '\*.octopii.shop.svc' is not that of a node.*--tls-node-names": {"settings": {}},
-    r"named 'node-2'; node 1 needs 'node-1'": {"holder": Issued(TEAM, subject="CN=node-2"), "settings": {}},
+    r"for '\*.octopii.shop.svc' is not that of a node.*--tls-node-names": {"settings": PEERS},
+    r"named 'node-2'; node 1 needs 'node-1'": {"holder": Issued(TEAM, subject="CN=node-2"), "settings": PEERS},
     r"not for the member '127.0.0.1:5001'": {"settings": {**MAPPING, "members": ["127.0.0.1:5001"]}},
     r"is for 'node-1', not for the member": {
         "holder": Issued(TEAM, subject="CN=node-1"),
@@ -192,7 +193,17 @@ def test_a_single_node_of_1_0_only_warns(tmp_path: Path) -> None:
     holder = Issued(TEAM, subject="CN=node-1", usages=[SERVER])
     assert "clientAuth" in start(tmp_path, holder, {}).warning(time.time())
     with pytest.raises(ConfigError, match="clientAuth"):
-        start(tmp_path, holder, {"peers": {2: "127.0.0.1:5002"}})
+        start(tmp_path, holder, PEERS)
+
+
+def test_a_single_node_starts_with_the_certificate_of_a_web_server(tmp_path: Path) -> None:
+    """In 1.0, it has served HTTP and its own process with it. A node that has a fitting one keeps that."""
+    web = Issued(TEAM, "db.example.com")
+    assert "is not that of a node" in start(tmp_path / "web", web, {}).warning(time.time())
+    running = start(tmp_path / "node", Issued(TEAM, subject="CN=node-1"), {})
+    before = running.current()
+    mount(tmp_path / "node", web)
+    assert (running.current() is before, "is not that of a node" in running.problem) == (True, True)
 
 
 @pytest.mark.parametrize(

@@ -44,6 +44,8 @@ class NodeTls(TlsContext):
 
     def __init__(self, protocol: int, config: Config, verify_mode: ssl.VerifyMode = ssl.CERT_REQUIRED) -> None:
         self._config = config
+        # A single node may do without: it dials nobody, and its clients may use HTTP, or trust another authority.
+        self._is_alone = not (config.peers or config.members or config.tls_node_names)
         self._verify_mode = verify_mode
         self._certificate = b""
         self._fault = ""
@@ -55,13 +57,11 @@ class NodeTls(TlsContext):
     def _load(self) -> LoadedContext:
         server = load_context(ssl.PROTOCOL_TLS_SERVER, self.files, self._names)
         client = load_context(ssl.PROTOCOL_TLS_CLIENT, self.files, self._names)
-        context, config = server if self._protocol == ssl.PROTOCOL_TLS_SERVER else client, self._config
+        context = server if self._protocol == ssl.PROTOCOL_TLS_SERVER else client
         deadlines = self._read_deadlines(context)
         fault = self._check_handshake(server, client, deadlines)
-        # A single node may do without: it dials nobody, and its clients may trust another authority than it does.
-        is_alone = not (config.peers or config.members or config.tls_node_names)
         # With the same certificate, only the CA file has changed. Its revocations have to count.
-        if fault and not is_alone and context.chain[0] != self._certificate:
+        if fault and not self._is_alone and context.chain[0] != self._certificate:
             raise ConfigError(fault, field="tls_certificate_file")
         context.verify_mode = self._verify_mode
         self._certificate, self._fault, self._deadlines = context.chain[0], fault, deadlines
@@ -78,6 +78,8 @@ class NodeTls(TlsContext):
         by_name = bool(config.members)
         node_id = 0 if by_name else config.node_id  # a generated id changes with the disk
         if fault := check_node_certificate(certificate, node_id, config.effective_advertise_addr, by_name=by_name):
+            if self._is_alone and (self._fault or not self._certificate):  # it has no better one
+                return f"other nodes and Octopii's clients refuse {file}: {fault}"
             raise ConfigError(f"{file} cannot be used: {fault}", field="tls_certificate_file")
         return ""
 
