@@ -195,7 +195,8 @@ class Connection(asyncio.Protocol):
         # reason.
         if self.certificate is not None:
             return BadCertificate(
-                "the peer closed the connection after receiving our certificate; check that both use the same CA"
+                "the peer closed the connection after receiving our certificate; check that both use the same CA, "
+                "and that the certificate's file includes its intermediates"
             )
         return WireError("the peer closed the connection without a reply; it may expect TLS, or have just stopped")
 
