@@ -153,6 +153,7 @@ class Hello(msgspec.Struct, array_like=True, frozen=True, kw_only=True, gc=False
     - `settings` are those of a node; None if not stated.
     - `members` has a hash of each name in a node's member list; empty if it was started without one.
     - `member_ids` are the members that a node knows; empty if not stated.
+    - `class_names` has, in a `JOIN`, a hash of the name of the node's state machine, and of its previous name if any.
     """
 
     kind: ConnectionKind
@@ -171,6 +172,7 @@ class Hello(msgspec.Struct, array_like=True, frozen=True, kw_only=True, gc=False
     members: Annotated[bytes, Meta(max_length=MAX_MEMBERS * NAME_HASH_BYTES)] = b""
     admission: Admission | None = None
     member_ids: Annotated[tuple[Number, ...], Meta(max_length=MAX_MEMBERS)] = ()
+    class_names: Annotated[bytes, Meta(max_length=2 * NAME_HASH_BYTES)] = b""
 
     @property
     def is_node(self) -> bool:

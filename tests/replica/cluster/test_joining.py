@@ -289,3 +289,36 @@ def test_nodes_that_are_taken_back_cause_no_warning_about_addresses():
     cluster.run_task(cluster.grow(2, keeps_disks=True, rolls=False))
     cluster.world.run_until(is_done, what="they are back")
     assert not refusals
+
+
+def cluster_of_classes(*class_names: str) -> ListedCluster:
+    """Start nodes whose state machines have these names."""
+    cluster = listed_cluster(start=False)
+    for node, class_name in zip(cluster.by_name.values(), class_names, strict=True):
+        node.class_name = class_name
+    cluster.start()
+    return cluster
+
+
+def test_nodes_with_different_state_machines_create_no_cluster():
+    """They would disagree at the first command, and the directories would then be bound to their classes."""
+    cluster = cluster_of_classes("Other", "Shop", "Shop")
+    cluster.world.run(LONG)
+    assert all(node.replica.identity.is_empty for node in cluster.running)
+    assert f"{B} runs another state machine than Other" in waits_for(cluster.by_name[A])
+
+
+def test_a_node_with_another_state_machine_is_admitted_only_after_its_correction():
+    """Its directory stays empty, so the right class can start in it."""
+    cluster = cluster_of_classes("Shop", "Shop", "Shop")
+    settle(cluster)
+    node = cluster.by_name[C]
+    node.class_name = "Other"
+    cluster.lose_disk(node)
+    cluster.launch(node)
+    cluster.world.run(LONG)
+    assert cluster.members() == [1, 2, 3]
+    assert "the cluster runs the state machine Shop" in waits_for(node)
+    node.class_name = "Shop"
+    node.kill()
+    assert settle(cluster) == [1, 2, 4]

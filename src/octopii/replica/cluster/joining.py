@@ -74,6 +74,8 @@ class Joining:
         self._identity = node.directory.identity
         self._name = node.config.effective_advertise_addr
         self._others = [name for name in node.config.members if name != self._name]
+        program = node.directory.state_machine
+        self._class_names = [name for name in (program.name, program.renamed_from) if name]
         self._storage_id = self._identity.identity.storage_id  # for the id that this node asks for
         if node.config.members and not self._identity.is_empty:
             self._storage_id = rng.randbytes(ID_BYTES)  # so that no copy of this disk can claim that id, too
@@ -110,7 +112,16 @@ class Joining:
 
     def question(self) -> Hello:
         """The hello with which this node asks."""
-        return msgspec.structs.replace(self._peers.hello(ConnectionKind.JOIN), storage_id=self._storage_id)
+        return msgspec.structs.replace(self._hello(), storage_id=self._storage_id)
+
+    def _hello(self) -> Hello:
+        hello = self._peers.hello(ConnectionKind.JOIN)
+        return msgspec.structs.replace(hello, class_names=hash_names(self._class_names))
+
+    def _runs_other_class(self, hello: Hello) -> bool:
+        """Whether both nodes name their state machines, and neither is the other under a new name."""
+        is_shared = any(hash_names([name]) in hello.class_names for name in self._class_names)
+        return bool(self._class_names and hello.class_names) and not is_shared
 
     def on_no_answer(self, address: str, reason: str) -> None:
         """A node could not be asked."""
@@ -172,7 +183,8 @@ class Joining:
     def on_question(self, hello: Hello) -> None:
         """A node has asked. The handshake has checked that it may use its name."""
         self._note_cluster(hello)
-        self._admission.on_question(hello)
+        if not self._runs_other_class(hello):
+            self._admission.on_question(hello)
 
     def answer(self, hello: Hello) -> Hello:
         """The hello with which this node answers. Changes nothing."""
@@ -180,7 +192,10 @@ class Joining:
         admission = msgspec.structs.replace(
             self._admission.answer(hello), is_free=is_free, wall=self._node.clock.utc, restores=self.restores
         )
-        return msgspec.structs.replace(self._peers.hello(ConnectionKind.JOIN), admission=admission)
+        if self._runs_other_class(hello):
+            text = f"the cluster runs the state machine {self._class_names[0]:.100}; correct --state-machine"
+            admission = msgspec.structs.replace(admission, node_id=0, text=text)
+        return msgspec.structs.replace(self._hello(), admission=admission)
 
     def _is_recent(self, time: float) -> bool:
         return self._node.clock.now - time < REMEMBER_ELECTIONS * self._node.config.election_timeout
@@ -248,6 +263,10 @@ class Joining:
                 return f"{name} has heard of an existing cluster, so no new one is created; see its log output"
             if report.hello.members != own_list:
                 return f"{name} has another member list; a new cluster needs the same list, in the same order, on all"
+            if self._runs_other_class(report.hello):
+                return (
+                    f"{name} runs another state machine than {self._class_names[0]}; give all the same --state-machine"
+                )
         first, *_ = names = self._node.config.members
         with_backup = [name for name in names if self._reports[name].admission.restores]
         if with_backup and first not in with_backup:

@@ -203,6 +203,7 @@ class SimulatedNode:
         self.id: int = config.node_id
         self.address: str = config.effective_advertise_addr
         self.state_machine_factory = state_machine
+        self.class_name: str = ""  # as the replica knows it; none by default, because an upgrade may use another class
         self.vfs: MemoryFileSystem = MemoryFileSystem()
         self.incarnation: int = 0
         self.up: bool = False
@@ -296,10 +297,9 @@ class SimulatedNode:
                 self.config,
                 vfs=self.vfs,
                 storage_id=world.rng.randbytes(ID_BYTES),
-                # without the class name, because an upgrade may use another class
                 state_machine=msgspec.structs.replace(
                     describe_state_machine(state_machine),
-                    name="",
+                    name=self.class_name,
                     code=self.release.code,
                     cluster_version=self.cluster_version,
                 ),
