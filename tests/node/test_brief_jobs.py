@@ -6,11 +6,13 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from octopii.jobs.messages import GetJobStatus
 from octopii.machines import KvStateMachine
-from octopii.node.workers import MAX_BRIEF_BYTES, MAX_BRIEF_COMMANDS, is_brief
+from octopii.node.workers import MAX_BRIEF_BYTES, MAX_BRIEF_COMMANDS, MAX_BRIEF_LEASE_KEYS, is_brief
 from octopii.raft import Entry, EntryKind
 from octopii.replica.apply.jobs import ApplyJob, QueryJob
-from octopii.store.store import Store
+from octopii.store.messages import CheckReads, EndLeases, GetKey, GetPrefix, KeyChange, PrefixRead, Write, encode
+from octopii.store.store import Lease, Store
 from octopii.wire.entries import CommandBatch, Compact, EntryPayload, ReplicatedTime, StoreBatch, encode_entry
 from tests.node.cluster import TIMEOUT, until
 from tests.node.internals import node_driver
@@ -25,18 +27,39 @@ def batch(kind, *commands):
     return kind(session=1, base_sequence=0, acked=0, commands=list(commands))
 
 
+def put(value=b"x", **fields):
+    return encode(Write([KeyChange("key", value)], **fields))
+
+
 def test_only_a_few_small_calls_of_the_store_are_brief():
     """Anything else may take long, or run code of the user."""
-    most = [b"x"] * MAX_BRIEF_COMMANDS
-    assert is_brief(job(batch(StoreBatch, *most)))
-    assert is_brief(QueryJob(1, most, for_store=True))
-    assert not is_brief(QueryJob(1, [*most, b"x"], for_store=True))
-    assert not is_brief(QueryJob(1, [b"x"]))
-    assert not is_brief(job(batch(StoreBatch, *most), batch(StoreBatch, b"x")))
-    assert not is_brief(job(batch(StoreBatch, bytes(MAX_BRIEF_BYTES))))
-    assert not is_brief(job(batch(StoreBatch, b"x"), batch(CommandBatch, b"x")))
-    assert not is_brief(job(batch(StoreBatch, b"x"), Compact()))
-    assert not is_brief(ApplyJob(job(batch(StoreBatch, b"x")).entries, {}))
+    store, puts, get = Store(), [put()] * MAX_BRIEF_COMMANDS, encode(GetKey("key"))
+    assert is_brief(job(batch(StoreBatch, *puts)), store)
+    assert is_brief(QueryJob(1, [get] * MAX_BRIEF_COMMANDS, for_store=True), store)
+    for other in (
+        QueryJob(1, [get] * (MAX_BRIEF_COMMANDS + 1), for_store=True),
+        QueryJob(1, [get]),
+        QueryJob(1, [b"x"], for_store=True),
+        job(batch(StoreBatch, *puts), batch(StoreBatch, put())),
+        job(batch(StoreBatch, put(bytes(MAX_BRIEF_BYTES)))),
+        job(batch(StoreBatch, put()), batch(CommandBatch, put())),
+        job(batch(StoreBatch, put()), Compact()),
+        job(batch(StoreBatch, b"x")),
+        ApplyJob(job(batch(StoreBatch, put())).entries, {}),
+    ):
+        assert not is_brief(other, store), other
+
+
+def test_a_call_whose_work_grows_with_the_store_is_not_brief():
+    """Its size says nothing about that."""
+    store, prefixes = Store(), [PrefixRead("a/", 1_000_000, 1)]
+    for lease, count in ((1, MAX_BRIEF_LEASE_KEYS), (2, MAX_BRIEF_LEASE_KEYS + 1)):
+        store._leases[lease] = Lease(1.0, set(map(str, range(count))))
+    assert is_brief(job(batch(StoreBatch, encode(EndLeases([1])))), store)
+    for command in (put(prefixes=prefixes), *(encode(EndLeases(leases)) for leases in ([2], [1, 2], []))):
+        assert not is_brief(job(batch(StoreBatch, put(), command)), store)
+    for query in (GetPrefix("a/"), CheckReads([], prefixes), GetJobStatus()):
+        assert not is_brief(QueryJob(1, [encode(GetKey("key")), encode(query)], for_store=True), store)
 
 
 @pytest.fixture
@@ -69,10 +92,27 @@ def test_a_put_needs_no_other_thread_but_waits_for_a_command_before_it(octopii_c
         command = pool.submit(node.propose, b"wait")
         assert began.wait(TIMEOUT)
         index = pipeline.dispatched_index
-        put = pool.submit(node.kv.put, "a", "2")
+        written = pool.submit(node.kv.put, "a", "2")
         asyncio.run(until(lambda: pipeline.dispatched_index > index, "the put is committed"))
         assert node.status
         may_end.set()
         assert command.result() == b"%d" % before
-        assert put.result() == node.kv.get("a").revision
+        assert written.result() == node.kv.get("a").revision
     assert threads[before].endswith("-apply")
+
+
+def test_small_calls_that_touch_many_keys_leave_the_thread_of_the_node_free(octopii_cluster, monkeypatch):
+    """It sends the heartbeats, and a prefix may have a million keys."""
+    names, below = [], Store._below
+
+    def recording(store, *arguments):
+        names.append(threading.current_thread().name)
+        return below(store, *arguments)
+
+    monkeypatch.setattr(Store, "_below", recording)
+    node = octopii_cluster(KvStateMachine, nodes=1).leader
+    for _ in range(5):
+        node.kv.put("a/1", "1")
+        assert list(node.kv.get_prefix("a/")) == ["a/1"]
+    assert names
+    assert all(name.endswith("-apply") for name in names)

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from octopii.errors import ShuttingDown
+from octopii.errors import CommandError, ShuttingDown
 from octopii.node.background import BackgroundThreads
 from octopii.node.interrupter import Interrupter
 from octopii.node.watchdog import describe_stack
@@ -26,6 +26,8 @@ from octopii.replica.apply.jobs import (
     SnapshotWritten,
 )
 from octopii.replica.disk.snapshots import SnapshotStore
+from octopii.store.messages import EndLeases, GetKey, GetTurn, Write, decode_command, decode_query
+from octopii.store.store import Store
 from octopii.walrus import SyncTicket
 from octopii.wire.entries import StoreBatch
 
@@ -49,19 +51,37 @@ MAX_BRIEF_COMMANDS = 4
 MAX_BRIEF_BYTES = 4096
 """Bytes of the log entry of such a job."""
 
+MAX_BRIEF_LEASE_KEYS = 16
+"""Keys of a lease that such a job may end."""
 
-def is_brief(job: Job) -> bool:
-    """Whether a job runs no code of the user, and so little that waking the apply thread would take longer."""
-    if type(job) is QueryJob:
-        return job.for_store and len(job.commands) <= MAX_BRIEF_COMMANDS
-    if type(job) is not ApplyJob or len(job.entries) != 1 or len(job.entries[0].data) > MAX_BRIEF_BYTES:
-        return False
-    payload, count = job.payloads.get(job.entries[0].index), 0
-    for item in () if payload is None else payload.items:
-        if type(item) is not StoreBatch:
+
+def is_brief(job: Job, store: Store) -> bool:
+    """Whether a job runs no code of the user, and so little that waking the apply thread would take longer.
+
+    A small call is not enough: its work must not grow with the store, as that for a prefix or a list of jobs does.
+    """
+    try:
+        if type(job) is QueryJob:
+            is_small = job.for_store and len(job.commands) <= MAX_BRIEF_COMMANDS
+            return is_small and {GetKey, GetTurn}.issuperset(map(type, map(decode_query, job.commands)))
+        if type(job) is not ApplyJob or len(job.entries) != 1 or len(job.entries[0].data) > MAX_BRIEF_BYTES:
             return False
-        count += len(item.commands)
-    return 0 < count <= MAX_BRIEF_COMMANDS
+        payload, commands = job.payloads.get(job.entries[0].index), []
+        for item in () if payload is None else payload.items:
+            if type(item) is not StoreBatch:
+                return False
+            commands += item.commands
+        if not 0 < len(commands) <= MAX_BRIEF_COMMANDS:
+            return False
+        for command in map(decode_command, commands):
+            if type(command) is EndLeases and len(command.leases) == 1:
+                if store.count_keys(command.leases[0]) > MAX_BRIEF_LEASE_KEYS:
+                    return False
+            elif type(command) is not Write or command.prefixes:
+                return False
+    except CommandError:
+        return False
+    return True
 
 
 class ApplyThread:
@@ -106,7 +126,7 @@ class ApplyThread:
 
         If the thread is idle and the only job `is_brief`, run that one here, and call `on_brief_result` instead.
         """
-        if self._submitted == self._finished and len(jobs) == 1 and is_brief(job := jobs[0]):
+        if self._submitted == self._finished and len(jobs) == 1 and is_brief(job := jobs[0], self._applier.store):
             assert not isinstance(job, BackgroundJob)
             self._on_brief_result(self._applier.run(job))
         else:

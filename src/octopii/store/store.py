@@ -222,6 +222,10 @@ class Store(StateMachine):
         """Whether a lease was created, and has not ended."""
         return lease in self._leases
 
+    def count_keys(self, lease: int) -> int:
+        """Return the number of keys that the end of a lease would delete."""
+        return len(self._leases[lease].keys) if lease in self._leases else 0
+
     def take_changed_subjects(self) -> list[str]:
         """Return `changed_subjects`, and begin to collect new ones. See `query_subject`."""
         subjects, self.changed_subjects = self.changed_subjects, {}
