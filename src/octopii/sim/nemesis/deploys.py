@@ -7,12 +7,17 @@ not serve; `Checker` watches that.
 """
 
 import random
+from collections.abc import Generator
 
-from octopii.sim.nemesis.cluster import RETRY_DELAY, Cluster, OperatorTask
+from octopii.sim.nemesis.cluster import RETRY_DELAY, Cluster, OperatorStep, OperatorTask
 from octopii.sim.nemesis.network_faults import SKIPPED, EndFault, fault_rng, no_end
 from octopii.sim.nemesis.plan import Fault
+from octopii.sim.world.client import ClientCall
 from octopii.sim.world.node import Release, SimulatedNode
 from octopii.wire.requests import Done, PauseRequest
+
+SNAPSHOT_DELAY = 0.1
+"""Seconds by which the snapshot of a pause is late. Otherwise it is nearly always on disk before the node is killed."""
 
 
 def harmless_deploy(cluster: Cluster, fault: Fault) -> EndFault:
@@ -34,13 +39,7 @@ def _begin(cluster: Cluster, fault: Fault, *, is_harmful: bool) -> EndFault:
 
 
 def _deploy(cluster: Cluster, code: str, rng: random.Random, *, is_harmful: bool) -> OperatorTask:
-    differs_until = cluster.release.differs_until
-    while is_harmful:
-        call = yield PauseRequest(request_id=0, is_paused=True)
-        if call is not None and isinstance(call.result, Done):
-            differs_until = call.result.index
-            break
-        yield RETRY_DELAY
+    differs_until = (yield from _pause(cluster)) if is_harmful else cluster.release.differs_until
     cluster.release = Release(code, differs_until)
     for node in list(cluster.nodes.values()):
         earlier = node.release
@@ -54,6 +53,18 @@ def _deploy(cluster: Cluster, code: str, rng: random.Random, *, is_harmful: bool
             break
         yield RETRY_DELAY
     cluster.is_deploying = False
+
+
+def _pause(cluster: Cluster) -> Generator[OperatorStep, ClientCall | None, int]:
+    """Pause commands, and return the index of the pause. The node that restarts first is slow to take its snapshot."""
+    first = next(iter(cluster.nodes.values()))
+    while True:
+        first.slow_apply = SNAPSHOT_DELAY
+        call = yield PauseRequest(request_id=0, is_paused=True)
+        first.slow_apply = 0.0
+        if call is not None and isinstance(call.result, Done):
+            return call.result.index
+        yield RETRY_DELAY
 
 
 def _restart(cluster: Cluster, node: SimulatedNode, release: Release, *, kills: bool) -> OperatorTask:
