@@ -118,8 +118,8 @@ class AdmissionControl:
         members, config = self._node.directory.membership.members, self._node.config
         if members.pending_voters:
             return (
-                "the cluster is still being created, and has accepted no calls. If half of its members have lost their "
-                f"disks meanwhile, empty the data directory of {config.effective_advertise_addr}, too"
+                "the cluster is still being created, and has accepted no calls. If that lasts while all listed nodes "
+                "run, one has lost its disk meanwhile: stop all, empty their data directories, and start them again"
             )
         if not is_new:
             return ""
@@ -127,7 +127,8 @@ class AdmissionControl:
             return "to take it back, run octopii member set with a list that has its name"
         if len(members.by_id) > MAX_PEERS:
             return f"the cluster has {len(members.by_id)} members, its maximum"
-        unlisted = [each.address for each in members.by_id.values() if not _position(each.address, hello.members)]
+        voters = [each.address for at, each in members.by_id.items() if at in self._node.raft.conf_state.voters]
+        unlisted = [name for name in voters if not _position(name, hello.members)]
         if unlisted and hello.address not in config.members:
             return f"it has reached a cluster that does not list it, and its own list lacks the member {unlisted[0]}"
         return ""

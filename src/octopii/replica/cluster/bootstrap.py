@@ -13,7 +13,8 @@
 
 If two nodes create a cluster each, only one of them can bring a majority to step 5.
 
-With a member list, `joining.py` takes the place of step 1.
+With a member list, `joining.py` takes the place of step 1. If the first node restarts before step 5, that step needs
+all members: under the same name, another disk may have created a cluster with some of them in the meantime.
 
 **Joining.** An empty node joins the first cluster whose leader sends it a Raft message. See
 `ClusterBootstrap.join`.
@@ -168,6 +169,7 @@ class ClusterBootstrap:
         self._check: BootstrapCheck | None = None
         self._waiting_since = node.clock.now
         self._knows_cluster = False
+        self._needs_all = bool(node.config.members) and not node.directory.identity.is_empty
         self._no_cluster = ""
         is_empty = node.directory.identity.is_empty
         if is_empty and node.config.is_initial_leader:
@@ -369,7 +371,8 @@ class ClusterBootstrap:
             missing = len(members.by_id) - len(conf.voters) - len(present)
             waited = self._node.clock.now - self._node.leadership.since
             if missing and (
-                waited < WAIT_FOR_ALL_ELECTIONS * self._node.config.election_timeout
+                self._needs_all
+                or waited < WAIT_FOR_ALL_ELECTIONS * self._node.config.election_timeout
                 or 2 * missing >= len(members.by_id)
             ):
                 return
