@@ -77,6 +77,23 @@ def test_both_carry_the_same(node: BlockingNode, is_mounted: bool) -> None:
         asyncio.run(until(lambda: node.status["subscriptions"] == 0, "the watch has ended"))
 
 
+@pytest.mark.parametrize("is_mounted", [False, True])
+def test_slow_chunks_hold_up_no_small_body(node: BlockingNode, is_mounted: bool, monkeypatch) -> None:
+    """Many clients send every body in chunks. One takes room only when it turns out to be large."""
+    monkeypatch.setattr(admission, "MAX_BODIES_BYTES", admission.MAX_BODY_BYTES)
+    with contextlib.ExitStack() as opened:
+        url = opened.enter_context(mounted(node)) if is_mounted else opened.enter_context(HttpServer(node)).url
+        head = b"PUT %b/v1/kv/a HTTP/1.1\r\nHost: localhost\r\n" % (b"/in" if is_mounted else b"")
+        head += b"Transfer-Encoding: chunked\r\nExpect: 100-continue\r\n\r\n"
+        clients = opened.enter_context(Clients(url))
+        for _ in range(2):
+            assert clients.connect(head).recv(100).startswith(b"HTTP/1.1 100 ")
+        parts = [bytes([number]) * (admission.SMALL_BODY_BYTES // 2) for number in range(20)]
+        for count in (1, 3, 20):
+            assert request(url, "v1/kv/b", method="PUT", body=iter(parts[:count])).status == 200
+            assert node.kv.get("b").value == b"".join(parts[:count])
+
+
 def test_requests_that_are_sent_at_once_are_answered_in_order(node: BlockingNode, monkeypatch) -> None:
     """More than one read takes, with bodies that are used and skipped. What is malformed comes last."""
     monkeypatch.setattr(connection, "LEAVING_SECONDS", 0.05)

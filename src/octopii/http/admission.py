@@ -113,6 +113,8 @@ class Admission:
 
     async def _read_body(self, request: Request, timeout: float) -> tuple[bytes, float]:
         length = request.headers.get("content-length", "")
+        if not length.isdecimal() and (body := await request.read_body(SMALL_BODY_BYTES)) is not None:
+            return body, timeout
         size = int(length) if length.isdecimal() else MAX_BODY_BYTES
         room = size if SMALL_BODY_BYTES < size <= MAX_BODY_BYTES else 0
         if room:

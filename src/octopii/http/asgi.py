@@ -3,7 +3,8 @@
 import contextlib
 from urllib.parse import unquote
 
-from starlette import requests, responses, routing
+import msgspec
+from starlette import datastructures, requests, responses, routing
 from starlette.applications import Starlette
 from starlette.types import Receive, Scope, Send
 
@@ -15,19 +16,22 @@ from octopii.http.routes import Router
 class AsgiRequest(Request, kw_only=True):
     """A request whose body comes from an ASGI server."""
 
-    source: requests.Request
+    receive: Receive
+    received: bytearray = msgspec.field(default_factory=bytearray)
+    has_more: bool = True
 
     async def read_body(self, limit: int) -> bytes | None:
         """See `Request`."""
-        body = bytearray()
-        try:
-            async for part in self.source.stream():
-                body += part
-                if len(body) > limit:
-                    return None
-        except requests.ClientDisconnect:
-            raise Problem(408, "the connection ended before the whole body had arrived") from None
-        return bytes(body)
+        while self.has_more and len(self.received) <= limit:
+            message = await self.receive()
+            if message["type"] == "http.disconnect":
+                raise Problem(408, "the connection ended before the whole body had arrived")
+            self.received += message.get("body", b"")
+            self.has_more = message.get("more_body", False)
+        if len(self.received) > limit:
+            return None
+        self.body, self.received = bytes(self.received), bytearray()
+        return self.body
 
 
 def asgi_application(router: Router) -> Starlette:
@@ -65,8 +69,8 @@ class _AsgiEndpoint(responses.Response):
 
 
 def _request_from_scope(scope: Scope, receive: Receive) -> AsgiRequest:
-    source = requests.Request(scope, receive)
-    headers = {name: "\n".join(source.headers.getlist(name)) for name in source.headers}
+    given = datastructures.Headers(scope=scope)
+    headers = {name: "\n".join(given.getlist(name)) for name in given}
     path, root_path = scope["path"], scope.get("root_path", "").rstrip("/")
     if "\N{REPLACEMENT CHARACTER}" in path:  # the server has put it for bytes that are not UTF-8, or it was sent
         sent = unquote((scope.get("raw_path") or b"").decode("latin-1"), errors="surrogateescape")
@@ -75,4 +79,4 @@ def _request_from_scope(scope: Scope, receive: Receive) -> AsgiRequest:
     query = scope["query_string"].decode("latin-1")
     has_body = headers.get("content-length", "0") != "0" or scope["method"] in ("POST", "PUT")
     body = None if has_body else b""
-    return AsgiRequest(scope["method"], path, query, headers, root_path=root_path, body=body, source=source)
+    return AsgiRequest(scope["method"], path, query, headers, root_path=root_path, body=body, receive=receive)

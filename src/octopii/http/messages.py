@@ -35,7 +35,10 @@ class Request(msgspec.Struct, eq=False):
     """What to call when the response has been sent, or cannot be."""
 
     async def read_body(self, limit: int) -> bytes | None:
-        """Wait for the body. Return None once it has more than `limit` bytes; raise `Problem` if it breaks off."""
+        """Wait for the body. Return None once it has more than `limit` bytes; raise `Problem` if it breaks off.
+
+        A call with a higher limit continues.
+        """
         raise NotImplementedError
 
     def end(self) -> None:
