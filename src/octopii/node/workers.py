@@ -1,6 +1,5 @@
 """The threads beside a node's event loop: one applies commands, others run `fdatasync`."""
 
-import logging
 import queue
 import threading
 import time
@@ -8,6 +7,7 @@ from collections.abc import Callable
 from typing import Final
 
 from octopii.errors import CommandError, ShuttingDown
+from octopii.log_text import get_logger
 from octopii.node.background import BackgroundThreads
 from octopii.node.interrupter import Interrupter
 from octopii.node.watchdog import describe_stack
@@ -31,7 +31,7 @@ from octopii.store.store import Store
 from octopii.walrus import SyncTicket
 from octopii.wire.entries import StoreBatch
 
-logger: Final = logging.getLogger("octopii.node")
+logger: Final = get_logger("octopii.node")
 
 READ_BACK_RUN_SECONDS = 0.001
 """Seconds that the check of a new snapshot runs between pauses. Each pause lets other threads run."""
