@@ -105,9 +105,9 @@ def test_the_api_server_accepts_all_objects(plane: ControlPlane) -> None:
 def test_the_api_server_refuses_what_is_wrong(plane: ControlPlane) -> None:
     """So the test above can fail."""
     with pytest.raises(ApiError, match="violates PodSecurity"):
-        submit(plane, "octopii", MINIMAL | {"securityContext": {"allowPrivilegeEscalation": True}})
+        submit(plane, "wrong", MINIMAL | {"securityContext": {"allowPrivilegeEscalation": True}})
     with pytest.raises(ApiError, match="unknown field"):
-        submit(plane, "octopii", MINIMAL | {"resources": {"request": {}}})
+        submit(plane, "wrong", MINIMAL | {"resources": {"request": {}}})
 
 
 def test_the_commands_of_the_page_work(plane: ControlPlane, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
