@@ -227,6 +227,7 @@ def control_plane(directory: Path, *, with_controllers: bool) -> Iterator[Contro
         if with_controllers:
             common = (f"--kubeconfig={directory}/kubeconfig", "--leader-elect=false", "--secure-port=0")
             stack.enter_context(_running(directory, "kube-scheduler", *common))
-            stack.enter_context(_running(directory, "kube-controller-manager", *common, f"--controllers={CONTROLLERS}"))
+            options = (f"--controllers={CONTROLLERS}", "--pvclaimbinder-sync-period=1s")  # else a claim may wait 15 s
+            stack.enter_context(_running(directory, "kube-controller-manager", *common, *options))
         _prepare(plane)
         yield plane
