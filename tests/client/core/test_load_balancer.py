@@ -2,7 +2,7 @@
 
 import pytest
 
-from octopii.client.core.endpoints import HURRIED_CONNECT_SECONDS, address_from_name
+from octopii.client.core.endpoints import HURRIED_CONNECT_SECONDS, REDIALS, address_from_name
 from octopii.client.core.limits import ClientLimits, ConnectionSettings
 from octopii.client.core.subscriptions import PendingWatch
 from octopii.sim.nemesis.cluster import node_config
@@ -133,7 +133,7 @@ def test_an_address_of_one_node_keeps_its_connection() -> None:
     (origin,) = [origin for _, _, origin in client._connections.values()]
     client.propose(cluster.name(), timeout=12.0)
     cluster.world.run(13.0)
-    assert 1 < len(client.reached) < 6
+    assert 1 < len(client.reached) <= 1 + 4 * REDIALS
     assert [origin for _, _, origin in client._connections.values()] == [origin]
 
 
@@ -146,3 +146,16 @@ def test_a_dial_of_the_leader_does_not_hold_up_the_client() -> None:
     client.break_connections()
     (call,) = cluster.write(client)
     assert call.ended_at - call.started_at < HURRIED_CONNECT_SECONDS + 0.5
+
+
+@pytest.mark.parametrize(("misses", "searches"), [(REDIALS - 1, 1), (REDIALS, 2), (2 * REDIALS, 3)])
+def test_a_balancer_that_chooses_the_same_node_again_does_not_hold_up_the_client(misses: int, searches: int) -> None:
+    """It has not noticed yet that the node is cut off. Dials of the members, which are dropped, come in between."""
+    cluster, client, node = connect_to("follower")
+    cluster.world.network.isolate(node.id)
+    client.only, dials = node, len(client.reached) + misses
+    call = client.propose(cluster.name(), timeout=100.0)
+    cluster.world.run_until(lambda: len(client.reached) >= dials, what="the balancer has chosen badly")
+    client.only = None
+    cluster.wait(call)
+    assert call.ended_at - call.started_at < searches * (LIMITS.request_timeout + 3 * HURRIED_CONNECT_SECONDS)

@@ -12,7 +12,7 @@ uses one node at a time. Every node accepts every call, but the leader is best, 
                     nodes in turn, and switch to the first that accepts the connection.
     one address     A load balancer or a DNS name may lead to another node each time. So if no other configured address
                     works, the search for another node begins with a second connection to the address in use. If that
-                    reaches the same node, the client closes it, and nothing in flight is lost.
+                    reaches the same node, the client closes it, and tries a few more. Nothing in flight is lost.
     after a switch  Close the old connection once nothing is in flight on it.
 
 Actions and events name a connection by its address, and a further one to the same address as "address #2".
@@ -48,6 +48,9 @@ One is not enough, because a node that is shutting down may refuse a connection 
 """
 
 MAX_DOUBLINGS = 16
+
+REDIALS = 3
+"""Further connections to the address in use in one search. A load balancer may choose the same node again."""
 
 HURRIED_CONNECT_SECONDS = 1.0
 """Seconds for dialling a discovered address while calls wait for that. A firewall may drop its packets."""
@@ -110,6 +113,7 @@ class EndpointSelector:
         self._next_move = 0.0
         self._untried_count = 0  # addresses left to try while the node in use does not reply
         self._is_redial_due = False  # whether the next dial is a second one of the address in use
+        self._redials = 0  # in the current search
         self._dialled_in_vain: set[str] = set()  # configured addresses that failed since the last connection
         self.members: list[str] = []
         """The addresses of all members, as far as a node has sent them."""
@@ -271,6 +275,8 @@ class EndpointSelector:
             return
         if self.current is not None and self._is_redial(endpoint) and self._endpoints[self.current].node_id == node_id:
             self.actions.append(Disconnect(address))
+            self._redials += 1
+            self._is_redial_due = self._redials < REDIALS
             self.on_disconnected(address, now)
             return
         self._connecting = None
@@ -347,7 +353,7 @@ class EndpointSelector:
     def _look_for_other_node(self, now: float) -> None:
         if self._connecting is not None and self._is_redial(self._connecting):
             return
-        self._is_redial_due = self._may_redial
+        self._is_redial_due, self._redials = self._may_redial, 0
         if self._connecting is None:
             self._dial_next(now)
         elif self.current is not None:
@@ -367,6 +373,8 @@ class EndpointSelector:
             self._dial(next(name for name in names if name not in self._endpoints), now)
         else:
             self._connect(self._next_address(), now)
+            if self.current is not None and self._may_redial:
+                self._hurry(self._endpoints[self.current])
 
     def _back_off(self, doublings: int, now: float) -> None:
         settings = self._settings
