@@ -322,3 +322,17 @@ def test_a_node_with_another_state_machine_is_admitted_only_after_its_correction
     node.class_name = "Shop"
     node.kill()
     assert settle(cluster) == [1, 2, 4]
+
+
+def test_a_wiped_node_under_another_name_does_not_join_beside_its_predecessor():
+    """As with localhost for 127.0.0.1. The old name would stay a voter, and the next failure would stop the cluster."""
+    cluster = listed_cluster()
+    switch_off(cluster, C)
+    cluster.by_name[D] = node = cluster.build(D, [A, B, D])
+    cluster.set_names([A, B, D])
+    for name in (A, B):
+        cluster.by_name[name].kill()
+    cluster.launch(node)
+    cluster.world.run(2 * LONG)
+    assert cluster.members() == [1, 2, 3]
+    assert f"octopii member remove {C}" in waits_for(node)

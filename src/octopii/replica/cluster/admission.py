@@ -131,6 +131,12 @@ class AdmissionControl:
         unlisted = [name for name in voters if not _position(name, hello.members)]
         if unlisted and hello.address not in config.members:
             return f"it has reached a cluster that does not list it, and its own list lacks the member {unlisted[0]}"
+        for name in unlisted:
+            if not any(map(self._is_connected, self._holders(name))):
+                return (
+                    f"its list lacks the voter {name}, which is down. If this node replaces it, start it under that "
+                    f"name, or run: octopii member remove {name}"
+                )
         return ""
 
     def _holders(self, name: str) -> list[int]:
