@@ -5,10 +5,12 @@ import contextlib
 import socket
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import Mock
 
 import pytest
 
 from octopii import Config
+from octopii.errors import BadCertificate
 from octopii.net.connection import Connection
 from octopii.node.peers import MAX_STALE_BYTES, PEER_TIMEOUT_ELECTIONS, PeerConnection, PeerConnections
 from octopii.node.server import Server
@@ -99,3 +101,20 @@ def test_a_connection_accepted_during_the_shutdown_is_closed(turns: int) -> None
                     pass
 
     asyncio.run(connect_late())
+
+
+def test_one_handshake_that_ends_without_a_reason_does_not_blame_the_certificate() -> None:
+    """A node with a member list closes its connections when it takes a new id. A wrong certificate fails again."""
+    refusals: list[int] = []
+    around: Any = SimpleNamespace(
+        config=Config(members=["a:1", "b:1"]),
+        logger=Mock(),
+        notify=lambda: None,
+        refused=lambda peer, *_: refusals.append(peer),
+    )
+    link = PeerConnection(around, 2)
+    link.close()  # so that it does not dial
+    for expected in ([], [2]):
+        connection = link._connections[ConnectionKind.NODE] = Mock(was_refused=False)
+        link.on_closed(connection, BadCertificate("the peer closed the connection after receiving our certificate"))
+        assert refusals == expected

@@ -14,7 +14,7 @@ import random
 from collections.abc import Callable
 
 from octopii.config import Config
-from octopii.errors import OctopiiError, RefusedError, RemovedNode, WipedNode
+from octopii.errors import BadCertificate, OctopiiError, RefusedError, RemovedNode, WipedNode
 from octopii.net.connection import (
     Connection,
     Frames,
@@ -49,6 +49,7 @@ class PeerConnection:
         self._task: asyncio.Task[None] | None = None
         self._closed = False
         self._logged = ""
+        self._has_failed_tls = False  # since the last connection
         self._address = ""  # the address dialled last
 
     def open(self) -> None:
@@ -128,6 +129,7 @@ class PeerConnection:
         if connection is self._connections.get(ConnectionKind.DATA):
             self._is_connected = True
             self._attempts = 0
+            self._has_failed_tls = False
             self._logged = ""
             self._peer_connections.connected(self, peer)
 
@@ -174,6 +176,9 @@ class PeerConnection:
 
     def _report(self, connection: Connection, error: OctopiiError) -> None:
         """Report why a connection ended. Refusing a wiped or removed peer is no fault of this node, so it is logged."""
+        if isinstance(error, BadCertificate) and self._peer_connections.config.members and not self._has_failed_tls:
+            self._has_failed_tls = True  # it looks the same if the peer has closed its port to take a new id
+            return
         if isinstance(error, RefusedError):
             self._attempts = max(self._attempts, 8)  # a refusal rarely ends soon: continue with a long delay
             if connection.was_refused or not isinstance(error, WipedNode | RemovedNode):
