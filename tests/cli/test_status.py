@@ -26,6 +26,7 @@ def test_only_working_voters_count(third: dict[str, Any]) -> None:
     (text,) = quorum_warning([node(1, leads=True), node(2), third])
     assert "2 of 3 voters are working, and 2 are needed" in text
     assert "start node 3" in text
+    assert "with --members, start it with an empty data directory" in text
 
 
 def test_a_lost_majority_is_explained() -> None:

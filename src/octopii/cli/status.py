@@ -131,7 +131,8 @@ def quorum_warning(nodes: list[Node]) -> list[str]:
     missing = ", ".join(map(str, sorted(voters - working)))
     return [
         f"{len(working)} of {len(voters)} voters are working, and {len(voters) // 2 + 1} are needed: before another "
-        f"one fails, start node {missing}, or replace it: octopii member replace ID --with ID HOST:PORT"
+        f"one fails, start node {missing}, or replace it: octopii member replace ID --with ID HOST:PORT; "
+        "with --members, start it with an empty data directory instead"
     ]
 
 
