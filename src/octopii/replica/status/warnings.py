@@ -115,7 +115,7 @@ class Warnings(msgspec.Struct):
             )
         own_python = sys.version_info.minor
         for peer, hello in self.peers.hellos.items():
-            if hello.python_minor not in (0, own_python) and peer in self.node.connected & self.peers.wanted:
+            if hello.python_minor not in (0, own_python) and peer in self.peers.wanted:
                 found[f"python-{peer}"] = (
                     f"node {node_id} runs Python 3.{own_python}, node {peer} Python 3.{hello.python_minor}: use the "
                     "same version on all nodes, or the replicas may diverge"
