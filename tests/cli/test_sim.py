@@ -74,7 +74,7 @@ def test_what_is_wrong_with_the_command_line_is_one_line() -> None:
         (("--state-machine", "nowhere:Nothing"), "cannot import the module nowhere"),
         (("--state-machine", "tests.sim.specimens:Fickle"), "Fickle needs a workload"),
         (("--seed", "3", "--faults", "many"), "--faults"),
-        (("--seconds", "-1"), "0 or more"),
+        (("--seconds", "-1"), "from 0 on, not -1"),
         (("--workload", "tests.sim.specimens:Choosy"), "Choosy() raised TypeError"),
         (("--seeds", "3", "--faults", "1,2"), "--faults needs --seed"),
     ):

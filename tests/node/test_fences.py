@@ -1,7 +1,6 @@
 """Writes that are applied only while a lock is held, and writes that were cancelled."""
 
 import asyncio
-from concurrent.futures import Future
 from unittest.mock import patch
 
 import pytest
@@ -9,6 +8,7 @@ import pytest
 from octopii import BlockingClient, Client, LockLost, LockNotHeld, NotApplied, TypedStateMachine, command, query
 from octopii.client.api.calls import blocking
 from octopii.client.api.store_calls import StoreCalls
+from octopii.client.api.threads import ThreadFuture
 from octopii.store.messages import EndLeases
 from octopii.testing.cluster import LocalCluster
 
@@ -127,7 +127,7 @@ def test_an_interrupted_write_is_not_sent_when_the_cluster_is_back(octopii_clust
     cluster.kill(1)
     with BlockingClient(cluster.addresses[1], timeout=30) as client:
         for write in (lambda: client.call(Reports.add), lambda: client.propose_batch([Reports.add.encode()])):
-            with patch.object(Future, "result", side_effect=KeyboardInterrupt), pytest.raises(KeyboardInterrupt):
+            with patch.object(ThreadFuture, "result", side_effect=KeyboardInterrupt), pytest.raises(KeyboardInterrupt):
                 write()
         cluster.restart()
         assert client.call(Reports.add) == 1

@@ -32,7 +32,7 @@ ATTACKS = {
     "a frame before the hello": PREFACE + STATUS,
     "two hellos": PREFACE + HELLO + HELLO,
     "an oversized frame": PREFACE + HELLO + struct.pack("<IBQ", 1 << 31, FrameType.REQUEST, 0),
-    "a corrupt frame": PREFACE + HELLO + STATUS[:-1] + b"\x00",
+    "a corrupt frame": PREFACE + HELLO + STATUS[:-1] + bytes([STATUS[-1] ^ 1]),
     "an unknown frame": PREFACE + HELLO + encode_frame(99, b""),
     "a node's frame from a client": PREFACE + HELLO + encode_frame(FrameType.RAFT, b"\x90"),
     "garbage in a frame": PREFACE + HELLO + encode_frame(FrameType.REQUEST, b"\xff" * 100),
