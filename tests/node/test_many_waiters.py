@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from octopii.client.api import operations
 from octopii.net.clock import boot_time
 from octopii.replica.calls import observed_queries
 from tests.counts import SteppedCluster
@@ -74,6 +75,7 @@ def test_more_waiters_make_no_lock_more_expensive(
 ) -> None:
     """A handover, and the use of another lock, cost at most twice as much as with 10 waiters."""
     monkeypatch.setattr(observed_queries, "MAX_SHARE", 1.0)  # the pause after a run depends on the real clock
+    monkeypatch.setattr(operations, "watch_loop", lambda *_: None)  # so does its thread, whose memory would count
     scheduler = Scheduler()
     scheduler.now = boot_time() + 3600  # handles compare their leases with the real clock
     with scheduler.installed(), contextlib.closing(SteppedCluster(scheduler, tmp_path)) as cluster:
