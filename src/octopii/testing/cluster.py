@@ -93,9 +93,13 @@ class LocalCluster:
         """Start all nodes, and wait until each has joined the cluster."""
         self.restart()
         index = self.leader.read_index(timeout=TIMEOUT)
-        self._wait(
-            lambda: all(node.status["applied_index"] >= index for node in self.nodes.values()), "not all nodes joined"
-        )
+
+        def has_joined(node: BlockingNode) -> bool:
+            return node.status["applied_index"] >= index and not node._thread.run_on_driver(
+                lambda driver: driver.replica.membership.members.pending_voters
+            )
+
+        self._wait(lambda: all(map(has_joined, self.nodes.values())), "not all nodes joined")
 
     def close(self) -> None:
         """Stop the client and all nodes."""
