@@ -40,7 +40,11 @@ DEFAULT_SEEDS = 20
 _SHORT_OPTIONS = {"--sim-seeds": "octopii_seeds", "--sim-seed": "octopii_seed"}
 """Pytest refuses an option that is added twice, so these are added only once they are known to be free."""
 
-_PARSER = pytest.StashKey[pytest.Parser]()
+_SHORT_NAMES = {**_SHORT_OPTIONS, "sim_seeds": "octopii_seeds", "sim_seed": "octopii_seed"}
+"""The names under which programs of 1.0 find the values in `config.getoption` and `config.option`."""
+
+_TAKEN_NAMES = pytest.StashKey[list[str]]()
+"""Those of them that were free."""
 
 
 def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager) -> None:
@@ -62,7 +66,6 @@ def pytest_load_initial_conftests(
     early_config: pytest.Config, parser: pytest.Parser, args: list[str]
 ) -> Iterator[None]:
     """Add the short options that are on the command line, and that no plugin or conftest.py has added."""
-    early_config.stash[_PARSER] = parser
     paths = early_config.known_args_namespace.file_or_dir
     for name, value in itertools.pairwise(args):
         if name in _SHORT_OPTIONS and value in paths and not Path(value).exists():
@@ -86,12 +89,29 @@ def pytest_plugin_registered(plugin: object, manager: pytest.PytestPluginManager
     manager.register(again)
 
 
-def pytest_collection_finish(session: pytest.Session) -> None:
-    """Add the short options that are still free after the last conftest.py, for tests that ask for their values."""
-    config = session.config
-    if _PARSER in config.stash:
-        free = [name for name in _SHORT_OPTIONS if config.getoption(name, ...) is ...]
-        _add_short_options(config.stash[_PARSER], free)
+@pytest.hookimpl(tryfirst=True)
+def pytest_configure(config: pytest.Config) -> None:
+    """Offer the values of the options under the short names too."""
+    _take_free_names(config, {name: config.getoption(own) for name, own in _SHORT_NAMES.items()})
+
+
+@pytest.hookimpl(hookwrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector) -> Iterator[None]:
+    """Free the short names while the conftest.py of a directory is loaded, or its options would lose their defaults."""
+    if not isinstance(collector, getattr(pytest, "Directory", ())):  # since pytest 8
+        yield
+        return
+    config = collector.config
+    values = {name: vars(config.option).pop(name) for name in config.stash[_TAKEN_NAMES]}
+    config.stash[_TAKEN_NAMES] = []
+    yield
+    _take_free_names(config, values)
+
+
+def _take_free_names(config: pytest.Config, values: dict[str, Any]) -> None:
+    free = {name: value for name, value in values.items() if not hasattr(config.option, name)}
+    vars(config.option).update(free)
+    config.stash[_TAKEN_NAMES] = list(free)
 
 
 class SimulationRunner:
@@ -140,7 +160,11 @@ def octopii_simulation(request: pytest.FixtureRequest) -> SimulationRunner:
 
 
 def _runner(config: pytest.Config) -> SimulationRunner:
-    return SimulationRunner(config.getoption("octopii_seeds"), config.getoption("octopii_seed"))
+    def value(name: str) -> Any:
+        short = config.getoption(name) if name in config.stash[_TAKEN_NAMES] else None  # a conftest.py may have set it
+        return config.getoption(_SHORT_NAMES[name]) if short is None else short
+
+    return SimulationRunner(value("sim_seeds"), value("sim_seed"))
 
 
 @pytest.fixture

@@ -29,6 +29,15 @@ def test_show(request, simulation, octopii_simulation):
     print("seen:", request.config.getoption("--sim-seed"), kind, octopii_simulation._seed)
 """
 
+USES_OPTIONS = """
+def pytest_configure(config):
+    assert (config.getoption("--sim-seeds"), config.option.sim_seeds) == (None, None)
+    config.option.sim_seeds = 2 * config.option.sim_seed
+
+def pytest_generate_tests(metafunc):
+    assert (metafunc.config.getoption("--sim-seed"), metafunc.config.getoption("sim_seed")) == (4, 4)
+"""
+
 OURS = ("-p", "octopii.pytest_plugin")
 PROJECTS = {
     "conftest": ({"conftest.py": OWN_OPTIONS + OWN_FIXTURE}, [*OURS, "--sim-seed", "x"], "x theirs None"),
@@ -36,6 +45,7 @@ PROJECTS = {
     "earlier-plugin": ({"other.py": OWN_OPTIONS + OWN_FIXTURE}, ["-p", "other", *OURS], "theirs theirs None"),
     "later-plugin": ({"other.py": OWN_OPTIONS + OWN_FIXTURE}, [*OURS, "-p", "other", "--sim-seed=4"], "4 theirs None"),
     "no-options": ({}, OURS, "None (None, None) None"),
+    "reads-and-sets": ({"conftest.py": USES_OPTIONS}, [*OURS, "--sim-seed=4"], "4 (8, 4) 4"),
     "testpaths": (
         {
             "pytest.ini": "[pytest]\ntestpaths = suite/deep",
