@@ -26,13 +26,23 @@ def test_durations_have_units(cluster) -> None:
     assert b'"ttl": 5400.0' in invoke("kv", "export", "--timeout", "15s").stdout
 
 
-def test_an_empty_variable_is_not_the_default_node(cluster, monkeypatch) -> None:
-    """An option still overrides it."""
-    monkeypatch.setattr(common.Cluster, "connect_to", None)  # whatever listens at the default address stays untouched
-    ran = invoke("status", environment={"OCTOPII_CLUSTER": ""})
+def test_an_empty_variable_is_the_default_node_with_a_warning(cluster, monkeypatch) -> None:
+    """It meant that in 1.0. An option overrides it, and an empty option is refused."""
+    asked, connect = [], common.BlockingClient
+
+    def connect_to_own_cluster(addresses, **options):  # whatever listens at the default address stays untouched
+        asked.extend(addresses)
+        return connect(cluster.addresses[1], **options)
+
+    monkeypatch.setattr(common, "BlockingClient", connect_to_own_cluster)
+    ran = invoke("kv", "range", environment={"OCTOPII_CLUSTER": ""})
+    assert (ran.returncode, asked) == (0, [common.DEFAULT_CLUSTER])
+    assert b"warning: OCTOPII_CLUSTER is empty" in ran.stderr
+    ran = invoke("kv", "range", "--cluster", cluster.addresses[1], environment={"OCTOPII_CLUSTER": ""})
+    assert (ran.returncode, ran.stderr) == (0, b"")
+    ran = invoke("kv", "range", "--cluster", "")
     assert ran.returncode == EXIT_USAGE
-    assert "OCTOPII_CLUSTER is empty" in one_line(ran)
-    assert not invoke("kv", "range", "--cluster", cluster.addresses[1], environment={"OCTOPII_CLUSTER": ""}).returncode
+    assert "is empty" in one_line(ran)
 
 
 @pytest.mark.parametrize(

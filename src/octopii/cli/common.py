@@ -148,11 +148,12 @@ DEFAULT_TIMEOUT = 10.0
 """Default of --timeout, in seconds."""
 
 
-def _keep_empty_variable(context: typer.Context, cluster: str) -> str:
-    """Undo that the parser takes an empty OCTOPII_CLUSTER for a missing one: the default may be another cluster."""
+def _warn_of_empty_variable(context: typer.Context, cluster: str) -> str:
+    """The parser takes an empty OCTOPII_CLUSTER for a missing one, but the default may be another cluster."""
     source = context.get_parameter_source("cluster")
-    is_default = source is not None and source.name == "DEFAULT"
-    return os.environ.get("OCTOPII_CLUSTER", cluster) if is_default else cluster
+    if source is not None and source.name == "DEFAULT" and "OCTOPII_CLUSTER" in os.environ:
+        print(f"warning: OCTOPII_CLUSTER is empty, so {cluster} is used; set or unset the variable", file=sys.stderr)
+    return cluster
 
 
 class Cluster:
@@ -166,7 +167,7 @@ class Cluster:
                 metavar="HOST:PORT,...",
                 help="Addresses of one or more nodes; one reachable node is enough.",
                 envvar="OCTOPII_CLUSTER",
-                callback=_keep_empty_variable,
+                callback=_warn_of_empty_variable,
             ),
         ] = DEFAULT_CLUSTER,
         timeout: Annotated[float, duration_option("Timeout of the call, such as 15s or 2m.")] = DEFAULT_TIMEOUT,
