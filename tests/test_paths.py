@@ -77,6 +77,13 @@ def test_an_empty_setting_is_refused(field):
         Config(**{field: ""})
 
 
+def test_an_empty_path_still_opens_a_node_in_the_current_directory(caplog):
+    """Release 1.0 has put its data there."""
+    propose(".", "SET color blue")
+    assert propose("", "GET color") == b"blue"
+    assert f"an empty path stands for {Path.cwd()}" in caplog.text
+
+
 @pytest.mark.parametrize(
     "line", ["serve --restore", "serve --config", "certs init --dir", "demo --keep", "wal verify", "wal salvage . --to"]
 )

@@ -19,9 +19,13 @@ def resolve_path(path: str | os.PathLike[str], *, field: str = "path") -> str:
     """Return a user's path with `~` expanded. Raises `ConfigError`, which names `field`, if it is empty.
 
     Release 1.0 took `~` literally. If there is data at that place, it is returned instead, with a warning: a node that
-    started empty beside it would have lost its state. Resolving a result again does not change it.
+    started empty beside it would have lost its state. Likewise, it took an empty path for the current directory, which
+    is returned if it has a log. Resolving a result again does not change it.
     """
     text = os.fspath(path)
+    if not text and os.path.isfile("superblock"):  # every log has this file
+        _warn_of_empty(os.getcwd())
+        return os.curdir
     if not text:
         raise ConfigError(f'{field} is empty: is a variable not set? The current directory is "."', field=field)
     if not os.path.normpath(text).startswith("~"):
@@ -42,6 +46,11 @@ def _has_data(path: str) -> bool:
         return os.path.exists(path) or os.path.isdir("~")
     except OSError:
         return os.path.isfile(path)
+
+
+@functools.lru_cache(_REMEMBERED_WARNINGS)
+def _warn_of_empty(directory: str) -> None:
+    logger.warning("an empty path stands for %s, which has a log; name that directory instead", directory)
 
 
 @functools.lru_cache(_REMEMBERED_WARNINGS)
