@@ -36,6 +36,7 @@ DEPENDENT := tests/cli/test_help.py tests/cli/test_kv.py tests/cli/test_certs.py
 	tests/cli/sql/test_rows.py tests/http/test_calls.py tests/http/test_keys.py tests/http/test_metrics.py \
 	tests/sql/test_determinism.py tests/sql/test_dialect.py tests/wire/test_format.py tests/wire/test_decoders.py \
 	tests/jobs/test_schedules.py tests/typed/test_large_containers.py tests/node/test_unreachable.py \
+	tests/http/test_carriers.py::test_both_carry_the_same \
 	tests/node/test_tls.py::test_a_cluster_and_its_clients_speak_over_mutual_tls
 
 .PHONY: demo test test-all test-pythons test-floors integration check docs dist format bench sim heavy chaos mutants install clean
