@@ -1,5 +1,7 @@
 """Simulated nodes with one member list: who creates the cluster, who is admitted, and under which id."""
 
+import logging
+
 import msgspec
 import pytest
 
@@ -336,3 +338,25 @@ def test_a_wiped_node_under_another_name_does_not_join_beside_its_predecessor():
     cluster.world.run(2 * LONG)
     assert cluster.members() == [1, 2, 3]
     assert f"octopii member remove {C}" in waits_for(node)
+
+
+def test_a_member_that_starts_under_another_name_warns(caplog):
+    """As with localhost for 127.0.0.1. It is renamed, because its host may have moved. The remedy undoes that."""
+    cluster = listed_cluster()
+    node = cluster.by_name[C]
+
+    def restart_as(name):
+        caplog.clear()
+        node.kill()
+        node.config, node.address = node.config.replace(members=[A, B, name], advertise_addr=name), name
+        members = cluster.by_name[A].replica.directory.membership
+        cluster.world.run(LONG)
+        assert members.members.by_id[3].address == name
+        return [text for _, level, text in caplog.record_tuples if level == logging.WARNING and "renames" in text]
+
+    assert restart_as(C) == []
+    [warning] = restart_as(D)
+    assert f"starts as {D}, but its data directory belongs to the member {C}" in warning
+    assert f"restart it with {C} in --members" in warning
+    assert restart_as(D) == []
+    restart_as(C)

@@ -91,6 +91,19 @@ class Joining:
         self.restored_members: list[MemberInfo] = []
         self.needs_restart: bool = False
         """Whether the driver has to close this replica and open a new one, which has the id on the disk."""
+        self._warn_if_renamed()
+
+    def _warn_if_renamed(self) -> None:
+        """The leader records a member's new name. That is right if its host has moved, which only the user knows."""
+        node = self._node
+        member = node.directory.membership.members.by_id.get(node.config.node_id)
+        if node.config.members and member is not None and member.address not in ("", self._name):
+            node.logger.warning(
+                "starts as %s, but its data directory belongs to the member %s, so the cluster renames that member. "
+                "If this is intended, put the new name in the list of every node. If not, restart it with %s in "
+                "--members (members) and as its own entry",
+                self._name, member.address, member.address,
+            )  # fmt: skip
 
     # --- asking -------------------------------------------------------------------------------------------------------
 
