@@ -74,13 +74,35 @@ def test_keys_are_read_and_changed(url: str) -> None:
     assert problem(put(url, "%00a", b""))["status"] == 422
 
 
-def test_a_write_with_an_idempotency_key_is_applied(url: str, caplog) -> None:
-    """Some libraries send one with every write. The node says once that it has no effect."""
-    headers = {"Idempotency-Key": "k"}
-    assert request(url, "/v1/kv/a", method="PUT", body=b"1", headers=headers).status == 200
-    assert request(url, "/v1/kv/a", headers=headers).json["value"] == "1"
-    assert request(url, "/v1/kv/a", method="DELETE", headers=headers).json == {"deleted": True}
-    assert caplog.text.count("ignores Idempotency-Key") == 1
+def once(url: str, key: str, path: str, value: bytes | None = None) -> Answer:
+    """Put a key with an idempotency key, or delete it if there is no value."""
+    method = "DELETE" if value is None else "PUT"
+    return request(url, f"/v1/kv/{path}", method=method, body=value, headers={"Idempotency-Key": key})
+
+
+def test_a_repeated_write_gets_the_first_response_and_changes_nothing(url: str) -> None:
+    """It neither overwrites a newer value nor conflicts with itself. A conflict stays one."""
+    writes = [("1", "a?if_revision=0", b"x"), ("2", "a?if_revision=0", b"x"), ("3", "a?ttl=60", b"y"), ("4", "a")]
+    first = [once(url, *each) for each in writes]
+    assert [each.status for each in first] == [200, 409, 200, 200]
+    assert (problem(first[1])["error"], first[3].json) == ("Conflict", {"deleted": True})
+    assert once(url, *writes[1]).json == first[1].json
+    newer = put(url, "a", b"newer").json["revision"]
+    assert [once(url, *each).json for each in writes] == [each.json for each in first]
+    assert once(url, '"3"', "a?ttl=60.0&timeout=5", b"y").json == first[2].json
+    read = request(url, "/v1/kv/a", headers={"Idempotency-Key": ""})
+    assert read.json == {"key": "a", "revision": newer, "value": "newer"}
+
+
+def test_an_idempotency_key_is_for_one_write(url: str) -> None:
+    """Method, key, value, condition and ttl all count. The ttl has its usual minimum."""
+    assert once(url, "k", "a", b"x").status == 200
+    for other in (("a",), ("b", b"x"), ("a", b"y"), ("a?if_revision=0", b"x"), ("a?ttl=60", b"x")):
+        reused = problem(once(url, "k", *other))
+        assert (reused["status"], reused["outcome"], reused["error"]) == (422, "not_applied", "IdempotencyKeyReused")
+    assert [once(url, key, "a").status for key in ("", "k" * 256)] == [400, 400]
+    assert problem(once(url, "short", "a?ttl=0.1", b"y"))["error"] == "TtlTooShort"
+    assert request(url, "/v1/kv/a").json["value"] == "x"
 
 
 def test_a_watch_continues_after_the_last_event(url: str) -> None:

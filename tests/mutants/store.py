@@ -159,6 +159,11 @@ def ignore_fences(_right: Function) -> Function:
     return lambda kv, message, _fence, timeout: kv._send(message, timeout)
 
 
+def forget_idempotency_keys(_right: Function) -> Function:
+    """A write that has run leaves no record of its key."""
+    return lambda *_arguments: None
+
+
 LEASES = "octopii.replica.calls.leases:LeaseTimers."
 STORE = "octopii.store.store:Store."
 
@@ -178,4 +183,5 @@ STORE_MUTANTS = [
     Mutant("cancelled attempt stays", 25, "octopii.client.api.leases:LeaseHandle.end_soon", stay_in_the_queue),
     Mutant("event of a rejected command", 25, STORE + "apply", keep_rejected_changes),
     Mutant("fence ignored", 25, "octopii.client.api.kv:KeyReads._send_fenced", ignore_fences),
+    Mutant("repeated write applied", 25, "octopii.replica.apply.conditions:keep_result", forget_idempotency_keys),
 ]

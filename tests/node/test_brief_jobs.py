@@ -13,7 +13,15 @@ from octopii.raft import Entry, EntryKind
 from octopii.replica.apply.jobs import ApplyJob, QueryJob
 from octopii.store.messages import CheckReads, EndLeases, GetKey, GetPrefix, KeyChange, PrefixRead, Write, encode
 from octopii.store.store import Lease, Store
-from octopii.wire.entries import CommandBatch, Compact, EntryPayload, ReplicatedTime, StoreBatch, encode_entry
+from octopii.wire.entries import (
+    CommandBatch,
+    Compact,
+    ConditionalStoreBatch,
+    EntryPayload,
+    ReplicatedTime,
+    StoreBatch,
+    encode_entry,
+)
 from tests.node.cluster import TIMEOUT, until
 from tests.node.internals import node_driver
 
@@ -45,6 +53,7 @@ def test_only_a_few_small_calls_of_the_store_are_brief():
         job(batch(StoreBatch, put()), batch(CommandBatch, put())),
         job(batch(StoreBatch, put()), Compact()),
         job(batch(StoreBatch, b"x")),
+        job(batch(ConditionalStoreBatch, put())),
         ApplyJob(job(batch(StoreBatch, put())).entries, {}),
     ):
         assert not is_brief(other, store), other

@@ -161,7 +161,7 @@ def test_http_repeats_the_first_response_on_any_node(cluster):
 
 
 def test_http_refuses_a_key_that_it_cannot_honour(cluster):
-    """OpenAPI has the header for commands only."""
+    """OpenAPI has the header for commands and writes only."""
     with HttpServer(cluster.nodes[1]) as server:
         refused = [post(server, "/v1/call/pay", key) for key in ("", '""', "k" * 256, "\xff")]
         assert post(server, "/v1/query/count", "k").status == 200  # as in 1.0
@@ -172,6 +172,7 @@ def test_http_refuses_a_key_that_it_cannot_honour(cluster):
         assert [path for path in paths if '"header"' in msgspec.json.encode(paths[path]).decode()] == [
             "/v1/call/pay",
             "/v1/call/order",
+            "/v1/kv/{key}",
         ]
 
 
@@ -208,6 +209,8 @@ def test_with_tls_a_key_belongs_to_the_name_in_the_certificate(tmp_path):
             context.check_hostname = False
             context.load_cert_chain(files["tls_certificate_file"], files["tls_key_file"])
             assert post(server, "/v1/call/pay", "k", tls=context).json == expected
+            write = {"method": "PUT", "body": name.encode(), "headers": {"Idempotency-Key": "w"}, "tls": context}
+            assert request(server.url, "/v1/kv/a", **write).status == 200
 
 
 def test_a_new_parameter_with_a_default_is_no_other_argument(tmp_path):

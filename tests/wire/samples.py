@@ -48,6 +48,14 @@ VERSION_2_ITEMS: list[codec.EntryItem] = [
     codec.ConditionalBatch(
         session=7, base_sequence=3, acked=2, commands=[b"SET a 1"], key=codec.HashedKey(b"k" * 16, b"c" * 8, b"", 9, 2)
     ),
+    codec.ConditionalStoreBatch(
+        session=7,
+        base_sequence=3,
+        acked=2,
+        commands=[b"put"],
+        minimum_ttl_ns=5,
+        key=codec.HashedKey(b"k", b"c", b"", 9, 2),
+    ),
 ]
 RESULTS: list[codec.CommandResult] = [
     b"OK",
@@ -88,6 +96,7 @@ REQUESTS: list[requests.Request] = [
     subscriptions.Watch(request_id=19, key="config/", is_prefix=True, after=99),
     subscriptions.AcknowledgeEvents(19, 1 << 15),
     requests.ProposeConditional(20, GROUP, 1, Conditions(IdempotencyKey("order-1", "client-web", b"r" * 8))),
+    requests.ProposeConditional(20, STORE_GROUP, 1, Conditions(IdempotencyKey("order-1"))),
     requests.PauseRequest(request_id=21, is_paused=False, force=True, timeout_ns=5),
 ]
 REPLIES: list[requests.Reply] = [

@@ -146,7 +146,7 @@ class CallEndpoints:
     async def _run(self, request: Request, *, is_query: bool) -> Response:
         check_origin(request.headers)
         found = self._find(request.name, is_query=is_query)
-        key = None if is_query else _idempotency_key(request)
+        key = None if is_query else read_idempotency_key(request)
         options = msgspec.structs.asdict(url_options(found.options, request))
         if request.headers.get("content-type", "").partition(";")[0].strip().lower() != "application/json":
             raise Problem(415, "send the arguments as a JSON object, with Content-Type: application/json")
@@ -175,7 +175,7 @@ class CallEndpoints:
         return found
 
 
-def _idempotency_key(request: Request) -> str | None:
+def read_idempotency_key(request: Request) -> str | None:
     """Return the key in the header, where it may be in quotes; raises `Problem`."""
     if "idempotency-key" not in request.headers:
         return None

@@ -5,24 +5,23 @@
     PUT    /v1/kv/<key>?if_revision=3&ttl=15             the body is the value; {"revision"}
     DELETE /v1/kv/<key>?if_revision=3                    {"deleted"}
 
-A value that is no UTF-8 text is in `value_hex` instead of `value`.
+A value that is no UTF-8 text is in `value_hex` instead of `value`. A write with the header `Idempotency-Key` is
+applied once.
 """
 
 from collections.abc import Callable
-from typing import Annotated, Any, Final
+from typing import Annotated, Any
 
 import msgspec
 
 from octopii import OctopiiError, OctopiiNode
+from octopii.client.api.kv import with_idempotency_key
 from octopii.http.admission import Admission
-from octopii.http.calls import CallOptions, QueryOptions, Role
+from octopii.http.calls import CallOptions, QueryOptions, Role, read_idempotency_key
 from octopii.http.messages import Request, Response, json_response
 from octopii.http.origins import check_origin
 from octopii.http.problems import Problem, problem_from_error
 from octopii.http.routes import url_options
-from octopii.log_text import get_logger
-
-logger: Final = get_logger("octopii.http")
 
 Revision = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 
@@ -54,7 +53,6 @@ class KeyEndpoint:
         self._kv = node.kv
         self._check_access = check_access
         self._admit = admission.admit
-        self._has_warned = False
 
     async def key(self, request: Request) -> Response:
         """Serve `/v1/kv/`."""
@@ -69,16 +67,15 @@ class KeyEndpoint:
             raise Problem(422, str(error)) from None
 
     async def _write(self, request: Request) -> dict[str, Any]:
-        if "idempotency-key" in request.headers and not self._has_warned:  # some libraries always send one
-            self._has_warned = True
-            logger.warning("/v1/kv/ ignores Idempotency-Key; add ?if_revision= to writes that a client may repeat")
+        key = read_idempotency_key(request)
+        kv = self._kv if key is None else with_idempotency_key(self._kv, key, principal=request.principal)
         if request.method == "DELETE":
             delete = url_options(DeleteOptions, request)
             _, timeout = await self._admit(request, delete.timeout)
-            return {"deleted": await self._kv.delete(request.name, if_revision=delete.if_revision, timeout=timeout)}
+            return {"deleted": await kv.delete(request.name, if_revision=delete.if_revision, timeout=timeout)}
         put = url_options(WriteOptions, request)
         value, timeout = await self._admit(request, put.timeout)
-        revision = await self._kv.put(request.name, value, if_revision=put.if_revision, ttl=put.ttl, timeout=timeout)
+        revision = await kv.put(request.name, value, if_revision=put.if_revision, ttl=put.ttl, timeout=timeout)
         return {"revision": revision}
 
     async def _read(self, request: Request) -> dict[str, Any]:

@@ -40,8 +40,7 @@ _PROBLEM = {
         "outcome": {
             "enum": ["not_applied", "rejected", "outcome_unknown"],
             "description": "not_applied: it is safe to repeat the call. rejected: the state machine returned an error. "
-            "outcome_unknown: the call may have been applied, so repeat a command only with the same Idempotency-Key, "
-            "and a write of a key only with if_revision.",
+            "outcome_unknown: the call may have been applied, so repeat it only with the same Idempotency-Key.",
         },
         "error": {"type": "string", "description": "The name of the exception in Python."},
     },
@@ -145,7 +144,7 @@ def _key_operation(name: str, summary: str, options: type, result: dict[str, Any
     return {
         "operationId": name,
         "summary": summary,
-        "parameters": _parameters(options),
+        "parameters": _parameters(options) + ([] if options is ReadOptions else [_IDEMPOTENCY_KEY]),
         **members,
         "responses": _responses({"application/json": {"schema": result}}),
     }

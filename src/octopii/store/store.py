@@ -176,7 +176,7 @@ class Store(StateMachine):
         self.attachment: bytes = b""
         """What was attached to the restored snapshot."""
         self.idempotency: IdempotencyTable = IdempotencyTable()
-        """The idempotency keys of the user's commands. Empty under cluster version 1."""
+        """The idempotency keys of the user's commands and the store's. Empty under cluster version 1."""
         self.revision: int = 0
         """The revision of the last change."""
         self._compacted = 0  # changes up to this revision are no longer in the history

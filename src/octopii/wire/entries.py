@@ -178,6 +178,16 @@ class ConditionalBatch(CommandBatch, array_like=True, tag=16, frozen=True, kw_on
     fence: Number = 0
 
 
+class ConditionalStoreBatch(StoreBatch, array_like=True, tag=17, frozen=True, kw_only=True, gc=False):
+    """The same for the built-in store. Its keys are in one table with those of the user's commands."""
+
+    key: HashedKey | None = None
+    fence: Number = 0
+
+
+BatchWithConditions = ConditionalBatch | ConditionalStoreBatch
+"""The batches that have a `key` and a `fence`."""
+
 USER_BATCHES = frozenset({CommandBatch, ConditionalBatch})
 """The types of batches for the user's state machine."""
 
@@ -311,6 +321,7 @@ EntryItem = (
     CommandBatch
     | StoreBatch
     | ConditionalBatch
+    | ConditionalStoreBatch
     | OpenSession
     | CloseSession
     | Compact

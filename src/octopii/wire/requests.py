@@ -241,7 +241,7 @@ class ProposeConditional(msgspec.Struct, array_like=True, tag=23, frozen=True, g
     """Like `ProposeMinVersion`, for commands that run only if `conditions` hold. A node of 1.0 cannot decode it."""
 
     request_id: Number
-    batch: CommandBatch
+    batch: CommandBatch | StoreBatch
     min_version: Number
     conditions: Conditions
 

@@ -11,6 +11,7 @@ from octopii.errors import NotApplied, VersionNotActive
 from octopii.replica.calls.conditions import MAX_NORMALIZED_BYTES
 from octopii.sim.filesystem import survive_all
 from octopii.sim.nemesis.rebuilding import create_backup
+from octopii.store.messages import KeyChange, Write, decode_written, encode
 from octopii.typed import TypedStateMachine, command
 from octopii.wire.conditions import Conditions, IdempotencyKey
 from tests.replica.calls.test_activation import restored
@@ -37,14 +38,15 @@ class NewBank(Bank):
 
 
 PAY = Bank.pay.encode({})
+PUT = encode(Write([KeyChange("key", b"value", ttl=60.0)]))
 
 
-def begin(cluster, key, *commands, at=None, client=None, min_version=1):
+def begin(cluster, key, *commands, at=None, client=None, min_version=1, for_store=False):
     """Start a call, by default from a new client."""
     conditions = Conditions(IdempotencyKey(key))
     return (client or cluster.client(at=at)).start(
         lambda protocol, deadline: protocol.propose(
-            list(commands), deadline=deadline, min_version=min_version, conditions=conditions
+            list(commands), deadline=deadline, min_version=min_version, for_store=for_store, conditions=conditions
         ),
         cluster.world.now + 30.0,
     )
@@ -208,6 +210,7 @@ def test_a_cluster_at_version_1_refuses_keys():
     assert type(refusal) is VersionNotActive
     assert "an idempotency key needs cluster version 2" in str(refusal)
     assert "node 3 has version 1" in str(refusal)
+    assert once(cluster, "a", PUT, at=1, for_store=True).args == refusal.args
     cluster.nodes[3].stop()
     cluster.world.run(2.0)
     refusal = once(cluster, "a", PAY, at=1)
@@ -240,3 +243,26 @@ def test_a_pause_holds_calls_with_keys_without_using_them_up():
     assert not calls[0].done
     set_pause(cluster, False)
     assert [outcome(cluster, call)[0] for call in calls] == [2, 1, 2, 3]
+
+
+def test_a_write_of_the_store_is_applied_once_also_after_a_restore():
+    """A pause does not hold it, the leader's guard leaves it alone, and a repetition creates no second lease."""
+    cluster = running(Bank, Bank, Bank)
+    set_pause(cluster, True)
+    first, *others = (once(cluster, "a", PUT, at=node_id, for_store=True) for node_id in cluster.nodes)
+    assert others == [first, first]
+    cluster.settle()
+    take_snapshots(cluster)
+    cluster = restored(create_backup(cluster.leader), Bank)
+    assert once(cluster, "a", PUT, for_store=True) == first
+    assert cluster.leader.applier.store.leases == {decode_written(first).revision: 60.0}
+
+
+def test_the_store_and_the_state_machine_share_keys_and_their_limit():
+    """The same bytes are another command for each of them."""
+    cluster = Cluster(1, members=1, max_idempotency_keys=1)
+    assert once(cluster, "a", PUT) == b"1"
+    assert type(once(cluster, "a", PUT, for_store=True)) is IdempotencyKeyReused
+    assert once(cluster, "b", PUT, for_store=True).limit == "max_idempotency_keys"
+    assert type(once(cluster, "b", PUT, for_store=True, min_version=99)) is VersionNotActive
+    assert len(cluster.leader.applier.store) == 0

@@ -161,7 +161,12 @@ class Batcher:
                 )
             elif isinstance(kind, Conditional):
                 call_id = protocol.propose(
-                    commands, deadline=deadline, min_version=kind.version, conditions=kind.conditions, waiters=waiters
+                    commands,
+                    deadline=deadline,
+                    min_version=kind.version,
+                    for_store=kind.for_store,
+                    conditions=kind.conditions,
+                    waiters=waiters,
                 )
             elif isinstance(kind, StoreRead):
                 call_id = protocol.query(

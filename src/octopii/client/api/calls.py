@@ -42,6 +42,7 @@ class Conditional(msgspec.Struct, frozen=True, eq=False, gc=False):
 
     conditions: Conditions
     version: int
+    for_store: bool = False
 
 
 class StoreRead(msgspec.Struct, frozen=True, gc=False):

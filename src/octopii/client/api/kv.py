@@ -47,6 +47,7 @@ from octopii.store.messages import (
 from octopii.typed import ConsistencyName
 from octopii.typed.method import Fence, check_fence
 from octopii.units import Duration
+from octopii.wire.conditions import Conditions, IdempotencyKey
 
 MAX_REVISION = (1 << 63) - 1
 """The highest revision that a message can contain."""
@@ -372,6 +373,16 @@ class BlockingKeyValueStore(KeyReads):
     ) -> BlockingRegistration:
         """Keep a key for the length of a block, also after an outage: `with kv.register(key, value, ttl=15)`."""
         return BlockingRegistration(self._calls, _create_put(key, value, None, None), ttl, timeout)
+
+
+def with_idempotency_key(kv: KeyValueStore, key: str, *, principal: str = "") -> KeyValueStore:
+    """Return the calls for one write that is applied once, under a valid key that belongs to `principal`.
+
+    It is for those who write for other programs. A lease or a fence would make each try another command.
+    """
+    keyed = KeyValueStore(kv._calls)
+    keyed._conditions = Conditions(IdempotencyKey(key, principal))
+    return keyed
 
 
 def watch_with_progress(

@@ -3,12 +3,13 @@
 from collections.abc import AsyncGenerator, Callable
 from typing import TypeVar
 
-from octopii.client.api.calls import Calls, MinVersion, StoreRead, query_kind, result_bytes, subscribe
+from octopii.client.api.calls import Calls, Conditional, MinVersion, StoreRead, query_kind, result_bytes, subscribe
 from octopii.client.core.subscriptions import PendingObservation
 from octopii.errors import CommandError
 from octopii.store.messages import Command, Entered, Query, decode_entered, decode_error, encode
 from octopii.typed import ConsistencyName
 from octopii.units import Duration
+from octopii.wire.conditions import Conditions
 
 T = TypeVar("T")
 
@@ -19,13 +20,16 @@ _QUERY_KINDS: dict[str, StoreRead] = {}
 class StoreCalls:
     """Sends commands and queries to the store."""
 
+    _conditions: Conditions | None = None
+
     def __init__(self, calls: Calls) -> None:
         self._calls = calls
 
     async def _propose(self, command: Command, timeout: Duration | None) -> Entered:
         """Return the result. That of anything but an attempt is a plain `Written`, and reads as not granted."""
+        kind = _COMMAND_KIND if self._conditions is None else Conditional(self._conditions, 1, for_store=True)
         try:
-            result = result_bytes(await self._calls._begin_one(_COMMAND_KIND, encode(command), timeout))
+            result = result_bytes(await self._calls._begin_one(kind, encode(command), timeout))
         except CommandError as error:
             raise decode_error(error) from None
         return decode_entered(result)

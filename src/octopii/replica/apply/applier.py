@@ -87,6 +87,7 @@ from octopii.wire.entries import (
     CommandErrorResult,
     CommandResult,
     ConditionalBatch,
+    ConditionalStoreBatch,
     DeclaredErrorResult,
     ReplicatedTime,
     StoreBatch,
@@ -335,13 +336,14 @@ class Applier:
             batch_results.append(BatchResult(batch.session, batch.base_sequence, []))
             return
         keys, now_ns = self.store.idempotency, self.time.monotonic
-        if type(batch) is ConditionalBatch and (instead := check_conditions(batch, self.store, now_ns, self._methods)):
+        conditional = batch if type(batch) is ConditionalBatch or type(batch) is ConditionalStoreBatch else None
+        if conditional is not None and (instead := check_conditions(conditional, self.store, now_ns, self._methods)):
             self.sessions.record(batch.session, first=batch.base_sequence, results=instead)
             batch_results.append(BatchResult(batch.session, batch.base_sequence, instead))
             return
         if entry.index in self._skip_entries:
             full_results: list[CommandResult] = [ApplyFailedResult("Skipped")] * len(batch.commands)
-        elif type(batch) is StoreBatch:
+        elif type(batch) is StoreBatch or type(batch) is ConditionalStoreBatch:
             store, minimum_ttl = self.store, batch.minimum_ttl_ns / 1e9
             full_results = self._apply_commands(
                 entry, batch.commands, position, lambda command: store.apply(command, minimum_ttl)
@@ -358,8 +360,8 @@ class Applier:
         )
         if ApplyFailedResult in kinds:
             cached = [ApplyFailedResult(a.exception) if type(a) is ApplyFailedResult else a for a in full_results]
-        if type(batch) is ConditionalBatch:
-            keep_result(batch, keys, now_ns, self._methods, cached[0])
+        if conditional is not None:
+            keep_result(conditional, keys, now_ns, self._methods, cached[0])
         compared = self._writes.take_results(cached, position) if self._clock._methods else cached
         if kinds != _ONLY_BYTES and self.store.version >= TRANSACTIONS_VERSION:
             compared = [each if type(each) is bytes else _REJECTED for each in compared]

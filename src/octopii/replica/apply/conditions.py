@@ -1,4 +1,4 @@
-"""Checks the conditions of a `ConditionalBatch` when its entry is applied, and keeps the result for its key.
+"""Checks the conditions of a batch when its entry is applied, and keeps the result for its key.
 
 A batch that does not run gets a result nevertheless, which its session caches like any other. So a refusal is final,
 even if another copy of the batch follows in the log.
@@ -19,7 +19,7 @@ from octopii.typed.commands import called_name, split_prefix
 from octopii.typed.shape_changes import harmful_changes
 from octopii.typed.shapes import decode_shape, encode_shape, shape_from_type
 from octopii.wire.conditions import KEY_REUSED, KEYS_FULL, LOCK_NOT_HELD, RESULT_NOT_KEPT
-from octopii.wire.entries import ApplyFailedResult, CommandResult, ConditionalBatch
+from octopii.wire.entries import ApplyFailedResult, BatchWithConditions, CommandResult
 
 _encode = msgspec.msgpack.Encoder().encode
 _decoder: msgspec.msgpack.Decoder[tuple[CommandResult, bytes]] = msgspec.msgpack.Decoder(tuple[CommandResult, bytes])
@@ -29,7 +29,7 @@ Methods = Mapping[str, Method[..., Any]]
 
 
 def check_conditions(
-    batch: ConditionalBatch, store: Store, now_ns: int, methods: Methods
+    batch: BatchWithConditions, store: Store, now_ns: int, methods: Methods
 ) -> list[CommandResult] | None:
     """Return None if the batch has to run. Otherwise return its results: that of an earlier call, or a refusal.
 
@@ -42,7 +42,7 @@ def check_conditions(
 
 
 def _check_key(
-    batch: ConditionalBatch, table: IdempotencyTable, now_ns: int, methods: Methods
+    batch: BatchWithConditions, table: IdempotencyTable, now_ns: int, methods: Methods
 ) -> list[CommandResult] | None:
     key = batch.key
     if key is None:
@@ -65,7 +65,7 @@ def _check_key(
 
 
 def keep_result(
-    batch: ConditionalBatch, table: IdempotencyTable, now_ns: int, methods: Methods, result: CommandResult
+    batch: BatchWithConditions, table: IdempotencyTable, now_ns: int, methods: Methods, result: CommandResult
 ) -> None:
     """Record the key of a batch that has run."""
     if (key := batch.key) is not None:
@@ -74,7 +74,7 @@ def keep_result(
         table.add(KeyRecord(now_ns + key.ttl_ns, key.id, key.command_hash, key.request_hash, is_rejection, kept))
 
 
-def _shape_of_result(batch: ConditionalBatch, methods: Methods) -> bytes:
+def _shape_of_result(batch: BatchWithConditions, methods: Methods) -> bytes:
     prefix, call = split_prefix(batch.commands[0])
     method = methods.get(prefix + (called_name(call) or ""))
     return b"" if method is None else _shape_with_names(method)

@@ -16,7 +16,7 @@ from octopii.replica.core.local_node import LocalNode
 from octopii.typed.commands import CommandTable, decode_call, split_prefix
 from octopii.version import CONDITIONS_VERSION
 from octopii.wire.access import is_node_principal
-from octopii.wire.entries import ConditionalBatch, HashedKey
+from octopii.wire.entries import ConditionalBatch, ConditionalStoreBatch, HashedKey, StoreBatch
 from octopii.wire.requests import Propose, ProposeConditional
 
 MAX_NORMALIZED_BYTES = 64 << 10
@@ -37,7 +37,7 @@ class ConditionalProposals:
     def propose(self, origin: Origin, request: ProposeConditional, principal: str) -> None:
         """Accept or refuse a request of the client `principal`."""
         node, given, key = self._node, request.batch, request.conditions.key
-        hashed = None
+        for_store, hashed = isinstance(given, StoreBatch), None
         if key is not None:
             if len(given.commands) != 1:
                 error = NotApplied(f"an idempotency key is for one command, not for {len(given.commands)}")
@@ -46,20 +46,22 @@ class ConditionalProposals:
             if not node.config.uses_tls or is_node_principal(principal):
                 principal = key.principal
             table, command = node.directory.state_machine.commands, given.commands[0]
-            command = command if table is None else _normalized_call(command, table)
-            hashed = HashedKey(_hash(_encode((principal, key.key)), 16), _hash(command, 8), key.request_hash)
-        batch = ConditionalBatch(
+            command = command if table is None or for_store else _normalized_call(command, table)
+            command_hash = _hash(command, 8, person=b"store" if for_store else b"")
+            hashed = HashedKey(_hash(_encode((principal, key.key)), 16), command_hash, key.request_hash)
+        batch = (ConditionalStoreBatch if for_store else ConditionalBatch)(
             session=given.session, base_sequence=given.base_sequence, acked=given.acked, commands=given.commands,
             key=hashed, fence=request.conditions.fence,
         )  # fmt: skip
-        accept = partial(self._upgrades.propose, min_version=request.min_version)
+        upgrades = self._cluster_upgrades if for_store else self._upgrades
+        accept = partial(upgrades.propose, min_version=request.min_version)
         self._cluster_upgrades.propose(
             origin, Propose(request.request_id, batch), min_version=CONDITIONS_VERSION, accept=accept
         )
 
 
-def _hash(data: bytes, size: int) -> bytes:
-    return blake2b(data, digest_size=size).digest()
+def _hash(data: bytes, size: int, *, person: bytes = b"") -> bytes:
+    return blake2b(data, digest_size=size, person=person).digest()
 
 
 def _normalized_call(command: bytes, table: CommandTable) -> bytes:

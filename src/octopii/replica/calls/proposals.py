@@ -31,10 +31,12 @@ from octopii.replica.core.replicated_clock import ReplicatedClock
 from octopii.replica.core.writer import ReadyWriter
 from octopii.wire.entries import (
     ActivateClusterVersion,
+    BatchWithConditions,
     CloseSession,
     CommandBatch,
     Compact,
     ConditionalBatch,
+    ConditionalStoreBatch,
     EntryItem,
     EntryPayload,
     OpenSession,
@@ -79,7 +81,7 @@ SLOWEST_FORWARD_BYTES_PER_SECOND = 16_000
 
 PAUSED_TEXT = "commands are paused for a deploy: when all members run the new code, run octopii deploy resume"
 
-_LIMITED = frozenset({OpenSession, StoreBatch})
+_LIMITED = frozenset({OpenSession, StoreBatch, ConditionalStoreBatch})
 
 ProposalKey = tuple[int, int] | bytes
 """Key of a pending proposal: (session, first sequence number), or the nonce of a session being opened."""
@@ -327,9 +329,11 @@ class ProposalQueue:
     def _limited(self, item: EntryItem) -> EntryItem:
         """As leader, write this cluster's limits into the items that need them, so that all replicas use the same."""
         config = self._node.config
-        if isinstance(item, StoreBatch):
+        if type(item) is StoreBatch:
             return msgspec.structs.replace(item, minimum_ttl_ns=self._minimum_ttl_ns)
-        if isinstance(item, ConditionalBatch):
+        if isinstance(item, ConditionalStoreBatch):
+            item = msgspec.structs.replace(item, minimum_ttl_ns=self._minimum_ttl_ns)
+        if isinstance(item, BatchWithConditions):
             limits = {"ttl_ns": int(config.idempotency_ttl * 1e9), "max_keys": config.max_idempotency_keys}
             return msgspec.structs.replace(item, key=item.key and msgspec.structs.replace(item.key, **limits))
         assert isinstance(item, OpenSession)
@@ -650,7 +654,7 @@ def _guarded(batch: CommandBatch, guard: Callable[[list[bytes]], list[bytes]]) -
 
 
 def _batch_overhead(batch: CommandBatch) -> int:
-    conditions = CONDITIONS_BYTES if type(batch) is ConditionalBatch else 0
+    conditions = CONDITIONS_BYTES if type(batch) is ConditionalBatch or type(batch) is ConditionalStoreBatch else 0
     return ITEM_OVERHEAD_BYTES + conditions + COMMAND_OVERHEAD_BYTES * len(batch.commands)
 
 

@@ -29,7 +29,7 @@ from octopii.replica.calls.proposals import ProposalQueue
 from octopii.replica.core.actions import Origin
 from octopii.replica.core.local_node import LocalNode
 from octopii.version import TRANSACTIONS_VERSION
-from octopii.wire.entries import ActivateClusterVersion, ActivateVersion, ConditionalBatch
+from octopii.wire.entries import ActivateClusterVersion, ActivateVersion, BatchWithConditions
 from octopii.wire.peer_messages import MemberStatus
 from octopii.wire.requests import Propose
 
@@ -246,7 +246,7 @@ class ClusterUpgrades(UpgradeCoordinator):
 
     def _refusal(self, request: Propose, min_version: int) -> OctopiiError:
         """A node that has just started does not know the version yet. Its client has to try again, not give up."""
-        if not isinstance(request.batch, ConditionalBatch):
+        if not isinstance(request.batch, BatchWithConditions):
             return super()._refusal(request, min_version)
         node = self._node
         what = "an idempotency key" if request.batch.key else "a fence"

@@ -9,6 +9,7 @@ The programs run the client's own code for locks, leases and transactions. What 
     fences          a fenced write is applied only while its writer holds the lock
     leases          no lease ends while its client relies on it, and those of dead clients end in time
     transactions    the accounts have the same sum after each one
+    idempotency     a write that is repeated with its idempotency key is applied once, and always has the same result
     revisions       none is used twice, also after the cluster was restored from a backup
 """
 
@@ -19,12 +20,12 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeVar, cast
 
-from octopii.client.api.calls import CallKind, MinVersion, Operation, StoreRead
-from octopii.client.api.kv import KeyValueStore
+from octopii.client.api.calls import CallKind, Conditional, MinVersion, Operation, StoreRead
+from octopii.client.api.kv import KeyValueStore, with_idempotency_key
 from octopii.client.api.leases import LeaseHandle
 from octopii.client.api.lock_users import LockUsers
 from octopii.client.api.locks import LockHandle
-from octopii.errors import OctopiiError
+from octopii.errors import IdempotencyKeyReused, OctopiiError
 from octopii.replica.calls.proposals import MINIMUM_TTL_ELECTIONS
 from octopii.sim.checks.invariants import Violation
 from octopii.sim.world.client import ClientCall, SimulatedClient
@@ -41,6 +42,9 @@ QUEUES: Final = (("lock", "report", 1), ("lock", "backup", 1), ("semaphore", "ap
 
 FENCED: Final = "fenced/"
 """Prefix of the keys that holders write. The value is the key of the writer's attempt."""
+
+REPEATED: Final = "repeated"
+"""The key whose writes are repeated. Each has another value, which is also its idempotency key."""
 
 ACCOUNTS = 4
 INITIAL_BALANCE = 10
@@ -165,6 +169,13 @@ class Program:
         seconds = 2.0 if timeout is None else to_seconds(timeout)
         if isinstance(kind, StoreRead):
             call = self.client.query(kind.consistency, command=command, for_store=True, timeout=seconds)
+        elif isinstance(kind, Conditional):
+            call = self.client.start(
+                lambda protocol, deadline: protocol.propose(
+                    [command], deadline=deadline, for_store=kind.for_store, conditions=kind.conditions
+                ),
+                self.world.now + seconds,
+            )
         else:
             assert isinstance(kind, MinVersion)
             call = self.client.propose(command, for_store=kind.for_store, timeout=seconds)
@@ -213,6 +224,7 @@ class Programs:
         self._cluster_id = b""
         self._followed = 0  # the revision of this cluster up to which the changes were checked
         self._attempts: dict[str, None] = {}  # the keys of all queues, the oldest first
+        self._written: set[bytes] = set()  # the values that `REPEATED` has had
         self.granted: int = 0
         self.given_up: int = 0
 
@@ -221,7 +233,7 @@ class Programs:
     def begin(self) -> None:
         """Start the programs."""
         self._is_active = True
-        for work in (*[self._use_locks] * LOCK_PROGRAMS, self._transfer):
+        for work in (*[self._use_locks] * LOCK_PROGRAMS, self._transfer, self._repeat_writes):
             self._launch(work)
 
     def end(self) -> None:
@@ -301,6 +313,23 @@ class Programs:
             except OctopiiError:
                 continue  # a conflict with an earlier try whose outcome was unknown, or no result in time
 
+    async def _repeat_writes(self, program: Program) -> None:
+        """Send new writes and earlier ones, as a client of HTTP does. Some give up before their result arrives."""
+        rng, revisions, count = program.rng, dict[str, int](), 0
+        while self._is_active:
+            await program.sleep(rng.expovariate(1 / PAUSE_SECONDS))
+            number = rng.randint(max(0, count - 2), count)
+            count, value = max(count, number + 1), f"{program.client.name} {number}"
+            kv, timeout = with_idempotency_key(KeyValueStore(program), value), rng.choice((0.005, 2.0, 2.0))
+            try:
+                revision = await kv.put(REPEATED, value, ttl=self._ttl if number % 2 else None, timeout=timeout)
+            except IdempotencyKeyReused:
+                raise Violation("idempotency", f"the repetition of {value!r} counts as another write") from None
+            except OctopiiError:
+                continue
+            if (first := revisions.setdefault(value, revision)) != revision:
+                raise Violation("idempotency", f"the write of {value!r} has the revisions {first} and {revision}")
+
     # --- what must hold -----------------------------------------------------------------------------------------------
 
     def _check_grant(self, lock: SimulatedLock, limit: int) -> None:
@@ -343,6 +372,10 @@ class Programs:
                 self._attempts[change.key] = None
             elif change.key.startswith(FENCED) and change.value.decode() not in self._attempts:
                 raise Violation("fences", f"{change.key} was written by a program that no longer held the lock")
+            elif change.key == REPEATED:
+                if change.value in self._written:
+                    raise Violation("idempotency", f"the write of {change.value!r} is applied again")
+                self._written.add(change.value)
         self._check_accounts(store)
 
     def _check_deletion(self, key: str) -> None:
