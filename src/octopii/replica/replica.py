@@ -485,7 +485,7 @@ class Replica:
         elif isinstance(request, KeepAlive):
             (self.leases.keep_alive if self.leadership.is_leader else self.admin.forward)(origin, request)
         elif isinstance(request, requests.PauseRequest) and self.cluster_upgrades.active_version < TRANSACTIONS_VERSION:
-            text = "commands can only be paused once all members run this release of Octopii; upgrade them first"
+            text = "commands can only be paused once all members run Octopii 1.1 or newer; upgrade them first"
             error = VersionNotActive(text, needed=TRANSACTIONS_VERSION, active=self.cluster_upgrades.active_version)
             refusal = error if self.catch_up.is_done else self.leadership.no_leader()
             self.outbox.reply(origin, self.leadership.failure(refusal, request.request_id))

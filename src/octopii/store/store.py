@@ -276,7 +276,7 @@ class Store(StateMachine):
         """Return the jobs, for a change by the present entry. Raises `CommandError` under cluster version 1."""
         if self.version < JOBS_VERSION:
             raise CommandError(
-                f"jobs need cluster version {JOBS_VERSION}, which begins when all members run this release"
+                f"jobs need cluster version {JOBS_VERSION}, which begins when all members run Octopii 1.1 or newer"
             )
         self.enter_cluster()
         self.have_jobs_changed = True

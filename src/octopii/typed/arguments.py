@@ -72,7 +72,7 @@ MAX_NAME_CHARACTERS = 200
 _EXACT_TYPES = (int, float, str, bytes, bool, type(None))
 """Types whose values have only one encoding, and need no check."""
 
-NEEDS_VERSION_2 = "cluster version 2, which begins when all members run this release; upgrade the others"
+NEEDS_VERSION_2 = "cluster version 2, which begins when all members run Octopii 1.1 or newer; upgrade the others"
 
 _untyped = OrderedCodec(list[Any], "the arguments of an error")
 
