@@ -1,7 +1,7 @@
 """The programs whose data each release has written: their state machines, their writes, and how to read everything.
 
-Every release runs this file, so it uses only what all of them have. The stored logs contain these commands: add new
-programs, and leave the existing ones as they are.
+Every release runs this file, so it uses only what all of them have; `programs_1_1.py` has newer things.
+The stored logs contain these commands: add new programs, and leave the existing ones as they are.
 """
 
 import contextlib
@@ -251,6 +251,10 @@ class SqlAndKeys:
 
 
 PROGRAMS = {"typed": Typed, "ready-made": ReadyMade, "sql-and-keys": SqlAndKeys}
+if not VERSION.startswith(("0.", "1.0.")):
+    from tests.releases import programs_1_1
+
+    PROGRAMS |= programs_1_1.PROGRAMS
 
 
 def write_log(log):

@@ -77,7 +77,13 @@ def public_names():
             if inspect.isclass(value) and value not in seen:
                 seen.add(value)
                 for member in sorted(members(value)):
-                    yield f"{module.__name__}:{name}.{member}{parameters(getattr(value, member, None))}"
+                    if not is_old_name(value, member):
+                        yield f"{module.__name__}:{name}.{member}{parameters(getattr(value, member, None))}"
+
+
+def is_old_name(cls, name):
+    """Whether a member only stands for a renamed one. The list of an earlier release has it, with its signature."""
+    return type(inspect.getattr_static(cls, name, None)).__module__.startswith("octopii.compat")
 
 
 def base_class_names():

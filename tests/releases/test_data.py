@@ -10,12 +10,26 @@ from octopii.replica.disk.state_machine_info import describe_state_machine
 from octopii.testing import ManualClock
 from octopii.walrus import Walrus
 from octopii.walrus.filesystem import RealFileSystem
-from tests.releases.programs import PROGRAMS, read_log
-from tests.releases.stored import assert_agreement, running, unpack_for_use
+from tests.releases.programs import PROGRAMS, ROUNDS, VERSION, read_log
+from tests.releases.programs_1_1 import JobsAndConditions
+from tests.releases.stored import DATA, assert_agreement, running, unpack_for_use
 
-RELEASES = ["0.1", "1.0"]
-CLUSTERS = [(release, name) for release in RELEASES for name in PROGRAMS if (release, name) != ("0.1", "sql-and-keys")]
+CLUSTER_VERSIONS = {"0.1": 1, "1.0": 1, "1.1": 2}
+RELEASES = sorted(CLUSTER_VERSIONS)
+CLUSTERS = [
+    pytest.param(release, name, marks=[pytest.mark.integration] if release == "1.1" else [])
+    for release in RELEASES
+    for name in PROGRAMS
+    if (DATA / release / f"{name}-stopped.json").exists()
+]
 ENDINGS = ["stopped", "killed"]
+
+
+def test_all_stored_data_is_opened():
+    """No release or program is left out, and the present version has its data."""
+    stored = {(path.parent.name, path.name.removesuffix("-stopped.json")) for path in DATA.glob("*/*-stopped.json")}
+    assert stored == {each.values for each in CLUSTERS} | {(release, "log") for release in RELEASES}
+    assert stored >= {(VERSION.rpartition(".")[0], name) for name in PROGRAMS}
 
 
 @pytest.mark.parametrize("ending", ENDINGS)
@@ -52,7 +66,7 @@ def test_replay(tmp_path, release, name):
         info = describe_state_machine(state_machine)
         export_backup(str(directory), f"{directory}.backup", applier, info, vfs=RealFileSystem())
         store, sessions = applier.store, [session.id for session in applier.sessions.capture()]
-        assert store.version == 1
+        assert store.version == CLUSTER_VERSIONS[release]
         assert list(store.leases.values()) == ([3600] * 3 if name == "sql-and-keys" else [])
         found.append((applier.results_digest, store.digest(), store.revision))
         assert sessions_at.setdefault(applier.index, sessions) == sessions  # the members stopped one by one
@@ -65,3 +79,18 @@ def test_backup(tmp_path, release, name):
     values, program = unpack_for_use(release, name, "stopped", tmp_path), PROGRAMS[name]
     with running(program.create, tmp_path / "restored", nodes=1, backup=tmp_path / "backup") as cluster:
         assert program.read(cluster.leader) == values
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("source", [*ENDINGS, "backup"])
+def test_idempotency_keys(tmp_path, source):
+    """A call that is repeated after the upgrade gets its first result, and changes nothing."""
+    values = unpack_for_use("1.1", "jobs-and-conditions", "killed" if source == "killed" else "stopped", tmp_path)
+    directory, restore = tmp_path, {}
+    if source == "backup":
+        directory, restore = tmp_path / "restored", {"nodes": 1, "backup": tmp_path / "backup"}
+    with running(JobsAndConditions.create, directory, **restore) as cluster:
+        for turn in range(1, ROUNDS + 1):
+            JobsAndConditions.write_once(cluster.leader, turn)
+            JobsAndConditions.write_over_http(cluster.leader, turn)
+        assert JobsAndConditions.read(cluster.leader) == values

@@ -97,7 +97,7 @@ def test_json_fields_routes_and_metrics_are_kept():
 
 def test_state_machines_inherit_no_new_name():
     """A new attribute of a base class would collide with a user's field, or turn a user's method into a hook."""
-    assert sorted(set(python_api.base_class_names()) - set(released("1.0.0", "inherited"))) == []
+    assert sorted(set(python_api.base_class_names()) - set(released(RELEASES[-1], "inherited"))) == []
 
 
 def test_no_new_name_is_reserved_in_typed_classes():

@@ -56,6 +56,8 @@ def write_cluster(program, directory, ending):
         for turn in range(1, ROUNDS + 1):
             with BlockingClient([first.address]) as brief:
                 program.write(brief if turn == 2 else lasting, first.address, turn)
+            if hasattr(program, "write_over_http"):
+                program.write_over_http(first, turn)
             if turn < ROUNDS:
                 second.read_index()
                 second.force_snapshot()
@@ -88,6 +90,12 @@ def write_one(name, ending, directory):
         finish(read_log(log), Path(directory), ending)
 
 
+def without_owner(info):
+    """Leave the user of this host out of an archive."""
+    info.uid, info.gid, info.uname, info.gname = 0, 0, "", ""
+    return info
+
+
 def write_all():
     """Write each archive in a process of its own."""
     target = Path(__file__).with_name("data") / VERSION.rpartition(".")[0]
@@ -100,9 +108,7 @@ def write_all():
                 (target / f"{name}-{ending}.json").write_bytes(values.read_bytes())
                 values.unlink()
                 with tarfile.open(target / f"{name}-{ending}.tar.xz", "w:xz") as archive:
-                    archive.add(
-                        directory, ".", filter=lambda info: info.replace(uid=0, gid=0, uname="", gname="", deep=False)
-                    )
+                    archive.add(directory, ".", filter=without_owner)
 
 
 if __name__ == "__main__":
