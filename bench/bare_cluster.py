@@ -8,11 +8,12 @@ sessions and no error handling, so this is not an example to follow.
     python -m bench.bare_cluster [--no-sync] [--in-flight 1,16,64,256,1024]      also starts the two followers
 
 It prints one JSON object for each number of commands in flight: rate (per second); p50, p99 and the leader's processor
-time per command (in seconds).
+time per command (in seconds). With `--serve`, it prints its address instead, and takes commands from clients there.
 """
 
 import argparse
 import asyncio
+import contextlib
 import json
 import mmap
 import os
@@ -23,7 +24,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import cast
 
@@ -37,7 +38,7 @@ COMMANDS_IN_ALL = 200_000  # at most, for one number of clients
 COMMANDS_EACH = 3000  # at most, for one client
 
 _LOG_BYTES = 1 << 25
-_FOLLOWER_LIFE_SECONDS = 300
+_FOLLOWER_LIFE_SECONDS = 900
 _RECORD_HEADER = struct.Struct("<QQ")
 _FRAME_LENGTH = struct.Struct("<I")
 _encode = msgspec.msgpack.Encoder().encode
@@ -212,10 +213,32 @@ async def follow(port: int, directory: str, *, durable: bool) -> None:
     await asyncio.sleep(_FOLLOWER_LIFE_SECONDS)
 
 
+async def serve(leader: Leader) -> None:
+    """Propose each message of a client, and reply with the result, until standard input ends."""
+
+    def receive(client: Frames, command: bytes) -> None:
+        leader.propose(command).add_done_callback(lambda done: client.send(done.result()))
+
+    async with await asyncio.get_running_loop().create_server(lambda: Frames(receive), "127.0.0.1", 0) as server:
+        print(f"127.0.0.1:{server.sockets[0].getsockname()[1]}", flush=True)
+        await asyncio.to_thread(sys.stdin.read)
+
+
+@contextlib.contextmanager
+def serving() -> Iterator[str]:
+    """Run a bare cluster for clients in other processes; yields its address."""
+    command, root = [sys.executable, "-m", "bench.bare_cluster", "--serve"], measure.WORK.parent.parent
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, cwd=root) as leader:
+        assert leader.stdout is not None
+        yield leader.stdout.readline().strip()
+
+
 async def lead(ports: Sequence[int], directory: str, *, durable: bool, in_flight: Sequence[int]) -> None:
     leader = Leader(f"{directory}/log-leader", durable=durable)
     for port in ports:
         await leader.connect(port)
+    if not in_flight:
+        await serve(leader)
 
     async def client(count: int, latencies: list[float]) -> None:
         for number in range(count):
@@ -267,12 +290,14 @@ def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--no-sync", action="store_true", help="leave fdatasync out")
     parser.add_argument("--in-flight", default="1,16,64,256,1024", help="numbers of concurrent clients")
+    parser.add_argument("--serve", action="store_true", help="wait for clients in other processes instead")
     parser.add_argument("--follower", nargs=2, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.follower:
         uvloop.run(follow(int(options.follower[0]), options.follower[1], durable=not options.no_sync))
     else:
-        run(durable=not options.no_sync, in_flight=[int(number) for number in options.in_flight.split(",")])
+        in_flight = [] if options.serve else [int(number) for number in options.in_flight.split(",")]
+        run(durable=not options.no_sync, in_flight=in_flight)
 
 
 if __name__ == "__main__":

@@ -15,6 +15,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 
 import uvloop
 
+from bench.bare_cluster import Frames
 from bench.http_caller import HttpCaller
 from bench.measure import latencies_as_result
 
@@ -36,6 +37,22 @@ async def octopii(address: str) -> AsyncIterator[Calls]:
 
     async with Client(address) as client:
         yield {"put": lambda key: client.kv.put(key, VALUE), "lock": lock}
+
+
+@contextlib.asynccontextmanager
+async def bare(address: str) -> AsyncIterator[Calls]:
+    loop, waiting = asyncio.get_running_loop(), list[asyncio.Future[bytes]]()
+
+    def put(key: str) -> asyncio.Future[bytes]:
+        waiting.append(loop.create_future())
+        leader.send(b"SET %s %s" % (key.encode(), VALUE))
+        return waiting[-1]
+
+    leader = Frames(lambda _, result: waiting.pop().set_result(result))
+    host, _, port = address.rpartition(":")
+    transport, _ = await loop.create_connection(lambda: leader, host, int(port))
+    with contextlib.closing(transport):
+        yield {"put": put}
 
 
 @contextlib.asynccontextmanager
@@ -103,7 +120,7 @@ def etcd_blocking(address: str) -> Iterator[Callable[[str], object]]:
         yield lambda key: stub.Put(rpc.PutRequest(key=key.encode(), value=VALUE))
 
 
-ASYNC = {each.__name__: each for each in (octopii, aetcd, etcd_client_py, octopii_http, etcd_http)}
+ASYNC = {each.__name__: each for each in (octopii, bare, aetcd, etcd_client_py, octopii_http, etcd_http)}
 BLOCKING = {each.__name__: each for each in (octopii_blocking, etcd_blocking)}
 
 

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from bench import measure, octopii_cluster
+from bench import bare_cluster, measure, octopii_cluster
 from bench.cluster_clients import run_together
 from bench.measure import Contestant, Effort, Row
 from bench.peers import etcd
@@ -16,6 +16,7 @@ from bench.peers import etcd
 SECONDS = 1.5
 
 _ASYNC = {"octopii": "octopii", "etcd, aetcd": "aetcd", "etcd, etcd-client-py": "etcd_client_py"}
+_PUTS = {**_ASYNC, "bare cluster": "bare"}
 _BLOCKING = {"octopii": "octopii_blocking", "etcd, gRPC stub": "etcd_blocking"}
 _HTTP = {"octopii": "octopii_http", "etcd, gateway": "etcd_http"}
 
@@ -31,9 +32,9 @@ class Load(NamedTuple):
 
 
 LOADS = (
-    Load("put, 64 separate clients in one process", _ASYNC, "put", callers=64),
+    Load("put, 64 separate clients in one process", _PUTS, "put", callers=64),
     Load("put, 16 processes with a blocking client each", _BLOCKING, "put", processes=16),
-    Load("put, one at a time", _ASYNC, "put"),
+    Load("put, one at a time", _PUTS, "put"),
     Load("put, one at a time, blocking", _BLOCKING, "put"),
     Load("take and release a free lock, one at a time", _ASYNC, "lock"),
     Load("HTTP put, 32 connections", _HTTP, "put", callers=32),
@@ -47,6 +48,7 @@ def rows(effort: Effort, loads: tuple[Load, ...] = LOADS) -> Iterator[Row]:
         addresses: dict[str, str] = {}
         addresses["octopii"], addresses["octopii_http"] = stack.enter_context(octopii_cluster.serving())
         addresses["octopii_blocking"] = addresses["octopii"]
+        addresses["bare"] = stack.enter_context(bare_cluster.serving())
         peer = stack.enter_context(etcd.running()) if etcd.program() is not None else ""
 
         def contestant(load: Load, library: str) -> Contestant:
