@@ -66,6 +66,7 @@ def main() -> None:
     measured: list[Row] = []
     failed: list[str] = []
     for name in options.rows or ROWS:
+        began = time.monotonic()
         try:
             for row in importlib.import_module(f"bench.{name}").rows(effort):
                 console.print(table(row), "")
@@ -73,8 +74,9 @@ def main() -> None:
         except Exception:  # noqa: BLE001 - one row that can't be measured takes no other with it
             console.print_exception()
             failed.append(name)
-    if options.json is not None:
-        options.json.write_text(json.dumps(as_json(measured), indent=1))
+        console.print(f"{name} took {time.monotonic() - began:.0f} s\n")
+        if options.json is not None:  # after each one, so that an interrupted run keeps its figures
+            options.json.write_text(json.dumps(as_json(measured), indent=1))
     if failed:
         sys.exit(f"could not be measured: {', '.join(failed)}")
 

@@ -95,7 +95,7 @@ def _measure(program: str, items: int) -> dict[str, float]:
             client.call(Stock.store, 0, 1)  # waits for the election
             for first in range(0, items, _STEP):
                 write(Stock.store, first, _STEP)
-            memory, grown = _own_bytes(pid), len(waits)
+            memory, grown = measure.resident_bytes(pid), len(waits)
             for first in range(0, items // 20, _STEP):
                 write(Stock.store, first, _STEP)
             snapshot = pool.submit(client.force_snapshot, timeout=_TIMEOUT_SECONDS)
@@ -107,7 +107,7 @@ def _measure(program: str, items: int) -> dict[str, float]:
             size = pool.submit(client.call, Stock.size.options(timeout=_TIMEOUT_SECONDS))
             while not size.done():
                 time.sleep(0.005)
-                highest = max(highest, _own_bytes(pid))
+                highest = max(highest, measure.resident_bytes(pid))
             assert size.result() == items
             restart = time.perf_counter() - began
     return {
@@ -134,12 +134,6 @@ def running(program: str, directory: str, address: str) -> Iterator[tuple[int, B
                 yield node.pid, client
         finally:
             node.kill()
-
-
-def _own_bytes(pid: int) -> int:
-    """Memory of a process without the pages of files, which the system may take back."""
-    with open(f"/proc/{pid}/status", encoding="ascii") as status:
-        return next(int(line.split()[1]) for line in status if line.startswith("RssAnon")) * 1024
 
 
 if __name__ == "__main__":

@@ -82,6 +82,12 @@ def latencies_as_result(latencies: list[float], took: float, in_flight: int) -> 
     return {"in_flight": in_flight, "rate": len(latencies) / took, "p50": p50, "p99": p99}
 
 
+def resident_bytes(process: int | str = "self") -> int:
+    """Memory of a process without the pages of files, such as the log, which the system may take back."""
+    with open(f"/proc/{process}/status", encoding="ascii") as status:
+        return next(int(line.split()[1]) for line in status if line.startswith("RssAnon")) * 1024
+
+
 @contextlib.contextmanager
 def scratch_directory() -> Iterator[str]:
     """An empty directory on the disk that the project lies on (never a memory file system), removed afterwards."""

@@ -15,7 +15,7 @@ from typing import Any
 
 import uvloop
 
-from bench.measure import latencies_as_result
+from bench.measure import latencies_as_result, resident_bytes
 from octopii import Config, ConsistencyName, NoFsync, OctopiiNode, SyncEach, TypedStateMachine, command
 from octopii.machines import KvStateMachine
 from octopii.raft.log import RaftLog
@@ -86,12 +86,6 @@ def tls_settings(directory: str, name: str) -> Result:
     """The TLS files of a node or client; none without a directory."""
     files = {"tls_ca_file": "ca.pem", "tls_certificate_file": f"{name}.pem", "tls_key_file": f"{name}.key"}
     return {setting: f"{directory}/{file}" for setting, file in files.items() if directory}
-
-
-def resident_bytes() -> int:
-    """Memory of this process that is its own: not the log's pages, which the system may take back."""
-    with open("/proc/self/status", encoding="ascii") as status:
-        return next(int(line.split()[1]) for line in status if line.startswith("RssAnon")) * 1024
 
 
 class Measured:

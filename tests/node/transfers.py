@@ -49,7 +49,7 @@ async def catch_up(
             await until(lambda: cluster.nodes[3].status["applied_index"] >= index, "node 3 catches up", seconds)
 
         done = await _measure(cluster, start(), count, bandwidth)
-        assert bool(cluster.nodes[3].status["snapshot"]["index"]) == by_snapshot
+        assert (cluster.nodes[3].status["snapshot"]["index"] >= index) == by_snapshot  # its stop took an earlier one
         return done
 
 
