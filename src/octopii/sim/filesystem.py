@@ -122,9 +122,6 @@ class DiskFaults:
 # --- files in memory -------------------------------------------------------------------------------------------------
 # ruff: noqa: D102  (the methods are documented in the protocols of octopii.walrus.filesystem)
 
-_CHUNK_BYTES = 16 * SECTOR_BYTES
-"""Images are compared in chunks of this size first, and only different chunks sector by sector."""
-
 
 class _Image(bytearray):
     """A live image. While it is mapped, it reports writes to slices."""
@@ -188,19 +185,19 @@ class _Inode:
 
     def dirty_sectors(self) -> list[int]:
         """Return the numbers of the sectors that differ. Bytes after the end of the durable image count as zeros."""
-        live, durable = self.live, self.durable
-        if len(live) == len(durable) and live == durable:
-            return []
-        size, old = len(live), len(durable)
-        dirty = []
-        for chunk in range(0, size, _CHUNK_BYTES):
-            end = min(chunk + _CHUNK_BYTES, size)
-            if end <= old and live[chunk:end] == durable[chunk:end]:
-                continue
-            for start in range(chunk, end, SECTOR_BYTES):
-                stop = min(start + SECTOR_BYTES, size)
-                if live[start:stop] != durable[start:stop].ljust(stop - start, b"\0"):
-                    dirty.append(start // SECTOR_BYTES)
+        live, size = self.live, len(self.live)
+        dirty: list[int] = []
+        ranges = [(0, -(-size // SECTOR_BYTES))]  # of sectors; one that differs is halved
+        with memoryview(self.durable if len(self.durable) >= size else self.durable.ljust(size, b"\0"))[:size] as old:
+            while ranges:
+                first, end = ranges.pop()
+                if live.startswith(old[first * SECTOR_BYTES : end * SECTOR_BYTES], first * SECTOR_BYTES):
+                    continue
+                if end - first == 1:
+                    dirty.append(first)
+                else:
+                    middle = (first + end) // 2
+                    ranges += (middle, end), (first, middle)
         return dirty
 
     def sector(self, index: int) -> bytes:
