@@ -193,7 +193,7 @@ class ClientDriver:
             self._wake()
         wake, at = protocol.next_wake(now), self._wake_at
         # A timer that fires too early costs less than a new one. An overdue one may have slept with the host.
-        if wake is not None and (wake < at > now or at < now - OVERDUE_TIMER_SECONDS):
+        if wake is not None and ((wake < at and now < at) or at < now - OVERDUE_TIMER_SECONDS):
             if self._timer is not None:
                 self._timer.cancel()
             self._wake_at = max(wake, now)
