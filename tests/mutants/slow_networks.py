@@ -98,14 +98,9 @@ def blame_any_disk(right: Function) -> Function:
     return wrong
 
 
-def ignore_pauses(right: Function) -> Function:
+def ignore_pauses(_right: Function) -> Function:
     """A leader counts the time during which its process was paused as time of its disk."""
-
-    def wrong(transfer: Any, sync_seconds: float) -> None:
-        transfer._last_tick = transfer._node.clock.now
-        right(transfer, sync_seconds)
-
-    return wrong
+    return lambda clock, moment: clock.now - moment
 
 
 def send_all_on_one_connection(right: Function) -> Function:
@@ -136,7 +131,7 @@ def keep_silent_connections(right: Function) -> Function:
 MUTANTS = [
     Mutant("moved members do not meet", 23, "octopii.replica.cluster.peers:Peers.moved", keep_addresses_to_oneself),
     Mutant("large entries refused", 23, "octopii.wire.handshake:frame_limit", limit_all_frames),
-    Mutant("slow request sent again", 23, "octopii.client.core.endpoints:InflightRequests.on_alive", ignore_progress),
+    Mutant("slow request sent again", 23, "octopii.client.core.inflight:InflightRequests.on_alive", ignore_progress),
     Mutant("dead connection kept", 23, "octopii.node.peers:PeerConnection.tick", keep_silent_connections),
     Mutant(
         "fixed election timeout",
@@ -191,7 +186,7 @@ MUTANTS = [
     Mutant(
         "pause blamed on the disk",
         23,
-        "octopii.replica.cluster.leadership:LeadershipTransfer._find_faster_disks",
+        "octopii.replica.core.local_node:LocalClock.running_since",
         ignore_pauses,
         profile="slow disk",
     ),

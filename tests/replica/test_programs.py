@@ -1,9 +1,16 @@
 """Programs with locks, leases and transactions in simulated clusters."""
 
+import random
+
 import pytest
 
+from octopii.client.api.kv import KeyValueStore
+from octopii.errors import LockNotHeld
 from octopii.machines import KvStateMachine
 from octopii.sim.simulation import Simulation, SimulationRun
+from octopii.sim.traffic.programs import Program, SimulatedLock
+from octopii.store.messages import EndLeases, encode
+from tests.replica.clusters import Cluster
 
 
 def run_programs(profile: str, seed: int) -> SimulationRun:
@@ -23,6 +30,26 @@ def run_programs(profile: str, seed: int) -> SimulationRun:
 def test_programs_share_locks(profile: str, seed: int) -> None:
     """They get them one after the other, whatever fails, and nobody waits for ever."""
     assert run_programs(profile, seed).programs.granted > 5
+
+
+def test_a_fence_stops_a_holder_that_does_not_know_of_its_loss() -> None:
+    """Its lease has just ended, so only the cluster can refuse the write."""
+    cluster = Cluster(1)
+    program = Program(cluster.world, cluster.client(), random.Random(1))
+    lock = SimulatedLock(program, "lock", "report", limit=1, ttl=60.0, timeout=None, holder="program")
+    lock.program, lock._clock = program, lambda: cluster.world.now
+
+    async def write_after_the_loss() -> None:
+        keys, grant = KeyValueStore(program), await lock._acquire()
+        await keys.put("report", "in time", fence=lock)
+        await program._result_of(cluster.client().propose(encode(EndLeases([grant.lease.id])), for_store=True))
+        assert not grant.lease.is_lost
+        with pytest.raises(LockNotHeld):
+            await keys.put("report", "too late", fence=lock)
+        assert (await keys.get("report")).value == b"in time"
+
+    program.run(write_after_the_loss())
+    cluster.world.run_until(lambda: program.is_idle, what="the program has ended")
 
 
 def test_programs_give_up_and_try_again() -> None:

@@ -88,7 +88,6 @@ class LeadershipTransfer:
         self._diverged = diverged
         self._next = node.clock.now
         self._faster: set[int] = set()  # voters that had the entries of the running sync on disk much earlier
-        self._last_tick = node.clock.now
 
     def on_leadership_change(self) -> None:
         """A new leader may transfer leadership at once."""
@@ -127,13 +126,11 @@ class LeadershipTransfer:
 
         They have to be a majority. Otherwise another leader would not be faster, because it needs slow disks to commit,
         and the election would only cost time. The time of a sync varies a lot on slow disks, so a small difference
-        proves nothing. After a pause of this process, nothing is known: the sync may have finished long ago.
+        proves nothing.
         """
-        timeout, now = self._node.config.election_timeout, self._node.clock.now
-        was_paused = now - self._last_tick > timeout / 2
-        self._last_tick = now
+        timeout = self._node.config.election_timeout
         fast = max(SLOW_SYNC_ELECTIONS * timeout / 8, 2 * self._node.config.tick_interval)
-        if was_paused or sync_seconds < fast / 2:
+        if sync_seconds < fast / 2:
             self._faster = set()
         elif sync_seconds <= fast:
             raft = self._node.raft
