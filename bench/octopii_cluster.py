@@ -116,7 +116,7 @@ def serving(*more: str) -> Iterator[tuple[str, str]]:
         logging.getLogger("octopii.client").setLevel(logging.ERROR)  # it would warn until the nodes have started
         with BlockingClient(addresses, timeout=_TIMEOUT_SECONDS) as client:
             client.kv.put("warm", "up")
-            leader = client.status()["leader"] - 1
+            leader = client.node_status()["leader"] - 1
         yield addresses[leader], http[leader]
 
 

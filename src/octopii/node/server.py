@@ -70,8 +70,10 @@ ACCEPT_QUEUE = 1024
 ACCEPTS_AT_ONCE = 16
 """Connections that are accepted before the open ones get their turn. So handshakes can finish while many arrive."""
 
-TLS_PAUSE_SECONDS = 0.001
-"""Seconds between the starts of two TLS handshakes. A thousand at once would delay heartbeats until an election."""
+TLS_PAUSE_SECONDS = 0.004
+"""Seconds before each TLS handshake, one after the other. A handshake takes about as long, and calls and heartbeats
+need the thread too. With default settings, `max_handshakes` of them still begin within `handshake_timeout`.
+"""
 
 TLS_READ_AHEAD_BYTES = 512 << 10
 """Bytes that the event loop may hold for a connection with TLS from which the node does not read."""
