@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import socket
 import struct
 from pathlib import Path
 from typing import Any
@@ -9,7 +10,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from octopii import Client
+from octopii import Client, Config
+from octopii.config import parse_address
 from octopii.node import server
 from octopii.node.memory import MAX_BUFFERED_BYTES, BufferLimit
 from octopii.wire.frames import FrameType, encode_frame
@@ -50,6 +52,31 @@ def test_a_member_gets_in_when_clients_have_all_connections(tmp_path: Path) -> N
                 assert await cluster.nodes[2].propose(b"SET a 1", timeout=TIMEOUT) == b"OK"
 
     asyncio.run(play())
+
+
+def test_hosts_take_turns_at_tls_handshakes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A member does not wait behind all the clients of another host. No handshake is forgotten."""
+    crowd, member = "127.0.0.2", "127.0.0.1"
+    hosts = [*[crowd] * 10, member]
+
+    async def play() -> list[str]:
+        begun: asyncio.Queue[str] = asyncio.Queue()
+
+        async def begin(_protocol: object, accepted: socket.socket, **_options: object) -> None:
+            begun.put_nowait(accepted.getpeername()[0])
+            raise ConnectionResetError
+
+        monkeypatch.setattr(asyncio.get_running_loop(), "connect_accepted_socket", begin)
+        config = Config(node_id=1, bind_addr="127.0.0.1:0")
+        port = server.Server(config, Mock(), tls=Mock(), handshake=Mock(), is_member=bool, logger=Mock())
+        address = parse_address(await port.listen())
+        async with contextlib.AsyncExitStack() as stack:
+            stack.push_async_callback(port.close)
+            for host in hosts:
+                stack.enter_context(socket.create_connection(address, source_address=(host, 0))).sendall(b"\x16")
+            return [await asyncio.wait_for(begun.get(), TIMEOUT) for _ in hosts]
+
+    assert asyncio.run(play()).index(member) <= 1
 
 
 def test_a_node_has_to_finish_its_frame(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,6 +10,7 @@ import asyncio
 import collections
 import contextlib
 import socket
+import weakref
 from collections.abc import Callable
 from functools import partial
 from typing import Protocol
@@ -72,7 +73,7 @@ ACCEPTS_AT_ONCE = 16
 
 TLS_PAUSE_SECONDS = 0.004
 """Seconds before each TLS handshake, one after the other. A handshake takes about as long, and calls and heartbeats
-need the thread too. With default settings, `max_handshakes` of them still begin within `handshake_timeout`.
+need the thread too. Hosts take turns, because `max_handshakes` of them take about as long as `handshake_timeout`.
 """
 
 TLS_READ_AHEAD_BYTES = 512 << 10
@@ -162,6 +163,7 @@ class Server:
         self._handler = handler
         self._tls = tls
         self._tls_turn = asyncio.Lock()
+        self._host_turns = weakref.WeakValueDictionary[str, asyncio.Lock]()  # each host has one place in that line
         self._handshake = handshake
         self._sockets: list[socket.socket] = []
         self._handshaking: dict[Connection, _Opening] = {}
@@ -235,7 +237,7 @@ class Server:
         try:
             if tls is not None:
                 await _first_byte(accepted)  # so silent connections cost little, and do not stand in line
-                async with self._tls_turn:
+                async with self._host_turns.setdefault(_host(connection), asyncio.Lock()), self._tls_turn:
                     await asyncio.sleep(TLS_PAUSE_SECONDS)
             await asyncio.get_running_loop().connect_accepted_socket(
                 lambda: connection,
