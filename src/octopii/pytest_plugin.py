@@ -22,7 +22,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from types import ModuleType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import pytest
 
@@ -46,9 +46,12 @@ _SHORT_NAMES = {**_SHORT_OPTIONS, "sim_seeds": "octopii_seeds", "sim_seed": "oct
 _TAKEN_NAMES = pytest.StashKey[list[str]]()
 """Those of them that were free."""
 
+_PARSER = pytest.StashKey[pytest.Parser]()
+
 
 def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager) -> None:
     """Add the command line options."""
+    cast(pytest.Config, pluginmanager.get_plugin("pytestconfig")).stash[_PARSER] = parser
     group = parser.getgroup("octopii", "simulated clusters of octopii")
     group.addoption("--octopii-seeds", type=int, default=None, help="seeds of each simulation; also --sim-seeds")
     group.addoption("--octopii-seed", type=int, default=None, help="run only this seed; also --sim-seed")
@@ -92,26 +95,20 @@ def pytest_plugin_registered(plugin: object, manager: pytest.PytestPluginManager
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
     """Offer the values of the options under the short names too."""
-    _take_free_names(config, {name: config.getoption(own) for name, own in _SHORT_NAMES.items()})
-
-
-@pytest.hookimpl(hookwrapper=True)
-def pytest_make_collect_report(collector: pytest.Collector) -> Iterator[None]:
-    """Free the short names while the conftest.py of a directory is loaded, or its options would lose their defaults."""
-    if not isinstance(collector, getattr(pytest, "Directory", ())):  # since pytest 8
-        yield
-        return
-    config = collector.config
-    values = {name: vars(config.option).pop(name) for name in config.stash[_TAKEN_NAMES]}
-    config.stash[_TAKEN_NAMES] = []
-    yield
-    _take_free_names(config, values)
-
-
-def _take_free_names(config: pytest.Config, values: dict[str, Any]) -> None:
-    free = {name: value for name, value in values.items() if not hasattr(config.option, name)}
+    free = {name: config.getoption(own) for name, own in _SHORT_NAMES.items() if not hasattr(config.option, name)}
     vars(config.option).update(free)
-    config.stash[_TAKEN_NAMES] = list(free)
+    taken = config.stash[_TAKEN_NAMES] = list(free)
+    parser = config.stash[_PARSER]
+    set_default = parser.processoption
+
+    def give_way(option: Any) -> None:
+        """Free a name that a later conftest.py takes, or its option would lose its default. No hook tells of that."""
+        if option.dest in taken:
+            taken.remove(option.dest)
+            delattr(config.option, option.dest)
+        set_default(option)
+
+    parser.processoption = give_way  # type: ignore[method-assign]
 
 
 class SimulationRunner:

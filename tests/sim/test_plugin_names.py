@@ -38,6 +38,14 @@ def pytest_generate_tests(metafunc):
     assert (metafunc.config.getoption("--sim-seed"), metafunc.config.getoption("sim_seed")) == (4, 4)
 """
 
+READS_WHILE_COLLECTING = """
+def pytest_configure(config):
+    assert config.getoption("--sim-seed") == 4
+
+def pytest_collect_file(parent):
+    assert parent.config.option.sim_seed == 4
+"""
+
 OURS = ("-p", "octopii.pytest_plugin")
 PROJECTS = {
     "conftest": ({"conftest.py": OWN_OPTIONS + OWN_FIXTURE}, [*OURS, "--sim-seed", "x"], "x theirs None"),
@@ -46,6 +54,7 @@ PROJECTS = {
     "later-plugin": ({"other.py": OWN_OPTIONS + OWN_FIXTURE}, [*OURS, "-p", "other", "--sim-seed=4"], "4 theirs None"),
     "no-options": ({}, OURS, "None (None, None) None"),
     "reads-and-sets": ({"conftest.py": USES_OPTIONS}, [*OURS, "--sim-seed=4"], "4 (8, 4) 4"),
+    "reads-late": ({"suite/deep/conftest.py": READS_WHILE_COLLECTING}, [*OURS, "--sim-seed=4"], "4 (None, 4) 4"),
     "testpaths": (
         {
             "pytest.ini": "[pytest]\ntestpaths = suite/deep",
