@@ -29,6 +29,16 @@ def test_only_working_voters_count(third: dict[str, Any]) -> None:
     assert "with --members, start it with an empty data directory" in text
 
 
+def test_a_halted_voter_is_not_just_started() -> None:
+    """It runs already, and a plain restart halts it again. It still votes, so one working voter can serve."""
+    (text,) = quorum_warning([node(1, leads=True), node(2), node(3, failure="they ran different code")])
+    assert "follow the warning and restart node 3" in text
+    (text,) = quorum_warning([node(1, leads=True), node(2, failure="MemoryError"), node(3, failure="MemoryError")])
+    assert text.startswith("1 of 3 voters are working, and those that have stopped applying only vote:")
+    (text,) = quorum_warning([node(1, leads=True), node(2), {"id": 3, "error": "connection refused"}])
+    assert "fails, start node 3" in text
+
+
 def test_a_lost_majority_is_explained() -> None:
     """The text says that nothing is lost yet, and names the command for the case that it is."""
     text = no_leader_text([node(3, leader=0)])

@@ -129,9 +129,14 @@ def quorum_warning(nodes: list[Node]) -> list[str]:
     if len(voters) < 3 or 2 * (len(working) - 1) > len(voters):
         return []
     missing = ", ".join(map(str, sorted(voters - working)))
+    halted = {node["id"] for node in nodes if node.get("failure") is not None} & voters
+    needed = len(voters) // 2 + 1
+    relies_on_halted = len(working) < needed <= len(working | halted)
+    margin = "those that have stopped applying only vote" if relies_on_halted else f"{needed} are needed"
+    start = "follow the warning and restart" if halted else "start"
     return [
-        f"{len(working)} of {len(voters)} voters are working, and {len(voters) // 2 + 1} are needed: before another "
-        f"one fails, start node {missing}, or replace it: octopii member replace ID --with ID HOST:PORT; "
+        f"{len(working)} of {len(voters)} voters are working, and {margin}: before another "
+        f"one fails, {start} node {missing}, or replace it: octopii member replace ID --with ID HOST:PORT; "
         "with --members, start it with an empty data directory instead"
     ]
 
