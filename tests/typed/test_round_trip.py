@@ -158,6 +158,39 @@ def test_a_value_that_is_spoilt_after_it_was_stored_is_refused_too() -> None:
     assert look(state_machine) == look(restored(state_machine))
 
 
+@dataclass
+class Line:
+    count: int
+
+    def __post_init__(self) -> None:
+        assert self.count > 0
+
+
+class Orders(TypedStateMachine):
+    lines: list[list[Line]]
+    numbers: list[list[int]]
+
+    @command
+    def empty_a_line(self) -> None:
+        self.lines.append([line := Line(1)])
+        line.count = 0
+
+    @command
+    def make_a_cycle(self) -> None:
+        self.numbers.append(numbers := [1])
+        numbers.append(numbers)
+
+
+@pytest.mark.parametrize(("name", "error"), [("empty_a_line", AssertionError), ("make_a_cycle", RecursionError)])
+def test_a_spoilt_value_does_not_stay_whatever_its_check_raises(name: str, error: type[Exception]) -> None:
+    """Otherwise no later snapshot could be written or restored."""
+    state_machine = Orders()
+    with pytest.raises(error):
+        state_machine.apply(getattr(Orders, name).encode())
+    for each in (state_machine, restored(state_machine)):
+        assert (each.lines, each.numbers) in [([[Line(1)]], []), ([], [[1]])]
+
+
 KEPT = {
     "0 in a float": ["self.total = 0; self.prices['a'] = 0", "result = self.total"],
     "an int in a struct": ["self.frozen.append(Frozen(1)); self.structs['a'] = Open(2)"],

@@ -258,13 +258,15 @@ class TrackedState(Tracker):
         for value, declared_type, valid in self._last_valid:
             try:
                 _convert(value, declared_type)
-            except TypeError:
+            except Exception:  # noqa: BLE001  (`__post_init__` may raise anything)
                 substitutes[id(value)] = valid
         if substitutes:
             commit = Commit(self, self.complain, substitutes)
-            with contextlib.suppress(TypeError):
+            try:
                 commit.check()
-                return commit.apply()
+            except Exception:  # noqa: BLE001
+                return self.undo()
+            return commit.apply()
         return self.undo()
 
     def _reset(self) -> None:
