@@ -420,9 +420,13 @@ def with_a_stale_read(history: list[Operation]) -> list[Operation]:
         for one in history
         if one.request.startswith(b"GET") and one.returned is not None and one.result != b"NOT_FOUND"
     ]
-    last = reads[-20][1]
-    newer = max(pair for pair in reads if pair[0] < last.invoked)[1]
-    older = max(pair for pair in reads if pair[0] < newer.invoked and pair[1].result != newer.result)[1]
+    last, older = next(
+        (last, older)
+        for _, last in reads[-20:]
+        for _, newer in reversed(reads)
+        for _, older in reversed(reads)
+        if newer.returned < last.invoked and older.returned < newer.invoked and older.result != newer.result
+    )
     wrong = operation(last.client, last.invoked, last.returned, last.request, older.result)
     return [wrong if one is last else one for one in history]
 

@@ -183,8 +183,8 @@ class DivergenceDetector:
             if differing := [peer for peer in found if found[peer]]:
                 names = sorted({name for each in found.values() for name in each})[:MAX_NAMED_FIELDS]
                 text = (
-                    f"node {own_id} has applied entries {after + 1} to {index} with another effect than nodes "
-                    f"{_listed(differing)}, in {', '.join(names)}: "
+                    f"node {own_id} has applied entries {after + 1} to {index} with another effect than "
+                    f"node{'s' * (len(differing) > 1)} {_listed(differing)}, in {', '.join(names)}: "
                     f"{self._describe_programs([own_id, *witnesses], after=0) or 'they were applied with other code'}"
                 )
                 verdict = Verdict(failure=LocalFailure(index, text, FailureCause.DIVERGENCE, is_between_programs=True))
