@@ -162,7 +162,8 @@ sim: $(VENV)/.ready
 	$(BIN)/octopii sim --profile all --seeds 1000 --jobs 2 $(ARGS)
 
 heavy: $(VENV)/.ready
-	HYPOTHESIS_PROFILE=explore $(BIN)/python -m pytest -n 2 -m 'heavy or hypothesis' $(seed_option) --timeout=7200 $(ARGS)
+	HYPOTHESIS_PROFILE=explore $(BIN)/python -m pytest -n 2 --dist worksteal -m 'heavy or hypothesis' $(seed_option) \
+		--timeout=7200 -o tmp_path_retention_policy=failed $(ARGS)
 
 chaos: $(VENV)/.ready
 	$(BIN)/python -m tests.chaos $(ARGS)
