@@ -230,7 +230,8 @@ PROFILES: dict[str, Profile] = {
         summary="syncs of up to five seconds on one node, on all nodes, or on changing ones",
         rates={"leader crash": 2.0},
         sync_time=(0.001, 5.0),
-        settings=SLOW_SETTINGS,
+        # With a shorter log, a slow follower gets only snapshots, and cannot answer its own clients in time.
+        settings=SLOW_SETTINGS | {"log_keep_entries": 1000},
     ),
     "chaos": Profile(
         summary="all kinds of faults together",
