@@ -1,10 +1,10 @@
 # The same commands on a desk and in CI. Each works first on a fresh clone, with nothing there but make and Python 3.11.
 #
 #   make demo    watch it work                     make bench   the benchmarks, beside other systems
-#   make test    the test suite, about 4 minutes   make sim     1,000 seeds of the simulator, under 15 minutes
+#   make test    the test suite, about 4 minutes   make sim     1,000 seeds of the simulator, about 15 minutes
 #   make test-all  the same on every Python from 3.11 to 3.15 that is there
 #   make check   format, lint, types, tidiness     make chaos   real processes, and a nemesis
-#   make integration  Prometheus, a browser        make heavy   the long and large versions of all other tests
+#   make integration  Prometheus, a browser        make heavy   the long and large versions of all other tests, over an hour
 #   make docs    the documentation site            make dist    the wheel, tried on each Python
 
 # The system's Python is built with profile-guided optimisation, and one from pyenv is not, so tests take longer on it.

@@ -79,6 +79,11 @@ def test_each_call_has_its_effect_in_short_runs(block: int) -> None:
     _run_short(range(block * 10, block * 10 + 10))
 
 
+def test_the_last_checks_wait_for_a_node_whose_stop_outlasts_the_faults() -> None:
+    """In this run, it has applied everything, and then closes its log."""
+    _run(26491, "crashes", seconds=2.0)
+
+
 @pytest.mark.heavy
 @pytest.mark.timeout(0)
 @pytest.mark.parametrize("block", range(200))

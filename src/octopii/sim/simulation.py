@@ -438,6 +438,7 @@ class SimulationRun:
                 self.checker.check_date(cluster.leader)
         self._wait_until(self._has_converged, "liveness", "all members to apply the same entries")
         self._wait_until(self._are_watchers_current, "watches", "every watch and observer to get what is newest")
+        self._wait_until(self._has_converged, "liveness", "a member that was still stopping to return")
         present = cluster.member_nodes()
         self.checker.compare_states(present)
         for node in present:
