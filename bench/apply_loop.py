@@ -49,7 +49,7 @@ class WithoutDigest(Applier):
 
 
 def rows(effort: Effort) -> Iterator[Row]:
-    """Bare loops; what it costs to dispatch a typed command; the applier's loop with and without the digest."""
+    """Bare loops, and the applier's loop with and without the digest."""
     count = effort.count(_FULL_COUNT)
     pairs = [(f"key-{n % KEYS}", "v" * 80) for n in range(count)]
     texts = [f"SET {key} {value}".encode() for key, value in pairs]
@@ -62,30 +62,14 @@ def rows(effort: Effort) -> Iterator[Row]:
 
         return run
 
-    def directly() -> float:
-        put = TypedKv().put
-        return _micros(lambda: [put(key, value) for key, value in pairs], count)
-
     figures = measure.take_turns(
         {
             "KvStateMachine, SET": applying(KvStateMachine, texts),
             "typed state machine": applying(TypedKv, calls),
-            "its method, called directly": directly,
         },
         rounds=effort.rounds,
     )
     yield Row(title="apply, bare loop, 100 B", unit="us", digits=2, figures=figures)
-    dispatch = [
-        typed - bare
-        for typed, bare in zip(figures["typed state machine"], figures["its method, called directly"], strict=True)
-    ]
-    yield Row(
-        title="dispatch of a typed command",
-        unit="us",
-        digits=2,
-        figures={"typed state machine": dispatch},
-        note="decoding the call, checking its arguments, encoding the answer",
-    )
     entries = _entries(texts)
     yield Row(
         title=f"applier, {GROUP} SETs an entry",
