@@ -15,7 +15,7 @@ from types import MethodType
 from typing import Any, Final, TypeAlias, TypeVar
 from weakref import WeakKeyDictionary
 
-from octopii.state_machine import Clock, StateMachine
+from octopii.state_machine import Clock, StateMachine, environment_of
 
 S = TypeVar("S", bound=StateMachine)
 
@@ -77,8 +77,7 @@ def watch_query(clock: Clock, on_slow: Callable[[float, float, str], None] | Non
     calls `on_slow(seconds, max_seconds, overdue)`: how long it has run, after how long a call counts as stuck, and why
     it has to be interrupted, or "". A last call may come after the query has returned.
     """
-    if isinstance(clock, Clock):  # a test may pass a clock of its own making
-        clock._on_slow_query = on_slow
+    environment_of(clock).on_slow_query = on_slow
 
 
 def _finish_here(query: BackgroundQuery, clock: Clock) -> bytes:

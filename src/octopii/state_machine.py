@@ -28,14 +28,14 @@ import random
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator
 from functools import cached_property
-from typing import Any, Protocol
+from typing import Final
 
 import msgspec
 import xxhash
 
 from octopii.compat.names import add_old_names
+from octopii.environment import Environment, ReplicatedLocks
 from octopii.errors import QueryNotSupported
-from octopii.version import CLUSTER_VERSION
 
 MAX_SNAPSHOT_CHUNK_BYTES = 1 << 20
 """Maximum size of a snapshot chunk, in bytes. One C call over it holds the interpreter lock for well under 1 ms."""
@@ -66,22 +66,6 @@ class CommandContext(msgspec.Struct, frozen=True, array_like=True, gc=False):
     active_version: int = 0
 
 
-class ReplicatedLocks(Protocol):
-    """The locks of the built-in store, for the state machines of this package. All replicas get the same results."""
-
-    def holder(self, kind: str, name: str) -> str:
-        """Return what the holder of a lock calls itself; empty if the lock is free."""
-        ...
-
-    def is_held_by(self, kind: str, name: str, lease: int) -> bool:
-        """Whether the attempt with this lease holds the lock."""
-        ...
-
-    def end_leases(self, leases: list[int]) -> object:
-        """End the leases of attempts, and so release their locks. Only a command may do this."""
-        ...
-
-
 class Clock:
     """Replicated time and log position of the command that is being applied.
 
@@ -92,68 +76,20 @@ class Clock:
     `set` and `advance`, so tests control the time.
     """
 
-    __slots__ = (
-        "_active_version",
-        "_cluster_id",
-        "_cluster_version",
-        "_create_scratch_dir",
-        "_fields",
-        "_follows_log",
-        "_index",
-        "_jobs",
-        "_lock_reads",
-        "_locks",
-        "_may_change_code",
-        "_methods",
-        "_monotonic",
-        "_on_slow_query",
-        "_on_warning",
-        "_parts",
-        "_position",
-        "_random",
-        "_result_keys",
-        "_seeded_at",
-        "_term",
-        "_time",
-        "_transactional",
-        "_was_read",
-        "_writes",
-    )
+    __slots__ = ("_index", "_monotonic", "_random", "_seeded_at", "_term", "_time", "_was_read", "environment")
 
     def __init__(self) -> None:
         self._time = 0.0
         self._monotonic = 0.0
         self._index = 0
         self._term = 0
-        self._position = 0
-        self._cluster_id = b""
-        self._active_version = 0
-        self._follows_log = False
-        self._create_scratch_dir: Callable[[], str] | None = None
         self._was_read = False
         self._random: random.Random | None = None
         self._seeded_at = (-1, -1)
-        self._cluster_version = CLUSTER_VERSION  # the one that is active at `index`
-        self._locks: ReplicatedLocks | None = None
-        self._lock_reads = 0  # calls of `locks_of`
-        self._jobs: list[Any] = []  # what commands have enqueued outside a cluster
-        self._on_warning: Callable[[str], None] | None = None
-        self._on_slow_query: Callable[[float, float, str], None] | None = None  # see `background.watch_query`
-        # Whether `transactional=True` is in effect, by class. None: as declared. It is replaced, never changed.
-        self._transactional: dict[tuple[str, str], bool] | None = None
-        self._parts: list[tuple[str, StateMachine]] | None = None  # only while `find_parts` runs
-        # The fields whose writes this program reports, each as "<name>/<fingerprint of its type>".
-        self._fields: set[str] = set()
-        # By field, commands add up hash(state after) - hash(state before). None while writes are not compared.
-        self._writes: dict[str, int] | None = None
-        # The typed commands of this program, each with "<name>()/<fingerprint of its result type>".
-        self._result_keys: dict[object, str] = {}
-        # By position in the entry, the typed command that has run there. Only filled while writes are compared.
-        self._methods: dict[int, object] = {}
-        self._may_change_code = False  # whether the snapshot that is being taken is one before a deploy
+        self.environment: Final = Environment()  # for Octopii's own use
 
     def __repr__(self) -> str:
-        kind = "replicated" if self._follows_log else "manual"
+        kind = "replicated" if self.environment.is_replicated else "manual"
         time = f"monotonic={self._monotonic!r} time={self._time!r}"
         return f"<{kind} Clock {time} index={self._index} term={self._term}>"
 
@@ -193,7 +129,7 @@ class Clock:
         Use `advance` to let time pass. Raises `ValueError` if a time is earlier than before or not finite, and
         `RuntimeError` if a replica moves the clock.
         """
-        if self._follows_log:
+        if self.environment.is_replicated:
             raise RuntimeError("this clock follows the cluster's log and cannot be set manually")
         monotonic = self._monotonic if monotonic is None else monotonic
         for before, after in ((self._time, time), (self._monotonic, monotonic)):
@@ -212,26 +148,22 @@ class Clock:
     @property
     def context(self) -> "CommandContext":
         """Context of the command being applied: gives another state machine the same time and random numbers."""
+        environment = self.environment
         return CommandContext(
-            self._cluster_id,
+            environment.cluster_id,
             self._index,
             self._term,
-            self._position,
+            environment.position,
             self._time,
             self._monotonic,
-            self._active_version,
+            environment.active_version,
         )
-
-    def _warn(self, text: str) -> None:
-        """Let the node log a warning, each text once. Does nothing outside a cluster."""
-        if self._on_warning is not None:
-            self._on_warning(text)
 
     def _rng(self) -> random.Random:
         """Return the generator for the command being applied, seeded on the command's first use."""
-        at = (self._index, self._position)
+        at = (self._index, self.environment.position)
         if self._seeded_at != at or self._random is None:
-            seed = b"%b|%d|%d" % (self._cluster_id, self._index, self._position)
+            seed = b"%b|%d|%d" % (self.environment.cluster_id, *at)
             if self._random is None:
                 self._random = random.Random()
             self._random.seed(xxhash.xxh3_128_intdigest(seed))
@@ -287,7 +219,7 @@ class StateMachine(ABC):
         A cluster starts with 1. A log entry raises the version once every member's program supports the higher one.
         Outside a cluster, it equals `command_version`.
         """
-        return self.clock._active_version or self.command_version
+        return self.clock.environment.active_version or self.command_version
 
     @cached_property
     def scratch_dir(self) -> str:
@@ -300,7 +232,7 @@ class StateMachine(ABC):
         they are first used, for example in a `functools.cached_property`. In a test without a node, first call
         `use_clock(ManualClock())`.
         """
-        create = self.clock._create_scratch_dir
+        create = self.clock.environment.create_scratch_dir
         if create is None:
             name = type(self).__name__
             raise RuntimeError(
@@ -315,7 +247,7 @@ class StateMachine(ABC):
         A state machine that contains others has to override this and pass the clock on.
         """
         self.__dict__["clock"] = clock
-        if (parts := getattr(clock, "_parts", None)) is not None:  # a test may pass a clock of its own making
+        if (parts := environment_of(clock).found_parts) is not None:
             parts.append(("", self))
 
     @abstractmethod
@@ -404,33 +336,39 @@ def unwrap(state_machine: StateMachine) -> StateMachine:
     return state_machine if state_machine._wrapped is None else unwrap(state_machine._wrapped)
 
 
+def environment_of(clock: Clock) -> Environment:
+    """Return the environment of a clock. A clock of a test's own making has none, and gets the rules of release 1.0."""
+    return getattr(clock, "environment", None) or Environment(cluster_version=1)
+
+
 def find_parts(state_machine: StateMachine) -> list[tuple[str, StateMachine]]:
     """Return a state machine and all that it passes its clock to, each after its place: "" or "<part>:"."""
     clock = state_machine.clock
-    clock._parts = parts = list[tuple[str, StateMachine]]()
+    clock.environment.found_parts = parts = list[tuple[str, StateMachine]]()
     try:
         state_machine.use_clock(clock)
     finally:
-        clock._parts = None
+        clock.environment.found_parts = None
     return parts
 
 
 def locks_of(clock: Clock) -> ReplicatedLocks | None:
     """Return the locks of the cluster; None outside of one. Only the log can repeat a command that has called this."""
-    if not isinstance(clock, Clock) or clock._locks is None:
-        return None
-    clock._lock_reads += 1
-    return clock._locks
+    environment = environment_of(clock)
+    if environment.locks is not None:
+        environment.lock_reads += 1
+    return environment.locks
 
 
 def cluster_version_of(clock: Clock) -> int:
-    """Return the active cluster version; that of 1.0 for a clock of a test's own making."""
-    return getattr(clock, "_cluster_version", 1)
+    """Return the active cluster version, as `environment_of` has it. Commands ask often, so it saves that call."""
+    environment: Environment | None = getattr(clock, "environment", None)
+    return 1 if environment is None else environment.cluster_version
 
 
 def pass_clock(clock: Clock, name: str, part: StateMachine) -> None:
     """Let a part of a state machine use the clock, so that `find_parts` learns the part's name."""
-    parts = getattr(clock, "_parts", None) or []
+    parts = environment_of(clock).found_parts or []
     start = len(parts)
     part.use_clock(clock)
     parts[start:] = [(f"{name}:{place}", inner) for place, inner in parts[start:]]
@@ -446,7 +384,7 @@ def check_state_machine(state_machine: object) -> None:
         raise TypeError(f"state_machine has to be an instance, not the class {name}: use {name}(...)")
     if not isinstance(state_machine, StateMachine):
         raise TypeError(f"state_machine has to be an instance of a StateMachine, not {state_machine!r}")
-    if state_machine.clock._follows_log:
+    if state_machine.clock.environment.is_replicated:
         name = type(state_machine).__name__
         raise ValueError(f"this {name} was already used by a node: create a new one with {name}(...)")
     for name in (
@@ -481,16 +419,15 @@ class ClockDriver:
     compaction), and `enter_command` before each command.
     """
 
-    __slots__ = ("_clock", "_state_machine")
+    __slots__ = ("_clock", "_environment", "_state_machine")
 
     def __init__(
         self, state_machine: StateMachine, *, cluster_id: bytes = b"", on_warning: Callable[[str], None] | None = None
     ) -> None:
         self._state_machine = state_machine
         self._clock = state_machine.clock
-        self._clock._follows_log = True
-        self._clock._cluster_id = cluster_id
-        self._clock._on_warning = on_warning
+        self._environment = environment = self._clock.environment
+        environment.is_replicated, environment.cluster_id, environment.on_warning = True, cluster_id, on_warning
         state_machine.use_clock(self._clock)  # shows state machines inside it, too, that a replica runs them
 
     def enter_entry(self, index: int, term: int, time: float = 0.0, monotonic: float = 0.0) -> None:
@@ -498,7 +435,7 @@ class ClockDriver:
         clock = self._clock
         clock._index = index
         clock._term = term
-        clock._position = 0
+        self._environment.position = 0
         if time > clock._time:
             clock._time = time
         if monotonic > clock._monotonic:
@@ -506,31 +443,31 @@ class ClockDriver:
 
     def enter_command(self, position: int) -> None:
         """Move to the command at `position` (from 0) in the entry; each command has its own random numbers."""
-        self._clock._position = position
+        self._environment.position = position
 
     def restore(self, *, index: int, term: int, time: float, monotonic: float) -> None:
         """Set the clock to the log position of a restored snapshot; it may go back."""
-        clock = self._clock
-        self.set_context(CommandContext(clock._cluster_id, index, term, 0, time, monotonic, clock._active_version))
+        cluster_id, active_version = self._environment.cluster_id, self._environment.active_version
+        self.set_context(CommandContext(cluster_id, index, term, 0, time, monotonic, active_version))
 
     def set_context(self, context: CommandContext) -> None:
         """Set the clock to the context of a command, for a replay; it may go back."""
-        clock = self._clock
-        clock._cluster_id, clock._index, clock._term = context.cluster_id, context.index, context.term
-        clock._position, clock._active_version = context.position, context.active_version
+        clock, environment = self._clock, self._environment
+        environment.cluster_id, environment.active_version = context.cluster_id, context.active_version
+        clock._index, clock._term, environment.position = context.index, context.term, context.position
         clock._time, clock._monotonic = context.time, context.monotonic
 
     def set_active_version(self, version: int) -> None:
         """Set the version of the commands that applies from now on."""
-        self._clock._active_version = version
+        self._environment.active_version = version
 
     def set_cluster_version(self, version: int, transactional: dict[tuple[str, str], bool] | None) -> None:
         """Set the cluster version that applies from now on, and the classes whose commands are transactions."""
-        self._clock._cluster_version, self._clock._transactional = version, transactional
+        self._environment.cluster_version, self._environment.transactional = version, transactional
 
     def set_cluster_id(self, cluster_id: bytes) -> None:
         """Set the cluster's id, known since log entry 1 was applied. It is part of the random seed."""
-        self._clock._cluster_id = cluster_id
+        self._environment.cluster_id = cluster_id
 
     @property
     def wants_compaction(self) -> bool:

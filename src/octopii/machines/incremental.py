@@ -28,6 +28,7 @@ from octopii.state_machine import (
     SnapshotChunks,
     StateMachine,
     cluster_version_of,
+    environment_of,
     restore_snapshot,
 )
 from octopii.typed import TypedStateMachine
@@ -145,9 +146,9 @@ class IncrementalStateMachine(StateMachine):
     def snapshot(self) -> Callable[[], Iterator[memoryview | bytes]]:
         """Return the base and the commands since as a frozen view. Takes a new base first if there is none."""
         # `restore` replays under the rules that hold at the snapshot, so all commands must have run under them.
-        lock_reads = getattr(self.clock, "_lock_reads", 0)
-        rules = cluster_version_of(self.clock), getattr(self.clock, "_transactional", None), lock_reads
-        if rules != self._base_rules or getattr(self.clock, "_may_change_code", False):
+        environment = environment_of(self.clock)
+        rules = environment.cluster_version, environment.transactional, environment.lock_reads
+        if rules != self._base_rules or environment.may_change_code:
             self._base_rules = rules
             self._drop_base()
         if self._base is None:
@@ -155,7 +156,7 @@ class IncrementalStateMachine(StateMachine):
         base, version = self._base, self._inner.snapshot_version
         commands, count = self._commands, len(self._commands)
         is_typed = any(isinstance(part, TypedStateMachine) for _, part in routed_parts(self._inner))
-        if is_typed and cluster_version_of(self.clock) >= SHAPES_VERSION:
+        if is_typed and environment.cluster_version >= SHAPES_VERSION:
             self._drop_base()
 
         def size_of(start: int, end: int) -> int:
@@ -178,9 +179,9 @@ class IncrementalStateMachine(StateMachine):
             raise ValueError(f"not an incremental snapshot: it has the parts {sorted(parts)!a}")
         version, base = parts["base"]
         inner = self._factory()
-        inner.clock._create_scratch_dir = self.clock._create_scratch_dir
-        inner.clock._cluster_version = self.clock._cluster_version
-        inner.clock._transactional = self.clock._transactional
+        own, replayed = self.clock.environment, inner.clock.environment
+        replayed.create_scratch_dir = own.create_scratch_dir
+        replayed.cluster_version, replayed.transactional = own.cluster_version, own.transactional
         restore_snapshot(inner, version=version, data=base)
         driver = ClockDriver(inner)
         for block in _read_commands(parts):

@@ -64,7 +64,9 @@ class ApplyMonitor:
         """Look at the apply thread. Call this at each tick."""
         job, queries, now = self._thread.job, self._applier.running.queries, self._replica.clock.now
         clock = self._applier.state_machine.clock
-        position = (clock._index, clock._position, len(queries[1]) if queries else 0)
+        position = (
+            (0, 0, 0) if job is None else (clock.index, clock.environment.position, len(queries[1]) if queries else 0)
+        )
         if job is None or job is not self._job or queries is not self._queries or position != self._position:
             self._job, self._queries, self._position, self._since = job, queries, position, now
             self._replica.availability.stall = None
@@ -99,7 +101,7 @@ class ApplyMonitor:
 
     def _tell_query(self, results: list[CommandResult], position: int, overdue: str) -> None:
         """Report to a query that has asked for it with `watch_query`."""
-        on_slow = self._applier.state_machine.clock._on_slow_query
+        on_slow = self._applier.state_machine.clock.environment.on_slow_query
         if on_slow is not None and len(results) == position:  # in this order, or it could be that of the next query
             on_slow(self._replica.clock.now - self._since, self._max_seconds, overdue)
 

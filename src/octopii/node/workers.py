@@ -158,11 +158,9 @@ class ApplyThread:
     def _current_call(self) -> tuple[int, ...] | None:
         """Identify the call that is running; None during a snapshot or a restore, which use the data directory."""
         job, clock = self.job, self._applier.state_machine.clock
-        return (
-            None
-            if job is None or isinstance(job, SnapshotJob | RestoreJob)
-            else (id(job), clock._index, clock._position)
-        )
+        if job is None or isinstance(job, SnapshotJob | RestoreJob):
+            return None
+        return id(job), clock.index, clock.environment.position
 
     def _run(self) -> None:
         try:

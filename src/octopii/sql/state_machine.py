@@ -26,6 +26,7 @@ import apsw
 import msgspec
 
 from octopii.background import BackgroundQuery, background_queries
+from octopii.environment import ReplicatedLocks
 from octopii.errors import CommandError
 from octopii.sql import uploads
 from octopii.sql.database import Database
@@ -64,7 +65,7 @@ from octopii.sql.pages import ResultFiles
 from octopii.sql.reads import Reader, delete_database
 from octopii.sql.trial import Trial
 from octopii.sql.uploads import UploadFile
-from octopii.state_machine import ReplicatedLocks, StateMachine, cluster_version_of, locks_of
+from octopii.state_machine import StateMachine, cluster_version_of, locks_of
 from octopii.version import TRANSACTIONS_VERSION
 
 LONG_TRIAL_STATEMENTS = 32

@@ -294,7 +294,7 @@ class Store(StateMachine):
         This happens once after a bootstrap, a restore or the recovery of a lost quorum. Leases stay: nobody can renew
         them, so each ends `ttl` after the first leader of the new cluster began to count.
         """
-        if self.clock._cluster_id == self._cluster_id:
+        if self.clock.environment.cluster_id == self._cluster_id:
             return
         context = self.clock.context  # not `now()`, which would make the node compact the user's state machine
         self._cluster_id, self._restored = context.cluster_id, self.revision
@@ -404,7 +404,7 @@ class Store(StateMachine):
         """Use the clock of the user's state machine, and let that see the locks."""
         super().use_clock(clock)
         if isinstance(clock, Clock):
-            clock._locks = self
+            clock.environment.locks = self
 
     def holder(self, kind: str, name: str) -> str:
         """Return what the holder of a lock calls itself; empty if the lock is free."""

@@ -216,7 +216,7 @@ class Applier:
         if isinstance(job, DigestJob):
             self._expected = job.expected or self._expected
             return DigestResult(self._state_digests() if self._failure is None else None)
-        self._clock._may_change_code = not job.is_routine
+        self._clock.environment.may_change_code = not job.is_routine
         return self._capture_snapshot()
 
     # --- entries ------------------------------------------------------------------------------------------------------
@@ -260,7 +260,7 @@ class Applier:
             store_usage=store.usage if has_changed else None,
             store_subjects=store.take_changed_subjects() if store.changed_subjects else (),
             pending_classes=self.transactional.pending,
-            is_uncompared=report.commands > report.compared_commands or bool(self._clock._writes),
+            is_uncompared=report.commands > report.compared_commands or bool(self._clock.environment.writes.sums),
             last_command_index=self._last_command_index,
             checked_index=report.checked_index,
             paused_at=self.paused_at,
@@ -281,7 +281,7 @@ class Applier:
                 f"applying the log again has not given what was acknowledged up to here; it differs in {differences}"
             )
             self._failure = LocalFailure(self.index, reason, FailureCause.REPLAY)
-        elif found.covers_fields(expected) and (found.writes or not self._clock._fields):
+        elif found.covers_fields(expected) and (found.writes or not self._clock.environment.writes.fields):
             self._report.checked_index = self.index
 
     def _take_lease_changes(self) -> list[tuple[int, float | None]]:
@@ -362,7 +362,11 @@ class Applier:
             cached = [ApplyFailedResult(a.exception) if type(a) is ApplyFailedResult else a for a in full_results]
         if conditional is not None:
             keep_result(conditional, keys, now_ns, self._methods, cached[0])
-        compared = self._writes.take_results(cached, position) if self._clock._methods else cached
+        compared = (
+            self._writes.take_results(cached, entry.index, position)
+            if self._clock.environment.writes.methods
+            else cached
+        )
         if kinds != _ONLY_BYTES and self.store.version >= TRANSACTIONS_VERSION:
             compared = [each if type(each) is bytes else _REJECTED for each in compared]
         elif DeclaredErrorResult in kinds:  # two versions of a program may differ in which errors are declared

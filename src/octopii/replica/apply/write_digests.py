@@ -1,7 +1,7 @@
 """Running digests of what commands write, one for each field of a typed state. They belong to the apply thread.
 
-Commands add up hash(field after) - hash(field before) in the clock. A digest begins at a *baseline*, a log index,
-and takes in these sums. Two members can compare digests of the same field, type and baseline:
+Commands add up hash(field after) - hash(field before) in a `WriteTally`. A digest begins at a *baseline*, a log
+index, and takes in these sums. Two members can compare digests of the same field, type and baseline:
 
 - The first baseline, 0, stands for the activation of cluster version 2.
 - Snapshots contain the digests. A field that is new to a snapshot, or has another type, gets its index as baseline.
@@ -18,8 +18,9 @@ from collections.abc import Iterable
 import msgspec
 import xxhash
 
+from octopii.environment import RESULT_MARK
 from octopii.state_machine import StateMachine, find_parts
-from octopii.typed.machine import RESULT_MARK, field_hashes
+from octopii.typed.machine import field_hashes
 from octopii.wire.entries import (
     MAX_BASELINES,
     MAX_COMPARED_FIELDS,
@@ -96,7 +97,8 @@ class WriteDigests:
 
     def __init__(self, state_machine: StateMachine) -> None:
         self._state_machine = state_machine
-        self._clock = state_machine.clock
+        self._environment = state_machine.clock.environment
+        self._tally = self._environment.writes
         # A migration may change the values of a field and keep its type.
         versions = sorted({str(part.snapshot_version) for _, part in find_parts(state_machine)} - {"1"})
         self._suffix = "".join(f"/{version}" for version in versions)
@@ -107,26 +109,26 @@ class WriteDigests:
 
     def start(self) -> None:
         """Count writes from now on."""
-        if self._clock._writes is None:
-            self._clock._writes = {}
+        if self._tally.sums is None:
+            self._tally.sums = {}
 
     def stop(self) -> None:
         """Count no writes until `start`, because a snapshot replaces the state."""
-        self._clock._writes = None
-        self._clock._methods.clear()
+        self._tally.sums = None
+        self._tally.methods.clear()
 
-    def take_results(self, results: list[CommandResult], position: int) -> list[CommandResult]:
-        """Count the results of typed commands, from `position` in the entry on. Return the list without their bytes."""
-        clock, left = self._clock, results.copy()
-        writes, keys, entry = clock._writes, clock._result_keys, clock._index << 32
+    def take_results(self, results: list[CommandResult], index: int, position: int) -> list[CommandResult]:
+        """Count the results of typed commands, from `position` in entry `index` on. Return them without their bytes."""
+        tally, left = self._tally, results.copy()
+        writes, keys, entry = tally.sums, tally.result_keys, index << 32
         assert writes is not None
         count, digest = len(left), xxhash.xxh3_64_intdigest
-        for at, method in clock._methods.items():
+        for at, method in tally.methods.items():
             if 0 <= (place := at - position) < count and type(result := left[place]) is bytes:
                 left[place] = b""
                 if key := keys.get(method):
                     writes[key] = writes.get(key, 0) + digest(result, entry + at & _MASK)
-        clock._methods.clear()
+        tally.methods.clear()
         return left
 
     def compare(self, index: int, digest: bytes, item: CompareDigests) -> Comparison:
@@ -167,15 +169,16 @@ class WriteDigests:
         return {key: value & _MASK for key, value in hashes if key in self._digests}
 
     def _collect(self, factor: int = 1) -> None:
-        """Move the sums from the clock into the digests."""
-        clock, before = self._clock, self._digests
-        if clock._writes is None:
+        """Move the sums from the tally into the digests."""
+        tally, before = self._tally, self._digests
+        if tally.sums is None:
             return
-        writes, clock._writes, self._digests = clock._writes, {}, {}
-        keys = {field: field + self._suffix for field in sorted(clock._fields)}
-        keys |= {key: key for key in sorted(clock._result_keys.values())}
+        writes, tally.sums, self._digests = tally.sums, {}, {}
+        keys = {field: field + self._suffix for field in sorted(tally.fields)}
+        keys |= {key: key for key in sorted(tally.result_keys.values())}
         if len(keys) > MAX_COMPARED_FIELDS:
-            clock._warn(f"the members compare only {MAX_COMPARED_FIELDS} fields and results; put some fields into one")
+            text = f"the members compare only {MAX_COMPARED_FIELDS} fields and results; put some fields into one"
+            self._environment.warn(text)
         for field, key in list(keys.items())[:MAX_COMPARED_FIELDS]:
             written = writes.get(field, 0)
             digests = before.get(key) or {self._baseline: 0}

@@ -27,6 +27,7 @@ from typing import Final
 
 import msgspec
 
+from octopii.environment import RESULT_MARK
 from octopii.replica.apply.jobs import ApplyResult, FailureCause, LocalFailure, SnapshotManifest
 from octopii.replica.apply.write_digests import MAX_NAMED_FIELDS, Comparison, field_names
 from octopii.replica.cluster.suspects import NO_MAJORITY, Suspects
@@ -34,7 +35,6 @@ from octopii.replica.core.apply_pipeline import ApplyPipeline
 from octopii.replica.core.local_node import LocalNode
 from octopii.replica.snapshot.snapshot_transfer import SnapshotSender
 from octopii.replica.snapshot.snapshotter import Snapshotter
-from octopii.typed.machine import RESULT_MARK
 from octopii.wire.entries import CompareDigests, CompareWrites, EntryItem, FieldDigests
 from octopii.wire.peer_messages import SnapshotRequest
 

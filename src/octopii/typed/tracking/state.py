@@ -153,7 +153,7 @@ class TrackedState(Tracker):
     def _warn(self, text: str, effect: str) -> None:
         state_machine = self.root.owner()
         name = type(state_machine).__name__
-        state_machine.clock._warn(f"{text}; `class {name}(TypedStateMachine, transactional=True)` {effect}")
+        state_machine.clock.environment.warn(f"{text}; `class {name}(TypedStateMachine, transactional=True)` {effect}")
 
     # --- commands and queries ---------------------------------------------------------------------------------------
 
@@ -165,9 +165,10 @@ class TrackedState(Tracker):
             return self._run_nested(function, argument) if self.is_transactional else function(argument)
         if self.journal:
             self.commit()
-        if clock._transactional is not self._in_effect:  # it is replaced, never changed
-            self.is_transactional, self._in_effect = is_active(self.root.owner()), clock._transactional
-        self.writes = {} if clock._writes is None else clock._writes
+        environment = clock.environment
+        if environment.transactional is not self._in_effect:  # it is replaced, never changed
+            self.is_transactional, self._in_effect = is_active(self.root.owner()), environment.transactional
+        self.writes = {} if environment.writes.sums is None else environment.writes.sums
         self.is_running = self.is_writable = True
         self.thread = get_ident()
         try:
@@ -184,7 +185,7 @@ class TrackedState(Tracker):
                 self.journal.clear()
             return result
         finally:
-            self.is_running, self.is_writable, self.thread = False, not clock._follows_log, 0
+            self.is_running, self.is_writable, self.thread = False, not environment.is_replicated, 0
             if self._watched:
                 self._compare_constants(type(self.root.owner()))
 

@@ -1,0 +1,84 @@
+"""What a state machine of this package shares with the node or the test that runs it, apart from the time.
+
+Each `Clock` carries one `Environment`, because the clock is the one object that reaches every state machine inside
+composites and wrappers. It also keeps these fields off the base classes, where they could collide with users' names.
+Users need nothing of this module.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any, Protocol
+
+from octopii.version import CLUSTER_VERSION
+
+RESULT_MARK = "()/"
+"""Is part of the keys of a `WriteTally` that cover the results of a command, and not a field."""
+
+
+class ReplicatedLocks(Protocol):
+    """The locks of the built-in store, for the state machines of this package. All replicas get the same results."""
+
+    def holder(self, kind: str, name: str) -> str:
+        """Return what the holder of a lock calls itself; empty if the lock is free."""
+        ...
+
+    def is_held_by(self, kind: str, name: str, lease: int) -> bool:
+        """Whether the attempt with this lease holds the lock."""
+        ...
+
+    def end_leases(self, leases: list[int]) -> object:
+        """End the leases of attempts, and so release their locks. Only a command may do this."""
+        ...
+
+
+@dataclass(slots=True, eq=False)
+class WriteTally:
+    """Typed state machines add up here what their commands write. The replica turns the sums into digests."""
+
+    fields: set[str] = field(default_factory=set)
+    """The keys of the fields whose writes this program reports, each as "<name>/<fingerprint of its type>"."""
+    result_keys: dict[object, str] = field(default_factory=dict)
+    """For each typed command with a result, the key "<name>()/<fingerprint of its result type>"."""
+    sums: dict[str, int] | None = None
+    """By key, the sum of hash(state after) - hash(state before). None while the members do not compare writes."""
+    methods: dict[int, object] = field(default_factory=dict)
+    """By position in the entry, the typed command that has run there. It is only filled while there are `sums`."""
+
+
+@dataclass(slots=True, eq=False)
+class Environment:
+    """The defaults are those of a state machine outside a cluster. Only the thread that applies commands writes."""
+
+    # Where the running command is, and which rules apply to it. `ClockDriver` moves these fields along the log.
+    is_replicated: bool = False
+    """Whether a replica runs the state machine. From then on, only commands may change the state."""
+    cluster_id: bytes = b""
+    position: int = 0
+    """The position of the running command in its entry, from 0."""
+    active_version: int = 0
+    """The active version of the commands; 0 outside a cluster."""
+    cluster_version: int = CLUSTER_VERSION
+    transactional: dict[tuple[str, str], bool] | None = None
+    """By class, whether `transactional=True` is in effect; None means as declared. It is replaced, never changed."""
+
+    # What commands and queries can use.
+    writes: WriteTally = field(default_factory=WriteTally)
+    jobs: list[Any] = field(default_factory=list)
+    """The `TaskCall`s that commands have enqueued outside a cluster."""
+    locks: ReplicatedLocks | None = None
+    lock_reads: int = 0
+    """How often `locks_of` has returned the locks. Only the log can repeat a command that has used them."""
+    create_scratch_dir: Callable[[], str] | None = None
+    on_warning: Callable[[str], None] | None = None
+    on_slow_query: Callable[[float, float, str], None] | None = None
+    """Is called by the node's thread while a query is slow; see `octopii.background.watch_query`."""
+
+    may_change_code: bool = False
+    """Whether other code may restore the snapshot that is being taken, as after a deploy."""
+    found_parts: list[tuple[str, Any]] | None = None
+    """The state machines that have been given the clock while `find_parts` runs; None at other times."""
+
+    def warn(self, text: str) -> None:
+        """Let the node log a warning, each text once. Does nothing outside a cluster."""
+        if self.on_warning is not None:
+            self.on_warning(text)
