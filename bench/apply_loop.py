@@ -9,8 +9,8 @@ from octopii import StateMachine, TypedStateMachine, command
 from octopii.machines import KvStateMachine
 from octopii.raft import Entry, EntryKind
 from octopii.replica.apply.applier import Applier
-from octopii.replica.apply.jobs import ApplyJob
 from octopii.replica.apply.sessions import new_session_id
+from octopii.replica.apply.work import ApplyWork
 from octopii.wire.entries import (
     CommandBatch,
     CommandResult,
@@ -107,7 +107,7 @@ def _entries(commands: list[bytes]) -> list[Entry]:
 
 def _apply_all(kind: type[Applier], entries: list[Entry], count: int) -> float:
     applier = kind(KvStateMachine(), timer=time.perf_counter)
-    taken = _micros(lambda: [applier.run(ApplyJob([entry], {})) for entry in entries], count)
+    taken = _micros(lambda: [applier.run(ApplyWork([entry], {})) for entry in entries], count)
     assert applier.index == entries[-1].index
     assert len(applier.sessions) == 1
     return taken

@@ -23,10 +23,10 @@ S = TypeVar("S", bound=StateMachine)
 class QueryInterrupted(BaseException):
     """Raised inside a query that has run out of time. It is no `Exception`, so that the query does not catch it."""
 
-    def __init__(self, text: str, *, ends_job: bool) -> None:
+    def __init__(self, text: str, *, ends_work: bool) -> None:
         super().__init__(text)
-        self.ends_job = ends_job
-        """Whether the later queries of the job go back to the replica, because their caller may have left too."""
+        self.ends_work = ends_work
+        """Whether the later queries of the work item go back to the replica, because their caller may have left too."""
 
 
 class BackgroundQuery(ABC):

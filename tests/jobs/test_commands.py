@@ -9,7 +9,7 @@ from octopii.jobs.table import JobLimits
 from octopii.machines import CompositeStateMachine, IncrementalStateMachine
 from octopii.raft.messages import NORMAL, Entry
 from octopii.replica.apply.applier import Applier
-from octopii.replica.apply.jobs import ApplyJob
+from octopii.replica.apply.work import ApplyWork
 from octopii.sim import Simulation, Workload
 from octopii.sim.checks.invariants import snapshot_bytes
 from octopii.store.messages import encode
@@ -84,7 +84,7 @@ class Replica:
     def run(self, item):
         """Apply an entry."""
         data = entries.encode_entry(entries.EntryPayload(self.applier.time, [item]))
-        return self.applier.run(ApplyJob([Entry(1, self.applier.index + 1, NORMAL, data)], {}))
+        return self.applier.run(ApplyWork([Entry(1, self.applier.index + 1, NORMAL, data)], {}))
 
     def call(self, command, kind=entries.CommandBatch):
         """Apply a command."""

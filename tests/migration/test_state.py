@@ -15,7 +15,7 @@ from octopii.migration import records
 from octopii.replica.apply import applier as applier_module
 from octopii.replica.apply import sessions
 from octopii.replica.apply.applier import Applier
-from octopii.replica.apply.jobs import ApplyJob
+from octopii.replica.apply.work import ApplyWork
 from octopii.replica.backup.export import export_backup
 from octopii.replica.disk.identity import Identity, decode_identity
 from octopii.replica.disk.state_machine_info import StateMachineInfo
@@ -43,7 +43,7 @@ def apply_old(state_machine, *items):
     old = [Entry(struct.pack("<QB", 1, 0) + encode([1, DATE_NS, [item]]), index) for index, item in enumerate(items, 2)]
     (converted,) = records.convert_entries([old], {})
     entries = [decode_entry_record(index, record) for index, record in enumerate(converted, 2)]
-    return Applier(state_machine, timer=time.monotonic).run(ApplyJob(entries, {})).failure
+    return Applier(state_machine, timer=time.monotonic).run(ApplyWork(entries, {})).failure
 
 
 def replay(state_machine, *items):

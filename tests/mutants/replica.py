@@ -22,9 +22,9 @@ import pytest
 
 from octopii.errors import LogFull, LogPoisoned
 from octopii.raft import ConfState
-from octopii.replica.apply.jobs import CapturedSnapshot, SnapshotFailed, SnapshotWritten
 from octopii.replica.apply.members import Members
 from octopii.replica.apply.sessions import BatchVerdict, Session
+from octopii.replica.apply.work import CapturedSnapshot, SnapshotFailed, SnapshotWritten
 from octopii.sim import Simulation
 from octopii.wire.entries import CompareDigests
 from tests.jobs import test_schedules, test_simulated_jobs, test_table

@@ -30,7 +30,7 @@ def _boom(*_arguments: Any, **_named: Any) -> Any:
 
 BREAKS = {
     "a tick": "tick",
-    "a job's result": "on_job_done",
+    "the result of work": "on_work_done",
     "a turn": "poll",
     "the apply thread": "run",
     "a client's request": "request",
@@ -38,7 +38,7 @@ BREAKS = {
 }
 """The method of the replica, or of the applier, that fails."""
 
-NEED_APPLY = ("a job's result", "the apply thread")
+NEED_APPLY = ("the result of work", "the apply thread")
 """What breaks only once the apply thread goes on; by then the call that it was busy with may have its answer."""
 
 
@@ -66,7 +66,7 @@ def test_a_fault_of_the_node_s_own_ends_it_with_a_clear_error(
         monkeypatch.setattr(part, BREAKS[where], _boom)
         if where in NEED_APPLY:
             state_machine.gate.set()
-            if where == "the apply thread":  # it breaks at its next job
+            if where == "the apply thread":  # it breaks at its next work item
                 with pytest.raises((OutcomeUnknown, ShuttingDown)):
                     await node.query(b"", timeout=TIMEOUT)
             await until(lambda: node.failure is not None, "the node has failed")  # or the next call may succeed, too

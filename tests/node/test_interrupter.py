@@ -17,7 +17,7 @@ from octopii import StateMachine, TypedStateMachine, query
 from octopii.machines import AsyncStateMachine, InstrumentedStateMachine, KvStateMachine
 from octopii.node.interrupter import Interrupter, Interruption
 from octopii.replica.apply.applier import Applier
-from octopii.replica.apply.jobs import QueryJob
+from octopii.replica.apply.work import QueryWork
 from octopii.replica.calls.reads import is_interrupted
 from tests.node.cluster import TIMEOUT
 
@@ -110,11 +110,11 @@ def interrupt_first(state_machine: StateMachine, *queries: bytes, prepare: Calla
     """Run queries, and ask again and again to interrupt the first one. Return their results."""
     applier = Applier(state_machine, timer=time.perf_counter)
     prepare()
-    with apply_thread(applier, lambda: applier.run(QueryJob(1, list(queries)))) as (interrupter, future):
+    with apply_thread(applier, lambda: applier.run(QueryWork(1, list(queries)))) as (interrupter, future):
         end = time.monotonic() + TIMEOUT
         while not future.done() and time.monotonic() < end:
             if (running := applier.running.queries) is not None:
-                interrupter.interrupt(Interruption(running[1], 0, "too late", ends_job=False))
+                interrupter.interrupt(Interruption(running[1], 0, "too late", ends_work=False))
             time.sleep(0.001)
         return future.result(0).results
 
@@ -176,15 +176,15 @@ def test_a_late_request_hits_no_command_and_no_other_query() -> None:
             return b"done"
 
     applier = Applier(Busy(), timer=time.perf_counter)
-    ended: Any = applier.run(QueryJob(1, []))
+    ended: Any = applier.run(QueryWork(1, []))
 
     def work() -> Any:
         busy(0.05)  # as a command or a snapshot
-        return applier.run(QueryJob(2, [b"0.05"])).results
+        return applier.run(QueryWork(2, [b"0.05"])).results
 
     with apply_thread(applier, work) as (interrupter, future):
         while not future.done():
-            interrupter.interrupt(Interruption(ended.results, 0, "too late", ends_job=False))
+            interrupter.interrupt(Interruption(ended.results, 0, "too late", ends_work=False))
             time.sleep(0.001)
         assert future.result() == [b"done"]
 

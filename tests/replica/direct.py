@@ -1,7 +1,7 @@
 """Replicas in one process with a real disk, without a network, a clock or threads, as fast as possible.
 
-Messages arrive at once, and syncs and jobs finish before the next step. Time advances only with `tick`. This is for
-tests with many calls or many bytes, and without faults.
+Messages arrive at once, and syncs and work items finish before the next step. Time advances only with `tick`. This is
+for tests with many calls or many bytes, and without faults.
 """
 
 import random
@@ -10,7 +10,7 @@ from pathlib import Path
 
 from octopii.config import Config
 from octopii.replica.apply.applier import Applier
-from octopii.replica.apply.jobs import CapturedSnapshot, Job
+from octopii.replica.apply.work import CapturedSnapshot, Work
 from octopii.replica.core.actions import Actions
 from octopii.replica.disk.data_directory import DataDirectory
 from octopii.replica.disk.state_machine_info import describe_state_machine
@@ -121,25 +121,25 @@ class Direct:
                     busy = True
                     self._carry_out(node, work)
 
-    def _carry_out(self, node: DirectNode, work: Actions) -> None:
-        node.replies += [reply for _, reply in work.replies]
-        for peer, outputs in work.messages.items():
+    def _carry_out(self, node: DirectNode, actions: Actions) -> None:
+        node.replies += [reply for _, reply in actions.replies]
+        for peer, outputs in actions.messages.items():
             if node.id not in self.cut_off and peer not in self.cut_off:
                 for output in outputs:
                     self.nodes[peer].replica.receive(node.id, output)
-        if work.sync is not None:
-            work.sync.run()
-            node.replica.on_sync_done(work.sync)
-        for job in work.jobs:
-            self._run(node, job)
+        if actions.sync is not None:
+            actions.sync.run()
+            node.replica.on_sync_done(actions.sync)
+        for work in actions.work:
+            self._run(node, work)
 
     @staticmethod
-    def _run(node: DirectNode, job: Job) -> None:
-        result = node.applier.run(job)
+    def _run(node: DirectNode, work: Work) -> None:
+        result = node.applier.run(work)
         if isinstance(result, CapturedSnapshot):
-            node.replica.on_job_done(node.replica.snapshots.write(result))
+            node.replica.on_work_done(node.replica.snapshots.write(result))
         else:
-            node.replica.on_job_done(result)
+            node.replica.on_work_done(result)
 
     # --- calls --------------------------------------------------------------------------------------------------
 

@@ -5,8 +5,8 @@ import random
 from octopii.config import Config
 from octopii.errors import OctopiiError
 from octopii.raft import ConfState, RawNode
-from octopii.replica.apply.jobs import CapturedSnapshot, SnapshotManifest, SnapshotWritten
 from octopii.replica.apply.members import Member, Members
+from octopii.replica.apply.work import CapturedSnapshot, SnapshotManifest, SnapshotWritten
 from octopii.replica.calls.proposals import ProposalQueue
 from octopii.replica.cluster.peers import Peers
 from octopii.replica.core.actions import ActionQueue

@@ -25,7 +25,7 @@ class Recorder:
             self.replica,
             send=lambda _peer, _messages: None,
             reply=lambda _replies: False,
-            start_jobs=lambda _jobs: self.calls.append("jobs"),
+            start_work=lambda _items: self.calls.append("work"),
             start_sync=self.syncs.append,
             close_where=lambda _condition: self.calls.append("close unwanted"),
         )
@@ -38,13 +38,13 @@ class Recorder:
         """Record the call."""
         self.calls.append("disconnect")
 
-    async def finish_jobs(self) -> None:
+    async def finish_work(self) -> None:
         """Record the call."""
-        self.calls.append("finish jobs")
+        self.calls.append("finish work")
 
     def stop(self) -> None:
         """Run a shutdown, which never waits here."""
-        stop = self.driver.stop(until=self.until, disconnect=self.disconnect, finish_jobs=self.finish_jobs)
+        stop = self.driver.stop(until=self.until, disconnect=self.disconnect, finish_work=self.finish_work)
         try:
             stop.send(None)
         except StopIteration:
@@ -67,7 +67,7 @@ def test_a_stop_accepts_nothing_more_before_it_waits_for_the_disk() -> None:
     recorder = Recorder()
     recorder.driver.turn()
     recorder.stop()
-    assert recorder.calls == ["disconnect", "until True", "finish jobs"]
+    assert recorder.calls == ["disconnect", "until True", "finish work"]
     assert recorder.driver.is_stopped
     assert recorder.replica.availability.refusal is not None
 
@@ -78,5 +78,5 @@ def test_a_stop_leaves_the_log_open_while_its_disk_hangs() -> None:
     recorder.replica.tick(0.1, 10**8)
     recorder.driver.turn()
     recorder.stop()
-    assert recorder.calls[-2:] == ["until False", "finish jobs"]
+    assert recorder.calls[-2:] == ["until False", "finish work"]
     assert recorder.replica.availability.refusal is None

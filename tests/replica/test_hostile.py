@@ -11,7 +11,7 @@ import pytest
 from octopii.errors import TooLarge, WrongCluster
 from octopii.raft import ConfState, Entry, EntryKind, Message, MessageType, Snapshot, SnapshotMetadata
 from octopii.raft.candidate import TRANSFER_CONTEXT
-from octopii.replica.apply.jobs import CapturedSnapshot, SnapshotWritten
+from octopii.replica.apply.work import CapturedSnapshot, SnapshotWritten
 from octopii.replica.core import writer
 from octopii.replica.disk.snapshots import decode_manifest, encode_manifest
 from octopii.sim.filesystem import survive_none
@@ -269,7 +269,7 @@ def test_a_client_cannot_ask_for_more_than_is_kept_in_mind() -> None:
         ),
     }
     leader.applier.run = lambda job: None  # type: ignore[method-assign, assignment, return-value]
-    leader.driver._start_jobs = lambda _jobs: None  # (nothing is ever applied)
+    leader.driver._start_work = lambda _jobs: None  # (nothing is ever applied)
     for what, make in makers.items():
         replies = [cluster.request(leader, make()) for _ in range(2000)]
         refused = [reply[0] for reply in replies if reply]
@@ -380,7 +380,7 @@ def test_a_snapshot_that_a_newer_one_has_overtaken_is_dropped_in_peace() -> None
     cluster.settle()
     assert isinstance(cluster.reply(node, requests.ForceSnapshot(1)), requests.Done)
     assert not node.vfs.exists(f"/node-{node.id}/{written.manifest.file_name}")
-    node.enter(lambda: node.replica.on_job_done(written))
+    node.enter(lambda: node.replica.on_work_done(written))
     assert_all_well(cluster)
 
 

@@ -8,16 +8,16 @@ import msgspec
 from octopii.config import Config
 from octopii.errors import NoCluster, RemovedNode
 from octopii.raft import ConfState, Entry, EntryKind, Message, MessageType
-from octopii.replica.apply.jobs import (
-    ApplyJob,
+from octopii.replica.apply.members import Member, Members
+from octopii.replica.apply.work import (
     ApplyResult,
+    ApplyWork,
     FailureCause,
     LocalFailure,
-    QueryJob,
+    QueryWork,
     SnapshotFailed,
-    SnapshotJob,
+    SnapshotWork,
 )
-from octopii.replica.apply.members import Member, Members
 from octopii.replica.apply.write_digests import Comparison
 from octopii.replica.calls.upgrades import UpgradeCoordinator
 from octopii.replica.cluster.admin import Admin, LeaderRequests
@@ -103,7 +103,7 @@ def test_committed_entries_go_to_the_apply_thread() -> None:
     """Their bytes count until they are applied."""
     parts = Parts()
     parts.pipeline.dispatch([Entry(term=1, index=2, kind=EntryKind.NORMAL, data=b"0123456789")])
-    assert isinstance(parts.outbox.take(None).jobs[0], ApplyJob)
+    assert isinstance(parts.outbox.take(None).work[0], ApplyWork)
     assert (parts.pipeline.dispatched_index, parts.pipeline.dispatched_bytes) == (2, 10)
     parts.pipeline.on_applied(applied(2))
     assert (parts.pipeline.applied_index, parts.pipeline.dispatched_bytes) == (2, 0)
@@ -120,10 +120,10 @@ def test_entries_that_nobody_waits_for_are_applied_in_groups() -> None:
         parts.pipeline.dispatch([entry], may_defer=True, now=now)
         completed.append(parts.outbox.is_group_complete)
     assert completed == [True, False, False]
-    assert parts.outbox.take(None).jobs == [ApplyJob(entries[:1], {})]
+    assert parts.outbox.take(None).work == [ApplyWork(entries[:1], {})]
     assert parts.outbox.next_wake == 10.0 + GROUP_SECONDS
-    parts.outbox.job(query := QueryJob(1, [b"GET x"], False))
-    assert parts.outbox.take(None).jobs == [ApplyJob(entries[1:], {}), query]
+    parts.outbox.submit(query := QueryWork(1, [b"GET x"], False))
+    assert parts.outbox.take(None).work == [ApplyWork(entries[1:], {}), query]
     assert parts.outbox.next_wake is None
 
 
@@ -134,7 +134,7 @@ def test_a_leader_decodes_only_entries_of_others() -> None:
     parts.pipeline.proposed |= {2: own, 3: own}
     entries = [Entry(1, 2, EntryKind.NORMAL, own.data), Entry(2, 3, EntryKind.NORMAL, b"other")]
     parts.pipeline.dispatch(entries)
-    assert (parts.outbox.take(None).jobs, parts.pipeline.proposed) == ([ApplyJob(entries, {}, {2: own.payload})], {})
+    assert (parts.outbox.take(None).work, parts.pipeline.proposed) == ([ApplyWork(entries, {}, {2: own.payload})], {})
 
 
 def test_the_members_survive_a_restart() -> None:
@@ -179,10 +179,10 @@ def test_a_snapshot_is_taken_on_request_and_when_enough_was_applied() -> None:
     part.request("a test")
     assert finished == [(0, "")]
     for index in (1, 2, 3):
-        assert not parts.outbox.take(None).jobs
+        assert not parts.outbox.take(None).work
         parts.pipeline.on_applied(applied(index))
         part.on_applied(applied(index))
-    assert isinstance(parts.outbox.take(None).jobs[0], SnapshotJob)
+    assert isinstance(parts.outbox.take(None).work[0], SnapshotWork)
 
 
 def test_a_leader_has_the_replicas_compared() -> None:

@@ -55,7 +55,7 @@ def test_background_reads_are_linearizable(
 ) -> None:
     """The simulator runs them beside the apply thread, as a node does."""
     monkeypatch.setattr(database, "STEPS_PER_CHECK", 1000)
-    runs, run = [], node.run_background_job
-    monkeypatch.setattr(node, "run_background_job", lambda job, **how: runs.append(job.token) or run(job, **how))
+    runs, run = [], node.run_background_work
+    monkeypatch.setattr(node, "run_background_work", lambda job, **how: runs.append(job.token) or run(job, **how))
     simulation(SqliteStateMachine, workload=SlowCounts, profile=profile, seeds=1, seconds=4.0)
     assert runs

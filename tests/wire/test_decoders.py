@@ -33,8 +33,8 @@ from octopii.raft import (
     encode_membership_change,
 )
 from octopii.replica.apply import sessions
-from octopii.replica.apply.jobs import SnapshotManifest
 from octopii.replica.apply.members import Member, Members
+from octopii.replica.apply.work import SnapshotManifest
 from octopii.replica.apply.write_digests import StateDigests
 from octopii.replica.backup import backup_file
 from octopii.replica.disk import checkpoint, identity, membership, snapshots, storage

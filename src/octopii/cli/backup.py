@@ -8,7 +8,7 @@ from pathlib import Path
 from octopii.client.client import BlockingClient
 from octopii.errors import CallTimeout, ConnectionLost, CorruptLogError, NoLeader, NotApplied
 from octopii.paths import partial_file
-from octopii.replica.apply.jobs import SnapshotManifest
+from octopii.replica.apply.work import SnapshotManifest
 from octopii.replica.backup.backup_file import encode_header
 from octopii.replica.disk.snapshots import PayloadWriter, decode_manifest
 from octopii.walrus.filesystem import File, RealFileSystem

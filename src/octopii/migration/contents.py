@@ -17,8 +17,8 @@ from octopii.migration import records
 from octopii.migration.files import VFS, write_file
 from octopii.migration.old_log import READ_BYTES, OldLog
 from octopii.raft import EntryKind
-from octopii.replica.apply.jobs import SnapshotManifest
 from octopii.replica.apply.sessions import Session, encode_session
+from octopii.replica.apply.work import SnapshotManifest
 from octopii.replica.disk.data_directory import LOG_BLOCK_BYTES, LOG_SEGMENT_BLOCKS, TOPIC_PREFIX
 from octopii.replica.disk.snapshots import COPY_BYTES, encode_manifest, hash_payload
 from octopii.replica.disk.storage import decode_entry_record

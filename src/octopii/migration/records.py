@@ -19,9 +19,9 @@ from msgspec.msgpack import Decoder, encode
 from msgspec.structs import asdict, replace
 
 from octopii.raft import ConfState, EntryKind
-from octopii.replica.apply.jobs import SnapshotManifest
 from octopii.replica.apply.members import Member, Members
 from octopii.replica.apply.sessions import Session, new_session_id
+from octopii.replica.apply.work import SnapshotManifest
 from octopii.replica.disk.identity import decode_identity
 from octopii.replica.disk.membership import SavedMembership
 from octopii.replica.disk.storage import decode_entry_record

@@ -9,7 +9,7 @@ from octopii.node.interrupter import Interruption, user_frames
 from octopii.node.watchdog import MAX_FRAMES, describe_stack
 from octopii.node.workers import ApplyThread
 from octopii.replica.apply.applier import Applier
-from octopii.replica.apply.jobs import ApplyJob, Job, QueryJob, RestoreJob, SnapshotJob
+from octopii.replica.apply.work import ApplyWork, QueryWork, RestoreWork, SnapshotWork, Work
 from octopii.replica.core.availability import ApplyStall
 from octopii.replica.replica import Replica
 from octopii.typed.commands import called_name, split_prefix
@@ -54,28 +54,28 @@ class ApplyMonitor:
         self._call_replica = call_replica
         self._loop = asyncio.get_running_loop()
         self._max_seconds = max(MIN_STALL_SECONDS, 2 * replica.config.election_timeout)
-        self._job: Job | None = None
-        self._queries: tuple[QueryJob, list[CommandResult]] | None = None
+        self._work: Work | None = None
+        self._queries: tuple[QueryWork, list[CommandResult]] | None = None
         self._position = (0, 0, 0)
         self._since = self._next_notice = self._alert_until = 0.0
         self._timer: asyncio.TimerHandle | None = None
 
     def check(self) -> None:
         """Look at the apply thread. Call this at each tick."""
-        job, queries, now = self._thread.job, self._applier.running.queries, self._replica.clock.now
+        work, queries, now = self._thread.work, self._applier.running.queries, self._replica.clock.now
         clock = self._applier.state_machine.clock
         position = (
-            (0, 0, 0) if job is None else (clock.index, clock.environment.position, len(queries[1]) if queries else 0)
+            (0, 0, 0) if work is None else (clock.index, clock.environment.position, len(queries[1]) if queries else 0)
         )
-        if job is None or job is not self._job or queries is not self._queries or position != self._position:
-            self._job, self._queries, self._position, self._since = job, queries, position, now
+        if work is None or work is not self._work or queries is not self._queries or position != self._position:
+            self._work, self._queries, self._position, self._since = work, queries, position, now
             self._replica.availability.stall = None
         else:
-            self._thread.abandoned = self._replica.queries.abandoned_jobs()
+            self._thread.abandoned = self._replica.queries.abandoned_work()
             if queries is not None:
                 self._on_slow_query(*queries, position[2])
             if (seconds := self._replica.clock.running_since(self._since)) > self._max_seconds:
-                self._replica.availability.stall = self._describe(job, seconds)
+                self._replica.availability.stall = self._describe(work, seconds)
         if self._timer is None and now < self._alert_until:
             self._timer = self._loop.call_later(CHECK_SECONDS, self._check_due)
 
@@ -83,21 +83,21 @@ class ApplyMonitor:
         self._timer = None
         self._call_replica(self.check, ())
 
-    def _on_slow_query(self, job: QueryJob, results: list[CommandResult], position: int) -> None:
-        if position == len(job.commands):
+    def _on_slow_query(self, work: QueryWork, results: list[CommandResult], position: int) -> None:
+        if position == len(work.commands):
             return
         replica, now = self._replica, self._replica.clock.now
         self._alert_until = now + replica.config.tick_interval
         notifies = now >= self._next_notice
         if notifies:
             self._next_notice = now + replica.config.tick_interval / 2
-        if job.token:
-            overdue = replica.queries.on_slow_query(job.token, results, position, self._since, notifies=notifies)
+        if work.token:
+            overdue = replica.queries.on_slow_query(work.token, results, position, self._since, notifies=notifies)
         else:
-            overdue = replica.subscriptions.on_slow_query(job, self._since, notifies=notifies)
+            overdue = replica.subscriptions.on_slow_query(work, self._since, notifies=notifies)
         self._tell_query(results, position, "" if overdue is None else overdue.reason)
         if overdue is not None:
-            self._thread.interrupter.interrupt(Interruption(results, position, overdue.reason, overdue.ends_job))
+            self._thread.interrupter.interrupt(Interruption(results, position, overdue.reason, overdue.ends_work))
 
     def _tell_query(self, results: list[CommandResult], position: int, overdue: str) -> None:
         """Report to a query that has asked for it with `watch_query`."""
@@ -108,11 +108,11 @@ class ApplyMonitor:
     def end_queries(self) -> None:
         """Interrupt all queries until `close`: the node is stopping, and their callers are gone."""
         self.close()
-        self._thread.abandoned = self._replica.queries.abandoned_jobs(everything=True)
+        self._thread.abandoned = self._replica.queries.abandoned_work(everything=True)
         if (queries := self._applier.running.queries) is not None:
             results = queries[1]
             self._tell_query(results, len(results), _STOPPING)
-            self._thread.interrupter.interrupt(Interruption(results, len(results), _STOPPING, ends_job=True))
+            self._thread.interrupter.interrupt(Interruption(results, len(results), _STOPPING, ends_work=True))
         self._timer = self._loop.call_later(CHECK_SECONDS, self.end_queries)
 
     def close(self) -> None:
@@ -121,21 +121,21 @@ class ApplyMonitor:
             self._timer.cancel()
         self._timer = None
 
-    def _describe(self, job: Job, seconds: float) -> ApplyStall:
+    def _describe(self, work: Work, seconds: float) -> ApplyStall:
         """Name the call without its arguments, because the status is public."""
         frames = list(user_frames(sys._current_frames().get(self._thread.ident)))
         calls = [f"{each.f_code.co_name} ({each.f_code.co_filename}:{each.f_lineno})" for each in frames[:MAX_FRAMES]]
         place = ", ".join(reversed(calls)) or describe_stack(self._thread.ident)
         index, command, applied = self._position[0], self._applier.running.command, self._replica.pipeline.applied_index
-        if isinstance(job, RestoreJob | SnapshotJob):
-            activity = f"is still {'restoring' if isinstance(job, RestoreJob) else 'taking'} a snapshot"
+        if isinstance(work, RestoreWork | SnapshotWork):
+            activity = f"is still {'restoring' if isinstance(work, RestoreWork) else 'taking'} a snapshot"
             return ApplyStall(seconds, applied, place, activity, f"a large state takes its time, but {_OTHER_REMEDY}")
         if self._queries is not None:
             queries, position = self._queries[0].commands, self._position[2]
             call, remedy = _name("query", queries[min(position, len(queries) - 1)]), _QUERY_REMEDY
         elif command is not None:
             call, remedy = f"{_name('command', command)} in entry {index}", _COMMAND_REMEDY
-        elif isinstance(job, ApplyJob):
+        elif isinstance(work, ApplyWork):
             is_compaction = any(each.f_code.co_name == "compact" for each in frames)
             call = f"{'compact()' if is_compaction else 'a call'} in entry {index}"
             remedy = _COMMAND_REMEDY if is_compaction else _OTHER_REMEDY

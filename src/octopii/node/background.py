@@ -1,11 +1,11 @@
-"""The threads that finish background queries: one for each job. The replica limits their number."""
+"""The threads that finish background queries: one for each work item. The replica limits their number."""
 
 import threading
 from collections.abc import Callable
 
 from octopii.background import BackgroundQuery
-from octopii.replica.apply.background import failed_background_job, run_background_job
-from octopii.replica.apply.jobs import BackgroundJob, JobResult
+from octopii.replica.apply.background import failed_background_work, run_background_work
+from octopii.replica.apply.work import BackgroundWork, WorkResult
 
 STOP_SECONDS = 1.0
 """Seconds that a stop waits for each interrupted query."""
@@ -14,23 +14,23 @@ STOP_SECONDS = 1.0
 class BackgroundThreads:
     """Call `start` on one thread, and `stop` when that has ended."""
 
-    def __init__(self, *, name: str, on_result: Callable[[JobResult], None]) -> None:
+    def __init__(self, *, name: str, on_result: Callable[[WorkResult], None]) -> None:
         self._name = name
         self._on_result = on_result
         self._running: dict[threading.Thread, BackgroundQuery] = {}
 
-    def start(self, job: BackgroundJob) -> None:
-        """Run a job on a new thread, which delivers its result."""
-        thread = threading.Thread(target=self._run, args=(job,), name=f"{self._name}-query", daemon=True)
-        self._running[thread] = job.query
+    def start(self, work: BackgroundWork) -> None:
+        """Run a work item on a new thread, which delivers its result."""
+        thread = threading.Thread(target=self._run, args=(work,), name=f"{self._name}-query", daemon=True)
+        self._running[thread] = work.query
         try:
             thread.start()
         except RuntimeError as error:  # the process has too many threads, or is ending
             del self._running[thread]
-            self._on_result(failed_background_job(job, error))
+            self._on_result(failed_background_work(work, error))
 
-    def _run(self, job: BackgroundJob) -> None:
-        self._on_result(run_background_job(job, has_deadline=True))
+    def _run(self, work: BackgroundWork) -> None:
+        self._on_result(run_background_work(work, has_deadline=True))
         del self._running[threading.current_thread()]
 
     def stop(self) -> None:

@@ -1,8 +1,8 @@
 """`NodeDriver` runs on a node's own thread: a replica, its connections, and the calls of this process.
 
 Work happens in *turns* (`ReplicaDriver.turn`), with one write per connection and one wake-up per thread. Any event
-schedules a turn: a message, a request, a finished sync or job, a call from another thread. All events before the turn
-runs share it. Messages of peers, syncs and jobs get their turn at once, because calls usually wait for them.
+schedules a turn: a message, a request, a finished sync or work item, a call from another thread. All events before the
+turn runs share it. Messages of peers, syncs and work items get their turn at once, because calls usually wait for them.
 
 Ticks follow a clock that also runs while the host is suspended. If a tick is late because this process was stopped, the
 driver first reads the sockets and then counts a single tick. Otherwise a node would start an election because of its
@@ -34,7 +34,7 @@ from octopii.node.transport import Transport
 from octopii.node.watchdog import Watchdog
 from octopii.node.workers import ApplyThread, SyncThreads
 from octopii.replica.apply.applier import Applier
-from octopii.replica.apply.jobs import FailureCause, JobResult, SnapshotJob
+from octopii.replica.apply.work import FailureCause, SnapshotWork, WorkResult
 from octopii.replica.backup.rollback import choose_readable_snapshot
 from octopii.replica.core.actions import Origin
 from octopii.replica.core.deferred_appends import DEFER_SECONDS
@@ -136,7 +136,7 @@ class NodeDriver:
             applier,
             self.replica.snapshots,
             name=f"octopii-{config.node_id}",
-            on_result=self._on_job_result,
+            on_result=self._on_work_result,
             on_brief_result=self._on_brief_result,
             on_error=partial(self._from_thread, self.fail),
         )
@@ -147,7 +147,7 @@ class NodeDriver:
             self.replica,
             send=self.transport.peer_connections.send,
             reply=self._reply,
-            start_jobs=self._apply.submit,
+            start_work=self._apply.submit,
             start_sync=self._start_sync,
             close_where=self.transport.close_where,
         )
@@ -159,9 +159,9 @@ class NodeDriver:
         self._monitor = ApplyMonitor(self.replica, applier, self._apply, call_replica=self._call_replica)
         self._wake_timer: asyncio.TimerHandle | None = None
         self._wake_at = math.inf  # of that timer
-        self._job_results: deque[JobResult] = deque()
+        self._work_results: deque[WorkResult] = deque()
         self._are_results_due = False
-        self._has_brief_result = False  # of a job that has run on this thread
+        self._has_brief_result = False  # of a work item that has run on this thread
         self._sync_began = 0.0
         self._change: asyncio.Event | None = None  # set when something may have changed; None if nobody waits
         self._is_open = True
@@ -222,7 +222,7 @@ class NodeDriver:
         await self._driver.stop(
             until=lambda condition: self._until(condition, deadline),
             disconnect=partial(self._disconnect, keeps_calls=keeps_calls),
-            finish_jobs=partial(self._finish_jobs, keeps_calls=keeps_calls),
+            finish_work=partial(self._finish_work, keeps_calls=keeps_calls),
         )
         if self._kernel_sync is not None:
             self._kernel_sync.close()
@@ -272,7 +272,7 @@ class NodeDriver:
             self.local_client.close(boot_time())
         await self.transport.close()
 
-    async def _finish_jobs(self, *, keeps_calls: bool) -> None:
+    async def _finish_work(self, *, keeps_calls: bool) -> None:
         try:
             stopping = self._loop.run_in_executor(None, self._apply.stop)
         except RuntimeError:  # the interpreter is ending
@@ -280,13 +280,13 @@ class NodeDriver:
         else:
             await stopping
         self._monitor.close()
-        if self._apply.is_left_behind and not isinstance(self._apply.job, SnapshotJob | None):
+        if self._apply.is_left_behind and not isinstance(self._apply.work, SnapshotWork | None):
             self._logger.error("stops although its state machine does not return from %s", self._apply.place)
         if not keeps_calls:
             self.local_client.fail_all(ShuttingDown(f"node {self.config.node_id} has stopped"))
 
     async def _next_change(self) -> None:
-        """Wait until a turn, a sync or a job may have changed something."""
+        """Wait until a turn, a sync or a work item may have changed something."""
         if self._change is None:
             self._change = asyncio.Event()
         await self._change.wait()
@@ -349,7 +349,7 @@ class NodeDriver:
             while self._has_brief_result and self.failure is None:
                 self._has_brief_result = False
                 self.replica.clock.now = now = boot_time()  # a lease has to be valid after the state was read
-                self._report_jobs()
+                self._report_work()
                 driver.turn()
             # A timer that fires in a moment is early enough for the deadlines of calls.
             if (local.is_wake_stale and self._wake_at > now + DEFER_SECONDS) or driver.next_wake < self._wake_at:
@@ -452,7 +452,7 @@ class NodeDriver:
         if self.failure is None:
             try:
                 self.replica.clock.now = now
-                self._report_jobs()
+                self._report_work()
                 self._monitor.check()
                 self.replica.tick(now, time.time_ns())
             except BaseException as error:  # noqa: BLE001
@@ -482,31 +482,31 @@ class NodeDriver:
             return
         self.turn()
 
-    def _on_job_result(self, result: JobResult) -> None:
-        """Pass on the result of a job. Called on the thread that ran it."""
-        self._job_results.append(result)
+    def _on_work_result(self, result: WorkResult) -> None:
+        """Pass on the result of a work item. Called on the thread that ran it."""
+        self._work_results.append(result)
         if not self._are_results_due:
             self._are_results_due = True
-            self._from_thread(self._jobs_done)
+            self._from_thread(self._work_done)
 
-    def _on_brief_result(self, result: JobResult) -> None:
-        self._job_results.append(result)
+    def _on_brief_result(self, result: WorkResult) -> None:
+        self._work_results.append(result)
         self._has_brief_result = True
 
-    def _jobs_done(self) -> None:
+    def _work_done(self) -> None:
         self._are_results_due = False
-        if not self._job_results:
+        if not self._work_results:
             return
         self.replica.clock.now = boot_time()
         try:
-            self._report_jobs()
+            self._report_work()
         except BaseException as error:  # noqa: BLE001
             self._on_internal_error(error)
         self.turn()
 
-    def _report_jobs(self) -> None:
-        while self._job_results and self.failure is None:
-            self.replica.on_job_done(self._job_results.popleft())
+    def _report_work(self) -> None:
+        while self._work_results and self.failure is None:
+            self.replica.on_work_done(self._work_results.popleft())
 
 
 def _log_start(config: Config) -> None:

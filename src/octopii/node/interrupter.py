@@ -54,7 +54,7 @@ class Interruption(msgspec.Struct, frozen=True):
     results: list[CommandResult]
     position: int
     reason: str
-    ends_job: bool
+    ends_work: bool
 
 
 class Interrupter:
@@ -101,7 +101,7 @@ class Interrupter:
         code = frame.f_code
         text = f"the query was interrupted in {code.co_qualname} ({code.co_filename}:{frame.f_lineno}): {wanted.reason}"
         self._wanted = None
-        self._running.interruption = QueryInterrupted(text, ends_job=wanted.ends_job)
+        self._running.interruption = QueryInterrupted(text, ends_work=wanted.ends_work)
         raise self._running.interruption
 
 

@@ -12,18 +12,18 @@ from octopii.node.background import BackgroundThreads
 from octopii.node.interrupter import Interrupter
 from octopii.node.watchdog import describe_stack
 from octopii.replica.apply.applier import Applier
-from octopii.replica.apply.jobs import (
-    ApplyJob,
-    BackgroundJob,
+from octopii.replica.apply.work import (
+    ApplyWork,
+    BackgroundWork,
     CapturedSnapshot,
-    Job,
-    JobResult,
-    QueryJob,
     QueryResult,
-    RestoreJob,
+    QueryWork,
+    RestoreWork,
     SnapshotFailed,
-    SnapshotJob,
+    SnapshotWork,
     SnapshotWritten,
+    Work,
+    WorkResult,
 )
 from octopii.replica.disk.snapshots import SnapshotStore
 from octopii.store.messages import EndLeases, GetKey, GetTurn, Write, decode_command, decode_query
@@ -46,27 +46,27 @@ ABANDON_SECONDS = 0.25
 """Seconds that a stop waits for an abandoned snapshot, which may be stuck in the user's code."""
 
 MAX_BRIEF_COMMANDS = 4
-"""Commands or queries of the built-in store that a job may have to run on the node's thread. More share a wake-up."""
+"""Commands or queries of the built-in store in a work item that runs on the node's thread. More share a wake-up."""
 
 MAX_BRIEF_BYTES = 4096
-"""Bytes of the log entry of such a job."""
+"""Bytes of the log entry of such a work item."""
 
 MAX_BRIEF_LEASE_KEYS = 16
-"""Keys of a lease that such a job may end."""
+"""Keys of a lease that such a work item may end."""
 
 
-def is_brief(job: Job, store: Store) -> bool:
-    """Whether a job runs no code of the user, and so little that waking the apply thread would take longer.
+def is_brief(work: Work, store: Store) -> bool:
+    """Whether a work item runs no code of the user, and so little that waking the apply thread would take longer.
 
     A small call is not enough: its work must not grow with the store, as that for a prefix or a list of jobs does.
     """
     try:
-        if type(job) is QueryJob:
-            is_small = job.for_store and len(job.commands) <= MAX_BRIEF_COMMANDS
-            return is_small and {GetKey, GetTurn}.issuperset(map(type, map(decode_query, job.commands)))
-        if type(job) is not ApplyJob or len(job.entries) != 1 or len(job.entries[0].data) > MAX_BRIEF_BYTES:
+        if type(work) is QueryWork:
+            is_small = work.for_store and len(work.commands) <= MAX_BRIEF_COMMANDS
+            return is_small and {GetKey, GetTurn}.issuperset(map(type, map(decode_query, work.commands)))
+        if type(work) is not ApplyWork or len(work.entries) != 1 or len(work.entries[0].data) > MAX_BRIEF_BYTES:
             return False
-        payload, commands = job.payloads.get(job.entries[0].index), []
+        payload, commands = work.payloads.get(work.entries[0].index), []
         for item in () if payload is None else payload.items:
             if type(item) is not StoreBatch:
                 return False
@@ -85,7 +85,7 @@ def is_brief(job: Job, store: Store) -> bool:
 
 
 class ApplyThread:
-    """Runs the jobs of an `Applier`, in order, on its own thread."""
+    """Runs the work items of an `Applier`, in order, on its own thread."""
 
     def __init__(
         self,
@@ -93,8 +93,8 @@ class ApplyThread:
         snapshots: SnapshotStore,
         *,
         name: str,
-        on_result: Callable[[JobResult], None],
-        on_brief_result: Callable[[JobResult], None],
+        on_result: Callable[[WorkResult], None],
+        on_brief_result: Callable[[WorkResult], None],
         on_error: Callable[[BaseException], None],
     ) -> None:
         self._applier = applier
@@ -102,36 +102,36 @@ class ApplyThread:
         self._on_result = on_result
         self._on_brief_result = on_brief_result
         self._on_error = on_error
-        self._queue: queue.SimpleQueue[list[Job] | None] = queue.SimpleQueue()
+        self._queue: queue.SimpleQueue[list[Work] | None] = queue.SimpleQueue()
         self._stopping = threading.Event()
-        self._submitted = self._finished = 0  # lists of jobs; one thread writes each number
+        self._submitted = self._finished = 0  # lists of work items; one thread writes each number
         self._next_pause = 0.0
         self._name = name
         self._background: threading.Thread | None = None
         self._queries = BackgroundThreads(name=name, on_result=on_result)
         self._is_in_snapshot = False  # whether the apply thread captures or writes one
-        self.job: Job | None = None
-        """The job that is running. The driver reads this to notice one that takes too long."""
+        self.work: Work | None = None
+        """The work item that is running. The driver reads this to notice one that takes too long."""
         self.abandoned: frozenset[int] = frozenset()
-        """The tokens of queued jobs whose queries nobody waits for. They end without results."""
+        """The tokens of queued work items whose queries nobody waits for. They end without results."""
         self.interrupter: Final = Interrupter(applier.running)
         self.is_left_behind: bool = False
-        """Whether `stop` has given up on the thread, which does nothing more if its job ever ends."""
+        """Whether `stop` has given up on the thread, which does nothing more if its work item ever ends."""
         self._thread = threading.Thread(target=self._run, name=f"{name}-apply", daemon=True)
         self._thread.start()
         self.ident: Final = self._thread.ident or 0
 
-    def submit(self, jobs: list[Job]) -> None:
-        """Queue jobs. Their results are delivered in the same order, except for those of a `BackgroundJob`.
+    def submit(self, items: list[Work]) -> None:
+        """Queue work items. Their results are delivered in the same order, except for those of a `BackgroundWork`.
 
-        If the thread is idle and the only job `is_brief`, run that one here, and call `on_brief_result` instead.
+        If the thread is idle and the only work item `is_brief`, run that one here, and call `on_brief_result` instead.
         """
-        if self._submitted == self._finished and len(jobs) == 1 and is_brief(job := jobs[0], self._applier.store):
-            assert not isinstance(job, BackgroundJob)
-            self._on_brief_result(self._applier.run(job))
+        if self._submitted == self._finished and len(items) == 1 and is_brief(work := items[0], self._applier.store):
+            assert not isinstance(work, BackgroundWork)
+            self._on_brief_result(self._applier.run(work))
         else:
             self._submitted += 1
-            self._queue.put(jobs)
+            self._queue.put(items)
 
     @property
     def place(self) -> str:
@@ -139,7 +139,7 @@ class ApplyThread:
         return describe_stack(self._thread.ident)
 
     def stop(self) -> None:
-        """Finish the queued jobs and end the thread; blocks until then, or until a snapshot or a call holds it up."""
+        """Finish the queued work and end the thread; blocks until then, or until a snapshot or a call holds it up."""
         self._stopping.set()
         self._queue.put(None)
         call, waited = self._current_call(), 0.0
@@ -157,27 +157,27 @@ class ApplyThread:
 
     def _current_call(self) -> tuple[int, ...] | None:
         """Identify the call that is running; None during a snapshot or a restore, which use the data directory."""
-        job, clock = self.job, self._applier.state_machine.clock
-        if job is None or isinstance(job, SnapshotJob | RestoreJob):
+        work, clock = self.work, self._applier.state_machine.clock
+        if work is None or isinstance(work, SnapshotWork | RestoreWork):
             return None
-        return id(job), clock.index, clock.environment.position
+        return id(work), clock.index, clock.environment.position
 
     def _run(self) -> None:
         try:
             with self.interrupter:
-                while (jobs := self._queue.get()) is not None:
-                    for job in jobs:
-                        if self.abandoned and type(job) is QueryJob and job.token in self.abandoned:
-                            self._on_result(QueryResult(job.token, [], None))
+                while (items := self._queue.get()) is not None:
+                    for work in items:
+                        if self.abandoned and type(work) is QueryWork and work.token in self.abandoned:
+                            self._on_result(QueryResult(work.token, [], None))
                             continue
                         if self.is_left_behind:
                             return
-                        if isinstance(job, BackgroundJob):
-                            self._queries.start(job)
+                        if isinstance(work, BackgroundWork):
+                            self._queries.start(work)
                             continue
-                        self.job, self._is_in_snapshot = job, type(job) is SnapshotJob
-                        result = self._applier.run(job)
-                        self.job = None
+                        self.work, self._is_in_snapshot = work, type(work) is SnapshotWork
+                        result = self._applier.run(work)
+                        self.work = None
                         if self.is_left_behind:
                             return
                         if isinstance(result, CapturedSnapshot):

@@ -3,7 +3,7 @@
 import math
 from collections.abc import Awaitable, Callable
 
-from octopii.replica.apply.jobs import Job
+from octopii.replica.apply.work import Work
 from octopii.replica.core.actions import Origin
 from octopii.replica.replica import Replica
 from octopii.walrus import SyncTicket
@@ -17,7 +17,7 @@ class ReplicaDriver:
 
     send(peer, messages)        sends messages to another node, in order.
     reply(replies)              delivers replies; returns whether that has already led to new requests.
-    start_jobs(jobs)            queues jobs for the apply thread. Pass the results to `Replica.on_job_done`.
+    start_work(items)           queues work items for the apply thread. Pass the results to `Replica.on_work_done`.
     start_sync(ticket)          runs a ticket on a disk thread. Then call `on_sync_done`.
     close_where(condition)      closes the connections whose other side has said a hello that fulfils the condition.
     """
@@ -28,14 +28,14 @@ class ReplicaDriver:
         *,
         send: Callable[[int, list[NodeMessage]], None],
         reply: Callable[[list[tuple[Origin, Reply]]], bool],
-        start_jobs: Callable[[list[Job]], None],
+        start_work: Callable[[list[Work]], None],
         start_sync: Callable[[SyncTicket], None],
         close_where: Callable[[Callable[[Hello], bool]], None],
     ) -> None:
         self._replica = replica
         self._send = send
         self._reply = reply
-        self._start_jobs = start_jobs
+        self._start_work = start_work
         self._start_sync = start_sync
         self._close_where = close_where
         self._was_empty = replica.identity.is_empty
@@ -56,8 +56,8 @@ class ReplicaDriver:
             if actions.sync is not None:
                 self.is_syncing = True
                 self._start_sync(actions.sync)
-            if actions.jobs:
-                self._start_jobs(actions.jobs)
+            if actions.work:
+                self._start_work(actions.work)
             more = actions.more
             if actions.replies and self._reply(actions.replies):
                 more = True
@@ -91,7 +91,7 @@ class ReplicaDriver:
         *,
         until: Callable[[Callable[[], bool]], Awaitable[None]],
         disconnect: Callable[[], Awaitable[None]],
-        finish_jobs: Callable[[], Awaitable[None]],
+        finish_work: Callable[[], Awaitable[None]],
     ) -> None:
         """Transfer leadership, finish the work in progress, take a snapshot, and close the data directory.
 
@@ -112,7 +112,7 @@ class ReplicaDriver:
         self.is_stopped = True
         replica.snapshots.abandon()
         await until(lambda: not self.is_syncing)
-        await finish_jobs()
+        await finish_work()
         if self.is_syncing:
             # The disk hangs. Acknowledged entries are synced; the next start recovers as after a crash.
             replica.node.logger.error("stops although a sync of its log has not finished: its disk hangs")
@@ -124,7 +124,7 @@ class ReplicaDriver:
         outbox = self._replica.outbox
         if not self.is_stopped and outbox.next_wake is not None:
             outbox.release_entries()
-            self._start_jobs(outbox.take(None).jobs)
+            self._start_work(outbox.take(None).work)
 
     async def _save_state(self, until: Callable[[Callable[[], bool]], Awaitable[None]]) -> None:
         """Wait for the entries on their way and for a running snapshot, then save a checkpoint and a snapshot."""

@@ -14,18 +14,18 @@ the actions that `poll` returns:
     replica.request(origin, request)                    a request from a client, or from this process
     replica.on_client_disconnected(origin)              the connection of a client has ended
     replica.on_sync_done(ticket)                        the `run` of a sync ticket has returned
-    replica.on_job_done(result)                         the apply thread has finished a job
+    replica.on_work_done(result)                         the apply thread has finished a work item
     replica.joining                                     with a member list: whom to ask, and what they have answered
 
     actions = replica.poll()                            after each of these events
         send actions.messages and actions.replies
-        queue actions.jobs for the apply thread
+        queue actions.work for the apply thread
         start actions.sync
         poll again at once if actions.more is set
         poll again at the `next_wake` of `append_scheduler`, `subscriptions` and `outbox`, unless an event comes earlier
 
-If the result of a job is a `CapturedSnapshot`, the driver first writes it with `snapshots.write`, and passes the result
-of that to `on_job_done`. It runs a `BackgroundJob` on another thread, in parallel with later jobs.
+If the result of a work item is a `CapturedSnapshot`, the driver first writes it with `snapshots.write`, and passes the
+result of that to `on_work_done`. It runs a `BackgroundWork` on another thread, in parallel with later work items.
 
 Ordering rules:
 
@@ -53,12 +53,11 @@ from typing import Final
 from octopii.config import Config
 from octopii.errors import OctopiiError, RefusedError, RemovedNode, ShuttingDown, VersionNotActive
 from octopii.raft import Message, MessageType, RawNode, Ready, SoftState
-from octopii.replica.apply.jobs import (
+from octopii.replica.apply.work import (
     ApplyResult,
     BackgroundResult,
     DigestResult,
     FailureCause,
-    JobResult,
     LocalFailure,
     ObserveResult,
     QueryResult,
@@ -68,6 +67,7 @@ from octopii.replica.apply.jobs import (
     SnapshotWritten,
     WakeupResult,
     WatchResult,
+    WorkResult,
 )
 from octopii.replica.calls.conditions import ConditionalProposals
 from octopii.replica.calls.leases import LeaseTimers
@@ -498,8 +498,8 @@ class Replica:
 
     # --- the apply thread and the disk --------------------------------------------------------------------------------
 
-    def on_job_done(self, result: JobResult) -> None:
-        """Handle the result of a job of the apply thread."""
+    def on_work_done(self, result: WorkResult) -> None:
+        """Handle the result of a work item of the apply thread."""
         if isinstance(result, ApplyResult):
             self._on_applied(result)
         elif isinstance(result, QueryResult):
@@ -735,7 +735,7 @@ class Replica:
         self.cluster_upgrades.fail_waiting(error)
 
     def close(self) -> None:
-        """Refuse all calls, and close the data directory. All jobs and syncs must have finished."""
+        """Refuse all calls, and close the data directory. All work items and syncs must have finished."""
         error = ShuttingDown(f"node {self.config.node_id} is shutting down")
         self.availability.shut_down(error)
         self.proposals.fail_in_flight(f"node {self.config.node_id} stopped while the call was in flight")

@@ -22,7 +22,7 @@ import msgspec
 from octopii.compat.aliases import AcceptsOldFields
 from octopii.errors import ConfigError, reduce_exception
 from octopii.machines import KvStateMachine
-from octopii.replica.apply.jobs import RestoreJob
+from octopii.replica.apply.work import RestoreWork
 from octopii.sim.checks.history import Operation
 from octopii.sim.checks.invariants import Checker, Violation
 from octopii.sim.checks.linearizability import Outcome, check_history
@@ -248,7 +248,7 @@ class SimulationRun:
         self.cluster.clients.append(client)
         return client
 
-    def _on_new_cluster(self, first_state: RestoreJob | None) -> None:
+    def _on_new_cluster(self, first_state: RestoreWork | None) -> None:
         """Handle the start of a new cluster. If it starts without data, first check the history of the old one."""
         checker = Checker(self._factories)
         if first_state is not None:

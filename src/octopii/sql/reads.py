@@ -144,7 +144,7 @@ class _ApplyThreadWatch(Watch):
 
 
 def _interruption(reason: str) -> QueryInterrupted:
-    return QueryInterrupted(f"the query was interrupted: {reason}", ends_job=False)
+    return QueryInterrupted(f"the query was interrupted: {reason}", ends_work=False)
 
 
 class _BackgroundRead(BackgroundQuery):

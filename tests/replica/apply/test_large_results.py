@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from octopii.machines import KvStateMachine
-from octopii.replica.apply.jobs import QueryJob, QueryResult
+from octopii.replica.apply.work import QueryResult, QueryWork
 from octopii.replica.calls.reads import QueryQueue
 from octopii.replica.calls.subscriptions import Subscriptions
 from octopii.wire.requests import TOO_LARGE, Consistency, Failure, Query, QueryReply
@@ -24,23 +24,23 @@ def ask(queries: QueryQueue, client: str, *commands: bytes) -> None:
 
 
 def test_what_was_not_run_is_run_after_the_first_results() -> None:
-    """A job may return fewer results than it has queries. The others follow, one client at a time."""
+    """A work item may return fewer results than it has queries. The others follow, one client at a time."""
     parts = Parts()
     queries = QueryQueue(parts.node, parts.pipeline, iter(range(100)))
     queries.query("a", Query(request_id=1, consistency=Consistency.STALE, commands=[b"1", b"2"], timeout_ns=10**10))
     ask(queries, "b", b"3")
-    [job] = parts.outbox.take(None).jobs
-    assert isinstance(job, QueryJob)
-    assert job.commands == [b"1", b"2", b"3"]
-    queries.on_result(QueryResult(job.token, [b"one"], None))
+    [work] = parts.outbox.take(None).work
+    assert isinstance(work, QueryWork)
+    assert work.commands == [b"1", b"2", b"3"]
+    queries.on_result(QueryResult(work.token, [b"one"], None))
     actions = parts.outbox.take(None)
-    assert (actions.replies, actions.jobs) == (
+    assert (actions.replies, actions.work) == (
         [("a", QueryReply(1, [b"one"], more=True))],
-        [QueryJob(2, [b"2"], False)],
+        [QueryWork(2, [b"2"], False)],
     )
     queries.on_result(QueryResult(2, [b"two"], None))
     actions = parts.outbox.take(None)
-    assert (actions.replies, actions.jobs) == ([("a", QueryReply(1, [b"two"]))], [QueryJob(3, [b"3"], False)])
+    assert (actions.replies, actions.work) == ([("a", QueryReply(1, [b"two"]))], [QueryWork(3, [b"3"], False)])
     queries.on_result(QueryResult(3, [b"three"], None))
     assert parts.outbox.take(None).replies == [("b", QueryReply(1, [b"three"]))]
     assert queries.pending == (0, 0)
@@ -54,23 +54,23 @@ def test_a_client_that_does_not_read_gets_no_more_results() -> None:
     parts.node.connections.is_full = unread.__contains__
     queries.query("a", Query(request_id=1, consistency=Consistency.STALE, commands=[b"1", b"2"], timeout_ns=10**10))
     ask(queries, "b", b"3")
-    [job] = parts.outbox.take(None).jobs
-    assert isinstance(job, QueryJob)
-    queries.on_result(QueryResult(job.token, [b"one"], None))
+    [work] = parts.outbox.take(None).work
+    assert isinstance(work, QueryWork)
+    queries.on_result(QueryResult(work.token, [b"one"], None))
     queries.on_dispatched(0)
-    [job] = parts.outbox.take(None).jobs
-    assert isinstance(job, QueryJob)
-    assert job.commands == [b"3"]
-    queries.on_result(QueryResult(job.token, [b"three"], None))
+    [work] = parts.outbox.take(None).work
+    assert isinstance(work, QueryWork)
+    assert work.commands == [b"3"]
+    queries.on_result(QueryResult(work.token, [b"three"], None))
     queries.tick()
     queries.on_dispatched(0)
-    assert not parts.outbox.take(None).jobs
+    assert not parts.outbox.take(None).work
     unread.clear()
     queries.tick()
     queries.on_dispatched(0)
-    [job] = parts.outbox.take(None).jobs
-    assert isinstance(job, QueryJob)
-    assert job.commands == [b"2"]
+    [work] = parts.outbox.take(None).work
+    assert isinstance(work, QueryWork)
+    assert work.commands == [b"2"]
 
 
 def stuck_client(parts: Parts) -> QueryQueue:
@@ -88,12 +88,12 @@ def test_postponed_queries_give_way_to_other_clients() -> None:
     parts = Parts(max_pending_calls=2)
     ask(stuck_client(parts), "b", b"4")
     actions = parts.outbox.take(None)
-    assert actions.jobs == [QueryJob(2, [b"4"], False)]
+    assert actions.work == [QueryWork(2, [b"4"], False)]
     assert [(origin, type(reply)) for origin, reply in actions.replies] == [("a", Failure)]
 
 
 def test_a_client_that_reads_keeps_its_postponed_queries() -> None:
-    """They may be postponed only because they shared a job with the large ones of another client."""
+    """They may be postponed only because they shared a work item with the large ones of another client."""
     parts = Parts(max_pending_calls=2)
     queries = stuck_client(parts)
     parts.node.connections.is_full = lambda _origin: False
@@ -119,7 +119,7 @@ def test_the_queries_of_a_client_that_has_left_do_not_run() -> None:
     queries = stuck_client(parts)
     parts.node.connections.has_left = lambda _origin: True
     queries.tick()
-    assert not parts.outbox.take(None).jobs
+    assert not parts.outbox.take(None).work
     assert queries.pending == (0, 0)
 
 

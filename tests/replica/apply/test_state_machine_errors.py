@@ -11,12 +11,12 @@ import pytest
 
 from octopii.machines import KvStateMachine
 from octopii.replica.apply.applier import Applier
-from octopii.replica.apply.jobs import WakeupJob, WakeupResult
 from octopii.replica.apply.state_machine_errors import (
     MAX_KINDS,
     MAX_TRACE_CHARACTERS,
     StateMachineErrorLog,
 )
+from octopii.replica.apply.work import WakeupResult, WakeupWork
 from octopii.typed.local_errors import is_local_error
 from octopii.wire.requests import CompactRequest
 from tests.replica.clusters import Cluster
@@ -133,6 +133,6 @@ def test_an_exit_in_next_wakeup_ends_no_node() -> None:
         def next_wakeup(self) -> float | None:
             raise SystemExit
 
-    result = Applier(Exits(), timer=lambda: 0.0).run(WakeupJob())
+    result = Applier(Exits(), timer=lambda: 0.0).run(WakeupWork())
     assert isinstance(result, WakeupResult)
     assert [each.text for each in result.errors] == ["SystemExit"]

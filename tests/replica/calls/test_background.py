@@ -7,8 +7,8 @@ import pytest
 from octopii.background import background_queries
 from octopii.errors import ShuttingDown
 from octopii.replica.apply.applier import Applier
-from octopii.replica.apply.background import run_background_job
-from octopii.replica.apply.jobs import BackgroundJob, LocalFailure
+from octopii.replica.apply.background import run_background_work
+from octopii.replica.apply.work import BackgroundWork, LocalFailure
 from octopii.replica.calls import background
 from octopii.replica.calls.reads import QueryQueue, is_interrupted
 from octopii.wire.requests import Consistency, FailureKind, Query, QueryReply
@@ -26,7 +26,7 @@ class Mixed(Echoing):
 
 
 class Node(Parts):
-    """Runs the jobs of the apply thread at once, and background jobs when the test says so."""
+    """Runs the work items of the apply thread at once, and background work items when the test says so."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -47,16 +47,16 @@ class Node(Parts):
         self.queries.on_dispatched(0)
         while actions := self.outbox.take(None):
             replies += actions.replies
-            for job in actions.jobs:
-                if isinstance(job, BackgroundJob):
-                    self.running.append(job)
+            for work in actions.work:
+                if isinstance(work, BackgroundWork):
+                    self.running.append(work)
                 else:
-                    self.queries.on_result(self.applier.run(job))
+                    self.queries.on_result(self.applier.run(work))
         return replies
 
     def finish(self) -> list[Any]:
-        """Let the oldest background job return."""
-        self.queries.background.on_result(run_background_job(self.running.pop(0), has_deadline=True))
+        """Let the oldest background work item return."""
+        self.queries.background.on_result(run_background_work(self.running.pop(0), has_deadline=True))
         return self.step()
 
     def tick(self, seconds: float) -> list[Any]:
@@ -142,5 +142,5 @@ def test_an_exception_is_a_result_and_is_logged() -> None:
         def run(self, *, has_deadline: bool) -> bytes:
             raise SystemExit("now")
 
-    ended: Any = run_background_job(BackgroundJob(1, Exiting(b""), 7), has_deadline=True)
+    ended: Any = run_background_work(BackgroundWork(1, Exiting(b""), 7), has_deadline=True)
     assert (ended.result.exception, ended.errors[0].index) == ("SystemExit", 7)

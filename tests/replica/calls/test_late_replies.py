@@ -58,10 +58,10 @@ def test_a_read_index_that_a_dead_process_asked_for_confirms_nothing() -> None:
     earlier, current = contexts
     reads.on_read_index(earlier, 5)
     reads.on_dispatched(5)
-    assert not outbox.take(None).jobs
+    assert not outbox.take(None).work
     reads.on_read_index(current, 5)
     reads.on_dispatched(5)
-    assert len(outbox.take(None).jobs) == 1
+    assert len(outbox.take(None).work) == 1
 
 
 def test_a_refusal_of_a_dead_process_s_forward_counts_for_no_other() -> None:

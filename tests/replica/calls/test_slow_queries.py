@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from octopii.replica.apply.jobs import QueryResult
+from octopii.replica.apply.work import QueryResult
 from octopii.replica.calls.reads import QueryQueue
 from octopii.wire.entries import ApplyFailedResult
 from octopii.wire.requests import INTERRUPTED, Consistency, Query, QueryReply
@@ -18,39 +18,39 @@ class Leased(QueryQueue):
 
 
 def start(parts: Parts, queries: QueryQueue, consistency: Consistency, **seconds: int) -> Any:
-    """Send one query for each client, and return their job."""
+    """Send one query for each client, and return their work item."""
     for client, timeout in seconds.items():
         request = Query(request_id=1, consistency=consistency, commands=[client.encode()], timeout_ns=timeout * 10**9)
         queries.query(client, request)
     queries.on_dispatched(0)
-    [job] = parts.outbox.take(None).jobs
-    return job
+    [work] = parts.outbox.take(None).work
+    return work
 
 
 def test_earlier_deadlines_run_first_and_do_not_wait_for_the_job() -> None:
     """Each result is sent once, and only the client of the slow query hears that it runs."""
     parts = Parts()
     queries = QueryQueue(parts.node, parts.pipeline, iter(range(100)))
-    job = start(parts, queries, Consistency.STALE, patient=30, endless=10, hurried=1)
-    assert job.commands == [b"hurried", b"endless", b"patient"]
+    work = start(parts, queries, Consistency.STALE, patient=30, endless=10, hurried=1)
+    assert work.commands == [b"hurried", b"endless", b"patient"]
     began = parts.clock.now
-    assert queries.on_slow_query(job.token, [b"1"], 1, began, notifies=True) is None
+    assert queries.on_slow_query(work.token, [b"1"], 1, began, notifies=True) is None
     assert parts.outbox.take(None).replies == [("hurried", QueryReply(1, [b"1"])), ("endless", QueryReply(1, [], True))]
     parts.clock.now += 9.1
-    assert queries.on_slow_query(job.token, [b"1"], 1, began, notifies=False) is not None
-    assert queries.on_slow_query(job.token, [b"1"], 1, began + 9.0, notifies=False) is None  # it has just begun
-    queries.on_result(QueryResult(job.token, [b"1", LATE, b"3"], None))
+    assert queries.on_slow_query(work.token, [b"1"], 1, began, notifies=False) is not None
+    assert queries.on_slow_query(work.token, [b"1"], 1, began + 9.0, notifies=False) is None  # it has just begun
+    queries.on_result(QueryResult(work.token, [b"1", LATE, b"3"], None))
     assert parts.outbox.take(None).replies == [("endless", QueryReply(1, [LATE])), ("patient", QueryReply(1, [b"3"]))]
     assert queries.pending == (0, 0)
 
 
 def test_an_interrupted_query_is_not_repeated_when_the_lease_has_ended() -> None:
-    """The others of its job are, and their results are not sent before that."""
+    """The others of its work item are, and their results are not sent before that."""
     parts = Parts()
     queries = Leased(parts.node, parts.pipeline, iter(range(100)))
-    job = start(parts, queries, Consistency.LEASE, first=10, endless=10)
+    work = start(parts, queries, Consistency.LEASE, first=10, endless=10)
     queries.lease_holds = False
-    queries.on_slow_query(job.token, [b"1"], 1, parts.clock.now, notifies=False)
-    queries.on_result(QueryResult(job.token, [b"1", LATE], None))
+    queries.on_slow_query(work.token, [b"1"], 1, parts.clock.now, notifies=False)
+    queries.on_result(QueryResult(work.token, [b"1", LATE], None))
     assert parts.outbox.take(None).replies == [("endless", QueryReply(1, [LATE]))]
     assert [each.commands for each in queries.waiting] == [[b"first"]]

@@ -3,17 +3,17 @@
 import pytest
 
 from octopii.errors import ShuttingDown
-from octopii.replica.apply.jobs import (
+from octopii.replica.apply.members import Member
+from octopii.replica.apply.work import (
     BatchResult,
     FoundChanges,
     HistoryRead,
     LocalFailure,
-    ObserveJob,
     ObserveResult,
+    ObserveWork,
     RestoreResult,
     WatchResult,
 )
-from octopii.replica.apply.members import Member
 from octopii.replica.calls import observed_queries, subscriptions
 from octopii.replica.calls.subscriptions import Subscriptions
 from octopii.store.messages import GetHolders, GetKey, GetTurn, encode
@@ -45,7 +45,7 @@ class Served:
         self.parts.leadership.leader = 2
         self.part = Subscriptions(self.parts.node, self.parts.health, self.parts.pipeline, iter(range(1000)))
         self.replies: list[tuple[object, Reply]] = []
-        self.jobs: list[ObserveJob] = []
+        self.submitted: list[ObserveWork] = []
 
     def subscribe(self, client: str, request_id: int = 1, query: bytes = b"q", *, for_store: bool = False) -> None:
         """Observe, and request the read index as the replica does."""
@@ -64,7 +64,7 @@ class Served:
             self.part.run_due()
         actions = self.parts.outbox.take(None)
         self.replies += actions.replies
-        self.jobs += [job for job in actions.jobs if isinstance(job, ObserveJob)]
+        self.submitted += [work for work in actions.work if isinstance(work, ObserveWork)]
 
     def finish(self, *results: CommandResult, seconds: float = 0.0) -> None:
         """The run has ended with these results."""
@@ -94,11 +94,11 @@ def test_a_subscription_begins_with_a_state_that_is_new_enough() -> None:
     served.turn()
     served.confirm_reads(index=7)
     served.turn()
-    assert not served.jobs
+    assert not served.submitted
     served.parts.pipeline.applied_index = 7
     served.part.on_applied(CHANGED)
     served.turn()
-    assert [job.queries for job in served.jobs] == [[b"q"]]
+    assert [work.queries for work in served.submitted] == [[b"q"]]
     served.finish(b"1")
     assert served.events("ann") == [b"1"]
 
@@ -129,7 +129,7 @@ def test_equal_queries_run_once_and_only_changes_are_sent() -> None:
     served.finish(b"1")
     for result in (b"1", b"2", CommandErrorResult("gone"), CommandErrorResult("gone"), b"2"):
         served.change(result)
-    assert all(job.queries == [b"q"] for job in served.jobs)
+    assert all(work.queries == [b"q"] for work in served.submitted)
     assert served.events("ann") == served.events("bob") == [b"1", b"2", CommandErrorResult("gone"), b"2"]
 
 
@@ -166,10 +166,10 @@ def test_observed_queries_get_a_tenth_of_the_time() -> None:
     served.parts.clock.now += 8.9
     served.part.on_applied(CHANGED)
     served.turn()
-    assert len(served.jobs) == 1
+    assert len(served.submitted) == 1
     served.parts.clock.now += 0.2
     served.turn()
-    assert served.jobs[1].queries == [b"1", b"2", b"0"]
+    assert served.submitted[1].queries == [b"1", b"2", b"0"]
 
 
 def test_a_query_runs_at_most_twenty_times_a_second() -> None:
@@ -179,15 +179,15 @@ def test_a_query_runs_at_most_twenty_times_a_second() -> None:
     served.confirm_reads()
     served.turn()
     served.finish(b"0")
-    served.jobs.clear()
+    served.submitted.clear()
     for number in range(1, 201):
         served.parts.clock.now += 0.005
         served.part.on_applied(CHANGED)
-        before = len(served.jobs)
+        before = len(served.submitted)
         served.turn()
-        if len(served.jobs) > before:
+        if len(served.submitted) > before:
             served.finish(b"%d" % number)
-    assert 18 <= len(served.jobs) <= 20
+    assert 18 <= len(served.submitted) <= 20
     served.change(b"the last one")
     assert served.events("ann")[-1] == b"the last one"
 
@@ -228,7 +228,7 @@ def test_a_slow_state_machine_ends_no_subscription() -> None:
         served.turn()
     assert served.part.by_client
     assert not served.ends()
-    assert not served.jobs
+    assert not served.submitted
     served.parts.pipeline.applied_index = 7
     served.part.on_applied(CHANGED)
     served.turn()
@@ -314,7 +314,7 @@ def test_a_command_that_raised_may_have_changed_the_state() -> None:
     served.parts.clock.now += 1.0
     served.part.on_applied(applied(2))
     served.turn()
-    assert len(served.jobs) == 1
+    assert len(served.submitted) == 1
     served.part.on_applied(applied(3, results=[BatchResult(1, 0, [ApplyFailedResult("KeyError")])]))
     served.turn()
     served.finish(b"2")
@@ -347,9 +347,9 @@ def test_a_query_about_a_lock_runs_only_when_its_subject_has_changed() -> None:
     def run() -> set[bytes]:
         served.parts.clock.now += 1.0
         served.turn()
-        job = served.jobs.pop()
-        served.part.on_result(ObserveResult([b""] * len(job.queries), 0.0, True, None))
-        return set(job.queries)
+        work = served.submitted.pop()
+        served.part.on_result(ObserveResult([b""] * len(work.queries), 0.0, True, None))
+        return set(work.queries)
 
     for number, query in enumerate(queries):
         served.subscribe("ann", number, query, for_store=True)

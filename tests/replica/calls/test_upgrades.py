@@ -8,7 +8,7 @@ import pytest
 from octopii.client.core.protocol import unwrap_result
 from octopii.errors import CommandError, ConfigError, VersionNotActive
 from octopii.replica.apply.applier import Applier
-from octopii.replica.apply.jobs import FailureCause
+from octopii.replica.apply.work import FailureCause
 from octopii.replica.calls.upgrades import MAX_WAITING_BYTES, MAX_WAITING_PROPOSALS
 from octopii.sim import ClientCall
 from octopii.sim.filesystem import survive_none

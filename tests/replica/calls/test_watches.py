@@ -7,7 +7,7 @@ import pytest
 
 from octopii.machines import KvStateMachine
 from octopii.replica.apply.applier import Applier
-from octopii.replica.apply.jobs import HistoryRead, WatchJob
+from octopii.replica.apply.work import HistoryRead, WatchWork
 from octopii.replica.calls import watches
 from octopii.replica.calls.watches import Watches, WatchSubscription
 from octopii.replica.core.actions import ActionQueue
@@ -25,7 +25,7 @@ class History:
         self.store = self.applier.store
         self.outbox = ActionQueue()
         self.part = Watches(self.outbox)
-        self.jobs: list[WatchJob] = []
+        self.submitted: list[WatchWork] = []
         self.got: dict[object, list[Change]] = defaultdict(list)
         self.errors: dict[object, str] = {}
 
@@ -47,7 +47,7 @@ class History:
         """Read the history if that is due; `finish` delivers the results."""
         self.part.maybe_read()
         actions = self.outbox.take(None)
-        self.jobs += [job for job in actions.jobs if isinstance(job, WatchJob)]
+        self.submitted += [work for work in actions.work if isinstance(work, WatchWork)]
         for origin, reply in actions.replies:
             assert isinstance(reply, Event)
             if isinstance(reply.result, bytes):
@@ -57,13 +57,13 @@ class History:
                 self.errors[origin] = reply.result.name
 
     def finish(self) -> None:
-        """The apply thread runs the oldest job."""
-        self.part.on_result(self.applier._read_history(self.jobs.pop(0)))
+        """The apply thread runs the oldest work item."""
+        self.part.on_result(self.applier._read_history(self.submitted.pop(0)))
 
     def settle(self) -> None:
         """Go on until nothing is left to do."""
         self.begin()
-        while self.jobs:
+        while self.submitted:
             self.finish()
             self.begin()
 
@@ -108,7 +108,7 @@ def test_a_thousand_watches_of_one_key_cost_one_encoding(monkeypatch: pytest.Mon
     monkeypatch.setattr(watches, "encode", count)
     history.put("a")
     history.begin()
-    assert history.jobs[0].reads == []
+    assert history.submitted[0].reads == []
     history.settle()
     assert len(encoded) == 1
     assert all(history.revisions(f"client {number}") == [1] for number in range(1000))
@@ -156,7 +156,7 @@ def test_a_long_history_comes_in_parts_that_keep_transactions_whole(monkeypatch:
     history.watch("ann", after=0)
     ends = list[int]()
     history.begin()
-    while history.jobs:
+    while history.submitted:
         history.finish()
         history.begin()
         ends.append(len(history.got["ann"]))
@@ -187,7 +187,7 @@ def test_changes_that_are_no_longer_kept_are_an_error() -> None:
 
 @pytest.mark.parametrize("seed", range(30))
 def test_every_watch_is_a_run_without_gaps(seed: int) -> None:
-    """Random puts, watches, acknowledgements and ends, with jobs that take their time."""
+    """Random puts, watches, acknowledgements and ends, with work items that take their time."""
     rng, history = random.Random(seed), History()
     live: dict[str, tuple[WatchSubscription, int]] = {}
     written: list[str] = []  # the key of each revision, from 1
@@ -207,7 +207,7 @@ def test_every_watch_is_a_run_without_gaps(seed: int) -> None:
                 history.part.on_room(watch)
         elif choice < 0.73 and live:
             history.part.remove(live.pop(rng.choice(list(live)))[0])
-        elif history.jobs and rng.random() < 0.7:
+        elif history.submitted and rng.random() < 0.7:
             history.finish()
         else:
             history.begin()

@@ -11,8 +11,8 @@ from octopii.errors import CommandError
 from octopii.machines import CounterStateMachine
 from octopii.raft import Entry, EntryKind
 from octopii.replica.apply.applier import Applier
-from octopii.replica.apply.jobs import ApplyJob, ApplyResult, FailureCause, LocalFailure, SnapshotManifest
 from octopii.replica.apply.sessions import new_session_id
+from octopii.replica.apply.work import ApplyResult, ApplyWork, FailureCause, LocalFailure, SnapshotManifest
 from octopii.replica.cluster.divergence import MAX_COMPARED
 from octopii.sim.filesystem import survive_none
 from octopii.wire import requests
@@ -82,14 +82,14 @@ def test_several_comparisons_in_one_entry_are_one() -> None:
         Entry(term=1, index=index, kind=EntryKind.NORMAL, data=encode_entry(EntryPayload(ReplicatedTime(), groups)))
         for index, groups in enumerate(items, 1)
     ]
-    result = applier.run(ApplyJob(entries, {}))
+    result = applier.run(ApplyWork(entries, {}))
     assert isinstance(result, ApplyResult)
     assert result.results[0].results == [b"1"]
     assert [each.index for each in result.digests] == [2]
     assert not result.is_uncompared
     later = CommandBatch(session=calls.session, base_sequence=1, acked=0, commands=[b"INC a"])
     entries.append(Entry(1, 3, EntryKind.NORMAL, encode_entry(EntryPayload(ReplicatedTime(), [later]))))
-    assert Applier(CounterStateMachine(), timer=lambda: 0.0).run(ApplyJob(entries, {})).is_uncompared
+    assert Applier(CounterStateMachine(), timer=lambda: 0.0).run(ApplyWork(entries, {})).is_uncompared
 
 
 def faulty_cluster(seed: int, faults: dict[int, Result], **changes: Any) -> Cluster:

@@ -7,7 +7,7 @@ import pytest
 from octopii import TypedStateMachine, command
 from octopii.errors import CommandError
 from octopii.machines import RegistryStateMachine, TaskQueueStateMachine
-from octopii.replica.apply.jobs import WakeupJob, WakeupResult
+from octopii.replica.apply.work import WakeupResult, WakeupWork
 from octopii.replica.cluster.maintenance import LeaderMaintenance
 from octopii.replica.snapshot.snapshot_transfer import SnapshotSender
 from octopii.replica.snapshot.snapshotter import Snapshotter
@@ -130,7 +130,7 @@ def test_the_state_machine_is_asked_once_per_tick() -> None:
     )
 
     def asks() -> bool:
-        return any(isinstance(job, WakeupJob) for job in parts.outbox.take(None).jobs)
+        return any(isinstance(work, WakeupWork) for work in parts.outbox.take(None).work)
 
     part.on_leadership_change()
     part.tick()
@@ -156,7 +156,7 @@ def test_a_large_state_in_files_is_not_written_again_for_a_few_entries(uses_scra
     for index in range(10, 30):
         parts.pipeline.on_applied(applied(index))
         part.on_applied(applied(index))
-        if parts.outbox.take(None).jobs:
+        if parts.outbox.take(None).work:
             taken_at = index
             break
     assert taken_at == (19 if uses_scratch_dir else 11)

@@ -5,7 +5,7 @@ import pytest
 from octopii.machines import KvStateMachine
 from octopii.raft import Entry, EntryKind
 from octopii.replica.apply.applier import Applier
-from octopii.replica.apply.jobs import ApplyJob
+from octopii.replica.apply.work import ApplyWork
 from octopii.sim.filesystem import survive_none
 from octopii.sim.world.node import START_WALL
 from octopii.wire import peer_messages, requests
@@ -128,7 +128,7 @@ def test_an_earlier_time_in_an_entry_takes_nothing_back() -> None:
     applier = Applier(KvStateMachine(), timer=lambda: 0.0)
     for index, time in enumerate((ReplicatedTime(7, 70), ReplicatedTime(6, 71), ReplicatedTime(8, 60)), 1):
         data = encode_entry(EntryPayload(time, [Compact()]))
-        applier.run(ApplyJob([Entry(term=1, index=index, kind=EntryKind.NORMAL, data=data)], {}))
+        applier.run(ApplyWork([Entry(term=1, index=index, kind=EntryKind.NORMAL, data=data)], {}))
     assert applier.time == ReplicatedTime(8, 71)
 
 

@@ -8,8 +8,8 @@ import pytest
 import xxhash
 
 from octopii.raft import ConfState
-from octopii.replica.apply.jobs import SnapshotManifest
 from octopii.replica.apply.members import Members
+from octopii.replica.apply.work import SnapshotManifest
 from octopii.replica.disk.snapshots import IncomingSnapshot
 from octopii.sim.filesystem import DiskOperation, MemoryFileSystem, PowerLoss, Survives, survive_all, survive_none
 from octopii.wire import requests

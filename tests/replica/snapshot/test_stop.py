@@ -2,7 +2,7 @@
 
 import pytest
 
-from octopii.replica.apply.jobs import FailureCause, LocalFailure
+from octopii.replica.apply.work import FailureCause, LocalFailure
 from octopii.sim import SimulatedNode
 from tests.replica.clusters import Cluster
 

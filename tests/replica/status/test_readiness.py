@@ -3,7 +3,7 @@
 import pytest
 
 from octopii.errors import RemovedNode
-from octopii.replica.apply.jobs import FailureCause, LocalFailure
+from octopii.replica.apply.work import FailureCause, LocalFailure
 from octopii.sim.nemesis.cluster import node_config
 from octopii.wire.requests import ChangeMembership, Done, MemberChange, MemberOperation
 from tests.replica.clusters import Cluster, Node

@@ -3,7 +3,7 @@
 import pytest
 
 from octopii.machines import KvStateMachine
-from octopii.replica.apply.jobs import RestoreJob
+from octopii.replica.apply.work import RestoreWork
 from octopii.sim.checks.invariants import Checker
 from octopii.sim.nemesis.cluster import Cluster
 from octopii.sim.nemesis.plan import create_plan
@@ -32,7 +32,7 @@ def test_a_new_cluster_begins_with_its_backup_or_with_nothing(has_backup: bool) 
     assert world.observer.cluster_id not in (b"", checker.cluster_id)
 
 
-def _look_on(world: World, cluster: Cluster, first_state: RestoreJob | None) -> None:
+def _look_on(world: World, cluster: Cluster, first_state: RestoreWork | None) -> None:
     before, checker = world.observer, Checker((KvStateMachine,))
     assert isinstance(before, Checker)
     if first_state is not None:

@@ -33,35 +33,6 @@ from octopii.raft import ConfState, Entry
 from octopii.raft.messages import MEMBERSHIP
 from octopii.replica.apply.command_jobs import CommandJobs
 from octopii.replica.apply.conditions import check_conditions, keep_result
-from octopii.replica.apply.jobs import (
-    AppliedMembershipChange,
-    ApplierJob,
-    ApplyJob,
-    ApplyResult,
-    BatchResult,
-    CapturedSnapshot,
-    DigestJob,
-    DigestResult,
-    FailureCause,
-    FoundChanges,
-    HistoryRead,
-    JobResult,
-    LocalFailure,
-    ObserveJob,
-    ObserveResult,
-    OpenedSession,
-    QueryJob,
-    QueryResult,
-    RestoreJob,
-    RestoreResult,
-    SnapshotFailed,
-    SnapshotManifest,
-    StateMachineError,
-    WakeupJob,
-    WakeupResult,
-    WatchJob,
-    WatchResult,
-)
 from octopii.replica.apply.members import Members, members_from_info
 from octopii.replica.apply.running_call import RunningCall
 from octopii.replica.apply.sessions import NEW, BatchVerdict, Session, SessionTable, decode_sessions, iter_sessions
@@ -72,6 +43,35 @@ from octopii.replica.apply.state_machine_errors import (
     migrated_failure,
 )
 from octopii.replica.apply.transactional import TransactionalClasses
+from octopii.replica.apply.work import (
+    AppliedMembershipChange,
+    ApplierWork,
+    ApplyResult,
+    ApplyWork,
+    BatchResult,
+    CapturedSnapshot,
+    DigestResult,
+    DigestWork,
+    FailureCause,
+    FoundChanges,
+    HistoryRead,
+    LocalFailure,
+    ObserveResult,
+    ObserveWork,
+    OpenedSession,
+    QueryResult,
+    QueryWork,
+    RestoreResult,
+    RestoreWork,
+    SnapshotFailed,
+    SnapshotManifest,
+    StateMachineError,
+    WakeupResult,
+    WakeupWork,
+    WatchResult,
+    WatchWork,
+    WorkResult,
+)
 from octopii.replica.apply.write_digests import Comparison, SavedWrites, StateDigests, WriteDigests
 from octopii.state_machine import ClockDriver, SnapshotChunks, StateMachine, restore_snapshot, unwrap
 from octopii.store.messages import Change, WatchedChanges, encode, rejection
@@ -125,7 +125,7 @@ _REJECTED: Final = CommandErrorResult("")
 """What replicas compare of an error from cluster version 2 on. Two programs may word it differently."""
 
 MAX_QUERY_BYTES = 512 << 10
-"""Bytes of results after which a job runs no further queries. They run again when these results have been sent."""
+"""Bytes of results after which a work item runs no further queries. They run when these results have been sent."""
 
 SLOW_APPLY_SECONDS = 0.010
 """Commands that take longer are logged, unless `Config.slow_apply_threshold` is set."""
@@ -134,7 +134,7 @@ _encode_results = msgspec.msgpack.Encoder().encode
 
 
 class Applier:
-    """Runs jobs for one replica; see the module's docstring.
+    """Runs work items for one replica; see the module's docstring.
 
     If `apply` is given, it is called instead of the state machine's own method, and has to call that. An observer can
     thus watch commands without changing the state machine.
@@ -195,41 +195,41 @@ class Applier:
         self.paused_at: int = 0
         """The entry that has paused the user's commands; 0 while they are applied."""
 
-    def run(self, job: ApplierJob) -> JobResult:
-        """Run one job. Exceptions of the user's code are part of the result."""
-        if isinstance(job, ApplyJob):
+    def run(self, work: ApplierWork) -> WorkResult:
+        """Run one work item. Exceptions of the user's code are part of the result."""
+        if isinstance(work, ApplyWork):
             ACTIVE.outbox = self._outbox
             try:
-                return self._apply(job)
+                return self._apply(work)
             finally:
                 ACTIVE.outbox = None
-        if isinstance(job, QueryJob):
-            return self._query(job)
-        if isinstance(job, ObserveJob):
-            return self._observe(job)
-        if isinstance(job, WatchJob):
-            return self._read_history(job)
-        if isinstance(job, WakeupJob):
+        if isinstance(work, QueryWork):
+            return self._query(work)
+        if isinstance(work, ObserveWork):
+            return self._observe(work)
+        if isinstance(work, WatchWork):
+            return self._read_history(work)
+        if isinstance(work, WakeupWork):
             return self._ask_wakeup()
-        if isinstance(job, RestoreJob):
-            return self.restore(job.manifest, job.data)
-        if isinstance(job, DigestJob):
-            self._expected = job.expected or self._expected
+        if isinstance(work, RestoreWork):
+            return self.restore(work.manifest, work.data)
+        if isinstance(work, DigestWork):
+            self._expected = work.expected or self._expected
             return DigestResult(self._state_digests() if self._failure is None else None)
-        self._clock.environment.may_change_code = not job.is_routine
+        self._clock.environment.may_change_code = not work.is_routine
         return self._capture_snapshot()
 
     # --- entries ------------------------------------------------------------------------------------------------------
 
-    def _apply(self, job: ApplyJob) -> ApplyResult:
+    def _apply(self, work: ApplyWork) -> ApplyResult:
         self._report = report = _ApplyReport()
         revision_before = self.store.revision
-        for entry in job.entries:
+        for entry in work.entries:
             if self._failure is not None:
                 break
             if entry.index <= self.index:
                 continue
-            self._apply_entry(entry, job)
+            self._apply_entry(entry, work)
             if self._expected is not None and self._expected.index == self.index:
                 self._check_replay(self._expected)
         store = self.store
@@ -288,12 +288,12 @@ class Applier:
         changes, self.store.lease_changes = self.store.lease_changes, []
         return changes
 
-    def _apply_entry(self, entry: Entry, job: ApplyJob) -> None:
-        report, changes = self._report, job.changes
+    def _apply_entry(self, entry: Entry, work: ApplyWork) -> None:
+        report, changes = self._report, work.changes
         if entry.kind == MEMBERSHIP:
             self._apply_membership(changes[entry.index])
         elif entry.data:
-            payload = job.payloads.get(entry.index) or codec.decode_entry(entry.data)
+            payload = work.payloads.get(entry.index) or codec.decode_entry(entry.data)
             self.time = time = self.time.latest(payload.time)
             self._driver.enter_entry(entry.index, entry.term, time.utc / 1e9, time.monotonic / 1e9)
             self.sessions.is_migrated_entry = bool(payload.items) and type(payload.items[-1]) is codec.Migrated
@@ -549,16 +549,16 @@ class Applier:
 
     # --- queries ------------------------------------------------------------------------------------------------------
 
-    def _query(self, job: QueryJob) -> QueryResult:
+    def _query(self, work: QueryWork) -> QueryResult:
         results: list[CommandResult] = []
         if self._failure is not None:
-            return QueryResult(job.token, results, self._failure)
-        query: BeginQuery = self.store.query if job.for_store else self.state_machine.query
-        if job.token and query == self._whole_query:  # an observed query stays on this thread
+            return QueryResult(work.token, results, self._failure)
+        query: BeginQuery = self.store.query if work.for_store else self.state_machine.query
+        if work.token and query == self._whole_query:  # an observed query stays on this thread
             query = self._begin_query
         total, running, background = 0, self.running, None
-        running.queries = job, results
-        for command in job.commands:
+        running.queries = work, results
+        for command in work.commands:
             if total > self.max_query_bytes:
                 break
             try:
@@ -581,37 +581,37 @@ class Applier:
             except BaseException as error:  # noqa: BLE001  (even `SystemExit`: a query must not end the node)
                 results.append(self._exception_result("query", self.index, error))
                 interruption, running.interruption = running.interruption, None
-                if interruption is not None and interruption.ends_job:
+                if interruption is not None and interruption.ends_work:
                     break
         running.queries = None
-        return QueryResult(job.token, results, None, self._errors.take_due(), background)
+        return QueryResult(work.token, results, None, self._errors.take_due(), background)
 
-    def _observe(self, job: ObserveJob) -> ObserveResult:
+    def _observe(self, work: ObserveWork) -> ObserveResult:
         results: list[CommandResult] = []
         errors: list[StateMachineError] = []
         began, seconds = self._timer(), 0.0
-        for command in job.queries:
-            found = self._query(QueryJob(0, [command], job.for_store))
+        for command in work.queries:
+            found = self._query(QueryWork(0, [command], work.for_store))
             results += found.results
             errors += found.errors
             seconds = self._timer() - began
-            if seconds > job.seconds:
+            if seconds > work.seconds:
                 break
-        return ObserveResult(results, seconds, job.for_store, self._failure, errors)
+        return ObserveResult(results, seconds, work.for_store, self._failure, errors)
 
-    def _read_history(self, job: WatchJob) -> WatchResult:
+    def _read_history(self, work: WatchWork) -> WatchResult:
         store, shared = self.store, list[Change]()
         if self._failure is not None:
             return WatchResult(0, None, {}, self._failure)
-        if job.after is not None:
-            changes = store.changes(None, job.after)
+        if work.after is not None:
+            changes = store.changes(None, work.after)
             if isinstance(changes, Compacted):
-                return WatchResult(job.after, None, {})
+                return WatchResult(work.after, None, {})
             shared = changes.changes if changes is not None else []
         found: dict[HistoryRead, FoundChanges] = {}
-        end = self._timer() + job.seconds
-        for read in job.reads:
-            found[read] = _find_changes(store, read, job.max_bytes)
+        end = self._timer() + work.seconds
+        for read in work.reads:
+            found[read] = _find_changes(store, read, work.max_bytes)
             if self._timer() > end:
                 break
         return WatchResult(store.revision, shared, found)
@@ -732,7 +732,7 @@ class _Attachment(msgspec.Struct, array_like=True, frozen=True):
 
 
 class _ApplyReport(msgspec.Struct):
-    """Collects the effects of one job's entries."""
+    """Collects the effects of one work item's entries."""
 
     results: list[BatchResult] = msgspec.field(default_factory=list)
     opened: list[OpenedSession] = msgspec.field(default_factory=list)

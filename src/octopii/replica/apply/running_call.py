@@ -3,7 +3,7 @@
 import msgspec
 
 from octopii.background import QueryInterrupted
-from octopii.replica.apply.jobs import QueryJob
+from octopii.replica.apply.work import QueryWork
 from octopii.wire.entries import CommandResult
 
 
@@ -11,7 +11,7 @@ class RunningCall(msgspec.Struct):
     """Only the apply thread writes this."""
 
     command: bytes | None = None
-    queries: tuple[QueryJob, list[CommandResult]] | None = None
-    """The job and its results so far. Each observed query is a job of its own, with the token 0."""
+    queries: tuple[QueryWork, list[CommandResult]] | None = None
+    """The work item and its results so far. Each observed query is a work item of its own, with the token 0."""
     interruption: QueryInterrupted | None = None
     """What was raised in the running query. It is the result, even if the query has caught it."""

@@ -10,7 +10,7 @@ import traceback
 from typing import Final
 
 from octopii.errors import CommandError
-from octopii.replica.apply.jobs import FailureCause, LocalFailure, StateMachineError
+from octopii.replica.apply.work import FailureCause, LocalFailure, StateMachineError
 from octopii.typed.commands import UnknownCommand
 from octopii.typed.local_errors import is_own_os_error
 from octopii.wire.entries import truncate_text

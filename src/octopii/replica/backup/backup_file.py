@@ -21,7 +21,7 @@ import struct
 import xxhash
 
 from octopii.errors import CorruptLogError, UnknownFormatError
-from octopii.replica.apply.jobs import SnapshotManifest
+from octopii.replica.apply.work import SnapshotManifest
 from octopii.replica.disk.snapshots import (
     decode_manifest,
     hash_payload,

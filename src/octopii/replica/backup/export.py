@@ -14,15 +14,15 @@ import msgspec
 from octopii.errors import ConfigError, CorruptLogError, OctopiiError, UnknownFormatError
 from octopii.raft import Entry, EntryKind
 from octopii.replica.apply.applier import Applier
-from octopii.replica.apply.jobs import (
+from octopii.replica.apply.work import (
     AppliedMembershipChange,
-    ApplyJob,
     ApplyResult,
+    ApplyWork,
     CapturedSnapshot,
-    RestoreJob,
     RestoreResult,
-    SnapshotJob,
+    RestoreWork,
     SnapshotManifest,
+    SnapshotWork,
 )
 from octopii.replica.backup.backup_file import encode_header
 from octopii.replica.disk.data_directory import TOPIC_PREFIX
@@ -112,7 +112,7 @@ def newest_manifest(log: ReadOnlyLog) -> SnapshotManifest | None:
 
 def capture(applier: Applier) -> CapturedSnapshot:
     """Capture the state. Raises `OctopiiError` if the state machine fails."""
-    view = applier.run(SnapshotJob("a backup"))
+    view = applier.run(SnapshotWork("a backup"))
     if not isinstance(view, CapturedSnapshot):
         raise OctopiiError(f"cannot save the state: {view}")
     return view
@@ -189,7 +189,7 @@ def restore_file(applier: Applier, manifest: SnapshotManifest, path: str, vfs: F
         if hash_payload(file) != (manifest.size, manifest.checksum):
             raise CorruptLogError(f"the snapshot file {path} is corrupt", path=path)
     payload = SnapshotPayload(vfs, path, manifest.size)
-    result = applier.run(RestoreJob(manifest, payload.view()))
+    result = applier.run(RestoreWork(manifest, payload.view()))
     assert isinstance(result, RestoreResult)
     if result.failure is not None:
         raise OctopiiError(f"cannot restore {path}: {result.failure.reason}; {result.failure.remedy}")
@@ -199,7 +199,7 @@ def apply_entries(applier: Applier, entries: list[Entry]) -> None:
     """Apply entries. The backup gets new members, so changes of the membership have no effect."""
     unchanged = AppliedMembershipChange(applier.conf_state, [])
     changes = {entry.index: unchanged for entry in entries if entry.kind == EntryKind.MEMBERSHIP or entry.index == 1}
-    result = applier.run(ApplyJob(entries, changes))
+    result = applier.run(ApplyWork(entries, changes))
     assert isinstance(result, ApplyResult)
     if result.failure is not None:
         raise OctopiiError(f"cannot apply entry {result.failure.index}: {result.failure.reason}")

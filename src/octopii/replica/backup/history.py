@@ -14,7 +14,7 @@ import xxhash
 from octopii.errors import ConfigError, CorruptLogError
 from octopii.raft import Entry, EntryKind
 from octopii.replica.apply.applier import Applier
-from octopii.replica.apply.jobs import SnapshotManifest
+from octopii.replica.apply.work import SnapshotManifest
 from octopii.replica.backup import export
 from octopii.replica.disk.checkpoint import decode_checkpoint
 from octopii.replica.disk.data_directory import TOPIC_PREFIX

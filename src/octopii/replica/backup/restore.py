@@ -12,8 +12,8 @@ from octopii.paths import is_empty_directory
 from octopii.raft import (
     ConfState,
 )
-from octopii.replica.apply.jobs import CapturedSnapshot, SnapshotFailed, SnapshotManifest
 from octopii.replica.apply.members import Member, Members, member_address, members_from_info
+from octopii.replica.apply.work import CapturedSnapshot, SnapshotFailed, SnapshotManifest
 from octopii.replica.backup.backup_file import read_header, verify_file
 from octopii.replica.backup.export import read_identity
 from octopii.replica.disk.data_directory import TOPIC_PREFIX, sync_log

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 from octopii.errors import CorruptLogError
 from octopii.replica.apply.applier import Applier
-from octopii.replica.apply.jobs import SnapshotManifest
+from octopii.replica.apply.work import SnapshotManifest
 from octopii.replica.disk.data_directory import DataDirectory
 
 

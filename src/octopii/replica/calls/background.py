@@ -12,7 +12,7 @@ from itertools import count
 import msgspec
 
 from octopii.background import BackgroundQuery
-from octopii.replica.apply.jobs import BackgroundJob, BackgroundResult
+from octopii.replica.apply.work import BackgroundResult, BackgroundWork
 from octopii.replica.core.actions import Origin
 from octopii.replica.core.local_node import LocalNode
 from octopii.wire.entries import ApplyFailedResult, CommandResult
@@ -71,7 +71,7 @@ class BackgroundQueue:
             _, token = min(ready)
             pending = self.pending[token]
             self._running[token] = pending.origin
-            self._node.outbox.job(BackgroundJob(token, pending.query, pending.index))
+            self._node.outbox.submit(BackgroundWork(token, pending.query, pending.index))
 
     def on_result(self, result: BackgroundResult) -> None:
         """A query has returned, and its thread is free."""

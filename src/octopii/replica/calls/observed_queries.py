@@ -18,7 +18,7 @@ from itertools import islice
 
 import xxhash
 
-from octopii.replica.apply.jobs import ObserveJob, ObserveResult
+from octopii.replica.apply.work import ObserveResult, ObserveWork
 from octopii.replica.calls.reads import is_interrupted
 from octopii.replica.calls.subscription import Subscription
 from octopii.replica.core.actions import ActionQueue
@@ -115,7 +115,7 @@ class ObservedQueries:
         self._runs += 1
         self._not_before = now + self._interval
         self.next_run = None
-        self._outbox.job(ObserveJob(self._running, RUN_SECONDS, self._for_store))
+        self._outbox.submit(ObserveWork(self._running, RUN_SECONDS, self._for_store))
 
     def on_result(self, result: ObserveResult, now: float) -> None:
         """Send the results that have changed."""

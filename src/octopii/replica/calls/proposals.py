@@ -22,8 +22,8 @@ import msgspec
 from octopii.config import Config
 from octopii.errors import NotApplied, OctopiiError, Overloaded, TooLarge
 from octopii.raft import ProposalDropped
-from octopii.replica.apply.jobs import ApplyResult, BatchResult, OpenedSession
 from octopii.replica.apply.sessions import BatchVerdict
+from octopii.replica.apply.work import ApplyResult, BatchResult, OpenedSession
 from octopii.replica.core.actions import Origin
 from octopii.replica.core.apply_pipeline import ApplyPipeline, ProposedEntry
 from octopii.replica.core.local_node import LocalNode

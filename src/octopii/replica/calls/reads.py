@@ -6,7 +6,7 @@
     linearizable   Needs a ReadIndex round first (Raft thesis, section 6.4). The leader confirms that it still leads and
                    names an index. The query runs once this node has dispatched all entries up to that index.
 
-The apply thread runs jobs in order. A query that is dispatched after an entry therefore sees its effect.
+The apply thread runs work items in order. A query that is dispatched after an entry therefore sees its effect.
 
 All queries that arrive while a round is in flight share the next one. If there is no answer for a while, the leader is
 asked again with the same context, because the answer may only be late: the link may be slower than any timeout.
@@ -14,15 +14,16 @@ asked again with the same context, because the answer may only be late: the link
 The context of a round is a number from `request_numbers`, which no other process of this node has used. A late response
 to an earlier process therefore confirms nothing here.
 
-A job ends early when its results are large. Its other queries are *postponed*. Clients with postponed queries take
-turns, one job at a time, and only while they read their results. So a client that does not read stops only itself.
+A work item ends early when its results are large. Its other queries are *postponed*. Clients with postponed queries
+take turns, one work item at a time, and only while they read their results. So a client that does not read stops only
+itself.
 
-The queries of a job run in the order of their deadlines. While one is slow, those before it get their results, and its
-client gets replies without results, so that it does not ask another node. At its deadline the driver interrupts it, and
-those after it run. A query without a deadline may run for `call_timeout`.
+The queries of a work item run in the order of their deadlines. While one is slow, those before it get their results,
+and its client gets replies without results, so that it does not ask another node. At its deadline the driver interrupts
+it, and those after it run. A query without a deadline may run for `call_timeout`.
 
-A job also ends at a query that continues in the background (`background.py`). The other queries of its request are
-postponed when it has ended, and those of other requests at once.
+A work item also ends at a query that continues in the background (`background.py`). The other queries of its request
+are postponed when it has ended, and those of other requests at once.
 """
 
 from collections import Counter
@@ -36,7 +37,7 @@ import msgspec
 
 from octopii.background import BackgroundQuery
 from octopii.errors import CallTimeout, NoLeader, OctopiiError, Overloaded, TooLarge
-from octopii.replica.apply.jobs import LocalFailure, QueryJob, QueryResult
+from octopii.replica.apply.work import LocalFailure, QueryResult, QueryWork
 from octopii.replica.calls.background import BackgroundQueue, PendingBackgroundQuery
 from octopii.replica.core.actions import Origin
 from octopii.replica.core.apply_pipeline import ApplyPipeline
@@ -61,10 +62,10 @@ _DEADLINE: Final = attrgetter("deadline")
 
 
 class QueryOverdue(msgspec.Struct, frozen=True):
-    """Why a running query has to be interrupted, and whether the rest of its job is postponed."""
+    """Why a running query has to be interrupted, and whether the rest of its work item is postponed."""
 
     reason: str
-    ends_job: bool = False
+    ends_work: bool = False
 
 
 def is_interrupted(result: CommandResult) -> bool:
@@ -97,8 +98,8 @@ class PendingQuery(msgspec.Struct, frozen=True, gc=False):
 class DispatchedQueries(msgspec.Struct, frozen=True):
     """Queries on the apply thread, all for the user's state machine or all for the store.
 
-    If `needs_lease` is set, their results only count while the lease is valid. The first `replied` results of the job
-    were sent while it ran, and `queries` begins after them.
+    If `needs_lease` is set, their results only count while the lease is valid. The first `replied` results of the work
+    item were sent while it ran, and `queries` begins after them.
     """
 
     queries: list[PendingQuery]
@@ -127,7 +128,7 @@ class QueryQueue:
         self.confirmed: list[tuple[int, DispatchedQueries]] = []
         """Queries that wait until the apply pipeline reaches an index."""
         self._postponed: dict[Origin, list[DispatchedQueries]] = {}  # the client whose turn is next comes first
-        self._postponed_job = 0  # token of the newest job with postponed queries
+        self._postponed_work = 0  # token of the newest work item with postponed queries
         self._dispatched: dict[int, DispatchedQueries] = {}
         self.background: Final = BackgroundQueue(node)
         self._count = 0
@@ -278,7 +279,7 @@ class QueryQueue:
         batch.queries.sort(key=_DEADLINE)
         for pending in batch.queries:
             commands += pending.commands
-        self._node.outbox.job(QueryJob(self._count, commands, batch.for_store))
+        self._node.outbox.submit(QueryWork(self._count, commands, batch.for_store))
 
     def on_result(self, result: QueryResult) -> None:
         """Reply with the results. If the lease expired while the state was read, start a round instead.
@@ -349,7 +350,7 @@ class QueryQueue:
     def on_slow_query(
         self, token: int, results: list[CommandResult], position: int, began: float, *, notifies: bool
     ) -> QueryOverdue | None:
-        """The query at `position` of a job has run since `began`. Return whether to interrupt it.
+        """The query at `position` of a work item has run since `began`. Return whether to interrupt it.
 
         `results` has at least those before it. With `notifies`, tell its client that it runs.
         """
@@ -364,7 +365,7 @@ class QueryQueue:
             if position < 0:
                 break
         if self._is_abandoned(pending):
-            return QueryOverdue("its caller has stopped waiting", ends_job=True)
+            return QueryOverdue("its caller has stopped waiting", ends_work=True)
         if notifies and not node.connections.is_full(pending.origin):
             node.outbox.reply(pending.origin, QueryReply(pending.request_id, [], more=True))
         end, overdue = self._time_limit(pending, began)
@@ -380,7 +381,7 @@ class QueryQueue:
             end = max(pending.deadline, (began + pending.expiry) / 2)
             limit = f"its timeout of {seconds:.3g} s"
         reason = f"it did not return within {limit}; correct the query, or pass a longer timeout"
-        return end, QueryOverdue(reason, ends_job=seconds > NO_DEADLINE_SECONDS)
+        return end, QueryOverdue(reason, ends_work=seconds > NO_DEADLINE_SECONDS)
 
     def _continue_in_background(self, pending: PendingQuery, query: BackgroundQuery, needs_lease: bool) -> None:
         """Let another thread finish the first query of a request."""
@@ -410,10 +411,10 @@ class QueryQueue:
             if not is_interrupted(result):  # otherwise the next tick decides whether its caller still waits
                 self.run_postponed()
 
-    def abandoned_jobs(self, *, everything: bool = False) -> frozenset[int]:
-        """Return the tokens of the jobs whose callers have all stopped waiting; with `everything`, of all jobs."""
-        jobs = self._dispatched.items()
-        return frozenset(token for token, batch in jobs if everything or all(map(self._is_abandoned, batch.queries)))
+    def abandoned_work(self, *, everything: bool = False) -> frozenset[int]:
+        """Return the tokens of the work items whose callers have all stopped waiting, or of `everything`."""
+        items = self._dispatched.items()
+        return frozenset(token for token, batch in items if everything or all(map(self._is_abandoned, batch.queries)))
 
     def _is_abandoned(self, pending: PendingQuery) -> bool:
         return self._node.clock.now > pending.expiry or self._node.connections.has_left(pending.origin)
@@ -422,7 +423,7 @@ class QueryQueue:
 
     def run_postponed(self) -> None:
         """Give the next client that has read its results a turn, unless another one has its turn."""
-        if self._postponed_job in self._dispatched:
+        if self._postponed_work in self._dispatched:
             return
         origin = next((origin for origin in self._postponed if not self._node.connections.is_full(origin)), None)
         if origin is not None:
@@ -430,7 +431,7 @@ class QueryQueue:
             if others:
                 self._postponed[origin] = others
             self._dispatch(first)
-            self._postponed_job = self._count
+            self._postponed_work = self._count
 
     def _refuse_postponed(self, origin: Origin) -> None:
         text = f"node {self._node.config.node_id} has too many large results for this client; ask for fewer at once"

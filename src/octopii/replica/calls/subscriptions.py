@@ -19,7 +19,7 @@ from typing import Any, Final
 import msgspec
 
 from octopii.errors import OctopiiError, Overloaded, TooLarge
-from octopii.replica.apply.jobs import ApplyResult, HistoryRead, ObserveResult, QueryJob, RestoreResult, WatchResult
+from octopii.replica.apply.work import ApplyResult, HistoryRead, ObserveResult, QueryWork, RestoreResult, WatchResult
 from octopii.replica.calls.observed_queries import Observation, ObservedQueries
 from octopii.replica.calls.reads import QueryOverdue
 from octopii.replica.calls.subscription import Subscription
@@ -254,12 +254,12 @@ class Subscriptions:
         source = self._store_queries if result.for_store else self._queries
         source.on_result(result, self._node.clock.now)
 
-    def on_slow_query(self, job: QueryJob, began: float, *, notifies: bool) -> QueryOverdue | None:
+    def on_slow_query(self, work: QueryWork, began: float, *, notifies: bool) -> QueryOverdue | None:
         """An observed query has run since `began`. Return whether to interrupt it; see `QueryQueue.on_slow_query`."""
-        if job.for_store:
+        if work.for_store:
             return None
-        if not self._queries.on_slow_query(job.commands[0], notifies=notifies):
-            return QueryOverdue("nobody observes it any more", ends_job=True)
+        if not self._queries.on_slow_query(work.commands[0], notifies=notifies):
+            return QueryOverdue("nobody observes it any more", ends_work=True)
         limit = self._node.config.call_timeout
         if self._node.clock.now < began + limit * REPLY_MARGIN:
             return None

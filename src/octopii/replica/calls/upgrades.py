@@ -24,7 +24,7 @@ import msgspec
 import xxhash
 
 from octopii.errors import NoLeader, OctopiiError, VersionNotActive
-from octopii.replica.apply.jobs import ApplyResult, RestoreResult
+from octopii.replica.apply.work import ApplyResult, RestoreResult
 from octopii.replica.calls.proposals import ProposalQueue
 from octopii.replica.core.actions import Origin
 from octopii.replica.core.local_node import LocalNode

@@ -7,7 +7,7 @@ Changes come from the store's history, so nothing is stored for a watch but wher
     behind    It is new, or it had no room when something changed. The history is read for it alone, from `after` on.
     stalled   It has no room, and becomes behind when its client has acknowledged something.
 
-One job reads the history for all, so it sees one state. Whoever was read to the end is current afterwards.
+One work item reads the history for all, so it sees one state. Whoever was read to the end is current afterwards.
 
 A result is encoded once for all watches that get the same changes.
 """
@@ -16,19 +16,19 @@ from collections import Counter
 
 import msgspec
 
-from octopii.replica.apply.jobs import HistoryRead, WatchJob, WatchResult
+from octopii.replica.apply.work import HistoryRead, WatchResult, WatchWork
 from octopii.replica.calls.subscription import Subscription
 from octopii.replica.core.actions import ActionQueue, Origin
 from octopii.store.messages import RESERVED, Change, WatchedChanges, encode
 
-MAX_READS_PER_JOB = 100
-"""Watches that are read for alone in one job, because commands wait for its end."""
+MAX_READS_PER_WORK_ITEM = 100
+"""Watches that are read for alone in one work item, because commands wait for its end."""
 
 MAX_EVENT_BYTES = 256 << 10
 """Bytes of changes after which a result ends, at the end of a transaction."""
 
 READ_SECONDS = 0.005
-"""Time after which a job begins no further read."""
+"""Time after which a work item begins no further read."""
 
 
 class WatchSubscription(Subscription):
@@ -50,7 +50,7 @@ class Watches:
         self._behind: dict[WatchSubscription, None] = {}
         self._stalled: dict[WatchSubscription, None] = {}
         self._is_reading = False
-        self._read: dict[WatchSubscription, None] = {}  # those for which the job in progress reads alone
+        self._read: dict[WatchSubscription, None] = {}  # those for which the work item in progress reads alone
 
     def add(self, watch: WatchSubscription) -> None:
         """Begin to serve a watch."""
@@ -78,7 +78,7 @@ class Watches:
         return self._revision
 
     def has_sent(self, revision: int) -> bool:
-        """Whether no current watch waits for changes up to this revision, or will when the job in progress ends."""
+        """Whether no current watch waits for changes up to this revision, or will when the running read ends."""
         return self._revision >= revision or not (self._keys or self._prefixes or self._is_reading)
 
     def not_current(self) -> dict[Origin, list[int]]:
@@ -97,14 +97,14 @@ class Watches:
             return
         targets: dict[HistoryRead, None] = {}
         for watch in self._behind:
-            if watch.target in targets or len(targets) < MAX_READS_PER_JOB:
+            if watch.target in targets or len(targets) < MAX_READS_PER_WORK_ITEM:
                 targets[watch.target] = None
                 self._read[watch] = None
         for watch in self._read:
             del self._behind[watch]
         self._is_reading = True
         after = self._revision if has_current else None
-        self._outbox.job(WatchJob(after, list(targets), MAX_EVENT_BYTES, READ_SECONDS))
+        self._outbox.submit(WatchWork(after, list(targets), MAX_EVENT_BYTES, READ_SECONDS))
 
     def on_result(self, result: WatchResult) -> None:
         """The history was read: send the changes."""
@@ -119,7 +119,7 @@ class Watches:
         read, self._read = self._read, {}
         for watch in read:
             found = result.found.get(watch.target)
-            if found is None:  # the job had no time for it
+            if found is None:  # the work item had no time for it
                 self._behind[watch] = None
                 continue
             watch.send(self._outbox, found.result)

@@ -28,7 +28,7 @@ from typing import Final
 import msgspec
 
 from octopii.environment import RESULT_MARK
-from octopii.replica.apply.jobs import ApplyResult, FailureCause, LocalFailure, SnapshotManifest
+from octopii.replica.apply.work import ApplyResult, FailureCause, LocalFailure, SnapshotManifest
 from octopii.replica.apply.write_digests import MAX_NAMED_FIELDS, Comparison, field_names
 from octopii.replica.cluster.suspects import NO_MAJORITY, Suspects
 from octopii.replica.core.apply_pipeline import ApplyPipeline

@@ -2,11 +2,11 @@
 
 from collections.abc import Callable
 
-from octopii.replica.apply.jobs import (
+from octopii.replica.apply.work import (
     ApplyResult,
     SnapshotManifest,
-    WakeupJob,
     WakeupResult,
+    WakeupWork,
 )
 from octopii.replica.core.local_node import LocalNode
 from octopii.replica.core.replicated_clock import ReplicatedClock
@@ -85,7 +85,7 @@ class LeaderMaintenance:
         now = self._node.clock.now
         if self._asks_wakeup:
             self._asks_wakeup = False
-            self._node.outbox.job(WakeupJob())
+            self._node.outbox.submit(WakeupWork())
         if self._is_uncompared and now >= self._next_comparison:
             self._next_comparison = now + self._node.config.digest_interval
             self._propose(CompareDigests())

@@ -33,7 +33,7 @@ from typing import Final
 import msgspec
 
 from octopii.errors import ShuttingDown
-from octopii.replica.apply.jobs import ApplyResult, DigestJob, DigestResult, FailureCause, LocalFailure
+from octopii.replica.apply.work import ApplyResult, DigestResult, DigestWork, FailureCause, LocalFailure
 from octopii.replica.apply.write_digests import StateDigests
 from octopii.replica.cluster.catch_up import CatchUp
 from octopii.replica.cluster.divergence import DivergenceDetector, Resync
@@ -79,7 +79,7 @@ class ReplayCheck:
         self._ask_at = self._next_checkpoint = node.clock.now
         self._waits_since: float | None = None  # when nothing was left to do but wait for the others
         self._awaited_sync = 0  # makes the new code durable
-        self._pending_jobs = 0
+        self._pending_work = 0
         self._is_stopping = False
         self._may_vouch = node.config.accept_replay  # for itself, if no member confirms or contradicts it
         self._was_unconfirmed = False
@@ -183,15 +183,15 @@ class ReplayCheck:
             self._continue_confirmation()
         elif saved is not None and self._last_command_index <= saved.digests.index:
             self.is_active = False
-        elif self._catch_up.is_done and node.clock.now >= self._next_checkpoint and not self._pending_jobs:
+        elif self._catch_up.is_done and node.clock.now >= self._next_checkpoint and not self._pending_work:
             self._next_checkpoint = node.clock.now + CHECKPOINT_SECONDS
             self._request_digests()
 
     # --- checkpoints --------------------------------------------------------------------------------------------------
 
     def _request_digests(self, expected: StateDigests | None = None) -> None:
-        self._pending_jobs += 1
-        self._node.outbox.job(DigestJob(expected))
+        self._pending_work += 1
+        self._node.outbox.submit(DigestWork(expected))
 
     def begin_at_stop(self) -> bool:
         """Save a last checkpoint; False if there is nothing to save. No call gets a result from now on."""
@@ -204,15 +204,15 @@ class ReplayCheck:
     @property
     def is_idle(self) -> bool:
         """Whether a stop has no checkpoint to wait for."""
-        return not self._pending_jobs
+        return not self._pending_work
 
     def on_digests(self, result: DigestResult) -> None:
         """Save the digests, if they cover what earlier processes of this node have applied."""
-        self._pending_jobs -= 1
+        self._pending_work -= 1
         digests, saved = result.digests, self._store.newest
         if digests is None or self._is_unconfirmed or self._node.availability.failure is not None:
             return
-        is_final = self._is_stopping and not self._pending_jobs
+        is_final = self._is_stopping and not self._pending_work
         has_replayed = digests.index >= (self._stopped_at or self._own_end) or self._catch_up.is_done
         if has_replayed and digests.index >= self._checkpoint_index:
             agreed = self._detector.suspects.agreed_index(self._node.config.node_id)

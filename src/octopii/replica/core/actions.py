@@ -5,7 +5,7 @@ from typing import TypeAlias
 import msgspec
 
 from octopii.raft import Entry
-from octopii.replica.apply.jobs import ApplyJob, Job
+from octopii.replica.apply.work import ApplyWork, Work
 from octopii.walrus import SyncTicket
 from octopii.wire.peer_messages import ForwardedReply
 from octopii.wire.peers import NodeMessage
@@ -26,13 +26,13 @@ class Actions(msgspec.Struct):
 
     messages: dict[int, list[NodeMessage]] = msgspec.field(default_factory=dict)
     replies: list[tuple[Origin, Reply]] = msgspec.field(default_factory=list)
-    jobs: list[Job] = msgspec.field(default_factory=list)
+    work: list[Work] = msgspec.field(default_factory=list)
     sync: SyncTicket | None = None
     more: bool = False
     """Whether to poll again right after this. The messages go out before the disk's part of the step begins."""
 
     def __bool__(self) -> bool:
-        return bool(self.messages or self.replies or self.jobs or self.sync is not None)
+        return bool(self.messages or self.replies or self.work or self.sync is not None)
 
 
 class ActionQueue:
@@ -57,14 +57,14 @@ class ActionQueue:
         else:
             self._actions.replies.append((origin, reply))
 
-    def job(self, job: Job) -> None:
-        """Queue a job for the apply thread."""
+    def submit(self, work: Work) -> None:
+        """Queue a work item for the apply thread."""
         if self._deferred_entries:
             self.release_entries()
-        self._actions.jobs.append(job)
+        self._actions.work.append(work)
 
     def defer_entries(self, entries: list[Entry], *, until: float, completes_group: bool) -> None:
-        """Have entries without membership changes applied later, in one job with others, but before any other job."""
+        """Have entries without membership changes applied later, together with others, but before any other work."""
         self._deferred_entries += entries
         if self.next_wake is None:
             self.next_wake = until
@@ -72,8 +72,8 @@ class ActionQueue:
             self.is_group_complete = True
 
     def release_entries(self) -> None:
-        """Queue the job for the deferred entries."""
-        self._actions.jobs.append(ApplyJob(self._deferred_entries, {}))
+        """Queue the work item for the deferred entries."""
+        self._actions.work.append(ApplyWork(self._deferred_entries, {}))
         self._deferred_entries, self.next_wake, self.is_group_complete = [], None, False
 
     @property

@@ -15,12 +15,12 @@ import msgspec
 from octopii.config import Config
 from octopii.raft import ConfState, Entry, MembershipChange, apply_change
 from octopii.raft.messages import MEMBERSHIP
-from octopii.replica.apply.jobs import (
+from octopii.replica.apply.work import (
     AppliedMembershipChange,
-    ApplyJob,
     ApplyResult,
-    RestoreJob,
+    ApplyWork,
     RestoreResult,
+    RestoreWork,
     SnapshotManifest,
     StateMachineError,
 )
@@ -39,7 +39,7 @@ They are dispatched all at once.
 """
 
 GROUP_SECONDS = 0.02
-"""Maximum delay of entries that nobody waits for on this node. Any other job, such as a query, releases them first.
+"""Maximum delay of entries that nobody waits for on this node. Any other work, such as a query, releases them first.
 
 Small ones are applied in groups, with one wake-up of the apply thread. A group waits for the end of a running sync:
 otherwise the apply thread would hold the interpreter lock when the acknowledgement is due.
@@ -108,7 +108,7 @@ class ApplyPipeline:
         self.dispatched_index = manifest.index
         payload = self._directory.snapshots.open(manifest)
         self._payloads.append(payload)
-        self._outbox.job(RestoreJob(manifest, payload.view()))
+        self._outbox.submit(RestoreWork(manifest, payload.view()))
 
     @property
     def is_restoring(self) -> bool:
@@ -143,7 +143,7 @@ class ApplyPipeline:
                 self._group_ends = now + GROUP_SECONDS
             self._outbox.defer_entries(entries, until=now + GROUP_SECONDS, completes_group=is_last)
         else:
-            self._outbox.job(ApplyJob(entries, applied, payloads))
+            self._outbox.submit(ApplyWork(entries, applied, payloads))
         return for_core
 
     def can_rewind_to(self, manifest: SnapshotManifest) -> bool:

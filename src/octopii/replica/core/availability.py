@@ -5,7 +5,7 @@ from collections.abc import Callable
 import msgspec
 
 from octopii.errors import DiskFull, NoCluster, NoLeader, NotApplied, OctopiiError, RemovedNode, ShuttingDown
-from octopii.replica.apply.jobs import LocalFailure
+from octopii.replica.apply.work import LocalFailure
 from octopii.wire.failures import failure_from_error
 from octopii.wire.handshake import SharedSettings
 from octopii.wire.requests import Failure

@@ -20,7 +20,7 @@ import msgspec
 from octopii.durability import Milliseconds, SyncEach
 from octopii.errors import LogFull
 from octopii.raft import Message, Ready
-from octopii.replica.apply.jobs import SnapshotManifest
+from octopii.replica.apply.work import SnapshotManifest
 from octopii.replica.core.local_node import LocalNode
 from octopii.walrus import SyncTicket
 

@@ -6,7 +6,7 @@ from typing import Final
 from octopii.config import Config
 from octopii.errors import ConfigError, CorruptLogError, LogInUse
 from octopii.raft import HardState
-from octopii.replica.apply.jobs import SnapshotManifest
+from octopii.replica.apply.work import SnapshotManifest
 from octopii.replica.disk.checkpoint import CheckpointStore
 from octopii.replica.disk.identity import IdentityStore
 from octopii.replica.disk.log_repair import cut_topic, repair_log

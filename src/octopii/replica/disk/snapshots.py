@@ -28,8 +28,8 @@ import xxhash
 
 from octopii.errors import CorruptLogError, ShuttingDown
 from octopii.raft import Snapshot, SnapshotMetadata, SnapshotTemporarilyUnavailable
-from octopii.replica.apply.jobs import CapturedSnapshot, SnapshotFailed, SnapshotManifest, SnapshotWritten
 from octopii.replica.apply.sessions import encode_session
+from octopii.replica.apply.work import CapturedSnapshot, SnapshotFailed, SnapshotManifest, SnapshotWritten
 from octopii.replica.disk.storage import SCAN_BYTES, last_record
 from octopii.walrus import Log
 from octopii.walrus.filesystem import File, FileSystem
@@ -237,7 +237,7 @@ class SnapshotStore:
     def read_back(
         self, view: CapturedSnapshot, written: SnapshotWritten | SnapshotFailed, pause: Callable[[], None] = _no_pause
     ) -> SnapshotWritten | SnapshotFailed:
-        """Check that a snapshot's file is intact and can be restored. May run in parallel with later jobs.
+        """Check that a snapshot's file is intact and can be restored. May run in parallel with later work items.
 
         `pause` is called after each step of at most 1 MiB. An exception that it raises ends the check.
         """

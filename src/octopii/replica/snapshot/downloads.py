@@ -3,7 +3,7 @@
 import msgspec
 
 from octopii.errors import NotApplied
-from octopii.replica.apply.jobs import SnapshotManifest
+from octopii.replica.apply.work import SnapshotManifest
 from octopii.replica.core.actions import Origin
 from octopii.replica.core.local_node import LocalNode
 from octopii.replica.disk.snapshots import SnapshotPayload, encode_manifest

@@ -11,7 +11,7 @@ class may not read the new snapshot. It has up to four starting points, each wit
 The history only uses disk space that the node can spare.
 """
 
-from octopii.replica.apply.jobs import SnapshotManifest
+from octopii.replica.apply.work import SnapshotManifest
 from octopii.replica.core.apply_pipeline import ApplyPipeline
 from octopii.replica.core.local_node import LocalNode
 from octopii.replica.snapshot.snapshot_transfer import SnapshotSender

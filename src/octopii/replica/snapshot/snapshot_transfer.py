@@ -28,7 +28,7 @@ from collections.abc import Callable, Iterator
 import msgspec
 
 from octopii.raft import Message, MessageType, Snapshot, SnapshotMetadata
-from octopii.replica.apply.jobs import SnapshotManifest
+from octopii.replica.apply.work import SnapshotManifest
 from octopii.replica.core.local_node import LocalNode
 from octopii.replica.disk.snapshots import IncomingSnapshot, SnapshotPayload, decode_manifest, encode_manifest
 from octopii.wire.entries import truncate_text

@@ -4,12 +4,12 @@ from collections.abc import Callable
 
 import msgspec
 
-from octopii.replica.apply.jobs import (
+from octopii.replica.apply.work import (
     ApplyResult,
     FailureCause,
     SnapshotFailed,
-    SnapshotJob,
     SnapshotManifest,
+    SnapshotWork,
 )
 from octopii.replica.core.apply_pipeline import ApplyPipeline
 from octopii.replica.core.local_node import LocalNode
@@ -127,7 +127,7 @@ class Snapshotter:
         self._began = self._node.clock.now
         self._entry_bytes = 0
         self._covered_index, self._covered_seconds = pipeline.dispatched_index, self._apply_seconds
-        self._node.outbox.job(SnapshotJob(reason, self.is_routine))
+        self._node.outbox.submit(SnapshotWork(reason, self.is_routine))
 
     @property
     def _is_worthwhile(self) -> bool:

@@ -30,19 +30,19 @@ import msgspec
 from octopii.errors import CommandError, NotApplied, reduce_exception
 from octopii.raft import ConfState, Entry, Message, MessageType, Role
 from octopii.replica.apply.applier import Applier
-from octopii.replica.apply.jobs import (
+from octopii.replica.apply.work import (
     AppliedMembershipChange,
-    ApplyJob,
     ApplyResult,
+    ApplyWork,
     CapturedSnapshot,
     FailureCause,
-    Job,
-    JobResult,
     LocalFailure,
-    QueryJob,
     QueryResult,
-    RestoreJob,
+    QueryWork,
     RestoreResult,
+    RestoreWork,
+    Work,
+    WorkResult,
 )
 from octopii.replica.calls.proposals import MAX_UNAPPLIED_BYTES
 from octopii.sim.checks.clock_check import ClockCheck, WrongTime
@@ -200,8 +200,8 @@ class Checker(Observer):
         if isinstance(request, Query) and request.consistency is Consistency.LINEARIZABLE:
             self._minimum_indexes[origin, request.request_id] = self.commit_index
 
-    def _check_freshness(self, node: SimulatedNode, job: QueryJob) -> None:
-        for query in node.replica.queries._dispatched[job.token].queries:
+    def _check_freshness(self, node: SimulatedNode, work: QueryWork) -> None:
+        for query in node.replica.queries._dispatched[work.token].queries:
             minimum_index = self._minimum_indexes.pop((query.origin, query.request_id), 0)
             if node.applier.index < minimum_index:
                 detail = (
@@ -232,10 +232,10 @@ class Checker(Observer):
                 if output.term >= view.acknowledged_term:
                     view.acknowledged_term, view.acknowledged_vote = output.term, vote
 
-    def on_job_done(self, node: SimulatedNode, job: Job, result: JobResult) -> None:
-        """Check the results of apply, query, restore and snapshot jobs."""
+    def on_job_done(self, node: SimulatedNode, job: Work, result: WorkResult) -> None:
+        """Check the results of apply, query, restore and snapshot work items."""
         view = self.views[node.id]
-        if isinstance(job, ApplyJob):
+        if isinstance(job, ApplyWork):
             assert isinstance(result, ApplyResult)
             self.reference.follow(job)
             self.on_store_applied(self.reference.applier.store)
@@ -248,10 +248,10 @@ class Checker(Observer):
             if result.index == self.reference.index:
                 self.compare_with_reference(node)
         elif isinstance(result, QueryResult):
-            assert isinstance(job, QueryJob)
+            assert isinstance(job, QueryWork)
             if result.failure is None:  # otherwise there is no reply
                 self._check_freshness(node, job)
-        elif isinstance(job, RestoreJob):
+        elif isinstance(job, RestoreWork):
             assert isinstance(result, RestoreResult)
             self._check_snapshot(node, job.manifest.index, job.manifest.term)
             if job.manifest.index < view.applied and node.replica.availability.unconfirmed is None:
@@ -455,7 +455,7 @@ class Checker(Observer):
             self._defer(Violation("state-machine safety", detail, node=node_id))
 
     def _defer(self, violation: Violation) -> None:
-        """Store a violation found during `apply`, whose exceptions become results. It is raised after the job."""
+        """Store a violation found during `apply`, whose exceptions become results. It is raised after the work item."""
         if self._deferred_violation is None:
             self._deferred_violation = violation
 
@@ -499,10 +499,10 @@ class Checker(Observer):
                 if snapshot_bytes(mine.store) != snapshot_bytes(other.store):
                     self._fail(node, "state-machine safety", f"the reference and {name} differ in the built-in store")
 
-    def start_from_snapshot(self, job: RestoreJob, before: "Checker") -> None:
+    def start_from_snapshot(self, work: RestoreWork, before: "Checker") -> None:
         """Continue from the first snapshot of a new cluster. It contains all that the old cluster applied."""
-        manifest = job.manifest
-        self.reference.restore(job)
+        manifest = work.manifest
+        self.reference.restore(work)
         self.commit_index = manifest.index
         self.committed[manifest.index] = (manifest.term, manifest.term)
         self.cluster_id = manifest.members.cluster_id
@@ -592,9 +592,9 @@ class Reference:
         """The index of the last applied entry."""
         return self.applier.index
 
-    def restore(self, job: RestoreJob) -> None:
+    def restore(self, work: RestoreWork) -> None:
         """Restore a snapshot, and apply the entries after it."""
-        restored = self.applier.run(job)
+        restored = self.applier.run(work)
         assert isinstance(restored, RestoreResult)
         assert restored.failure is None
 
@@ -602,13 +602,13 @@ class Reference:
         """Return session, number and command of each executed call."""
         return {(session, number, command) for (session, number), command in self.calls.items()}
 
-    def follow(self, job: ApplyJob) -> None:
+    def follow(self, work: ApplyWork) -> None:
         """Apply new entries, and check that each call of a session is executed once."""
-        for entry in job.entries:
+        for entry in work.entries:
             if entry.index != self.index + 1:
                 continue
             self._log.append(entry)
-            self._changes |= job.changes
+            self._changes |= work.changes
             failure = self._apply(entry)
             while failure is not None and failure.cause is FailureCause.VERSION and self._next_factories:
                 self.applier = self._next_version()
@@ -617,7 +617,7 @@ class Reference:
 
     def _apply(self, entry: Entry) -> LocalFailure | None:
         self._executed.clear()
-        result = self.applier.run(ApplyJob([entry], self._changes))
+        result = self.applier.run(ApplyWork([entry], self._changes))
         assert isinstance(result, ApplyResult)
         if self._executed:
             self._check_once(entry)

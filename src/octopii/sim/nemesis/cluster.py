@@ -10,7 +10,7 @@ from collections.abc import Callable, Generator
 
 from octopii.config import Config
 from octopii.errors import CorruptLogError, NotApplied, OutcomeUnknown, RemovedNode
-from octopii.replica.apply.jobs import FailureCause, RestoreJob
+from octopii.replica.apply.work import FailureCause, RestoreWork
 from octopii.sim.checks.invariants import Violation
 from octopii.sim.nemesis.plan import KIB, Plan
 from octopii.sim.world.client import ClientCall, SimulatedClient
@@ -89,7 +89,7 @@ class Cluster:
         self.is_deploying: bool = False
         self.removed_running: set[int] = set()  # nodes that were removed but still run
         self.held_back: SimulatedNode | None = None  # a node that must not be started yet
-        self.on_rebuilt: Callable[[RestoreJob | None], None] = lambda job: None  # gets a new cluster's first state
+        self.on_rebuilt: Callable[[RestoreWork | None], None] = lambda work: None  # gets a new cluster's first state
         self.build_all()
 
     def build_all(self) -> None:

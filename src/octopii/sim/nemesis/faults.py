@@ -363,7 +363,7 @@ def _drift_bound(cluster: Cluster, node: SimulatedNode) -> float:
 
 
 def slow_apply(cluster: Cluster, fault: Fault) -> EndFault:
-    """Each job of a node's apply thread takes up to two seconds longer."""
+    """Each work item of a node's apply thread takes up to two seconds longer."""
     node = choose_running(cluster, fault)
     if node is None:
         return SKIPPED

@@ -1,6 +1,6 @@
 """New clusters at the addresses of old ones, from a backup or without any data."""
 
-from octopii.replica.apply.jobs import CapturedSnapshot, RestoreJob, SnapshotJob, SnapshotWritten
+from octopii.replica.apply.work import CapturedSnapshot, RestoreWork, SnapshotWork, SnapshotWritten
 from octopii.replica.backup.backup_file import encode_header
 from octopii.replica.backup.restore import bootstrap_from_file
 from octopii.replica.disk.identity import ID_BYTES
@@ -24,7 +24,7 @@ def complete_nodes(cluster: Cluster) -> list[SimulatedNode]:
 
 def create_backup(node: SimulatedNode) -> bytes:
     """Return the state of a node, in the format of `octopii snapshot save`."""
-    view = node.applier.run(SnapshotJob("a backup"))
+    view = node.applier.run(SnapshotWork("a backup"))
     assert isinstance(view, CapturedSnapshot)
     vfs = MemoryFileSystem()
     with Log("/backup", vfs=vfs) as log:
@@ -64,7 +64,7 @@ def rebuild(cluster: Cluster, backup: bytes | None) -> None:
     cluster.start()
 
 
-def _restored(node: SimulatedNode, backup: bytes) -> RestoreJob:
+def _restored(node: SimulatedNode, backup: bytes) -> RestoreWork:
     """Restore the backup on the first node of a new cluster, as `octopii serve --restore` does."""
     path = "/backup"
     file = node.vfs.open(path, create=True)
@@ -78,7 +78,7 @@ def _restored(node: SimulatedNode, backup: bytes) -> RestoreJob:
         cluster_id=node.world.rng.randbytes(ID_BYTES),
     )
     data = _read(SnapshotPayload(node.vfs, f"{node.config.effective_data_dir}/{manifest.file_name}", manifest.size))
-    return RestoreJob(manifest, memoryview(data))
+    return RestoreWork(manifest, memoryview(data))
 
 
 def _read(payload: SnapshotPayload) -> bytes:

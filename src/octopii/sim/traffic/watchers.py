@@ -23,7 +23,7 @@ from octopii.client.api.mirror import MirroredValues
 from octopii.client.core.subscriptions import PendingObservation
 from octopii.errors import OctopiiError, RevisionCompacted
 from octopii.replica.apply.applier import Applier
-from octopii.replica.apply.jobs import QueryJob
+from octopii.replica.apply.work import QueryWork
 from octopii.replica.calls.watches import MAX_EVENT_BYTES
 from octopii.sim.checks.invariants import Violation
 from octopii.sim.traffic.programs import Program
@@ -191,7 +191,7 @@ class Watchers:
                 return False
         if self._query is None or not self._programs:
             return True
-        return applier._query(QueryJob(0, [self._query])).results == [self._result]
+        return applier._query(QueryWork(0, [self._query])).results == [self._result]
 
     # --- programs -----------------------------------------------------------------------------------------------------
 

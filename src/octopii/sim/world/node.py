@@ -1,7 +1,7 @@
 """One simulated node: a disk that survives crashes and, while the node runs, a replica with its threads.
 
 The node uses the same `ReplicaDriver` as `node/driver.py`. Only the threads and connections are simulated: the results
-of jobs and syncs come after a simulated time, and power may fail at any disk operation.
+of work items and syncs come after a simulated time, and power may fail at any disk operation.
 """
 
 import math
@@ -18,8 +18,8 @@ import msgspec
 from octopii.config import Config
 from octopii.errors import OctopiiError
 from octopii.replica.apply.applier import MAX_QUERY_BYTES, Applier
-from octopii.replica.apply.background import run_background_job
-from octopii.replica.apply.jobs import BackgroundJob, CapturedSnapshot, Job, JobResult
+from octopii.replica.apply.background import run_background_work
+from octopii.replica.apply.work import BackgroundWork, CapturedSnapshot, Work, WorkResult
 from octopii.replica.core.actions import Actions, Origin
 from octopii.replica.core.local_node import Connections
 from octopii.replica.disk.data_directory import DataDirectory
@@ -51,35 +51,35 @@ class ApplyThread:
 
     def __init__(self, node: "SimulatedNode") -> None:
         self._node = node
-        self._jobs: deque[Job] = deque()
+        self._queue: deque[Work] = deque()
         self._busy = False
 
-    def submit(self, jobs: list[Job]) -> None:
-        """Add jobs to the queue."""
-        self._jobs += jobs
+    def submit(self, items: list[Work]) -> None:
+        """Add work items to the queue."""
+        self._queue += items
         self._next()
 
     def _next(self) -> None:
         node = self._node
-        if self._busy or not self._jobs or not node.up or node.driver.is_stopped:
+        if self._busy or not self._queue or not node.up or node.driver.is_stopped:
             return
         self._busy = True
-        job = self._jobs.popleft()
+        work = self._queue.popleft()
         seconds = node.world.between(node.world.conditions.job_time) + node.slow_apply
-        node.later(seconds, lambda: self._run(job))
+        node.later(seconds, lambda: self._run(work))
 
-    def _run(self, job: Job) -> None:
+    def _run(self, work: Work) -> None:
         node = self._node
         if node.paused:
-            node.postpone(lambda: self._run(job))
+            node.postpone(lambda: self._run(work))
             return
-        if isinstance(job, BackgroundJob):
-            node.later(node.world.between(BACKGROUND_QUERY_TIME), partial(self._finish_query, job))
+        if isinstance(work, BackgroundWork):
+            node.later(node.world.between(BACKGROUND_QUERY_TIME), partial(self._finish_query, work))
             self._busy = False
             self._next()
             return
-        result: JobResult = node.applier.run(job)
-        node.world.observer.on_job_done(node, job, result)
+        result: WorkResult = node.applier.run(work)
+        node.world.observer.on_job_done(node, work, result)
         if isinstance(result, CapturedSnapshot) and result.source.is_frozen:
             view = result
             node.later(node.world.between(VIEW_TIME), lambda: self._write(view))
@@ -89,12 +89,12 @@ class ApplyThread:
             self._busy = False
         else:
             self._busy = False
-            node.enter(lambda: node.replica.on_job_done(result))
+            node.enter(lambda: node.replica.on_work_done(result))
         self._next()
 
-    def _finish_query(self, job: BackgroundJob) -> None:
+    def _finish_query(self, work: BackgroundWork) -> None:
         node = self._node
-        node.enter(lambda: node.replica.on_job_done(run_background_job(job, has_deadline=False)))
+        node.enter(lambda: node.replica.on_work_done(run_background_work(work, has_deadline=False)))
 
     def _write(self, view: CapturedSnapshot) -> None:
         node = self._node
@@ -103,7 +103,7 @@ class ApplyThread:
         except PowerLoss:
             node.crash()
             return
-        node.enter(lambda: node.replica.on_job_done(result))
+        node.enter(lambda: node.replica.on_work_done(result))
 
 
 # --- sync thread -----------------------------------------------------------------------------------------------------
@@ -213,7 +213,7 @@ class SimulatedNode:
         self.clock_rate: float = 1.0
         self.paused_sync: bool = False
         self.slow_sync: float = 0.0  # extra seconds for each sync
-        self.slow_apply: float = 0.0  # extra seconds for each job
+        self.slow_apply: float = 0.0  # extra seconds for each work item
         self.sync_time: tuple[float, float] | None = None  # if this disk differs from `NetworkConditions.sync_time`
         self.crash_after_messages: int = 0  # 0 means never
         self.fails_apply = False  # the next command raises MemoryError
@@ -328,7 +328,7 @@ class SimulatedNode:
             replica,
             send=self._send,
             reply=self._reply,
-            start_jobs=self._apply.submit,
+            start_work=self._apply.submit,
             start_sync=self.syncs.submit,
             close_where=self._close_where,
         )
@@ -366,7 +366,7 @@ class SimulatedNode:
         assert self.up
         self.world.trace.note(self.world.now, self.id, "begins a graceful shutdown")
         self._stop_deadline = self.world.now + STOP_TIMEOUT * self.config.election_timeout
-        self._continue_stop(self.driver.stop(until=self._until, disconnect=_at_once, finish_jobs=_at_once))
+        self._continue_stop(self.driver.stop(until=self._until, disconnect=_at_once, finish_work=_at_once))
 
     async def _until(self, condition: Callable[[], bool]) -> None:
         self.enter(_nothing)
@@ -638,8 +638,8 @@ class Observer:
     def on_send(self, node: SimulatedNode, peer: int, outputs: list[NodeMessage]) -> None:
         """Called when a node sends messages, which may get lost."""
 
-    def on_job_done(self, node: SimulatedNode, job: Job, result: JobResult) -> None:
-        """Called when the apply thread has finished a job, before the replica gets the result."""
+    def on_job_done(self, node: SimulatedNode, job: Work, result: WorkResult) -> None:
+        """Called when the apply thread has finished a work item, before the replica gets the result."""
 
 
 class World(Timeline):

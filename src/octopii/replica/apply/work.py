@@ -1,8 +1,8 @@
-"""The jobs of the apply thread, and their results.
+"""The work of the apply thread: its kinds of work items, and their results.
 
-The replica never calls the user's code itself: the driver runs jobs one at a time, in order, with `Applier.run`. Only
-the `CapturedSnapshot` that a snapshot job returns may be written in parallel with later jobs. A `BackgroundJob` is not
-for the `Applier`: the driver runs it in parallel, with `run_background_job`.
+The replica never calls the user's code itself: the driver runs work items one at a time, in order, with `Applier.run`.
+Only the `CapturedSnapshot` that a snapshot work item returns may be written in parallel with later work items. A
+`BackgroundWork` is not for the `Applier`: the driver runs it in parallel, with `run_background_work`.
 """
 
 import enum
@@ -36,7 +36,7 @@ class StateMachineError(msgspec.Struct, frozen=True):
     trace: str
 
 
-# --- jobs -------------------------------------------------------------------------------------------------------------
+# --- work -------------------------------------------------------------------------------------------------------------
 
 
 class AppliedMembershipChange(msgspec.Struct, frozen=True):
@@ -46,7 +46,7 @@ class AppliedMembershipChange(msgspec.Struct, frozen=True):
     added: list[MemberInfo]
 
 
-class ApplyJob(msgspec.Struct, frozen=True):
+class ApplyWork(msgspec.Struct, frozen=True):
     """Apply committed entries, in order.
 
     `changes` has the outcome of each membership entry among them by index; entry 1 counts as one. `payloads` has the
@@ -58,7 +58,7 @@ class ApplyJob(msgspec.Struct, frozen=True):
     payloads: dict[int, EntryPayload] = msgspec.field(default_factory=dict)
 
 
-class QueryJob(msgspec.Struct, frozen=True):
+class QueryWork(msgspec.Struct, frozen=True):
     """Run queries on the current state of the user's state machine, or of the store. The result has the same token."""
 
     token: int
@@ -66,7 +66,7 @@ class QueryJob(msgspec.Struct, frozen=True):
     for_store: bool = False
 
 
-class BackgroundJob(msgspec.Struct, frozen=True):
+class BackgroundWork(msgspec.Struct, frozen=True):
     """Finish a query that began after entry `index`, beside the apply thread. The result has the same token."""
 
     token: int
@@ -74,7 +74,7 @@ class BackgroundJob(msgspec.Struct, frozen=True):
     index: int
 
 
-class ObserveJob(msgspec.Struct, frozen=True):
+class ObserveWork(msgspec.Struct, frozen=True):
     """Run queries that clients observe, each in turn, and begin none after `seconds`."""
 
     queries: list[bytes]
@@ -90,7 +90,7 @@ class HistoryRead(msgspec.Struct, frozen=True):
     after: int
 
 
-class WatchJob(msgspec.Struct, frozen=True):
+class WatchWork(msgspec.Struct, frozen=True):
     """Read the history of the store: all changes after revision `after`, unless it is None; and each of `reads`.
 
     A read ends after `max_bytes`, with its transaction. None begins after `seconds`.
@@ -102,32 +102,34 @@ class WatchJob(msgspec.Struct, frozen=True):
     seconds: float
 
 
-class WakeupJob(msgspec.Struct, frozen=True):
+class WakeupWork(msgspec.Struct, frozen=True):
     """Ask the state machine when it has to be compacted next."""
 
 
-class DigestJob(msgspec.Struct, frozen=True):
+class DigestWork(msgspec.Struct, frozen=True):
     """Read the digests of the state. If `expected` is given, a later entry has to leave these, or applying stops."""
 
     expected: StateDigests | None = None
 
 
-class SnapshotJob(msgspec.Struct, frozen=True):
+class SnapshotWork(msgspec.Struct, frozen=True):
     """Capture the current state. Unless it `is_routine`, other code may restore it next."""
 
     reason: str
     is_routine: bool = True
 
 
-class RestoreJob(msgspec.Struct, frozen=True):
+class RestoreWork(msgspec.Struct, frozen=True):
     """Replace the state with a snapshot. `data` is its verified payload."""
 
     manifest: "SnapshotManifest"
     data: memoryview
 
 
-ApplierJob: TypeAlias = ApplyJob | QueryJob | ObserveJob | WatchJob | WakeupJob | DigestJob | SnapshotJob | RestoreJob
-Job: TypeAlias = ApplierJob | BackgroundJob
+ApplierWork: TypeAlias = (
+    ApplyWork | QueryWork | ObserveWork | WatchWork | WakeupWork | DigestWork | SnapshotWork | RestoreWork
+)
+Work: TypeAlias = ApplierWork | BackgroundWork
 
 
 class SnapshotManifest(msgspec.Struct, array_like=True, kw_only=True, frozen=True):
@@ -238,7 +240,7 @@ class LocalFailure(msgspec.Struct, frozen=True):
 
 
 class ApplyResult(msgspec.Struct, frozen=True):
-    """Result of an `ApplyJob`. All entries up to `index` have been applied.
+    """Result of an `ApplyWork`. All entries up to `index` have been applied.
 
     - `slow` lists commands above the time limit as (index, command bytes, seconds).
     - `members` is a copy of the member list if it has changed, else None; `conf_state` is the matching membership.
@@ -292,7 +294,7 @@ class ApplyResult(msgspec.Struct, frozen=True):
 
 
 class QueryResult(msgspec.Struct, frozen=True):
-    """Result of a `QueryJob`: one result per query that has run. `background` is the rest of the query after those."""
+    """Result of a `QueryWork`: one result per query that has run. `background` is the rest of the next query."""
 
     token: int
     results: list[CommandResult]
@@ -302,7 +304,7 @@ class QueryResult(msgspec.Struct, frozen=True):
 
 
 class BackgroundResult(msgspec.Struct, frozen=True):
-    """Result of a `BackgroundJob`."""
+    """Result of a `BackgroundWork`."""
 
     token: int
     result: CommandResult
@@ -310,7 +312,7 @@ class BackgroundResult(msgspec.Struct, frozen=True):
 
 
 class ObserveResult(msgspec.Struct, frozen=True):
-    """Result of an `ObserveJob`: the results of the first queries, those that have run, and the time that they took."""
+    """Result of an `ObserveWork`: the results of the first queries, those that have run, and the time that they took."""
 
     results: list[CommandResult]
     seconds: float
@@ -327,7 +329,7 @@ class FoundChanges(msgspec.Struct, frozen=True):
 
 
 class WatchResult(msgspec.Struct, frozen=True):
-    """Result of a `WatchJob`, at the store's `revision`. `changes` is None if they are no longer kept.
+    """Result of a `WatchWork`, at the store's `revision`. `changes` is None if they are no longer kept.
 
     `found` lacks the reads for which there was no time.
     """
@@ -339,14 +341,14 @@ class WatchResult(msgspec.Struct, frozen=True):
 
 
 class WakeupResult(msgspec.Struct, frozen=True):
-    """Result of a `WakeupJob`, in seconds of replicated time (`clock.monotonic()`)."""
+    """Result of a `WakeupWork`, in seconds of replicated time (`clock.monotonic()`)."""
 
     wakeup: float | None
     errors: list[StateMachineError] = []
 
 
 class DigestResult(msgspec.Struct, frozen=True):
-    """Result of a `DigestJob`; None if the replica has stopped applying."""
+    """Result of a `DigestWork`; None if the replica has stopped applying."""
 
     digests: StateDigests | None
 
@@ -354,9 +356,9 @@ class DigestResult(msgspec.Struct, frozen=True):
 class CapturedSnapshot(msgspec.Struct, frozen=True):
     """A captured state. `sessions` are copies, and `store` is frozen.
 
-    Consume `source` before the next job, unless it is frozen: then later jobs may run in parallel. `verify` raises an
-    exception if the state machine could not restore the written payload. It is a generator; the caller pauses where it
-    yields. None checks nothing.
+    Consume `source` before the next work item, unless it is frozen: then later work items may run in parallel. `verify`
+    raises an exception if the state machine could not restore the written payload. It is a generator; the caller pauses
+    where it yields. None checks nothing.
     """
 
     manifest: SnapshotManifest
@@ -384,7 +386,7 @@ class SnapshotWritten(msgspec.Struct, frozen=True):
 
 
 class RestoreResult(msgspec.Struct, frozen=True):
-    """Result of a `RestoreJob`. `leases` are those of the store, with their ttl in seconds."""
+    """Result of a `RestoreWork`. `leases` are those of the store, with their ttl in seconds."""
 
     manifest: SnapshotManifest
     failure: LocalFailure | None
@@ -397,7 +399,7 @@ class RestoreResult(msgspec.Struct, frozen=True):
     paused_at: int = 0
 
 
-JobResult: TypeAlias = (
+WorkResult: TypeAlias = (
     ApplyResult
     | QueryResult
     | BackgroundResult

@@ -1,4 +1,4 @@
-"""Small jobs of the built-in store run on the node's thread; the user's code and everything behind it never do."""
+"""Brief work of the built-in store runs on the node's thread; the user's code and everything behind it never does."""
 
 import asyncio
 import threading
@@ -10,7 +10,7 @@ from octopii.jobs.messages import GetJobStatus
 from octopii.machines import KvStateMachine
 from octopii.node.workers import MAX_BRIEF_BYTES, MAX_BRIEF_COMMANDS, MAX_BRIEF_LEASE_KEYS, is_brief
 from octopii.raft import Entry, EntryKind
-from octopii.replica.apply.jobs import ApplyJob, QueryJob
+from octopii.replica.apply.work import ApplyWork, QueryWork
 from octopii.store.messages import CheckReads, EndLeases, GetKey, GetPrefix, KeyChange, PrefixRead, Write, encode
 from octopii.store.store import Lease, Store
 from octopii.wire.entries import (
@@ -26,9 +26,9 @@ from tests.node.cluster import TIMEOUT, until
 from tests.node.internals import node_driver
 
 
-def job(*items):
+def work(*items):
     payload = EntryPayload(ReplicatedTime(), list(items))
-    return ApplyJob([Entry(1, 5, EntryKind.NORMAL, encode_entry(payload))], {}, {5: payload})
+    return ApplyWork([Entry(1, 5, EntryKind.NORMAL, encode_entry(payload))], {}, {5: payload})
 
 
 def batch(kind, *commands):
@@ -42,19 +42,19 @@ def put(value=b"x", **fields):
 def test_only_a_few_small_calls_of_the_store_are_brief():
     """Anything else may take long, or run code of the user."""
     store, puts, get = Store(), [put()] * MAX_BRIEF_COMMANDS, encode(GetKey("key"))
-    assert is_brief(job(batch(StoreBatch, *puts)), store)
-    assert is_brief(QueryJob(1, [get] * MAX_BRIEF_COMMANDS, for_store=True), store)
+    assert is_brief(work(batch(StoreBatch, *puts)), store)
+    assert is_brief(QueryWork(1, [get] * MAX_BRIEF_COMMANDS, for_store=True), store)
     for other in (
-        QueryJob(1, [get] * (MAX_BRIEF_COMMANDS + 1), for_store=True),
-        QueryJob(1, [get]),
-        QueryJob(1, [b"x"], for_store=True),
-        job(batch(StoreBatch, *puts), batch(StoreBatch, put())),
-        job(batch(StoreBatch, put(bytes(MAX_BRIEF_BYTES)))),
-        job(batch(StoreBatch, put()), batch(CommandBatch, put())),
-        job(batch(StoreBatch, put()), Compact()),
-        job(batch(StoreBatch, b"x")),
-        job(batch(ConditionalStoreBatch, put())),
-        ApplyJob(job(batch(StoreBatch, put())).entries, {}),
+        QueryWork(1, [get] * (MAX_BRIEF_COMMANDS + 1), for_store=True),
+        QueryWork(1, [get]),
+        QueryWork(1, [b"x"], for_store=True),
+        work(batch(StoreBatch, *puts), batch(StoreBatch, put())),
+        work(batch(StoreBatch, put(bytes(MAX_BRIEF_BYTES)))),
+        work(batch(StoreBatch, put()), batch(CommandBatch, put())),
+        work(batch(StoreBatch, put()), Compact()),
+        work(batch(StoreBatch, b"x")),
+        work(batch(ConditionalStoreBatch, put())),
+        ApplyWork(work(batch(StoreBatch, put())).entries, {}),
     ):
         assert not is_brief(other, store), other
 
@@ -64,11 +64,11 @@ def test_a_call_whose_work_grows_with_the_store_is_not_brief():
     store, prefixes = Store(), [PrefixRead("a/", 1_000_000, 1)]
     for lease, count in ((1, MAX_BRIEF_LEASE_KEYS), (2, MAX_BRIEF_LEASE_KEYS + 1)):
         store._leases[lease] = Lease(1.0, set(map(str, range(count))))
-    assert is_brief(job(batch(StoreBatch, encode(EndLeases([1])))), store)
+    assert is_brief(work(batch(StoreBatch, encode(EndLeases([1])))), store)
     for command in (put(prefixes=prefixes), *(encode(EndLeases(leases)) for leases in ([2], [1, 2], []))):
-        assert not is_brief(job(batch(StoreBatch, put(), command)), store)
+        assert not is_brief(work(batch(StoreBatch, put(), command)), store)
     for query in (GetPrefix("a/"), CheckReads([], prefixes), GetJobStatus()):
-        assert not is_brief(QueryJob(1, [encode(GetKey("key")), encode(query)], for_store=True), store)
+        assert not is_brief(QueryWork(1, [encode(GetKey("key")), encode(query)], for_store=True), store)
 
 
 @pytest.fixture
@@ -85,7 +85,7 @@ def threads(monkeypatch):
 
 
 def test_a_put_needs_no_other_thread_but_waits_for_a_command_before_it(octopii_cluster, threads):
-    """While the apply thread is busy, the put queues behind its job, and the node still answers."""
+    """While the apply thread is busy, the put queues behind its work item, and the node still answers."""
     began, may_end = threading.Event(), threading.Event()
 
     class Waiting(KvStateMachine):
