@@ -108,8 +108,8 @@ def _entries(commands: list[bytes]) -> list[Entry]:
 def _apply_all(kind: type[Applier], entries: list[Entry], count: int) -> float:
     applier = kind(KvStateMachine(), timer=time.perf_counter)
     taken = _micros(lambda: [applier.run(ApplyWork([entry], {})) for entry in entries], count)
-    assert applier.index == entries[-1].index
-    assert len(applier.sessions) == 1
+    assert applier.state.index == entries[-1].index
+    assert len(applier.state.sessions) == 1
     return taken
 
 

@@ -20,9 +20,9 @@ import msgspec
 
 from octopii import Client, Config, NoFsync, OctopiiNode, SyncEach
 from octopii.machines import KvStateMachine
-from octopii.replica.cluster.replay import CHECKPOINT_SECONDS
 from octopii.replica.core.apply_pipeline import GROUP_SECONDS
 from octopii.replica.core.deferred_appends import DEFER_SECONDS
+from octopii.replica.integrity.replay import CHECKPOINT_SECONDS
 from octopii.walrus import Log, Walrus
 from tests.stepping import Process, Scheduler, SteppedLoop
 

@@ -6,8 +6,8 @@ CLUSTER_VERSION = 2
 """The newest cluster version that this release supports.
 
 Raise it with any item of an entry, part of a snapshot or command of the built-in store that the previous release could
-not apply, and write these only once the new version is active (`Replica.cluster_upgrades`). The built-in store keeps
-the active version in the replicated state.
+not apply, and write these only once the new version is active (`ClusterUpgrades`). The built-in state keeps
+the active version.
 """
 
 TRANSACTIONS_VERSION = 2

@@ -9,7 +9,7 @@ import pytest
 
 from octopii import BlockingNode, Config, LogInUse, TypedStateMachine, command
 from octopii.cli.offline import open_history
-from octopii.replica.disk import state_machine_info
+from octopii.program import description
 from tests.cli.processes import OCTOPII, invoke, one_line
 from tests.node.cluster import free_addresses
 
@@ -123,7 +123,7 @@ def test_other_code_does_not_silently_apply_the_log(crashed, tmp_path, monkeypat
     until = ("--until", history(crashed[0])[0]["index"])
     assert invoke("state", crashed[0], *MACHINE).returncode == 0
     assert b"warning" not in invoke("snapshot", "export", crashed[1], tmp_path / "a", *MACHINE, *until).stderr
-    monkeypatch.setattr(state_machine_info, "code_hash", lambda _: "edited")
+    monkeypatch.setattr(description, "code_hash", lambda _: "edited")
     export = ("snapshot", "export", crashed[0], tmp_path / "b", *MACHINE)
     for words in (export, (*export, *until), ("state", crashed[0], *MACHINE)):
         assert "but this is code edited" in one_line(invoke(*words))

@@ -50,7 +50,7 @@ def test_a_node_of_1_0_drops_ttls_only_on_request(node, monkeypatch):
             raise CommandError("not a query of the store")
         return query
 
-    monkeypatch.setattr("octopii.store.store.decode_query", decode_as_before)
+    monkeypatch.setattr("octopii.store.built_in.decode_query", decode_as_before)
     node.kv.put("a", "1")
     assert ttls(kv(node, "export")) == {"a": None}
     node.kv.put("b", "1", ttl=600)

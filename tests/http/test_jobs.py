@@ -9,10 +9,10 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from octopii import BlockingWorker, CallTimeout, JobFailed, TypedStateMachine, query, task
 from octopii.http import HttpServer, job_reader, status_reader
-from octopii.jobs.table import JobLimits
+from octopii.jobs.table import JobLimits, JobUsage
 from octopii.replica.calls.upgrades import UpgradeCoordinator
 from octopii.replica.status import warnings
-from octopii.store.store import Store, StoreLimits, StoreUsage
+from octopii.store.built_in import BuiltInState
 from tests.cli.processes import invoke
 from tests.http.requests import request
 from tests.node.test_lock_mistakes import wait_until
@@ -114,7 +114,7 @@ def test_a_hanging_apply_thread_leaves_the_last_numbers(octopii_cluster, monkeyp
         wait_until(lambda: metrics(server)["jobs", ODD_QUEUE, "queued"] == 2)
 
 
-@pytest.mark.parametrize("version", [1, Store.command_version])
+@pytest.mark.parametrize("version", [1, BuiltInState.command_version])
 def test_a_cluster_without_jobs_is_not_asked_for_them(octopii_cluster, monkeypatch, version):
     """Under cluster version 1, there can be none."""
     create = UpgradeCoordinator.__init__
@@ -154,6 +154,6 @@ def test_operators_learn_that_the_job_queue_is_nearly_full(octopii_cluster, monk
     assert "warning: the job queue is nearly full: it has 2 of 2,000,000 jobs; start more workers, or cancel" in shown
     job.cancel()
     assert "jobs" not in node.status["warnings"]
-    usage = StoreUsage(limits=StoreLimits(jobs=JobLimits(size_bytes=100)), job_bytes=90)
+    usage = JobUsage(limits=JobLimits(size_bytes=100), size_bytes=90)
     assert usage.jobs_above(0.9) == ""
     assert msgspec.structs.replace(usage, job_bytes=91).jobs_above(0.9).startswith("it has 91 of 100 bytes")

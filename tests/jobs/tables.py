@@ -6,8 +6,9 @@ from octopii.errors import CommandError
 from octopii.jobs.messages import AddWorker, Claim, Claimed, DeclaredTask, Enqueue, FoundJob, GetJob
 from octopii.jobs.table import NO_ARGUMENTS, JobLimits
 from octopii.state_machine import ClockDriver, SnapshotChunks
+from octopii.store.built_in import BuiltInState
 from octopii.store.messages import FIRST_CLIENT_LEASE, EndLeases, decode_error, encode
-from octopii.store.store import Store, StoreLimits
+from octopii.store.store import StoreLimits
 
 START = 1_798_000_000.0
 
@@ -16,33 +17,33 @@ class Table:
     """`seconds` is the time since the start. `limits` are those of jobs."""
 
     def __init__(self, store_limits: dict[str, int] | None = None, **limits: int) -> None:
-        self.limits = StoreLimits(jobs=JobLimits(**limits), **(store_limits or {}))
+        self.limits = StoreLimits(**(store_limits or {})), JobLimits(**limits)
         self.seconds = 0.0
         self._leases = self._sequence = 0
         self.load(b"")
-        self.store.version = 2
+        self.built_in.version = 2
 
     def load(self, snapshot: bytes, cluster_id: bytes = b"one") -> None:
         """Go on with another store, from a snapshot."""
-        self.store = Store(self.limits)
-        self.store.restore(memoryview(snapshot))
-        self._driver = ClockDriver(self.store, cluster_id=cluster_id)
+        self.built_in = BuiltInState(*self.limits)
+        self.built_in.restore(memoryview(snapshot))
+        self._driver = ClockDriver(self.built_in, cluster_id=cluster_id)
 
     def snapshot(self) -> bytes:
         """Return the whole state."""
-        return b"".join(SnapshotChunks(self.store.snapshot()))
+        return b"".join(SnapshotChunks(self.built_in.snapshot()))
 
     def apply(self, command, kind=object):
         """Apply a command, and return its result. Raises what a client would."""
         self._driver.enter_entry(1, 1, START + self.seconds, self.seconds)
         try:
-            return msgspec.msgpack.decode(self.store.apply(encode(command)), type=kind)
+            return msgspec.msgpack.decode(self.built_in.apply(encode(command)), type=kind)
         except CommandError as error:
             raise decode_error(error) from None
 
     def query(self, query, kind=object):
         """Return the result of a query."""
-        return msgspec.msgpack.decode(self.store.query(encode(query)), type=kind)
+        return msgspec.msgpack.decode(self.built_in.query(encode(query)), type=kind)
 
     def wait(self, seconds: float) -> None:
         """Let time pass, and write the leader's entry."""

@@ -12,8 +12,8 @@ from octopii.replica.apply.applier import Applier
 from octopii.replica.apply.work import ApplyWork
 from octopii.sim import Simulation, Workload
 from octopii.sim.checks.invariants import snapshot_bytes
+from octopii.store.built_in import BuiltInState
 from octopii.store.messages import encode
-from octopii.store.store import Store, StoreLimits
 from octopii.testing import NotDeterministic, check_determinism, enqueued_jobs
 from octopii.wire import entries
 
@@ -75,7 +75,7 @@ class Replica:
 
     def __init__(self, state_machine, **limits):
         self.applier = Applier(
-            state_machine, timer=lambda: 0.0, create_store=lambda: Store(StoreLimits(jobs=JobLimits(**limits)))
+            state_machine, timer=lambda: 0.0, create_built_in=lambda: BuiltInState(job_limits=JobLimits(**limits))
         )
         self._sequence = 0
         self._session = self.run(entries.OpenSession(nonce=bytes(16), ttl_ns=10**12, max_sessions=1)).opened[0].session
@@ -83,8 +83,8 @@ class Replica:
 
     def run(self, item):
         """Apply an entry."""
-        data = entries.encode_entry(entries.EntryPayload(self.applier.time, [item]))
-        return self.applier.run(ApplyWork([Entry(1, self.applier.index + 1, NORMAL, data)], {}))
+        data = entries.encode_entry(entries.EntryPayload(self.applier.state.time, [item]))
+        return self.applier.run(ApplyWork([Entry(1, self.applier.state.index + 1, NORMAL, data)], {}))
 
     def call(self, command, kind=entries.CommandBatch):
         """Apply a command."""
@@ -94,7 +94,10 @@ class Replica:
     @property
     def texts(self):
         """The argument of each job."""
-        return [note._decode_arguments(job.arguments)["text"] for job in self.applier.store.jobs.index.jobs.values()]
+        return [
+            note._decode_arguments(job.arguments)["text"]
+            for job in self.applier.state.built_in.jobs.index.jobs.values()
+        ]
 
 
 @pytest.mark.parametrize(
@@ -141,7 +144,7 @@ def test_replicas_agree_whatever_the_options_of_a_task():
     replicas = [Replica(Raw()), Replica(Next()), Replica(Raw())]
     for replica, words in zip(replicas, (b"a", b"a", b"b"), strict=True):
         replica.call(words)
-    old, new, other = (replica.applier.results_digest for replica in replicas)
+    old, new, other = (replica.applier.state.results_digest for replica in replicas)
     assert old == new != other
 
 

@@ -96,7 +96,7 @@ def schedule(one):
 
 def made(one):
     """The ticks that have made jobs, in seconds since the start."""
-    return sorted(job.scheduled_at - START for job in one.store.jobs.index.jobs.values())
+    return sorted(job.scheduled_at - START for job in one.built_in.jobs.index.jobs.values())
 
 
 def run(one, seconds, *workers):
@@ -170,7 +170,7 @@ def test_an_old_worker_that_joins_again_stays_old():
     """It has only lost its lease."""
     one = Table()
     old = one.join(schedule="old")
-    rank = one.store.jobs.workers[old].rank
+    rank = one.built_in.jobs.workers[old].rank
     one.join(schedule="new")
     one.join(schedule="old", previous=old, rank=rank)
     assert schedule(one).definition == "new"

@@ -50,4 +50,4 @@ def test_no_job_enters_the_log_while_a_member_is_old() -> None:
     call = cluster.client().propose(encode(Enqueue("task", "", b"")), min_version=JOBS_VERSION, for_store=True)
     cluster.wait(call)
     assert isinstance(call.error, VersionNotActive)
-    assert all(node.applier.store.jobs.capture() is None for node in cluster.nodes.values())
+    assert all(node.applier.state.built_in.jobs.capture() is None for node in cluster.nodes.values())

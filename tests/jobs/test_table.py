@@ -54,7 +54,7 @@ def done(job, result=b"\xc0", attempt=1):
 
 def random_command(rng, one):
     """Any command, which mostly fits the state."""
-    jobs, name, lease = one.store.jobs, rng.choice("aaabbcd"), rng.choice(LEASES)
+    jobs, name, lease = one.built_in.jobs, rng.choice("aaabbcd"), rng.choice(LEASES)
     job, kind = rng.choice([1, *jobs.index.jobs]), rng.random()
     if kind < 0.25:
         delay, key = rng.choice((0, 0, 1.5)), rng.choice(("", "", "", "k", "l"))
@@ -84,12 +84,12 @@ def effect(one, command):
         result = one.apply(command)
     except CommandError as error:
         result = repr(error)
-    return result, one.store.take_changed_subjects(), one.store.usage
+    return result, one.built_in.take_changed_subjects(), one.built_in.store.usage, one.built_in.jobs.usage
 
 
 def results_of(one, asked):
     """The encoded results of queries."""
-    return {query: one.store.query(query) for query in asked}
+    return {query: one.built_in.query(query) for query in asked}
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -100,10 +100,10 @@ def test_a_restored_table_behaves_as_the_original(seed):
     for _ in range(400):
         one.seconds = other.seconds = one.seconds + rng.choice((0, 0.1, 0.7) * 20 + (15 * 86_400,))
         command, before = random_command(rng, one), one.snapshot()
-        observed = [*map(GetWork, LEASES), *map(GetSchedule, "abcd"), *map(GetOutcome, one.store.jobs.index.jobs)]
+        observed = [*map(GetWork, LEASES), *map(GetSchedule, "abcd"), *map(GetOutcome, one.built_in.jobs.index.jobs)]
         seen = results_of(one, map(encode, observed))
         other.load(before)
-        result, subjects, _ = expected = effect(one, command)
+        result, subjects, *_ = expected = effect(one, command)
         assert effect(other, command) == expected
         assert other.snapshot() == one.snapshot()
         assert not isinstance(result, str) or one.snapshot() == before
@@ -270,7 +270,7 @@ def test_one_command_does_bounded_work(monkeypatch):
     jobs = [one.enqueue("task", bytes(MAX_PAYLOAD_BYTES), delay=1.0, priority=each) for each in range(6)]
     one.wait(1)
     assert [one.job(job).state for job in jobs] == ["queued"] * 4 + ["delayed"] * 2
-    assert one.store.usage.wakeup == 1
+    assert one.built_in.jobs.usage.wakeup == 1
     one.wait(1)
     assert one.query(ListJobs(task="other"), JobPage) == JobPage([], jobs[3])
     assert one.query(GetJobStatus(), StatusRecord).tasks[0].oldest_at == START + 2
@@ -336,8 +336,7 @@ def test_many_tasks_and_large_commands_cost_no_square():
         return lines_of(lambda: Table().join(*map(str, range(count))))
 
     def enqueue(count):
-        store = Table().store
-        outbox = CommandJobs(lambda: store)
+        outbox = CommandJobs(Table().built_in.change_jobs)
         return lines_of(lambda: [outbox.add(TaskCall(None, Enqueue("new", "", b""))) for _ in range(count)])
 
     assert join(300) < 11 * join(30)
@@ -350,14 +349,14 @@ def test_many_tasks_and_large_commands_cost_no_square():
 def test_jobs_need_cluster_version_2():
     """Before it, a snapshot has no block that a node of 1.0 could not read."""
     one = Table()
-    one.store.version = 1
+    one.built_in.version = 1
     one.apply(Write([KeyChange("key", b"")]))
     before = one.snapshot()
     for command in (Enqueue("task", "", b""), AddWorker(LEASES[0], 15.0, "", []), CancelJob(1)):
         with pytest.raises(CommandError, match="cluster version 2"):
             one.apply(command)
     one.wait(1)
-    assert (one.query(GetJob(1)), one.store.jobs.capture(), one.snapshot()) == (None, None, before)
+    assert (one.query(GetJob(1)), one.built_in.jobs.capture(), one.snapshot()) == (None, None, before)
 
 
 def test_a_restored_cluster_uses_no_id_again():

@@ -48,7 +48,7 @@ class ThreeReplicas:
         """Wait until all nodes have applied the same entries."""
 
         def same() -> bool:
-            return all(node.up for node in self.nodes) and len({node.applier.index for node in self.nodes}) == 1
+            return all(node.up for node in self.nodes) and len({node.applier.state.index for node in self.nodes}) == 1
 
         self.world.run(2.0)
         self.world.run_until(same, what="all have applied the same")

@@ -72,8 +72,8 @@ def test_a_rolling_restart_takes_snapshots_from_one_version_to_the_next() -> Non
         for _ in range(30):  # more than stays in the log: each node restores a snapshot of version 1
             assert cluster.propose(b"name") == b"%d" % next(expected)
         cluster.wait_until_equal()
-        assert node.replica.snapshots.newest is not None
-        assert node.replica.snapshots.newest.snapshot_version == 1
+        assert node.replica.directory.snapshots.newest is not None
+        assert node.replica.directory.snapshots.newest.snapshot_version == 1
         cluster.restart(node, NamesByLetter)
         cluster.world.run(1.0)
         assert cluster.propose(b"after a restart") == b"%d" % next(expected)
@@ -82,7 +82,7 @@ def test_a_rolling_restart_takes_snapshots_from_one_version_to_the_next() -> Non
     cluster.wait_until_equal()
     assert len({written(node.state_machine) for node in cluster.nodes}) == 1
     assert [node.state_machine.snapshot_version for node in cluster.nodes] == [2, 2, 2]
-    newest = cluster.nodes[0].replica.snapshots.newest
+    newest = cluster.nodes[0].replica.directory.snapshots.newest
     assert newest is not None
     assert newest.snapshot_version == 2
 
@@ -179,13 +179,13 @@ def test_a_read_by_query_costs_no_log_entry() -> None:
     cluster = ThreeReplicas(KvStateMachine)
     cluster.propose(b"SET a 1")
     cluster.wait_until_equal()
-    before = {node.applier.index for node in cluster.nodes}
+    before = {node.applier.state.index for node in cluster.nodes}
     for _ in range(5):
         assert cluster.wait_for_result(cluster.client.query(command=b"GET a")) == b"1"
-    assert {node.applier.index for node in cluster.nodes} == before
+    assert {node.applier.state.index for node in cluster.nodes} == before
     assert cluster.propose(b"GET a") == b"1"
     cluster.wait_until_equal()
-    assert min(node.applier.index for node in cluster.nodes) > max(before)
+    assert min(node.applier.state.index for node in cluster.nodes) > max(before)
 
 
 async def _deferred_work(directory: Path) -> None:

@@ -3,6 +3,7 @@
 import struct
 import threading
 import time
+from collections import deque
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -12,13 +13,13 @@ from msgspec.structs import replace
 from octopii import CommandError, TypedStateMachine, command
 from octopii.machines import CompositeStateMachine, CounterStateMachine, DeferredWorkStateMachine, KvStateMachine
 from octopii.migration import records
-from octopii.replica.apply import applier as applier_module
+from octopii.program import Program
 from octopii.replica.apply import sessions
+from octopii.replica.apply import state as state_module
 from octopii.replica.apply.applier import Applier
 from octopii.replica.apply.work import ApplyWork
 from octopii.replica.backup.export import export_backup
 from octopii.replica.disk.identity import Identity, decode_identity
-from octopii.replica.disk.state_machine_info import StateMachineInfo
 from octopii.replica.disk.storage import decode_entry_record
 from octopii.state_machine import ClockDriver, SnapshotChunks
 from octopii.walrus import Entry, Log
@@ -54,6 +55,7 @@ def replay(state_machine, *items):
 class Account(TypedStateMachine):
     cents: int = 0
     history: dict[str, list[int]]
+    recent: deque[int] = deque(maxlen=2)
 
     @command
     def run(self, how: str) -> int:
@@ -62,6 +64,8 @@ class Account(TypedStateMachine):
             self.cents /= 2
         elif how == "nested":
             self.history["a"] = [0.5]
+        elif how == "maxlen":
+            self.recent = deque(maxlen=3)
         elif how == "undeclared":
             self.last = how
         elif how == "caught":
@@ -85,6 +89,7 @@ class Account(TypedStateMachine):
         (["run", [1]], "run: the arguments do not match"),
         (["run", ["float"]], "Account.cents cannot hold 0.5"),
         (["run", ["nested"]], "Account.history cannot hold"),
+        (["run", ["maxlen"]], "has maxlen=2, which cannot change"),
         (["run", ["undeclared"]], "does not declare last"),
         (["run", ["caught"]], "Account.cents cannot hold None"),
     ],
@@ -112,7 +117,7 @@ def test_commands_are_applied_as_often_as_under_0_1():
 @pytest.mark.parametrize(("old_limit", "found"), [(4000, [b"1", b"1"]), (1500, [b"NOT_FOUND", b"1"])])
 def test_a_full_cache_closes_the_sessions_that_0_1_closed(monkeypatch, old_limit, found):
     """That release had a higher limit, and closed the longest idle session instead of the largest."""
-    monkeypatch.setattr(applier_module, "MAX_CACHED_BYTES", 1000)
+    monkeypatch.setattr(state_module, "MAX_CACHED_BYTES", 1000)
     monkeypatch.setattr(sessions, "MAX_CACHED_BYTES_OF_0_1", old_limit)
     items = [opening(b"a"), opening(b"b"), opening(b"c")]
     items += [batch(4, 0, b"SET small " + b"x" * 400), batch(4, 1, b"SET large " + b"x" * 600)]
@@ -145,7 +150,7 @@ def test_deadlines_are_the_same_from_log_and_snapshot(tmp_path):
     for directory in sorted(tmp_path.glob("node-?")):
         parts = ReadyMade.create()
         applier = Applier(parts, timer=time.monotonic)
-        export_backup(str(directory), f"{directory}.backup", applier, StateMachineInfo(), vfs=RealFileSystem())
+        export_backup(str(directory), f"{directory}.backup", applier, Program(), vfs=RealFileSystem())
         wakeup = parts["registry"].next_wakeup()
         assert 3500 < wakeup - parts.clock.monotonic() <= 3600
         found.append(

@@ -38,7 +38,7 @@ def forget_the_time(right: Function) -> Function:
     """Replicated time follows each entry, even if it goes back."""
 
     def wrong(applier: Any, *args: Any) -> None:
-        applier.time = ReplicatedTime()
+        applier._state.time = ReplicatedTime()
         right(applier, *args)
 
     return wrong
@@ -55,5 +55,5 @@ CLOCK_MUTANTS = [
     ),
     Mutant("date by one clock", 19, REPLICA + "core.replicated_clock:ReplicatedClock._median_ahead", date_by_one_clock),
     Mutant("pauses count", 19, REPLICA + "core.replicated_clock:ReplicatedClock.tick", count_pauses, profile="clocks"),
-    Mutant("time goes back", 19, REPLICA + "apply.applier:Applier._apply_entry", forget_the_time),
+    Mutant("time goes back", 19, REPLICA + "apply.entries:EntryRunner._apply_entry", forget_the_time),
 ]

@@ -113,5 +113,5 @@ JOB_MUTANTS = [
     _mutant("jobs: news forgotten at a reply", "worker.claims:Claims.on_reply", forget_news),
     _mutant("jobs: never due", "replica.cluster.maintenance:LeaderMaintenance.wake_jobs", lambda _: lambda *_: None),
     _mutant("jobs: tick counted twice", "jobs.schedules:Schedules.tick", take_every_tick),
-    _mutant("jobs: ids used again", "store.store:Store.change_jobs", continue_ids, "rebuilds"),
+    _mutant("jobs: ids used again", "store.built_in:BuiltInState.change_jobs", continue_ids, "rebuilds"),
 ]

@@ -35,10 +35,11 @@ from tests.mutants.quarantine import QUARANTINE_MUTANTS
 from tests.mutants.store import STORE_MUTANTS
 from tests.replica import test_hostile, test_programs
 from tests.replica.apply import test_failures, test_sessions
-from tests.replica.calls import test_late_replies, test_leases, test_reads, test_upgrades
-from tests.replica.cluster import test_divergence, test_identity, test_quarantine, test_removal
+from tests.replica.calls import test_late_replies, test_reads, test_upgrades
+from tests.replica.cluster import test_identity, test_leases, test_quarantine, test_removal
 from tests.replica.core import test_clock
 from tests.replica.disk import test_disk, test_log_repair, test_restarts
+from tests.replica.integrity import test_divergence
 from tests.replica.snapshot import test_snapshots
 from tests.store import test_store
 
@@ -222,10 +223,10 @@ def forget_failures(right: Function) -> Function:
 def keep_the_text(right: Function) -> Function:
     """The text of an unexpected exception becomes part of the replicated state."""
 
-    def wrong(applier: Any, entry: Any, group: Any, position: int) -> None:
-        right(applier, entry, group, position)
-        answered = applier._report.results[-1]
-        session = applier.sessions._sessions.get(group.session)
+    def wrong(runner: Any, entry: Any, group: Any, position: int, report: Any) -> None:
+        right(runner, entry, group, position, report)
+        answered = report.results[-1]
+        session = runner._state.sessions._sessions.get(group.session)
         if session is not None and answered.results and group.base_sequence in session.cached_results:
             session.cached_results[group.base_sequence] = answered.results
 
@@ -309,7 +310,7 @@ def compare_at_once(right: Function) -> Function:
 
     def wrong(applier: Any, entry: Any, item: Any, changes: Any) -> None:
         if isinstance(item, CompareDigests):
-            applier._digest(entry.index)
+            applier._digest(entry.index, item)
         else:
             right(applier, entry, item, changes)
 
@@ -379,7 +380,7 @@ def compact_by_oneself(right: Function) -> Function:
 
     def wrong(applier: Any, job: Any) -> Any:
         result = right(applier, job)
-        applier.state_machine.compact()
+        applier._state.state_machine.compact()
         return result
 
     return wrong
@@ -436,7 +437,7 @@ def take_what_is_too_new(right: Function) -> Function:
     """An old program applies entries that need a newer one."""
 
     def wrong(applier: Any, index: int, version: int) -> None:
-        applier.active_version = version
+        applier._state.active_version = version
 
     return wrong
 
@@ -479,31 +480,29 @@ MUTANTS = [
     Mutant(
         "removed member does not vote", 8, REPLICA + "core.availability:Availability.was_removed", property_of(False)
     ),
-    Mutant(
-        "snapshot lacks sessions", 12, REPLICA + "apply.applier:Applier._capture_snapshot", results_without_sessions
-    ),
+    Mutant("snapshot lacks sessions", 12, REPLICA + "apply.snapshots:SnapshotRunner.capture", results_without_sessions),
     Mutant(
         "snapshot lacks membership",
         12,
-        REPLICA + "apply.applier:Applier._capture_snapshot",
+        REPLICA + "apply.snapshots:SnapshotRunner.capture",
         results_with(conf_state=ConfState()),
     ),
     Mutant(
         "snapshot lacks member list",
         12,
-        REPLICA + "apply.applier:Applier._capture_snapshot",
+        REPLICA + "apply.snapshots:SnapshotRunner.capture",
         results_with(members=Members()),
     ),
     Mutant(
         "snapshot lacks version",
         12,
-        REPLICA + "apply.applier:Applier._capture_snapshot",
+        REPLICA + "apply.snapshots:SnapshotRunner.capture",
         results_with(active_version=1),
     ),
     Mutant(
-        "snapshot lacks digest", 12, REPLICA + "apply.applier:Applier._capture_snapshot", results_with(results_digest=0)
+        "snapshot lacks digest", 12, REPLICA + "apply.snapshots:SnapshotRunner.capture", results_with(results_digest=0)
     ),
-    Mutant("snapshot lacks time", 12, REPLICA + "apply.applier:Applier._capture_snapshot", results_with(time=0)),
+    Mutant("snapshot lacks time", 12, REPLICA + "apply.snapshots:SnapshotRunner.capture", results_with(time=0)),
     Mutant("snapshot file purged", 12, REPLICA + "disk.snapshots:SnapshotStore.prune", purge_what_is_being_sent),
     Mutant("manifest before its sync", 13, REPLICA + "core.writer:ReadyWriter.write_manifest", count_at_record),
     Mutant("payload without a sync", 13, REPLICA + "disk.snapshots:SnapshotStore.write", write_without_sync),
@@ -512,8 +511,8 @@ MUTANTS = [
     Mutant("results dropped early", 14, REPLICA + "apply.sessions:Session.drop_acknowledged", drop_results_too_early),
     Mutant("only one result cached", 14, REPLICA + "apply.sessions:SessionTable.record", record_and_forget),
     Mutant("expired sessions reopened", 14, REPLICA + "apply.sessions:SessionTable.begin", reopen_expired_sessions),
-    Mutant("local failure swallowed", 15, REPLICA + "apply.applier:Applier._fail", forget_failures),
-    Mutant("exception text replicated", 15, REPLICA + "apply.applier:Applier._apply_batch", keep_the_text),
+    Mutant("local failure swallowed", 15, REPLICA + "apply.state:ReplicatedState.fail", forget_failures),
+    Mutant("exception text replicated", 15, REPLICA + "apply.commands:CommandRunner.run_batch", keep_the_text),
     Mutant(
         "version raised early",
         15,
@@ -523,16 +522,16 @@ MUTANTS = [
     Mutant(
         "old reports count", 15, REPLICA + "calls.upgrades:UpgradeCoordinator.on_peer_disconnected", remember_reports
     ),
-    Mutant("newer entries applied", 15, REPLICA + "apply.applier:Applier._activate", take_what_is_too_new),
-    Mutant("results not compared", 15, REPLICA + "apply.applier:Applier._update_results_digest", do_nothing),
+    Mutant("newer entries applied", 15, REPLICA + "apply.entries:EntryRunner._activate", take_what_is_too_new),
+    Mutant("results not compared", 15, REPLICA + "apply.state:ReplicatedState.add_results", do_nothing),
     Mutant(
         "compared without a majority",
         15,
-        REPLICA + "cluster.divergence:DivergenceDetector._compare",
+        REPLICA + "integrity.divergence:DivergenceDetector._compare",
         agree_with_anybody,
     ),
     Mutant(
-        "differing node serves on", 15, REPLICA + "cluster.divergence:DivergenceDetector._report_diverged", do_nothing
+        "differing node serves on", 15, REPLICA + "integrity.divergence:DivergenceDetector._report_diverged", do_nothing
     ),
     Mutant(
         "resync without the log", 15, REPLICA + "core.apply_pipeline:ApplyPipeline.rewind_to", go_back_without_the_log
@@ -555,7 +554,7 @@ MUTANTS = [
     *QUARANTINE_MUTANTS,
     *STORE_MUTANTS,
     *JOB_MUTANTS,
-    Mutant("compaction by oneself", 19, REPLICA + "apply.applier:Applier._apply", compact_by_oneself),
+    Mutant("compaction by oneself", 19, REPLICA + "apply.entries:EntryRunner.apply", compact_by_oneself),
     Mutant("other clusters admitted", 20, "octopii.wire.handshake:_check_target", admit_other_clusters),
     Mutant(
         "every peer trusted",
@@ -602,7 +601,7 @@ MUTANTS = [
     Mutant(
         "comparisons share an entry",
         15,
-        REPLICA + "apply.applier:Applier._apply_system",
+        REPLICA + "apply.entries:EntryRunner._apply_system",
         compare_at_once,
         profile="comparisons",
     ),

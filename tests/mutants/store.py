@@ -6,7 +6,7 @@ from typing import Any
 import msgspec
 
 from octopii.errors import CommandError
-from octopii.store.messages import RESERVED, Turn, Write, decode_command
+from octopii.store.messages import RESERVED, Turn, Write
 from octopii.wire.entries import ExpireLeases
 from octopii.wire.requests import Done
 from tests.mutants.planting import Mutant
@@ -68,8 +68,8 @@ def trust_too_long(right: Function) -> Function:
 def continue_revisions(right: Function) -> Function:
     """A restored cluster goes on where the backup ended, and uses the revisions of the old one again."""
 
-    def wrong(store: Any) -> None:
-        store._cluster_id = store.clock.context.cluster_id
+    def wrong(store: Any, cluster_id: bytes, _date: float) -> None:
+        store.cluster_id = cluster_id
 
     return wrong
 
@@ -124,12 +124,12 @@ def reuse_tokens(right: Function) -> Function:
 def keep_locks_of_ended_leases(right: Function) -> Function:
     """A lease ends, and its keys stay in their queues."""
 
-    def wrong(store: Any, leases: list[int]) -> Any:
+    def wrong(store: Any, leases: list[int], on_end: Any) -> Any:
         for number in store._leases.keys() & leases:
             for key in [key for key in store._leases[number].keys if key[0] == RESERVED]:
                 store._leases[number].keys.remove(key)
                 store._items[key] = msgspec.structs.replace(store._items[key], lease=0)
-        return right(store, leases)
+        return right(store, leases, on_end)
 
     return wrong
 
@@ -142,12 +142,11 @@ def stay_in_the_queue(_right: Function) -> Function:
 def keep_rejected_changes(right: Function) -> Function:
     """The store checks the conditions of a write when it has made the changes."""
 
-    def wrong(store: Any, command: bytes, minimum_ttl: float = 0.0) -> Any:
+    def wrong(store: Any, write: Write, *rules: Any) -> Any:
         try:
-            return right(store, command, minimum_ttl)
+            return right(store, write, *rules)
         except CommandError:
-            write = decode_command(command)
-            if isinstance(write, Write) and not write.leases:
+            if not write.leases:
                 store._change(write.changes)
             raise
 
@@ -164,12 +163,14 @@ def forget_idempotency_keys(_right: Function) -> Function:
     return lambda *_arguments: None
 
 
-LEASES = "octopii.replica.calls.leases:LeaseTimers."
+LEASES = "octopii.replica.cluster.leases:LeaseTimers."
 STORE = "octopii.store.store:Store."
 
 STORE_MUTANTS = [
     Mutant("leader change ends leases", 25, LEASES + "_start_all", end_all_leases),
-    Mutant("late end of a lease", 25, "octopii.replica.apply.applier:Applier._apply_system", end_leases_of_any_term),
+    Mutant(
+        "late end of a lease", 25, "octopii.replica.apply.entries:EntryRunner._apply_system", end_leases_of_any_term
+    ),
     Mutant("keep-alive unconfirmed", 25, LEASES + "keep_alive", answer_unconfirmed),
     Mutant("slow apply ends leases", 25, LEASES + "keep_alive", wait_for_the_state_machine),
     Mutant("lease trusted too long", 25, "octopii.client.core.lease_keeper:LeaseKeeper.hold", trust_too_long),
@@ -181,7 +182,7 @@ STORE_MUTANTS = [
     Mutant("token used again", 25, "octopii.client.api.locks:LockHandle._enter_queue", reuse_tokens),
     Mutant("lock kept after its lease", 25, STORE + "end_leases", keep_locks_of_ended_leases),
     Mutant("cancelled attempt stays", 25, "octopii.client.api.leases:LeaseHandle.end_soon", stay_in_the_queue),
-    Mutant("event of a rejected command", 25, STORE + "apply", keep_rejected_changes),
+    Mutant("event of a rejected command", 25, STORE + "write", keep_rejected_changes),
     Mutant("fence ignored", 25, "octopii.client.api.kv:KeyReads._send_fenced", ignore_fences),
     Mutant("repeated write applied", 25, "octopii.replica.apply.conditions:keep_result", forget_idempotency_keys),
 ]

@@ -11,6 +11,7 @@ from octopii.machines import KvStateMachine
 from octopii.node.workers import MAX_BRIEF_BYTES, MAX_BRIEF_COMMANDS, MAX_BRIEF_LEASE_KEYS, is_brief
 from octopii.raft import Entry, EntryKind
 from octopii.replica.apply.work import ApplyWork, QueryWork
+from octopii.store.built_in import BuiltInState
 from octopii.store.messages import CheckReads, EndLeases, GetKey, GetPrefix, KeyChange, PrefixRead, Write, encode
 from octopii.store.store import Lease, Store
 from octopii.wire.entries import (
@@ -41,7 +42,7 @@ def put(value=b"x", **fields):
 
 def test_only_a_few_small_calls_of_the_store_are_brief():
     """Anything else may take long, or run code of the user."""
-    store, puts, get = Store(), [put()] * MAX_BRIEF_COMMANDS, encode(GetKey("key"))
+    store, puts, get = BuiltInState().store, [put()] * MAX_BRIEF_COMMANDS, encode(GetKey("key"))
     assert is_brief(work(batch(StoreBatch, *puts)), store)
     assert is_brief(QueryWork(1, [get] * MAX_BRIEF_COMMANDS, for_store=True), store)
     for other in (
@@ -61,7 +62,7 @@ def test_only_a_few_small_calls_of_the_store_are_brief():
 
 def test_a_call_whose_work_grows_with_the_store_is_not_brief():
     """Its size says nothing about that."""
-    store, prefixes = Store(), [PrefixRead("a/", 1_000_000, 1)]
+    store, prefixes = BuiltInState().store, [PrefixRead("a/", 1_000_000, 1)]
     for lease, count in ((1, MAX_BRIEF_LEASE_KEYS), (2, MAX_BRIEF_LEASE_KEYS + 1)):
         store._leases[lease] = Lease(1.0, set(map(str, range(count))))
     assert is_brief(work(batch(StoreBatch, encode(EndLeases([1])))), store)
@@ -74,13 +75,13 @@ def test_a_call_whose_work_grows_with_the_store_is_not_brief():
 @pytest.fixture
 def threads(monkeypatch):
     """The names of the threads on which the store has applied commands."""
-    names, apply = [], Store.apply
+    names, apply = [], BuiltInState.apply
 
     def recording(store, *arguments):
         names.append(threading.current_thread().name)
         return apply(store, *arguments)
 
-    monkeypatch.setattr(Store, "apply", recording)
+    monkeypatch.setattr(BuiltInState, "apply", recording)
     return names
 
 
@@ -96,7 +97,7 @@ def test_a_put_needs_no_other_thread_but_waits_for_a_command_before_it(octopii_c
 
     node = octopii_cluster(Waiting, nodes=1).leader
     asyncio.run(until(lambda: node.kv.put("a", "1") and not threads[-1].endswith("-apply"), "a put is brief"))
-    before, pipeline = len(threads), node_driver(node).replica.pipeline
+    before, pipeline = len(threads), node_driver(node).replica.core.pipeline
     with ThreadPoolExecutor(2) as pool:
         command = pool.submit(node.propose, b"wait")
         assert began.wait(TIMEOUT)

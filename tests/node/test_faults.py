@@ -137,7 +137,7 @@ def test_no_sync_begins_once_a_node_is_stopping(tmp_path: Path, monkeypatch: pyt
 
         def one_more_turn() -> None:
             assert driver.replica.leadership.is_leader
-            driver.replica.proposals.propose_system(Compact())
+            driver.replica.calls.proposals.propose_system(Compact())
             driver.turn()
             late.set()
 

@@ -14,7 +14,7 @@ import pytest
 
 from octopii import Client, OctopiiNode
 from octopii.node import memory, server
-from octopii.replica.apply import applier
+from octopii.replica.apply import queries as query_runner
 from octopii.wire.frames import FrameType, Preface, encode_frame, encode_preface
 from octopii.wire.handshake import ConnectionKind, Hello, encode_hello
 from octopii.wire.requests import Consistency, Query, StatusRequest, encode_request
@@ -232,7 +232,7 @@ def test_a_client_that_never_reads_is_disconnected(tmp_path: Path, monkeypatch: 
 
 def test_many_large_results_arrive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Queries run a few at a time if their results together are larger than a node wants to hold."""
-    monkeypatch.setattr(applier, "MAX_QUERY_BYTES", 300_000)
+    monkeypatch.setattr(query_runner, "MAX_QUERY_BYTES", 300_000)
 
     async def play() -> None:
         cluster, node = await _single(tmp_path)

@@ -41,7 +41,7 @@ class Workers:
         while len(self.tasks) < self._limit + waiters:
             self.tasks.append(self._cluster.program.create_task(self._work()))
         self._cluster.scheduler.advance(1.0)
-        assert self._cluster.nodes[1]._thread.driver.replica.subscriptions._count == waiters
+        assert self._cluster.nodes[1]._thread.driver.replica.calls.subscriptions._count == waiters
 
     def hand_over(self) -> None:
         """Let the oldest holder go to the end of the queue."""

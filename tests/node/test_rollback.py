@@ -5,7 +5,7 @@ import pytest
 from octopii import BlockingNode, Config, ConfigError, TypedStateMachine, command
 from octopii.cli.serve import _restore
 from octopii.machines import CounterStateMachine, IncrementalStateMachine
-from octopii.replica.disk import state_machine_info
+from octopii.program import description
 from octopii.state_machine import SnapshotChunks
 from octopii.testing.cluster import FAST_SETTINGS
 from tests.cli.processes import invoke
@@ -52,12 +52,12 @@ def test_the_flag_lets_an_older_program_replay_from_a_snapshot_that_it_can_read(
 def test_going_back_does_not_replay_commands_of_still_earlier_code(tmp_path, monkeypatch):
     """The log begins at entry 1, but the snapshots of the release to go back to are gone."""
     for code, program in (("1", OLD), ("2", OLD), ("3", Shop)):
-        monkeypatch.setattr(state_machine_info, "code_hash", lambda _, code=code: code)
+        monkeypatch.setattr(description, "code_hash", lambda _, code=code: code)
         with run(tmp_path, program()) as node:
             node.call(program.sell)
     for path in sorted(tmp_path.glob("snapshot-*"))[:-1]:
         path.unlink()
-    monkeypatch.setattr(state_machine_info, "code_hash", lambda _: "2")
+    monkeypatch.setattr(description, "code_hash", lambda _: "2")
     with pytest.raises(ConfigError, match="older"), run(tmp_path, OLD(), accept_replay=True):
         pass
 

@@ -4,9 +4,9 @@ import time
 
 import pytest
 
+from octopii.program import describe_program
 from octopii.replica.apply.applier import Applier
 from octopii.replica.backup.export import export_backup
-from octopii.replica.disk.state_machine_info import describe_state_machine
 from octopii.testing import ManualClock
 from octopii.walrus import Walrus
 from octopii.walrus.filesystem import RealFileSystem
@@ -63,13 +63,13 @@ def test_replay(tmp_path, release, name):
         state_machine = PROGRAMS[name].create()
         state_machine.use_clock(ManualClock(0))  # for its scratch directory
         applier = Applier(state_machine, timer=time.monotonic)
-        info = describe_state_machine(state_machine)
+        info = describe_program(state_machine)
         export_backup(str(directory), f"{directory}.backup", applier, info, vfs=RealFileSystem())
-        store, sessions = applier.store, [session.id for session in applier.sessions.capture()]
+        store, sessions = applier.state.built_in.store, [session.id for session in applier.state.sessions.capture()]
         assert store.version == CLUSTER_VERSIONS[release]
         assert list(store.leases.values()) == ([3600] * 3 if name == "sql-and-keys" else [])
-        found.append((applier.results_digest, store.digest(), store.revision))
-        assert sessions_at.setdefault(applier.index, sessions) == sessions  # the members stopped one by one
+        found.append((applier.state.results_digest, store.digest(), store.revision))
+        assert sessions_at.setdefault(applier.state.index, sessions) == sessions  # the members stopped one by one
     assert found == [found[0]] * 3
 
 

@@ -42,7 +42,7 @@ class Node(sim.SimulatedNode):
 
     def stop_without_snapshot(self) -> None:
         """Stop as if no time was left for the snapshot, so that the next start replays the log."""
-        self.replica.snapshotter.begin_at_stop = lambda: False
+        self.replica.snapshots.snapshotter.begin_at_stop = lambda: False
         self.stop()
 
 
@@ -159,7 +159,7 @@ class Cluster:
         if leader is None:
             return False
         goal = leader.replica.raft.committed
-        return all(node.applier.index >= goal for node in nodes or self.nodes.values() if node.up)
+        return all(node.applier.state.index >= goal for node in nodes or self.nodes.values() if node.up)
 
     def settle(self, *nodes: Node) -> None:
         """Wait until all nodes have applied the same entries."""
@@ -208,16 +208,18 @@ class Cluster:
     def check(self) -> None:
         """Check that every call had the effect in its outcome, and that all members have the same state."""
         present = self.present
-        goal = max(node.applier.index for node in present)
-        self.world.run_until(lambda: all(node.applier.index >= goal for node in present), what="all are at one index")
+        goal = max(node.applier.state.index for node in present)
+        self.world.run_until(
+            lambda: all(node.applier.state.index >= goal for node in present), what="all are at one index"
+        )
         first = present[0]
         for node in present[1:]:
-            if node.applier.index == first.applier.index:
+            if node.applier.state.index == first.applier.state.index:
                 assert node.state_machine.state == first.state_machine.state, f"nodes {first.id} and {node.id} differ"
-                assert node.applier.sessions.capture() == first.applier.sessions.capture()
-                assert node.applier.members == first.applier.members
-                assert node.applier.conf_state == first.applier.conf_state
-                assert node.applier.time == first.applier.time
+                assert node.applier.state.sessions.capture() == first.applier.state.sessions.capture()
+                assert node.applier.state.members == first.applier.state.members
+                assert node.applier.state.conf_state == first.applier.state.conf_state
+                assert node.applier.state.time == first.applier.state.time
         names = first.state_machine.state.names
         counts: dict[bytes, int] = {}
         for name in names:

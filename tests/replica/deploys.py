@@ -63,7 +63,7 @@ def take_snapshots(cluster, *node_ids):
 def warnings(cluster, *prefixes):
     """Return the warnings of all running nodes whose keys begin like this, after time for a comparison."""
     cluster.world.run(1.5)
-    found = [node.replica.status.warnings() for node in cluster.nodes.values() if node.up]
+    found = [node.replica.status.warnings.find() for node in cluster.nodes.values() if node.up]
     return [text for each in found for key, text in each.items() if key.startswith(prefixes)]
 
 

@@ -9,11 +9,11 @@ import time
 from pathlib import Path
 
 from octopii.config import Config
+from octopii.program import describe_program
 from octopii.replica.apply.applier import Applier
 from octopii.replica.apply.work import CapturedSnapshot, Work
 from octopii.replica.core.actions import Actions
 from octopii.replica.disk.data_directory import DataDirectory
-from octopii.replica.disk.state_machine_info import describe_state_machine
 from octopii.replica.replica import Replica
 from octopii.state_machine import StateMachine
 from octopii.walrus.filesystem import RealFileSystem
@@ -34,7 +34,7 @@ class DirectNode:
             config,
             vfs=RealFileSystem(),
             storage_id=config.node_id.to_bytes(16, "big"),
-            state_machine=describe_state_machine(state_machine, renamed_from=renamed_from),
+            program=describe_program(state_machine, renamed_from=renamed_from),
         )
         self.replica = Replica(
             config, directory, idle_connections(), rng=random.Random(config.node_id), now=0.0, wall=0
@@ -83,7 +83,7 @@ class Direct:
     def connect(self, one: int, other: int) -> None:
         """Connect two nodes."""
         first, second = self.nodes[one].replica, self.nodes[other].replica
-        first_hello, second_hello = first.peers.hello(), second.peers.hello()
+        first_hello, second_hello = first.cluster.peers.hello(), second.cluster.peers.hello()
         first.on_outbound_connected(second_hello)
         second.on_outbound_connected(first_hello)
 
@@ -137,7 +137,7 @@ class Direct:
     def _run(node: DirectNode, work: Work) -> None:
         result = node.applier.run(work)
         if isinstance(result, CapturedSnapshot):
-            node.replica.on_work_done(node.replica.snapshots.write(result))
+            node.replica.on_work_done(node.replica.directory.snapshots.write(result))
         else:
             node.replica.on_work_done(result)
 

@@ -73,7 +73,7 @@ def new_entries(target: Node, sender: int) -> Message:
 
 def forged_snapshot(target: Node, sender: int) -> SnapshotOffer:
     """Return the offer of a snapshot that would replace the state."""
-    manifest = target.replica.snapshots.newest
+    manifest = target.replica.directory.snapshots.newest
     assert manifest is not None
     forged = msgspec.structs.replace(manifest, index=NEVER, term=NEVER)
     return SnapshotOffer(
@@ -126,7 +126,7 @@ def facts(cluster: Cluster) -> list[object]:
             each.leadership.leader,
             each.raft.term,
             each.store.last_index(),
-            each.upgrades.active_version,
+            each.calls.upgrades.active_version,
             sorted((member, info.address) for member, info in each.membership.members.by_id.items()),
             each.raft.has_lost_entries,
         )
@@ -166,7 +166,7 @@ def test_a_lying_member_stops_no_other(name: str) -> None:
             cluster.world.run(0.5)
     for node in cluster.nodes.values():
         assert node.replica.raft.term < NEVER
-        assert node.replica.upgrades.active_version == 1
+        assert node.replica.calls.upgrades.active_version == 1
         assert node.replica.membership.members.by_id[1].address != "nowhere:1"
     assert_all_well(cluster)
 
@@ -236,7 +236,7 @@ def test_an_offer_that_contradicts_its_manifest_is_refused() -> None:
     cluster.write(cluster.client(), 5)
     leader, target = cluster.wait_for_leader(), cluster.followers[0]
     cluster.reply(leader, requests.ForceSnapshot(1))
-    manifest = leader.replica.snapshots.newest
+    manifest = leader.replica.directory.snapshots.newest
     assert manifest is not None
     forged = msgspec.structs.replace(manifest, index=manifest.index + 50, size=1 << 50)
     offer = SnapshotOffer(
@@ -248,7 +248,7 @@ def test_an_offer_that_contradicts_its_manifest_is_refused() -> None:
         number=1,
     )
     say(cluster, leader, target, offer)
-    assert target.replica.snapshot_receiver._incoming is None
+    assert target.replica.snapshots.receiver._incoming is None
     assert_all_well(cluster)
 
 
@@ -302,13 +302,13 @@ def test_strangers_without_number_are_not_remembered() -> None:
         )
         replica.receive(stranger, pulse)
         replica.receive(100, pulse)
-    assert members < set(replica.peers.hellos)
-    assert 1099 in replica.peers.hellos
-    assert len(replica.peers.hellos) == 64
-    assert len(replica.health._peers) <= 64
-    assert len(replica.upgrades.reported) <= 64
-    assert len(replica.status.warnings()) <= 64
-    assert not any(member >= 100 for digests in replica.divergence._digests.values() for member in digests)
+    assert members < set(replica.cluster.peers.hellos)
+    assert 1099 in replica.cluster.peers.hellos
+    assert len(replica.cluster.peers.hellos) == 64
+    assert len(replica.core.health._peers) <= 64
+    assert len(replica.calls.upgrades.reported) <= 64
+    assert len(replica.status.warnings.find()) <= 64
+    assert not any(member >= 100 for digests in replica.integrity.divergence._digests.values() for member in digests)
     assert_all_well(cluster)
 
 
@@ -332,9 +332,9 @@ def test_who_leads_is_not_forgotten_over_strangers_that_stay() -> None:
         )
         replica.node.connected.add(stranger)
         replica.on_inbound_connected(info)
-        assert stranger in replica.peers.hellos
-    assert replica.leadership.leader in replica.peers.hellos
-    assert len(replica.peers.hellos) <= 17
+        assert stranger in replica.cluster.peers.hellos
+    assert replica.leadership.leader in replica.cluster.peers.hellos
+    assert len(replica.cluster.peers.hellos) <= 17
 
 
 @pytest.mark.heavy
@@ -352,12 +352,12 @@ def test_a_full_disk_that_stays_full_costs_no_memory(monkeypatch: pytest.MonkeyP
     node.replica.directory.disk_space.check = lambda: False  # type: ignore[method-assign]  # (it does not know yet)
     for _ in range(50):
         cluster.wait(client.propose(cluster.name() + b"-" + b"z" * 3000))
-    assert node.replica.writer.is_disk_full
+    assert node.replica.core.writer.is_disk_full
     cluster.world.run(5.0)
     sizes = []
     for _ in range(3):
         cluster.world.run(60.0)
-        sizes.append((len(node.replica.writer.unwritten), len(node.replica.writer._held_messages)))
+        sizes.append((len(node.replica.core.writer.unwritten), len(node.replica.core.writer._held_messages)))
     assert sizes == [(1, 100)] * 3
     del node.replica.directory.disk_space.check
     node.vfs.faults.capacity = None
@@ -372,9 +372,9 @@ def test_a_snapshot_that_a_newer_one_has_overtaken_is_dropped_in_peace() -> None
     cluster.write(client, 5)
     cluster.settle()
     node = cluster.followers[0]
-    view = node.applier._capture_snapshot()
+    view = node.applier.snapshots.capture()
     assert isinstance(view, CapturedSnapshot)
-    written = node.replica.snapshots.write(view)
+    written = node.replica.directory.snapshots.write(view)
     assert isinstance(written, SnapshotWritten)
     cluster.write(client, 5)
     cluster.settle()
@@ -393,23 +393,23 @@ def test_a_snapshot_that_arrives_when_its_entries_are_there_replaces_nothing() -
     leader, node = cluster.wait_for_leader(), cluster.followers[0]
     for one in (leader, node):
         assert isinstance(cluster.reply(one, requests.ForceSnapshot(1)), requests.Done)
-    theirs, own = leader.replica.snapshots.newest, node.replica.snapshots.newest
+    theirs, own = leader.replica.directory.snapshots.newest, node.replica.directory.snapshots.newest
     assert theirs is not None
     assert own is not None
     assert theirs.index == own.index
     forged = msgspec.structs.replace(theirs, checksum=theirs.checksum ^ 1)  # the same state in other bytes
-    receiver = node.replica.snapshot_receiver
-    payload = leader.replica.snapshots.open(theirs)
+    receiver = node.replica.snapshots.receiver
+    payload = leader.replica.directory.snapshots.open(theirs)
     data = payload.read(0, theirs.size)
     payload.close()
     forged = decode_manifest(encode_manifest(msgspec.structs.replace(forged, checksum=theirs.checksum)))
-    receiver._incoming = node.replica.snapshots.receive(forged)
+    receiver._incoming = node.replica.directory.snapshots.receive(forged)
     receiver._from = leader.id
     say(cluster, leader, node, peer_messages.SnapshotChunk(0, data))
     assert receiver._recorded is None
     assert receiver._incoming is None
     assert not node.vfs.exists(f"/node-{node.id}/incoming-{forged.file_name}")
-    assert node.replica.snapshots.newest is own
+    assert node.replica.directory.snapshots.newest is own
     node.crash(survive_none)
     node.start()
     cluster.settle()

@@ -48,9 +48,9 @@ def run_long(
             memory.append(resident_bytes())
             disk.append(disk_bytes(directory))
     cluster.tick()
-    newest = [node.replica.snapshots.newest for node in cluster.nodes.values()]
+    newest = [node.replica.directory.snapshots.newest for node in cluster.nodes.values()]
     assert all(manifest is not None and manifest.index > commands // GROUP // 2 for manifest in newest)
-    assert len({node.applier.index for node in cluster.nodes.values()}) == 1
+    assert len({node.applier.state.index for node in cluster.nodes.values()}) == 1
     cluster.close()
     return memory, disk
 
@@ -164,7 +164,7 @@ def catch_up(directory: Path, *, size: int) -> float:
     began = time.perf_counter()
     cluster.join(late)
     for _ in range(20):
-        if behind.applier.index == cluster.leader.applier.index:
+        if behind.applier.state.index == cluster.leader.applier.state.index:
             break
         cluster.tick()
     took = time.perf_counter() - began

@@ -22,7 +22,6 @@ from octopii.replica.apply.write_digests import Comparison
 from octopii.replica.calls.upgrades import UpgradeCoordinator
 from octopii.replica.cluster.admin import Admin, LeaderRequests
 from octopii.replica.cluster.bootstrap import ClusterBootstrap
-from octopii.replica.cluster.divergence import DivergenceDetector, Resync
 from octopii.replica.cluster.leadership import LeadershipTransfer
 from octopii.replica.cluster.maintenance import LeaderMaintenance
 from octopii.replica.cluster.message_handler import RaftMessageHandler
@@ -30,6 +29,8 @@ from octopii.replica.cluster.quarantine import Quarantine
 from octopii.replica.core.apply_pipeline import GROUP_SECONDS, ProposedEntry
 from octopii.replica.disk.data_directory import DataDirectory
 from octopii.replica.disk.membership import SavedMembership
+from octopii.replica.integrity.divergence import DivergenceDetector
+from octopii.replica.integrity.resync import Resync
 from octopii.replica.replica import Replica
 from octopii.replica.snapshot.downloads import SnapshotDownloads
 from octopii.replica.snapshot.snapshot_transfer import SnapshotSender
@@ -342,8 +343,8 @@ def test_a_warning_ends_with_its_reason() -> None:
     config = Config(node_id=1, peers={2: "127.0.0.1:5002"}, data_dir="/node-1")
     directory = DataDirectory(config, vfs=MemoryFileSystem(), storage_id=b"s" * 16)
     replica = Replica(config, directory, idle_connections(), rng=random.Random(1), now=0.0, wall=0)
-    replica.snapshotter.on_failed(SnapshotFailed("the disk is full"))
-    assert list(replica.status.warnings()) == ["snapshot"]
-    replica.snapshotter.on_durable(write_snapshot(Parts(), b"x"))
-    assert not replica.status.warnings()
+    replica.snapshots.snapshotter.on_failed(SnapshotFailed("the disk is full"))
+    assert list(replica.status.warnings.find()) == ["snapshot"]
+    replica.snapshots.snapshotter.on_durable(write_snapshot(Parts(), b"x"))
+    assert not replica.status.warnings.find()
     replica.close()

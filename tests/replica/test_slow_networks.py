@@ -92,7 +92,7 @@ def test_a_client_repeats_nothing_while_its_calls_are_answered_in_order() -> Non
         cluster.world.run(0.02)
     while not calls[-1].done:
         cluster.world.run(0.1)
-        assert [node.replica.proposals.pending for node in cluster.followers] == [(0, 0)] * 2
+        assert [node.replica.calls.proposals.pending for node in cluster.followers] == [(0, 0)] * 2
     assert all(call.error is None for call in calls)
 
 
@@ -229,5 +229,5 @@ def test_a_new_leader_sends_no_snapshot_before_it_knows_the_logs() -> None:
     cluster.wait_for_leader().replica.raft.transfer_leader(successor.id)
     for _ in range(100):
         cluster.world.run(0.02)
-        assert not successor.replica.snapshot_sender.peers
+        assert not successor.replica.snapshots.sender.peers
     assert cluster.leader is successor

@@ -32,7 +32,7 @@ from octopii.sql.messages import (
     encode,
 )
 from octopii.store import messages as store_messages
-from octopii.store.store import Store
+from octopii.store.built_in import BuiltInState
 from octopii.testing.cluster import LocalCluster
 from tests.cli.processes import Servers
 from tests.sql.member import Member
@@ -188,7 +188,7 @@ class Holder(Member):
 
     def __init__(self):
         super().__init__(TABLE)
-        self.store = Store()
+        self.store = BuiltInState()
         key = store_messages.attempt_key(store_messages.queue_name(*TURN), LEASE)
         attempt = store_messages.KeyChange(key, encode(store_messages.Attempt(1, "transaction")), LEASE)
         self.store.apply(encode(store_messages.Write([attempt], leases=[store_messages.NewLease(LEASE, 15.0)])))

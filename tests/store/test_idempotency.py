@@ -3,8 +3,8 @@
 import random
 
 from octopii.store import idempotency
+from octopii.store.built_in import BuiltInState
 from octopii.store.idempotency import MAX_EXPIRED_AT_ONCE, IdempotencyTable, KeyRecord
-from octopii.store.store import Store
 
 
 def record(key, expires, result=b"r", *, is_rejection=False):
@@ -13,7 +13,7 @@ def record(key, expires, result=b"r", *, is_rejection=False):
 
 def copied(table):
     """Return the table after a snapshot of its store."""
-    store, other = Store(), Store()
+    store, other = BuiltInState(), BuiltInState()
     store.idempotency = table
     other.restore(memoryview(b"".join(store.snapshot()())))
     return other.idempotency
@@ -46,7 +46,7 @@ def test_one_step_deletes_a_limited_number_of_keys():
 
 def test_a_snapshot_has_the_keys_of_its_moment():
     """It is encoded later, on another thread."""
-    store = Store()
+    store = BuiltInState()
     store.idempotency.add(record(1, 10))
     encode = store.snapshot()
     store.idempotency.expire(11)

@@ -190,7 +190,7 @@ def test_all_replicas_undo_the_command_and_go_on(tmp_path: Path) -> None:
         assert results == [ApplyFailedResult("PermissionError", "not yours")]
         cluster.tick()
         assert [node.replica.availability.failure for node in cluster.nodes.values()] == [None] * 3
-        assert len({node.applier.results_digest for node in cluster.nodes.values()}) == 1
+        assert len({node.applier.state.results_digest for node in cluster.nodes.values()}) == 1
         assert [vars(each)["tries"] for each in machines] == [[]] * 3
     finally:
         cluster.close()

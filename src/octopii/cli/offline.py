@@ -12,10 +12,10 @@ import typer
 
 from octopii.cli.common import load_machine
 from octopii.errors import ConfigError, CorruptLogError, LogInUse, OffsetTrimmedError
+from octopii.program import describe_program
 from octopii.replica.apply.applier import Applier
 from octopii.replica.backup.export import Gap, load_directory, newest_manifest
 from octopii.replica.backup.history import History
-from octopii.replica.disk.state_machine_info import describe_state_machine
 from octopii.walrus.filesystem import RealFileSystem
 from octopii.walrus.inspect import ReadOnlyLog
 
@@ -62,7 +62,7 @@ class OfflineLoader:
 
         Raises `ConfigError` if the code may lead to another state than the node had, and prints lesser doubts.
         """
-        info = describe_state_machine(applier.state_machine)
+        info = describe_program(applier.state_machine)
         with open_history(directory) as history:
             history.check_class(info)
             warning = "" if accept_replay else history.check_replay(info.code, self.create_applier, until)

@@ -63,7 +63,7 @@ def _load_backup(applier: Applier, path: Path) -> None:
         manifest = verify_file(file)
     if manifest.state_machine not in ("", type(unwrap(applier.state_machine)).__name__):
         fail(f"the state belongs to {manifest.state_machine!r}; name that class in --state-machine", EXIT_USAGE)
-    failure = applier.restore(manifest, memoryview(path.read_bytes())[-manifest.size :]).failure
+    failure = applier.snapshots.restore(manifest, memoryview(path.read_bytes())[-manifest.size :]).failure
     if failure is not None:
         fail(f"cannot read the state: {failure.reason}; use the code that wrote it", EXIT_FAILED)
 

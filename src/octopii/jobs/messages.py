@@ -7,6 +7,8 @@ from typing import Annotated, Final, Literal, TypeAlias, get_args
 
 from msgspec import Meta, Struct
 
+from octopii.errors import CommandError
+
 MAX_NAME_CHARACTERS = 255
 """Maximum characters of the name of a task, queue or worker, of a schedule's definition, and of an idempotency key."""
 
@@ -30,7 +32,12 @@ MAX_LISTED_JOBS = 1000
 """Maximum jobs in one page of a list."""
 
 KEY_REUSED: Final = "the idempotency key was already used for a job of this task with other arguments"
-"""Begins the text of that rejection."""
+"""Begins the text of that rejection. Clients of 1.1 recognise it by that."""
+
+
+class JobKeyReused(CommandError):
+    """The rejection of an `Enqueue` with such a key. A client raises it as `IdempotencyKeyReused`."""
+
 
 JobState: TypeAlias = Literal["delayed", "queued", "running", "succeeded", "failed", "cancelled"]
 """`delayed` waits for its time or its next attempt, and `queued` for a worker. The last three are finished."""

@@ -31,6 +31,7 @@ from octopii.jobs.messages import (
     DeclaredTask,
     Enqueue,
     JobCommand,
+    JobKeyReused,
     JobRecord,
     JobState,
     Outcome,
@@ -72,6 +73,26 @@ class JobLimits(msgspec.Struct, frozen=True, kw_only=True):
     """Maximum number of tasks that have jobs or workers, and of schedules."""
 
     workers: int = 10_000
+
+
+class JobUsage(msgspec.Struct, frozen=True):
+    """How much a table holds of what `limits` allow. Finished jobs that new ones would displace do not count."""
+
+    jobs: int = 0
+    size_bytes: int = 0
+    limits: JobLimits = JobLimits()
+    wakeup: float = math.inf
+    """The monotonic time at which a job is due or is deleted. The leader then writes an `ExpireLeases`."""
+    is_used: bool = False
+    """Whether there has ever been a job or a worker."""
+
+    def above(self, part: float) -> str:
+        """Describe the first limit of which more than this part is in use; empty if there is none."""
+        limits = self.limits
+        for used, maximum, unit in ((self.jobs, limits.jobs, "jobs"), (self.size_bytes, limits.size_bytes, "bytes")):
+            if used > part * maximum:
+                return f"it has {used:,} of {maximum:,} {unit}; start more workers, or cancel jobs"
+        return ""
 
 
 class WorkerRecord(msgspec.Struct, array_like=True):
@@ -120,7 +141,14 @@ class JobTable:
             self._running[self.index.jobs[job].worker].add(job)
         self.date: float = 0.0
         self.monotonic: float = 0.0
-        """The times of the present entry. The store sets them before each call."""
+        """The times of the present entry. `BuiltInState` sets them before each call."""
+
+    @property
+    def usage(self) -> JobUsage:
+        """How much the table holds."""
+        index = self.index
+        jobs, size_bytes = len(index.jobs) - len(index.displaceable), index.size_bytes - index.displaceable_bytes
+        return JobUsage(jobs, size_bytes, self._limits, index.next_timer, is_used=self.last_id > 0)
 
     def capture(self) -> SavedJobs | None:
         """Return a copy of everything but the jobs; None if the table was never used."""
@@ -137,7 +165,7 @@ class JobTable:
         if isinstance(command, Claim):
             return self._claim(command)
         if isinstance(command, Enqueue):
-            self.check(command)
+            self.check(command, reuse_error=JobKeyReused)
             return self.enqueue(command)
         if isinstance(command, AddWorker):
             return self._add_worker(command)
@@ -149,15 +177,26 @@ class JobTable:
             raise JobNotFound(f"there is no job {command.job}; finished jobs are deleted after some time")
         return self._cancel(job) if isinstance(command, CancelJob) else self._retry(job)
 
-    def check(self, new: Enqueue, jobs: int = 0, size_bytes: int = 0, tasks: Collection[str] = ()) -> None:
-        """Raise `CommandError` unless a job can be added after this many others, which bring these new tasks."""
+    def check(
+        self,
+        new: Enqueue,
+        jobs: int = 0,
+        size_bytes: int = 0,
+        tasks: Collection[str] = (),
+        *,
+        reuse_error: type[CommandError] = CommandError,
+    ) -> None:
+        """Raise `CommandError` unless a job can be added after this many others, which bring these new tasks.
+
+        A user's command that enqueues may catch the error, so the type that it sees must not differ between releases.
+        """
         index, limits = self.index, self._limits
         if new.key:
             task = index.tasks.get(new.task)
             found = None if task is None else index.jobs.get(task.keys.get(new.key, 0))
             if found is not None:
                 if found.arguments != new.arguments:
-                    raise CommandError(f"{KEY_REUSED}: job {found.id}; repeat that call unchanged, or use a new key")
+                    raise reuse_error(f"{KEY_REUSED}: job {found.id}; repeat that call unchanged, or use a new key")
                 return
         if len(index.jobs) - len(index.displaceable) + jobs >= limits.jobs:
             raise self._full(f"it has {limits.jobs:,} jobs", "jobs")
@@ -201,7 +240,7 @@ class JobTable:
             return 0
         command = Enqueue(tick.task, "", NO_ARGUMENTS)
         try:
-            self.check(command)
+            self.check(command, reuse_error=JobKeyReused)
         except StoreFull:
             return 0
         return self.enqueue(command, tick.scheduled_at)

@@ -26,7 +26,7 @@ from octopii.replica.disk.identity import decode_identity
 from octopii.replica.disk.membership import SavedMembership
 from octopii.replica.disk.storage import decode_entry_record
 from octopii.state_machine import ClockDriver
-from octopii.store.store import Store
+from octopii.store.built_in import BuiltInState
 from octopii.walrus import Entry
 from octopii.wire.entries import (
     CloseSession,
@@ -129,9 +129,9 @@ def convert_sessions(data: bytes) -> dict[int, Session]:
     return {old.id: replace(Session(**asdict(old)), id=new_session_id(old.nonce, old.id)) for old in found}
 
 
-def initial_store(cluster_id: bytes) -> Store:
+def initial_store(cluster_id: bytes) -> BuiltInState:
     """Return the built-in store as it is after the converted entry 1."""
-    store = Store()
+    store = BuiltInState()
     ClockDriver(store, cluster_id=cluster_id)
     store.enter_cluster()
     return store

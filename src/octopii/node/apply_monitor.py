@@ -8,12 +8,11 @@ from typing import Final
 from octopii.node.interrupter import Interruption, user_frames
 from octopii.node.watchdog import MAX_FRAMES, describe_stack
 from octopii.node.workers import ApplyThread
+from octopii.program import call_name
 from octopii.replica.apply.applier import Applier
 from octopii.replica.apply.work import ApplyWork, QueryWork, RestoreWork, SnapshotWork, Work
 from octopii.replica.core.availability import ApplyStall
 from octopii.replica.replica import Replica
-from octopii.typed.commands import called_name, split_prefix
-from octopii.typed.method import MAX_NAME_CHARACTERS
 from octopii.wire.entries import CommandResult
 
 MIN_STALL_SECONDS = 1.0
@@ -63,7 +62,7 @@ class ApplyMonitor:
     def check(self) -> None:
         """Look at the apply thread. Call this at each tick."""
         work, queries, now = self._thread.work, self._applier.running.queries, self._replica.clock.now
-        clock = self._applier.state_machine.clock
+        clock = self._applier.state.state_machine.clock
         position = (
             (0, 0, 0) if work is None else (clock.index, clock.environment.position, len(queries[1]) if queries else 0)
         )
@@ -71,7 +70,7 @@ class ApplyMonitor:
             self._work, self._queries, self._position, self._since = work, queries, position, now
             self._replica.availability.stall = None
         else:
-            self._thread.abandoned = self._replica.queries.abandoned_work()
+            self._thread.abandoned = self._replica.calls.queries.abandoned_work()
             if queries is not None:
                 self._on_slow_query(*queries, position[2])
             if (seconds := self._replica.clock.running_since(self._since)) > self._max_seconds:
@@ -92,9 +91,9 @@ class ApplyMonitor:
         if notifies:
             self._next_notice = now + replica.config.tick_interval / 2
         if work.token:
-            overdue = replica.queries.on_slow_query(work.token, results, position, self._since, notifies=notifies)
+            overdue = replica.calls.queries.on_slow_query(work.token, results, position, self._since, notifies=notifies)
         else:
-            overdue = replica.subscriptions.on_slow_query(work, self._since, notifies=notifies)
+            overdue = replica.calls.subscriptions.on_slow_query(work, self._since, notifies=notifies)
         self._tell_query(results, position, "" if overdue is None else overdue.reason)
         if overdue is not None:
             self._thread.interrupter.interrupt(Interruption(results, position, overdue.reason, overdue.ends_work))
@@ -108,7 +107,7 @@ class ApplyMonitor:
     def end_queries(self) -> None:
         """Interrupt all queries until `close`: the node is stopping, and their callers are gone."""
         self.close()
-        self._thread.abandoned = self._replica.queries.abandoned_work(everything=True)
+        self._thread.abandoned = self._replica.calls.queries.abandoned_work(everything=True)
         if (queries := self._applier.running.queries) is not None:
             results = queries[1]
             self._tell_query(results, len(results), _STOPPING)
@@ -126,7 +125,11 @@ class ApplyMonitor:
         frames = list(user_frames(sys._current_frames().get(self._thread.ident)))
         calls = [f"{each.f_code.co_name} ({each.f_code.co_filename}:{each.f_lineno})" for each in frames[:MAX_FRAMES]]
         place = ", ".join(reversed(calls)) or describe_stack(self._thread.ident)
-        index, command, applied = self._position[0], self._applier.running.command, self._replica.pipeline.applied_index
+        index, command, applied = (
+            self._position[0],
+            self._applier.running.command,
+            self._replica.core.pipeline.applied_index,
+        )
         if isinstance(work, RestoreWork | SnapshotWork):
             activity = f"is still {'restoring' if isinstance(work, RestoreWork) else 'taking'} a snapshot"
             return ApplyStall(seconds, applied, place, activity, f"a large state takes its time, but {_OTHER_REMEDY}")
@@ -145,6 +148,5 @@ class ApplyMonitor:
 
 
 def _name(kind: str, call: bytes) -> str:
-    prefix, rest = split_prefix(call)
-    name = called_name(rest)
-    return f"a {kind} of {len(call):,} bytes" if name is None else f"{kind} {(prefix + name)[:MAX_NAME_CHARACTERS]!a}"
+    name = call_name(call)
+    return f"a {kind} of {len(call):,} bytes" if name is None else f"{kind} {name!a}"

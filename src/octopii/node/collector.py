@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable
 from typing import Final, NoReturn
 
-from octopii.typed.tracking.state import count_items
+from octopii.program import count_items
 
 POLL_SECONDS = 0.05
 """Seconds between two looks at the CPU time."""

@@ -33,6 +33,7 @@ from octopii.node.scratch import ScratchDirectory
 from octopii.node.transport import Transport
 from octopii.node.watchdog import Watchdog
 from octopii.node.workers import ApplyThread, SyncThreads
+from octopii.program import describe_program
 from octopii.replica.apply.applier import Applier
 from octopii.replica.apply.work import FailureCause, SnapshotWork, WorkResult
 from octopii.replica.backup.rollback import choose_readable_snapshot
@@ -42,7 +43,6 @@ from octopii.replica.core.local_node import Connections
 from octopii.replica.core.node_logger import NodeLogger
 from octopii.replica.disk.data_directory import DataDirectory
 from octopii.replica.disk.identity import ID_BYTES
-from octopii.replica.disk.state_machine_info import describe_state_machine
 from octopii.replica.driver import ReplicaDriver
 from octopii.replica.replica import Replica
 from octopii.state_machine import StateMachine
@@ -109,7 +109,7 @@ class NodeDriver:
             config,
             vfs=RealFileSystem(),
             storage_id=secrets.token_bytes(ID_BYTES),
-            state_machine=describe_state_machine(state_machine, renamed_from=self._renamed_from),
+            program=describe_program(state_machine, renamed_from=self._renamed_from),
         )
         self.config: Config = directory.config
         config = self.config
@@ -126,7 +126,7 @@ class NodeDriver:
             applier = new_applier()
         self.replica: Replica = Replica(config, directory, self._connections(), rng=rng, now=now, wall=time.time_ns())
         self._logger = self.replica.node.logger
-        self.replica.joining.restores = self._restore is not None
+        self.replica.cluster.joining.restores = self._restore is not None
         try:
             self.transport: Transport = Transport(config, self.replica, rng=rng, call_replica=self._call_replica)
         except BaseException:  # for example a bad certificate; release the lock on the data directory
@@ -134,7 +134,7 @@ class NodeDriver:
             raise
         self._apply = ApplyThread(
             applier,
-            self.replica.snapshots,
+            self.replica.directory.snapshots,
             name=f"octopii-{config.node_id}",
             on_result=self._on_work_result,
             on_brief_result=self._on_brief_result,
@@ -194,7 +194,7 @@ class NodeDriver:
         await self.transport.open()
         self._tick_timer = self._loop.call_later(self.config.tick_interval, self._tick_due)
         self.turn()
-        while self.replica.pipeline.is_restoring and self.failure is None:
+        while self.replica.core.pipeline.is_restoring and self.failure is None:
             await self._next_change()
         failure = self.replica.availability.failure
         if failure is not None and failure.cause is FailureCause.SNAPSHOT:
@@ -239,7 +239,7 @@ class NodeDriver:
         """Replace a replica that has no cluster. The calls of this process continue with the new one."""
         try:
             await self._close(REOPEN_SECONDS, keeps_calls=True)
-            initial = self.replica.joining.restored_members
+            initial = self.replica.cluster.joining.restored_members
             if initial and self._restore is not None:
                 self._restore(self.config, initial[1:])
             self._open(self.config)
@@ -374,7 +374,9 @@ class NodeDriver:
             self.replica.clock.now = boot_time()
             for arguments in events:
                 function(*arguments)
-            if self.replica.peers.admission_changed:  # before anything else is read from an earlier process of a node
+            if (
+                self.replica.cluster.peers.admission_changed
+            ):  # before anything else is read from an earlier process of a node
                 self._driver.close_unwanted()
         except WireError:
             self.wake()  # for the messages before it
@@ -460,7 +462,7 @@ class NodeDriver:
                 return
             self.transport.tick()
             self.turn()
-            if self.replica.joining.needs_restart:
+            if self.replica.cluster.joining.needs_restart:
                 self._restart()
 
     # --- completions --------------------------------------------------------------------------------------------

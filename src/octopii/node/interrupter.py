@@ -19,14 +19,11 @@ from typing import Any, Final
 import msgspec
 
 from octopii.background import QueryInterrupted
+from octopii.program import BOOKKEEPING_FUNCTIONS
 from octopii.replica.apply.running_call import RunningCall
-from octopii.typed.machine import _follow_cluster_version
-from octopii.typed.tracking.state import TrackedState
 from octopii.wire.entries import CommandResult
 
-_BOOKKEEPING: Final = frozenset(
-    function.__code__ for function in (_follow_cluster_version, TrackedState.commit, TrackedState._clean_up)
-)
+_BOOKKEEPING: Final = frozenset(function.__code__ for function in BOOKKEEPING_FUNCTIONS)
 """What changes a typed state before or after a query, and may call the user's code meanwhile."""
 
 _NOT_THE_USERS: Final = sys.stdlib_module_names | {"octopii", "msgspec", "pydantic", "sortedcontainers"}

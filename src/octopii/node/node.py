@@ -18,10 +18,10 @@ from octopii.config import Config
 from octopii.errors import ConfigError, ShuttingDown
 from octopii.node.thread import NodeThread
 from octopii.node.workers import SyncThreads
+from octopii.program import describe_classes
 from octopii.raft import ConfState
 from octopii.state_machine import StateMachine
 from octopii.typed import Method, typed_methods
-from octopii.typed.classes import describe_classes
 from octopii.units import Duration
 from octopii.wire.entries import CommandResult
 

@@ -410,19 +410,19 @@ class Server:
     def tick(self) -> None:
         """Send signs of life. Close the connections of nodes that have sent none, and of those who stop in a frame."""
         self._ticks += 1
-        config = self._config
+        tick_interval, election_ticks = self._config.tick_interval, self._config.election_ticks
         is_client_sign_due = self._ticks % self._ticks_per_client_sign == 0
         for connection in list(self._admitted):
             assert connection.peer is not None
             kind, silent = connection.peer.kind, connection.tick()
-            if silent * config.tick_interval > PARTIAL_FRAME_SECONDS and connection.partial_bytes:
+            if silent * tick_interval > PARTIAL_FRAME_SECONDS and connection.partial_bytes:
                 self._disconnect(connection, f"no part of a frame for {PARTIAL_FRAME_SECONDS:g} s")
             elif kind is ConnectionKind.CLIENT:
                 if is_client_sign_due:
                     self._send_client_sign(connection, silent)
-            elif kind is ConnectionKind.NODE and silent > PEER_TIMEOUT_ELECTIONS * config.election_ticks:
+            elif kind is ConnectionKind.NODE and silent > PEER_TIMEOUT_ELECTIONS * election_ticks:
                 connection.abort()  # its node dials again
-            elif self._ticks % max(1, config.election_ticks // SIGNS_PER_ELECTION) == 0:
+            elif self._ticks % max(1, election_ticks // SIGNS_PER_ELECTION) == 0:
                 connection.send_alive()
         if self._buffers.throttled:
             self._buffers.resume_throttled()

@@ -123,7 +123,7 @@ class Transport:
 
     def _on_writable(self, connection: Connection) -> None:
         self._server.serve_backlog(connection)
-        self._call_replica(self._replica.queries.run_postponed, ())
+        self._call_replica(self._replica.calls.queries.run_postponed, ())
 
     def tick(self) -> None:
         """Update and clean up the connections."""
@@ -131,7 +131,7 @@ class Transport:
         self.peer_connections.tick()
         self.update_peer_connections()
         if self._config.members and not self._closing:
-            for address in self._replica.joining.take_due():
+            for address in self._replica.cluster.joining.take_due():
                 question = asyncio.get_running_loop().create_task(self._ask(address))
                 self._questions.add(question)
                 question.add_done_callback(self._questions.discard)
@@ -183,7 +183,7 @@ class Transport:
 
     def on_question(self, hello: Hello) -> None:
         """Handle the question of a node with a member list."""
-        self._call_replica(self._replica.joining.on_question, (hello,))
+        self._call_replica(self._replica.cluster.joining.on_question, (hello,))
 
     def on_inbound_disconnected(self, hello: Hello) -> None:
         """Handle the end of a connection that another node dialled."""
@@ -214,24 +214,28 @@ class Transport:
         dialer = not accepted_from
 
         def rules(hello: Hello) -> Refusal | None:
-            local_identity = self._replica.peers.local_identity(uses_tls=self._config.uses_tls)
+            local_identity = self._replica.cluster.peers.local_identity(uses_tls=self._config.uses_tls)
             refusal = check_hello(hello, local_identity, certificate=certificate, expected=target)
             if refusal is not None or dialer:
                 return refusal
             refusal = self._server.check_room(hello, principal_from(certificate, accepted_from))
             if refusal is None:
-                self._replica.peers.on_dialled_from(hello, accepted_from)
+                self._replica.cluster.peers.on_dialled_from(hello, accepted_from)
             return refusal
 
-        joining = self._replica.joining
-        hello = joining.question() if kind is ConnectionKind.JOIN else self._replica.peers.hello(kind, target=target)
+        joining = self._replica.cluster.joining
+        hello = (
+            joining.question()
+            if kind is ConnectionKind.JOIN
+            else self._replica.cluster.peers.hello(kind, target=target)
+        )
         hello = msgspec.structs.replace(hello, address=self.address)
         return Handshake(
             hello, rules, dialer=dialer, max_frame_bytes=self._config.max_frame_bytes, answer=joining.answer
         )
 
     async def _ask(self, address: str) -> None:
-        joining = self._replica.joining
+        joining = self._replica.cluster.joining
         answer = await ask(
             address,
             lambda certificate: self._handshake(certificate, ConnectionKind.JOIN, 0),
@@ -242,13 +246,13 @@ class Transport:
 
     def _peer_address(self, peer: int, attempt: int) -> str:
         """Return an address of a peer. Attempts take turns with all that are known."""
-        addresses = self._replica.peers.addresses(peer)
+        addresses = self._replica.cluster.peers.addresses(peer)
         return addresses[(attempt - 1) % len(addresses)] if addresses else ""
 
     def update_peer_connections(self) -> None:
         """Connect to the peers that the replica needs, and to no others."""
         if not self._closing:
-            self.peer_connections.update_peers(self._replica.peers.wanted)
+            self.peer_connections.update_peers(self._replica.cluster.peers.wanted)
 
     def _on_outbound_connected(self, peer: int, hello: Hello) -> None:
         self._call_replica(self._replica.on_outbound_connected, (hello,))

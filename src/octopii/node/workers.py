@@ -126,7 +126,11 @@ class ApplyThread:
 
         If the thread is idle and the only work item `is_brief`, run that one here, and call `on_brief_result` instead.
         """
-        if self._submitted == self._finished and len(items) == 1 and is_brief(work := items[0], self._applier.store):
+        if (
+            self._submitted == self._finished
+            and len(items) == 1
+            and is_brief(work := items[0], self._applier.state.built_in.store)
+        ):
             assert not isinstance(work, BackgroundWork)
             self._on_brief_result(self._applier.run(work))
         else:

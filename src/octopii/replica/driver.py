@@ -61,10 +61,14 @@ class ReplicaDriver:
             more = actions.more
             if actions.replies and self._reply(actions.replies):
                 more = True
-            if replica.peers.admission_changed:
+            if replica.cluster.peers.admission_changed:
                 self.close_unwanted()
         wake = math.inf
-        for due in replica.append_scheduler.next_wake, replica.subscriptions.next_wake, replica.outbox.next_wake:
+        for due in (
+            replica.core.append_scheduler.next_wake,
+            replica.calls.subscriptions.next_wake,
+            replica.outbox.next_wake,
+        ):
             if due is not None and due < wake:
                 wake = due
         self.next_wake = wake
@@ -81,9 +85,9 @@ class ReplicaDriver:
         a cluster, of all clients: they may have sessions of another cluster.
         """
         replica = self._replica
-        replica.peers.admission_changed = False
+        replica.cluster.peers.admission_changed = False
         has_joined, self._was_empty = self._was_empty and not replica.identity.is_empty, replica.identity.is_empty
-        identity = replica.peers.local_identity()
+        identity = replica.cluster.peers.local_identity()
         self._close_where(lambda hello: (has_joined and not hello.is_node) or check_hello(hello, identity) is not None)
 
     async def stop(
@@ -103,14 +107,14 @@ class ReplicaDriver:
         if (
             not self.is_stopped
             and replica.leadership.is_leader
-            and replica.transfer.transfer("it is shutting down", is_planned=True)
+            and replica.cluster.transfer.transfer("it is shutting down", is_planned=True)
         ):
             await until(lambda: not replica.leadership.is_leader)
         await disconnect()
         self._release_entries()
         await self._save_state(until)
         self.is_stopped = True
-        replica.snapshots.abandon()
+        replica.directory.snapshots.abandon()
         await until(lambda: not self.is_syncing)
         await finish_work()
         if self.is_syncing:
@@ -129,7 +133,7 @@ class ReplicaDriver:
     async def _save_state(self, until: Callable[[Callable[[], bool]], Awaitable[None]]) -> None:
         """Wait for the entries on their way and for a running snapshot, then save a checkpoint and a snapshot."""
         replica = self._replica
-        pipeline, snapshotter, availability = replica.pipeline, replica.snapshotter, replica.availability
+        pipeline, snapshotter, availability = replica.core.pipeline, replica.snapshots.snapshotter, replica.availability
 
         def takes_none() -> bool:
             has_no_state = pipeline.is_restoring or not pipeline.applied_index
@@ -142,8 +146,8 @@ class ReplicaDriver:
         if not takes_none():
             await until(lambda: takes_none() or is_idle())
         was_idle = is_idle()
-        if not self.is_stopped and replica.replay.begin_at_stop():
-            await until(lambda: self.is_stopped or replica.replay.is_idle)
+        if not self.is_stopped and replica.integrity.replay.begin_at_stop():
+            await until(lambda: self.is_stopped or replica.integrity.replay.is_idle)
         if takes_none():
             return
         if not was_idle:

@@ -14,8 +14,8 @@ the actions that `poll` returns:
     replica.request(origin, request)                    a request from a client, or from this process
     replica.on_client_disconnected(origin)              the connection of a client has ended
     replica.on_sync_done(ticket)                        the `run` of a sync ticket has returned
-    replica.on_work_done(result)                         the apply thread has finished a work item
-    replica.joining                                     with a member list: whom to ask, and what they have answered
+    replica.on_work_done(result)                        the apply thread has finished a work item
+    replica.cluster.joining                             with a member list: whom to ask, and what they have answered
 
     actions = replica.poll()                            after each of these events
         send actions.messages and actions.replies
@@ -24,8 +24,9 @@ the actions that `poll` returns:
         poll again at once if actions.more is set
         poll again at the `next_wake` of `append_scheduler`, `subscriptions` and `outbox`, unless an event comes earlier
 
-If the result of a work item is a `CapturedSnapshot`, the driver first writes it with `snapshots.write`, and passes the
-result of that to `on_work_done`. It runs a `BackgroundWork` on another thread, in parallel with later work items.
+If the result of a work item is a `CapturedSnapshot`, the driver first writes it with `directory.snapshots.write`, and
+passes the result of that to `on_work_done`. It runs a `BackgroundWork` on another thread, in parallel with later work
+items.
 
 Ordering rules:
 
@@ -44,9 +45,7 @@ An exception from `poll`, `on_sync_done` or `tick` is fatal for this node: `LogP
 `CorruptLogError` for corruption in the log. Stop the node and report the exception.
 """
 
-import math
 import random
-from collections.abc import Iterator
 from itertools import count
 from typing import Final
 
@@ -57,7 +56,6 @@ from octopii.replica.apply.work import (
     ApplyResult,
     BackgroundResult,
     DigestResult,
-    FailureCause,
     LocalFailure,
     ObserveResult,
     QueryResult,
@@ -69,46 +67,19 @@ from octopii.replica.apply.work import (
     WatchResult,
     WorkResult,
 )
-from octopii.replica.calls.conditions import ConditionalProposals
-from octopii.replica.calls.leases import LeaseTimers
-from octopii.replica.calls.proposals import EntryProposer, ProposalQueue
-from octopii.replica.calls.reads import QueryQueue
-from octopii.replica.calls.subscriptions import Subscriptions
-from octopii.replica.calls.upgrades import ClusterUpgrades, UpgradeCoordinator
-from octopii.replica.cluster.admin import Admin, LeaderRequests
-from octopii.replica.cluster.admission import AdmissionControl
-from octopii.replica.cluster.bootstrap import ClusterBootstrap
-from octopii.replica.cluster.catch_up import CatchUp
-from octopii.replica.cluster.divergence import DivergenceDetector, Resync
-from octopii.replica.cluster.joining import Joining
-from octopii.replica.cluster.leadership import ElectionLogger, LeadershipTransfer
-from octopii.replica.cluster.maintenance import LeaderMaintenance
-from octopii.replica.cluster.measurements import PeerMeasurementTable
-from octopii.replica.cluster.message_handler import RaftMessageHandler
-from octopii.replica.cluster.peers import Peers
-from octopii.replica.cluster.quarantine import Quarantine
-from octopii.replica.cluster.relay import RelayableRequest, RequestRelay
-from octopii.replica.cluster.replay import ReplayCheck
+from octopii.replica.calls.group import CallGroup
+from octopii.replica.cluster.group import ClusterGroup
+from octopii.replica.cluster.relay import RelayableRequest
 from octopii.replica.core.actions import ActionQueue, Actions, Origin, PeerOrigin
 from octopii.replica.core.apply_pipeline import ApplyPipeline
 from octopii.replica.core.availability import Availability, Leadership
-from octopii.replica.core.deferred_appends import AppendScheduler
+from octopii.replica.core.group import Core
 from octopii.replica.core.local_node import Connections, LocalClock, LocalNode, raft_config
 from octopii.replica.core.node_logger import NodeLogger
-from octopii.replica.core.peer_health import PeerHealthTable
-from octopii.replica.core.replicated_clock import ReplicatedClock
-from octopii.replica.core.writer import ReadyWriter
 from octopii.replica.disk.data_directory import DataDirectory
-from octopii.replica.disk.state_machine_info import command_guard
-from octopii.replica.snapshot.downloads import SnapshotDownloads
-from octopii.replica.snapshot.retention import Retention
-from octopii.replica.snapshot.snapshot_requests import SnapshotRequests
-from octopii.replica.snapshot.snapshot_transfer import SnapshotReceiver, SnapshotSender
-from octopii.replica.snapshot.snapshotter import Snapshotter
-from octopii.replica.status.exchange import StatusExchange
-from octopii.replica.status.readiness import Readiness
-from octopii.replica.status.report import StatusReporter
-from octopii.replica.status.warnings import Warnings
+from octopii.replica.integrity.group import IntegrityGroup
+from octopii.replica.snapshot.group import SnapshotGroup
+from octopii.replica.status.group import StatusGroup
 from octopii.version import TRANSACTIONS_VERSION
 from octopii.walrus import SyncTicket
 from octopii.wire import peer_messages, requests
@@ -131,8 +102,11 @@ _FROM_MEMBERS = (
 class Replica:
     """One node; the module's docstring describes how to drive it.
 
-    It creates the parts, and passes each event on to those that it concerns. All times are seconds of a monotonic
-    clock, except `wall`, which is UTC in nanoseconds.
+    Five groups of parts build on its `core`: `calls`, `snapshots`, `cluster`, `integrity` and `status`, each in a
+    package of its own. The replica passes each event on to the groups that it concerns. Events that every call causes
+    go straight to the parts, which saves a call of a function for each group.
+
+    All times are seconds of a monotonic clock, except `wall`, which is UTC in nanoseconds.
     """
 
     def __init__(
@@ -154,217 +128,118 @@ class Replica:
         self.identity: Final = directory.identity
         self.membership: Final = directory.membership
         self.store: Final = directory.store
-        self.snapshots: Final = directory.snapshots
         self.leadership: Final = Leadership(node_id=config.node_id, has_no_cluster=self.identity.is_empty)
         self.availability: Final = Availability(self.leadership, on_refusal=self._refuse_queued)
         logger = NodeLogger(config.node_id, lambda: self.clock.now)
         try:
-            self.pipeline: Final = ApplyPipeline(config, self.outbox, directory, logger)
-            self.store.conf_state = self.pipeline.start(self.snapshots.newest)
+            pipeline = ApplyPipeline(config, self.outbox, directory, logger)
+            self.store.conf_state = pipeline.start(directory.snapshots.newest)
             directory.sync()
-            # Numbers for requests to other nodes. They start at a random value, so that a late reply to an earlier
-            # process of this node does not match any request of this one.
+            # Numbers for requests to other nodes start at a random value, so that a late reply to an earlier process of
+            # this node does not match any request of this one.
             numbers, incarnation = count(rng.getrandbits(62)), rng.randbytes(INCARNATION_BYTES)
-            self.raft: Final = RawNode(raft_config(config, rng, applied=self.pipeline.dispatched_index), self.store)
-            node = LocalNode(
+            self.raft: Final = RawNode(raft_config(config, rng, applied=pipeline.dispatched_index), self.store)
+            self.node: Final = LocalNode(
                 config, self.clock, self.outbox, self.leadership, self.availability, self.raft, directory, logger,
                 connections,
             )  # fmt: skip
-            self._create_parts(node, rng, numbers, incarnation)
+            self.statistics: Final = self.node.statistics
+            self.core = core = Core(self.node, pipeline, numbers, on_snapshot_durable=self._on_snapshot_durable)
+            self.calls = calls = CallGroup(core)
+            self.snapshots = snapshots = SnapshotGroup(core, replaces_state=self._replaces_state)
+            self.cluster = ClusterGroup(core, calls, snapshots, rng, incarnation=incarnation, on_joined=self._on_joined)
+            self.integrity = IntegrityGroup(core, calls, snapshots, self.cluster, halt=self._halt)
+            self.status = StatusGroup(core, calls, snapshots, self.cluster, self.integrity)
         except BaseException:
             directory.log.close()
             raise
-
-    def _create_parts(self, node: LocalNode, rng: random.Random, numbers: Iterator[int], incarnation: bytes) -> None:
-        self.node = node
-        self.statistics = node.statistics
-        self.peers = Peers(node, incarnation=incarnation)
-
-        # Commands and queries
-        self.append_scheduler = AppendScheduler(self.raft)
-        self.writer = ReadyWriter(node, on_snapshot_durable=self._on_snapshot_durable)
-        self.health = PeerHealthTable(node)
-        self.replicated_clock = ReplicatedClock(node)
-        self.measurements = PeerMeasurementTable(node)
-        info = node.directory.state_machine
-        guard = command_guard(info, lambda: self.upgrades.active_version)
-        self.proposals = ProposalQueue(node, numbers, guard=guard)
-        proposals = self.proposals
-        self.proposer = EntryProposer(node, proposals, self.writer, self.pipeline, self.replicated_clock)
-        self.upgrades = UpgradeCoordinator(node, proposals, info.command_version)
-        self.cluster_upgrades = ClusterUpgrades(node, proposals)
-        self.conditional = ConditionalProposals(node, self.upgrades, self.cluster_upgrades)
-        self.queries = QueryQueue(node, self.pipeline, numbers)
-        self.subscriptions = Subscriptions(node, self.health, self.pipeline, numbers)
-
-        # The members
-        writer, clock, propose = self.writer, self.replicated_clock, self.proposals.propose_system
-        self.elections = ElectionLogger(node.config.node_id, node.logger)
-        self.divergence = DivergenceDetector(node, on_diverged=self._halt)
-        self.transfer = LeadershipTransfer(node, self.health, writer, self.divergence.diverged)
-        self.snapshotter = Snapshotter(
-            node, self.pipeline, writer, lambda index, error: self.snapshot_requests.on_snapshot(index, error)
-        )
-        self.snapshot_requests = SnapshotRequests(node, self.pipeline, self.snapshotter, numbers)
-        self.snapshot_sender = SnapshotSender(node, numbers)
-        self.retention = Retention(node, self.pipeline, self.snapshot_sender)
-        self.relay = RequestRelay(node, numbers)
-        self.downloads = SnapshotDownloads(node)
-        self.leader_maintenance = LeaderMaintenance(node, self.snapshot_sender, clock, propose)
-        self.leases = LeaseTimers(node, propose)
-        self.resync = Resync(node, self.divergence, self.pipeline, self.snapshotter, self.snapshot_sender, propose)
-        self.snapshot_receiver = SnapshotReceiver(node, self.resync.accepts_snapshot, writer.write_manifest)
-        self.bootstrap = ClusterBootstrap(
-            node, rng, self.pipeline, writer, self.peers, clock, propose, on_joined=lambda: self.exchange.send()
-        )
-        self.raft_messages = RaftMessageHandler(node, self.peers, writer, self.bootstrap)
-        self.quarantine = Quarantine(node, writer.require_sync)
-        sender, health = self.snapshot_sender, self.health
-        leader_requests = LeaderRequests(node, self.peers, sender, health, self.transfer, self.proposals)
-        self.leader_requests = leader_requests
-        self.admin = Admin(node, numbers, leader_requests, self.proposals)
-        self.admission = AdmissionControl(node, self.peers, leader_requests, propose)
-        self.joining = Joining(node, rng, self.peers, self.bootstrap, self.admission)
-        self.catch_up = CatchUp(node, self.pipeline)
-        self.replay = ReplayCheck(
-            node, self.pipeline, writer, health, self.divergence, self.resync, self.catch_up, numbers, halt=self._halt
-        )
-        if node.config.accept_replay:  # once it is confirmed, so that the next start needs no flag
-            self.snapshotter.request("a replay was accepted")
-
-        # Status
-        self.exchange = StatusExchange(
-            node, self.peers, clock, writer, self.pipeline, self.quarantine, self.divergence, self.upgrades,
-            self.cluster_upgrades, self.measurements,
-        )  # fmt: skip
-        self.warnings = Warnings(
-            node, self.peers, clock, writer, self.pipeline, self.snapshotter, self.bootstrap, self.quarantine,
-            self.divergence, self.upgrades, self.cluster_upgrades, self.catch_up, self.measurements, sender,
-        )  # fmt: skip
-        self.readiness = Readiness(node, health, self.pipeline, writer, self.catch_up)
-        self.status = StatusReporter(
-            node, clock, writer, self.pipeline, self.quarantine, self.divergence, self.resync, self.upgrades,
-            self.cluster_upgrades, self.proposals, self.queries, self.catch_up, self.measurements, sender,
-            self.subscriptions, self.exchange, self.warnings.find, self.readiness.missing,
-        )  # fmt: skip
 
     # --- connections --------------------------------------------------------------------------------------------------
 
     def on_inbound_connected(self, hello: Hello) -> None:
         """Another node has connected to this one; `receive` may follow."""
-        forgotten = self.peers.on_hello(hello)
+        forgotten = self.cluster.peers.on_hello(hello)
         if forgotten:
-            self.health.forget(forgotten)
-            self.replicated_clock.forget(forgotten)
-            self.measurements.forget(forgotten)
-            self.upgrades.on_peer_disconnected(forgotten)
-            self.cluster_upgrades.on_peer_disconnected(forgotten)
-        self.bootstrap.on_hello(hello)
+            self.core.health.forget(forgotten)
+            self.core.replicated_clock.forget(forgotten)
+            self.cluster.measurements.forget(forgotten)
+            self.calls.on_peer_disconnected(forgotten)
+        self.cluster.bootstrap.on_hello(hello)
         if self.leadership.is_leader:
-            self.bootstrap.record_peer(hello)
+            self.cluster.bootstrap.record_peer(hello)
 
     def on_inbound_disconnected(self, peer: int, incarnation: bytes) -> None:
         """The connection that a peer's process had opened has ended; no more messages of that process follow."""
-        self.peers.on_inbound_disconnected(peer, incarnation)
+        self.cluster.peers.on_inbound_disconnected(peer, incarnation)
 
     def on_outbound_connected(self, hello: Hello) -> None:
         """This node has connected to another one, which admitted it."""
         peer = hello.node_id
-        reached_majority = self.health.reaches_majority
-        self.peers.on_outbound_connected(peer)
-        self.measurements.on_connection_change(peer)
-        if not reached_majority and self.health.reaches_majority:
+        reached_majority = self.core.health.reaches_majority
+        self.cluster.peers.on_outbound_connected(peer)
+        self.cluster.measurements.on_connection_change(peer)
+        if not reached_majority and self.core.health.reaches_majority:
             self.raft.report_quorum_connected()
-        self.exchange.next_message = self.clock.now  # the peer needs it, for example to create a cluster
-        if self.pipeline.applied_index:
-            self.exchange.send()  # before the peer gets entries, it has to know which code has applied them
-        self.quarantine.on_peer_connected(hello)
+        self.status.exchange.next_message = self.clock.now  # the peer needs it, for example to create a cluster
+        if self.core.pipeline.applied_index:
+            self.status.exchange.send()  # before the peer gets entries, it has to know which code has applied them
+        self.cluster.quarantine.on_peer_connected(hello)
         self.on_inbound_connected(hello)
-        self.snapshot_sender.on_peer_connected(peer)
+        self.snapshots.sender.on_peer_connected(peer)
         if not hello.cluster_id:
-            self.raft_messages.on_empty_peer(peer)
+            self.cluster.raft_messages.on_empty_peer(peer)
 
     def on_outbound_disconnected(self, peer: int) -> None:
         """The connection to a node has ended; messages in flight may be lost."""
-        self.peers.on_outbound_disconnected(peer)
-        self.measurements.on_connection_change(peer)
-        self.bootstrap.on_peer_disconnected(peer)
-        self.upgrades.on_peer_disconnected(peer)
-        self.cluster_upgrades.on_peer_disconnected(peer)
+        self.cluster.on_outbound_disconnected(peer)
+        self.calls.on_peer_disconnected(peer)
         self.raft.report_unreachable(peer)
         if peer == self.leadership.leader:
-            self.proposals.on_leader_disconnected()
-            self.admin.fail_forwarded()
+            self.calls.proposals.on_leader_disconnected()
+            self.cluster.admin.fail_forwarded()
 
     def on_outbound_refused(self, peer: int, error: RefusedError, address: str) -> None:
         """A handshake failed: `peer`, dialed at `address`, refused this node, or this node refused it."""
-        self.bootstrap.on_refused(peer, error, address)
+        self.cluster.bootstrap.on_refused(peer, error, address)
 
     # --- time ---------------------------------------------------------------------------------------------------------
 
     def tick(self, now: float, wall: int) -> None:
         """Advance the time: elections, heartbeats, retries, schedules, timeouts."""
-        if now >= self.exchange.next_message:  # several times a second
+        if now >= self.status.exchange.next_message:  # several times a second
             self.directory.check_place()
         self.clock.tick(now, wall)
         availability = self.availability
         if availability.exclusion is None or availability.was_removed:
             self.raft.tick(now, campaigns=not availability.was_removed)
-        if availability.exclusion is None:
-            self.bootstrap.tick()
-        if self.config.members:
-            self.joining.tick()
-        if self.writer.is_disk_full:
-            self.writer.write_pending()
-        self.peers.tick()
-        self.replicated_clock.tick()
+        if self.core.writer.is_disk_full:
+            self.core.writer.write_pending()
+        self.cluster.tick_members()
+        self.core.replicated_clock.tick()
         self.membership.tick()
-        self.proposals.tick()
-        self.queries.tick()
-        if self.subscriptions.by_client:
-            self.subscriptions.tick()
-        self.snapshot_sender.tick()
-        if self.snapshot_requests.waiting:
-            self.snapshot_requests.tick()
-        self.downloads.tick()
-        if self.relay.pending:
-            self.relay.tick()
-        self.admin.tick()
-        self.upgrades.tick()
-        if not self.cluster_upgrades.is_idle:
-            self.cluster_upgrades.tick()
-        self.resync.tick()
-        if self.divergence.suspects.unread:
-            self.divergence.read_suspects()
-        self.leader_requests.tick()
-        self.catch_up.tick()
-        if self.replay.is_active:
-            self.replay.tick()
-        if now >= self.exchange.next_message:
-            self.exchange.send()
-            self.warnings.log_changes()
+        self.calls.tick()
+        self.snapshots.tick()
+        self.cluster.tick_requests()
+        self.cluster.catch_up.tick()
+        self.integrity.tick()
+        if now >= self.status.exchange.next_message:
+            self.status.exchange.send()
+            self.status.warnings.log_changes()
             if not self.leadership.is_leader:
                 self._maybe_forget_leader()
         self.statistics.tick()
         has_become_low = self.directory.disk_space.check()
-        if self.directory.disk_space.is_low and self.snapshotter.can_begin:
-            self.retention.release()
-        if has_become_low:
-            self.snapshotter.request("the disk is nearly full")  # so that the log before it can be trimmed
+        if self.directory.disk_space.is_low:
+            self.snapshots.free_disk_space(has_become_low=has_become_low)
         if self.leadership.is_leader:
-            self.transfer.tick()
-            self.leases.tick()
-            if availability.failure is None:
-                self.leader_maintenance.tick()
-                if self.config.members:
-                    self.admission.tick()
-                if self.pipeline.store_usage.wakeup < math.inf:
-                    self.leader_maintenance.wake_jobs(self.pipeline.store_usage.wakeup)
-                if self.divergence.has_news:
-                    self.divergence.maybe_propose(self.proposals.propose_system)
-        self.snapshotter.tick()
+            self.cluster.tick_leader()
+            if availability.failure is None and self.integrity.divergence.has_news:
+                self.integrity.divergence.maybe_propose(self.calls.proposals.propose_system)
+        self.snapshots.snapshotter.tick()
         if availability.failure is not None:
-            availability.check_cluster(all_halted=self.health.all_halted, reaches_majority=self.health.reaches_majority)
+            availability.check_cluster(
+                all_halted=self.core.health.all_halted, reaches_majority=self.core.health.reaches_majority
+            )
 
     def _maybe_forget_leader(self) -> None:
         """As learner, give up a silent leader when a voter would. Calls are then refused, and the status is true."""
@@ -378,67 +253,60 @@ class Replica:
 
         Raises `MalformedMessage` for a message that no correct node sends. The sender has to be disconnected.
         """
-        self.peers.processes.heard(peer, self.clock.now)
+        self.cluster.peers.processes.heard(peer, self.clock.now)
         if isinstance(message, Message):
-            self.raft_messages.handle(peer, message)
+            self.cluster.raft_messages.handle(peer, message)
         elif isinstance(message, peer_messages.MemberStatus):
             self._on_member_status(peer, message)
         elif isinstance(message, _FROM_MEMBERS) and not self._is_member(peer):
             return
         elif isinstance(message, peer_messages.ForwardedProposals):
-            self.append_scheduler.on_forwarded_calls(peer, self.clock.now)
-            self.proposals.handle_forwarded(peer, message)
+            self.core.append_scheduler.on_forwarded_calls(peer, self.clock.now)
+            self.calls.proposals.handle_forwarded(peer, message)
         elif isinstance(message, peer_messages.ForwardRefused):
-            self.proposals.handle_forward_refused(peer, message)
+            self.calls.proposals.handle_forward_refused(peer, message)
         elif isinstance(message, peer_messages.ForwardedRequest):
             self.request(PeerOrigin(peer), message.request)
         elif isinstance(message, peer_messages.ForwardedReply):
-            self.admin.handle_forwarded_reply(peer, message)
-            self.relay.handle_reply(peer, message.reply)
+            self.cluster.admin.handle_forwarded_reply(peer, message)
+            self.cluster.relay.handle_reply(peer, message.reply)
         elif isinstance(message, peer_messages.LostEntriesNotice):
-            self.raft_messages.check_terms(peer, message.term, message.log_term)
-            self.quarantine.handle_acknowledged(peer, message)
+            self.cluster.raft_messages.check_terms(peer, message.term, message.log_term)
+            self.cluster.quarantine.handle_acknowledged(peer, message)
         elif isinstance(message, peer_messages.SnapshotRequest):
             if self.leadership.is_leader and self.availability.failure is None:
-                self.resync.handle_request(peer, message)
+                self.integrity.resync.handle_request(peer, message)
         elif self.availability.exclusion is not None:
             return  # no snapshots for, or of, a node that takes no part in the cluster
         elif isinstance(message, peer_messages.SnapshotOffer):
-            self.raft_messages.check_terms(peer, message.term)
-            joins = not self.leadership.has_no_cluster or self.bootstrap.join(peer, MessageType.SNAPSHOT)
+            self.cluster.raft_messages.check_terms(peer, message.term)
+            joins = not self.leadership.has_no_cluster or self.cluster.bootstrap.join(peer, MessageType.SNAPSHOT)
             if joins and self.raft.accepts_leader(peer):
-                self.snapshot_receiver.handle_offer(peer, message)
+                self.snapshots.receiver.handle_offer(peer, message)
         elif isinstance(message, peer_messages.SnapshotChunk):
-            self.snapshot_receiver.handle_chunk(peer, message)
+            self.snapshots.receiver.handle_chunk(peer, message)
         else:
-            self.snapshot_sender.handle(peer, message)
+            self.snapshots.sender.handle(peer, message)
 
     def _is_member(self, peer: int) -> bool:
         """Whether a node belongs to the cluster, as far as this node knows. The leader may have been added just now."""
         return peer in self.raft.peers() or peer in self.membership.members.by_id or peer == self.leadership.leader
 
     def _on_member_status(self, peer: int, status: peer_messages.MemberStatus) -> None:
-        if peer not in self.peers.hellos:
+        if peer not in self.cluster.peers.hellos:
             return  # this peer was forgotten because there were too many unknown ones
-        self.health.update(peer, status)
-        self.exchange.on_member_status(peer, status)
-        self.catch_up.on_member_status(peer, status)
-        self.readiness.on_member_status(peer, status)
+        self.core.health.update(peer, status)
+        self.status.on_member_status(peer, status)
         if status.program.since or status.program != self.node.programs[self.config.node_id]:
-            self.replay.on_member_status(status)
+            self.integrity.replay.on_member_status(status)
             if self.leadership.is_leader:
-                self.leader_maintenance.on_member_status()
-        self.replicated_clock.on_member_status(peer, status)
-        self.measurements.on_status(peer, status)
-        if status.moved:
-            self.peers.on_moved(status.moved)
-        self.bootstrap.on_cluster_id(peer, status.cluster_id)
-        self.quarantine.on_member_status(peer, status)
-        self.upgrades.on_peer_version(peer, status.command_version)
-        self.cluster_upgrades.on_member_status(peer, status)
-        self.divergence.on_peer_digest(peer, status.digest_index, status.digest, status.writes, status.hashes)
+                self.cluster.maintenance.on_member_status()
+        self.core.replicated_clock.on_member_status(peer, status)
+        self.cluster.on_member_status(peer, status)
+        self.calls.on_member_status(peer, status)
+        self.integrity.divergence.on_peer_digest(peer, status.digest_index, status.digest, status.writes, status.hashes)
         if not status.cluster_id:
-            self.raft_messages.on_empty_peer(peer)
+            self.cluster.raft_messages.on_empty_peer(peer)
 
     def request(
         self,
@@ -457,44 +325,51 @@ class Replica:
                 self.outbox.reply(origin, self.leadership.failure(denied, request.request_id))
                 return
         if isinstance(request, requests.Propose):
-            self.proposals.propose(origin, request)
+            self.calls.proposals.propose(origin, request)
         elif isinstance(request, requests.Query):
-            self.queries.query(origin, request)
+            self.calls.queries.query(origin, request)
         elif isinstance(request, requests.ProposeMinVersion):
             batch = requests.Propose(request.request_id, request.batch)
-            upgrades = self.cluster_upgrades if isinstance(request.batch, StoreBatch) else self.upgrades
+            upgrades = self.calls.cluster_upgrades if isinstance(request.batch, StoreBatch) else self.calls.upgrades
             upgrades.propose(origin, batch, min_version=request.min_version)
         elif isinstance(request, requests.ProposeConditional):
-            self.conditional.propose(origin, request, principal)
+            self.calls.conditional.propose(origin, request, principal)
         elif isinstance(request, requests.OpenSessionRequest):
-            self.proposals.open_session(origin, request, principal)
+            self.calls.proposals.open_session(origin, request, principal)
         elif isinstance(request, requests.CloseSessionRequest):
-            self.proposals.end_session(origin, request, principal)
+            self.calls.proposals.end_session(origin, request, principal)
         elif isinstance(request, requests.ReadIndex):
-            self.queries.read_index(origin, request)
+            self.calls.queries.read_index(origin, request)
         elif isinstance(request, RelayableRequest) and request.member not in (0, self.config.node_id):
-            self.relay.relay(origin, request)
+            self.cluster.relay.relay(origin, request)
         elif isinstance(request, requests.StatusRequest):
             self.status.reply(origin, request)
         elif isinstance(request, requests.ForceSnapshot):
-            self.snapshot_requests.handle_request(origin, request)
+            self.snapshots.requests.handle_request(origin, request)
         elif isinstance(request, requests.FetchSnapshot):
-            self.downloads.serve(origin, request)
+            self.snapshots.downloads.serve(origin, request)
         elif isinstance(request, SubscriptionRequest):
-            self.subscriptions.handle_request(origin, request)
+            self.calls.subscriptions.handle_request(origin, request)
         elif isinstance(request, KeepAlive):
-            (self.leases.keep_alive if self.leadership.is_leader else self.admin.forward)(origin, request)
-        elif isinstance(request, requests.PauseRequest) and self.cluster_upgrades.active_version < TRANSACTIONS_VERSION:
+            (self.cluster.leases.keep_alive if self.leadership.is_leader else self.cluster.admin.forward)(
+                origin, request
+            )
+        elif (
+            isinstance(request, requests.PauseRequest)
+            and self.calls.cluster_upgrades.active_version < TRANSACTIONS_VERSION
+        ):
             text = "commands can only be paused once all members run Octopii 1.1 or newer; upgrade them first"
-            error = VersionNotActive(text, needed=TRANSACTIONS_VERSION, active=self.cluster_upgrades.active_version)
-            refusal = error if self.catch_up.is_done else self.leadership.no_leader()
+            error = VersionNotActive(
+                text, needed=TRANSACTIONS_VERSION, active=self.calls.cluster_upgrades.active_version
+            )
+            refusal = error if self.cluster.catch_up.is_done else self.leadership.no_leader()
             self.outbox.reply(origin, self.leadership.failure(refusal, request.request_id))
         else:
-            self.admin.handle_request(origin, request)
+            self.cluster.admin.handle_request(origin, request)
 
     def on_client_disconnected(self, origin: Origin) -> None:
         """The connection of a client has ended. Its calls in progress may still be applied."""
-        self.subscriptions.on_client_disconnected(origin)
+        self.calls.subscriptions.on_client_disconnected(origin)
 
     # --- the apply thread and the disk --------------------------------------------------------------------------------
 
@@ -503,115 +378,112 @@ class Replica:
         if isinstance(result, ApplyResult):
             self._on_applied(result)
         elif isinstance(result, QueryResult):
-            self.pipeline.log_errors(result.errors)
-            self.queries.on_result(result)
+            self.core.pipeline.log_errors(result.errors)
+            self.calls.queries.on_result(result)
         elif isinstance(result, ObserveResult):
-            self.pipeline.log_errors(result.errors)
-            self.subscriptions.on_result(result)
+            self.core.pipeline.log_errors(result.errors)
+            self.calls.subscriptions.on_result(result)
         elif isinstance(result, WatchResult):
-            self.subscriptions.on_history(result)
+            self.calls.subscriptions.on_history(result)
         elif isinstance(result, WakeupResult):
-            self.pipeline.log_errors(result.errors)
-            self.leader_maintenance.on_wakeup(result)
+            self.core.pipeline.log_errors(result.errors)
+            self.cluster.maintenance.on_wakeup(result)
         elif isinstance(result, DigestResult):
-            self.replay.on_digests(result)
+            self.integrity.replay.on_digests(result)
         elif isinstance(result, RestoreResult):
             self._on_restored(result)
         elif isinstance(result, SnapshotWritten):
-            self.snapshotter.on_written(result.manifest)
+            self.snapshots.snapshotter.on_written(result.manifest)
         elif isinstance(result, SnapshotFailed):
-            self.snapshotter.on_failed(result)
+            self.snapshots.snapshotter.on_failed(result)
         elif isinstance(result, BackgroundResult):
-            self.pipeline.log_errors(result.errors)
-            self.queries.background.on_result(result)
+            self.core.pipeline.log_errors(result.errors)
+            self.calls.queries.background.on_result(result)
 
     def _on_applied(self, result: ApplyResult) -> None:
         self.statistics.on_applied(result.index, result.commands, self.clock.now)
-        is_first = not self.pipeline.applied_index
-        self.pipeline.on_applied(result)
-        self.replicated_clock.continue_from(result.time)
-        self.proposals.on_applied(result)
-        if result.active_version > self.upgrades.active_version:
-            self.upgrades.on_activated(result.active_version)
-        if not self.cluster_upgrades.is_complete:
-            self.cluster_upgrades.on_applied(result)
-        self.replay.on_applied(result)
-        self.divergence.on_applied(result)
-        self.leader_maintenance.on_applied(result)
+        is_first = not self.core.pipeline.applied_index
+        self.core.pipeline.on_applied(result)
+        self.core.replicated_clock.continue_from(result.time)
+        self.calls.proposals.on_applied(result)
+        if result.active_version > self.calls.upgrades.active_version:
+            self.calls.upgrades.on_activated(result.active_version)
+        if not self.calls.cluster_upgrades.is_complete:
+            self.calls.cluster_upgrades.on_applied(result)
+        self.integrity.replay.on_applied(result)
+        self.integrity.divergence.on_applied(result)
+        self.cluster.maintenance.on_applied(result)
         if result.lease_changes:
-            self.leases.on_applied(result.lease_changes)
+            self.cluster.leases.on_applied(result.lease_changes)
         if result.members is not None and self.membership.on_applied(result.index, result.conf_state, result.members):
             self._on_members_change(result.index)
         if result.has_pause_entry:
-            self.proposals.is_paused = result.paused_at > 0
-            self.admin.on_pause(result.paused_at)
+            self.calls.proposals.is_paused = result.paused_at > 0
+            self.cluster.admin.on_pause(result.paused_at)
             if result.paused_at:
-                self.snapshotter.request("commands are paused")
+                self.snapshots.snapshotter.request("commands are paused")
         self.raft.on_applied(result.index)
-        if self.subscriptions.by_client:
-            self.subscriptions.on_applied(result)
+        if self.calls.subscriptions.by_client:
+            self.calls.subscriptions.on_applied(result)
         if result.failure is not None:
             self._halt(result.failure)
         else:
-            self.snapshotter.on_applied(result)
+            self.snapshots.snapshotter.on_applied(result)
             if is_first:  # from now on the leader may count this member as working
-                self.exchange.send()
+                self.status.exchange.send()
 
     def _on_restored(self, result: RestoreResult) -> None:
         manifest = result.manifest
-        self.pipeline.on_restored(result)
+        self.core.pipeline.on_restored(result)
         if result.failure is not None:
             self._halt(result.failure)
             return
         if self.availability.unconfirmed is None:
             self.directory.remember_state_machine()
-        self.replicated_clock.continue_from(manifest.time)
-        self.upgrades.on_activated(manifest.active_version)
-        self.cluster_upgrades.on_restored(result)
-        self.leases.on_restored(result.leases)
-        self.replay.on_restored(manifest.index)
-        self.proposals.is_paused = result.paused_at > 0
-        if self.resync.on_restored(manifest):
-            self.availability.resume()
-        if result.compared is not None:
-            self.divergence.on_compared(result.compared)
+        self.core.replicated_clock.continue_from(manifest.time)
+        self.calls.on_restored(result)
+        self.cluster.leases.on_restored(result.leases)
+        self.integrity.on_restored(result)
         self.raft.on_applied(manifest.index)
-        if self.subscriptions.by_client:
-            self.subscriptions.on_restored(result)
+        if self.calls.subscriptions.by_client:
+            self.calls.subscriptions.on_restored(result)
 
     def on_sync_done(self, ticket: SyncTicket) -> None:
         """A sync has finished: everything written before it started is on disk. Raises what the sync raised."""
-        self.writer.on_sync_done(ticket)
+        self.core.writer.on_sync_done(ticket)
 
     def _on_snapshot_durable(self, manifest: SnapshotManifest) -> None:
         """A snapshot's manifest is on disk: trim the log and the snapshots before it, except for the history."""
         self.raft.send_deferred(self.raft.deferred_appends)  # or a spare member may need the snapshot
-        snapshotter = self.snapshotter
-        self.retention.on_durable(manifest, is_own=manifest is snapshotter.written, is_routine=snapshotter.is_routine)
-        received = self.snapshot_receiver.on_manifest_durable(manifest)
+        snapshotter = self.snapshots.snapshotter
+        self.snapshots.retention.on_durable(
+            manifest, is_own=manifest is snapshotter.written, is_routine=snapshotter.is_routine
+        )
+        received = self.snapshots.receiver.on_manifest_durable(manifest)
         if received is not None:
-            self.resync.on_snapshot_received(received)
-        self.snapshotter.on_durable(manifest)
+            self.integrity.resync.on_snapshot_received(received)
+        self.snapshots.snapshotter.on_durable(manifest)
 
     # --- actions ------------------------------------------------------------------------------------------------------
 
     def poll(self) -> Actions:
         """Do everything that can be done now, and return what the driver has to do."""
-        proposals, queries, raft, writer, outbox = self.proposals, self.queries, self.raft, self.writer, self.outbox
-        if proposals.queue or self.proposer.packed:
+        calls, core, raft, outbox = self.calls, self.core, self.raft, self.outbox
+        proposals, queries, subscriptions, writer = calls.proposals, calls.queries, calls.subscriptions, core.writer
+        if proposals.queue or calls.proposer.packed:
             if self.leadership.is_leader:
-                if self.cluster_upgrades.is_complete or self.cluster_upgrades.prepare_entry():
-                    self.proposer.run()
+                if calls.cluster_upgrades.is_complete or calls.cluster_upgrades.prepare_entry():
+                    calls.proposer.run()
             elif self.leadership.leader:
                 proposals.forward()
         if queries.waiting:
             queries.start_round()
-        if self.subscriptions.has_new and self.leadership.leader:
-            self.subscriptions.request_read_index()
+        if subscriptions.has_new and self.leadership.leader:
+            subscriptions.request_read_index()
         ticket, persisted = None, None
         while persisted != writer.persisted_count:  # writes that need no sync count at once, and may commit entries
-            if raft.deferred_appends or self.append_scheduler.next_wake is not None:
-                self.append_scheduler.send_due(self.clock.now)
+            if raft.deferred_appends or core.append_scheduler.next_wake is not None:
+                core.append_scheduler.send_due(self.clock.now)
             while raft.has_ready():
                 self._handle_ready(raft.ready())
             if writer.unwritten and not writer.is_disk_full:
@@ -622,13 +494,13 @@ class Replica:
             if writer.running_sync is None:
                 ticket = writer.begin_sync()
         if queries.confirmed:
-            queries.on_dispatched(self.pipeline.dispatched_index)
-        if self.subscriptions.by_client:
-            self.subscriptions.run_due()
-        if self.snapshot_requests.waiting:
-            self.snapshot_requests.maybe_take_snapshot()
-        if self.leases.waiting:
-            self.leases.answer_confirmed()
+            queries.on_dispatched(core.pipeline.dispatched_index)
+        if subscriptions.by_client:
+            subscriptions.run_due()
+        if self.snapshots.requests.waiting:
+            self.snapshots.requests.maybe_take_snapshot()
+        if self.cluster.leases.waiting:
+            self.cluster.leases.answer_confirmed()
         if outbox.next_wake is not None and (
             outbox.next_wake <= self.clock.now or (outbox.is_group_complete and writer.running_sync is None)
         ):
@@ -639,78 +511,69 @@ class Replica:
         """Write the part of a Ready that belongs on disk, and pass on the rest."""
         if ready.soft_state is not None:
             self._on_leadership_change(ready.soft_state)
-        self.writer.add(ready)
+        self.core.writer.add(ready)
         if ready.snapshot is not None:
-            self.writer.write_pending()
-            self.proposals.fail_in_flight("a snapshot replaced the log entries while the call was in flight")
+            self.core.writer.write_pending()
+            self.calls.proposals.fail_in_flight("a snapshot replaced the log entries while the call was in flight")
             index = ready.snapshot.metadata.index
-            self.pipeline.install(self.snapshot_receiver.take_installed(index))
+            self.core.pipeline.install(self.snapshots.receiver.take_installed(index))
             self.statistics.snapshots.installed += 1
-            self.catch_up.restart()
+            self.cluster.catch_up.restart()
             self._on_members_change(index)
         for message in ready.messages:
             if message.snapshot is None:
                 self.outbox.send(message.to, message)
-            elif self.divergence.has_diverged:
+            elif self.integrity.divergence.has_diverged:
                 self.raft.report_snapshot(message.to, False)  # no other node may receive a state that has diverged
             else:
-                self.snapshot_sender.start(message.to, term=message.term)
+                self.snapshots.sender.start(message.to, term=message.term)
         if ready.committed_entries:
             now = self.clock.now
             self.statistics.on_committed(ready.committed_entries[-1].index, now)
             is_leader = self.leadership.is_leader
             if is_leader:
-                self.append_scheduler.on_committed(now)
-            is_awaited = is_leader or self.subscriptions.by_client or any(self.proposals.pending)
-            for change in self.pipeline.dispatch(ready.committed_entries, may_defer=not is_awaited, now=now):
+                self.core.append_scheduler.on_committed(now)
+            is_awaited = is_leader or self.calls.subscriptions.by_client or any(self.calls.proposals.pending)
+            for change in self.core.pipeline.dispatch(ready.committed_entries, may_defer=not is_awaited, now=now):
                 self.raft.apply_membership(change)
         for read in ready.read_states:
-            if read.context in self.subscriptions.pending_reads:
-                self.subscriptions.on_read_index(read.context, read.index)
-            elif read.context == self.replay.context:
-                self.replay.on_read_index(read.index)
-            elif read.context in self.snapshot_requests.waiting:
-                self.snapshot_requests.on_read_index(read.context, read.index)
+            if read.context in self.calls.subscriptions.pending_reads:
+                self.calls.subscriptions.on_read_index(read.context, read.index)
+            elif read.context == self.integrity.replay.context:
+                self.integrity.replay.on_read_index(read.index)
+            elif read.context in self.snapshots.requests.waiting:
+                self.snapshots.requests.on_read_index(read.context, read.index)
             else:
-                self.queries.on_read_index(read.context, read.index)
+                self.calls.queries.on_read_index(read.context, read.index)
 
     # --- changes of state ---------------------------------------------------------------------------------------------
 
     def _on_leadership_change(self, state: SoftState) -> None:
         self.statistics.on_soft_state(state)
-        self.elections.observe(state, silent_seconds=self.raft.seconds_since_leader, is_voter=self.raft.is_voter)
+        self.cluster.elections.observe(
+            state, silent_seconds=self.raft.seconds_since_leader, is_voter=self.raft.is_voter
+        )
         leadership, old, term = self.leadership, self.leadership.leader, self.raft.term
         if state.leader == old and term == leadership.term:
             return
         was_leader = leadership.is_leader
         leadership.leader, leadership.term, leadership.since = state.leader, term, self.clock.now
-        leadership.leader_address = self.peers.address(state.leader)
-        leadership.settings = self.peers.other_settings(state.leader)
+        leadership.leader_address = self.cluster.peers.address(state.leader)
+        leadership.settings = self.cluster.peers.other_settings(state.leader)
         if old:
-            self.proposals.fail_in_flight(f"leadership changed while the call was in flight (term {term})")
+            self.calls.proposals.fail_in_flight(f"leadership changed while the call was in flight (term {term})")
         if was_leader and not leadership.is_leader:
-            self.proposer.on_leadership_lost()
+            self.calls.proposer.on_leadership_lost()
             self.statistics.on_leadership_lost()
-            self.snapshot_sender.stop_all()
-        self.catch_up.on_leadership_change()
-        self.queries.on_leadership_change()
-        self.admin.on_leadership_change()
-        self.transfer.on_leadership_change()
-        self.upgrades.on_leadership_change()
-        self.cluster_upgrades.on_leadership_change()
-        self.divergence.on_leadership_change()
-        self.leader_maintenance.on_leadership_change()
-        self.leases.on_leadership_change()
-        self.bootstrap.on_leadership_change()
-        self.admission.on_leadership_change()
+            self.snapshots.sender.stop_all()
+        self.calls.on_leadership_change()
+        self.cluster.on_leadership_change()
+        self.integrity.divergence.on_leadership_change()
 
     def _on_members_change(self, index: int) -> None:
         """The members or addresses as of entry `index` have taken effect on this node."""
-        self.leadership.leader_address = self.peers.address(self.leadership.leader)
-        self.peers.on_members_change()
-        self.admin.on_members_change(index)
-        self.quarantine.on_members_change()
-        self.divergence.on_members_change()
+        self.cluster.on_members_change(index)
+        self.integrity.divergence.on_members_change()
         if self.config.node_id in self.membership.members.removed:
             text = f"node {self.config.node_id} was removed from the cluster by entry {index} or earlier"
             self.availability.exclude(RemovedNode(text))
@@ -720,28 +583,28 @@ class Replica:
         if self.availability.failure is not None:
             return
         self.availability.halt(failure)
-        self.proposals.fail_in_flight(self.availability.halt_text)
-        self.exchange.send()  # before the transfer, or the others might transfer leadership back
-        self.transfer.transfer("it has stopped applying")
-        is_new = self.replay.has_never_served
-        if failure.cause is FailureCause.DIVERGENCE or (failure.cause is FailureCause.COMMAND and is_new):
-            self.replay.on_diverged(failure)
-            self.resync.start(failure, has_never_served=is_new)
+        self.calls.proposals.fail_in_flight(self.availability.halt_text)
+        self.status.exchange.send()  # before the transfer, or the others might transfer leadership back
+        self.cluster.transfer.transfer("it has stopped applying")
+        self.integrity.on_halted(failure)
+
+    # A group knows only the groups that were created before it. These three reach a later one.
 
     def _refuse_queued(self, error: OctopiiError) -> None:
-        """Calls are refused from now on, also those that are queued: they are in no log."""
-        self.proposals.fail_queued(error)
-        self.upgrades.fail_waiting(error)
-        self.cluster_upgrades.fail_waiting(error)
+        self.calls.refuse_queued(error)
+
+    def _replaces_state(self, index: int) -> bool:
+        return self.integrity.resync.accepts_snapshot(index)
+
+    def _on_joined(self) -> None:
+        self.status.exchange.send()
 
     def close(self) -> None:
         """Refuse all calls, and close the data directory. All work items and syncs must have finished."""
         error = ShuttingDown(f"node {self.config.node_id} is shutting down")
         self.availability.shut_down(error)
-        self.proposals.fail_in_flight(f"node {self.config.node_id} stopped while the call was in flight")
-        self.queries.close(error)
-        self.snapshot_sender.stop_all()
-        self.snapshot_receiver.close()
-        self.downloads.close()
-        self.pipeline.close()
+        self.calls.proposals.fail_in_flight(f"node {self.config.node_id} stopped while the call was in flight")
+        self.calls.queries.close(error)
+        self.snapshots.close()
+        self.core.pipeline.close()
         self.directory.log.close()

@@ -42,7 +42,7 @@ from octopii.sim.traffic.workloads import KvWorkload, NextKvStateMachine, defaul
 from octopii.sim.world.client import LIMITS, STICKY_LIMITS, ClientCall, SimulatedClient, patient_limits
 from octopii.sim.world.node import StateMachineFactory, World
 from octopii.state_machine import as_bytes
-from octopii.store.store import Store
+from octopii.store.built_in import BuiltInState
 from octopii.testing.scratch import TemporaryDirectories
 from octopii.wire.requests import Consistency
 
@@ -238,10 +238,10 @@ class SimulationRun:
             self._limits = patient_limits(timeout)
             self._timeouts = (timeout,)
 
-    def _on_store_applied(self, store: Store) -> None:
-        self.programs.on_applied(store)
-        self.watchers.on_applied(store)
-        self.jobs.on_applied(store)
+    def _on_store_applied(self, built_in: BuiltInState) -> None:
+        self.programs.on_applied(built_in.store)
+        self.watchers.on_applied(built_in.store)
+        self.jobs.on_applied(built_in)
 
     def _new_program_client(self, name: str) -> SimulatedClient:
         client = SimulatedClient(self.world, name, limits=self._limits)
@@ -265,7 +265,7 @@ class SimulationRun:
         self.checker = self.world.observer = checker
         self.programs.on_new_cluster()
         self.watchers.on_new_cluster()
-        self.jobs.on_new_cluster(checker.reference.applier.store)
+        self.jobs.on_new_cluster(checker.reference.applier.state.built_in)
 
     # --- the run ------------------------------------------------------------------------------------------------
 
@@ -491,7 +491,7 @@ class SimulationRun:
             return False
         goal = leader.replica.raft.committed
         present = self.cluster.member_nodes()
-        return bool(present) and all(node.up and node.applier.index == goal for node in present)
+        return bool(present) and all(node.up and node.applier.state.index == goal for node in present)
 
     # --- final checks -------------------------------------------------------------------------------------------
 
@@ -515,9 +515,9 @@ class SimulationRun:
             if cluster.leader is None or cluster.term != term:  # a new leader counts from zero
                 term, since = cluster.term, self.world.now
                 return False
-            if cluster.leader.applier.store.leases and self.world.now > since + within:
+            if cluster.leader.applier.state.built_in.store.leases and self.world.now > since + within:
                 raise Violation("leases", f"those of dead clients have not ended after {within:g} s under one leader")
-            return not cluster.leader.applier.store.leases
+            return not cluster.leader.applier.state.built_in.store.leases
 
         self._wait_until(have_ended, "leases", "those of dead clients to end", within=SETTLE_TIMEOUT + within)
 

@@ -18,7 +18,7 @@ from octopii.errors import (
     StoreFull,
     TtlTooShort,
 )
-from octopii.jobs.messages import JobCommand, JobQuery, job_query_subject
+from octopii.jobs.messages import JobCommand, JobKeyReused, JobQuery, job_query_subject
 
 RESERVED: Final = "\0"
 """First character of the keys that belong to locks and elections. Keys of users must not begin with it."""
@@ -230,7 +230,8 @@ class PageWithTtls(Page, array_like=True, frozen=True, gc=False):
 # --- encoding ---------------------------------------------------------------------------------------------------------
 
 Command = Write | EndLeases | JobCommand
-Query = GetKey | GetPrefix | CheckReads | GetTurn | GetHolders | GetPrefixWithTtls | JobQuery
+KeyQuery = GetKey | GetPrefix | CheckReads | GetTurn | GetHolders | GetPrefixWithTtls
+Query = KeyQuery | JobQuery
 
 encode: Final = msgspec.msgpack.Encoder().encode
 _command_decoder: msgspec.msgpack.Decoder[Command] = msgspec.msgpack.Decoder(Command)
@@ -288,7 +289,16 @@ def attempt_key(queue: str, lease: int) -> str:
 
 _ERRORS: dict[str, type[CommandError]] = {
     kind.__name__: kind
-    for kind in (Conflict, LeaseEnded, TtlTooShort, StoreFull, RevisionCompacted, FutureRevision, JobNotFound)
+    for kind in (
+        Conflict,
+        LeaseEnded,
+        TtlTooShort,
+        StoreFull,
+        RevisionCompacted,
+        FutureRevision,
+        JobNotFound,
+        JobKeyReused,
+    )
 }
 
 

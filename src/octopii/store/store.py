@@ -1,6 +1,5 @@
-"""`Store`, the state machine with keys, leases, and a bounded history of changes."""
+"""`Store`: keys, leases, and a bounded history of changes."""
 
-import math
 from collections import deque
 from collections.abc import Callable, Iterator
 from itertools import islice
@@ -9,13 +8,7 @@ import msgspec
 import xxhash
 
 from octopii.errors import CommandError, Conflict, LeaseEnded, StoreFull, TtlTooShort
-from octopii.jobs.index import job_size
-from octopii.jobs.messages import AddWorker, JobCommand, JobQuery, JobRecord
-from octopii.jobs.queries import run_query
-from octopii.jobs.table import JobLimits, JobTable, SavedJobs
-from octopii.snapshot_format import copy_references, read_blocks, split_ranges, write_blocks
-from octopii.state_machine import Clock, StateMachine
-from octopii.store.idempotency import IdempotencyTable, KeyRecord
+from octopii.snapshot_format import copy_references
 from octopii.store.lock_queue import LockQueue
 from octopii.store.messages import (
     FIRST_CLIENT_LEASE,
@@ -29,7 +22,6 @@ from octopii.store.messages import (
     RESERVED,
     Change,
     CheckReads,
-    EndLeases,
     Entered,
     GetHolders,
     GetKey,
@@ -38,6 +30,7 @@ from octopii.store.messages import (
     Holder,
     Item,
     KeyChange,
+    KeyQuery,
     KeyRead,
     NewLease,
     Page,
@@ -48,14 +41,12 @@ from octopii.store.messages import (
     Written,
     attempt_key,
     decode_attempt,
-    decode_command,
-    decode_query,
     encode,
     queue_name,
     rejection,
 )
 from octopii.store.sorted_keys import SortedKeys
-from octopii.version import CLUSTER_VERSION, JOBS_VERSION, LOCK_ROOM_VERSION, QUICK_GRANT_VERSION
+from octopii.version import LOCK_ROOM_VERSION, QUICK_GRANT_VERSION
 
 EPOCH_SECONDS = 1_735_689_600
 """2025-01-01 in Unix seconds. The revisions of a new cluster begin at (seconds since then) * 2^22."""
@@ -94,8 +85,6 @@ class StoreLimits(msgspec.Struct, frozen=True, kw_only=True):
     lock_bytes: int = 64 << 20
     """The same for bytes: enough for that many attempts with the longest names."""
 
-    jobs: JobLimits = JobLimits()
-
 
 class StoreUsage(msgspec.Struct, frozen=True):
     """How much a store holds of what `limits` allow."""
@@ -104,13 +93,6 @@ class StoreUsage(msgspec.Struct, frozen=True):
     size_bytes: int = 0
     leases: int = 0
     limits: StoreLimits = StoreLimits()
-    jobs: int = 0
-    job_bytes: int = 0
-    """Without the results that new jobs would displace."""
-    wakeup: float = math.inf
-    """The monotonic time at which a job is due or is deleted. The leader then writes an `ExpireLeases`."""
-    uses_jobs: bool = False
-    """Whether there has ever been a job or a worker."""
 
     def above(self, part: float) -> str:
         """Describe the first limit of which more than this part is in use; empty if there is none."""
@@ -118,14 +100,6 @@ class StoreUsage(msgspec.Struct, frozen=True):
             used, maximum = getattr(self, name), getattr(self.limits, name)
             if used > part * maximum:
                 return _describe_use(name, used, maximum)
-        return ""
-
-    def jobs_above(self, part: float) -> str:
-        """The same for the limits of jobs."""
-        limits = self.limits.jobs
-        for used, maximum, unit in ((self.jobs, limits.jobs, "jobs"), (self.job_bytes, limits.size_bytes, "bytes")):
-            if used > part * maximum:
-                return f"it has {used:,} of {maximum:,} {unit}; start more workers, or cancel jobs"
         return ""
 
 
@@ -156,47 +130,53 @@ class Compacted(msgspec.Struct, frozen=True):
     oldest: int
 
 
-class Store(StateMachine):
-    """See the package's docstring."""
+class SavedStore(msgspec.Struct, frozen=True, kw_only=True):
+    """What a snapshot keeps of a `Store`. `items` has one item for each of the `keys`."""
 
-    command_version = CLUSTER_VERSION
+    cluster_id: bytes = b""
+    revision: int = 0
+    compacted: int = 0
+    restored: int = 0
+    digest: int = 0
+    keys: list[str] = []
+    items: list[Item] = []
+    leases: list[NewLease] = []
+    history: list[Transaction] = []
 
-    def __init__(self, limits: StoreLimits = StoreLimits()) -> None:  # noqa: B008  (frozen)
+
+class Store:
+    """See the package's docstring. The attempts to get a lock are keys too, with a `RESERVED` character in front."""
+
+    def __init__(self, limits: StoreLimits, saved: SavedStore, changed_subjects: dict[str, None]) -> None:
+        """The store adds to `changed_subjects` the attempts and queues whose queries may have another result."""
         self._limits = limits
+        self._changed_subjects = changed_subjects
+        self.cluster_id: bytes = saved.cluster_id
+        """The cluster whose revisions the store uses."""
+        self.revision: int = saved.revision
+        """The revision of the last change."""
         self.lease_changes: list[tuple[int, float | None]] = []
         """What happened to leases since the replica last took this list: created, with their ttl; ended, with 0.0; or
         None: the leader has to end them again, because one command had too many keys to delete.
         """
-        self._reset()
-
-    def _reset(self) -> None:
-        self._cluster_id = b""
-        self.version: int = 1
-        """The cluster version that all members use, at most `command_version`."""
-        self.attachment: bytes = b""
-        """What was attached to the restored snapshot."""
-        self.idempotency: IdempotencyTable = IdempotencyTable()
-        """The idempotency keys of the user's commands and the store's. Empty under cluster version 1."""
-        self.revision: int = 0
-        """The revision of the last change."""
-        self._compacted = 0  # changes up to this revision are no longer in the history
-        self._restored = 0  # the revision of the backup, while the history has all changes since the restore
-        self._digest = 0
+        self._compacted = saved.compacted  # changes up to this revision are no longer in the history
+        self._restored = saved.restored  # the backup's revision, while the history has all changes since the restore
+        self._digest = saved.digest
+        self._history = deque(saved.history)
+        self._history_changes = sum(len(transaction.changes) for transaction in saved.history)
+        self._history_bytes = sum(transaction.size for transaction in saved.history)
+        self._leases = {each.lease: Lease(each.ttl, set()) for each in saved.leases}
         self._items: dict[str, Item] = {}
-        self._keys = SortedKeys()
         self._size = 0
-        self._leases: dict[int, Lease] = {}
+        for key, item in zip(saved.keys, saved.items, strict=True):
+            self._items[key] = item
+            self._size += item_size(key, item.value)
+            if item.lease:
+                self._leases[item.lease].keys.add(key)
+        self._keys = SortedKeys(self._items)
         self._queues: dict[str, LockQueue] = {}
-        self.changed_subjects: dict[str, None] = {}
-        """The attempts and queues whose queries may have another result since `take_changed_subjects`."""
-        self._history: deque[Transaction] = deque()
-        self._history_changes = self._history_bytes = 0
-        self.jobs: JobTable = JobTable(self._limits.jobs, self._on_job_change)
-        self.have_jobs_changed: bool = False
-        """Whether `usage` may differ because of jobs. The replica resets it."""
-
-    def _on_job_change(self, subject: str) -> None:
-        self.changed_subjects[subject] = None
+        for _, key in sorted((item.created, key) for key, item in self._items.items() if key[0] == RESERVED):
+            self._change_queue(key, self._items[key].value)
 
     def __len__(self) -> int:
         """Return the number of keys."""
@@ -210,13 +190,7 @@ class Store(StateMachine):
     @property
     def usage(self) -> StoreUsage:
         """How much the store holds."""
-        index = self.jobs.index
-        if not self.jobs.last_id:
-            return StoreUsage(len(self._items), self._size, len(self._leases), self._limits)
-        jobs, job_bytes = len(index.jobs) - len(index.displaceable), index.size_bytes - index.displaceable_bytes
-        return StoreUsage(
-            len(self._items), self._size, len(self._leases), self._limits, jobs, job_bytes, index.next_timer, True
-        )
+        return StoreUsage(len(self._items), self._size, len(self._leases), self._limits)
 
     def has_lease(self, lease: int) -> bool:
         """Whether a lease was created, and has not ended."""
@@ -226,31 +200,23 @@ class Store(StateMachine):
         """Return the number of keys that the end of a lease would delete."""
         return len(self._leases[lease].keys) if lease in self._leases else 0
 
-    def take_changed_subjects(self) -> list[str]:
-        """Return `changed_subjects`, and begin to collect new ones. See `query_subject`."""
-        subjects, self.changed_subjects = self.changed_subjects, {}
-        return list(subjects)
-
     # --- commands -----------------------------------------------------------------------------------------------------
 
-    def apply(self, command: bytes, minimum_ttl: float = 0.0) -> bytes:
-        """Apply a command. `minimum_ttl` is what the leader allows for a lease, in seconds."""
-        decoded = decode_command(command)
-        if isinstance(decoded, EndLeases):
-            return encode(self.end_leases(decoded.leases))
-        self.enter_cluster()
-        if not isinstance(decoded, Write):
-            return self._apply_to_jobs(decoded, minimum_ttl)
-        if decoded.keys or decoded.prefixes:
-            self._check_reads(decoded.keys, decoded.prefixes)
-        self._check_write(decoded, minimum_ttl)
-        for each in decoded.leases:
+    def write(self, write: Write, minimum_ttl: float, cluster_version: int) -> Written:
+        """Apply a transaction. `minimum_ttl` is what the leader allows for a lease, in seconds.
+
+        Raises `CommandError`, and then has changed nothing.
+        """
+        if write.keys or write.prefixes:
+            self._check_reads(write.keys, write.prefixes)
+        self._check_write(write, minimum_ttl, has_lock_room=cluster_version >= LOCK_ROOM_VERSION)
+        for each in write.leases:
             if each.lease not in self._leases:
                 self._add_lease(each.lease, each.ttl)
-        written = self._change(decoded.changes)
-        if decoded.leases and self.version >= QUICK_GRANT_VERSION and self._is_granted(decoded.changes):
+        written = self._change(write.changes)
+        if write.leases and cluster_version >= QUICK_GRANT_VERSION and self._is_granted(write.changes):
             written = Entered(written.revision, written.changed, is_granted=True)
-        return encode(written)
+        return written
 
     def _is_granted(self, changes: list[KeyChange]) -> bool:
         """Whether a write has put one attempt, and `GetTurn` would say that it holds its lock."""
@@ -260,55 +226,28 @@ class Store(StateMachine):
         queue = self._queues.get(_queue_of(key))
         return queue is not None and queue.holds_with_own_limit(key)
 
-    def _apply_to_jobs(self, command: JobCommand, minimum_ttl: float) -> bytes:
-        jobs = self.change_jobs()
-        try:
-            if isinstance(command, AddWorker):  # its lease needs no room: workers have a limit of their own
-                _check_lease(NewLease(command.lease, command.ttl), minimum_ttl)
-                jobs.check_worker(command)
-                if command.lease not in self._leases:
-                    self._add_lease(command.lease, command.ttl)
-            return encode(jobs.apply(command))
-        except CommandError as error:
-            raise (error if type(error) is CommandError else rejection(error)) from None
+    def add_lease(self, new: NewLease) -> None:
+        """Create a lease that has passed `check_lease`, unless it exists. It needs no room in the store."""
+        if new.lease not in self._leases:
+            self._add_lease(new.lease, new.ttl)
 
-    def change_jobs(self) -> JobTable:
-        """Return the jobs, for a change by the present entry. Raises `CommandError` under cluster version 1."""
-        if self.version < JOBS_VERSION:
-            raise CommandError(
-                f"jobs need cluster version {JOBS_VERSION}, which begins when all members run Octopii 1.1 or newer"
-            )
-        self.enter_cluster()
-        self.have_jobs_changed = True
-        self.jobs.last_id = max(self.jobs.last_id, self.revision)  # so a restored cluster uses no id again
-        return self._timed_jobs()
-
-    def _timed_jobs(self) -> JobTable:
-        context, jobs = self.clock.context, self.jobs
-        jobs.date, jobs.monotonic = context.time, context.monotonic
-        return jobs
-
-    def enter_cluster(self) -> None:
+    def enter_cluster(self, cluster_id: bytes, date: float) -> None:
         """In a cluster with another id, go on with revisions that no other cluster has used or will use.
 
         This happens once after a bootstrap, a restore or the recovery of a lost quorum. Leases stay: nobody can renew
         them, so each ends `ttl` after the first leader of the new cluster began to count.
         """
-        if self.clock.environment.cluster_id == self._cluster_id:
-            return
-        context = self.clock.context  # not `now()`, which would make the node compact the user's state machine
-        self._cluster_id, self._restored = context.cluster_id, self.revision
-        by_clock = int((context.time - EPOCH_SECONDS) * REVISIONS_PER_SECOND)
+        self.cluster_id, self._restored = cluster_id, self.revision
+        by_clock = int((date - EPOCH_SECONDS) * REVISIONS_PER_SECOND)
         self.revision = self._compacted = by_clock if by_clock > self.revision else self.revision + MINIMUM_JUMP
         self._history.clear()
         self._history_changes = self._history_bytes = 0
 
-    def end_leases(self, leases: list[int]) -> Written:
+    def end_leases(self, leases: list[int], on_end: Callable[[int], None]) -> Written:
         """End leases and delete their keys, in sorted order: those of the first lease, and at most `MAX_CHANGES`.
 
-        Without leases, it handles the jobs whose time has come.
+        `on_end` gets each lease that ends, before any key is deleted.
         """
-        self.enter_cluster()
         keys: list[str] = []
         for number in leases:
             lease = self._leases.get(number)
@@ -320,10 +259,7 @@ class Store(StateMachine):
             del self._leases[number]
             self.lease_changes.append((number, 0.0))
             keys += sorted(lease.keys)
-            if number in self.jobs.workers:
-                self.change_jobs().remove_worker(number)
-        if not leases and self.jobs.index.timers:
-            self.change_jobs().advance()
+            on_end(number)
         return self._change([KeyChange(key, None) for key in keys])
 
     def _change(self, changes: list[KeyChange]) -> Written:
@@ -334,9 +270,9 @@ class Store(StateMachine):
             if old is None and value is None:
                 continue
             self.revision = revision = self.revision + 1
-            item_size = _item_size(key, value or b"")
+            new_size = item_size(key, value or b"")
             if old is not None:
-                self._size -= _item_size(key, old.value)
+                self._size -= item_size(key, old.value)
                 if old.lease:
                     self._leave_lease(old.lease, key)
             if value is None:
@@ -352,11 +288,11 @@ class Store(StateMachine):
                 if old is None:
                     self._keys.add(key)
                 items[key] = Item(value, revision, revision if old is None else old.created, lease)
-                self._size += item_size
+                self._size += new_size
             if key[0] == RESERVED:
                 self._change_queue(key, value)
             done.append(Change(revision, key, value))
-            size += item_size
+            size += new_size
         if done:
             self._record(Transaction(done, size))
         return Written(self.revision, len(done))
@@ -379,7 +315,7 @@ class Store(StateMachine):
         name = _queue_of(key)
         queue = self._queues[name] = self._queues.get(name) or LockQueue()
         others = queue.remove(key) if value is None else queue.put(key, value)
-        self.changed_subjects.update(dict.fromkeys([name, key, *others]))
+        self._changed_subjects.update(dict.fromkeys([name, key, *others]))
         if not queue:
             del self._queues[name]
 
@@ -398,13 +334,7 @@ class Store(StateMachine):
             self._history_bytes -= oldest.size
             self._compacted, self._restored = oldest.changes[-1].revision, 0
 
-    # --- `ReplicatedLocks`, for the state machine that shares the clock -----------------------------------------------
-
-    def use_clock(self, clock: Clock) -> None:
-        """Use the clock of the user's state machine, and let that see the locks."""
-        super().use_clock(clock)
-        if isinstance(clock, Clock):
-            clock.environment.locks = self
+    # --- locks --------------------------------------------------------------------------------------------------------
 
     def holder(self, kind: str, name: str) -> str:
         """Return what the holder of a lock calls itself; empty if the lock is free."""
@@ -435,12 +365,12 @@ class Store(StateMachine):
                 text = f"a key that begins with {prefix.prefix!r} was changed after the transaction had read them"
                 raise rejection(Conflict(text, key=prefix.prefix, revision=newest))
 
-    def _check_write(self, write: Write, minimum_ttl: float) -> None:
+    def _check_write(self, write: Write, minimum_ttl: float, *, has_lock_room: bool) -> None:
         """Raise an exception if a write is invalid, or if the store has no room for it."""
         new_leases: set[int] = set()
         joining: dict[int, int] = {}
         for new in write.leases:
-            _check_lease(new, minimum_ttl)
+            check_lease(new, minimum_ttl)
             new_leases.add(new.lease)
         count = len(write.changes)
         if count > 1 and (count > MAX_CHANGES or len({change.key for change in write.changes}) != count):
@@ -450,18 +380,18 @@ class Store(StateMachine):
             old = self._items.get(change.key)
             if old is not None:
                 keys -= 1
-                growth -= _item_size(change.key, old.value)
-                own_leases -= 0 < old.lease < FIRST_CLIENT_LEASE and self.version >= LOCK_ROOM_VERSION
+                growth -= item_size(change.key, old.value)
+                own_leases -= 0 < old.lease < FIRST_CLIENT_LEASE and has_lock_room
             if change.value is None:
                 continue
             _check_put(change, minimum_ttl)
             if change.lease and change.lease not in new_leases:
                 self._check_joining(change, joining)
             keys += 1
-            growth += _item_size(change.key, change.value)
+            growth += item_size(change.key, change.value)
             own_leases += change.ttl > 0
         if keys > 0 or growth > 0 or new_leases or own_leases > 0:
-            self._check_room(write, keys, growth, own_leases + len(new_leases))
+            self._check_room(write, keys, growth, own_leases + len(new_leases), has_lock_room=has_lock_room)
 
     def _check_joining(self, change: KeyChange, joining: dict[int, int]) -> None:
         """Raise an exception if a lease has ended, or has too many keys. `joining` counts those of this write."""
@@ -475,7 +405,7 @@ class Store(StateMachine):
                 text = f"the lease {change.lease} has {MAX_LEASE_KEYS:,} keys, the maximum: use another one for more"
                 raise rejection(StoreFull(text, limit="lease_keys"))
 
-    def _check_room(self, write: Write, keys: int, size: int, leases: int) -> None:
+    def _check_room(self, write: Write, keys: int, size: int, leases: int, *, has_lock_room: bool) -> None:
         """Raise `StoreFull` if there is no room for this many more."""
         limits = self._limits
         if (
@@ -484,7 +414,7 @@ class Store(StateMachine):
             and len(self._leases) + leases <= limits.leases
         ):
             return
-        is_for_lock = self.version >= LOCK_ROOM_VERSION and _is_attempt(write)
+        is_for_lock = has_lock_room and _is_attempt(write)
         attempts, attempt_bytes = (limits.lock_attempts, limits.lock_bytes) if is_for_lock else (0, 0)
         for name, used, more, maximum in (
             ("keys", len(self._items), keys, limits.keys + attempts),
@@ -496,13 +426,10 @@ class Store(StateMachine):
 
     # --- queries ------------------------------------------------------------------------------------------------------
 
-    def query(self, command: bytes) -> bytes:
-        """Answer a query. Raises `CommandError`."""
-        query = decode_query(command)
+    def query(self, query: KeyQuery) -> bytes:
+        """Return the encoded result of a query. Raises `CommandError`."""
         if isinstance(query, GetKey):
             return encode(self._items.get(query.key))
-        if isinstance(query, JobQuery):
-            return encode(run_query(self._timed_jobs(), query))
         if isinstance(query, CheckReads):
             self._check_reads(query.keys, query.prefixes)
             return encode(Written(self.revision, 0))
@@ -573,7 +500,7 @@ class Store(StateMachine):
             for change in transaction.changes:
                 if change.revision > after and _matches(change.key, key, is_prefix=is_prefix):
                     found.append(change)
-                    size += _item_size(change.key, change.value or b"")
+                    size += item_size(change.key, change.value or b"")
             if max_bytes is not None and size >= max_bytes:
                 return Changes(transaction.changes[-1].revision, found)
         return Changes(self.revision, found)
@@ -584,136 +511,19 @@ class Store(StateMachine):
         """Return a digest of all changes."""
         return self._digest.to_bytes(8, "big")
 
-    def snapshot(self, attachment: bytes = b"") -> Callable[[], Iterator[bytes]]:
-        """Copy references to the keys, and return the function that encodes them.
-
-        `attachment` is state of the replica. The cluster version beside it is the number of its format.
-        """
-        head = _Head(
-            self._cluster_id, self.revision, self._compacted, self._digest, self.version, self._restored, attachment
+    def capture(self) -> SavedStore:
+        """Return the state for a snapshot. It copies only references, and later commands do not change the result."""
+        return SavedStore(
+            cluster_id=self.cluster_id,
+            revision=self.revision,
+            compacted=self._compacted,
+            restored=self._restored,
+            digest=self._digest,
+            keys=copy_references(self._items),
+            items=copy_references(self._items.values()),
+            leases=[NewLease(number, ttl) for number, ttl in self.leases.items()],
+            history=copy_references(self._history),
         )
-        keys, items = copy_references(self._items), copy_references(self._items.values())
-        leases, history = [NewLease(number, ttl) for number, ttl in self.leases.items()], copy_references(self._history)
-        records = self.idempotency.capture()
-        saved_jobs, jobs = self.jobs.capture(), copy_references(self.jobs.index.jobs.values())
-
-        def encode_blocks() -> Iterator[bytes]:
-            def item_bytes(start: int, end: int) -> int:
-                return sum(map(len, keys[start:end])) + sum(len(item.value) for item in items[start:end])
-
-            def history_bytes(start: int, end: int) -> int:
-                return sum(transaction.size for transaction in history[start:end])
-
-            def record_bytes(start: int, end: int) -> int:
-                return sum(50 + len(record.result) for record in records[start:end])
-
-            def job_bytes(start: int, end: int) -> int:
-                return sum(100 + job_size(job) for job in jobs[start:end])
-
-            def blocks() -> Iterator[object]:
-                yield head
-                for start, end in split_ranges(len(keys), item_bytes):
-                    yield _Items(keys[start:end], items[start:end])
-                for start, end in split_ranges(len(leases), lambda start, end: 20 * (end - start)):
-                    yield _Leases(leases[start:end])
-                for start, end in split_ranges(len(history), history_bytes):
-                    yield _History([transaction.changes for transaction in history[start:end]])
-                for start, end in split_ranges(len(records), record_bytes):
-                    yield _KeyRecords(records[start:end])
-                if saved_jobs is not None:
-                    yield saved_jobs
-                for start, end in split_ranges(len(jobs), job_bytes):
-                    yield _Jobs(jobs[start:end])
-
-            return write_blocks(_FORMAT_NAME, blocks())
-
-        return encode_blocks
-
-    def restore(self, data: memoryview) -> None:
-        """Replace the state. An empty snapshot is that of a program without this store."""
-        heads, items, leases = list[_Head](), dict[str, Item](), dict[int, Lease]()
-        history: deque[Transaction] = deque()
-        records, jobs, saved_jobs = list[KeyRecord](), list[JobRecord](), None
-        for block in read_blocks(_FORMAT_NAME, data, _block_decoder) if data else ():
-            if isinstance(block, _Head):
-                heads.append(block)
-            elif isinstance(block, _Items):
-                items.update(zip(block.keys, block.items, strict=True))
-            elif isinstance(block, _Leases):
-                leases.update((each.lease, Lease(each.ttl, set())) for each in block.leases)
-            elif isinstance(block, _KeyRecords):
-                records += block.records
-            elif isinstance(block, _Jobs):
-                jobs += block.jobs
-            elif isinstance(block, SavedJobs):
-                saved_jobs = block
-            else:
-                for changes in block.transactions:
-                    size = sum(_item_size(change.key, change.value or b"") for change in changes)
-                    history.append(Transaction(changes, size))
-        if data and len(heads) != 1:
-            raise ValueError(f"{_FORMAT_NAME} snapshot has {len(heads)} heads")
-        for key, item in items.items():
-            if item.lease:
-                leases[item.lease].keys.add(key)
-        self._reset()
-        for head in heads:
-            self._cluster_id, self.revision, self._compacted = head.cluster_id, head.revision, head.compacted
-            self._digest, self.version, self._restored = head.digest, head.version, head.restored
-            self.attachment = head.attachment
-        self._items, self._keys, self._leases, self._history = items, SortedKeys(items), leases, history
-        self.idempotency = IdempotencyTable(records)
-        self.jobs = JobTable(self._limits.jobs, self._on_job_change, saved_jobs, jobs)
-        self._size = sum(_item_size(key, item.value) for key, item in items.items())
-        attempts = [(item.created, key) for key, item in items.items() if key[0] == RESERVED]
-        for _, key in sorted(attempts):
-            self._change_queue(key, items[key].value)
-        self._history_changes = sum(len(transaction.changes) for transaction in history)
-        self._history_bytes = sum(transaction.size for transaction in history)
-        self.lease_changes, self.changed_subjects = [], {}
-
-    def verify_snapshot(self, data: memoryview) -> Iterator[None]:
-        """Decode a snapshot, without restoring it."""
-        for _ in read_blocks(_FORMAT_NAME, data, _block_decoder) if data else ():
-            yield
-
-
-_FORMAT_NAME = "store/1"
-
-
-class _Head(msgspec.Struct, array_like=True, tag=0):
-    cluster_id: bytes
-    revision: int
-    compacted: int
-    digest: int
-    version: int = 1
-    restored: int = 0
-    attachment: bytes = b""
-
-
-class _Items(msgspec.Struct, array_like=True, tag=1):
-    keys: list[str]
-    items: list[Item]
-
-
-class _Leases(msgspec.Struct, array_like=True, tag=2):
-    leases: list[NewLease]
-
-
-class _History(msgspec.Struct, array_like=True, tag=3):
-    transactions: list[list[Change]]
-
-
-class _KeyRecords(msgspec.Struct, array_like=True, tag=4):
-    records: list[KeyRecord]
-
-
-class _Jobs(msgspec.Struct, array_like=True, tag=6):
-    jobs: list[JobRecord]
-
-
-_Block = _Head | _Items | _Leases | _History | _KeyRecords | SavedJobs | _Jobs
-_block_decoder: msgspec.msgpack.Decoder[_Block] = msgspec.msgpack.Decoder(_Block)
 
 
 _REMEDIES = {
@@ -727,7 +537,8 @@ def _describe_use(name: str, used: int, maximum: int) -> str:
     return f"{used:,} of {maximum:,} {name.removeprefix('size_')} are in use; {_REMEDIES[name]}"
 
 
-def _item_size(key: str, value: bytes) -> int:
+def item_size(key: str, value: bytes) -> int:
+    """Return the bytes that a key counts towards the limits."""
     return len(key) + len(value) + ITEM_OVERHEAD_BYTES
 
 
@@ -769,7 +580,8 @@ def _check_put(change: KeyChange, minimum_ttl: float) -> None:
         _check_ttl(change.ttl, minimum_ttl)
 
 
-def _check_lease(new: NewLease, minimum_ttl: float) -> None:
+def check_lease(new: NewLease, minimum_ttl: float) -> None:
+    """Raise `CommandError` if a client asks for an invalid lease."""
     if not FIRST_CLIENT_LEASE <= new.lease < 2 * FIRST_CLIENT_LEASE:
         raise CommandError(f"the id of a lease has to be a random number from 2^62 to 2^63, not {new.lease}")
     _check_ttl(new.ttl, minimum_ttl)

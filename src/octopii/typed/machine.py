@@ -168,7 +168,7 @@ class TypedStateMachine(StateMachine, metaclass=_Checked):
         """Run a function that may change the state."""
         clock, outbox = self.clock, ACTIVE.outbox
         if self._tracker.is_version_1 is not (clock.environment.cluster_version == 1):
-            _follow_cluster_version(self)
+            follow_cluster_version(self)
         if outbox is None:  # no replica runs this
             return run_with_outbox(clock.environment.jobs, self._tracker.run, clock, function, argument)
         earlier = len(outbox.calls) if outbox.calls else 0
@@ -219,7 +219,7 @@ class TypedStateMachine(StateMachine, metaclass=_Checked):
     def query(self, command: bytes) -> bytes:
         """Run a `@query`. Raises `CommandError` if it is unknown or its arguments do not match."""
         if self._tracker.is_version_1 and self.clock.environment.cluster_version > 1:
-            _follow_cluster_version(self)
+            follow_cluster_version(self)
         result: bytes = self._tracker.query(self._run, command, True)
         return result
 
@@ -323,7 +323,7 @@ def _load(state_machine: TypedStateMachine, blocks: Iterable[SnapshotBlock]) -> 
     state_machine._tracker.restore(values)
 
 
-def _follow_cluster_version(state_machine: TypedStateMachine) -> None:
+def follow_cluster_version(state_machine: TypedStateMachine) -> None:
     """Convert the state to the form of the active cluster version, through a snapshot."""
     if state_machine._tracker.is_running:
         return

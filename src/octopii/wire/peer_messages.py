@@ -89,7 +89,7 @@ class SnapshotRefused(msgspec.Struct, array_like=True, tag=9, frozen=True, gc=Fa
 
 
 class CodeStatus(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Which code a member runs; see `octopii.replica.cluster.replay`.
+    """Which code a member runs; see `octopii.replica.integrity.replay`.
 
     - `code` is the hash of the user's code; empty if it is unknown. Other code has applied the entries up to `since`.
     - `is_unconfirmed` is set while it serves nobody, because its state may not be the acknowledged one.

@@ -32,7 +32,7 @@ class BalancedClient(SimulatedClient):
             super()._connect(address)
 
     def _find_node(self, address: str) -> Node:
-        ready = [node for node in self.world.nodes.values() if node.up and not node.replica.readiness.missing()]
+        ready = [node for node in self.world.nodes.values() if node.up and not node.replica.status.readiness.missing()]
         self.reached.append(self.only or ready[len(self.reached) % len(ready)])
         return self.reached[-1]
 
@@ -96,7 +96,7 @@ def test_a_watch_and_a_lease_go_on(role: str) -> None:
     lease, ttl = FIRST_CLIENT_LEASE + 1, 6.0
     held = client.hold_lease(lease, ttl)
     cluster.wait(put(client, Write([KeyChange("held", b"", lease)], leases=[NewLease(lease, ttl)])))
-    watch = PendingWatch(key="news", is_prefix=False, after=node.applier.store.revision)
+    watch = PendingWatch(key="news", is_prefix=False, after=node.applier.state.built_in.store.revision)
 
     def next_changes() -> ClientCall:
         return client.start(lambda protocol, end: protocol.next_result(watch, deadline=end), cluster.world.now + 30)

@@ -44,7 +44,7 @@ def test_any_other_exception_is_a_result_and_the_text_is_no_state() -> None:
     assert asked.result == [ApplyFailedResult("KeyError", "'raise it'"), b"1"]
     cluster.settle()
     for node in cluster.nodes.values():
-        (session,) = node.applier.sessions.capture()
+        (session,) = node.applier.state.sessions.capture()
         assert list(session.cached_results.values()) == [[ApplyFailedResult("KeyError", ""), b"1"]]
 
 
@@ -82,11 +82,11 @@ def test_trouble_of_one_machine_stops_that_replica_alone(trouble: BaseException,
     asked = client.propose(b"bad")
     cluster.wait(asked)
     cluster.world.run_until(lambda: node.replica.availability.failure is not None, what="it has stopped")
-    applied = node.applier.index
-    assert "stopped applying" in node.replica.status.warnings()["apply"]
+    applied = node.applier.state.index
+    assert "stopped applying" in node.replica.status.warnings.find()["apply"]
     cluster.world.run_until(lambda: cluster.leader not in (None, node), what="another leads")
     cluster.write(client, 3)
-    assert node.applier.index == applied
+    assert node.applier.state.index == applied
     assert b"bad" not in node.state_machine.state.names
     node.crash(survive_none)
     node.start()
@@ -280,7 +280,7 @@ def test_compaction_waits_while_nobody_applies() -> None:
     cluster.write(cluster.client(), 3)
     stop_all(cluster)
     leader = cluster.wait_for_leader()
-    leader.replica.leader_maintenance._wants_compaction = True
+    leader.replica.cluster.maintenance._wants_compaction = True
     last = leader.replica.store.last_index()
     cluster.world.run(10.0)
     assert leader.replica.store.last_index() == last

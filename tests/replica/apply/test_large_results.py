@@ -125,7 +125,7 @@ def test_the_queries_of_a_client_that_has_left_do_not_run() -> None:
 
 def test_the_results_of_a_batch_are_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Commands beyond the limit are applied, and have an error as their result."""
-    monkeypatch.setattr("octopii.replica.apply.applier.MAX_BATCH_RESULT_BYTES", 250)
+    monkeypatch.setattr("octopii.replica.apply.commands.MAX_BATCH_RESULT_BYTES", 250)
     value = b"x" * 100
     with contextlib.closing(Direct(tmp_path, [KvStateMachine()])) as cluster:
         cluster.propose([b"SET large " + value])

@@ -2,7 +2,7 @@
 
 import pytest
 
-from octopii.replica.apply import applier, sessions
+from octopii.replica.apply import sessions, state
 from octopii.replica.apply.sessions import SessionTable, decode_sessions, encode_session
 from octopii.sim.filesystem import survive_none
 from octopii.sim.nemesis.cluster import node_config
@@ -80,7 +80,7 @@ def test_an_acknowledged_result_is_dropped_and_a_late_copy_changes_nothing() -> 
     assert isinstance(late, Failure)
     assert late.kind is FailureKind.OUTCOME_UNKNOWN
     assert leader.state_machine.state.names == [b"old", b"new"]
-    kept = leader.applier.sessions.capture()[0].cached_results
+    kept = leader.applier.state.sessions.capture()[0].cached_results
     assert list(kept) == [1]
 
 
@@ -108,7 +108,7 @@ def test_an_expired_session_refuses_a_late_retry() -> None:
         assert isinstance(late, Failure)
         assert late.kind is FailureKind.SESSION_EXPIRED
     assert cluster.nodes[1].state_machine.state.names == [b"early"]
-    assert [kept.id for kept in leader.applier.sessions.capture() if kept.id == session] == []
+    assert [kept.id for kept in leader.applier.state.sessions.capture() if kept.id == session] == []
 
 
 def test_a_session_expires_by_the_monotonic_clock_alone() -> None:
@@ -121,9 +121,9 @@ def test_a_session_expires_by_the_monotonic_clock_alone() -> None:
     for node in cluster.nodes.values():
         node.wall_offset = 0.0
     cluster.world.run(8.0)
-    assert all(len(node.applier.sessions) == 1 for node in cluster.nodes.values())
+    assert all(len(node.applier.state.sessions) == 1 for node in cluster.nodes.values())
     cluster.world.run(4.0)
-    assert all(len(node.applier.sessions) == 0 for node in cluster.nodes.values())
+    assert all(len(node.applier.state.sessions) == 0 for node in cluster.nodes.values())
 
 
 def test_a_call_under_an_unknown_session_is_never_applied() -> None:
@@ -161,10 +161,10 @@ def test_the_bookkeeping_of_calls_returns_to_nothing() -> None:
     cluster.recover()
     cluster.world.run(1.0)
     for node in cluster.nodes.values():
-        calls = node.replica.proposals
+        calls = node.replica.calls.proposals
         assert (calls._waiting, calls._waiting_calls, calls._waiting_bytes) == ({}, 0, 0)
         assert (calls._forwards, calls.queue, calls._queue_bytes) == ({}, [], 0)
-        assert node.replica.queries._pending == 0
+        assert node.replica.calls.queries._pending == 0
     cluster.check()
 
 
@@ -209,7 +209,7 @@ def test_a_snapshot_has_room_for_all_results_that_are_kept() -> None:
     for request, result in zip(requests_made, results, strict=True):
         assert cluster.reply(cluster.wait_for_leader(), request) == result
     cluster.settle()
-    assert away.applier.sessions.capture() == leader.applier.sessions.capture()
+    assert away.applier.state.sessions.capture() == leader.applier.state.sessions.capture()
     assert len(away.state_machine.state.names) == 12
 
 
@@ -218,7 +218,7 @@ def test_a_session_keeps_only_so_many_bytes_of_results() -> None:
     cluster = Cluster(11, state_machine=Echo)
     leader = cluster.wait_for_leader()
     session = open_session(cluster, leader)
-    half = applier.MAX_SESSION_CACHED_BYTES // 2
+    half = state.MAX_SESSION_CACHED_BYTES // 2
     for number in (0, 1):
         assert isinstance(cluster.reply(leader, group_of(session, number, big(half, number))), ProposeReply)
     refused = cluster.reply(leader, group_of(session, 2, b"c"))
@@ -227,12 +227,14 @@ def test_a_session_keeps_only_so_many_bytes_of_results() -> None:
     assert b"c" not in leader.state_machine.state.names
     assert cluster.reply(leader, group_of(session, 2, b"c", acked=1)) == ProposeReply(1, [b"3"])
     cluster.settle()
-    (kept,) = leader.applier.sessions.capture()
+    (kept,) = leader.applier.state.sessions.capture()
     assert list(kept.cached_results) == [1, 2]
-    assert kept.cached_bytes == leader.applier.sessions.cached_bytes == half + 1 + 2 * sessions.RESULT_OVERHEAD_BYTES
+    assert (
+        kept.cached_bytes == leader.applier.state.sessions.cached_bytes == half + 1 + 2 * sessions.RESULT_OVERHEAD_BYTES
+    )
     cluster.reply(leader, requests.CloseSessionRequest(1, session))
     cluster.write(cluster.client())
-    assert leader.applier.sessions.cached_bytes < 1000
+    assert leader.applier.state.sessions.cached_bytes < 1000
 
 
 def test_the_call_that_a_client_waits_for_first_always_goes() -> None:
@@ -240,14 +242,14 @@ def test_the_call_that_a_client_waits_for_first_always_goes() -> None:
     cluster = Cluster(12, state_machine=Echo)
     leader = cluster.wait_for_leader()
     session = open_session(cluster, leader)
-    assert isinstance(cluster.reply(leader, group_of(session, 1, big(applier.MAX_SESSION_CACHED_BYTES))), ProposeReply)
+    assert isinstance(cluster.reply(leader, group_of(session, 1, big(state.MAX_SESSION_CACHED_BYTES))), ProposeReply)
     assert isinstance(cluster.reply(leader, group_of(session, 2, b"c")), Failure)
     assert cluster.reply(leader, group_of(session, 0, b"a")) == ProposeReply(1, [b"2"])
 
 
 def test_a_client_whose_results_fill_its_session_waits_and_gets_them_all(monkeypatch: pytest.MonkeyPatch) -> None:
     """Calls continue as results are acknowledged. Each is applied once, and the limit holds."""
-    monkeypatch.setattr(applier, "MAX_SESSION_CACHED_BYTES", 100 * KIB)
+    monkeypatch.setattr(state, "MAX_SESSION_CACHED_BYTES", 100 * KIB)
     cluster = Cluster(13, state_machine=Echo)
     client = cluster.client()
     cluster.write(client)
@@ -255,7 +257,7 @@ def test_a_client_whose_results_fill_its_session_waits_and_gets_them_all(monkeyp
     maximum = 0
     while not all(each.done for each in asked):
         cluster.world.step()
-        maximum = max(maximum, *(node.applier.sessions.cached_bytes for node in cluster.nodes.values()))
+        maximum = max(maximum, *(node.applier.state.sessions.cached_bytes for node in cluster.nodes.values()))
     assert all(each.error is None for each in asked)
     assert maximum >= 100 * KIB, "the limit was reached"
     names = cluster.wait_for_leader().state_machine.state.names
@@ -266,19 +268,20 @@ def test_a_client_whose_results_fill_its_session_waits_and_gets_them_all(monkeyp
 
 def test_sessions_that_are_idle_for_longest_end_when_all_keep_too_much(monkeypatch: pytest.MonkeyPatch) -> None:
     """The limit for all sessions has the same effect on every replica. Idle clients get a new session."""
-    monkeypatch.setattr(applier, "MAX_CACHED_BYTES", 100 * KIB)
+    monkeypatch.setattr(state, "MAX_CACHED_BYTES", 100 * KIB)
     cluster = Cluster(14, state_machine=Echo)
     clients = [cluster.client() for _ in range(20)]
     for number, client in enumerate(clients):
         asked = client.propose(big(10 * KIB, number))
         cluster.wait(asked)
         assert asked.error is None
-        table = cluster.wait_for_leader().applier.sessions
+        table = cluster.wait_for_leader().applier.state.sessions
         assert table.cached_bytes <= 100 * KIB
     cluster.settle()
     assert len(table) < 12
     assert (
-        len({tuple(session.id for session in node.applier.sessions.capture()) for node in cluster.nodes.values()}) == 1
+        len({tuple(session.id for session in node.applier.state.sessions.capture()) for node in cluster.nodes.values()})
+        == 1
     )
     for client in clients:
         cluster.write(client)
@@ -337,7 +340,7 @@ def test_a_leader_with_other_limits_than_its_followers_splits_nothing() -> None:
     for node in cluster.nodes.values():
         open_many(cluster, node, 12)
     cluster.settle()
-    tables = [node.applier.sessions.capture() for node in cluster.nodes.values()]
+    tables = [node.applier.state.sessions.capture() for node in cluster.nodes.values()]
     assert tables[0] == tables[1] == tables[2]
     assert len(tables[0]) <= 2 + 3 * cluster.wait_for_leader().id
 

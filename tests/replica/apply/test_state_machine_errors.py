@@ -119,7 +119,7 @@ def test_a_full_database_stops_one_replica(connect: Callable[[str], Any]) -> Non
         assert not is_local_error(wrong.value)
         database.execute("PRAGMA max_page_count = 1").fetchall()
         full = cluster.followers[0]
-        full.applier._apply_command = lambda _command: database.execute("CREATE TABLE job (id)")
+        full.applier._commands._apply_command = lambda _command: database.execute("CREATE TABLE job (id)")
         cluster.write(client)
         cluster.world.run(1.0)
     assert full.replica.availability.failure is not None

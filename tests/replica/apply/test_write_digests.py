@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from octopii.machines import IncrementalStateMachine
-from octopii.replica.cluster.suspects import MAX_READ_BYTES
+from octopii.replica.integrity.suspects import MAX_READ_BYTES
 from octopii.typed import TypedStateMachine, command
 from octopii.wire.entries import MAX_BASELINES, MAX_COMPARED_FIELDS, MAX_SUSPECT_COMMANDS
 from tests.probe import Probe, call
@@ -35,7 +35,7 @@ def test_different_writes_without_a_majority_stay_reported():
     cluster = running(*ALL_DIFFERENT, log_keep_entries=0, on_divergence="resync")
     result(cluster, call("earlier"))
     assert not reports(cluster)
-    index = cluster.leader.applier.index + 1
+    index = cluster.leader.applier.state.index + 1
     result(cluster, call("set"), call("stamp"))
     expected = f"field 'ids'; it began in entries {index} to {index + 1} (commands: set, stamp)"
     assert began(cluster) == expected
@@ -113,7 +113,7 @@ def test_a_rolling_restart_with_other_fields_halts_nobody_and_they_are_compared_
             take_snapshots(cluster, node_id)
         deploy(cluster, node_id, partial(ODD if node_id == 3 else Probe, fields))
     assert not reports(cluster)
-    assert cluster.leader.replica.divergence.unchecked_fields == []
+    assert cluster.leader.replica.integrity.divergence.unchecked_fields == []
     result(cluster, call("stamp"))
     assert began(cluster).startswith(f"field {name!r}")
     assert list(halted(cluster)) == [3]
@@ -129,7 +129,7 @@ def test_new_baselines_are_limited_and_hide_no_difference():
         take_snapshots(cluster, 3)
         deploy(cluster, 3, partial(Probe, fields))
         assert began(cluster) == report
-    assert len(cluster.nodes[1].replica.divergence.newest.writes["ids/1"]) == MAX_BASELINES
+    assert len(cluster.nodes[1].replica.integrity.divergence.newest.writes["ids/1"]) == MAX_BASELINES
     assert not halted(cluster)
 
 
@@ -156,7 +156,7 @@ def test_writes_are_not_compared_in_cluster_version_1_or_across_snapshot_version
     cluster = running(Probe, Probe, third, cluster_version=cluster_version)
     result(cluster, call("stamp"))
     assert not reports(cluster)
-    assert cluster.leader.replica.divergence.agreed_index
+    assert cluster.leader.replica.integrity.divergence.agreed_index
 
 
 @pytest.mark.parametrize("program", [Probe, partial(IncrementalStateMachine, Probe)])

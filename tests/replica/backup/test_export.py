@@ -5,9 +5,9 @@ import time
 import msgspec
 import pytest
 
+from octopii.program import Program
 from octopii.replica.apply.applier import Applier
 from octopii.replica.backup.export import Export, export_backup
-from octopii.replica.disk.state_machine_info import StateMachineInfo
 from tests.replica.clusters import Cluster, Node
 from tests.replica.disk.test_log_repair import corrupt
 from tests.replica.journal import Journal, Ledger
@@ -16,7 +16,7 @@ from tests.replica.journal import Journal, Ledger
 def export(node: Node) -> Export:
     """Export the directory of a stopped node."""
     applier = Applier(Journal(Ledger()), timer=time.perf_counter)
-    return export_backup(f"/node-{node.id}", f"/node-{node.id}/backup", applier, StateMachineInfo(), vfs=node.vfs)
+    return export_backup(f"/node-{node.id}", f"/node-{node.id}/backup", applier, Program(), vfs=node.vfs)
 
 
 def written_cluster() -> Cluster:
@@ -66,11 +66,11 @@ def test_entries_that_a_snapshot_has_replaced_are_not_applied() -> None:
     """A node may crash after it has received a snapshot, and before it deletes its entries of another term."""
     cluster = written_cluster()
     node = cluster.followers[0]
-    node.replica.snapshotter.request("a test")
-    cluster.world.run_until(lambda: node.replica.snapshots.newest is not None, what="it has a snapshot")
+    node.replica.snapshots.snapshotter.request("a test")
+    cluster.world.run_until(lambda: node.replica.directory.snapshots.newest is not None, what="it has a snapshot")
     cluster.write(cluster.clients[0])
     cluster.settle()
-    store, snapshot = node.replica.store, node.replica.snapshots.newest
+    store, snapshot = node.replica.store, node.replica.directory.snapshots.newest
     assert snapshot is not None
     store.append([msgspec.structs.replace(each, term=each.term - 1) for each in store.entries_from(snapshot.index)])
     node.replica.directory.sync()

@@ -9,8 +9,8 @@ from octopii.machines import (
     InstrumentedStateMachine,
     ShardedStateMachine,
 )
+from octopii.program.transactional import TransactionalClasses
 from octopii.replica.apply.state_machine_errors import MAX_WARNINGS
-from octopii.replica.apply.transactional import TransactionalClasses
 from octopii.replica.backup.restore import bootstrap_from_file
 from octopii.sim.nemesis.rebuilding import create_backup
 from octopii.typed import TypedStateMachine, command
@@ -90,7 +90,7 @@ def test_founders_of_mixed_releases_begin_with_version_1(old):
     deploy(cluster, old, Plain, cluster_version=1)
     assert note(cluster) == "-"
     assert [f"(node {old} runs an older release" in text for text in warnings(cluster, "transactional")] == [True] * 2
-    assert {node.applier.store.version for node in cluster.nodes.values()} == {1}
+    assert {node.applier.state.built_in.version for node in cluster.nodes.values()} == {1}
     deploy(cluster, old, Bank)
     assert note(cluster) == "-T"
 

@@ -8,7 +8,7 @@ import pytest
 from octopii import ApplyFailed, CommandError, IdempotencyKeyReused, OctopiiError, Overloaded, ResultNotKept
 from octopii.client.api.calls import result_bytes
 from octopii.errors import NotApplied, VersionNotActive
-from octopii.replica.calls.conditions import MAX_NORMALIZED_BYTES
+from octopii.program.calls import MAX_NORMALIZED_BYTES
 from octopii.sim.filesystem import survive_all
 from octopii.sim.nemesis.rebuilding import create_backup
 from octopii.store.messages import KeyChange, Write, decode_written, encode
@@ -101,7 +101,9 @@ def test_crashes_and_snapshots_apply_nothing_twice(seed):
     names = cluster.leader.state_machine.state.names
     assert len(names) == len(set(names))
     assert [names[int(outcome(cluster, call)) - 1] for _, call in calls] == [name for name, _ in calls]
-    assert len({tuple(sorted(node.applier.store.idempotency.capture())) for node in cluster.nodes.values()}) == 1
+    assert (
+        len({tuple(sorted(node.applier.state.built_in.idempotency.capture())) for node in cluster.nodes.values()}) == 1
+    )
 
 
 def test_keys_outlive_a_snapshot_and_a_backup():
@@ -146,7 +148,7 @@ def test_a_full_table_refuses_new_keys_until_one_expires():
     assert (once(cluster, "a", b"a"), result(cluster, b"plain")) == (b"1", b"3")
     cluster.world.run(1.5)
     result(cluster, b"plain")
-    assert len(cluster.leader.applier.store.idempotency) == 0
+    assert len(cluster.leader.applier.state.built_in.idempotency) == 0
     assert (once(cluster, "c", b"c"), once(cluster, "a", b"other")) == (b"5", b"6")
 
 
@@ -223,7 +225,7 @@ def test_a_cluster_at_version_1_refuses_keys():
 def test_a_client_sends_no_key_to_a_node_of_1_0():
     """Its hello lacks the settings of keys, which is no reason for a warning."""
     cluster = Cluster(1)
-    peers = cluster.leader.replica.peers
+    peers = cluster.leader.replica.cluster.peers
     old = msgspec.structs.replace(peers._settings, idempotency_ttl=0.0, max_idempotency_keys=0)
     peers.hellos[2] = msgspec.structs.replace(peers.hellos[2], settings=old)
     assert peers.different_settings() == {}
@@ -255,7 +257,7 @@ def test_a_write_of_the_store_is_applied_once_also_after_a_restore():
     take_snapshots(cluster)
     cluster = restored(create_backup(cluster.leader), Bank)
     assert once(cluster, "a", PUT, for_store=True) == first
-    assert cluster.leader.applier.store.leases == {decode_written(first).revision: 60.0}
+    assert cluster.leader.applier.state.built_in.store.leases == {decode_written(first).revision: 60.0}
 
 
 def test_the_store_and_the_state_machine_share_keys_and_their_limit():
@@ -265,4 +267,4 @@ def test_the_store_and_the_state_machine_share_keys_and_their_limit():
     assert type(once(cluster, "a", PUT, for_store=True)) is IdempotencyKeyReused
     assert once(cluster, "b", PUT, for_store=True).limit == "max_idempotency_keys"
     assert type(once(cluster, "b", PUT, for_store=True, min_version=99)) is VersionNotActive
-    assert len(cluster.leader.applier.store) == 0
+    assert len(cluster.leader.applier.state.built_in.store) == 0

@@ -80,7 +80,9 @@ def test_each_process_numbers_its_requests_from_elsewhere() -> None:
     node = cluster.followers[0]
     begins = []
     for _ in range(2):
-        begins.append([next(part._request_numbers) for part in (node.replica.proposals, node.replica.queries)])
+        begins.append(
+            [next(part._request_numbers) for part in (node.replica.calls.proposals, node.replica.calls.queries)]
+        )
         node.kill()
         node.start()
     for earlier, later in zip(*begins, strict=True):
@@ -100,10 +102,10 @@ def test_a_relayed_reply_counts_only_from_the_node_that_was_asked() -> None:
     leader = cluster.wait_for_leader()
     node, other = cluster.followers
     replies = cluster.request(node, requests.PeerProgressRequest(1, leader.id))
-    (number,) = node.replica.admin._forwarded
+    (number,) = node.replica.cluster.admin._forwarded
     forged = peer_messages.ForwardedReply(requests.Done(number, 99))
     node.receive(other.id, forged)
-    assert number in node.replica.admin._forwarded
+    assert number in node.replica.cluster.admin._forwarded
     cluster.world.run_until(lambda: bool(replies), what="the leader has replied")
     assert isinstance(replies[0], requests.StatusReply)
 

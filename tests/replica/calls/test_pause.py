@@ -3,8 +3,8 @@
 from octopii import NotApplied, Overloaded, VersionNotActive
 from octopii.store import messages
 from octopii.wire.requests import CompactRequest, Done, PauseRequest
-from tests.replica.cluster.test_replay import HARMFUL, OLD, WITHDRAW, balances, started
 from tests.replica.deploys import deploy, result, running, warnings
+from tests.replica.integrity.test_replay import HARMFUL, OLD, WITHDRAW, balances, started
 
 
 def set_pause(cluster, is_paused, **options):
@@ -20,7 +20,7 @@ def test_callers_wait_through_a_deploy_with_crashes_and_the_store_goes_on():
     paused = set_pause(cluster, True)
     waiting = [client.propose(WITHDRAW, timeout=100.0) for _ in range(3)]
     cluster.world.run(1.0)
-    assert all(node.replica.snapshots.newest.index >= paused.index for node in cluster.nodes.values())
+    assert all(node.replica.directory.snapshots.newest.index >= paused.index for node in cluster.nodes.values())
     for node in cluster.nodes.values():
         if node.id > 1:
             assert isinstance(set_pause(cluster, False), NotApplied)

@@ -75,13 +75,13 @@ def test_a_lease_read_asks_nobody() -> None:
     client = cluster.client(at=leader.id)
     cluster.write(client)
     cluster.world.run(0.5)
-    assert leader.replica.queries.lease_holds
+    assert leader.replica.calls.queries.lease_holds
     cluster.world.conditions.job_time = (0.0, 0.0)
-    sent = leader.replica.queries._count
+    sent = leader.replica.calls.queries._count
     query = client.query(Consistency.LEASE)
     cluster.wait(query)
     assert query.result == [b"1"]
-    assert leader.replica.queries._count == sent + 1  # the question itself, and no round before it
+    assert leader.replica.calls.queries._count == sent + 1  # the question itself, and no round before it
 
 
 def test_a_stale_query_is_answered_without_a_leader() -> None:

@@ -40,7 +40,7 @@ def test_a_member_without_the_command_or_the_part_stops(tmp_path, items):
     with started(tmp_path, [shop(), shop(), shop(items=items)]) as cluster:
         assert Items.add.decode(*cluster.propose([ADD])) == "item"
         cluster.tick()
-        assert "start a program on this node" in cluster.nodes[3].replica.status.warnings()["apply"]
+        assert "start a program on this node" in cluster.nodes[3].replica.status.warnings.find()["apply"]
 
 
 @pytest.mark.parametrize("items", [Without, None])
@@ -60,7 +60,7 @@ def test_what_the_leader_lacks_is_rejected_alike_everywhere(tmp_path, items):
         assert "there is no command" in str(refused)
         assert stored == b"OK"
         cluster.tick()
-        assert len({node.applier.results_digest for node in cluster.nodes.values()}) == 1
+        assert len({node.applier.state.results_digest for node in cluster.nodes.values()}) == 1
         assert not any(isinstance(result, bytes) for result in cluster.propose(junk))
         cluster.tick()
         assert all(node.replica.availability.failure is None for node in cluster.nodes.values())

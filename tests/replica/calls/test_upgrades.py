@@ -52,7 +52,7 @@ def upgrade(cluster: Cluster, node: Node, state_machine: type[Journal] = Second)
 
 def raised(cluster: Cluster, version: int = 2) -> bool:
     """Whether a version is active on all running nodes."""
-    return all(node.applier.active_version == version for node in cluster.nodes.values() if node.up)
+    return all(node.applier.state.active_version == version for node in cluster.nodes.values() if node.up)
 
 
 def test_a_rolling_upgrade_raises_the_version_when_the_last_member_has_it() -> None:
@@ -98,13 +98,13 @@ def test_the_version_is_part_of_the_state_and_of_snapshots() -> None:
         cluster.write(client, 10)
     slow.start()
     cluster.settle()
-    manifest = slow.replica.snapshots.newest
+    manifest = slow.replica.directory.snapshots.newest
     assert manifest is not None
-    assert manifest.active_version == slow.applier.active_version == 2
+    assert manifest.active_version == slow.applier.state.active_version == 2
     slow.stop()
     slow.start()
-    cluster.world.run_until(lambda: slow.replica.pipeline.applied_index >= manifest.index)
-    assert slow.applier.active_version == slow.replica.upgrades.active_version == 2
+    cluster.world.run_until(lambda: slow.replica.core.pipeline.applied_index >= manifest.index)
+    assert slow.applier.state.active_version == slow.replica.calls.upgrades.active_version == 2
     cluster.recover()
     cluster.check()
 
@@ -128,7 +128,7 @@ def test_a_restarted_node_does_not_refuse_what_is_active() -> None:
     for node in cluster.nodes.values():
         node.crash(survive_none)
         node.start()
-    assert all(node.replica.upgrades.active_version == 1 for node in cluster.nodes.values())
+    assert all(node.replica.calls.upgrades.active_version == 1 for node in cluster.nodes.values())
     asked = [cluster.client(at=node_id).propose(b"new %d" % node_id, min_version=2) for node_id in cluster.nodes]
     cluster.wait(*asked)
     assert [each.error for each in asked] == [None] * 3
@@ -170,18 +170,18 @@ def test_what_a_member_reported_is_forgotten_when_it_goes() -> None:
         upgrade(cluster, cluster.nodes[node_id])
     last = cluster.nodes[3]
     if cluster.wait_for_leader() is last:
-        last.replica.transfer.transfer("the test wants it")
+        last.replica.cluster.transfer.transfer("the test wants it")
     leader, away = cluster.wait_for_leader(among=(1, 2)), cluster.nodes[2]
     if leader is away:
         away = cluster.nodes[1]
-    cluster.world.run_until(lambda: leader.replica.upgrades.reported.get(away.id) == 2)
+    cluster.world.run_until(lambda: leader.replica.calls.upgrades.reported.get(away.id) == 2)
     away.stop()
     last.crash(survive_none)  # no orderly end, so that leadership stays
     last.state_machine_factory = lambda: Second(cluster.ledger)
     last.start()
     cluster.world.run(5.0)
     leader = cluster.wait_for_leader()  # it may have changed while the two had lost each other
-    assert leader.replica.upgrades.reported == {({1, 2, 3} - {leader.id, away.id}).pop(): 2}
+    assert leader.replica.calls.upgrades.reported == {({1, 2, 3} - {leader.id, away.id}).pop(): 2}
     asked = cluster.client(at=leader.id).propose(b"new", min_version=2)
     cluster.wait(asked)
     assert f"(node {away.id} is not connected to node {leader.id})" in str(asked.error)
@@ -219,13 +219,13 @@ def test_an_older_program_stops_at_the_entry_and_goes_on_after_an_upgrade() -> N
         assert isinstance(reply, requests.Failure), consistency
         assert reply.kind is requests.FailureKind.SHUTTING_DOWN
     cluster.write(client, 3)
-    assert old.applier.index < failure.index
+    assert old.applier.state.index < failure.index
     old.stop()
     old.state_machine_factory = lambda: Second(cluster.ledger)
     old.start()
     cluster.settle()
     assert old.state_machine.state == leader.state_machine.state
-    cluster.world.run_until(lambda: "version-4" not in cluster.wait_for_leader().replica.status.warnings())
+    cluster.world.run_until(lambda: "version-4" not in cluster.wait_for_leader().replica.status.warnings.find())
     cluster.recover()
     cluster.check()
 
@@ -240,7 +240,7 @@ def test_an_older_program_takes_no_snapshot_of_a_newer_version() -> None:
     old = join(cluster, 4, Journal)
     cluster.world.run_until(lambda: old.replica.availability.failure is not None, what="it has stopped")
     assert old.state_machine.state.names == []
-    manifest = old.replica.snapshots.newest
+    manifest = old.replica.directory.snapshots.newest
     assert manifest is not None
     assert manifest.active_version == 2
     upgrade(cluster, old)
@@ -309,7 +309,7 @@ def test_a_typed_command_has_the_same_result_on_old_and_new_programs_until_it_is
     cluster.wait(add, early)
     assert early.result == [CommandErrorResult("there is no command 'clear'")]
     cluster.settle()
-    assert len({node.applier.results_digest for node in cluster.nodes.values()}) == 1
+    assert len({node.applier.state.results_digest for node in cluster.nodes.values()}) == 1
     for node_id in (2, 3):
         cluster.nodes[node_id].stop()
         cluster.nodes[node_id].state_machine_factory = InventoryTwo
@@ -366,14 +366,14 @@ def test_the_cluster_version_rises_apart_from_that_of_the_state_machine() -> Non
         cluster.world.run(3.0)
 
     for node in nodes:
-        assert {each.applier.store.version for each in nodes} == {1}
+        assert {each.applier.state.built_in.version for each in nodes} == {1}
         node.cluster_version = 2
         restart(node)
-    assert {each.applier.store.version for each in nodes} == {2}
-    assert {each.applier.active_version for each in nodes} == {1}
+    assert {each.applier.state.built_in.version for each in nodes} == {2}
+    assert {each.applier.state.active_version for each in nodes} == {1}
     cluster.write(cluster.client(), 12)
     restart(nodes[0])  # from a snapshot
-    assert nodes[0].applier.store.version == nodes[0].replica.cluster_upgrades.active_version == 2
+    assert nodes[0].applier.state.built_in.version == nodes[0].replica.calls.cluster_upgrades.active_version == 2
 
     nodes[0].cluster_version = 1
     restart(nodes[0])

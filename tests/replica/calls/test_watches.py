@@ -11,8 +11,9 @@ from octopii.replica.apply.work import HistoryRead, WatchWork
 from octopii.replica.calls import watches
 from octopii.replica.calls.watches import Watches, WatchSubscription
 from octopii.replica.core.actions import ActionQueue
+from octopii.store.built_in import BuiltInState
 from octopii.store.messages import Change, KeyChange, WatchedChanges, Write, decode_watched, encode
-from octopii.store.store import Store, StoreLimits
+from octopii.store.store import StoreLimits
 from octopii.wire.entries import DeclaredErrorResult
 from octopii.wire.subscriptions import WINDOW_BYTES, Event
 
@@ -21,8 +22,10 @@ class History:
     """The watches of a node, its store, and what clients have got."""
 
     def __init__(self, limits: StoreLimits | None = None) -> None:
-        self.applier = Applier(KvStateMachine(), timer=lambda: 0.0, create_store=lambda: Store(limits or StoreLimits()))
-        self.store = self.applier.store
+        self.applier = Applier(
+            KvStateMachine(), timer=lambda: 0.0, create_built_in=lambda: BuiltInState(limits or StoreLimits())
+        )
+        self.store = self.applier.state.built_in.store
         self.outbox = ActionQueue()
         self.part = Watches(self.outbox)
         self.submitted: list[WatchWork] = []
@@ -40,7 +43,7 @@ class History:
 
     def put(self, *keys: str, value: bytes = b"") -> None:
         """Apply one transaction."""
-        self.store.apply(encode(Write([KeyChange(key, value) for key in keys])))
+        self.applier.state.built_in.apply(encode(Write([KeyChange(key, value) for key in keys])))
         self.part.on_store_change(self.store.revision)
 
     def begin(self) -> None:
@@ -58,7 +61,7 @@ class History:
 
     def finish(self) -> None:
         """The apply thread runs the oldest work item."""
-        self.part.on_result(self.applier._read_history(self.submitted.pop(0)))
+        self.part.on_result(self.applier.queries.read_history(self.submitted.pop(0)))
 
     def settle(self) -> None:
         """Go on until nothing is left to do."""

@@ -45,7 +45,7 @@ def test_several_members_move_at_once(seed: int, moving: tuple[int, ...]) -> Non
     world.run_until(all_know, limit=20.0, what="the member list has the new addresses everywhere")
     cluster.write(cluster.client(at=leader.id), 3)
     cluster.settle(*cluster.nodes.values())
-    assert not leader.replica.peers.moved()
+    assert not leader.replica.cluster.peers.moved()
 
 
 def addresses(node: Node) -> dict[int, str]:
@@ -90,13 +90,13 @@ def test_a_first_node_without_an_address_is_dialled_where_it_calls_from() -> Non
     cluster = Cluster(1, members=0, start=False)
     first, new = listening_everywhere(cluster, 1, "0.0.0.0"), listening_everywhere(cluster, 2, "0.0.0.0")
     cluster.write(cluster.client(at=1))
-    assert (addresses(first), first.replica.warnings.find()) == ({1: ""}, {})
-    new.replica.peers.on_dialled_from(first.replica.peers.hello(), "10.0.0.1:40000")
+    assert (addresses(first), first.replica.status.warnings.find()) == ({1: ""}, {})
+    new.replica.cluster.peers.on_dialled_from(first.replica.cluster.peers.hello(), "10.0.0.1:40000")
     cluster.reply(first, addition(2, new.address))
     cluster.settle()
     assert addresses(new) == {1: "", 2: new.address}
-    assert "--advertise" in first.replica.warnings.find()["address"]
+    assert "--advertise" in first.replica.status.warnings.find()["address"]
     cluster.reply(first, ChangeAddress(request_id=0, node_id=1, address=first.address))
-    assert not first.replica.warnings.find()
-    new.replica.peers.on_dialled_from(first.replica.peers.hello(), "fd00::1:40000")
-    assert "[fd00::1]:5001" in new.replica.peers.addresses(1)
+    assert not first.replica.status.warnings.find()
+    new.replica.cluster.peers.on_dialled_from(first.replica.cluster.peers.hello(), "fd00::1:40000")
+    assert "[fd00::1]:5001" in new.replica.cluster.peers.addresses(1)

@@ -70,7 +70,7 @@ def test_an_initial_leader_alone_founds_nothing() -> None:
     cluster.nodes[3].start()
     cluster.world.run(3.0)
     assert cluster.nodes[1].replica.identity.is_empty
-    assert "is waiting for node 2 at 127.0.0.1:5002." in cluster.nodes[1].replica.status.warnings()["waiting"]
+    assert "is waiting for node 2 at 127.0.0.1:5002." in cluster.nodes[1].replica.status.warnings.find()["waiting"]
     cluster.nodes[2].start()
     cluster.world.run(1.0)
     cluster.write(cluster.client(at=1))
@@ -185,15 +185,15 @@ def test_a_refusal_stays_in_force_until_that_connection_is_made(caplog: pytest.L
     """A connection from the peer does not show that its address is correct, so there is no second log line."""
     cluster = Cluster(25)
     node = cluster.nodes[1]
-    replica, info = node.replica, node.replica.peers.hellos[2]
+    replica, info = node.replica, node.replica.cluster.peers.hellos[2]
     for _ in range(2):
         replica.on_outbound_refused(2, RefusedError("node 3 listens at this address, not node 2"), "127.0.0.1:5003")
         replica.on_inbound_connected(info)
         cluster.world.run(1.0)
-    assert "127.0.0.1:5003" in replica.status.warnings()["refused-by-2"]
+    assert "127.0.0.1:5003" in replica.status.warnings.find()["refused-by-2"]
     assert sum("listens at this address" in record.getMessage() for record in caplog.records) == 1
     replica.on_outbound_connected(info)
-    assert "refused-by-2" not in replica.status.warnings()
+    assert "refused-by-2" not in replica.status.warnings.find()
 
 
 def test_a_call_on_a_node_without_a_cluster_says_so() -> None:
@@ -221,11 +221,11 @@ def test_founding_members_that_were_early_raise_no_false_alarm(caplog: pytest.Lo
         cluster.nodes[2].start()
         cluster.nodes[3].start()
         cluster.world.run(5.0)
-        assert "--initial-leader" in cluster.nodes[2].replica.status.warnings()["waiting"]
+        assert "--initial-leader" in cluster.nodes[2].replica.status.warnings.find()["waiting"]
         cluster.nodes[1].start()
         cluster.world.run_until(cluster.is_complete, what="the cluster is complete")
         cluster.world.run(3.0)
-        assert not any("waiting" in node.replica.status.warnings() for node in cluster.nodes.values())
+        assert not any("waiting" in node.replica.status.warnings.find() for node in cluster.nodes.values())
     assert not [record for record in caplog.records if "octopii member add" in record.getMessage()]
 
 
@@ -235,7 +235,7 @@ def test_nodes_of_another_cluster_never_take_part() -> None:
     stranger = Node(cluster, node_config(4, 3, peers={}, is_initial_leader=True))
     stranger.start()
     cluster.world.run_until(
-        lambda: stranger.replica.cluster_upgrades.is_complete, what="node 4 is a cluster of its own"
+        lambda: stranger.replica.calls.cluster_upgrades.is_complete, what="node 4 is a cluster of its own"
     )
     last = stranger.replica.store.last_index()
     change = MemberChange(operation=MemberOperation.ADD_LEARNER, node_id=4, address=stranger.address)
@@ -245,7 +245,9 @@ def test_nodes_of_another_cluster_never_take_part() -> None:
     cluster.world.run(2.0)
     assert stranger.replica.store.last_index() == last
     assert any(
-        "cluster" in text for node in (*cluster.nodes.values(),) for text in node.replica.status.warnings().values()
+        "cluster" in text
+        for node in (*cluster.nodes.values(),)
+        for text in node.replica.status.warnings.find().values()
     )
 
 
@@ -334,11 +336,11 @@ def test_a_member_that_was_never_met_is_bound_to_its_first_storage() -> None:
     add = MemberChange(operation=MemberOperation.ADD_LEARNER, node_id=4, address=node.address)
     leader = cluster.wait_for_leader()
     assert isinstance(cluster.reply(leader, requests.ChangeMembership(1, [add])), requests.Done)
-    assert leader.applier.members.by_id[4].storage_id == b""
+    assert leader.applier.state.members.by_id[4].storage_id == b""
     node.start()
     storage = node.replica.identity.identity.storage_id
     cluster.world.run(2.0)
-    assert all(each.applier.members.by_id[4].storage_id == storage for each in cluster.nodes.values())
+    assert all(each.applier.state.members.by_id[4].storage_id == storage for each in cluster.nodes.values())
 
 
 def test_two_membership_changes_at_once_and_one_that_makes_no_sense_are_told_apart() -> None:
@@ -388,14 +390,14 @@ def test_a_change_of_address_is_answered_when_that_address_is_in_force() -> None
     for node in cluster.followers:
         node.stall_disk(True)
     changed = cluster.request(leader, requests.ChangeAddress(request_id=1, node_id=other.id, address="127.0.0.1:7777"))
-    leader.replica.admin.on_members_change(leader.applier.index)
+    leader.replica.cluster.admin.on_members_change(leader.applier.state.index)
     cluster.world.run(0.2)
     assert changed == []
     for node in cluster.followers:
         node.stall_disk(False)
     cluster.world.run_until(lambda: bool(changed))
     assert isinstance(changed[0], requests.Done)
-    assert leader.applier.members.by_id[other.id].address == "127.0.0.1:7777"
+    assert leader.applier.state.members.by_id[other.id].address == "127.0.0.1:7777"
 
 
 def test_a_directory_that_a_node_may_not_use_is_given_back() -> None:

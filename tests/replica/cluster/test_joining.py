@@ -41,7 +41,7 @@ def settle(cluster: ListedCluster) -> list[int]:
 
 def waits_for(node) -> str:
     """Return the warning of a node that is no member."""
-    return node.replica.warnings.find().get("waiting", "")
+    return node.replica.status.warnings.find().get("waiting", "")
 
 
 def switch_off(cluster: ListedCluster, name: str) -> None:
@@ -111,11 +111,11 @@ def test_disks_that_were_empty_one_after_the_other_are_not_enough():
     cluster = listed_cluster(start=False)
     cluster.start()
     first, world = cluster.by_name[A], cluster.world
-    joining, ask = first.replica.joining, world.network.ask
+    joining, ask = first.replica.cluster.joining, world.network.ask
     world.network.ask = lambda node, address: None if node is first else ask(node, address)
     for name in (A, B, C):
         world.run(1.0)
-        joining.on_answer(name, cluster.by_name[name].replica.joining.answer(joining.question()))
+        joining.on_answer(name, cluster.by_name[name].replica.cluster.joining.answer(joining.question()))
     world.run(LONG)
     assert first.replica.identity.is_empty
     for name in (A, B, C):
@@ -134,7 +134,7 @@ def test_a_node_with_an_empty_disk_replaces_its_predecessor_under_a_new_id():
     cluster.lose_disk(node)
 
     def is_ready() -> bool:
-        return node.up and not node.replica.readiness.missing()
+        return node.up and not node.replica.status.readiness.missing()
 
     cluster.world.run_until(is_ready, what="the successor is ready")
     assert node.replica.raft.is_voter
@@ -151,7 +151,7 @@ def test_nobody_is_told_to_check_the_address_of_a_predecessor():
     cluster.world.run_until(lambda: node.id == 4, what="the successor has its id")
     cluster.world.run(0.5)
     assert cluster.members() == [1, 2, 3, 4]
-    assert [each.replica.peers.refusals for each in cluster.running] == [{}, {}, {}]
+    assert [each.replica.cluster.peers.refusals for each in cluster.running] == [{}, {}, {}]
 
 
 def test_a_second_process_with_the_first_name_creates_no_cluster():
@@ -237,15 +237,17 @@ def test_a_cluster_at_its_maximum_admits_no_further_name():
     cluster.world.run_until(lambda: cluster.leader is not None, what="there is a leader")
     leader = cluster.by_name[A].replica
     leader.membership.members.by_id |= {node_id: Member(f"host:{node_id}") for node_id in range(2, MAX_PEERS + 2)}
-    question = msgspec.structs.replace(leader.joining.question(), address=B, cluster_id=b"", members=hash_names([A, B]))
-    assert "64 members, its maximum" in leader.joining.answer(question).admission.text
+    question = msgspec.structs.replace(
+        leader.cluster.joining.question(), address=B, cluster_id=b"", members=hash_names([A, B])
+    )
+    assert "64 members, its maximum" in leader.cluster.joining.answer(question).admission.text
 
 
 def test_no_empty_cluster_is_created_while_another_node_has_a_backup_to_restore():
     """Only the first node restores. Without the option there, the backup would be ignored."""
     cluster = listed_cluster(start=False)
     cluster.start()
-    cluster.by_name[C].replica.joining.restores = True
+    cluster.by_name[C].replica.cluster.joining.restores = True
     cluster.world.run(LONG)
     assert all(node.replica.identity.is_empty for node in cluster.running)
     assert all(f"start {A} with --restore" in waits_for(node) for node in cluster.running)
@@ -285,7 +287,7 @@ def test_nodes_that_are_taken_back_cause_no_warning_about_addresses():
     refusals = set()
 
     def is_done() -> bool:
-        refusals.update(text for node in cluster.running for text in node.replica.peers.refusals.values())
+        refusals.update(text for node in cluster.running for text in node.replica.cluster.peers.refusals.values())
         return cluster.is_settled and not cluster.running_tasks
 
     cluster.run_task(cluster.grow(2, keeps_disks=True, rolls=False))

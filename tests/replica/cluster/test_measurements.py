@@ -21,7 +21,7 @@ def member_fields(node: Node, member: int) -> dict[str, object]:
 
 def warning_kinds(node: Node) -> set[str]:
     """Return the keys of a node's warnings."""
-    return set(node.replica.status.warnings())
+    return set(node.replica.status.warnings.find())
 
 
 def test_a_round_trip_is_measured_without_the_time_at_the_peer() -> None:

@@ -72,7 +72,7 @@ class Loss:
         for node in self.cluster.nodes.values():
             assert len(node.state_machine.state.names) == 11
             assert status_of(self.cluster, node)["quarantined"] == {}
-            assert not any(key.startswith("quarantine") for key in node.replica.status.warnings())
+            assert not any(key.startswith("quarantine") for key in node.replica.status.warnings.find())
         self.cluster.recover()
         self.cluster.check()
 
@@ -100,7 +100,7 @@ def test_a_quarantined_member_is_named_by_itself_and_by_others() -> None:
         text = quarantined[str(loss.loser.id)]
         last = loss.loser.replica.store.last_index()
         assert f"node {loss.loser.id} had acknowledged entry {loss.last}, but its log ends at {last}" in text
-        assert node.replica.status.warnings()[f"quarantine-{loss.loser.id}"] == text
+        assert node.replica.status.warnings.find()[f"quarantine-{loss.loser.id}"] == text
 
 
 def test_a_quarantine_outlasts_restarts_of_all_who_know_of_it() -> None:
@@ -113,8 +113,8 @@ def test_a_quarantine_outlasts_restarts_of_all_who_know_of_it() -> None:
     loss.cluster.world.run(1.0)
     loss.third.start()
     loss.assert_nobody_leads()
-    assert list(loss.third.replica.quarantine.reasons) == [loss.loser.id]
-    assert list(loss.loser.replica.quarantine.reasons) == [loss.loser.id]
+    assert list(loss.third.replica.cluster.quarantine.reasons) == [loss.loser.id]
+    assert list(loss.loser.replica.cluster.quarantine.reasons) == [loss.loser.id]
     loss.holder.start()
     loss.assert_all_is_well()
 
@@ -133,11 +133,13 @@ def test_a_member_that_has_caught_up_is_a_member_like_others() -> None:
     roll_back(loser, old)
     loser.start()
     assert leader.replica.raft.match_index(loser.id) > loser.replica.store.last_index()
-    cluster.world.run_until(lambda: loser.id in leader.replica.quarantine.reasons, what="the leader has noticed")
+    cluster.world.run_until(
+        lambda: loser.id in leader.replica.cluster.quarantine.reasons, what="the leader has noticed"
+    )
     assert leader.replica.raft.match_index(loser.id) == 0, "what it acknowledged before counts no more"
     cluster.world.run_until(lambda: cluster.applied(loser), what="it has caught up")
     cluster.world.run(0.5)
-    assert all(not node.replica.quarantine.reasons for node in cluster.nodes.values())
+    assert all(not node.replica.cluster.quarantine.reasons for node in cluster.nodes.values())
     cluster.world.network.isolate(next(node for node in cluster.followers if node is not loser).id)
     assert isinstance(cluster.reply(leader, requests.TransferLeader(1, loser.id)), requests.Done)
     assert cluster.leader is loser
@@ -159,8 +161,8 @@ def test_a_leader_that_lost_entries_does_not_lead_again_without_them() -> None:
     roll_back(leader, old)
     away.crash(survive_all)
     leader.start()
-    cluster.world.run_until(lambda: bool(leader.replica.quarantine.reasons), what="it was told")
-    assert list(leader.replica.quarantine.reasons) == [leader.id]
+    cluster.world.run_until(lambda: bool(leader.replica.cluster.quarantine.reasons), what="it was told")
+    assert list(leader.replica.cluster.quarantine.reasons) == [leader.id]
     other = cluster.wait_for_leader()
     assert other is not leader, "it votes for who has what it acknowledged"
     cluster.write(cluster.client(at=other.id), 3)
@@ -181,15 +183,15 @@ def test_a_removed_member_is_no_longer_named() -> None:
     cluster.world.run(0.5)
     roll_back(loser, old)
     loser.start()
-    cluster.world.run_until(lambda: bool(leader.replica.quarantine.reasons), what="the leader has noticed")
+    cluster.world.run_until(lambda: bool(leader.replica.cluster.quarantine.reasons), what="the leader has noticed")
     cluster.world.network.isolate(loser.id)
     cluster.world.run(0.6)
-    assert list(leader.replica.quarantine.reasons) == [loser.id]
+    assert list(leader.replica.cluster.quarantine.reasons) == [loser.id]
     change = requests.MemberChange(operation=requests.MemberOperation.REMOVE, node_id=loser.id)
     assert isinstance(cluster.reply(leader, requests.ChangeMembership(1, [change])), requests.Done)
     cluster.settle(leader, other)
-    assert not leader.replica.quarantine.reasons
-    assert not any(key.startswith("quarantine") for key in leader.replica.status.warnings())
+    assert not leader.replica.cluster.quarantine.reasons
+    assert not any(key.startswith("quarantine") for key in leader.replica.status.warnings.find())
 
 
 def test_a_member_that_syncs_now_and_then_is_sent_again_what_a_crash_took() -> None:
@@ -206,6 +208,6 @@ def test_a_member_that_syncs_now_and_then_is_sent_again_what_a_crash_took() -> N
     assert node.replica.store.last_index() < match
     cluster.world.run_until(lambda: cluster.applied(node), limit=5.0, what="it has caught up")
     assert leader.replica.raft.term == term
-    assert not leader.replica.quarantine.reasons
+    assert not leader.replica.cluster.quarantine.reasons
     cluster.recover()
     cluster.check()

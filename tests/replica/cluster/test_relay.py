@@ -25,7 +25,7 @@ def test_a_follower_asks_any_member() -> None:
         assert isinstance(reply, StatusReply)
         assert (reply.request_id, json.loads(reply.body)["id"]) == (7, node_id)
     assert isinstance(cluster.reply(asked, ForceSnapshot(8, member=other.id)), Done)
-    assert [node for node in cluster.nodes.values() if node.replica.snapshots.newest] == [other]
+    assert [node for node in cluster.nodes.values() if node.replica.directory.snapshots.newest] == [other]
     assert kinds([cluster.reply(asked, StatusRequest(9, 4))]) == [FailureKind.NOT_APPLIED]
 
 
@@ -47,7 +47,7 @@ def test_each_request_ends_if_its_member_is_silent_or_gone() -> None:
 
 def test_a_node_of_1_0_is_not_asked_about_another_member() -> None:
     """It would ignore the field, and answer for itself."""
-    settings = Cluster(1, members=1).nodes[1].replica.peers.hello().settings
+    settings = Cluster(1, members=1).nodes[1].replica.cluster.peers.hello().settings
     assert settings is not None
     protocol = ClientProtocol(["a:1"], rng=random.Random(1))
     protocol.request(ForceSnapshot(0, member=2), deadline=5.0)

@@ -77,10 +77,10 @@ def test_what_has_expired_does_not_affect_the_commands_of_the_same_entry(tmp_pat
     cluster = start(tmp_path, Holds())
     cluster.propose([Holds.hold.encode("a", 1.0)])
     (node,) = cluster.nodes.values()
-    while not node.replica.proposals.queue:
+    while not node.replica.calls.proposals.queue:
         cluster.now += TICK
         node.replica.tick(cluster.now, int(cluster.now * 1e9))
-        if not node.replica.proposals.queue:
+        if not node.replica.calls.proposals.queue:
             cluster.settle()
     assert cluster.propose([Holds.hold.encode("a", 1.0)]) != [CommandErrorResult("taken")]
     cluster.close()
@@ -123,7 +123,7 @@ def test_services_and_leases_end_on_time(tmp_path: Path) -> None:
 def test_the_state_machine_is_asked_once_per_tick() -> None:
     """And only after commands, or by a new leader."""
     parts, proposed = Parts(), list[EntryItem]()
-    parts.directory.state_machine = type(parts.directory.state_machine)(has_wakeups=True)  # type: ignore[misc]
+    parts.directory.program = type(parts.directory.program)(has_wakeups=True)  # type: ignore[misc]
     parts.leadership.leader = 1
     part = LeaderMaintenance(
         parts.node, SnapshotSender(parts.node, iter(range(9))), parts.replicated_clock, proposed.append

@@ -129,7 +129,7 @@ def test_an_earlier_time_in_an_entry_takes_nothing_back() -> None:
     for index, time in enumerate((ReplicatedTime(7, 70), ReplicatedTime(6, 71), ReplicatedTime(8, 60)), 1):
         data = encode_entry(EntryPayload(time, [Compact()]))
         applier.run(ApplyWork([Entry(term=1, index=index, kind=EntryKind.NORMAL, data=data)], {}))
-    assert applier.time == ReplicatedTime(8, 71)
+    assert applier.state.time == ReplicatedTime(8, 71)
 
 
 def test_a_new_leader_continues_from_what_it_heard_or_applied() -> None:
@@ -149,7 +149,7 @@ def test_a_new_leader_continues_from_what_it_heard_or_applied() -> None:
 
 def date_error(cluster: Cluster, node: Node) -> float:
     """Seconds by which the date of the last applied entry is ahead of the true time."""
-    return (node.applier.time.utc - START_WALL) / SECOND - cluster.world.now
+    return (node.applier.state.time.utc - START_WALL) / SECOND - cluster.world.now
 
 
 @pytest.mark.parametrize("offset", [-3600.0, 3600.0, 1e9, -1e9])
@@ -159,18 +159,18 @@ def test_a_wrong_clock_of_the_leader_changes_nothing(offset: float) -> None:
     client = cluster.client()
     cluster.write(client, 3)
     leader, term = cluster.wait_for_leader(), cluster.wait_for_leader().replica.raft.term
-    before = cluster.world.now, leader.applier.time.monotonic / SECOND
+    before = cluster.world.now, leader.applier.state.time.monotonic / SECOND
     leader.wall_offset = offset
     for _ in range(30):
         cluster.world.run(0.1)
         cluster.write(client)
-    assert "clock" in leader.replica.status.warnings()
+    assert "clock" in leader.replica.status.warnings.find()
     leader.wall_offset = 0.0
     cluster.world.run(1.0)
     cluster.write(client)
     passed = cluster.world.now - before[0]
     assert (cluster.leader, leader.replica.raft.term) == (leader, term)
-    assert leader.applier.time.monotonic / SECOND - before[1] == pytest.approx(passed, abs=0.1)
+    assert leader.applier.state.time.monotonic / SECOND - before[1] == pytest.approx(passed, abs=0.1)
     assert date_error(cluster, leader) == pytest.approx(0.0, abs=0.1)
     cluster.recover()
     cluster.check()
@@ -186,7 +186,7 @@ def test_time_does_not_go_back_when_leadership_moves() -> None:
         cluster.write(client, 2)
         leader = cluster.wait_for_leader()
         assert date_error(cluster, leader) == pytest.approx(0.0, abs=0.1)
-        leader.replica.transfer.transfer("the test wants it")
+        leader.replica.cluster.transfer.transfer("the test wants it")
         cluster.world.run(0.5)
     cluster.recover()
     cluster.check()
@@ -198,13 +198,13 @@ def test_time_goes_on_in_an_idle_cluster_and_outlives_its_leader() -> None:
     client = cluster.client()
     cluster.write(client)
     leader = cluster.wait_for_leader()
-    before = leader.applier.time.monotonic
+    before = leader.applier.state.time.monotonic
     cluster.world.run(60.0)
     leader.crash(survive_none)
     cluster.world.run_until(lambda: cluster.leader is not None, what="there is another leader")
     cluster.write(client)
     assert cluster.leader is not None
-    assert (cluster.leader.applier.time.monotonic - before) / SECOND == pytest.approx(60.0, abs=0.2)
+    assert (cluster.leader.applier.state.time.monotonic - before) / SECOND == pytest.approx(60.0, abs=0.2)
     cluster.recover()
     cluster.check()
 
@@ -213,9 +213,9 @@ def test_time_moves_in_an_idle_cluster_whose_machine_asks_for_it() -> None:
     """Compaction entries advance the time."""
     cluster = Cluster(4, compact_interval=1.0)
     cluster.write(cluster.client())
-    before = cluster.nodes[1].applier.time
+    before = cluster.nodes[1].applier.state.time
     cluster.world.run(10.0)
-    after = cluster.nodes[1].applier.time
+    after = cluster.nodes[1].applier.state.time
     assert 8 * SECOND < after.monotonic - before.monotonic < 11 * SECOND
     assert 8 * SECOND < after.utc - before.utc < 11 * SECOND
 
@@ -229,16 +229,16 @@ def test_a_snapshot_holds_the_applied_time() -> None:
     cluster.write(client, 3)
     cluster.settle()
     assert isinstance(cluster.reply(node, requests.ForceSnapshot(1)), requests.Done)
-    assert node.replica.snapshots.newest is not None
-    assert node.replica.snapshots.newest.index == node.applier.index, "nothing behind it tells the time"
-    time = node.applier.time
+    assert node.replica.directory.snapshots.newest is not None
+    assert node.replica.directory.snapshots.newest.index == node.applier.state.index, "nothing behind it tells the time"
+    time = node.applier.state.time
     assert time.monotonic
     assert time.utc
     node.crash(survive_none)
     node.wall_offset = -1e9
     node.start()
-    cluster.world.run_until(lambda: node.applier.index > 0, what="the snapshot is restored")
-    assert node.applier.time == time
+    cluster.world.run_until(lambda: node.applier.state.index > 0, what="the snapshot is restored")
+    assert node.applier.state.time == time
     leader.crash(survive_none)
     cluster.wait_for_leader()
     cluster.write(client)

@@ -84,9 +84,9 @@ def test_followers_apply_within_a_moment_when_nothing_else_happens() -> None:
     leader = cluster.wait_for_leader()
     call = cluster.client(at=leader.id).propose(cluster.name())
     cluster.world.run_until(lambda: call.done, what="the call is answered")
-    index = leader.replica.pipeline.applied_index
+    index = leader.replica.core.pipeline.applied_index
     cluster.world.run(DEFER_SECONDS + GROUP_SECONDS + 0.02)
-    assert [node.replica.pipeline.applied_index for node in cluster.followers] == [index, index]
+    assert [node.replica.core.pipeline.applied_index for node in cluster.followers] == [index, index]
 
 
 # --- spare members ----------------------------------------------------------------------------------------------------
@@ -261,10 +261,10 @@ def test_a_follower_acknowledges_before_it_applies(sync_ends: bool) -> None:
     follower.stall_disk(True)
     client.propose(cluster.name())
     world.run(GROUP_SECONDS / 4)
-    assert (follower.replica.raft.committed, follower.applier.index) == (index, index - 1)
+    assert (follower.replica.raft.committed, follower.applier.state.index) == (index, index - 1)
     follower.stall_disk(not sync_ends)
     world.run(GROUP_SECONDS / 4 if sync_ends else GROUP_SECONDS)
-    assert follower.applier.index == index
+    assert follower.applier.state.index == index
 
 
 def test_a_leader_that_is_elected_again_has_no_spare_members(busy: Voters) -> None:

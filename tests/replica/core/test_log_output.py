@@ -104,7 +104,7 @@ def test_a_restart_is_told_and_is_no_warning(caplog: pytest.LogCaptureFixture) -
     leader.stop_without_snapshot()
     successor = cluster.wait_for_leader()
     leader.start()
-    cluster.world.run_until(lambda: leader.replica.catch_up.is_done, what="the node has caught up")
+    cluster.world.run_until(lambda: leader.replica.cluster.catch_up.is_done, what="the node has caught up")
     assert all(record.levelno == logging.INFO for record in caplog.records)
     lines = "\n".join(caplog.messages)
     for expected in (
@@ -126,14 +126,14 @@ def test_a_member_that_stays_away_is_a_warning(caplog: pytest.LogCaptureFixture)
     away = cluster.followers[0]
     away.crash(survive_none)
     cluster.world.run(UNREACHABLE_SECONDS / 2)
-    assert leader.replica.status.warnings() == {}
+    assert leader.replica.status.warnings.find() == {}
     cluster.world.run(UNREACHABLE_SECONDS)
-    warnings = leader.replica.status.warnings()
+    warnings = leader.replica.status.warnings.find()
     assert list(warnings) == [f"unreachable-{away.id}"]
     assert f"cannot reach node {away.id} at {away.address}" in warnings[f"unreachable-{away.id}"]
     assert sum("cannot reach" in message for message in caplog.messages) == len(cluster.nodes) - 1
     away.start()
-    cluster.world.run_until(lambda: not leader.replica.status.warnings(), what="the warning ends")
+    cluster.world.run_until(lambda: not leader.replica.status.warnings.find(), what="the warning ends")
 
 
 def test_a_node_without_the_leader_has_not_caught_up() -> None:
@@ -144,6 +144,6 @@ def test_a_node_without_the_leader_has_not_caught_up() -> None:
         node.crash(survive_none)
     cluster.nodes[1].start()
     cluster.world.run(10.0)
-    assert not cluster.nodes[1].replica.catch_up.is_done
+    assert not cluster.nodes[1].replica.cluster.catch_up.is_done
     cluster.nodes[2].start()
-    cluster.world.run_until(lambda: cluster.nodes[1].replica.catch_up.is_done, what="it has caught up")
+    cluster.world.run_until(lambda: cluster.nodes[1].replica.cluster.catch_up.is_done, what="it has caught up")

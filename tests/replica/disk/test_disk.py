@@ -26,10 +26,10 @@ def test_a_leader_whose_disk_is_nearly_full_hands_over() -> None:
     fill(leader, 80 * KIB)
     cluster.world.run_until(lambda: cluster.leader not in (None, leader), what="another leads")
     cluster.write(client, 10)
-    assert "disk" in leader.replica.status.warnings()
+    assert "disk" in leader.replica.status.warnings.find()
     fill(leader, 10_000 * KIB)
     cluster.world.run(0.5)
-    assert "disk" not in leader.replica.status.warnings()
+    assert "disk" not in leader.replica.status.warnings.find()
     cluster.recover()
     cluster.check()
 
@@ -44,7 +44,7 @@ def test_a_full_follower_holds_nobody_up_and_catches_up_when_there_is_room() -> 
     for _ in range(100):
         cluster.wait(client.propose(b"z" * 2000))
     assert follower.broken is None
-    assert follower.applier.index < cluster.wait_for_leader().applier.index
+    assert follower.applier.state.index < cluster.wait_for_leader().applier.state.index
     follower.vfs.faults.capacity = None
     cluster.settle()
     assert follower.state_machine.state == cluster.wait_for_leader().state_machine.state
@@ -212,24 +212,24 @@ def test_a_disk_that_becomes_low_leads_to_a_snapshot() -> None:
     for _ in range(20):
         cluster.write(client)
     cluster.settle()
-    assert all(node.replica.snapshots.newest is None for node in cluster.nodes.values())
+    assert all(node.replica.directory.snapshots.newest is None for node in cluster.nodes.values())
     leader, low = cluster.wait_for_leader(), cluster.followers[0]
     before = low.replica.store.last_index()
     fill(low, 100 * KIB)
     cluster.world.run(1.0)
-    newest = low.replica.snapshots.newest
+    newest = low.replica.directory.snapshots.newest
     assert newest is not None
     assert newest.index >= before
     assert low.replica.store.first_index() == newest.index + 1
-    assert leader.replica.snapshots.newest is None
+    assert leader.replica.directory.snapshots.newest is None
     cluster.write(client, 5)
     cluster.world.run(2.0)
-    assert low.replica.snapshots.newest is newest, "once per time that it becomes low"
+    assert low.replica.directory.snapshots.newest is newest, "once per time that it becomes low"
     low.vfs.faults.capacity = None
     cluster.world.run(0.5)
     fill(low, 100 * KIB)
     cluster.world.run(1.0)
-    assert low.replica.snapshots.newest.index > newest.index
+    assert low.replica.directory.snapshots.newest.index > newest.index
 
 
 def reserve_of(node: Node) -> int:
@@ -280,11 +280,11 @@ def test_between_the_low_water_mark_and_the_reserve_a_follower_goes_on() -> None
     fill(low, 50 * KIB)
     cluster.world.run(0.5)
     assert low.replica.directory.disk_space.is_critical
-    applied = low.applier.index
+    applied = low.applier.state.index
     cluster.write(client, 5)
     cluster.world.run(1.0)
-    assert low.applier.index == applied
-    assert "accepts no entries from the leader" in low.replica.status.warnings()["disk"]
+    assert low.applier.state.index == applied
+    assert "accepts no entries from the leader" in low.replica.status.warnings.find()["disk"]
     low.vfs.faults.capacity = None
     cluster.settle()
     cluster.recover()

@@ -50,7 +50,7 @@ def test_a_corrupt_log_is_repaired_from_the_others(graceful: bool, back: int, le
     if graceful or back:  # otherwise the entry looks like a torn write, and the other members notice the loss
         assert node.replica.directory.repairs
     assert not node.replica.directory.has_cut_entries
-    assert all(not each.replica.quarantine.reasons for each in cluster.nodes.values())
+    assert all(not each.replica.cluster.quarantine.reasons for each in cluster.nodes.values())
     assert len(node.state_machine.state.names) == 18
     cluster.recover()
     cluster.check()
@@ -88,7 +88,7 @@ def test_nobody_is_elected_without_the_entries_that_a_corrupt_log_has_lost(is_fi
     for _ in range(40):
         cluster.world.run(0.1)
         assert cluster.leader is None
-    assert list(loser.replica.quarantine.reasons) == [loser.id]
+    assert list(loser.replica.cluster.quarantine.reasons) == [loser.id]
     assert loser.replica.directory.has_cut_entries == is_first
     holder.start()
     cluster.write(client, 3)
@@ -124,14 +124,14 @@ def test_a_snapshot_makes_up_for_corrupt_entries() -> None:
     cluster.settle()
     node = cluster.followers[0]
     index = node.replica.store.last_index() - 1
-    node.replica.snapshotter.request("a test")
-    cluster.world.run_until(lambda: node.replica.snapshots.newest is not None, what="it has a snapshot")
+    node.replica.snapshots.snapshotter.request("a test")
+    cluster.world.run_until(lambda: node.replica.directory.snapshots.newest is not None, what="it has a snapshot")
     cluster.write(client)
     node.stop_without_snapshot()
     corrupt(node, index)
     node.start()
     assert "its snapshot has them" in node.replica.directory.repairs[0]
-    assert not node.replica.quarantine.reasons
+    assert not node.replica.cluster.quarantine.reasons
     cluster.recover()
     cluster.check()
 

@@ -5,10 +5,11 @@ import pytest
 
 from octopii import BlockingNode, Config, ConfigError
 from octopii.machines import CompositeStateMachine, IncrementalStateMachine
+from octopii.program import ProgramRecord
 from octopii.raft import Entry, EntryKind
 from octopii.replica.disk import programs
 from octopii.replica.disk.data_directory import DataDirectory
-from octopii.replica.disk.programs import MAX_PROGRAMS, Program, add_program, find_writer
+from octopii.replica.disk.programs import MAX_PROGRAMS, add_program, find_writer
 from tests.replica.deploys import halted, result, running, take_snapshots
 from tests.typed.edits import edited, load
 
@@ -37,8 +38,8 @@ RENUMBERED = ("OPEN =", "NEW = auto(); OPEN =")
 def _named_programs(monkeypatch):
     """Let simulated nodes record their programs, as real ones do."""
 
-    def directory(config, *, state_machine, **rest):
-        return DataDirectory(config, state_machine=msgspec.structs.replace(state_machine, name="App"), **rest)
+    def directory(config, *, program, **rest):
+        return DataDirectory(config, program=msgspec.structs.replace(program, name="App"), **rest)
 
     monkeypatch.setattr("octopii.sim.world.node.DataDirectory", directory)
 
@@ -187,17 +188,17 @@ def test_data_without_shapes_is_accepted_once():
 
 def test_an_entry_that_has_replaced_another_belongs_to_the_later_program():
     """It has a higher term than the end of the log had."""
-    known = [Program(1, {}), Program(2, {}, log_index=10, log_term=3)]
+    known = [ProgramRecord(1, {}), ProgramRecord(2, {}, log_index=10, log_term=3)]
     entries = [Entry(term, index, EntryKind.NORMAL, b"") for term, index in ((3, 10), (4, 10), (3, 11))]
     assert [find_writer(known, entry) for entry in entries] == [0, 1, 1]
 
 
 def test_only_programs_without_entries_after_the_snapshot_are_forgotten():
     """Otherwise a further one has to wait for a snapshot."""
-    *known, new = (Program(number, {}, number * 10, 1) for number in range(MAX_PROGRAMS + 1))
+    *known, new = (ProgramRecord(number, {}, number * 10, 1) for number in range(MAX_PROGRAMS + 1))
     assert add_program(known, new, snapshot_index=9) is None
     assert add_program(known, new, snapshot_index=10) == (*known[1:], new)
-    idle = Program(99, {}, known[-1].log_index, 1)
+    idle = ProgramRecord(99, {}, known[-1].log_index, 1)
     assert add_program(known, idle, snapshot_index=0) == (*known[:-1], idle)
 
 

@@ -7,7 +7,7 @@ import pytest
 
 from octopii import CommandError, ConfigError, StateMachine, TypedStateMachine, command
 from octopii.machines import InstrumentedStateMachine
-from octopii.replica.disk.state_machine_info import describe_state_machine
+from octopii.program import describe_program
 from octopii.wire.requests import ForceSnapshot
 from tests.replica.direct import ORIGIN, Direct, DirectNode
 
@@ -39,7 +39,7 @@ def written(directory: Path, *, snapshot: bool = False) -> Direct:
     if snapshot:
         cluster.nodes[1].replica.request(ORIGIN, ForceSnapshot(1))
         cluster.settle()
-        assert cluster.nodes[1].replica.snapshots.newest is not None
+        assert cluster.nodes[1].replica.directory.snapshots.newest is not None
     cluster.close()
     return cluster
 
@@ -110,8 +110,8 @@ def test_a_member_without_a_command_stops_instead_of_losing_calls(tmp_path: Path
     cluster.tick()  # followers hear of the commit
     replica = cluster.nodes[3].replica
     assert replica.availability.failure is not None
-    assert "there is no command 'add'" in replica.status.warnings()["apply"]
-    assert "start a program on this node that has the command" in replica.status.warnings()["apply"]
+    assert "there is no command 'add'" in replica.status.warnings.find()["apply"]
+    assert "start a program on this node that has the command" in replica.status.warnings.find()["apply"]
     assert cluster.nodes[1].replica.availability.failure is None
     cluster.close()
 
@@ -139,7 +139,7 @@ def test_a_guarded_command_waits_for_its_version() -> None:
         def clear(self) -> None:
             self.stock.clear()
 
-    table = describe_state_machine(Later()).commands
+    table = describe_program(Later()).commands
     assert table is not None
     call = Later.clear.encode()
     (guarded,) = table.guard([call], 1)

@@ -11,11 +11,11 @@ from tests.replica.journal import Journal
 def snapshots_after(cluster, commands):
     """Apply commands that take half a second each, and return the number of snapshots since the start."""
     node, client = cluster.nodes[1], cluster.client()
-    node.applier._timer = itertools.count(step=0.5).__next__
+    node.applier._commands._timer = itertools.count(step=0.5).__next__
     for _ in range(commands):
         cluster.write(client)
         cluster.world.run(2 * node.config.tick_interval)
-        cluster.world.run_until(lambda: not node.replica.snapshotter.is_running)
+        cluster.world.run_until(lambda: not node.replica.snapshots.snapshotter.is_running)
     return node.replica.statistics.snapshots.taken
 
 

@@ -28,14 +28,14 @@ def files(node):
 
 def history_entries(node):
     """Return the length of the history, after checking that exactly its files exist."""
-    snapshots = node.replica.snapshots
+    snapshots = node.replica.directory.snapshots
     assert files(node) == {each.file_name for each in (*snapshots.earlier, snapshots.newest)}
     return snapshots.newest.index - (snapshots.oldest.index if snapshots.oldest else 0)
 
 
 def request(cluster, node):
-    node.replica.snapshotter.request("a test")
-    cluster.world.run_until(lambda: not node.replica.snapshotter.is_running)
+    node.replica.snapshots.snapshotter.request("a test")
+    cluster.world.run_until(lambda: not node.replica.snapshots.snapshotter.is_running)
 
 
 def test_restarts_neither_wipe_the_history_nor_pile_up_files(monkeypatch):
@@ -44,12 +44,12 @@ def test_restarts_neither_wipe_the_history_nor_pile_up_files(monkeypatch):
     cluster, client, node = single(snapshot_every_entries=20)
     for _ in range(30):
         cluster.write(client)
-        previous = node.replica.snapshots.newest
+        previous = node.replica.directory.snapshots.newest
         request(cluster, node)
-        assert previous in (None, *node.replica.snapshots.earlier)
+        assert previous in (None, *node.replica.directory.snapshots.earlier)
         node.stop()
         node.start()
-        index = node.replica.snapshots.newest.index
+        index = node.replica.directory.snapshots.newest.index
         assert min(index, 15) <= history_entries(node) < 40
         assert len(files(node)) <= 4
     assert index > 60
@@ -63,7 +63,7 @@ def test_a_periodic_snapshot_keeps_the_previous_one(limit):
         cluster.wait(client.propose(b"x" * 1000))
     cluster.world.run(0.1)
     assert 9 <= history_entries(node) <= 20
-    assert node.replica.store.first_index() == node.replica.snapshots.oldest.index > 20
+    assert node.replica.store.first_index() == node.replica.directory.snapshots.oldest.index > 20
 
 
 def test_a_low_log_keep_entries_asks_for_no_history(monkeypatch):
@@ -82,7 +82,7 @@ def test_the_history_spans_a_limited_number_of_snapshots(monkeypatch):
     for _ in range(20):
         cluster.write(client)
         request(cluster, node)
-        assert node.replica.snapshots.count_after(0) <= 6
+        assert node.replica.directory.snapshots.count_after(0) <= 6
         assert history_entries(node) > 0
 
 
@@ -108,7 +108,7 @@ def test_a_deleted_earlier_snapshot_is_no_part_of_the_history():
     for _ in range(17):
         cluster.write(client)
     node.stop()
-    for name in files(node) - {node.replica.snapshots.newest.file_name}:
+    for name in files(node) - {node.replica.directory.snapshots.newest.file_name}:
         node.vfs.remove(f"/node-1/{name}")
     node.start()
     assert history_entries(node) == 0

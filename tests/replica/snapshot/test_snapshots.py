@@ -33,11 +33,11 @@ def test_snapshots_are_taken_every_so_many_entries_on_every_replica() -> None:
     cluster.settle()
     cluster.world.run(0.5)
     for node in cluster.nodes.values():
-        assert node.replica.snapshots.newest is not None
-        assert node.replica.snapshots.newest.index > 20
+        assert node.replica.directory.snapshots.newest is not None
+        assert node.replica.directory.snapshots.newest.index > 20
         assert node.replica.store.first_index() > 20
         files = [name for name in node.vfs.list_directory(f"/node-{node.id}") if name.startswith("snapshot-")]
-        assert files == [node.replica.snapshots.newest.file_name]
+        assert files == [node.replica.directory.snapshots.newest.file_name]
 
 
 def test_snapshots_are_taken_every_so_many_bytes() -> None:
@@ -47,7 +47,7 @@ def test_snapshots_are_taken_every_so_many_bytes() -> None:
     for _ in range(30):
         cluster.wait(client.propose(b"x" * 1000))
     cluster.world.run(0.5)
-    assert all(node.replica.snapshots.newest is not None for node in cluster.nodes.values())
+    assert all(node.replica.directory.snapshots.newest is not None for node in cluster.nodes.values())
 
 
 def test_a_forced_snapshot_is_taken_on_the_node_that_is_asked() -> None:
@@ -57,11 +57,11 @@ def test_a_forced_snapshot_is_taken_on_the_node_that_is_asked() -> None:
     cluster.settle()
     reply = cluster.reply(cluster.nodes[2], requests.ForceSnapshot(7))
     assert isinstance(reply, Done)
-    assert reply.index == cluster.nodes[2].applier.index
-    assert cluster.nodes[1].replica.snapshots.newest is None
+    assert reply.index == cluster.nodes[2].applier.state.index
+    assert cluster.nodes[1].replica.directory.snapshots.newest is None
     cluster.nodes[2].crash(survive_none)
     cluster.nodes[2].start()
-    assert cluster.nodes[2].replica.snapshots.newest is not None
+    assert cluster.nodes[2].replica.directory.snapshots.newest is not None
 
 
 def test_a_snapshot_is_sent_by_force() -> None:
@@ -104,7 +104,7 @@ def test_a_member_that_has_all_of_a_snapshot_is_sent_none() -> None:
     assert isinstance(taken, requests.Done)
     cluster.world.run_until(lambda: leader.replica.raft.match_index(follower.id) >= taken.index)
     assert cluster.reply(leader, requests.ForceSnapshotToPeer(2, follower.id)) == requests.Done(2, taken.index)
-    assert not leader.replica.snapshot_sender.peers
+    assert not leader.replica.snapshots.sender.peers
 
 
 def test_a_peer_that_lags_far_behind_is_sent_a_snapshot_where_that_is_less() -> None:
@@ -119,7 +119,7 @@ def test_a_peer_that_lags_far_behind_is_sent_a_snapshot_where_that_is_less() -> 
     assert leader.replica.store.first_index() == 1
     cluster.world.network.restore_all_links()
     cluster.world.run_until(lambda: cluster.applied(follower), what="the follower has caught up")
-    assert follower.replica.snapshots.newest is not None
+    assert follower.replica.directory.snapshots.newest is not None
     assert follower.replica.store.first_index() > 1
     cluster.recover()
 
@@ -134,7 +134,7 @@ def test_a_transfer_goes_on_where_it_broke_off() -> None:
     leader = cluster.wait_for_leader()
     node = cluster.nodes[3]
     node.start()
-    receiver = node.replica.snapshot_receiver
+    receiver = node.replica.snapshots.receiver
 
     def half_way() -> bool:
         incoming = receiver._incoming
@@ -190,11 +190,11 @@ def test_a_snapshot_that_raises_keeps_the_log_and_is_tried_again() -> None:
     cluster.world.run(0.5)
     assert failures == 1
     assert node.replica.store.first_index() == 1
-    assert "snapshot" in node.replica.status.warnings()
+    assert "snapshot" in node.replica.status.warnings.find()
     cluster.world.run(5.0)
     assert failures == 3
     assert node.replica.store.first_index() > 10
-    assert "snapshot" not in node.replica.status.warnings()
+    assert "snapshot" not in node.replica.status.warnings.find()
 
 
 def test_a_snapshot_that_could_not_be_restored_does_not_count() -> None:
@@ -208,9 +208,9 @@ def test_a_snapshot_that_could_not_be_restored_does_not_count() -> None:
     for _ in range(15):
         cluster.write(client)
     cluster.world.run(0.5)
-    assert node.replica.snapshots.newest is None
+    assert node.replica.directory.snapshots.newest is None
     assert node.replica.store.first_index() == 1
-    warning = node.replica.status.warnings()["snapshot"]
+    warning = node.replica.status.warnings.find()["snapshot"]
     assert "the field 'names' does not fit; correct the state with a command" in warning
     assert "it keeps its log" in warning
     assert not [name for name in node.vfs.list_directory(f"/node-{node.id}") if name.startswith("snapshot-")]
@@ -220,7 +220,7 @@ def test_a_snapshot_that_could_not_be_restored_does_not_count() -> None:
     node.state_machine.verify_trouble = None
     cluster.world.run(5.0)
     assert node.replica.store.first_index() > 10
-    assert "snapshot" not in node.replica.status.warnings()
+    assert "snapshot" not in node.replica.status.warnings.find()
 
 
 def test_a_snapshot_of_other_bytes_than_were_written_does_not_count() -> None:
@@ -335,11 +335,11 @@ def test_a_crash_at_each_step_of_installing_a_snapshot_loses_nothing(lag: int) -
         cluster.world.run(0.1)
         node.start()
         epoch = node.incarnation
-        installed = node.replica.snapshots.newest.index if node.replica.snapshots.newest else 0
+        installed = node.replica.directory.snapshots.newest.index if node.replica.directory.snapshots.newest else 0
         crash_at(node, number)
         cluster.world.run(0.6)
-        if node.incarnation == epoch and node.replica.snapshots.newest is not None:
-            finished += node.replica.snapshots.newest.index > installed
+        if node.incarnation == epoch and node.replica.directory.snapshots.newest is not None:
+            finished += node.replica.directory.snapshots.newest.index > installed
         if finished > 3:
             break
     assert number > 10
@@ -354,8 +354,8 @@ def test_a_corrupt_snapshot_is_noticed_at_open() -> None:
     node = cluster.followers[0]
     cluster.settle()
     cluster.reply(node, requests.ForceSnapshot(1))
-    assert node.replica.snapshots.newest is not None
-    name = node.replica.snapshots.newest.file_name
+    assert node.replica.directory.snapshots.newest is not None
+    name = node.replica.directory.snapshots.newest.file_name
     node.stop()
     path = f"/node-{node.id}/{name}"
     node.vfs.contents(path)[10] ^= 1
@@ -374,8 +374,8 @@ def test_membership_and_sessions_travel_with_a_snapshot() -> None:
     node.start()
     cluster.settle()
     leader = cluster.wait_for_leader()
-    assert node.applier.sessions.capture() == leader.applier.sessions.capture()
-    assert node.applier.members == leader.applier.members
+    assert node.applier.state.sessions.capture() == leader.applier.state.sessions.capture()
+    assert node.applier.state.members == leader.applier.state.members
     assert node.replica.raft.conf_state == leader.replica.raft.conf_state
     cluster.reply(leader, requests.TransferLeader(1, node.id))
     cluster.write(client, 3)
@@ -391,7 +391,7 @@ def test_a_snapshot_received_at_the_index_of_an_own_one_does_not_touch_its_file(
     cluster.settle()
     node = cluster.followers[0]
     cluster.reply(node, requests.ForceSnapshot(1))
-    store = node.replica.snapshots
+    store = node.replica.directory.snapshots
     own = store.newest
     assert own is not None
     payload = store.open(own)
@@ -403,7 +403,7 @@ def test_a_snapshot_received_at_the_index_of_an_own_one_does_not_touch_its_file(
     assert incoming.finish()
     node.crash(survives)
     node.start()
-    assert node.replica.snapshots.newest == own
+    assert node.replica.directory.snapshots.newest == own
     files = [
         name for name in node.vfs.list_directory(f"/node-{node.id}") if name.startswith(("snapshot-", "incoming-"))
     ]
@@ -421,7 +421,7 @@ def test_of_two_snapshots_at_one_index_the_recorded_one_stays() -> None:
     directory = f"/node-{node.id}"
     for number in range(6):
         cluster.reply(node, requests.ForceSnapshot(1))
-        store = node.replica.snapshots
+        store = node.replica.directory.snapshots
         newest = store.newest
         assert newest is not None
         data = b"other %d" % number

@@ -23,32 +23,32 @@ def test_a_stop_waits_for_the_entries_in_flight():
     cluster.world.run_until(lambda: node.replica.store.last_index() > last)
     assert node.replica.raft.committed == last
     node.stop()
-    assert node.replica.snapshots.newest.index == node.replica.store.last_index() > last
+    assert node.replica.directory.snapshots.newest.index == node.replica.store.last_index() > last
 
 
 def test_a_running_snapshot_is_followed_by_one_of_the_rest(monkeypatch):
     """The entries that were applied in the meantime are not left to the next start."""
     cluster, client, node = written(members=1)
     monkeypatch.setattr(f"{SimulatedNode.__module__}.VIEW_TIME", (node.config.election_timeout,) * 2)
-    dispatched = node.replica.pipeline.dispatched_index
-    node.replica.snapshotter.request("a test")
+    dispatched = node.replica.core.pipeline.dispatched_index
+    node.replica.snapshots.snapshotter.request("a test")
     client.propose(cluster.name())
-    cluster.world.run_until(lambda: node.replica.pipeline.dispatched_index > dispatched)
-    assert node.replica.snapshotter.is_running
+    cluster.world.run_until(lambda: node.replica.core.pipeline.dispatched_index > dispatched)
+    assert node.replica.snapshots.snapshotter.is_running
     node.stop()
     assert node.replica.statistics.snapshots.taken == 2
-    assert node.replica.snapshots.newest.index > dispatched
+    assert node.replica.directory.snapshots.newest.index > dispatched
 
 
 @pytest.mark.parametrize("cause", [FailureCause.LOCAL_ERROR, FailureCause.DIVERGENCE])
 def test_a_halted_or_diverged_node_takes_none(cause):
     """Its state may be wrong."""
     _, _, node = written()
-    node.replica._halt(LocalFailure(node.applier.index, "a test", cause))
+    node.replica._halt(LocalFailure(node.applier.state.index, "a test", cause))
     node.state_machine.snapshot_trouble = lambda: calls.append(1)
     calls = []
     node.stop()
-    assert (node.replica.snapshots.newest, calls) == (None, [])
+    assert (node.replica.directory.snapshots.newest, calls) == (None, [])
 
 
 def test_a_snapshot_that_raises_is_reported(caplog):
@@ -66,6 +66,6 @@ def test_a_snapshot_that_fails_half_way_leaves_no_file():
     """Otherwise each retry would leave another one."""
     cluster, _, node = written()
     node.state_machine.snapshot = lambda: (bytes(1 // number) for number in (1, 0))
-    node.replica.snapshotter.request("a test")
-    cluster.world.run_until(lambda: node.replica.snapshotter.error)
+    node.replica.snapshots.snapshotter.request("a test")
+    cluster.world.run_until(lambda: node.replica.snapshots.snapshotter.error)
     assert not [name for name in node.vfs.list_directory(f"/node-{node.id}") if name.startswith("snapshot-")]

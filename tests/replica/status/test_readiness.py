@@ -11,7 +11,7 @@ from tests.replica.clusters import Cluster, Node
 
 def missing(node: Node) -> str:
     """Return why a node is not ready."""
-    return "; ".join(node.replica.readiness.missing())
+    return "; ".join(node.replica.status.readiness.missing())
 
 
 def wait_until_ready(cluster: Cluster) -> Cluster:
@@ -87,10 +87,10 @@ def test_a_leader_is_not_ready_from_the_beginning_of_its_stop() -> None:
 def test_a_full_disk_a_halt_and_an_exclusion_each_have_a_text() -> None:
     """All that hold are named."""
     node = wait_until_ready(Cluster(1)).followers[0]
-    node.replica.writer.is_disk_full = True
+    node.replica.core.writer.is_disk_full = True
     node.replica.availability.halt(LocalFailure(7, "it diverged", FailureCause.DIVERGENCE))
     node.replica.availability.exclude(RemovedNode("removed"))
-    refused, halted, disk = node.replica.readiness.missing()
+    refused, halted, disk = node.replica.status.readiness.missing()
     assert refused == "the cluster refuses it: removed"
     assert halted == "it has stopped applying commands at entry 7: it diverged"
     assert disk.startswith("its disk is nearly full")

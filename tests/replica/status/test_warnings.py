@@ -20,7 +20,7 @@ def warnings_within(cluster: Cluster, seconds: float) -> set[str]:
     def look() -> bool:
         for node in cluster.nodes.values():
             if node.up and not node.paused:
-                seen.update(node.replica.warnings.find())
+                seen.update(node.replica.status.warnings.find())
         return cluster.world.now >= end
 
     cluster.world.run_until(look)
@@ -39,7 +39,7 @@ def take_address(cluster: Cluster, old: Node) -> Node:
     del cluster.nodes[old.id]
     new = Node(cluster, node_config(4, 0, bind_addr=old.address, **cluster.changes))
     new.start()
-    warnings = cluster.wait_for_leader().replica.warnings
+    warnings = cluster.wait_for_leader().replica.status.warnings
     cluster.world.run_until(lambda: f"refused-by-{old.id}" in warnings.find())
     return new
 
@@ -48,10 +48,10 @@ def test_no_warning_remains_after_a_replacement_at_the_old_address() -> None:
     """The old node had diverged and ran another Python, and the new one has refused the calls for it."""
     cluster = Cluster(1)
     leader, old = cluster.wait_for_leader(), cluster.followers[0]
-    hellos = leader.replica.peers.hellos
+    hellos = leader.replica.cluster.peers.hellos
     hellos[old.id] = msgspec.structs.replace(hellos[old.id], python_minor=9)
-    leader.replica.divergence.diverged[old.id] = "it has diverged"
-    assert leader.replica.warnings.find().keys() == {f"python-{old.id}", f"divergence-{old.id}"}
+    leader.replica.integrity.divergence.diverged[old.id] = "it has diverged"
+    assert leader.replica.status.warnings.find().keys() == {f"python-{old.id}", f"divergence-{old.id}"}
     new = take_address(cluster, old)
     change(cluster, MemberOperation.ADD_LEARNER, 4, new.address)
     change(cluster, MemberOperation.REMOVE, old.id)
@@ -86,7 +86,7 @@ def test_nobody_blames_network_disk_or_clock_for_a_stopped_process(leads: bool, 
     world = cluster.world
     node = cluster.wait_for_leader() if leads else cluster.followers[0]
     cluster.client().propose(cluster.name())
-    world.run_until(lambda: node.replica.writer.running_sync is not None)
+    world.run_until(lambda: node.replica.core.writer.running_sync is not None)
     node.pause()
     world.run(0.5)
     others = [other for other in cluster.nodes if other != node.id]
@@ -96,11 +96,11 @@ def test_nobody_blames_network_disk_or_clock_for_a_stopped_process(leads: bool, 
     world.network.restore_all_links()
     assert not any(key.startswith("latency") for key in warnings_within(cluster, 0.01))
     node.resume()
-    assert not node.replica.warnings.find()
+    assert not node.replica.status.warnings.find()
     assert warnings_within(cluster, 1.5) <= {f"silent-{node.id}"}  # until its first status has arrived
     for each in cluster.nodes.values():
         for peer in cluster.nodes.keys() - {each.id}:
-            assert (each.replica.measurements.find(peer).round_trip_seconds or 1.0) < 0.02
+            assert (each.replica.cluster.measurements.find(peer).round_trip_seconds or 1.0) < 0.02
 
 
 def test_a_wrong_wall_clock_is_reported_again_after_a_stall() -> None:
@@ -112,7 +112,7 @@ def test_a_wrong_wall_clock_is_reported_again_after_a_stall() -> None:
     cluster.world.run(2.0)
     node.resume()
     cluster.world.run(2.0)
-    assert node.replica.warnings.find().keys() == {"clock"}
+    assert node.replica.status.warnings.find().keys() == {"clock"}
 
 
 def test_a_clock_remembers_its_newest_stalls() -> None:

@@ -1,6 +1,6 @@
 """The profile `deploys` shows a node that serves what new code has made of earlier commands."""
 
-from octopii.replica.cluster.replay import ReplayCheck
+from octopii.replica.integrity.replay import ReplayCheck
 from octopii.sim import Simulation, SimulationFailed
 from octopii.sim.nemesis.plan import create_plan
 

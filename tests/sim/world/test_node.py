@@ -50,7 +50,7 @@ def test_queries_wait_for_a_client_with_a_full_buffer():
     node = cluster.wait_for_leader()
     client = cluster.client(at=node.id)
     cluster.write(client)
-    node.applier.max_query_bytes = 0
+    node.applier.queries.max_bytes = 0
     ask = lambda protocol, deadline: protocol.query([b""] * 20, consistency=Consistency.STALE, deadline=deadline)  # noqa: E731
     call, unread = client.start(ask, cluster.world.now + 10), set()
     while not call.done:

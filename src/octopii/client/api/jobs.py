@@ -119,9 +119,11 @@ class JobCalls(StoreCalls):
         try:
             return result_bytes(await self._calls._begin_one(_COMMAND_KIND, encode(command), timeout))
         except CommandError as error:
-            if str(error).startswith(KEY_REUSED):
+            decoded = decode_error(error)
+            is_untyped = error.encoded_error is None  # a node of 1.1 sends only the text of this error
+            if isinstance(decoded, messages.JobKeyReused) or (is_untyped and str(error).startswith(KEY_REUSED)):
                 raise IdempotencyKeyReused(str(error)) from None
-            raise decode_error(error) from None
+            raise decoded from None
 
     async def _read(
         self,

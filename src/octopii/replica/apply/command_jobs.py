@@ -1,23 +1,23 @@
-"""Moves the jobs that a command of the user has enqueued into the built-in store."""
+"""Moves the jobs that a command of the user has enqueued into the table of jobs."""
 
 from collections.abc import Callable
 
 from octopii.errors import CommandError
 from octopii.jobs.messages import KEY_REUSED
+from octopii.jobs.table import JobTable
 from octopii.jobs.tasks import TaskCall
 from octopii.outbox import Outbox
 from octopii.store.messages import encode
-from octopii.store.store import Store
 
 
 class CommandJobs(Outbox):
-    """The outbox of a replica. `store` returns its present store."""
+    """The outbox of a replica. `change_jobs` returns its present table, for a change by the running entry."""
 
-    def __init__(self, store: Callable[[], Store]) -> None:
+    def __init__(self, change_jobs: Callable[[], JobTable]) -> None:
         super().__init__()
-        self._store = store
+        self._change_jobs = change_jobs
         self._keys: dict[tuple[str, str], int] = {}  # the position of the first job, by task and idempotency key
-        self._tasks: dict[str, int] = {}  # the same for the tasks that the store lacks
+        self._tasks: dict[str, int] = {}  # the same for the tasks that the table lacks
         self._sizes = [0]  # the bytes before each position
 
     def add(self, call: TaskCall) -> None:
@@ -29,7 +29,7 @@ class CommandJobs(Outbox):
             raise
 
     def _add(self, call: TaskCall) -> None:
-        new, position, jobs = call.message, len(self.calls), self._store().change_jobs()
+        new, position, jobs = call.message, len(self.calls), self._change_jobs()
         if (first := self._keys.get((new.task, new.key))) is not None:
             if self.calls[first].message.arguments != new.arguments:
                 raise CommandError(f"{KEY_REUSED}, in this command")
@@ -44,7 +44,7 @@ class CommandJobs(Outbox):
 
     def commit(self) -> bytes:
         """Make the jobs. Returns what replicas have to agree on; a task's queue is only a label."""
-        jobs, messages = self._store().change_jobs(), [call.message for call in self.calls]
+        jobs, messages = self._change_jobs(), [call.message for call in self.calls]
         made = [(jobs.enqueue(each), each.task, each.arguments, each.delay, each.priority) for each in messages]
         self.discard()
         return encode(made)

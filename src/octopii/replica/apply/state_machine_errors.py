@@ -9,22 +9,8 @@ replicated state.
 import traceback
 from typing import Final
 
-from octopii.errors import CommandError
-from octopii.replica.apply.work import FailureCause, LocalFailure, StateMachineError
-from octopii.typed.commands import UnknownCommand
-from octopii.typed.local_errors import is_own_os_error
+from octopii.replica.apply.work import StateMachineError
 from octopii.wire.entries import truncate_text
-
-
-def local_failure(index: int, error: BaseException) -> LocalFailure:
-    """Return why a replica stops at an error for which `is_local_error` holds."""
-    reason = f"{type(error).__name__}: {exception_text(error)}"
-    if is_own_os_error(error):
-        reason += (
-            " (an OSError that a command raises itself is a result only where transactional=True is in effect; in "
-            "other classes, raise CommandError)"
-        )
-    return LocalFailure(index, reason)
 
 
 def exception_text(error: BaseException) -> str:
@@ -34,31 +20,6 @@ def exception_text(error: BaseException) -> str:
     except Exception:  # noqa: BLE001  (a broken __str__ must not stop the replica)
         return ""
 
-
-_TYPED_CHECKS: Final = {
-    "octopii.typed.method": CommandError,  # arguments
-    "octopii.typed.machine": TypeError,  # undeclared attributes
-    "octopii.typed.version1.state": TypeError,  # the maxlen of a deque
-    "octopii.typed.version1.values": TypeError,  # stored values
-}
-"""Which module raises what for a failed check. A subclass would change the results, which have the type's name."""
-
-
-def migrated_failure(index: int, error: BaseException | None) -> LocalFailure | None:
-    """Return why a replica has to stop at this exception from an entry of 0.1; None if it is a result.
-
-    The log does not say whether 0.1 applied the command. If a check of Octopii rejects it now, a write may be lost.
-    """
-    while error is not None:
-        modules = [frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_tb(error.__traceback__)]
-        if type(error) is UnknownCommand or (modules and type(error) is _TYPED_CHECKS.get(modules[-1])):
-            reason = f"Octopii 0.1 may have applied a command that is rejected now: {exception_text(error)}"
-            return LocalFailure(index, reason, FailureCause.MIGRATED)
-        error = error.__context__  # the command may have caught it, and raised its own
-    return None
-
-
-# --- exceptions to log ------------------------------------------------------------------------------------------------
 
 MAX_KINDS: Final = 100
 """Maximum groups of exceptions. All further ones share one group, so that memory and log output stay bounded."""

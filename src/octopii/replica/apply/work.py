@@ -12,6 +12,7 @@ from typing import TypeAlias
 import msgspec
 
 from octopii.background import BackgroundQuery
+from octopii.jobs.table import JobUsage
 from octopii.raft import ConfState, Entry
 from octopii.replica.apply.members import Members
 from octopii.replica.apply.sessions import BatchVerdict, Session
@@ -252,8 +253,8 @@ class ApplyResult(msgspec.Struct, frozen=True):
     - `errors` are exceptions of the state machine that have to be logged.
     - `lease_changes` says what happened to leases; see `Store`.
     - `store_revision` is the revision of the built-in store, and `cluster_version` the active cluster version.
-    - `store_usage` is how much it holds; None if that has not changed.
-    - `store_subjects` are the attempts and queues of locks whose queries may have another result; see `Store`.
+    - `store_usage` and `job_usage` are how much the store and the jobs hold; None if that has not changed.
+    - `store_subjects` are the attempts, queues of locks and jobs whose queries may have another result.
     - `pending_classes` have `transactional=True`, which is not in effect yet.
     - `is_uncompared` tells whether the last comparison was followed by a command, or by a compaction that wrote.
     - `last_command_index` is the last entry for which this process has run the user's code.
@@ -283,6 +284,7 @@ class ApplyResult(msgspec.Struct, frozen=True):
     store_revision: int = 0
     cluster_version: int = 1
     store_usage: StoreUsage | None = None
+    job_usage: JobUsage | None = None
     pending_classes: tuple[str, ...] = ()
     is_uncompared: bool = False
     last_command_index: int = 0
@@ -312,7 +314,7 @@ class BackgroundResult(msgspec.Struct, frozen=True):
 
 
 class ObserveResult(msgspec.Struct, frozen=True):
-    """Result of an `ObserveWork`: the results of the first queries, those that have run, and the time that they took."""
+    """Result of an `ObserveWork`: the results of the queries that have run, and the time that they took."""
 
     results: list[CommandResult]
     seconds: float
@@ -394,6 +396,7 @@ class RestoreResult(msgspec.Struct, frozen=True):
     leases: dict[int, float] = {}
     cluster_version: int = 1
     store_usage: StoreUsage = StoreUsage()
+    job_usage: JobUsage = JobUsage()
     pending_classes: tuple[str, ...] = ()
     compared: Comparison | None = None
     paused_at: int = 0

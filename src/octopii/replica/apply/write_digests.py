@@ -19,8 +19,8 @@ import msgspec
 import xxhash
 
 from octopii.environment import RESULT_MARK
+from octopii.program import RunningProgram
 from octopii.state_machine import StateMachine, find_parts
-from octopii.typed.machine import field_hashes
 from octopii.wire.entries import (
     MAX_BASELINES,
     MAX_COMPARED_FIELDS,
@@ -95,8 +95,8 @@ def field_names(keys: Iterable[str]) -> list[str]:
 class WriteDigests:
     """The digests of one replica; see the module's docstring."""
 
-    def __init__(self, state_machine: StateMachine) -> None:
-        self._state_machine = state_machine
+    def __init__(self, state_machine: StateMachine, program: RunningProgram) -> None:
+        self._program = program
         self._environment = state_machine.clock.environment
         self._tally = self._environment.writes
         # A migration may change the values of a field and keep its type.
@@ -165,7 +165,7 @@ class WriteDigests:
 
     def _hashes(self) -> dict[str, int]:
         """Return the values with which digests begin at a baseline."""
-        hashes = ((field + self._suffix, value) for field, value in field_hashes(self._state_machine).items())
+        hashes = ((field + self._suffix, value) for field, value in self._program.field_hashes().items())
         return {key: value & _MASK for key, value in hashes if key in self._digests}
 
     def _collect(self, factor: int = 1) -> None:

@@ -12,6 +12,7 @@ from typing import TypeVar
 import msgspec
 
 from octopii.errors import ConfigError, CorruptLogError, OctopiiError, UnknownFormatError
+from octopii.program import Program
 from octopii.raft import Entry, EntryKind
 from octopii.replica.apply.applier import Applier
 from octopii.replica.apply.work import (
@@ -25,6 +26,7 @@ from octopii.replica.apply.work import (
     SnapshotWork,
 )
 from octopii.replica.backup.backup_file import encode_header
+from octopii.replica.disk.compatibility import check_compatible
 from octopii.replica.disk.data_directory import TOPIC_PREFIX
 from octopii.replica.disk.identity import Identity, decode_identity
 from octopii.replica.disk.log_repair import cut_topic, index_of_cut
@@ -37,7 +39,6 @@ from octopii.replica.disk.snapshots import (
     hash_payload,
     write_payload,
 )
-from octopii.replica.disk.state_machine_info import StateMachineInfo, check_compatible
 from octopii.replica.disk.storage import decode_entry_record
 from octopii.walrus.filesystem import FileSystem
 from octopii.walrus.inspect import ReadOnlyLog, TopicStats
@@ -67,27 +68,33 @@ class Gap(msgspec.Struct, frozen=True):
     intact_after: int = 0
 
 
-def export_backup(directory: str, path: str, applier: Applier, info: StateMachineInfo, *, vfs: FileSystem) -> Export:
+def export_backup(directory: str, path: str, applier: Applier, program: Program, *, vfs: FileSystem) -> Export:
     """Write the state in a data directory to a new file, for `octopii serve --restore`. See `load_directory`."""
-    return write_backup(applier, path, load_directory(directory, applier, info, vfs=vfs), vfs=vfs)
+    return write_backup(applier, path, load_directory(directory, applier, program, vfs=vfs), vfs=vfs)
 
 
 def write_backup(applier: Applier, path: str, gap: Gap, *, vfs: FileSystem) -> Export:
     """Write the state of an applier to a new file."""
     size = _write(applier, path, vfs)
-    return Export(index=applier.index, term=applier.term, size=size, corrupt=gap.corrupt, intact_after=gap.intact_after)
+    return Export(
+        index=applier.state.index,
+        term=applier.state.term,
+        size=size,
+        corrupt=gap.corrupt,
+        intact_after=gap.intact_after,
+    )
 
 
-def load_directory(directory: str, applier: Applier, info: StateMachineInfo, *, vfs: FileSystem) -> Gap:
+def load_directory(directory: str, applier: Applier, program: Program, *, vfs: FileSystem) -> Gap:
     """Load the state in a data directory.
 
-    `applier` has a new state machine, which `info` describes. Raises `ConfigError` if it is not the one of the
+    `applier` has a new state machine, which `program` describes. Raises `ConfigError` if it is not the one of the
     directory, or if that has no state, `CorruptLogError` if the snapshot or the identity is corrupt, and `OSError`.
     """
     with contextlib.closing(ReadOnlyLog(directory, vfs=vfs)) as log:
         identity = member_identity(log, directory)
         manifest = newest_manifest(log)
-        check_compatible(info, identity, directory=directory, log=_decoded(entries_after(log, manifest)))
+        check_compatible(program, identity, directory=directory, log=_decoded(entries_after(log, manifest)))
         if manifest is not None:
             restore_file(applier, manifest, f"{directory}/{manifest.file_name}", vfs)
         corrupt, intact_after = None, 0
@@ -99,9 +106,16 @@ def load_directory(directory: str, applier: Applier, info: StateMachineInfo, *, 
             else:
                 apply_entries(applier, part)
         lost = identity.lost
-        if corrupt is None and lost is not None and (applier.term, applier.index) < (lost.log_term, lost.log_index):
-            kept = {index for index in _cut_indexes(log) if index > applier.index + 1}
-            corrupt, intact_after = range(applier.index + 1, min(kept, default=lost.log_index + 1)) or None, len(kept)
+        if (
+            corrupt is None
+            and lost is not None
+            and (applier.state.term, applier.state.index) < (lost.log_term, lost.log_index)
+        ):
+            kept = {index for index in _cut_indexes(log) if index > applier.state.index + 1}
+            corrupt, intact_after = (
+                range(applier.state.index + 1, min(kept, default=lost.log_index + 1)) or None,
+                len(kept),
+            )
     return Gap(corrupt, intact_after)
 
 
@@ -197,7 +211,7 @@ def restore_file(applier: Applier, manifest: SnapshotManifest, path: str, vfs: F
 
 def apply_entries(applier: Applier, entries: list[Entry]) -> None:
     """Apply entries. The backup gets new members, so changes of the membership have no effect."""
-    unchanged = AppliedMembershipChange(applier.conf_state, [])
+    unchanged = AppliedMembershipChange(applier.state.conf_state, [])
     changes = {entry.index: unchanged for entry in entries if entry.kind == EntryKind.MEMBERSHIP or entry.index == 1}
     result = applier.run(ApplyWork(entries, changes))
     assert isinstance(result, ApplyResult)

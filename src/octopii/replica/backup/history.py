@@ -12,16 +12,17 @@ import msgspec
 import xxhash
 
 from octopii.errors import ConfigError, CorruptLogError
+from octopii.program import Program
 from octopii.raft import Entry, EntryKind
 from octopii.replica.apply.applier import Applier
 from octopii.replica.apply.work import SnapshotManifest
 from octopii.replica.backup import export
 from octopii.replica.disk.checkpoint import decode_checkpoint
+from octopii.replica.disk.compatibility import check_compatible
 from octopii.replica.disk.data_directory import TOPIC_PREFIX
 from octopii.replica.disk.snapshots import decode_manifest
-from octopii.replica.disk.state_machine_info import StateMachineInfo, check_compatible
 from octopii.state_machine import StateMachine
-from octopii.store.store import Store
+from octopii.store.built_in import BuiltInState
 from octopii.walrus.filesystem import FileSystem
 from octopii.walrus.inspect import ReadOnlyLog
 from octopii.walrus.salvage import read_intact
@@ -76,7 +77,7 @@ class History:
         found: list[tuple[bytes, bool]] = []
         applier = _create_listing_applier(found)
         for index in self._replay(applier, self._starts[0], None):
-            yield from (LoggedCommand(index, applier.time.utc, *each) for each in found)
+            yield from (LoggedCommand(index, applier.state.time.utc, *each) for each in found)
             found.clear()
 
     def load(self, applier: Applier, until: int) -> None:
@@ -99,21 +100,21 @@ class History:
         if start is not None:
             export.restore_file(applier, start, self._path(start), self._vfs)
         for entry in self._entries_after(start):
-            if applier.index == until:
+            if applier.state.index == until:
                 return
             if isinstance(entry, int):
                 text = f"entry {entry} in {self._directory} is corrupt; use another node"
                 raise CorruptLogError(text, path=self._directory)
             export.apply_entries(applier, [entry])
             yield entry.index
-        if until is not None and applier.index < until:
-            raise ConfigError(f"the log in {self._directory} ends at entry {applier.index}", field="until")
+        if until is not None and applier.state.index < until:
+            raise ConfigError(f"the log in {self._directory} ends at entry {applier.state.index}", field="until")
 
     # --- changed code -------------------------------------------------------------------------------------------------
 
-    def check_class(self, info: StateMachineInfo) -> None:
+    def check_class(self, program: Program) -> None:
         """Raise `ConfigError` if the directory belongs to another state machine."""
-        check_compatible(info, self._identity, directory=self._directory, log=())
+        check_compatible(program, self._identity, directory=self._directory, log=())
 
     def check_replay(self, code: str, create_applier: Callable[[], Applier], until: int | None) -> str:
         """Raise `ConfigError` if code with this hash may not lead to the state that the node had at `until`.
@@ -164,7 +165,7 @@ def _index(start: SnapshotManifest | None) -> int:
 
 def _fingerprint(applier: Applier) -> int:
     """Hash results, store and state. A `digest` is preferred: equal states may have snapshots that differ."""
-    view, digest = export.capture(applier), xxhash.xxh3_64(seed=applier.results_digest)
+    view, digest = export.capture(applier), xxhash.xxh3_64(seed=applier.state.results_digest)
     own = applier.state_machine.digest()
     for chunk in chain(view.source if own is None else [own], view.store):
         digest.update(chunk)
@@ -192,7 +193,7 @@ class _AnyStateMachine(StateMachine):
 def _create_listing_applier(found: list[tuple[bytes, bool]]) -> Applier:
     """Return an applier that adds each new command to `found`, with whether it is for the store."""
 
-    class ListingStore(Store):
+    class ListingState(BuiltInState):
         def apply(self, command: bytes, minimum_ttl: float = 0.0) -> bytes:
             found.append((command, True))
             return super().apply(command, minimum_ttl)
@@ -201,6 +202,6 @@ def _create_listing_applier(found: list[tuple[bytes, bool]]) -> Applier:
         found.append((command, False))
         return b""
 
-    applier = Applier(_AnyStateMachine(), timer=float, apply=apply, create_store=ListingStore)
-    applier.transactional.set_activated = lambda names: ""  # type: ignore[method-assign]  # it lacks no class
+    applier = Applier(_AnyStateMachine(), timer=float, apply=apply, create_built_in=ListingState)
+    applier.state.program.transactional.set_activated = lambda names: ""  # type: ignore[method-assign]  # it lacks no class
     return applier

@@ -18,7 +18,7 @@ def choose_readable_snapshot(directory: DataDirectory, create_applier: Callable[
     snapshots = directory.snapshots
     if snapshots.newest is None:
         return
-    saved, code = directory.checkpoints.newest, directory.state_machine.code
+    saved, code = directory.checkpoints.newest, directory.program.code
     first = saved.earlier_since if saved is not None else 0
     own = [each for each in snapshots.earlier if each.index >= first or (code and each.code == code)]
     for manifest in (snapshots.newest, *reversed(own)):
@@ -36,6 +36,6 @@ def _can_restore(directory: DataDirectory, applier: Applier, manifest: SnapshotM
         return False
     payload = directory.snapshots.open(manifest)
     try:
-        return applier.restore(manifest, payload.view()).failure is None
+        return applier.snapshots.restore(manifest, payload.view()).failure is None
     finally:
         payload.close()

@@ -13,17 +13,12 @@ from octopii.errors import NotApplied
 from octopii.replica.calls.upgrades import ClusterUpgrades, UpgradeCoordinator
 from octopii.replica.core.actions import Origin
 from octopii.replica.core.local_node import LocalNode
-from octopii.typed.commands import CommandTable, decode_call, split_prefix
 from octopii.version import CONDITIONS_VERSION
 from octopii.wire.access import is_node_principal
 from octopii.wire.entries import ConditionalBatch, ConditionalStoreBatch, HashedKey, StoreBatch
 from octopii.wire.requests import Propose, ProposeConditional
 
-MAX_NORMALIZED_BYTES = 64 << 10
-"""Larger typed calls are compared by their bytes. Decoding them would take the node's thread too long."""
-
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder().decode
 
 
 class ConditionalProposals:
@@ -45,8 +40,7 @@ class ConditionalProposals:
                 return
             if not node.config.uses_tls or is_node_principal(principal):
                 principal = key.principal
-            table, command = node.directory.state_machine.commands, given.commands[0]
-            command = command if table is None or for_store else _normalized_call(command, table)
+            command = given.commands[0] if for_store else node.directory.program.normalize_call(given.commands[0])
             command_hash = _hash(command, 8, person=b"store" if for_store else b"")
             hashed = HashedKey(_hash(_encode((principal, key.key)), 16), command_hash, key.request_hash)
         batch = (ConditionalStoreBatch if for_store else ConditionalBatch)(
@@ -62,30 +56,3 @@ class ConditionalProposals:
 
 def _hash(data: bytes, size: int, *, person: bytes = b"") -> bytes:
     return blake2b(data, digest_size=size, person=person).digest()
-
-
-def _normalized_call(command: bytes, table: CommandTable) -> bytes:
-    """Return the same bytes for typed calls with equal arguments: dicts in any order, and 5.0 for 5.
-
-    Defaults at the end do not count, because a deploy between two tries may have added their parameters.
-    """
-    if len(command) > MAX_NORMALIZED_BYTES:
-        return command
-    prefix, call = split_prefix(command)
-    try:
-        name, arguments = decode_call(call)
-        values = [_encode(_normalized(each)) for each in msgspec.msgpack.decode(arguments, type=list)]
-        defaults = table.encoded_defaults(prefix + name)
-        while (default := defaults.get(len(values) - 1)) and values[-1] == _encode(_normalized(_decode(default))):
-            values.pop()
-        return prefix.encode() + _encode((name, values))
-    except (ValueError, TypeError, OverflowError, RecursionError):  # no typed call
-        return command
-
-
-def _normalized(value: object) -> object:
-    if isinstance(value, list):
-        return [_normalized(each) for each in value]
-    if isinstance(value, dict):
-        return {key: _normalized(value[key]) for key in sorted(value, key=_encode)}
-    return int(value) if isinstance(value, float) and value.is_integer() and abs(value) < 1 << 63 else value

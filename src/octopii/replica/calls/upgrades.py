@@ -198,7 +198,7 @@ class ClusterUpgrades(UpgradeCoordinator):
     _subject = "Octopii's formats"
 
     def __init__(self, node: LocalNode, proposals: ProposalQueue) -> None:
-        info = node.directory.state_machine
+        info = node.directory.program
         super().__init__(node, proposals, info.cluster_version)
         self.declared: tuple[str, ...] = info.transactional
         self.declared_hash: bytes = xxhash.xxh3_64_digest("\n".join(self.declared).encode()) if self.declared else b""

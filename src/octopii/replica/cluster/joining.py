@@ -74,7 +74,7 @@ class Joining:
         self._identity = node.directory.identity
         self._name = node.config.effective_advertise_addr
         self._others = [name for name in node.config.members if name != self._name]
-        program = node.directory.state_machine
+        program = node.directory.program
         self._class_names = [name for name in (program.name, program.renamed_from) if name]
         self._storage_id = self._identity.identity.storage_id  # for the id that this node asks for
         if node.config.members and not self._identity.is_empty:

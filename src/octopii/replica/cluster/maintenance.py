@@ -41,14 +41,14 @@ class LeaderMaintenance:
         """Note what has been done, and what the state machine wants."""
         self._is_uncompared = result.is_uncompared or (self._is_uncompared and not result.digests)
         self._wants_compaction, self._is_paused = result.wants_compaction, result.paused_at > 0
-        if result.store_usage is not None:
+        if result.job_usage is not None or result.store_usage is not None:
             self._next_job_entry = 0.0
         if result.digests:
             self._compared_index = result.digests[-1].index
         if result.compacted:
             self._last_compaction = self._node.clock.now
             self._compacted_at = result.time.monotonic / 1e9
-        if (result.results or result.compacted) and self._node.directory.state_machine.has_wakeups:
+        if (result.results or result.compacted) and self._node.directory.program.has_wakeups:
             self._asks_wakeup = True
 
     def on_wakeup(self, result: WakeupResult) -> None:
@@ -60,7 +60,7 @@ class LeaderMaintenance:
         self._next_comparison = self._node.clock.now + self._node.config.digest_interval
         self._is_uncompared = True
         self._last_compaction = self._node.clock.now
-        self._asks_wakeup = self._node.directory.state_machine.has_wakeups
+        self._asks_wakeup = self._node.directory.program.has_wakeups
         self._wakeup = None
 
     @property
@@ -116,7 +116,7 @@ class LeaderMaintenance:
             and peer in self._node.connected
             and peer not in self._sender.peers
             and peer in self._node.programs  # other code may not read the snapshot; Raft sends it if it has to
-            and self._node.programs[peer].code == self._node.directory.state_machine.code
+            and self._node.programs[peer].code == self._node.directory.program.code
             and newest.size < store.size_from(max(match + 1, store.first_index()))
         ):
             self._node.logger.info("node %d lags by %d entries: sending it a snapshot", peer, lag)

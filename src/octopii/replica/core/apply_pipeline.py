@@ -13,6 +13,7 @@ from collections import deque
 import msgspec
 
 from octopii.config import Config
+from octopii.jobs.table import JobUsage
 from octopii.raft import ConfState, Entry, MembershipChange, apply_change
 from octopii.raft.messages import MEMBERSHIP
 from octopii.replica.apply.work import (
@@ -79,6 +80,7 @@ class ApplyPipeline:
         self.paused_at: int = 0
         """The entry that has paused the user's commands; 0 while they are applied."""
         self.store_usage: StoreUsage = StoreUsage()
+        self.job_usage: JobUsage = JobUsage()
 
     def start(self, manifest: SnapshotManifest | None) -> ConfState:
         """Start from the newest snapshot, if there is one. Return the membership that the Raft core starts with."""
@@ -174,6 +176,8 @@ class ApplyPipeline:
         self.dispatched_bytes = max(0, self.dispatched_bytes - result.entry_bytes)
         if result.store_usage is not None:
             self.store_usage = result.store_usage
+        if result.job_usage is not None:
+            self.job_usage = result.job_usage
         self.paused_at = result.paused_at
         self._advance(result.index, result.time, result.sessions)
 
@@ -181,7 +185,8 @@ class ApplyPipeline:
         """A snapshot has replaced the state, or could not be restored."""
         self._payloads.popleft().close()
         if result.failure is None:
-            manifest, self.store_usage, self.paused_at = result.manifest, result.store_usage, result.paused_at
+            manifest, self.paused_at = result.manifest, result.paused_at
+            self.store_usage, self.job_usage = result.store_usage, result.job_usage
             self.dispatched_bytes = 0  # a replica that had halted has not counted its entries
             self._advance(manifest.index, manifest.time, manifest.sessions)
 

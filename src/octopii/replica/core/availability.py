@@ -70,7 +70,7 @@ class Availability:
     3. It has stopped applying (`failure`). It keeps its log and its vote. Clients try another node, unless the cluster
        has halted: this node and all voters that it is connected to have stopped, and together they are a majority. The
        halt ends when a voter that applies is connected again, usually after a restart.
-    4. Its code has changed, and its state is `unconfirmed`; see `octopii.replica.cluster.replay`.
+    4. Its code has changed, and its state is `unconfirmed`; see `octopii.replica.integrity.replay`.
     5. It belongs to no cluster, and cannot create one by itself.
     6. The disks of all members are nearly full. Queries are still served.
     """

@@ -100,6 +100,8 @@ class LocalNode(msgspec.Struct, frozen=True):
     """The nodes that this node can send to."""
     programs: dict[int, CodeStatus] = msgspec.field(default_factory=dict)
     """Which code this node runs, and what the others have last reported."""
+    diverged: dict[int, str] = msgspec.field(default_factory=dict)
+    """By member, how its state differs from the others. Only the `DivergenceDetector` and `Resync` write this."""
     statistics: Statistics = msgspec.field(default_factory=Statistics)
 
     def connected_programs(self) -> dict[int, CodeStatus]:

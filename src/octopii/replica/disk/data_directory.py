@@ -5,14 +5,15 @@ from typing import Final
 
 from octopii.config import Config
 from octopii.errors import ConfigError, CorruptLogError, LogInUse
+from octopii.program import Program
 from octopii.raft import HardState
 from octopii.replica.apply.work import SnapshotManifest
 from octopii.replica.disk.checkpoint import CheckpointStore
+from octopii.replica.disk.compatibility import check_compatible, programs_after_start
 from octopii.replica.disk.identity import IdentityStore
 from octopii.replica.disk.log_repair import cut_topic, repair_log
 from octopii.replica.disk.membership import MembershipStore
 from octopii.replica.disk.snapshots import SnapshotStore
-from octopii.replica.disk.state_machine_info import StateMachineInfo, check_compatible, programs_after_start
 from octopii.replica.disk.storage import LogStore
 from octopii.walrus import Log, StrictlyAtOnce
 from octopii.walrus.filesystem import FileSystem
@@ -78,8 +79,8 @@ class DiskSpace:
         except FileNotFoundError:  # the directory was deleted, which `check_place` reports
             return False
         was_low = self._was_low
-        self._was_low = self.is_low
-        if not self.is_low:
+        self._was_low = is_low = self.is_low
+        if not is_low:
             self._allocate_reserve()
         elif self.is_critical:
             self.release_reserve()
@@ -115,19 +116,19 @@ class DataDirectory:
         *,
         vfs: FileSystem,
         storage_id: bytes,
-        state_machine: StateMachineInfo = StateMachineInfo(),  # noqa: B008  (frozen)
+        program: Program = Program(),  # noqa: B008  (frozen)
         block_bytes: int = LOG_BLOCK_BYTES,
         segment_blocks: int = LOG_SEGMENT_BLOCKS,
     ) -> None:
         """Open the directory, and match log, newest snapshot and membership.
 
-        `storage_id` is the id of a new directory: 16 random bytes. `state_machine` describes the one that the applier
+        `storage_id` is the id of a new directory: 16 random bytes. `program` describes what the applier
         runs. `block_bytes` and `segment_blocks` set the log's geometry and only affect a new directory.
 
         Raises `ConfigError` if the directory belongs to another node or state machine, `CorruptLogError` if it is
         corrupt in a way that `log_repair.py` does not handle, `LogInUse` if another process has it open, and `OSError`.
         """
-        self.state_machine: Final = state_machine
+        self.program: Final = program
         self.uses_scratch_dir: bool = False
         """Whether the state machine keeps files in its scratch directory."""
         self.repairs: Final[list[str]] = []
@@ -175,7 +176,7 @@ class DataDirectory:
             self.has_cut_entries: bool = log.has_topic(cut_topic(TOPIC_PREFIX))
             self.membership: Final = MembershipStore(log, self.store, prefix=TOPIC_PREFIX)
             self._check_name()
-            self._check(state_machine)
+            self._check(program)
             if self.snapshots.newest is not None:
                 self.snapshots.verify(self.snapshots.newest)
                 self._align_log_with(self.snapshots.newest)
@@ -221,7 +222,7 @@ class DataDirectory:
                 field="data_dir",
             )
 
-    def _check(self, state_machine: StateMachineInfo) -> None:
+    def _check(self, program: Program) -> None:
         """Raise `ConfigError` if the program cannot continue with this state."""
         if self.identity.is_empty:
             self._discard_interrupted_bootstrap()
@@ -229,9 +230,9 @@ class DataDirectory:
         index, term, version = (0, 0, 1) if newest is None else (newest.index, newest.term, newest.active_version)
         if not self.identity.is_empty:
             entries = self.store.entries_from(max(index + 1, self.store.first_index()))
-            check_compatible(state_machine, identity, directory=self.path, log=entries, active_version=version)
+            check_compatible(program, identity, directory=self.path, log=entries, active_version=version)
         self._programs = programs_after_start(
-            state_machine,
+            program,
             identity,
             directory=self.path,
             log_index=last,
@@ -239,19 +240,19 @@ class DataDirectory:
             snapshot_index=index,
         )
         saved = self.checkpoints.newest
-        if newest is None and (saved is None or saved.code == state_machine.code or self.identity.is_empty):
+        if newest is None and (saved is None or saved.code == program.code or self.identity.is_empty):
             self.remember_state_machine()
-        elif state_machine.name:
-            self.identity.set_state_machine(state_machine.name, identity.commands, identity.programs)
+        elif program.name:
+            self.identity.set_state_machine(program.name, identity.commands, identity.programs)
 
     def start_from(self, manifest: SnapshotManifest | None) -> None:
         """Ignore the snapshots after a retained one, or all. Raises `ConfigError` as opening does."""
         self.snapshots.newest = manifest
-        self._check(self.state_machine)
+        self._check(self.program)
 
     def remember_state_machine(self) -> None:
         """Record this program, once its state is restored and confirmed. Until then, the earlier one can start."""
-        info = self.state_machine
+        info = self.program
         if info.name:
             commands = info.commands.signatures if info.commands is not None else {}
             self.identity.set_state_machine(info.name, commands, self._programs)

@@ -8,7 +8,7 @@ elections.
 import msgspec
 
 from octopii.errors import ConfigError, LogFull
-from octopii.replica.disk.programs import Program
+from octopii.program import ProgramRecord
 from octopii.replica.disk.storage import last_record, replace_record
 from octopii.walrus import Log
 from octopii.wire.entries import checked_decode
@@ -39,7 +39,7 @@ class Identity(msgspec.Struct, array_like=True, frozen=True):
     lost: LostLogEnd | None = None
     state_machine: str = ""
     commands: dict[str, list[str]] = {}
-    programs: tuple[Program, ...] = ()
+    programs: tuple[ProgramRecord, ...] = ()
 
 
 _identity_decoder = msgspec.msgpack.Decoder(Identity)
@@ -81,7 +81,7 @@ class IdentityStore:
         return not self.identity.cluster_id
 
     def set_state_machine(
-        self, state_machine: str, commands: dict[str, list[str]], programs: tuple[Program, ...] = ()
+        self, state_machine: str, commands: dict[str, list[str]], programs: tuple[ProgramRecord, ...] = ()
     ) -> None:
         """Remember the state machine's class and commands."""
         identity = msgspec.structs.replace(

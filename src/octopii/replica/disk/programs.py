@@ -1,130 +1,30 @@
-"""The programs that have run in a data directory, and whether another one can apply the calls that they have logged.
+"""The programs that have run in a data directory, and which of them has logged an entry.
 
 A call is judged by the shapes of the program that ran when it entered the log. So a program that has logged nothing
 holds nobody up, and one that has is not forgotten before a snapshot includes its entries.
 """
 
-import contextlib
-import functools
-from collections.abc import Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from collections.abc import Sequence
 
-import msgspec
-
+from octopii.program import ProgramRecord
 from octopii.raft import Entry
-from octopii.state_machine import StateMachine
-from octopii.typed import Method, plain, typed_methods
-from octopii.typed.commands import decode_call, split_prefix
-from octopii.typed.machine import TypedStateMachine
-from octopii.typed.parts import routed_parts
-from octopii.typed.shape_changes import changes_text, harmful_changes
-from octopii.typed.shapes import Shape, decode_shape, encode_shape, shape_from_parameters
 
 MAX_PROGRAMS = 16
 """Programs that a data directory remembers. Each start compares its commands with theirs."""
 
 
-class Program(msgspec.Struct, array_like=True, frozen=True):
-    """The shapes of a program's commands by name, and the last entry of the log when it first started."""
-
-    command_version: int
-    shapes: dict[str, bytes]
-    log_index: int = 0
-    log_term: int = 0
-
-    def has_same_commands(self, other: "Program") -> bool:
-        """Whether the two differ at most in when they started."""
-        return (self.command_version, self.shapes) == (other.command_version, other.shapes)
-
-
-class Incompatibility(NamedTuple):
-    """Why a call cannot be applied. `may_be_older`: whether only something is missing that a later program may add."""
-
-    text: str
-    may_be_older: bool
-
-
-class TypedCommands:
-    """The typed commands of this program, also those in parts and wrapped state machines."""
-
-    def __init__(self, state_machine: StateMachine) -> None:
-        self._methods: dict[str, Method[..., Any]] = {}
-        parameters = {}
-        for name, method in typed_methods(state_machine).items():
-            with contextlib.suppress(TypeError):  # with a type that cannot be encoded, it cannot be called
-                if not method.is_query:
-                    parameters[name], self._methods[name] = method.parameters, method
-        shapes = {name: encode_shape(shape_from_parameters(types)) for name, types in parameters.items()}
-        # The commands of these parts are their own business, whatever they look like.
-        self._untyped = tuple(
-            prefix
-            for prefix, part in routed_parts(state_machine)
-            if not isinstance(part, TypedStateMachine) or type(part).apply is not TypedStateMachine.apply
-        )
-        self.program: Final = Program(state_machine.command_version, shapes)
-
-    def changes_since(self, earlier: Program) -> dict[str, Incompatibility | None]:
-        """Return the commands that have changed. For one with None, it depends on the arguments of each call."""
-        return {
-            name: self._change(name, shape)
-            for name, shape in earlier.shapes.items()
-            if shape != self.program.shapes.get(name) and (name in self._methods or not name.startswith(self._untyped))
-        }
-
-    def _change(self, name: str, shape: bytes) -> Incompatibility | None:
-        if name not in self._methods:
-            return Incompatibility(", which has been removed", may_be_older=True)
-        logged, own = decode_shape(shape), decode_shape(self.program.shapes[name])
-        if not (changes := harmful_changes(logged, own, "")):
-            return None
-        return Incompatibility(f", in which {changes_text(changes)}", not harmful_changes(own, logged, ""))
-
-    def incompatibility(self, command: bytes, changes: Mapping[str, Incompatibility | None]) -> Incompatibility | None:
-        """Return why this program cannot apply a call, given the `changes_since` the program that has logged it."""
-        prefix, call = split_prefix(command)
-        try:
-            name, arguments = decode_call(call)
-        except (msgspec.DecodeError, RecursionError, UnicodeDecodeError):
-            return None
-        if prefix + name not in changes:
-            return None
-        found = changes[prefix + name]
-        if found is None and not self._methods[prefix + name].accepts(arguments):
-            found = Incompatibility(", whose arguments do not match its parameters now", may_be_older=False)
-        part = f"in part {prefix[:-1]!r}, " if prefix else ""
-        return found and found._replace(text=f"{part}command {name!r}{found.text}")
-
-    def reads_whole(self, command: bytes, later: Program) -> bool:
-        """Whether a call that a later program has logged uses nothing of what that one has added."""
-        prefix, call = split_prefix(command)
-        name, arguments = decode_call(call)
-        method = self._methods.get(prefix + name)
-        if method is None or not method.accepts(arguments):
-            return False
-        logged, own = (_as_record(program.shapes[prefix + name]) for program in (later, self.program))
-        try:
-            plain.stored_from_plain(plain.decode_plain(arguments, logged), own, name)
-        except ValueError:
-            return False
-        return True
-
-
-@functools.lru_cache
-def _as_record(parameters: bytes) -> Shape:
-    root, *others = decode_shape(parameters)
-    return [msgspec.structs.replace(root, kind="record"), *others]
-
-
-def find_writer(programs: Sequence[Program], entry: Entry) -> int:
+def find_writer(programs: Sequence[ProgramRecord], entry: Entry) -> int:
     """Return the position of the program that ran when an entry came. A higher term has replaced an earlier entry."""
     later = (at for at, each in enumerate(programs) if entry.index > each.log_index or entry.term > each.log_term)
     return max(later, default=0)
 
 
-def add_program(programs: Sequence[Program], new: Program, *, snapshot_index: int) -> tuple[Program, ...] | None:
+def add_program(
+    programs: Sequence[ProgramRecord], new: ProgramRecord, *, snapshot_index: int
+) -> tuple[ProgramRecord, ...] | None:
     """Return the programs once `new` has started; None if there are too many whose entries no snapshot includes."""
     if not programs:  # it has accepted the entries so far
-        return (Program(new.command_version, new.shapes),)
+        return (ProgramRecord(new.command_version, new.shapes),)
     if programs[-1].has_same_commands(new):
         return tuple(programs)
     kept = [*programs, new]

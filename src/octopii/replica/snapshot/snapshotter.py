@@ -138,7 +138,7 @@ class Snapshotter:
 
     def on_written(self, manifest: SnapshotManifest) -> None:
         """The payload of a snapshot is on disk: write its manifest, unless the snapshot is no longer useful."""
-        manifest = msgspec.structs.replace(manifest, code=self._node.directory.state_machine.code)
+        manifest = msgspec.structs.replace(manifest, code=self._node.directory.program.code)
         failure, newest = self._node.availability.failure, self._node.directory.snapshots.newest
         if failure is not None and failure.cause is FailureCause.DIVERGENCE:
             self.on_failed(SnapshotFailed("its state has diverged from the other members'", manifest))

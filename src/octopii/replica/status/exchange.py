@@ -3,15 +3,11 @@
 import msgspec
 
 from octopii.replica.apply.write_digests import Comparison
-from octopii.replica.calls.upgrades import ClusterUpgrades, UpgradeCoordinator
-from octopii.replica.cluster.divergence import DivergenceDetector
-from octopii.replica.cluster.measurements import PeerMeasurementTable
-from octopii.replica.cluster.peers import Peers
-from octopii.replica.cluster.quarantine import Quarantine
-from octopii.replica.core.apply_pipeline import ApplyPipeline
+from octopii.replica.calls.group import CallGroup
+from octopii.replica.cluster.group import ClusterGroup
+from octopii.replica.core.group import Core
 from octopii.replica.core.local_node import LocalNode
-from octopii.replica.core.replicated_clock import ReplicatedClock
-from octopii.replica.core.writer import ReadyWriter
+from octopii.replica.integrity.group import IntegrityGroup
 from octopii.wire.peer_messages import MemberStatus
 
 STATUSES_PER_ELECTION = 4
@@ -22,27 +18,22 @@ class StatusExchange(msgspec.Struct):
     """Sends the status of this node."""
 
     node: LocalNode
-    peers: Peers
-    clock: ReplicatedClock
-    writer: ReadyWriter
-    pipeline: ApplyPipeline
-    quarantine: Quarantine
-    detector: DivergenceDetector
-    upgrades: UpgradeCoordinator
-    cluster_upgrades: ClusterUpgrades
-    measurements: PeerMeasurementTable
+    core: Core
+    calls: CallGroup
+    cluster: ClusterGroup
+    integrity: IntegrityGroup
     next_message: float = 0.0
     log_ends: dict[int, int] = {}
     """The last log entry of each other member, as it has last reported it."""
 
     def send(self) -> None:
         """Send this node's status to all connected peers."""
-        self.quarantine.check_own_log()
-        self.measurements.read_queues()
+        self.cluster.quarantine.check_own_log()
+        self.cluster.measurements.read_queues()
         self.next_message = self.node.clock.now + self.node.config.election_timeout / STATUSES_PER_ELECTION
         status = self.member_status()
         for peer in sorted(self.node.connected):
-            self.node.outbox.send(peer, self.measurements.address_status(peer, status))
+            self.node.outbox.send(peer, self.cluster.measurements.address_status(peer, status))
 
     def on_member_status(self, peer: int, status: MemberStatus) -> None:
         """Note where the log of a member ends, for nodes that do not lead. It is 0 if a crash may lose entries."""
@@ -52,8 +43,10 @@ class StatusExchange(msgspec.Struct):
     def member_status(self) -> MemberStatus:
         """The status for the other members."""
         identity, failure = self.node.directory.identity.identity, self.node.availability.failure
-        log_term, log_index = self.quarantine.own_log_end()
-        compared = self.detector.newest if self.node.availability.unconfirmed is None else Comparison(0, b"")
+        log_term, log_index = self.cluster.quarantine.own_log_end()
+        compared = (
+            self.integrity.divergence.newest if self.node.availability.unconfirmed is None else Comparison(0, b"")
+        )
         return MemberStatus(
             self.node.clock.utc,
             self.node.directory.disk_space.is_low,
@@ -63,16 +56,16 @@ class StatusExchange(msgspec.Struct):
             log_index=log_index,
             lost_term=identity.lost.log_term if identity.lost is not None else 0,
             lost_index=identity.lost.log_index if identity.lost is not None else 0,
-            command_version=self.upgrades.own_version,
+            command_version=self.calls.upgrades.own_version,
             digest_index=compared.index,
             digest=compared.digest,
             halted_at=failure.index if failure is not None else 0,
-            time=self.clock.read(),
-            sync_ns=int(self.writer.longest_sync_seconds * 1e9),
-            cluster_version=self.cluster_upgrades.own_version,
-            moved=self.peers.moved(),
-            applied_index=self.pipeline.applied_index,
-            transactional=self.cluster_upgrades.declared_hash,
+            time=self.core.replicated_clock.read(),
+            sync_ns=int(self.core.writer.longest_sync_seconds * 1e9),
+            cluster_version=self.calls.cluster_upgrades.own_version,
+            moved=self.cluster.peers.moved(),
+            applied_index=self.core.pipeline.applied_index,
+            transactional=self.calls.cluster_upgrades.declared_hash,
             writes=compared.writes,
             hashes=compared.hashes,
             program=self.node.programs[self.node.config.node_id],

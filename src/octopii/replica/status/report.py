@@ -1,27 +1,21 @@
 """The status that a node reports to operators."""
 
 import json
-from collections.abc import Callable
 
 import msgspec
 
 from octopii.compat.json_fields import with_old_status_fields
 from octopii.durability import FsyncSchedule, Milliseconds, SyncEach
-from octopii.replica.calls.proposals import ProposalQueue
-from octopii.replica.calls.reads import QueryQueue
-from octopii.replica.calls.subscriptions import Subscriptions
-from octopii.replica.calls.upgrades import ClusterUpgrades, UpgradeCoordinator
-from octopii.replica.cluster.catch_up import CatchUp
-from octopii.replica.cluster.divergence import DivergenceDetector, Resync
-from octopii.replica.cluster.measurements import PeerMeasurementTable
-from octopii.replica.cluster.quarantine import Quarantine
+from octopii.replica.calls.group import CallGroup
+from octopii.replica.cluster.group import ClusterGroup
 from octopii.replica.core.actions import Origin
-from octopii.replica.core.apply_pipeline import ApplyPipeline
+from octopii.replica.core.group import Core
 from octopii.replica.core.local_node import LocalNode
-from octopii.replica.core.replicated_clock import ReplicatedClock
-from octopii.replica.core.writer import ReadyWriter
-from octopii.replica.snapshot.snapshot_transfer import SnapshotSender
+from octopii.replica.integrity.group import IntegrityGroup
+from octopii.replica.snapshot.group import SnapshotGroup
 from octopii.replica.status.exchange import StatusExchange
+from octopii.replica.status.readiness import Readiness
+from octopii.replica.status.warnings import Warnings
 from octopii.version import __version__
 from octopii.wire.frames import NEWEST_VERSION
 from octopii.wire.peer_messages import CodeStatus
@@ -32,23 +26,14 @@ class StatusReporter(msgspec.Struct):
     """Reads the parts of a replica; changes none of them."""
 
     node: LocalNode
-    clock: ReplicatedClock
-    writer: ReadyWriter
-    pipeline: ApplyPipeline
-    quarantine: Quarantine
-    detector: DivergenceDetector
-    resync: Resync
-    upgrades: UpgradeCoordinator
-    cluster_upgrades: ClusterUpgrades
-    proposals: ProposalQueue
-    queries: QueryQueue
-    catch_up: CatchUp
-    measurements: PeerMeasurementTable
-    snapshot_sender: SnapshotSender
-    subscriptions: Subscriptions
+    core: Core
+    calls: CallGroup
+    snapshots: SnapshotGroup
+    cluster: ClusterGroup
+    integrity: IntegrityGroup
     exchange: StatusExchange
-    warnings: Callable[[], dict[str, str]]
-    not_ready: Callable[[], list[str]]
+    warnings: Warnings
+    readiness: Readiness
 
     def reply(self, origin: Origin, request: StatusRequest) -> None:
         """Reply to a request for the status."""
@@ -64,12 +49,12 @@ class StatusReporter(msgspec.Struct):
             self.node.directory.store,
             self.node.directory.snapshots.newest,
         )
-        pipeline, cluster = self.pipeline, self.cluster_upgrades
+        pipeline, cluster = self.core.pipeline, self.calls.cluster_upgrades
         status = {
             "id": self.node.config.node_id,
             "version": __version__,
             "protocol_version": NEWEST_VERSION,
-            "cluster_version": self.cluster_upgrades.active_version,
+            "cluster_version": self.calls.cluster_upgrades.active_version,
             "cluster_id": identity.cluster_id.hex(),
             "storage_id": identity.storage_id.hex(),
             "role": raft.role.name.lower(),
@@ -79,7 +64,7 @@ class StatusReporter(msgspec.Struct):
             "commit_index": raft.committed,
             "applied_index": pipeline.applied_index,
             "applied_time": pipeline.applied_time.utc / 1e9,
-            "caught_up": self.catch_up.is_done and self.node.availability.unconfirmed is None,
+            "caught_up": self.cluster.catch_up.is_done and self.node.availability.unconfirmed is None,
             "first_index": store.first_index(),
             "last_index": store.last_index(),
             "log_bytes": store.size_from(store.first_index()),
@@ -87,9 +72,9 @@ class StatusReporter(msgspec.Struct):
                 "index": newest.index if newest is not None else 0,
                 "bytes": newest.size if newest is not None else 0,
             },
-            "disk": {"free": disk.free_bytes, "low": disk.is_low, "blocked": self.writer.is_disk_full},
+            "disk": {"free": disk.free_bytes, "low": disk.is_low, "blocked": self.core.writer.is_disk_full},
             "fsync_schedule": format_fsync_schedule(self.node.config.fsync_schedule),
-            "clock_skew": self.clock.skew,
+            "clock_skew": self.core.replicated_clock.skew,
             "conf_state": {
                 "voters": raft.conf_state.voters,
                 "learners": raft.conf_state.learners,
@@ -99,63 +84,63 @@ class StatusReporter(msgspec.Struct):
             "members": {str(node_id): self._member(node_id) for node_id in sorted(members.by_id)},
             "removed": sorted(members.removed),
             "sessions": pipeline.sessions,
-            "subscriptions": sum(map(len, self.subscriptions.by_client.values())),
+            "subscriptions": sum(map(len, self.calls.subscriptions.by_client.values())),
             "store": self._store(),
             "pending": self._pending(),
             "connections": self.node.connections.count(),
             "state_machine": {
-                "classes": msgspec.to_builtins(self.node.directory.state_machine.classes),
-                "code": self.node.directory.state_machine.code or None,
+                "classes": msgspec.to_builtins(self.node.directory.program.classes),
+                "code": self.node.directory.program.code or None,
                 "confirmed": self.node.availability.unconfirmed is None,
                 "paused_at": pipeline.paused_at or None,
-                "command_version": self.upgrades.own_version,
-                "active_version": self.upgrades.active_version,
-                "reported": {str(peer): version for peer, version in sorted(self.upgrades.reported.items())},
+                "command_version": self.calls.upgrades.own_version,
+                "active_version": self.calls.upgrades.active_version,
+                "reported": {str(peer): version for peer, version in sorted(self.calls.upgrades.reported.items())},
                 "transactional": {name: name not in cluster.pending for name in cluster.declared},
             },
             "digest": {
-                "index": self.detector.newest.index,
-                "value": self.detector.newest.digest.hex(),
-                "agreed_index": self.detector.agreed_index,
-                "diverged": {str(member): text for member, text in sorted(self.detector.diverged.items())},
-                "unchecked_fields": self.detector.unchecked_fields,
+                "index": self.integrity.divergence.newest.index,
+                "value": self.integrity.divergence.newest.digest.hex(),
+                "agreed_index": self.integrity.divergence.agreed_index,
+                "diverged": {str(member): text for member, text in sorted(self.integrity.divergence.diverged.items())},
+                "unchecked_fields": self.integrity.divergence.unchecked_fields,
                 "on_divergence": self.node.config.on_divergence,
-                "resyncing": self.resync.is_running,
+                "resyncing": self.integrity.resync.is_running,
             },
-            "quarantined": {str(node_id): text for node_id, text in self.quarantine.reasons.items()},
+            "quarantined": {str(node_id): text for node_id, text in self.cluster.quarantine.reasons.items()},
             "failure": failure.reason if failure is not None else None,
             "halted_at": failure.index if failure is not None else None,
             "cluster_halted": self.node.availability.cluster_halt or None,
             "refused": str(exclusion) if exclusion is not None else None,
             "was_removed": self.node.availability.was_removed,
-            "not_ready": self.not_ready(),
-            "warnings": self.warnings(),
+            "not_ready": self.readiness.missing(),
+            "warnings": self.warnings.find(),
             "statistics": self.node.statistics.report(),
         }
         return with_old_status_fields(status)
 
     def _store(self) -> dict[str, int]:
         """What the built-in store holds."""
-        usage = self.pipeline.store_usage
+        usage, jobs = self.core.pipeline.store_usage, self.core.pipeline.job_usage
         return {
             "keys": usage.keys,
             "bytes": usage.size_bytes,
             "leases": usage.leases,
-            "jobs": usage.jobs,
-            "job_bytes": usage.job_bytes,
-            "uses_jobs": usage.uses_jobs,
+            "jobs": jobs.jobs,
+            "job_bytes": jobs.size_bytes,
+            "uses_jobs": jobs.is_used,
         }
 
     def _pending(self) -> dict[str, int]:
         """What waits on this node."""
-        (commands, command_bytes), (queries, query_bytes) = self.proposals.pending, self.queries.pending
+        (commands, command_bytes), (queries, query_bytes) = self.calls.proposals.pending, self.calls.queries.pending
         return {
             "commands": commands,
             "command_bytes": command_bytes,
             "queries": queries,
             "query_bytes": query_bytes,
-            "apply_entries": self.pipeline.dispatched_index - self.pipeline.applied_index,
-            "apply_bytes": self.pipeline.dispatched_bytes,
+            "apply_entries": self.core.pipeline.dispatched_index - self.core.pipeline.applied_index,
+            "apply_bytes": self.core.pipeline.dispatched_bytes,
         }
 
     def _member(self, node_id: int) -> dict[str, object]:
@@ -163,7 +148,7 @@ class StatusReporter(msgspec.Struct):
         entries; on the other nodes it is as old as the last status message.
         """
         conf, is_self = self.node.raft.conf_state, node_id == self.node.config.node_id
-        measured = self.measurements.find(node_id)
+        measured = self.cluster.measurements.find(node_id)
         info: dict[str, object] = {
             "address": self.node.directory.membership.members.by_id[node_id].address,
             "role": "voter" if node_id in conf.voters else "learner",
@@ -171,7 +156,7 @@ class StatusReporter(msgspec.Struct):
             "code": self.node.programs.get(node_id, CodeStatus()).code or None,
             "round_trip_seconds": measured.round_trip_seconds,
             "unsent_bytes": measured.unsent_bytes,
-            "sync_seconds": self.writer.longest_sync_seconds if is_self else measured.sync_seconds,
+            "sync_seconds": self.core.writer.longest_sync_seconds if is_self else measured.sync_seconds,
         }
         peer = self.node.raft.status().peers.get(node_id)
         if peer is not None:
@@ -192,7 +177,7 @@ class StatusReporter(msgspec.Struct):
 
     def _transfer(self, node_id: int) -> dict[str, object] | None:
         """How far the snapshot to a member is; None if it is sent none."""
-        sending = self.snapshot_sender.find(node_id)
+        sending = self.snapshots.sender.find(node_id)
         if sending is None:
             return None
         return {

@@ -8,20 +8,13 @@ import sys
 
 import msgspec
 
+from octopii.replica.calls.group import CallGroup
 from octopii.replica.calls.proposals import PAUSED_TEXT
-from octopii.replica.calls.upgrades import ClusterUpgrades, UpgradeCoordinator
-from octopii.replica.cluster.bootstrap import ClusterBootstrap
-from octopii.replica.cluster.catch_up import CatchUp
-from octopii.replica.cluster.divergence import DivergenceDetector
-from octopii.replica.cluster.measurements import PeerMeasurementTable
-from octopii.replica.cluster.peers import Peers
-from octopii.replica.cluster.quarantine import Quarantine
-from octopii.replica.core.apply_pipeline import ApplyPipeline
+from octopii.replica.cluster.group import ClusterGroup
+from octopii.replica.core.group import Core
 from octopii.replica.core.local_node import LocalNode
-from octopii.replica.core.replicated_clock import ReplicatedClock
-from octopii.replica.core.writer import ReadyWriter
-from octopii.replica.snapshot.snapshot_transfer import SnapshotSender
-from octopii.replica.snapshot.snapshotter import Snapshotter
+from octopii.replica.integrity.group import IntegrityGroup
+from octopii.replica.snapshot.group import SnapshotGroup
 
 CLOCK_WARNING_SECONDS = 5.0
 """Seconds between a node's wall clock and the voters' median that cause a warning. Slow links explain less."""
@@ -51,19 +44,11 @@ class Warnings(msgspec.Struct):
     """Reads the parts of a replica; changes none of them."""
 
     node: LocalNode
-    peers: Peers
-    clock: ReplicatedClock
-    writer: ReadyWriter
-    pipeline: ApplyPipeline
-    snapshotter: Snapshotter
-    bootstrap: ClusterBootstrap
-    quarantine: Quarantine
-    detector: DivergenceDetector
-    upgrades: UpgradeCoordinator
-    cluster_upgrades: ClusterUpgrades
-    catch_up: CatchUp
-    measurements: PeerMeasurementTable
-    snapshot_sender: SnapshotSender
+    core: Core
+    calls: CallGroup
+    snapshots: SnapshotGroup
+    cluster: ClusterGroup
+    integrity: IntegrityGroup
     logged: dict[str, str] = {}
     """The warnings that have been logged and still hold."""
 
@@ -82,20 +67,20 @@ class Warnings(msgspec.Struct):
 
     def find(self) -> dict[str, str]:
         """What needs an operator's attention now; each text says what to do."""
-        node_id, skew = self.node.config.node_id, self.clock.skew
+        node_id, skew = self.node.config.node_id, self.core.replicated_clock.skew
         found = {
             "refused": str(self.node.availability.exclusion or ""),
             "apply": self.node.availability.halt_text,
             "cluster": self.node.availability.cluster_halt,
             "unconfirmed": self.node.availability.waits_for_confirmation,
-            "paused": PAUSED_TEXT if self.pipeline.paused_at else "",
+            "paused": PAUSED_TEXT if self.core.pipeline.paused_at else "",
             "accept-replay": self._accept_replay_warning(),
             "disks": str(self.node.availability.disks_full or ""),
             "disk": self._disk_warning(),
             "stalled": stall_warning(self.node),
-            "waiting": self.bootstrap.waiting_for,
-            "snapshot": self.snapshotter.error,
-            "divergence": self.detector.undecided,
+            "waiting": self.cluster.bootstrap.waiting_for,
+            "snapshot": self.snapshots.snapshotter.error,
+            "divergence": self.integrity.divergence.undecided,
             "transactional": self._transactional_warning(),
             "slow-disk": self._slow_disk_warning(),
             "store": self._store_warning(),
@@ -103,7 +88,12 @@ class Warnings(msgspec.Struct):
             "certificate": self.node.connections.certificate_warning(),
         }
         members = self.node.directory.membership.members.by_id
-        if node_id in members and not members[node_id].address and len(members) > 1 and not self.peers.address(node_id):
+        if (
+            node_id in members
+            and not members[node_id].address
+            and len(members) > 1
+            and not self.cluster.peers.address(node_id)
+        ):
             found["address"] = (
                 f"node {node_id} listens on all interfaces and has no address, so others find it only when it calls "
                 "them: restart it with --advertise HOST:PORT (advertise_addr)"
@@ -114,20 +104,20 @@ class Warnings(msgspec.Struct):
                 "synchronization"
             )
         own_python = sys.version_info.minor
-        for peer, hello in self.peers.hellos.items():
-            if hello.python_minor not in (0, own_python) and peer in self.peers.wanted:
+        for peer, hello in self.cluster.peers.hellos.items():
+            if hello.python_minor not in (0, own_python) and peer in self.cluster.peers.wanted:
                 found[f"python-{peer}"] = (
                     f"node {node_id} runs Python 3.{own_python}, node {peer} Python 3.{hello.python_minor}: use the "
                     "same version on all nodes, or the replicas may diverge"
                 )
         for kind, texts in (
-            ("unreachable", self.peers.unreachable()),
-            ("refused-by", self.peers.refusals),
-            ("divergence", self.detector.diverged),
-            ("quarantine", self.quarantine.reasons),
-            ("version", self.upgrades.outdated),
-            ("cluster-version", self.cluster_upgrades.outdated),
-            ("settings", self.peers.different_settings()),
+            ("unreachable", self.cluster.peers.unreachable()),
+            ("refused-by", self.cluster.peers.refusals),
+            ("divergence", self.integrity.divergence.diverged),
+            ("quarantine", self.cluster.quarantine.reasons),
+            ("version", self.calls.upgrades.outdated),
+            ("cluster-version", self.calls.cluster_upgrades.outdated),
+            ("settings", self.cluster.peers.different_settings()),
         ):
             found |= {f"{kind}-{peer}": text for peer, text in texts.items()}
         found |= self._connection_warnings()
@@ -141,14 +131,14 @@ class Warnings(msgspec.Struct):
         lasting = LASTING_ELECTIONS * config.election_timeout
         since = now - lasting
         for peer in self.node.directory.membership.members.by_id:
-            measured, snapshot = self.measurements.find(peer), self.snapshot_sender.find(peer)
+            measured, snapshot = self.cluster.measurements.find(peer), self.snapshots.sender.find(peer)
             changed_at, heard_at = measured.changed_at, measured.heard_at
             if peer not in self.node.connected:
                 continue  # `Peers.unreachable` reports it
             if changed_at < since and heard_at < since and running_since(max(changed_at, heard_at)) > lasting:
                 found[f"silent-{peer}"] = (
                     f"node {own} reaches node {peer}, but gets no messages from it: check that node {peer} can connect "
-                    f"to {self.peers.address(own) or 'it'}"
+                    f"to {self.cluster.peers.address(own) or 'it'}"
                 )
             if measured.unsent_since < since and running_since(measured.unsent_since) > lasting:
                 found[f"bandwidth-{peer}"] = (
@@ -169,8 +159,12 @@ class Warnings(msgspec.Struct):
         return found
 
     def _transactional_warning(self) -> str:
-        upgrades = self.cluster_upgrades
-        if not upgrades.pending or not self.catch_up.is_done or self.node.directory.membership.members.pending_voters:
+        upgrades = self.calls.cluster_upgrades
+        if (
+            not upgrades.pending
+            or not self.cluster.catch_up.is_done
+            or self.node.directory.membership.members.pending_voters
+        ):
             return ""
         reasons = ", ".join(f"node {peer} {reason}" for peer, reason in upgrades.holding_up.items())
         return reasons and (
@@ -187,7 +181,7 @@ class Warnings(msgspec.Struct):
         )
 
     def _slow_disk_warning(self) -> str:
-        seconds, node_id = self.writer.longest_sync_seconds, self.node.config.node_id
+        seconds, node_id = self.core.writer.longest_sync_seconds, self.node.config.node_id
         if seconds <= self.node.config.election_timeout / 2:
             return ""
         return (
@@ -196,16 +190,16 @@ class Warnings(msgspec.Struct):
         )
 
     def _store_warning(self) -> str:
-        used = self.pipeline.store_usage.above(NEARLY_FULL_PART)
+        used = self.core.pipeline.store_usage.above(NEARLY_FULL_PART)
         return f"the built-in store is nearly full: {used}" if used else ""
 
     def _jobs_warning(self) -> str:
-        used = self.pipeline.store_usage.jobs_above(NEARLY_FULL_PART)
+        used = self.core.pipeline.job_usage.above(NEARLY_FULL_PART)
         return f"the job queue is nearly full: {used}" if used else ""
 
     def _disk_warning(self) -> str:
         disk, node = self.node.directory.disk_space, f"the disk of node {self.node.config.node_id}"
-        if self.writer.is_disk_full:
+        if self.core.writer.is_disk_full:
             return f"{node} is full: the node cannot write its log; free some disk space"
         if disk.is_critical:
             free = f"{disk.free_bytes:,} bytes free"

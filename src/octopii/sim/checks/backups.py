@@ -17,7 +17,7 @@ def request_backup(node: SimulatedNode, origin: object) -> None:
         del node.reply_to[origin]
         if not isinstance(reply, Done):
             return
-        newest = node.replica.snapshots.newest
+        newest = node.replica.directory.snapshots.newest
         index = min(reply.index, newest.index if newest is not None else 0)
         if index < committed:
             detail = f"the backup of node {node.id} ends at entry {index}, but {committed} was committed before it"

@@ -59,10 +59,10 @@ class ClockCheck:
         if abs(_ahead(node.wall, now)) > RIGHT_SECONDS:
             self._wrong_until[node.id] = now + FORGET_SECONDS
         replica = node.replica
-        if not replica.leadership.is_leader or node.applier.term != replica.raft.term:
+        if not replica.leadership.is_leader or node.applier.state.term != replica.raft.term:
             self._counts.pop(node.id, None)  # a new leader first applies what earlier ones have written
             return
-        time = replica.replicated_clock.read()
+        time = replica.core.replicated_clock.read()
         self._check_count(node, time.monotonic / 1e9)
         self._check_speed(node, time.monotonic / 1e9)
         self._check_date(node, time)
@@ -114,7 +114,7 @@ class ClockCheck:
             return
         voters = replica.raft.conf_state.voters
         walls = sorted(leader.world.nodes[voter].wall for voter in voters)
-        behind = (walls[(len(walls) - 1) // 2] - replica.replicated_clock.read().utc) / 1e9
+        behind = (walls[(len(walls) - 1) // 2] - replica.core.replicated_clock.read().utc) / 1e9
         if behind > RIGHT_SECONDS:
             raise WrongTime(f"the date is {behind:.3f} s behind the voters' clocks without a fault")
 

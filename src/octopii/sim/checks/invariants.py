@@ -49,7 +49,7 @@ from octopii.sim.checks.clock_check import ClockCheck, WrongTime
 from octopii.sim.world.client import ClientCall
 from octopii.sim.world.node import Observer, SimulatedNode, StateMachineFactory
 from octopii.state_machine import CommandContext, SnapshotChunks, StateMachine
-from octopii.store.store import Store
+from octopii.store.built_in import BuiltInState
 from octopii.typed.commands import is_guarded
 from octopii.typed.local_errors import is_local_error
 from octopii.wire.entries import CommandBatch, decode_entry
@@ -123,7 +123,7 @@ class Checker(Observer):
 
     def __init__(self, factories: tuple[StateMachineFactory, ...]) -> None:
         self.cluster: Operator | None = None
-        self.on_store_applied: Callable[[Store], None] = lambda _store: None  # gets the store of the reference
+        self.on_store_applied: Callable[[BuiltInState], None] = lambda _state: None  # gets that of the reference
         self.may_have_lost_data: set[int] = set()  # nodes whose disks may have lost acknowledged data
         self.views: dict[int, NodeView] = {}
         self.leaders: dict[int, int] = {}
@@ -201,12 +201,10 @@ class Checker(Observer):
             self._minimum_indexes[origin, request.request_id] = self.commit_index
 
     def _check_freshness(self, node: SimulatedNode, work: QueryWork) -> None:
-        for query in node.replica.queries._dispatched[work.token].queries:
+        for query in node.replica.calls.queries._dispatched[work.token].queries:
             minimum_index = self._minimum_indexes.pop((query.origin, query.request_id), 0)
-            if node.applier.index < minimum_index:
-                detail = (
-                    f"node {node.id} served a query at index {node.applier.index}, but {minimum_index} was committed"
-                )
+            if (index := node.applier.state.index) < minimum_index:
+                detail = f"node {node.id} served a query at index {index}, but {minimum_index} was committed"
                 self._fail(node, "fresh reads", f"{detail} when it arrived")
 
     def on_send(self, node: SimulatedNode, peer: int, outputs: list[NodeMessage]) -> None:
@@ -238,7 +236,7 @@ class Checker(Observer):
         if isinstance(job, ApplyWork):
             assert isinstance(result, ApplyResult)
             self.reference.follow(job)
-            self.on_store_applied(self.reference.applier.store)
+            self.on_store_applied(self.reference.applier.state.built_in)
             if self._deferred_violation is not None:
                 raise self._deferred_violation
             if result.index < view.applied:
@@ -338,7 +336,7 @@ class Checker(Observer):
 
     def _check_completeness(self, node: SimulatedNode, term: int) -> None:
         store = node.replica.store
-        if node.replica.writer.is_disk_full:
+        if node.replica.core.writer.is_disk_full:
             return  # the end of the log waits for free disk space, and is not visible here
         index = self.commit_index
         while index in self.committed and self.committed[index][1] >= term:
@@ -468,7 +466,7 @@ class Checker(Observer):
 
     def compare_with_reference(self, node: SimulatedNode) -> None:
         """Check that a replica at the reference's index has the same time, term and sessions. See `compare_states`."""
-        mine, other = node.applier, self.reference.applier
+        mine, other = node.applier.state, self.reference.applier.state
         if node.replica.availability.failure is not None or node.skip_entries:
             return
         if (mine.time, mine.term, len(mine.sessions)) != (other.time, other.term, len(other.sessions)):
@@ -481,11 +479,11 @@ class Checker(Observer):
         compared, because a newer version may have a different snapshot.
         """
         seen: dict[type[StateMachine], tuple[str, bytes]] = {}
-        other = self.reference.applier
-        if all(node.applier.index == other.index for node in nodes):
+        other = self.reference.applier.state
+        if all(node.applier.state.index == other.index for node in nodes):
             seen[type(other.state_machine)] = ("the reference", snapshot_bytes(other.state_machine))
         for node in nodes:
-            mine = node.applier
+            mine = node.applier.state
             name = f"node {node.id}"
             who, state = seen.setdefault(type(mine.state_machine), (name, snapshot_bytes(mine.state_machine)))
             if state != snapshot_bytes(mine.state_machine):
@@ -496,7 +494,7 @@ class Checker(Observer):
                         self._fail(node, "state-machine safety", f"the reference and {name} differ in {what}")
                 if mine.sessions.capture() != other.sessions.capture():
                     self._fail(node, "state-machine safety", f"the reference and {name} differ in sessions")
-                if snapshot_bytes(mine.store) != snapshot_bytes(other.store):
+                if snapshot_bytes(mine.built_in) != snapshot_bytes(other.built_in):
                     self._fail(node, "state-machine safety", f"the reference and {name} differ in the built-in store")
 
     def start_from_snapshot(self, work: RestoreWork, before: "Checker") -> None:
@@ -541,7 +539,7 @@ class Checker(Observer):
             self._fail(node, "membership", f"{conf} has a voter that is also a learner")
         for peer, status in replica.raft.status().peers.items():
             if status.inflight_messages > config.max_inflight_appends or status.match > store.last_index() + (
-                1 << 30 if replica.writer.is_disk_full else 0
+                1 << 30 if replica.core.writer.is_disk_full else 0
             ):
                 self._fail(node, "bounds", f"towards node {peer}: {status}")
         self._check_bounds(node)
@@ -552,11 +550,11 @@ class Checker(Observer):
         item = config.max_batch_bytes
         for what, size, limit in (
             ("bytes on disk", node.vfs.used_bytes(), MAX_DISK_BYTES),
-            ("waiting calls", replica.proposals._waiting_calls, config.max_pending_calls),
-            ("bytes of waiting calls", replica.proposals._waiting_bytes, config.max_pending_bytes),
-            ("bytes of queued calls", replica.proposals._queue_bytes, config.max_pending_bytes),
+            ("waiting calls", replica.calls.proposals._waiting_calls, config.max_pending_calls),
+            ("bytes of waiting calls", replica.calls.proposals._waiting_bytes, config.max_pending_bytes),
+            ("bytes of queued calls", replica.calls.proposals._queue_bytes, config.max_pending_bytes),
             ("bytes of cached entries", replica.store._cache_bytes, config.entry_cache_bytes + item),
-            ("bytes to apply", replica.pipeline.dispatched_bytes, MAX_UNAPPLIED_BYTES + item),
+            ("bytes to apply", replica.core.pipeline.dispatched_bytes, MAX_UNAPPLIED_BYTES + item),
         ):
             if size > limit:
                 self._fail(node, "bounds", f"node {node.id} has {size} {what}, the limit is {limit}")
@@ -590,7 +588,7 @@ class Reference:
     @property
     def index(self) -> int:
         """The index of the last applied entry."""
-        return self.applier.index
+        return self.applier.state.index
 
     def restore(self, work: RestoreWork) -> None:
         """Restore a snapshot, and apply the entries after it."""

@@ -226,7 +226,7 @@ class Cluster:
     def _is_repaired(self, node: SimulatedNode) -> bool:
         """Whether a node whose disk was corrupt has caught up. Opening its data directory has checked all of it."""
         replica = node.replica
-        return replica.catch_up.is_done and node.id not in replica.quarantine.reasons
+        return replica.cluster.catch_up.is_done and node.id not in replica.cluster.quarantine.reasons
 
     def end_faults(self) -> None:
         """End all faults: correct the clocks, repair and empty the disks, and start nodes that are down at once."""

@@ -77,7 +77,7 @@ def _restart(cluster: Cluster, node: SimulatedNode, release: Release, *, kills: 
     while cluster.nodes.get(node.id) is node:
         yield RETRY_DELAY
         if node.up and node.incarnation != incarnation:
-            is_ready = node.replica.catch_up.is_done and node.replica.availability.refusal is None
+            is_ready = node.replica.cluster.catch_up.is_done and node.replica.availability.refusal is None
             if is_ready or _is_refused(node):
                 return
 

@@ -18,8 +18,8 @@ def complete_nodes(cluster: Cluster) -> list[SimulatedNode]:
         return []
     checker = cluster.world.observer
     assert isinstance(checker, Checker)
-    nodes = [node for node in cluster.running if node.applier.index == checker.reference.index]
-    return [node for node in nodes if node.replica.availability.failure is None and node.applier.index]
+    nodes = [node for node in cluster.running if node.applier.state.index == checker.reference.index]
+    return [node for node in nodes if node.replica.availability.failure is None and node.applier.state.index]
 
 
 def create_backup(node: SimulatedNode) -> bytes:

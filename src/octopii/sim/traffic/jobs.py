@@ -9,7 +9,7 @@ The workers decide with the code of real ones when to claim, and which tick to s
     ticks       each makes one job at most, and none before its date
     job ids     none is used twice, also after the cluster was restored from a backup
 
-The state of the cluster is the store of the reference (`sim/checks/invariants.py`).
+The state of the cluster is the built-in state of the reference (`sim/checks/invariants.py`).
 """
 
 import random
@@ -36,8 +36,8 @@ from octopii.sim.checks.invariants import Violation
 from octopii.sim.traffic.programs import Program
 from octopii.sim.world.client import SimulatedClient
 from octopii.sim.world.node import World
+from octopii.store.built_in import BuiltInState
 from octopii.store.messages import FIRST_CLIENT_LEASE, encode
-from octopii.store.store import Store
 from octopii.worker.claims import Claims
 from octopii.worker.scheduler import RETRY_SECONDS, next_tick
 
@@ -66,7 +66,7 @@ class JobLedger:
     """What has happened to the jobs of the present cluster."""
 
     def __init__(self) -> None:
-        self.store: Store | None = None
+        self.built_in: BuiltInState | None = None
         self.jobs: dict[int, JobRecord] = {}
         self.may_expire: set[int] = set()
         self._newest = 0  # the highest id in any cluster so far
@@ -74,16 +74,16 @@ class JobLedger:
         self._origins: set[tuple[bytes, float]] = set()  # the arguments or the tick of each job
         self._attempts: set[tuple[int, int]] = set()
 
-    def on_new_cluster(self, store: Store) -> None:
+    def on_new_cluster(self, built_in: BuiltInState) -> None:
         """Go on from the first state of another cluster: none, or that of a backup."""
-        if store.revision and (lost := self.jobs.keys() - store.jobs.index.jobs.keys() - self.may_expire):
+        if built_in.store.revision and (lost := self.jobs.keys() - built_in.jobs.index.jobs.keys() - self.may_expire):
             raise Violation("jobs", f"the backup lacks job {min(lost)}")
-        self.store, self.jobs = store, dict(store.jobs.index.jobs)
+        self.built_in, self.jobs = built_in, dict(built_in.jobs.index.jobs)
         self._seen, self._origins, self._attempts = set(self.jobs), set(), set()
 
-    def follow(self, store: Store) -> None:
+    def follow(self, built_in: BuiltInState) -> None:
         """Check what the reference has applied."""
-        self.store, jobs = store, store.jobs.index.jobs
+        self.built_in, jobs = built_in, built_in.jobs.index.jobs
         if jobs == self.jobs:
             return
         if lost := self.jobs.keys() - jobs.keys() - self.may_expire:
@@ -123,9 +123,9 @@ class JobLedger:
 
     def on_sleep(self, lease: int, seen: Work | None, running: set[int]) -> None:
         """A worker with room has no reason to claim. `seen` is the last result of its observed query."""
-        if self.store is None or seen is None or run_query(self.store.jobs, messages.GetWork(lease)) != seen:
+        if self.built_in is None or seen is None or run_query(self.built_in.jobs, messages.GetWork(lease)) != seen:
             return
-        table = self.store.jobs
+        table = self.built_in.jobs
         for declared in table.workers[lease].tasks:
             for _, _, job in table.index.tasks[declared.name].queued:
                 if job not in running:
@@ -305,14 +305,14 @@ class JobPrograms:
         caller = self._caller
         return caller is None or (caller.is_idle and all(job.state in FINISHED for job in self.ledger.jobs.values()))
 
-    def on_applied(self, store: Store) -> None:
+    def on_applied(self, built_in: BuiltInState) -> None:
         """Check what the reference has applied. Jobs of the user's commands are not checked."""
         if self.counts["workers"]:
-            self.ledger.follow(store)
+            self.ledger.follow(built_in)
 
-    def on_new_cluster(self, store: Store) -> None:
+    def on_new_cluster(self, built_in: BuiltInState) -> None:
         """The cluster was replaced, and its programs with it. `store` is its first state."""
-        self.ledger.on_new_cluster(store)
+        self.ledger.on_new_cluster(built_in)
         if self._caller is not None:
             self.close()
             self._start()

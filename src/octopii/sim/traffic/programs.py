@@ -353,8 +353,8 @@ class Programs:
 
     def on_applied(self, store: Store) -> None:
         """Check what the reference has applied."""
-        if store._cluster_id != self._cluster_id:
-            self._cluster_id, self._followed = store._cluster_id, store._compacted
+        if store.cluster_id != self._cluster_id:
+            self._cluster_id, self._followed = store.cluster_id, store._compacted
             self._attempts = {}
         if store.revision <= self._followed:
             return

@@ -75,8 +75,8 @@ class AppliedChanges:
 
     def follow(self, store: Store) -> None:
         """Add what the reference has applied since the last call."""
-        if store._cluster_id != self._cluster_id:
-            self._cluster_id, self.first = store._cluster_id, store._compacted
+        if store.cluster_id != self._cluster_id:
+            self._cluster_id, self.first = store.cluster_id, store._compacted
             self.revision = self.first
             self._changes, self._transaction_ends = [], set()
             self._base = {key: item.value for key, item in store._items.items() if item.revision <= self.first}
@@ -191,7 +191,7 @@ class Watchers:
                 return False
         if self._query is None or not self._programs:
             return True
-        return applier._query(QueryWork(0, [self._query])).results == [self._result]
+        return applier.queries.query(QueryWork(0, [self._query])).results == [self._result]
 
     # --- programs -----------------------------------------------------------------------------------------------------
 

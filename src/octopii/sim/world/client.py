@@ -198,7 +198,7 @@ class SimulatedClient:
                 self._requests[address] = Stream(world)
                 node.reply_to[origin] = self._reply_path(node, address, origin)
                 node.on_end[origin] = lambda: self._closed(address, origin)
-                settings = node.replica.peers.hello().settings
+                settings = node.replica.cluster.peers.hello().settings
                 self.protocol.connected(address, node_id=node.id, now=world.now, settings=settings)
                 leadership = node.replica.leadership
                 node.reply_to[origin](LeaderHint(leadership.leader, leadership.leader_address))
@@ -216,7 +216,7 @@ class SimulatedClient:
             def deliver() -> None:
                 if is_partial:
                     node.unread[origin] -= 1
-                    node.enter(lambda: node.replica.queries.run_postponed())
+                    node.enter(lambda: node.replica.calls.queries.run_postponed())
                 connection = self._connections.get(address)
                 if connection is not None and connection[2] == origin:
                     self.protocol.receive(address, reply, self.world.now)

@@ -29,11 +29,11 @@ class ListedNode(SimulatedNode):
 
     def on_opened(self) -> None:
         """Take the id on the disk, if it counts."""
-        self._move(self.replica.config.node_id if self.replica.peers.has_id else next(self.world.spare_ids))
+        self._move(self.replica.config.node_id if self.replica.cluster.peers.has_id else next(self.world.spare_ids))
 
     def on_polled(self) -> None:
         """Take the id that the cluster has confirmed."""
-        if self.replica.peers.has_id and self.id != self.replica.config.node_id:
+        if self.replica.cluster.peers.has_id and self.id != self.replica.config.node_id:
             self._move(self.replica.config.node_id)
             self.world.observer.on_start(self)
 
@@ -46,10 +46,10 @@ class ListedNode(SimulatedNode):
             nodes[node_id] = self
 
     def _tick(self) -> None:
-        if self.replica.joining.needs_restart:
+        if self.replica.cluster.joining.needs_restart:
             self.end_process()
             return
         super()._tick()
         if self.up and not self.stopping:
-            for address in self.replica.joining.take_due():
+            for address in self.replica.cluster.joining.take_due():
                 self.world.network.ask(self, address)

@@ -161,15 +161,15 @@ class Network:
         if other is None or not other.up or other is node:
             return
         self._dialling.add(attempt)
-        hello = node.replica.peers.hello(target=target)
+        hello = node.replica.cluster.peers.hello(target=target)
         incarnation = other.incarnation
 
         def arrive() -> None:
             if not other.up or other.incarnation != incarnation or other.paused or self._is_severed(node.id, other.id):
                 self._dialling.discard(attempt)
                 return
-            refusal = check_hello(hello, other.replica.peers.local_identity())
-            reply = other.replica.peers.hello()
+            refusal = check_hello(hello, other.replica.cluster.peers.local_identity())
+            reply = other.replica.cluster.peers.hello()
             if refusal is None:
                 other.enter(lambda: other.replica.on_inbound_connected(hello))
                 other.keep_connections()
@@ -180,7 +180,7 @@ class Network:
             if not node.up or node.incarnation != attempt[1] or self._is_severed(node.id, other.id):
                 return
             was_refused = refusal is not None
-            refusal = refusal or check_hello(reply, node.replica.peers.local_identity(), expected=target)
+            refusal = refusal or check_hello(reply, node.replica.cluster.peers.local_identity(), expected=target)
             if refusal is None:
                 connection = SimulatedConnection(timeline, self, node, other, incarnation, hello=hello, reply=reply)
                 self._connections[node.id, target] = connection
@@ -198,7 +198,7 @@ class Network:
 
     def ask(self, node: Endpoint, address: str) -> None:
         """Carry a question of a node with a member list, and its answer. See `node/questions.py`."""
-        timeline, joining, incarnation = self._timeline, node.replica.joining, node.incarnation
+        timeline, joining, incarnation = self._timeline, node.replica.cluster.joining, node.incarnation
         other = next((each for each in self._nodes.values() if each.address == address), None)
         question = joining.question()
 
@@ -214,8 +214,8 @@ class Network:
             if other is None or not other.up or other.paused or self._is_severed(node.id, other.id):
                 timeline.at(timeline.between(DETECTION_DELAY), lambda: finish(None))
                 return
-            answer = decode_hello(encode_hello(other.replica.joining.answer(question)))
-            other.enter(lambda: other.replica.joining.on_question(question))
+            answer = decode_hello(encode_hello(other.replica.cluster.joining.answer(question)))
+            other.enter(lambda: other.replica.cluster.joining.on_question(question))
             timeline.at(self.delay(other.id, node.id), lambda: finish(answer))
 
         timeline.at(self.delay(node.id, other.id if other is not None else 0), arrive)

@@ -17,14 +17,15 @@ import msgspec
 
 from octopii.config import Config
 from octopii.errors import OctopiiError
-from octopii.replica.apply.applier import MAX_QUERY_BYTES, Applier
+from octopii.program import describe_program
+from octopii.replica.apply.applier import Applier
 from octopii.replica.apply.background import run_background_work
+from octopii.replica.apply.queries import MAX_QUERY_BYTES
 from octopii.replica.apply.work import BackgroundWork, CapturedSnapshot, Work, WorkResult
 from octopii.replica.core.actions import Actions, Origin
 from octopii.replica.core.local_node import Connections
 from octopii.replica.disk.data_directory import DataDirectory
 from octopii.replica.disk.identity import ID_BYTES
-from octopii.replica.disk.state_machine_info import describe_state_machine
 from octopii.replica.driver import ReplicaDriver
 from octopii.replica.replica import Replica
 from octopii.sim.filesystem import MemoryFileSystem, PowerLoss, Survives, survive_randomly
@@ -32,7 +33,7 @@ from octopii.sim.world.disk import evict_randomly, has_power
 from octopii.sim.world.network import CLOSE_DELAY, Network
 from octopii.sim.world.timeline import Timeline
 from octopii.state_machine import StateMachine
-from octopii.store.store import Store
+from octopii.store.built_in import BuiltInState
 from octopii.version import CLUSTER_VERSION
 from octopii.walrus.sync_ticket import SyncTicket
 from octopii.wire.handshake import ConnectionKind, Hello
@@ -99,7 +100,7 @@ class ApplyThread:
     def _write(self, view: CapturedSnapshot) -> None:
         node = self._node
         try:
-            result = node.replica.snapshots.write(view)
+            result = node.replica.directory.snapshots.write(view)
         except PowerLoss:
             node.crash()
             return
@@ -287,9 +288,9 @@ class SimulatedNode:
             timer=lambda: world.now,
             skip_entries=self.skip_entries,
             apply=world.observer.on_apply(self, state_machine),
-            create_store=partial(_create_store, self.cluster_version),
+            create_built_in=partial(_create_built_in, self.cluster_version),
         )
-        self.applier.max_query_bytes = self.max_query_bytes
+        self.applier.queries.max_bytes = self.max_query_bytes
         world.trace.note(world.now, self.id, "starts")
         try:
             rng = random.Random(world.rng.random())
@@ -297,8 +298,8 @@ class SimulatedNode:
                 self.config,
                 vfs=self.vfs,
                 storage_id=world.rng.randbytes(ID_BYTES),
-                state_machine=msgspec.structs.replace(
-                    describe_state_machine(state_machine),
+                program=msgspec.structs.replace(
+                    describe_program(state_machine),
                     name=self.class_name,
                     code=self.release.code,
                     cluster_version=self.cluster_version,
@@ -467,7 +468,7 @@ class SimulatedNode:
         if not self.up:
             return
         self._dials += 1
-        known = {peer: self.replica.peers.addresses(peer) for peer in sorted(self.replica.peers.wanted)}
+        known = {peer: self.replica.cluster.peers.addresses(peer) for peer in sorted(self.replica.cluster.peers.wanted)}
         self.world.network.update_connections(
             self, {peer: addresses[self._dials % len(addresses)] for peer, addresses in known.items() if addresses}
         )
@@ -548,7 +549,7 @@ class SimulatedNode:
         """The connection of a client has ended."""
         self.reply_to.pop(origin, None)
         self.on_end.pop(origin, None)
-        if self.up and origin in self.replica.subscriptions.by_client:
+        if self.up and origin in self.replica.calls.subscriptions.by_client:
             self.later(0.0, lambda: self.enter(lambda: self.replica.on_client_disconnected(origin)))
 
     def _send(self, peer: int, messages: list[NodeMessage]) -> None:
@@ -653,8 +654,8 @@ class World(Timeline):
         self.observer: Observer = observer or Observer()
 
 
-def _create_store(cluster_version: int) -> Store:
-    """Return the built-in store of a release that supports this cluster version."""
-    store = Store()
-    store.command_version = cluster_version
-    return store
+def _create_built_in(cluster_version: int) -> BuiltInState:
+    """Return the built-in state of a release that supports this cluster version."""
+    built_in = BuiltInState()
+    built_in.command_version = cluster_version
+    return built_in

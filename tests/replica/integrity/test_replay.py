@@ -7,7 +7,7 @@ import pytest
 
 from octopii import CommandError, NotApplied, TypedStateMachine, command, migrates, query
 from octopii.machines import KvStateMachine
-from octopii.replica.cluster.replay import CHECKPOINT_SECONDS
+from octopii.replica.integrity.replay import CHECKPOINT_SECONDS
 from octopii.sim.world.node import Release
 from tests.replica.deploys import (
     add_learner,
@@ -121,8 +121,8 @@ def test_no_snapshot_replaces_the_log_before_the_replay_has_reached_its_checkpoi
     node = cluster.nodes[1]
     node.state_machine_factory = HARMFUL["fee"]
     node.start()
-    cluster.world.run_until(lambda: node.replica.pipeline.applied_index > 0)
-    assert not node.replica.snapshotter.can_begin
+    cluster.world.run_until(lambda: node.replica.core.pipeline.applied_index > 0)
+    assert not node.replica.snapshots.snapshotter.can_begin
 
 
 def test_a_machine_on_bytes_is_checked_by_its_results():
@@ -192,7 +192,7 @@ def test_harmless_edits_halt_nobody_in_a_rolling_restart(program, crashes):
         result(cluster, *CALLS)
         assert not warnings(cluster, "divergence", "apply", "unconfirmed")
     assert balances(cluster) == [30] * 3
-    assert cluster.leader.replica.divergence.unchecked_fields == []
+    assert cluster.leader.replica.integrity.divergence.unchecked_fields == []
 
 
 def test_what_is_applied_does_not_depend_on_the_size_of_errors():
@@ -206,7 +206,7 @@ def test_what_is_applied_does_not_depend_on_the_size_of_errors():
         cluster.world.run(0.0001)
     cluster.wait(*calls)
     cluster.settle()
-    assert len({node.applier.sessions.cached_bytes for node in cluster.nodes.values()}) == 1
+    assert len({node.applier.state.sessions.cached_bytes for node in cluster.nodes.values()}) == 1
     assert not warnings(cluster, "divergence")
 
 
@@ -263,7 +263,7 @@ def test_a_new_member_that_has_to_replay_with_other_code_takes_a_snapshot():
     deploy(cluster, 1, OLD, code="b")
     add_learner(cluster, 2, HARMFUL["fee"], code="b")
     node = cluster.nodes[2]
-    cluster.world.run_until(lambda: node.applier.index > 5 and node.replica.availability.refusal is None)
+    cluster.world.run_until(lambda: node.applier.state.index > 5 and node.replica.availability.refusal is None)
     assert node.replica.statistics.applied_commands > 0
     assert balances(cluster) == [90] * 2
 
@@ -342,7 +342,7 @@ def test_a_new_member_does_not_skip_a_migration():
     deploy(cluster, 1, Cents, code="b")
     add_learner(cluster, 2, Cents, code="b")
     node = cluster.nodes[2]
-    cluster.world.run_until(lambda: node.applier.index > 5 and node.replica.availability.refusal is None)
+    cluster.world.run_until(lambda: node.applier.state.index > 5 and node.replica.availability.refusal is None)
     assert balances(cluster) == [9000] * 2
 
 
@@ -368,9 +368,9 @@ def test_the_last_snapshot_of_the_earlier_code_outlives_restarts():
         result(cluster, WITHDRAW)
         deploy(cluster, 1, OLD, code=code)
         if code == "b":
-            last = cluster.leader.applier.index
+            last = cluster.leader.applier.state.index
     deploy(cluster, 1, OLD, code="c")
-    assert max(each.index for each in cluster.leader.replica.snapshots.earlier if each.code == "b") >= last
+    assert max(each.index for each in cluster.leader.replica.directory.snapshots.earlier if each.code == "b") >= last
 
 
 def test_a_node_that_catches_up_with_another_effect_never_serves():
@@ -470,7 +470,7 @@ def test_a_new_member_does_not_replay_commands_of_earlier_code(program):
         deploy(cluster, node_id, program, code="b")
     add_learner(cluster, 4, program, code="b")
     node = cluster.nodes[4]
-    cluster.world.run_until(lambda: node.applier.index > 5 and node.replica.availability.refusal is None)
+    cluster.world.run_until(lambda: node.applier.state.index > 5 and node.replica.availability.refusal is None)
     assert node.applier.state_machine.account.balance == 90
     assert node.replica.statistics.applied_commands == 0
     assert balances(cluster) == [90] * 4

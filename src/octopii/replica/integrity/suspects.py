@@ -5,10 +5,9 @@ the log once there is a difference, so applying a command costs nothing. The lea
 next comparison, where it outlasts restarts and the trimming of the log.
 """
 
-import re
-
 import msgspec
 
+from octopii.program import peek_name
 from octopii.raft import EntryKind
 from octopii.replica.core.local_node import LocalNode
 from octopii.wire.entries import MAX_SUSPECT_COMMANDS, USER_BATCHES, CommandBatch, Compact, SuspectEntries, decode_entry
@@ -18,9 +17,6 @@ NO_MAJORITY = 0
 
 MAX_READ_BYTES = 64 << 10
 """Bytes of entries that are read in one tick. It takes a few milliseconds."""
-
-_CALL = re.compile(rb"([ -~]{1,200}:)?[\x92\x93](?:([\xa1-\xbf])|\xd9(.))", re.DOTALL)
-"""The beginning of a typed call, up to the length of its name, optionally after the parts of a composite."""
 
 
 class Suspects:
@@ -83,7 +79,7 @@ class Suspects:
             start = entry.index + 1
             for item in decode_entry(entry.data).items if entry.kind == EntryKind.NORMAL and entry.data else ():
                 if isinstance(item, CommandBatch) and type(item) in USER_BATCHES:
-                    names.update(filter(None, map(_command_name, item.commands)))
+                    names.update(filter(None, map(peek_name, item.commands)))
                 elif type(item) is Compact:
                     names.add("compact")
         self._found[member] = msgspec.structs.replace(
@@ -92,13 +88,3 @@ class Suspects:
         self.unread[member] = start
         if start > found.last:
             del self.unread[member]
-
-
-def _command_name(command: bytes) -> str:
-    """Return the name of a typed call. Other commands have none: their bytes are data, which no status may show."""
-    head = _CALL.match(command)
-    if head is None:
-        return ""
-    length = head[2][0] & 0x1F if head[2] else head[3][0]
-    name = ((head[1] or b"") + command[head.end() : head.end() + length]).decode(errors="replace")
-    return name if name.isprintable() else ""

@@ -52,11 +52,11 @@ class Holder:
 
     def exists(self) -> bool:
         """Whether the leader has the key."""
-        return self.key in self.cluster.wait_for_leader().applier.store.read_prefix(self.key).items
+        return self.key in self.cluster.wait_for_leader().applier.state.built_in.store.read_prefix(self.key).items
 
     def was_deleted(self, node: Node) -> bool:
         """Whether a node has applied the end of the lease."""
-        store = node.applier.store
+        store = node.applier.state.built_in.store
         found = store.changes(self.key, 0)
         if isinstance(found, Compacted):
             found = store.changes(self.key, found.oldest)
@@ -87,7 +87,7 @@ def test_a_lease_lives_as_long_as_its_client() -> None:
     cluster.world.run_until(lambda: not holder.exists(), what="the lease has ended")
     assert 0.7 * TTL < cluster.world.now - died < TTL + 2 * ELECTION
     cluster.settle()
-    assert not any(node.applier.store.leases for node in cluster.nodes.values())
+    assert not any(node.applier.state.built_in.store.leases for node in cluster.nodes.values())
 
 
 def test_many_keys_of_dead_programs_are_deleted_by_many_commands(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -106,13 +106,13 @@ def test_operators_learn_that_the_store_is_nearly_full(monkeypatch: pytest.Monke
     monkeypatch.setattr(warnings, "NEARLY_FULL_PART", 0.0)
     cluster = Cluster(1)
     node = cluster.wait_for_leader()
-    assert "store" not in node.replica.status.warnings()
+    assert "store" not in node.replica.status.warnings.find()
     holder = Holder(cluster)
     expected = "the built-in store is nearly full: 1 of 1,000,000 keys are in use; delete keys"
-    assert expected in node.replica.status.warnings()["store"]
+    assert expected in node.replica.status.warnings.find()["store"]
     holder.die()
     cluster.world.run(TTL + 2 * ELECTION)
-    assert "store" not in node.replica.status.warnings()
+    assert "store" not in node.replica.status.warnings.find()
 
 
 def test_a_follower_passes_keep_alives_on() -> None:
@@ -195,7 +195,7 @@ def test_what_an_earlier_leader_decided_may_arrive_late() -> None:
     old.crash(survive_none)
     cluster.world.run(2 * ELECTION)
     leader = cluster.wait_for_leader()
-    propose, now = leader.replica.proposals.propose_system, leader.replica.raft.term
+    propose, now = leader.replica.calls.proposals.propose_system, leader.replica.raft.term
     leader.enter(lambda: propose(ExpireLeases(term, [holder.lease])))
     run(cluster, TTL, holder)
     assert holder.exists()
@@ -243,6 +243,6 @@ def test_leases_that_have_ended_take_no_memory() -> None:
     for ttl in (*[86_400.0] * 20, TTL):
         puts = Write([KeyChange(f"session/{number}", b"", 0, ttl) for number in range(100)])
         cluster.wait(client.propose(encode(puts), for_store=True))
-    assert len(leader.replica.leases._due) < 500
+    assert len(leader.replica.cluster.leases._due) < 500
     cluster.world.run(TTL + 2 * ELECTION)
-    assert len(leader.applier.store) == 1
+    assert len(leader.applier.state.built_in.store) == 1

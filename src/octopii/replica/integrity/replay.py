@@ -36,12 +36,13 @@ from octopii.errors import ShuttingDown
 from octopii.replica.apply.work import ApplyResult, DigestResult, DigestWork, FailureCause, LocalFailure
 from octopii.replica.apply.write_digests import StateDigests
 from octopii.replica.cluster.catch_up import CatchUp
-from octopii.replica.cluster.divergence import DivergenceDetector, Resync
 from octopii.replica.core.apply_pipeline import ApplyPipeline
 from octopii.replica.core.local_node import LocalNode
 from octopii.replica.core.peer_health import PeerHealthTable
 from octopii.replica.core.writer import ReadyWriter
 from octopii.replica.disk.checkpoint import Checkpoint
+from octopii.replica.integrity.divergence import DivergenceDetector
+from octopii.replica.integrity.resync import Resync
 from octopii.wire.peer_messages import CodeStatus, MemberStatus
 
 CHECKPOINT_SECONDS = 1.0
@@ -69,7 +70,7 @@ class ReplayCheck:
         self._node, self._pipeline, self._writer, self._health = node, pipeline, writer, health
         self._detector, self._resync, self._catch_up, self._halt = detector, resync, catch_up, halt
         self._store = node.directory.checkpoints
-        self._code = node.directory.state_machine.code
+        self._code = node.directory.program.code
         self.context: Final = next(request_numbers).to_bytes(8, "little")
         """Of the request for the read index."""
         self._is_new = node.directory.identity.is_empty

@@ -13,7 +13,7 @@ from octopii.raft import Entry, EntryKind
 from octopii.replica.apply.applier import Applier
 from octopii.replica.apply.sessions import new_session_id
 from octopii.replica.apply.work import ApplyResult, ApplyWork, FailureCause, LocalFailure, SnapshotManifest
-from octopii.replica.cluster.divergence import MAX_COMPARED
+from octopii.replica.integrity.divergence import MAX_COMPARED
 from octopii.sim.filesystem import survive_none
 from octopii.wire import requests
 from octopii.wire.entries import (
@@ -103,7 +103,7 @@ def faulty_cluster(seed: int, faults: dict[int, Result], **changes: Any) -> Clus
 
 def is_named(cluster: Cluster, node_id: int) -> bool:
     """Whether every running member knows that the node has diverged."""
-    return all(node_id in node.replica.divergence.diverged for node in cluster.nodes.values() if node.up)
+    return all(node_id in node.replica.integrity.divergence.diverged for node in cluster.nodes.values() if node.up)
 
 
 FAULTS: dict[str, Result] = {
@@ -120,8 +120,8 @@ def test_one_replica_that_differs_is_found_named_and_halted(fault: str, on_leade
     cluster = Cluster(1, digest_interval=0.5)
     node = cluster.wait_for_leader() if on_leader else cluster.followers[0]
     clock = node.applier.state_machine.clock
-    faulty = node.applier.state_machine = Faulty(cluster.ledger, FAULTS[fault])
-    node.applier._apply_command = faulty.apply
+    faulty = node.applier.state.state_machine = Faulty(cluster.ledger, FAULTS[fault])
+    node.applier._commands._apply_command = faulty.apply
     faulty.use_clock(clock)
     client = cluster.client()
     client.propose(cluster.name())
@@ -170,7 +170,7 @@ def test_local_state_is_found_when_one_replica_restarts() -> None:
         cluster.write(client)
     cluster.settle()
     cluster.world.run(2.0)
-    assert not any(node.replica.divergence.diverged for node in cluster.nodes.values())
+    assert not any(node.replica.integrity.divergence.diverged for node in cluster.nodes.values())
     node = cluster.followers[0]
     node.stop()
     node.start()
@@ -190,7 +190,7 @@ def test_with_resync_the_replica_takes_its_state_from_the_leader(on_leader: bool
     node = cluster.wait_for_leader() if on_leader else cluster.followers[0]
     node.state_machine.state.names[3] = b"rotten"
     first = node.replica.store.first_index()
-    node.applier.results_digest ^= 1
+    node.applier.state.results_digest ^= 1
     cluster.write(client)
     cluster.world.run_until(lambda: node.replica.availability.failure is not None, what="it is found")
     term, last = node.replica.raft.term, node.replica.store.last_index()
@@ -201,12 +201,14 @@ def test_with_resync_the_replica_takes_its_state_from_the_leader(on_leader: bool
     cluster.write(client, 3)
     cluster.settle()
     assert b"rotten" not in node.state_machine.state.names
-    agreed = node.replica.divergence.agreed_index
-    cluster.world.run_until(lambda: node.replica.divergence.agreed_index > agreed, what="it is compared again")
+    agreed = node.replica.integrity.divergence.agreed_index
+    cluster.world.run_until(
+        lambda: node.replica.integrity.divergence.agreed_index > agreed, what="it is compared again"
+    )
     cluster.world.run(1.0)
-    assert not any(other.replica.divergence.diverged for other in cluster.nodes.values())
+    assert not any(other.replica.integrity.divergence.diverged for other in cluster.nodes.values())
     assert not any(
-        key.startswith("divergence") for other in cluster.nodes.values() for key in other.replica.status.warnings()
+        key.startswith("divergence") for other in cluster.nodes.values() for key in other.replica.status.warnings.find()
     )
     asked = cluster.client(at=node.id).query()
     cluster.wait(asked)
@@ -228,15 +230,15 @@ def test_a_resync_under_load_loses_nothing() -> None:
     cluster.settle()
     node = cluster.followers[0]
     node.state_machine.state.names[3] = b"rotten"
-    node.applier.results_digest ^= 1
+    node.applier.state.results_digest ^= 1
     again: list[int] = []
-    right = node.replica.pipeline.rewind_to
+    right = node.replica.core.pipeline.rewind_to
 
     def go_back_to(manifest: SnapshotManifest) -> None:
-        again.append(node.replica.pipeline.dispatched_index - manifest.index)
+        again.append(node.replica.core.pipeline.dispatched_index - manifest.index)
         right(manifest)
 
-    node.replica.pipeline.rewind_to = go_back_to  # type: ignore[method-assign]
+    node.replica.core.pipeline.rewind_to = go_back_to  # type: ignore[method-assign]
     while not again or node.replica.availability.failure is not None:
         cluster.write(client)
     assert again[0] > 0, "there was something to apply again"
@@ -259,10 +261,10 @@ def test_a_resync_that_power_fails_is_done_again() -> None:
         cluster.settle()
         node = cluster.followers[0]
         node.state_machine.state.names[3] = b"rotten"
-        node.applier.results_digest ^= 1
-        node.replica.snapshotter.request("so that the wrong state is on disk")
+        node.applier.state.results_digest ^= 1
+        node.replica.snapshots.snapshotter.request("so that the wrong state is on disk")
         cluster.write(client)
-        cluster.world.run_until(lambda node=node: node.replica.resync.is_running)  # type: ignore[misc]
+        cluster.world.run_until(lambda node=node: node.replica.integrity.resync.is_running)  # type: ignore[misc]
         cluster.world.run(cluster.world.rng.uniform(0.0, 0.3))
         node.crash()
         node.start()
@@ -287,16 +289,16 @@ def test_nobody_is_sent_the_state_of_a_leader_that_has_come_apart() -> None:
     leader = cluster.wait_for_leader()
     for _ in range(30):
         cluster.write(client)
-    leader.applier.results_digest ^= 1
+    leader.applier.state.results_digest ^= 1
     leader.state_machine.state.names[3] = b"rotten"
-    leader.replica.transfer.transfer = lambda *_args, **_options: False  # type: ignore[method-assign]
+    leader.replica.cluster.transfer.transfer = lambda *_args, **_options: False  # type: ignore[method-assign]
     cluster.write(client)
-    cluster.world.run_until(lambda: leader.replica.divergence.has_diverged, what="it is found")
+    cluster.world.run_until(lambda: leader.replica.integrity.divergence.has_diverged, what="it is found")
     away.start()
     cluster.world.run(5.0)
     assert cluster.leader is leader
     assert away.state_machine.state.names == []
-    del leader.replica.transfer.transfer
+    del leader.replica.cluster.transfer.transfer
     cluster.world.run_until(lambda: cluster.leader not in (None, leader), what="another leads")
     cluster.settle(away)
     assert len(away.state_machine.state.names) > 30
@@ -309,15 +311,15 @@ def test_without_a_majority_all_report_and_none_stops() -> None:
     client = cluster.client()
     client.propose(cluster.name())
     cluster.world.run_until(
-        lambda: all("divergence" in node.replica.status.warnings() for node in cluster.nodes.values()),
+        lambda: all("divergence" in node.replica.status.warnings.find() for node in cluster.nodes.values()),
         what="all say so",
     )
     cluster.world.run(5.0)
     for node in cluster.nodes.values():
         assert node.replica.availability.failure is None
-        assert not node.replica.resync.is_running
-        assert not node.replica.divergence.diverged
-        assert "and no majority agrees" in node.replica.status.warnings()["divergence"]
+        assert not node.replica.integrity.resync.is_running
+        assert not node.replica.integrity.divergence.diverged
+        assert "and no majority agrees" in node.replica.status.warnings.find()["divergence"]
 
 
 class Digested(Journal):
@@ -336,8 +338,8 @@ def test_a_digest_of_the_state_finds_what_no_result_shows() -> None:
     client = cluster.client()
     cluster.write(client, 3)
     cluster.world.run(2.0)
-    assert all(node.replica.divergence.agreed_index for node in cluster.nodes.values())
-    assert not any(node.replica.divergence.diverged for node in cluster.nodes.values())
+    assert all(node.replica.integrity.divergence.agreed_index for node in cluster.nodes.values())
+    assert not any(node.replica.integrity.divergence.diverged for node in cluster.nodes.values())
     node = cluster.followers[0]
     assert isinstance(node.state_machine, Digested)
     node.state_machine.hidden = 1
@@ -363,10 +365,10 @@ def test_the_digest_is_part_of_snapshots_and_survives_restarts() -> None:
         cluster.settle()
     cluster.write(client, 3)
     cluster.settle()
-    assert len({node.applier.results_digest for node in cluster.nodes.values()}) == 1
-    assert slow.applier.results_digest != 0
+    assert len({node.applier.state.results_digest for node in cluster.nodes.values()}) == 1
+    assert slow.applier.state.results_digest != 0
     cluster.world.run(3.0)
-    assert not any(node.replica.divergence.diverged for node in cluster.nodes.values())
+    assert not any(node.replica.integrity.divergence.diverged for node in cluster.nodes.values())
 
 
 def test_text_and_type_of_an_unexpected_exception_are_no_part_of_the_digest() -> None:
@@ -385,12 +387,12 @@ def test_text_and_type_of_an_unexpected_exception_are_no_part_of_the_digest() ->
     client = cluster.client()
     cluster.wait(client.propose(b"bad 1"))
     cluster.world.run(2.0)
-    assert not any(node.replica.divergence.diverged for node in cluster.nodes.values())
+    assert not any(node.replica.integrity.divergence.diverged for node in cluster.nodes.values())
     node = cluster.followers[0]
     raising(node, KeyError)
     cluster.wait(client.propose(b"bad 2"))
     cluster.world.run(2.0)
-    assert not any(each.replica.divergence.diverged for each in cluster.nodes.values())
+    assert not any(each.replica.integrity.divergence.diverged for each in cluster.nodes.values())
     node.state_machine.trouble = lambda command: None
     cluster.wait(client.propose(b"bad 3"))
     cluster.world.run_until(lambda: is_named(cluster, node.id), what="it is named")
@@ -418,7 +420,7 @@ def test_whether_an_error_is_declared_makes_no_difference() -> None:
     cluster.wait(asked)
     assert asked.result == [DeclaredErrorResult("refused", "Refused", b"\x90")]
     cluster.settle()
-    assert len({each.applier.results_digest for each in cluster.nodes.values()}) == 1
+    assert len({each.applier.state.results_digest for each in cluster.nodes.values()}) == 1
 
 
 def test_an_idle_cluster_compares_nothing() -> None:
@@ -446,7 +448,7 @@ def test_a_member_that_was_away_is_still_compared_and_tables_stay_small() -> Non
     node.start()
     cluster.settle()
     for each in cluster.nodes.values():
-        assert len(each.replica.divergence._digests) <= MAX_COMPARED
-    node.applier.results_digest ^= 1
+        assert len(each.replica.integrity.divergence._digests) <= MAX_COMPARED
+    node.applier.state.results_digest ^= 1
     cluster.write(client)
     cluster.world.run_until(lambda: is_named(cluster, node.id), what="it is named")

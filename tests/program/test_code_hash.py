@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from octopii.machines import CompositeStateMachine
-from octopii.replica.disk.state_machine_info import describe_state_machine
+from octopii.program import describe_program
 
 SHOP = """
 from octopii import TypedStateMachine, command
@@ -57,7 +57,7 @@ def release(tmp_path_factory, monkeypatch):
 
 
 def code(machine):
-    return describe_state_machine(machine).code
+    return describe_program(machine).code
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Detects replicas whose states have diverged, stops them, and optionally repairs them.
+"""Detects replicas whose states have diverged, and stops them. `resync.py` can repair them.
 
 The same commands in the same order give the same results, unless a state machine is not deterministic, a disk or memory
 is faulty, or the programs differ. Every replica therefore keeps a running digest of all results. From time to time the
@@ -12,11 +12,6 @@ The members send each other these digests with their status, and each compares t
     this node differs               It refuses calls, and transfers leadership if it is the leader. It keeps its log and
     from a majority                 its vote, which are not affected.
 
-With `on_divergence="resync"`, the node then requests a snapshot from the leader that is not older than the comparison.
-It replaces its state with it, and applies the later entries from its own log. The digest in the snapshot is continued,
-so the node is compared like any other from then on. Without this setting, the node stays stopped. After a restart, it
-replays its log and is compared again.
-
 If the members that disagree have applied the entries with different code, the report says so, and no node resyncs by
 itself: a majority does not show which code was right. An unconfirmed member (`replay.py`) has no say at all.
 """
@@ -28,15 +23,11 @@ from typing import Final
 import msgspec
 
 from octopii.environment import RESULT_MARK
-from octopii.replica.apply.work import ApplyResult, FailureCause, LocalFailure, SnapshotManifest
+from octopii.replica.apply.work import ApplyResult, FailureCause, LocalFailure
 from octopii.replica.apply.write_digests import MAX_NAMED_FIELDS, Comparison, field_names
-from octopii.replica.cluster.suspects import NO_MAJORITY, Suspects
-from octopii.replica.core.apply_pipeline import ApplyPipeline
 from octopii.replica.core.local_node import LocalNode
-from octopii.replica.snapshot.snapshot_transfer import SnapshotSender
-from octopii.replica.snapshot.snapshotter import Snapshotter
-from octopii.wire.entries import CompareDigests, CompareWrites, EntryItem, FieldDigests
-from octopii.wire.peer_messages import SnapshotRequest
+from octopii.replica.integrity.suspects import NO_MAJORITY, Suspects
+from octopii.wire.entries import CompareWrites, EntryItem, FieldDigests
 
 MAX_COMPARED = 16
 """Comparisons that are remembered. A member that lags by up to this many is still compared."""
@@ -67,8 +58,7 @@ class DivergenceDetector:
         self._digests: dict[int, dict[int, Comparison]] = {}  # by index, then by member
         self.compared_index: dict[int, int] = {}
         """By member, the newest index at which it was compared with a majority."""
-        self.diverged: dict[int, str] = {}
-        """By member, how it differs."""
+        self.diverged: Final = node.diverged
         self.undecided: str = ""
         """What differs in the last comparison in which no majority could agree; empty if one did."""
         self._undecided_index = 0
@@ -350,121 +340,3 @@ def _listed(members: Iterable[int]) -> str:
 def _share_baseline(digests: Iterable[dict[int, int]]) -> bool:
     first, *others = digests
     return bool(set(first).intersection(*others))
-
-
-class Resync:
-    """Replaces the diverged state of this node with a snapshot of the leader; as leader, sends such snapshots."""
-
-    def __init__(
-        self,
-        node: LocalNode,
-        detector: DivergenceDetector,
-        pipeline: ApplyPipeline,
-        snapshotter: Snapshotter,
-        sender: SnapshotSender,
-        propose: Callable[[EntryItem], None],
-    ) -> None:
-        self._node = node
-        self._detector = detector
-        self._pipeline = pipeline
-        self._snapshotter = snapshotter
-        self._sender = sender
-        self._propose = propose
-        self._next_request = node.clock.now
-        self._needed_index = 0  # minimum index of the snapshot that has to replace the state; 0 if none is needed
-        self._needs_same_code = False
-        self._received: SnapshotManifest | None = None
-
-    # --- on the diverged node -----------------------------------------------------------------------------------------
-
-    def start(self, failure: LocalFailure, *, has_never_served: bool) -> None:
-        """This node has diverged: with `on_divergence="resync"`, get a snapshot that is not older.
-
-        A new member always does. Between two programs, the operator has to allow it with `accept_replay` too.
-        """
-        config, index = self._node.config, failure.index
-        is_allowed = config.on_divergence == "resync" and (config.accept_replay or not failure.is_between_programs)
-        if is_allowed or has_never_served:
-            self._needs_same_code = True
-            # Newer than any snapshot of the diverged state that exists on this node or is being written.
-            self._needed_index = max(index, self._pipeline.dispatched_index + 1)
-            self._next_request = self._node.clock.now
-
-    def fetch_unchecked(self) -> None:
-        """Get the leader's state in place of a replay that no member can check."""
-        if not self._needed_index:
-            self._needs_same_code, self._needed_index = False, self._pipeline.dispatched_index + 1
-
-    @property
-    def is_running(self) -> bool:
-        """Whether this node is waiting for a snapshot to replace its state."""
-        return self._needed_index > 0
-
-    def accepts_snapshot(self, index: int) -> bool:
-        """Whether a snapshot at `index` may replace the state although the log already covers it."""
-        return 0 < self._needed_index <= index
-
-    def tick(self) -> None:
-        """Request a snapshot until one arrives, then install it."""
-        if self._received is not None:
-            self._install(self._received)
-        elif self._needed_index and not self._pipeline.is_restoring and self._node.clock.now >= self._next_request:
-            self._request()
-
-    def _request(self) -> None:
-        """Request a snapshot from the leader, if its own state is known to be right."""
-        leader, detector = self._node.leadership.leader, self._detector
-        self._next_request = self._node.clock.now + self._node.config.election_timeout
-        programs, is_unconfirmed = self._node.programs, self._node.availability.unconfirmed is not None
-        if is_unconfirmed:
-            own, its = programs[self._node.config.node_id], programs.get(leader)
-            is_right = its is not None and not (its.is_unconfirmed or detector.undecided)
-            if its is not None and self._needs_same_code:  # or it would soon diverge again
-                is_right = is_right and its.code == own.code
-        else:
-            is_right = leader in detector.compared_index
-        if is_right and leader in self._node.connected and leader not in detector.diverged:
-            self._node.outbox.send(leader, SnapshotRequest(self._needed_index))
-
-    def on_snapshot_received(self, manifest: SnapshotManifest) -> None:
-        """A snapshot from the leader is durable on this node."""
-        if self.accepts_snapshot(manifest.index):
-            self._received = manifest
-
-    def _install(self, manifest: SnapshotManifest) -> None:
-        """Replace the state, once all entries up to the snapshot have been dispatched.
-
-        If the snapshot is beyond the end of the log, the Raft core installs it instead.
-        """
-        pipeline = self._pipeline
-        if pipeline.is_restoring or manifest.index > pipeline.dispatched_index:
-            return
-        self._received = None
-        if pipeline.can_rewind_to(manifest):
-            kind = "diverged" if self._needs_same_code else "unchecked"
-            self._node.logger.warning("is replacing its %s state with a snapshot at entry %d", kind, manifest.index)
-            pipeline.rewind_to(manifest)
-        else:
-            self._needed_index = pipeline.dispatched_index + 1  # too many entries have been applied since
-
-    def on_restored(self, manifest: SnapshotManifest) -> bool:
-        """A snapshot has replaced the state; return whether this ends the divergence."""
-        if not self.accepts_snapshot(manifest.index):
-            return False
-        self._needed_index, self._received = 0, None
-        self._detector.diverged.pop(self._node.config.node_id, None)
-        return True
-
-    # --- on the leader ------------------------------------------------------------------------------------------------
-
-    def handle_request(self, peer: int, message: SnapshotRequest) -> None:
-        """As a leader that applies, send a member a snapshot that is not older than `message.index`."""
-        if peer in self._sender.peers:
-            return
-        newest = self._node.directory.snapshots.newest
-        if newest is not None and newest.index >= message.index:
-            self._sender.start(peer, term=self._node.leadership.term)
-        elif self._pipeline.applied_index >= message.index:
-            self._snapshotter.request(f"node {peer} has diverged and needs a snapshot")
-        else:
-            self._propose(CompareDigests())  # any new entry is enough to reach that index

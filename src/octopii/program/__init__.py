@@ -1,0 +1,35 @@
+"""The user's program, as a replica and a node see it: a state machine with all its parts, typed or not.
+
+This is the only way from `replica/` and `node/` to the internals of `typed/`, and they import only the names below.
+
+    Program          What a program is: its name, code, commands and their shapes. It is described once, at the start,
+                     and holds no state, so the node's thread may use it.
+    ProgramRecord    What a data directory remembers of each program that has run in it.
+    RunningProgram   What the apply thread asks about the object that it runs.
+
+The functions need no program: they tell what an exception of the user's code means, and what a call is named.
+"""
+
+from octopii.program.calls import call_name, peek_name
+from octopii.program.description import Program, describe_program
+from octopii.program.errors import is_failed_check
+from octopii.program.running import BOOKKEEPING_FUNCTIONS, RunningProgram
+from octopii.program.shapes import ProgramRecord
+from octopii.typed.classes import describe_classes
+from octopii.typed.local_errors import is_local_error, is_own_os_error
+from octopii.typed.tracking.state import count_items
+
+__all__ = [
+    "BOOKKEEPING_FUNCTIONS",
+    "Program",
+    "ProgramRecord",
+    "RunningProgram",
+    "call_name",
+    "count_items",
+    "describe_classes",
+    "describe_program",
+    "is_failed_check",
+    "is_local_error",
+    "is_own_os_error",
+    "peek_name",
+]

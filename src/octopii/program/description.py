@@ -1,0 +1,64 @@
+"""`Program`, the description of the user's state machine that a replica starts with."""
+
+from collections.abc import Callable
+
+import msgspec
+
+from octopii.program.calls import normalize_call
+from octopii.program.code_hash import code_hash
+from octopii.program.shapes import CommandShapes
+from octopii.program.transactional import TransactionalClasses
+from octopii.state_machine import StateMachine, unwrap
+from octopii.typed import command_table
+from octopii.typed.classes import ClassInfo, describe_classes
+from octopii.typed.commands import CommandTable
+from octopii.version import CLUSTER_VERSION
+
+
+class Program(msgspec.Struct, frozen=True, kw_only=True):
+    """What a replica knows about its state machine without calling it. The defaults stand for any state machine."""
+
+    name: str = ""
+    """The name of the state machine's class."""
+    renamed_from: str = ""
+    """The earlier name of the class, if the user has given one."""
+    code: str = ""
+    """A short hash of the user's code; empty if it is unknown."""
+    command_version: int = 1
+    cluster_version: int = CLUSTER_VERSION
+    """The newest cluster version that the program supports."""
+    has_wakeups: bool = False
+    """Whether the class defines `next_wakeup`."""
+    classes: list[ClassInfo] = []
+    """The typed classes, so that clients can find the part that runs a method."""
+    transactional: tuple[str, ...] = ()
+    """The names of the classes that have this keyword."""
+    commands: CommandTable | None = None
+    """The commands by name; None if the state machine does not declare them."""
+    shapes: CommandShapes | None = None
+    """The shapes of the commands' parameters; None if there are no typed classes."""
+
+    def command_guard(self, active_version: Callable[[], int]) -> Callable[[list[bytes]], list[bytes]] | None:
+        """Return what checks commands before they enter the leader's log; None if there is nothing to check."""
+        table = self.commands
+        return None if table is None else lambda commands: table.guard(commands, active_version())
+
+    def normalize_call(self, command: bytes) -> bytes:
+        """Return the same bytes for all commands that mean the same, so that a retry is recognised."""
+        return command if self.commands is None else normalize_call(command, self.commands)
+
+
+def describe_program(state_machine: StateMachine, *, renamed_from: str = "") -> Program:
+    """Describe a state machine for its replica."""
+    classes = describe_classes(state_machine, renamed_from=renamed_from)
+    return Program(
+        name=type(unwrap(state_machine)).__name__,
+        command_version=state_machine.command_version,
+        commands=command_table(state_machine),
+        renamed_from=renamed_from,
+        classes=classes,
+        has_wakeups=type(state_machine).next_wakeup is not StateMachine.next_wakeup,
+        transactional=TransactionalClasses(state_machine).declared,
+        code=code_hash(state_machine),
+        shapes=CommandShapes(state_machine) if classes else None,
+    )

@@ -1,0 +1,61 @@
+"""`RunningProgram`, the apply thread's view of the user's state machine."""
+
+import functools
+from collections import Counter
+from typing import Any, Final
+
+from octopii.errors import CommandError
+from octopii.program.transactional import TransactionalClasses
+from octopii.state_machine import StateMachine
+from octopii.typed import Method, command_table, typed_methods
+from octopii.typed.commands import UnknownCommand, called_name, split_prefix
+from octopii.typed.machine import field_hashes, follow_cluster_version
+from octopii.typed.shape_changes import harmful_changes
+from octopii.typed.shapes import decode_shape, encode_shape, shape_from_type
+from octopii.typed.tracking.state import TrackedState
+
+BOOKKEEPING_FUNCTIONS: Final = (follow_cluster_version, TrackedState.commit, TrackedState._clean_up)
+"""These change a typed state before or after a query, and may call the user's code. Nothing may interrupt them."""
+
+
+class RunningProgram:
+    """Answers what the apply thread has to know about typed parts. The answers are trivial if there are none."""
+
+    def __init__(self, state_machine: StateMachine) -> None:
+        self._state_machine = state_machine
+        self._commands, self._methods = command_table(state_machine), typed_methods(state_machine)
+        self.transactional: Final = TransactionalClasses(state_machine)
+
+    def lacks_command(self, command: bytes, error: CommandError, cluster_version: int) -> bool:
+        """Whether `error` shows that the leader had a command which this program lacks, so that it is no result."""
+        table = self._commands
+        return type(error) is UnknownCommand and table is not None and table.was_checked(command, cluster_version)
+
+    def field_hashes(self) -> Counter[str]:
+        """Return the hashes of all typed fields, by their keys in the `WriteTally`."""
+        return field_hashes(self._state_machine)
+
+    def result_shape(self, command: bytes) -> bytes:
+        """Return the shape to keep with the result of a command; empty if no other program could misread it."""
+        prefix, call = split_prefix(command)
+        method = self._methods.get(prefix + (called_name(call) or ""))
+        return b"" if method is None else _shape_with_names(method)
+
+    def can_read_result(self, command: bytes, kept_shape: bytes) -> bool:
+        """Whether a result that was kept with this shape means the same in this program."""
+        return _can_read(kept_shape, self.result_shape(command))
+
+
+@functools.lru_cache
+def _shape_with_names(method: Method[..., Any]) -> bytes:
+    """Return the shape of a result type; empty if it has no fields or members, whose meaning could change."""
+    try:
+        shape = shape_from_type(method.result_type)
+    except TypeError:  # the type cannot be encoded, so the method has no results
+        return b""
+    return encode_shape(shape) if any(node.kind in ("record", "enum", "flag") for node in shape) else b""
+
+
+@functools.lru_cache
+def _can_read(stored: bytes, own: bytes) -> bool:
+    return bool(own) and not harmful_changes(decode_shape(stored), decode_shape(own), "")

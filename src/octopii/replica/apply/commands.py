@@ -1,0 +1,240 @@
+"""Runs the batches of commands in a log entry, each command exactly once.
+
+What an exception from `apply` means:
+
+    CommandError                         A result. The exception's text is cached in the session.
+    any other Exception                  A result. Only the type's name is replicated; the text stays on this node.
+    UnknownCommand                       This program lacks a command that is in the log. The replica stops applying.
+    MemoryError, OSError, TimeoutError   An error that is local to this host. The replica stops applying.
+    SQLite's errors of disk and locks    The same; see `is_local_error`.
+    the user's own OSError               A result in a transactional class; see `typed/local_errors.py`.
+    a failed check in an entry of 0.1    The replica stops applying; see `migrated_failure`.
+    SystemExit and other BaseExceptions  The replica stops applying.
+"""
+
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+
+from octopii.errors import CommandError
+from octopii.program import is_local_error
+from octopii.raft import Entry
+from octopii.replica.apply.command_jobs import CommandJobs
+from octopii.replica.apply.conditions import check_conditions, keep_result
+from octopii.replica.apply.failures import migrated_failure, missing_command_failure
+from octopii.replica.apply.results import REJECTED, command_error_result, require_bytes
+from octopii.replica.apply.running_call import RunningCall
+from octopii.replica.apply.sessions import NEW, BatchVerdict
+from octopii.replica.apply.state import ReplicatedState
+from octopii.replica.apply.work import (
+    BatchResult,
+    OpenedSession,
+)
+from octopii.replica.apply.write_digests import Comparison
+from octopii.state_machine import StateMachine, unwrap
+from octopii.version import TRANSACTIONS_VERSION
+from octopii.wire.entries import (
+    ApplyFailedResult,
+    CommandBatch,
+    CommandErrorResult,
+    CommandResult,
+    ConditionalBatch,
+    ConditionalStoreBatch,
+    DeclaredErrorResult,
+    StoreBatch,
+)
+from octopii.wire.requests import TOO_LARGE
+
+MAX_BATCH_RESULT_BYTES = 64 << 20
+"""Maximum bytes of the results of one batch; a constant of the protocol, as the limits of sessions are.
+
+Further commands are applied, but their results are replaced by an error. Otherwise one small entry could use up the
+memory of every replica, and again after each restart.
+"""
+
+_NO_ROOM: Final = ApplyFailedResult(
+    TOO_LARGE,
+    f"the command was applied, but the results of its batch exceed {MAX_BATCH_RESULT_BYTES} bytes; send fewer at once",
+)
+
+_ONLY_BYTES: Final = {bytes}
+
+
+class ApplyReport(msgspec.Struct):
+    """Collects the effects of one work item's entries."""
+
+    results: list[BatchResult] = msgspec.field(default_factory=list)
+    opened: list[OpenedSession] = msgspec.field(default_factory=list)
+    compacted: list[int] = msgspec.field(default_factory=list)
+    slow: list[tuple[int, int, float]] = msgspec.field(default_factory=list)
+    digests: list[Comparison] = msgspec.field(default_factory=list)
+    members_changed: bool = False
+    entry_bytes: int = 0
+    commands: int = 0
+    compared_commands: int = 0
+    checked_index: int = 0
+    has_pause_entry: bool = False
+    seconds: float = 0.0
+
+
+class CommandRunner:
+    """Calls `apply` for the user's commands, and the built-in state for its own."""
+
+    def __init__(
+        self,
+        state: ReplicatedState,
+        running: RunningCall,
+        *,
+        apply: Callable[[bytes], bytes],
+        timer: Callable[[], float],
+        slow_seconds: float,
+        skip_entries: frozenset[int],
+    ) -> None:
+        self._state = state
+        self._running = running
+        self._apply_command = apply
+        self._timer = timer
+        self._slow_seconds = slow_seconds
+        self._skip_entries = skip_entries
+        self._tally = state.state_machine.clock.environment.writes
+        self._has_compact = type(unwrap(state.state_machine)).compact is not StateMachine.compact
+        self.outbox: Final = CommandJobs(lambda: state.built_in.change_jobs())
+        """Has to be the active outbox while commands run."""
+        self.last_command_index: int = 0
+        """The last entry for which this process has run the user's code."""
+
+    def run_batch(self, entry: Entry, batch: CommandBatch, position: int, report: ApplyReport) -> None:
+        """Run a batch that begins at `position` in its entry, unless its session or its conditions rule that out."""
+        state = self._state
+        verdict, cached = state.sessions.begin(
+            batch.session,
+            first=batch.base_sequence,
+            count=len(batch.commands),
+            acked=batch.acked,
+            now_ns=state.time.monotonic,
+        )
+        batch_results = report.results
+        if state.paused_at and verdict is NEW and not isinstance(batch, StoreBatch):
+            verdict = BatchVerdict.PAUSED
+        if verdict is not NEW:
+            batch_results.append(BatchResult(batch.session, batch.base_sequence, cached, verdict))
+            return
+        if not batch.commands:
+            batch_results.append(BatchResult(batch.session, batch.base_sequence, []))
+            return
+        keys, now_ns = state.built_in.idempotency, state.time.monotonic
+        conditional = batch if type(batch) is ConditionalBatch or type(batch) is ConditionalStoreBatch else None
+        if conditional is not None and (
+            instead := check_conditions(conditional, state.built_in, now_ns, state.program)
+        ):
+            state.sessions.record(batch.session, first=batch.base_sequence, results=instead)
+            batch_results.append(BatchResult(batch.session, batch.base_sequence, instead))
+            return
+        if entry.index in self._skip_entries:
+            full_results: list[CommandResult] = [ApplyFailedResult("Skipped")] * len(batch.commands)
+        elif type(batch) is StoreBatch or type(batch) is ConditionalStoreBatch:
+            built_in, minimum_ttl = state.built_in, batch.minimum_ttl_ns / 1e9
+            full_results = self._run_commands(
+                entry, batch.commands, position, lambda command: built_in.apply(command, minimum_ttl), report
+            )
+        else:
+            self.last_command_index = entry.index
+            full_results = self._run_commands(entry, batch.commands, position, self._apply_command, report)
+        if state.failure is not None:
+            return
+        report.commands += len(full_results)
+        cached, kinds = (
+            full_results,
+            {type(full_results[0])} if len(full_results) == 1 else set(map(type, full_results)),
+        )
+        if ApplyFailedResult in kinds:
+            cached = [ApplyFailedResult(a.exception) if type(a) is ApplyFailedResult else a for a in full_results]
+        if conditional is not None:
+            keep_result(conditional, keys, now_ns, state.program, cached[0])
+        compared = state.writes.take_results(cached, entry.index, position) if self._tally.methods else cached
+        if kinds != _ONLY_BYTES and state.built_in.version >= TRANSACTIONS_VERSION:
+            compared = [each if type(each) is bytes else REJECTED for each in compared]
+        elif DeclaredErrorResult in kinds:  # two versions of a program may differ in which errors are declared
+            compared = [CommandErrorResult(a.text) if type(a) is DeclaredErrorResult else a for a in cached]
+        state.add_results(compared)
+        state.sessions.record(batch.session, first=batch.base_sequence, results=cached)
+        batch_results.append(BatchResult(batch.session, batch.base_sequence, full_results))
+
+    def _run_commands(
+        self, entry: Entry, commands: list[bytes], position: int, apply: Callable[[bytes], bytes], report: ApplyReport
+    ) -> list[CommandResult]:
+        state = self._state
+        results: list[CommandResult] = []
+        append, at, timer = results.append, state.driver.enter_command, self._timer
+        slow, room, running = self._slow_seconds, MAX_BATCH_RESULT_BYTES, self._running
+        began = before = timer()
+        enqueued = self.outbox.calls
+        for command in commands:
+            at(position)
+            running.command = command
+            position += 1
+            try:
+                result = apply(command)
+                if type(result) is not bytes:
+                    result = require_bytes(result)
+                if enqueued:
+                    self._commit_jobs()
+                room -= len(result)
+                append(result if room >= 0 else _NO_ROOM)
+            except CommandError as refusal:
+                if self._stops_at_migrated(entry.index, refusal):
+                    break
+                if state.program.lacks_command(command, refusal, state.built_in.version):
+                    state.failure = missing_command_failure(entry.index, state.state_machine, refusal)
+                    break
+                append(command_error_result(refusal))
+            except BaseException as error:  # noqa: BLE001  (SystemExit and the like must not end the apply thread)
+                if is_local_error(error):
+                    state.fail(entry.index, error)
+                    break
+                if self._stops_at_migrated(entry.index, error):
+                    break
+                append(state.exception_result("apply", entry.index, error))
+            if enqueued:
+                self.outbox.discard()
+            now = timer()
+            if now - before > slow:
+                report.slow.append((entry.index, len(command), now - before))
+            before = now
+        if enqueued:  # by a command that has stopped this replica
+            self.outbox.discard()
+        running.command = None
+        report.seconds += before - began
+        return results
+
+    def _commit_jobs(self) -> None:
+        """Make the jobs of a command that has succeeded. Replicas compare them like results."""
+        state = self._state
+        state.add_results([self.outbox.commit()])
+
+    def _stops_at_migrated(self, index: int, error: BaseException) -> bool:
+        state = self._state
+        if state.sessions.is_migrated_entry:
+            state.failure = migrated_failure(index, error)
+        return state.failure is not None
+
+    def compact(self, index: int) -> None:
+        """Run the `compact` of the user's state machine. Its exceptions mean the same as those of a command."""
+        state = self._state
+        if index in self._skip_entries or state.paused_at:
+            return
+        if self._has_compact:
+            self.last_command_index = index
+        try:
+            state.state_machine.compact()
+            if self.outbox.calls:
+                self._commit_jobs()
+        except BaseException as error:  # noqa: BLE001  (an exception in compact() is raised on every replica)
+            self.outbox.discard()
+            if is_local_error(error):
+                state.fail(index, error)
+                return
+            state.exception_result("compact", index, error)
+            is_named = state.built_in.version < TRANSACTIONS_VERSION
+            state.add_results([ApplyFailedResult(type(error).__name__) if is_named else REJECTED])

@@ -1,0 +1,227 @@
+"""Applies committed log entries: their time, the items that Octopii itself writes, and changes of the members."""
+
+import xxhash
+
+from octopii.program import is_local_error
+from octopii.raft import Entry
+from octopii.raft.messages import MEMBERSHIP
+from octopii.replica.apply.commands import ApplyReport, CommandRunner
+from octopii.replica.apply.failures import cluster_version_failure, keyword_failure, version_failure
+from octopii.replica.apply.members import members_from_info
+from octopii.replica.apply.results import require_bytes
+from octopii.replica.apply.state import ReplicatedState
+from octopii.replica.apply.work import (
+    AppliedMembershipChange,
+    ApplyResult,
+    ApplyWork,
+    FailureCause,
+    LocalFailure,
+    OpenedSession,
+)
+from octopii.replica.apply.write_digests import StateDigests
+from octopii.version import TRANSACTIONS_VERSION
+from octopii.wire import entries as codec
+from octopii.wire.entries import (
+    CommandBatch,
+)
+
+
+class EntryRunner:
+    """Goes through the entries in order, and leaves their batches of commands to a `CommandRunner`."""
+
+    def __init__(self, state: ReplicatedState, commands: CommandRunner, skip_entries: frozenset[int]) -> None:
+        self._state = state
+        self._commands = commands
+        self._skip_entries = skip_entries
+        self._tally = state.state_machine.clock.environment.writes
+        self._report = ApplyReport()
+        self._comparison: codec.CompareDigests | None = None  # what to do at the end of the current entry
+        self.expected: StateDigests | None = None
+        """The digests that an earlier process had at an entry that is applied again."""
+
+    def apply(self, work: ApplyWork) -> ApplyResult:
+        """Apply the entries that the state does not include yet, until one of them stops this replica."""
+        state = self._state
+        self._report = report = ApplyReport()
+        built_in, store = state.built_in, state.built_in.store
+        revision_before = store.revision
+        for entry in work.entries:
+            if state.failure is not None:
+                break
+            if entry.index <= state.index:
+                continue
+            self._apply_entry(entry, work)
+            if self.expected is not None and self.expected.index == state.index:
+                self._check_replay(self.expected)
+        lease_changes, store.lease_changes = store.lease_changes, []
+        have_jobs_changed, built_in.have_jobs_changed = built_in.have_jobs_changed, False
+        return ApplyResult(
+            index=state.index,
+            term=state.term,
+            time=state.time,
+            entry_bytes=report.entry_bytes,
+            results=report.results,
+            opened=report.opened,
+            compacted=report.compacted,
+            slow=report.slow,
+            conf_state=state.conf_state,
+            members=state.members.copy() if report.members_changed else None,
+            sessions=len(state.sessions),
+            wants_compaction=state.driver.wants_compaction,
+            active_version=state.active_version,
+            digests=report.digests,
+            failure=state.failure,
+            errors=state.errors.take_due(),
+            commands=report.commands,
+            seconds=report.seconds,
+            lease_changes=lease_changes,
+            store_revision=store.revision,
+            cluster_version=built_in.version,
+            store_usage=store.usage if store.revision != revision_before or lease_changes else None,
+            job_usage=built_in.jobs.usage if have_jobs_changed else None,
+            store_subjects=built_in.take_changed_subjects() if built_in.changed_subjects else (),
+            pending_classes=state.program.transactional.pending,
+            is_uncompared=report.commands > report.compared_commands or bool(self._tally.sums),
+            last_command_index=self._commands.last_command_index,
+            checked_index=report.checked_index,
+            paused_at=state.paused_at,
+            has_pause_entry=report.has_pause_entry,
+        )
+
+    def _check_replay(self, expected: StateDigests) -> None:
+        """Stop if the entries up to here have had another effect than in the process that acknowledged them."""
+        state = self._state
+        self.expected = None
+        if expected.term != state.term or any(index <= state.index for index in self._skip_entries):
+            return  # a lost entry was replaced, or the operator has asked for another effect
+        found = state.digests()
+        if differences := found.describe_differences(expected):
+            reason = (
+                f"applying the log again has not given what was acknowledged up to here; it differs in {differences}"
+            )
+            state.failure = LocalFailure(state.index, reason, FailureCause.REPLAY)
+        elif found.covers_fields(expected) and (found.writes or not self._tally.fields):
+            self._report.checked_index = state.index
+
+    def _apply_entry(self, entry: Entry, work: ApplyWork) -> None:
+        state = self._state
+        report, changes = self._report, work.changes
+        if entry.kind == MEMBERSHIP:
+            self._apply_membership(changes[entry.index])
+        elif entry.data:
+            payload = work.payloads.get(entry.index) or codec.decode_entry(entry.data)
+            state.time = time = state.time.latest(payload.time)
+            state.driver.enter_entry(entry.index, entry.term, time.utc / 1e9, time.monotonic / 1e9)
+            state.sessions.is_migrated_entry = bool(payload.items) and type(payload.items[-1]) is codec.Migrated
+            if state.built_in.idempotency.next_expiry_ns < time.monotonic:
+                state.built_in.idempotency.expire(time.monotonic)
+            position = 0
+            for item in payload.items:
+                if isinstance(item, CommandBatch):
+                    self._commands.run_batch(entry, item, position, report)
+                    position += len(item.commands)
+                else:
+                    self._apply_system(entry, item, changes)
+                    position += 1
+                if state.failure is not None:
+                    return
+            if self._comparison is not None:  # once, even if the entry asks several times: one digest per index
+                self._digest(entry.index, self._comparison)
+                self._comparison, report.compared_commands = None, report.commands
+                if state.failure is not None:
+                    return
+        state.index = entry.index
+        state.term = entry.term
+        report.entry_bytes += len(entry.data)
+
+    def _apply_system(
+        self, entry: Entry, item: codec.SystemCommand, changes: dict[int, AppliedMembershipChange]
+    ) -> None:
+        state = self._state
+        report = self._report
+        if isinstance(item, codec.OpenSession):
+            session = state.sessions.open(item, index=entry.index, now_ns=state.time.monotonic)
+            report.opened.append(
+                OpenedSession(item.nonce, None)
+                if session is None
+                else OpenedSession(item.nonce, session.id, session.ttl_ns)
+            )
+        elif isinstance(item, codec.CloseSession):
+            state.sessions.close(item.session, item.principal)
+        elif isinstance(item, codec.Compact):
+            state.sessions.expire(state.time.monotonic)
+            report.compacted.append(entry.index)
+            self._commands.compact(entry.index)
+        elif isinstance(item, codec.Bootstrap):
+            state.conf_state = changes[entry.index].conf_state
+            state.members.bootstrap(item)
+            state.driver.set_cluster_id(item.cluster_id)
+            state.built_in.enter_cluster()
+            report.members_changed = True
+        elif isinstance(item, codec.ActivateClusterVersion):
+            self._activate_cluster_version(entry.index, item)
+        elif isinstance(item, codec.ActivateVersion):
+            self._activate(entry.index, item.version)
+        elif isinstance(item, codec.CompareDigests):
+            if self._comparison is None or isinstance(item, codec.CompareWrites):
+                self._comparison = item
+        elif isinstance(item, codec.ExpireLeases):
+            if item.term == entry.term:  # otherwise a former leader decided it, and clients may have renewed them since
+                state.built_in.end_leases(item.leases)
+        elif isinstance(item, codec.SetPause):
+            state.paused_at = (state.paused_at or entry.index) if item.is_paused else 0
+            report.has_pause_entry = True
+        elif isinstance(item, codec.Migrated):
+            state.results_digest = 0
+        elif isinstance(item, codec.UpdateAddress):
+            state.members.set_address(item.node_id, item.address)
+            report.members_changed = True
+        else:
+            state.members.bind_storage(item.node_id, item.storage_id)
+            report.members_changed = True
+
+    def _activate(self, index: int, version: int) -> None:
+        state = self._state
+        if version > state.command_version:
+            state.failure = version_failure(index, version, state.command_version)
+        elif version > state.active_version:
+            state.active_version = version
+            state.driver.set_active_version(version)
+
+    def _activate_cluster_version(self, index: int, item: codec.ActivateClusterVersion) -> None:
+        state = self._state
+        if item.version > state.built_in.command_version:
+            state.failure = cluster_version_failure(index, item.version, state.built_in.command_version)
+        elif lacking := state.program.transactional.set_activated(
+            state.program.transactional.activated + item.transactional
+        ):
+            state.failure = keyword_failure(index, lacking)
+        else:
+            state.built_in.version = max(state.built_in.version, item.version)
+            state.driver.set_cluster_version(state.built_in.version, state.program.transactional.in_effect)
+            if state.built_in.version >= TRANSACTIONS_VERSION:
+                state.writes.start()
+                state.sessions.use_fixed_error_size()
+
+    def _digest(self, index: int, item: codec.CompareDigests) -> None:
+        """Record the digests at this index: 8 bytes over all results and the store, and 8 over the state if the state
+        machine has a digest.
+        """
+        state = self._state
+        try:
+            digest = state.state_machine.digest()
+            own = b"" if digest is None else xxhash.xxh3_64_digest(require_bytes(digest))
+        except BaseException as error:  # noqa: BLE001  (raised on every replica alike, or else a divergence like any other)
+            if is_local_error(error):
+                state.fail(index, error)
+                return
+            state.exception_result("digest", index, error)
+            own = xxhash.xxh3_64_digest(f"digest() raised {type(error).__name__}".encode())
+        replicated = state.results_digest ^ int.from_bytes(state.built_in.digest(), "big")
+        self._report.digests.append(state.writes.compare(index, replicated.to_bytes(8, "big") + own, item))
+
+    def _apply_membership(self, change: AppliedMembershipChange) -> None:
+        state = self._state
+        state.conf_state = change.conf_state
+        state.members.apply_change(change.conf_state, members_from_info(change.added))
+        self._report.members_changed = True

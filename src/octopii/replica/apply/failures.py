@@ -1,0 +1,65 @@
+"""The reasons for which the apply thread stops its replica."""
+
+from octopii.errors import CommandError
+from octopii.program import is_failed_check, is_own_os_error
+from octopii.replica.apply.state_machine_errors import exception_text
+from octopii.replica.apply.work import FailureCause, LocalFailure
+from octopii.state_machine import StateMachine, unwrap
+
+
+def local_failure(index: int, error: BaseException) -> LocalFailure:
+    """Return why a replica stops at an error for which `is_local_error` holds."""
+    reason = f"{type(error).__name__}: {exception_text(error)}"
+    if is_own_os_error(error):
+        reason += (
+            " (an OSError that a command raises itself is a result only where transactional=True is in effect; in "
+            "other classes, raise CommandError)"
+        )
+    return LocalFailure(index, reason)
+
+
+def migrated_failure(index: int, error: BaseException | None) -> LocalFailure | None:
+    """Return why a replica has to stop at this exception from an entry of 0.1; None if it is a result.
+
+    The log does not say whether 0.1 applied the command. If a check of Octopii rejects it now, a write may be lost.
+    """
+    while error is not None:
+        if is_failed_check(error):
+            reason = f"Octopii 0.1 may have applied a command that is rejected now: {exception_text(error)}"
+            return LocalFailure(index, reason, FailureCause.MIGRATED)
+        error = error.__context__  # the command may have caught it, and raised its own
+    return None
+
+
+def version_failure(index: int, needed: int, own: int) -> LocalFailure:
+    """Return why a replica stops at a version of the commands that its program lacks."""
+    text = (
+        f"the cluster uses version {needed} of the state machine's commands from this entry on, but this program has "
+        f"version {own}"
+    )
+    return LocalFailure(index, text, FailureCause.VERSION)
+
+
+def cluster_version_failure(index: int, needed: int, own: int) -> LocalFailure:
+    """Return why a replica stops at a cluster version that its release lacks."""
+    text = (
+        f"the cluster uses version {needed} of Octopii's formats from this entry on, but this program has version {own}"
+    )
+    return LocalFailure(index, text, FailureCause.VERSION)
+
+
+def keyword_failure(index: int, name: str) -> LocalFailure:
+    """Return why a replica stops if the log has activated `transactional=True` for a class that lacks it here."""
+    text = (
+        f"the commands of {name} are transactions from this entry on, but this program has no class with "
+        "transactional=True in its place; the keyword cannot be removed"
+    )
+    return LocalFailure(index, text, FailureCause.VERSION)
+
+
+def missing_command_failure(index: int, state_machine: StateMachine, error: CommandError) -> LocalFailure:
+    """Return why a replica stops at a command that its leader had, and its own program lacks."""
+    name = type(unwrap(state_machine)).__name__
+    return LocalFailure(
+        index, f"the other members apply a command that {name} lacks on this node: {error}", FailureCause.COMMAND
+    )

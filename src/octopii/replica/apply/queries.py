@@ -1,0 +1,145 @@
+"""Reads the state between two entries, and changes nothing. Any exception is a result, and ends nothing."""
+
+import math
+from collections.abc import Callable
+
+from octopii.background import BackgroundQuery, BeginQuery, begin_query
+from octopii.errors import CommandError, FutureRevision, QueryNotSupported, RevisionCompacted
+from octopii.replica.apply.results import command_error_result, require_bytes
+from octopii.replica.apply.running_call import RunningCall
+from octopii.replica.apply.state import ReplicatedState
+from octopii.replica.apply.work import (
+    FoundChanges,
+    HistoryRead,
+    ObserveResult,
+    ObserveWork,
+    QueryResult,
+    QueryWork,
+    StateMachineError,
+    WakeupResult,
+    WatchResult,
+    WatchWork,
+)
+from octopii.store.messages import Change, WatchedChanges, encode, rejection
+from octopii.store.store import Changes, Compacted, Store
+from octopii.wire.entries import (
+    ApplyFailedResult,
+    CommandResult,
+)
+from octopii.wire.requests import limit_result
+
+MAX_QUERY_BYTES = 512 << 10
+"""Bytes of results after which a work item runs no further queries. They run when these results have been sent."""
+
+
+class QueryRunner:
+    """Runs the queries of the user's state machine and of the built-in state."""
+
+    def __init__(self, state: ReplicatedState, running: RunningCall, timer: Callable[[], float]) -> None:
+        self._state = state
+        self._running = running
+        self._timer = timer
+        self._whole_query, self._begin_query = state.state_machine.query, begin_query(state.state_machine)
+        self.max_bytes: int = MAX_QUERY_BYTES
+
+    def query(self, work: QueryWork) -> QueryResult:
+        """Run queries until their results are large, or one of them continues in the background."""
+        state = self._state
+        results: list[CommandResult] = []
+        if state.failure is not None:
+            return QueryResult(work.token, results, state.failure)
+        query: BeginQuery = state.built_in.query if work.for_store else state.state_machine.query
+        if work.token and query == self._whole_query:  # an observed query stays on this thread
+            query = self._begin_query
+        total, running, background = 0, self._running, None
+        running.queries = work, results
+        for command in work.commands:
+            if total > self.max_bytes:
+                break
+            try:
+                try:
+                    result = query(command)
+                finally:
+                    if running.interruption is not None:
+                        raise running.interruption
+                if type(result) is not bytes:
+                    if isinstance(result, BackgroundQuery):
+                        background = result
+                        break
+                    result = require_bytes(result)
+                total += len(result)
+                results.append(result)
+            except QueryNotSupported as refusal:
+                results.append(ApplyFailedResult("QueryNotSupported", str(refusal)))
+            except CommandError as refusal:
+                results.append(command_error_result(refusal))
+            except BaseException as error:  # noqa: BLE001  (even `SystemExit`: a query must not end the node)
+                results.append(state.exception_result("query", state.index, error))
+                interruption, running.interruption = running.interruption, None
+                if interruption is not None and interruption.ends_work:
+                    break
+        running.queries = None
+        return QueryResult(work.token, results, None, state.errors.take_due(), background)
+
+    def observe(self, work: ObserveWork) -> ObserveResult:
+        """Run observed queries until the time is up."""
+        state = self._state
+        results: list[CommandResult] = []
+        errors: list[StateMachineError] = []
+        began, seconds = self._timer(), 0.0
+        for command in work.queries:
+            found = self.query(QueryWork(0, [command], work.for_store))
+            results += found.results
+            errors += found.errors
+            seconds = self._timer() - began
+            if seconds > work.seconds:
+                break
+        return ObserveResult(results, seconds, work.for_store, state.failure, errors)
+
+    def read_history(self, work: WatchWork) -> WatchResult:
+        """Read the changes of the store for watches."""
+        state = self._state
+        store, shared = state.built_in.store, list[Change]()
+        if state.failure is not None:
+            return WatchResult(0, None, {}, state.failure)
+        if work.after is not None:
+            changes = store.changes(None, work.after)
+            if isinstance(changes, Compacted):
+                return WatchResult(work.after, None, {})
+            shared = changes.changes if changes is not None else []
+        found: dict[HistoryRead, FoundChanges] = {}
+        end = self._timer() + work.seconds
+        for read in work.reads:
+            found[read] = _find_changes(store, read, work.max_bytes)
+            if self._timer() > end:
+                break
+        return WatchResult(store.revision, shared, found)
+
+    def ask_wakeup(self) -> WakeupResult:
+        """Ask the state machine when it has to be compacted next."""
+        state = self._state
+        wakeup = None
+        try:
+            wakeup = state.state_machine.next_wakeup()
+            if wakeup is not None and not -math.inf < wakeup:  # not a number; infinity means never
+                raise ValueError(f"next_wakeup() has to return seconds or None, not {wakeup!r}")
+        except BaseException as error:  # noqa: BLE001  (the state does not depend on it)
+            wakeup = None
+            state.exception_result("next_wakeup", state.index, error)
+        return WakeupResult(wakeup, state.errors.take_due())
+
+
+def _find_changes(store: Store, read: HistoryRead, max_bytes: int) -> FoundChanges:
+    """Read the history for one watch."""
+    changes = store.changes(read.key, read.after, is_prefix=read.is_prefix, max_bytes=max_bytes)
+    if isinstance(changes, Changes):
+        result = limit_result(encode(WatchedChanges(changes.revision, changes.changes)))
+        return FoundChanges(result, changes.revision if isinstance(result, bytes) else 0)
+    error: CommandError
+    if changes is None:
+        text = f"the store has not reached revision {read.after} yet; its newest one is {store.revision}"
+        error = FutureRevision(text, newest=store.revision)
+    else:
+        text = f"the changes after revision {read.after} are no longer kept, only those after {changes.oldest}"
+        error = RevisionCompacted(text, oldest=changes.oldest)
+    return FoundChanges(command_error_result(rejection(error)), 0)

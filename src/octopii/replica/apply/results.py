@@ -1,0 +1,25 @@
+"""Converts what a state machine returns or raises to a result."""
+
+from typing import Final
+
+from octopii.errors import CommandError
+from octopii.replica.apply.state_machine_errors import exception_text
+from octopii.wire.entries import CommandErrorResult, CommandResult, DeclaredErrorResult
+
+REJECTED: Final = CommandErrorResult("")
+"""What replicas compare of an error from cluster version 2 on. Two programs may word it differently."""
+
+
+def command_error_result(refusal: CommandError) -> CommandResult:
+    """Convert a `CommandError` to a result."""
+    text = exception_text(refusal)
+    return (
+        CommandErrorResult(text) if refusal.encoded_error is None else DeclaredErrorResult(text, *refusal.encoded_error)
+    )
+
+
+def require_bytes(result: object) -> bytes:
+    """Return a result as plain bytes. Raises `TypeError` for any other type."""
+    if isinstance(result, (bytes, bytearray, memoryview)):
+        return bytes(result)
+    raise TypeError(f"apply() and query() have to return bytes, not {type(result).__name__}")

@@ -1,0 +1,159 @@
+"""Captures the whole replicated state for a snapshot, and replaces it with that of a snapshot."""
+
+from collections.abc import Callable, Iterator
+
+import msgspec
+
+from octopii.replica.apply.failures import cluster_version_failure, keyword_failure, version_failure
+from octopii.replica.apply.sessions import Session, decode_sessions, iter_sessions
+from octopii.replica.apply.state import ReplicatedState
+from octopii.replica.apply.state_machine_errors import (
+    exception_text,
+)
+from octopii.replica.apply.work import (
+    CapturedSnapshot,
+    FailureCause,
+    LocalFailure,
+    RestoreResult,
+    SnapshotFailed,
+    SnapshotManifest,
+)
+from octopii.replica.apply.write_digests import SavedWrites
+from octopii.state_machine import SnapshotChunks, restore_snapshot, unwrap
+from octopii.store.built_in import BuiltInState
+from octopii.version import TRANSACTIONS_VERSION
+
+
+class _Attachment(msgspec.Struct, array_like=True, frozen=True):
+    """What cluster version 2 adds to a snapshot.
+
+    It is in the payload, because 1.0 drops the unknown fields of a manifest that it receives or restores.
+    """
+
+    transactional: tuple[str, ...] = ()
+    writes: SavedWrites = SavedWrites()
+    paused_at: int = 0
+    cluster_id: bytes = b""
+    """A cluster that is restored from a backup has another id, and is not paused."""
+
+
+class SnapshotRunner:
+    """Saves and restores the user's state machine, the built-in state and the sessions together."""
+
+    def __init__(self, state: ReplicatedState, create_built_in: Callable[[], BuiltInState]) -> None:
+        self._state = state
+        self._create_built_in = create_built_in
+
+    def capture(self) -> CapturedSnapshot | SnapshotFailed:
+        """Capture the whole state. The driver writes it to disk."""
+        state = self._state
+        if state.failure is not None:
+            return SnapshotFailed(f"the replica has stopped applying at entry {state.failure.index}")
+        try:
+            source = SnapshotChunks(state.state_machine.snapshot())
+        except BaseException as error:  # noqa: BLE001  (reported, and the snapshot is retried)
+            return SnapshotFailed(f"snapshot() raised {type(error).__name__}: {exception_text(error)}")
+        manifest = SnapshotManifest(
+            index=state.index,
+            term=state.term,
+            conf_state=state.conf_state,
+            members=state.members.copy(),
+            time=state.time,
+            snapshot_version=state.state_machine.snapshot_version,
+            active_version=state.active_version,
+            results_digest=state.results_digest,
+            state_machine=type(unwrap(state.state_machine)).__name__,
+        )
+        sessions = [_frozen_session(session) for session in state.sessions.capture()]
+        attachment = b""
+        if state.built_in.version >= TRANSACTIONS_VERSION:
+            attached = _Attachment(
+                state.program.transactional.activated, state.writes.save(), state.paused_at, state.members.cluster_id
+            )
+            attachment = msgspec.msgpack.encode(attached)
+        return CapturedSnapshot(
+            manifest, source, SnapshotChunks(state.built_in.snapshot(attachment)), sessions, self.verify
+        )
+
+    def verify(self, manifest: SnapshotManifest, data: memoryview) -> Iterator[None]:
+        """Check that `restore` would accept a snapshot that this program wrote. Raises an exception if not.
+
+        This is the only method of the applier's parts that may run on another thread in parallel with the others. It
+        reads nothing that they change.
+        """
+        state = self._state
+        own, built_in, sessions = _split_payload(manifest, data)
+        for _ in iter_sessions(sessions, count=manifest.sessions):
+            yield
+        yield from state.built_in.verify_snapshot(built_in)
+        yield from state.state_machine.verify_snapshot(own) or ()
+
+    def restore(self, manifest: SnapshotManifest, data: memoryview) -> RestoreResult:
+        """Replace the whole state with a snapshot. If that fails, the replica stops applying."""
+        state = self._state
+        if manifest.active_version > state.command_version:
+            state.failure = version_failure(manifest.index, manifest.active_version, state.command_version)
+            return RestoreResult(manifest, state.failure)
+        try:
+            own, built_in_data, sessions_data = _split_payload(manifest, data)
+            sessions = decode_sessions(sessions_data, count=manifest.sessions)
+            built_in = self._create_built_in()
+            built_in.restore(built_in_data)
+            if built_in.version > built_in.command_version:
+                state.failure = cluster_version_failure(manifest.index, built_in.version, built_in.command_version)
+                return RestoreResult(manifest, state.failure)
+            attachment = built_in.attachment
+            attached = msgspec.msgpack.decode(attachment, type=_Attachment) if attachment else _Attachment()
+            if lacking := state.program.transactional.set_activated(attached.transactional):
+                state.failure = keyword_failure(manifest.index, lacking)
+                return RestoreResult(manifest, state.failure)
+            state.driver.set_cluster_version(
+                built_in.version, state.program.transactional.in_effect
+            )  # `restore` may replay
+            state.writes.stop()
+            restore_snapshot(state.state_machine, version=manifest.snapshot_version, data=own)
+        except BaseException as error:  # noqa: BLE001  (the user's code may raise anything; the replica then stops applying)
+            reason = f"restore() raised {type(error).__name__}: {exception_text(error)}"
+            state.failure = LocalFailure(manifest.index, reason, FailureCause.SNAPSHOT)
+            return RestoreResult(manifest, state.failure)
+        if state.failure is not None and state.failure.cause is FailureCause.COMMAND:
+            state.failure = None  # the snapshot is past the command that this program lacks
+        built_in.use_clock(state.state_machine.clock)
+        state.built_in = built_in
+        state.sessions.restore(sessions)
+        state.paused_at = attached.paused_at if attached.cluster_id == manifest.members.cluster_id else 0
+        state.members = manifest.members.copy()
+        state.conf_state = manifest.conf_state
+        state.index, state.term, state.time = manifest.index, manifest.term, manifest.time
+        state.active_version, state.results_digest = manifest.active_version, manifest.results_digest
+        state.driver.set_active_version(state.active_version)
+        state.driver.set_cluster_id(state.members.cluster_id)
+        time, monotonic = state.time.utc / 1e9, state.time.monotonic / 1e9
+        state.driver.restore(index=state.index, term=state.term, time=time, monotonic=monotonic)
+        if built_in.version >= TRANSACTIONS_VERSION:
+            state.writes.start()
+            state.writes.restore(attached.writes, state.index)
+            state.sessions.use_fixed_error_size()
+        return RestoreResult(
+            manifest,
+            None,
+            store_revision=built_in.store.revision,
+            leases=built_in.store.leases,
+            cluster_version=built_in.version,
+            store_usage=built_in.store.usage,
+            job_usage=built_in.jobs.usage,
+            pending_classes=state.program.transactional.pending,
+            compared=state.writes.compared,
+            paused_at=state.paused_at,
+        )
+
+
+def _split_payload(manifest: SnapshotManifest, data: memoryview) -> tuple[memoryview, memoryview, memoryview]:
+    """Return the parts of a snapshot's payload: the user's state machine, the built-in state, the sessions."""
+    store_end = manifest.state_size + manifest.store_size
+    return data[: manifest.state_size], data[manifest.state_size : store_end], data[store_end:]
+
+
+def _frozen_session(session: Session) -> Session:
+    """Copy a session, so that the table and a snapshot can change independently. They share the results."""
+    return msgspec.structs.replace(session, cached_results=dict(session.cached_results))

@@ -1,0 +1,68 @@
+"""`CallGroup`: the parts that take commands, queries and subscriptions from their arrival to their reply."""
+
+from typing import Final
+
+from octopii.errors import OctopiiError
+from octopii.replica.apply.work import (
+    RestoreResult,
+)
+from octopii.replica.calls.conditions import ConditionalProposals
+from octopii.replica.calls.proposals import EntryProposer, ProposalQueue
+from octopii.replica.calls.reads import QueryQueue
+from octopii.replica.calls.subscriptions import Subscriptions
+from octopii.replica.calls.upgrades import ClusterUpgrades, UpgradeCoordinator
+from octopii.replica.core.group import Core
+from octopii.wire import peer_messages
+
+
+class CallGroup:
+    """Creates these parts, and passes events on to them."""
+
+    def __init__(self, core: Core) -> None:
+        node, numbers, program = core.node, core.request_numbers, core.node.directory.program
+        guard = program.command_guard(lambda: self.upgrades.active_version)
+        self.proposals: Final = ProposalQueue(node, numbers, guard=guard)
+        self.proposer: Final = EntryProposer(node, self.proposals, core.writer, core.pipeline, core.replicated_clock)
+        self.upgrades: UpgradeCoordinator = UpgradeCoordinator(node, self.proposals, program.command_version)
+        self.cluster_upgrades: Final = ClusterUpgrades(node, self.proposals)
+        self.conditional: Final = ConditionalProposals(node, self.upgrades, self.cluster_upgrades)
+        self.queries: Final = QueryQueue(node, core.pipeline, numbers)
+        self.subscriptions: Final = Subscriptions(node, core.health, core.pipeline, numbers)
+
+    def tick(self) -> None:
+        """Retry and expire calls, and activate the versions that all members support."""
+        self.proposals.tick()
+        self.queries.tick()
+        if self.subscriptions.by_client:
+            self.subscriptions.tick()
+        self.upgrades.tick()
+        if not self.cluster_upgrades.is_idle:
+            self.cluster_upgrades.tick()
+
+    def on_member_status(self, peer: int, status: peer_messages.MemberStatus) -> None:
+        """Note which versions a member supports."""
+        self.upgrades.on_peer_version(peer, status.command_version)
+        self.cluster_upgrades.on_member_status(peer, status)
+
+    def on_peer_disconnected(self, peer: int) -> None:
+        """Forget the versions of a member, because it may come back with another program."""
+        self.upgrades.on_peer_disconnected(peer)
+        self.cluster_upgrades.on_peer_disconnected(peer)
+
+    def on_leadership_change(self) -> None:
+        """Another node leads, or none, or the term is a new one."""
+        self.queries.on_leadership_change()
+        self.upgrades.on_leadership_change()
+        self.cluster_upgrades.on_leadership_change()
+
+    def on_restored(self, result: RestoreResult) -> None:
+        """Continue with the versions and the pause of a snapshot."""
+        self.upgrades.on_activated(result.manifest.active_version)
+        self.cluster_upgrades.on_restored(result)
+        self.proposals.is_paused = result.paused_at > 0
+
+    def refuse_queued(self, error: OctopiiError) -> None:
+        """Refuse the commands that are queued. They are in no log."""
+        self.proposals.fail_queued(error)
+        self.upgrades.fail_waiting(error)
+        self.cluster_upgrades.fail_waiting(error)

@@ -1,0 +1,154 @@
+"""Whether a program can continue with the state in a data directory.
+
+A data directory belongs to one state machine class. For typed state machines it also remembers the commands, because
+every start applies the entries after the newest snapshot again.
+"""
+
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import takewhile
+
+import msgspec
+
+from octopii.errors import ConfigError
+from octopii.program import Program, ProgramRecord
+from octopii.raft import Entry, EntryKind
+from octopii.replica.disk.identity import Identity
+from octopii.replica.disk.programs import MAX_PROGRAMS, add_program, find_writer
+from octopii.wire.entries import USER_BATCHES, ActivateVersion, CommandBatch, decode_entry
+
+_TAKE_SNAPSHOT = "take a snapshot (octopii snapshot create --every-node), then start this one"
+
+
+def check_compatible(
+    program: Program, identity: Identity, *, directory: str, log: Iterable[Entry], active_version: int = 1
+) -> None:
+    """Raise `ConfigError` if the program cannot continue with the state in a data directory.
+
+    `log` has the entries after the newest snapshot. It is only read if commands have changed. `active_version` is that
+    of the commands in this snapshot.
+    """
+    _require_same_class(program, identity.state_machine, directory)
+    missing = [] if program.commands is None else program.commands.missing(identity.commands)
+    if missing and not _is_older(program, identity.programs, len(identity.programs) - 1):
+        raise _missing_command(program, missing[0], directory)
+    if missing:  # going back is safe as long as the later commands have not been used
+        log = _in_own_version(program, log, active_version, directory)
+    if identity.programs and program.shapes is not None:
+        _require_shapes(program, identity.programs, directory, log)
+    elif program.commands is not None:
+        _require_signatures(program, identity.commands, directory, log)
+
+
+def programs_after_start(
+    program: Program, identity: Identity, *, directory: str, log_index: int, log_term: int, snapshot_index: int
+) -> tuple[ProgramRecord, ...]:
+    """Return what to remember of the programs if this one starts with such a log. Raises `ConfigError` at the limit."""
+    if program.shapes is None:
+        return ()
+    new = msgspec.structs.replace(program.shapes.record, log_index=log_index, log_term=log_term)
+    programs = add_program(identity.programs if identity.cluster_id else (), new, snapshot_index=snapshot_index)
+    if programs is None:
+        raise ConfigError(
+            f"{MAX_PROGRAMS} programs with different commands have written to the log in {directory} since its newest "
+            f"snapshot, which is the limit; start the last one, {_TAKE_SNAPSHOT}",
+            field="state_machine",
+        )
+    return programs
+
+
+def _require_same_class(program: Program, before: str, directory: str) -> None:
+    if before and program.name and before not in (program.name, program.renamed_from):
+        raise ConfigError(
+            f"{directory} belongs to state machine {before}, not {program.name}; if you renamed the class, start with "
+            f'--renamed-from {before} (renamed_from="{before}" when embedded)',
+            field="state_machine",
+        )
+
+
+def _is_older(program: Program, programs: Sequence[ProgramRecord], position: int) -> bool:
+    """Whether this program is known to be older than the one at a position."""
+    if program.shapes is None or not programs:
+        return False
+    own, other = program.shapes.record, programs[position]
+    before = takewhile(lambda each: not each.has_same_commands(other), programs)
+    return own.command_version < other.command_version or any(map(own.has_same_commands, before))
+
+
+def _missing_command(program: Program, command: str, directory: str) -> ConfigError:
+    assert program.commands is not None
+    name = program.commands.name_in_class(command)
+    return ConfigError(
+        f"{program.name} has no command {command!r}, but the log in {directory} may contain it; if this program is "
+        f'older than the data, start the later one; if you renamed the method, write @command(name="{name}"); if you '
+        f'removed it, add "{name}" to removed_commands',
+        field="state_machine",
+    )
+
+
+def _in_own_version(program: Program, log: Iterable[Entry], version: int, directory: str) -> Iterator[Entry]:
+    """Yield the entries. Raises `ConfigError` if `version`, or one that they activate, is too high for the program."""
+    for entry in log:
+        version = max([version, *(item.version for item in _items_of(entry) if type(item) is ActivateVersion)])
+        if version > program.command_version:
+            break
+        yield entry
+    if version > program.command_version:
+        raise ConfigError(
+            f"{program.name} is older than the data in {directory}: it has command_version {program.command_version}, "
+            f"and the cluster has activated version {version}; start the later program",
+            field="state_machine",
+        )
+
+
+def _require_shapes(program: Program, programs: Sequence[ProgramRecord], directory: str, log: Iterable[Entry]) -> None:
+    own = program.shapes
+    assert own is not None
+    changes = [own.changes_since(each) for each in programs]
+    if not any(changes):
+        return
+    for entry in log:
+        writer = find_writer(programs, entry)
+        for command in _commands_of(entry) if changes[writer] else ():
+            if found := own.incompatibility(command, changes[writer]):
+                if _is_older(program, programs, writer):
+                    if found.may_be_older and own.reads_whole(command, programs[writer]):
+                        continue  # an older caller has sent it
+                    remedy = f"this program is older than the data: start the later one; to go back, {_TAKE_SNAPSHOT}"
+                elif found.may_be_older:
+                    remedy = (
+                        "if this program is older than the data, start the later one; if you meant the change, start "
+                        f"the earlier program, {_TAKE_SNAPSHOT}"
+                    )
+                else:
+                    remedy = f"start the earlier program, {_TAKE_SNAPSHOT}"
+                raise _cannot_apply(program, entry, directory, f"{found.text}; {remedy}")
+
+
+def _require_signatures(
+    program: Program, remembered: dict[str, list[str]], directory: str, log: Iterable[Entry]
+) -> None:
+    """Check the calls of release 1.0, which has recorded only the names of their parameters and types."""
+    table = program.commands
+    assert table is not None
+    changed = table.changed(remembered)
+    if not changed:
+        return
+    for entry in log:
+        for command in _commands_of(entry):
+            if found := table.incompatibility(command, changed):
+                raise _cannot_apply(program, entry, directory, f"{found}; start the earlier program, {_TAKE_SNAPSHOT}")
+
+
+def _cannot_apply(program: Program, entry: Entry, directory: str, reason: str) -> ConfigError:
+    text = f"{program.name} cannot apply entry {entry.index} of the log in {directory}: {reason}"
+    return ConfigError(text, field="state_machine")
+
+
+def _items_of(entry: Entry) -> Sequence[object]:
+    return decode_entry(entry.data).items if entry.kind is EntryKind.NORMAL and entry.data else ()
+
+
+def _commands_of(entry: Entry) -> Iterable[bytes]:
+    for item in _items_of(entry):
+        if isinstance(item, CommandBatch) and type(item) in USER_BATCHES:
+            yield from item.commands

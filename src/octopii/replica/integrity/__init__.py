@@ -1,0 +1,19 @@
+"""The checks that decide whether this node may serve its state. Each answers one question.
+
+    Is my state the one that was acknowledged, now that I have applied my log again, perhaps with other code?
+        `replay.py`. It compares the replay with a checkpoint, and has other members confirm the rest. Until then, the
+        node is *unconfirmed*, and refuses calls.
+
+    Do the members still have the same state?
+        `divergence.py`. It compares their digests at the same log entry, and halts a node that a majority contradicts.
+
+    With which entries and commands did they begin to differ?
+        `suspects.py`. It reads them from the log, for the report of a divergence.
+
+    How does a node that has failed a check get the right state?
+        `resync.py`. It replaces the state with a snapshot of the leader.
+
+The verdicts go to `Availability` (`core/availability.py`), which all calls ask. The digests come from the apply thread
+(`apply/write_digests.py`). Whether the program can apply the logged calls at all is checked before the node starts, in
+`disk/compatibility.py`.
+"""

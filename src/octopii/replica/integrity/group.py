@@ -1,0 +1,64 @@
+"""`IntegrityGroup`: the checks that the package's docstring lists."""
+
+from collections.abc import Callable
+from typing import Final
+
+from octopii.replica.apply.work import (
+    FailureCause,
+    LocalFailure,
+    RestoreResult,
+)
+from octopii.replica.calls.group import CallGroup
+from octopii.replica.cluster.group import ClusterGroup
+from octopii.replica.core.group import Core
+from octopii.replica.integrity.divergence import DivergenceDetector
+from octopii.replica.integrity.replay import ReplayCheck
+from octopii.replica.integrity.resync import Resync
+from octopii.replica.snapshot.group import SnapshotGroup
+
+
+class IntegrityGroup:
+    """Creates the checks, and passes events on to them. A check that fails calls `halt`."""
+
+    def __init__(
+        self,
+        core: Core,
+        calls: CallGroup,
+        snapshots: SnapshotGroup,
+        cluster: ClusterGroup,
+        *,
+        halt: Callable[[LocalFailure], None],
+    ) -> None:
+        node, pipeline, propose = core.node, core.pipeline, calls.proposals.propose_system
+        self._availability = node.availability
+        self.divergence: Final = DivergenceDetector(node, on_diverged=halt)
+        self.resync: Final = Resync(node, self.divergence, pipeline, snapshots.snapshotter, snapshots.sender, propose)
+        self.replay: Final = ReplayCheck(
+            node, pipeline, core.writer, core.health, self.divergence, self.resync, cluster.catch_up,
+            core.request_numbers, halt=halt,
+        )  # fmt: skip
+        if node.config.accept_replay:  # once it is confirmed, so that the next start needs no flag
+            snapshots.snapshotter.request("a replay was accepted")
+
+    def tick(self) -> None:
+        """Go on with a resync, the search for suspects, and the confirmation or the checkpoints."""
+        self.resync.tick()
+        if self.divergence.suspects.unread:
+            self.divergence.read_suspects()
+        if self.replay.is_active:
+            self.replay.tick()
+
+    def on_restored(self, result: RestoreResult) -> None:
+        """A snapshot has replaced the state. If a resync has asked for it, the node serves again."""
+        self.replay.on_restored(result.manifest.index)
+        if self.resync.on_restored(result.manifest):
+            self._availability.resume()
+        if result.compared is not None:
+            self.divergence.on_compared(result.compared)
+
+    def on_halted(self, failure: LocalFailure) -> None:
+        """The node has stopped applying. Begin a resync if the leader's state is a remedy for this failure."""
+        is_new = self.replay.has_never_served
+        if failure.cause is FailureCause.DIVERGENCE or (failure.cause is FailureCause.COMMAND and is_new):
+            self.replay.on_diverged(failure)
+            self.resync.start(failure, has_never_served=is_new)
