@@ -1,7 +1,8 @@
 """Warnings that point at the user's program."""
 
-import inspect
 import warnings
+
+from octopii.interpreter import current_stack, module_name
 
 _NOT_THE_PROGRAM = frozenset({"octopii", "abc", "click", "importlib", "typer", "typing"})
 """Packages whose frames lie between the user's line and the warning."""
@@ -19,7 +20,9 @@ def warn(old: str, remedy: str) -> None:
 
 def warn_program(text: str, category: type[Warning]) -> None:
     """Issue a warning at the line of the user's program, which is what Python's filters look at."""
-    frame, level = inspect.currentframe(), 1
-    while frame is not None and frame.f_globals.get("__name__", "").partition(".")[0] in _NOT_THE_PROGRAM:
-        frame, level = frame.f_back, level + 1
+    level = 1
+    for frame in current_stack():
+        if module_name(frame).partition(".")[0] not in _NOT_THE_PROGRAM:
+            break
+        level += 1
     warnings.warn(text, category, stacklevel=level)

@@ -1,10 +1,10 @@
 """Watches the apply thread from the node's thread: reports a call that does not return, and interrupts late queries."""
 
 import asyncio
-import sys
 from collections.abc import Callable
 from typing import Final
 
+from octopii.interpreter import thread_frame
 from octopii.node.interrupter import Interruption, user_frames
 from octopii.node.watchdog import MAX_FRAMES, describe_stack
 from octopii.node.workers import ApplyThread
@@ -122,7 +122,7 @@ class ApplyMonitor:
 
     def _describe(self, work: Work, seconds: float) -> ApplyStall:
         """Name the call without its arguments, because the status is public."""
-        frames = list(user_frames(sys._current_frames().get(self._thread.ident)))
+        frames = list(user_frames(thread_frame(self._thread.ident)))
         calls = [f"{each.f_code.co_name} ({each.f_code.co_filename}:{each.f_lineno})" for each in frames[:MAX_FRAMES]]
         place = ", ".join(reversed(calls)) or describe_stack(self._thread.ident)
         index, command, applied = (

@@ -8,13 +8,13 @@ process was stopped.
 """
 
 import contextlib
-import sys
 import threading
 import time
 import traceback
 
 import msgspec
 
+from octopii.interpreter import thread_frame, thread_frames
 from octopii.replica.core.node_logger import NodeLogger
 
 MIN_STALL = 0.1
@@ -85,7 +85,7 @@ MAX_FRAMES = 5
 
 def describe_stack(thread: int | None) -> str:
     """Describe where a thread is: "apply (bank.py:12), fetch (http.py:30)". Empty if it has ended."""
-    frame = sys._current_frames().get(thread or 0)
+    frame = thread_frame(thread)
     if frame is None:
         return ""
     calls = traceback.extract_stack(frame)[-MAX_FRAMES:]
@@ -96,7 +96,7 @@ def _stack_locations() -> dict[int, str]:
     """Return where each thread is (function, file and line), by thread identifier."""
     return {
         thread: f"{frame.f_code.co_qualname} ({frame.f_code.co_filename}:{frame.f_lineno})"
-        for thread, frame in sys._current_frames().items()
+        for thread, frame in thread_frames().items()
     }
 
 

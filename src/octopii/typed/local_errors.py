@@ -11,12 +11,12 @@ also refuse a command with `raise PermissionError("not yours")`. Such an `OSErro
 In doubt an error is local: a replica that stops has not diverged.
 """
 
-import dis
 import sys
 import traceback
 from collections.abc import Iterator
 from typing import Final
 
+from octopii.interpreter import error_origin, first_argument
 from octopii.state_machine import StateMachine
 from octopii.typed.transactional import is_active
 
@@ -81,30 +81,20 @@ def _chain(error: BaseException) -> Iterator[BaseException]:
 def _raising_state_machine(error: BaseException) -> StateMachine | None:
     """Return the innermost state machine whose method the exception has left: the part, not the composite."""
     for frame, _ in reversed(list(traceback.walk_tb(error.__traceback__))):
-        if frame.f_code.co_argcount:
-            first = frame.f_locals.get(frame.f_code.co_varnames[0])
-            if isinstance(first, StateMachine):
-                return first
+        if isinstance(first := first_argument(frame), StateMachine):
+            return first
     return None
 
 
 def _was_raised_by_user(error: BaseException, cls: type) -> bool:
-    """Whether the exception began at a `raise` in the package of the class, or in a module that is not installed.
-
-    Raising it again adds to the outer end of its traceback, so the inner end stays where it began.
-    """
-    trace = error.__traceback__
-    if trace is None:
+    """Whether the exception began at a `raise` in the package of the class, or in a module that is not installed."""
+    origin = error_origin(error)
+    if origin is None or not origin.is_raise_statement:
         return False
-    while trace.tb_next is not None:
-        trace = trace.tb_next
-    code = trace.tb_frame.f_code
-    if dis.opname[code.co_code[trace.tb_lasti]] != "RAISE_VARARGS":
-        return False
-    package = str(trace.tb_frame.f_globals.get("__name__")).partition(".")[0]
+    package = origin.module.partition(".")[0]
     if package == "octopii":
         return False
     if any(base.__module__.partition(".")[0] == package for base in cls.__mro__ if issubclass(base, StateMachine)):
         return True
-    is_installed = "site-packages" in code.co_filename or "dist-packages" in code.co_filename
+    is_installed = "site-packages" in origin.filename or "dist-packages" in origin.filename
     return not is_installed and package not in sys.stdlib_module_names

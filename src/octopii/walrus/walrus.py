@@ -13,7 +13,6 @@ are started with `_thread`, because such an exception can break `threading.Threa
 import _thread
 import math
 import os
-import sys
 import threading
 import time
 import weakref
@@ -24,6 +23,7 @@ from typing import Final, Literal, ParamSpec, TypeVar, overload
 
 from octopii.durability import FsyncSchedule, Milliseconds, NoFsync, SyncEach
 from octopii.errors import WalrusError
+from octopii.interpreter import current_stack, local_variables, module_name
 from octopii.log_text import get_logger
 from octopii.units import Duration
 from octopii.walrus.catalog import Consistency
@@ -45,6 +45,8 @@ _IDLE_SECONDS: Final = 1.0  # after this time without a write, the marks are wri
 _LOGGED_CORRUPTION: Final = 10  # corrupt places to log when a log is opened
 
 _RETRY_SECONDS: Final = 0.05  # a thread tries again after this time, if an interrupted call has not woken it
+
+_MODULE_PREFIX: Final = __name__.rpartition(".")[0] + "."  # the names of all modules of the log begin with this
 
 logger: Final = get_logger("octopii.walrus")
 
@@ -492,15 +494,13 @@ def _check_callers(owner: object) -> None:
     thread, because that would slow down every append. So this looks at the callers, and only if there is a lock to wait
     for.
     """
-    frame = sys._getframe(1)
     is_outside = False  # the innermost frames belong to the call that asks
-    while frame is not None:
+    for frame in current_stack(skip=1):
         if frame.f_code is check_entries.__code__:
             is_outside = (
                 False  # the program makes this call to produce a batch, and the call for the batch has no lock yet
             )
-        elif not frame.f_globals.get("__name__", "").startswith("octopii.walrus."):
+        elif not module_name(frame).startswith(_MODULE_PREFIX):
             is_outside = True
-        elif is_outside and owner in (frame.f_locals.get("self"), frame.f_locals.get("log")):
+        elif is_outside and owner in map(local_variables(frame).get, ("self", "log")):
             raise RuntimeError("a signal handler or callback cannot use the log whose call it has interrupted")
-        frame = frame.f_back  # type: ignore[assignment]

@@ -17,6 +17,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
 
+from octopii.interpreter import coroutine_frames, module_name, stack, thread_frame, traceback_after
 from octopii.jobs.messages import MAX_ERROR_CHARACTERS, MAX_TRACEBACK_CHARACTERS, ClaimedJob, Outcome
 from octopii.jobs.table import KEEP_FAILED_SECONDS
 from octopii.jobs.tasks import CURRENT_JOB, RunningJob, Task
@@ -161,15 +162,11 @@ class Attempt:
 
     def _stack(self) -> str:
         """Return where the code is now."""
-        frames = []
-        if (frame := sys._current_frames().get(self._thread)) is not None:
-            frames = list(traceback.walk_stack(frame))[::-1]
-        coroutine: Any = None if self._coroutine is None else self._coroutine.get_coro()
-        while inspect.iscoroutine(coroutine) and coroutine.cr_frame is not None:
-            frames.append((coroutine.cr_frame, coroutine.cr_frame.f_lineno))
-            coroutine = coroutine.cr_await
-        own = [at for at, (frame, _) in enumerate(frames) if frame.f_globals.get("__name__") in _OWN_MODULES]
-        return "".join(traceback.StackSummary.extract(iter(frames[max(own, default=-1) + 1 :])).format())
+        frames = list(stack(thread_frame(self._thread)))[::-1]
+        frames += coroutine_frames(None if self._coroutine is None else self._coroutine.get_coro())
+        own = [at for at, frame in enumerate(frames) if module_name(frame) in _OWN_MODULES]
+        lines = [(frame, frame.f_lineno) for frame in frames[max(own, default=-1) + 1 :]]
+        return "".join(traceback.StackSummary.extract(iter(lines)).format())
 
     def _exit_if_forked(self, error: BaseException | None) -> None:
         """End a child that the task has forked, as Python ends a program. It must not go on as a copy of the worker."""
@@ -196,10 +193,7 @@ class Attempt:
         self._exit_if_forked(error)
         if self.is_stopped:
             return None
-        trace = error.__traceback__
-        while trace is not None and trace.tb_frame.f_globals.get("__name__") in _OWN_MODULES:
-            trace = trace.tb_next
-        described = traceback.TracebackException(type(error), error, trace)
+        described = traceback.TracebackException(type(error), error, traceback_after(error, _OWN_MODULES))
         text = next(line for line in described.format_exception_only() if not line.startswith(" ")).strip()
         return self._failed(text, "".join(described.format()), may_retry=may_retry)
 

@@ -5,14 +5,13 @@ meanwhile, and which is found in the frame of `to_thread`.
 """
 
 import asyncio
-import inspect
 import traceback
 from contextvars import Context
-from types import FrameType
 from typing import Any, Final
 
 from octopii.client.api.closing import POLL_SECONDS
 from octopii.client.api.leases import LeaseHandle
+from octopii.interpreter import awaited_futures, coroutine_frames, inner_tasks, to_thread_contexts
 from octopii.log_text import get_logger
 
 logger: Final = get_logger("octopii.client")
@@ -39,22 +38,20 @@ class LeftThreads:
         futures: list[Any] = [task]
         seen = set()
         while futures:
-            if (future := futures.pop()) is None or future in seen:
+            if (future := futures.pop()) in seen:
                 continue
             seen.add(future)
-            futures += [getattr(future, "_fut_waiter", None), *getattr(future, "_children", ())]  # of a task; of gather
-            coroutine: Any = future.get_coro() if isinstance(future, asyncio.Task) else None
-            while inspect.iscoroutine(coroutine) and coroutine.cr_frame is not None:
-                self._add(coroutine.cr_frame)
-                futures += _inner_tasks(coroutine.cr_frame)
-                coroutine = coroutine.cr_await
+            futures += awaited_futures(future)
+            for frame in coroutine_frames(future.get_coro() if isinstance(future, asyncio.Task) else None):
+                self._contexts += to_thread_contexts(frame)
+                futures += inner_tasks(frame)
 
     def add_left_by(self, error: BaseException | None) -> None:
         """Add the threads whose calls were ended by an exception, or by one that has led to it."""
         while error is not None:
             for frame, _ in traceback.walk_tb(error.__traceback__):
-                self._add(frame)
-                for task in _inner_tasks(frame):
+                self._contexts += to_thread_contexts(frame)
+                for task in inner_tasks(frame):
                     self._add_cancelled(task)
             error = error.__context__
 
@@ -64,20 +61,7 @@ class LeftThreads:
                 task.result()
         except asyncio.CancelledError as error:
             for frame, _ in traceback.walk_tb(error.__traceback__):
-                self._add(frame)
-
-    def _add(self, frame: FrameType) -> None:
-        if frame.f_code is asyncio.to_thread.__code__:
-            self._contexts += [each for each in frame.f_locals.values() if isinstance(each, Context)]
-
-
-def _inner_tasks(frame: FrameType) -> list[Any]:
-    """Return the tasks of a `wait_for`, which has one before Python 3.12, and of the task groups in a frame."""
-    values = frame.f_locals.values()
-    if frame.f_code is asyncio.wait_for.__code__:
-        return [each for each in values if isinstance(each, asyncio.Task)]
-    groups = [each for each in values if issubclass(type(each), asyncio.TaskGroup)]  # isinstance wakes lazy proxies
-    return [task for group in groups for task in getattr(group, "_tasks", ())]
+                self._contexts += to_thread_contexts(frame)
 
 
 class LateRelease:

@@ -7,7 +7,6 @@ seconds, also that of an embedded node, so that a program that hangs makes way f
 """
 
 import asyncio
-import sys
 import threading
 import traceback
 from collections.abc import Callable
@@ -18,6 +17,7 @@ from octopii.client.api.leases import LeaseHandle
 from octopii.client.core.lease_keeper import KEEP_ALIVES_PER_TTL, TRUSTED_PART, HeldLease
 from octopii.errors import LeaseEnded
 from octopii.fork import call_after_fork
+from octopii.interpreter import thread_frame
 from octopii.log_text import get_logger
 from octopii.net.clock import boot_time
 
@@ -108,7 +108,7 @@ class LoopWatcher:
     def _maybe_warn(self, leases: dict[LeaseHandle, Renew | None], blocked: float) -> bool:
         lease = next((each for each in leases if blocked >= each.ttl / KEEP_ALIVES_PER_TTL), None)
         if lease is not None:
-            frame = sys._current_frames().get(self._loop_thread)
+            frame = thread_frame(self._loop_thread)
             logger.warning(
                 "the event loop has been blocked for %.1f s; %s is kept for up to %g s of that (max_blocked). "
                 "Run blocking code on a thread. The loop is at:\n%s",

@@ -6,19 +6,18 @@ until it has returned.
 
 import asyncio
 import contextvars
-import dis
 import inspect
 import threading
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from itertools import pairwise
 from typing import Any, Final
 
 from octopii.client.api.grants import Grant
 from octopii.client.api.left_threads import LeftThreads
 from octopii.client.api.threads import start_thread
 from octopii.errors import LeadershipLost, LockLost
+from octopii.interpreter import returns_only_constants
 from octopii.log_text import get_logger
 
 logger: Final = get_logger("octopii.client")
@@ -28,9 +27,6 @@ _NO_LOOP: Final = ("no running event loop", "There is no current event loop", "N
 
 _LOOP_FUNCTIONS: Final = frozenset({"gather", "create_task", "ensure_future", "shield", "run_in_executor"})
 """The functions of asyncio that return a future, and have to be called on the loop."""
-
-_LOADS_OF_CONSTANTS: Final = frozenset({"LOAD_CONST", "LOAD_SMALL_INT", "LOAD_COMMON_CONSTANT"})
-"""Python 3.14 has added the second instruction, and 3.15 loads None with the third."""
 
 
 class Term:
@@ -274,11 +270,7 @@ def _returns_nothing(function: Callable[[], Any]) -> bool:
     while isinstance(function, partial):
         function = function.func
     code = getattr(function, "__code__", None)
-    return code is not None and all(
-        before.opname in _LOADS_OF_CONSTANTS and not each.is_jump_target
-        for before, each in pairwise(dis.get_instructions(code))
-        if each.opname == "RETURN_VALUE"
-    )
+    return code is not None and returns_only_constants(code)
 
 
 async def _await(awaitable: Awaitable[Any]) -> None:

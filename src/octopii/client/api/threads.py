@@ -7,7 +7,6 @@ native thread, and everything that it passes to the program goes through the hub
 import _thread
 import asyncio
 import concurrent.futures.thread
-import inspect
 import sys
 import threading
 from collections.abc import Callable
@@ -15,6 +14,8 @@ from functools import partial
 from importlib import import_module
 from types import FrameType
 from typing import Any, TypeVar, cast
+
+from octopii.interpreter import current_stack, module_name
 
 if sys.platform != "win32":
     import uvloop
@@ -84,10 +85,7 @@ def thread_starter() -> Callable[[Callable[[], object]], None]:
 
 def executor_work() -> FrameType | None:
     """On a thread of a `ThreadPoolExecutor`, return the frame that stands for its present piece of work."""
-    frame = inspect.currentframe()
-    while frame is not None and frame.f_globals is not vars(concurrent.futures.thread):
-        frame = frame.f_back
-    return frame
+    return next((frame for frame in current_stack() if module_name(frame) == concurrent.futures.thread.__name__), None)
 
 
 class ThreadFuture:

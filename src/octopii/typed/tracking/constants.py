@@ -2,14 +2,20 @@
 
 import copy
 import inspect
-import sys
 from collections import deque
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Callable, Iterator
+from types import CodeType
+from typing import Any, Final, TypeVar
 
+from octopii.interpreter import current_stack, local_variables
 from octopii.typed.tracking.adoption import Adoption, is_mutable
 from octopii.typed.tracking.nodes import Tracker, find_node
 from octopii.typed.values import UNCHECKED
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+_RUNNING_METHODS: Final[list[CodeType]] = []
+"""The code of the methods that `runs_calls` has marked."""
 
 
 def find_constants(cls: type, excluded: set[str]) -> dict[str, Any]:
@@ -55,14 +61,18 @@ def before_assignment(cls: type, name: str) -> None:
         _complain_if_running(f"{complaint(cls, name)}, and assign to self.{name}")
 
 
+def runs_calls(method: F) -> F:
+    """Mark a method of the state that runs commands or queries. While it is on the stack, its object complains."""
+    _RUNNING_METHODS.append(method.__code__)
+    return method
+
+
 def _complain_if_running(text: str) -> None:
     """All instances share a class attribute, so only the stack tells which of them is running."""
-    frame: Any = sys._getframe(1)
-    while frame is not None:
-        if frame.f_code.co_qualname in ("TrackedState.run", "TrackedState.query"):
-            frame.f_locals["self"].complain(text)
+    for frame in current_stack(skip=1):
+        if frame.f_code in _RUNNING_METHODS:
+            local_variables(frame)["self"].complain(text)
             return
-        frame = frame.f_back
 
 
 class _Guard(Tracker):

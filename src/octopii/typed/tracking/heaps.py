@@ -13,6 +13,7 @@ import types
 from collections.abc import Callable
 from typing import Any
 
+from octopii.interpreter import replace_functions
 from octopii.typed.tracking.sequences import TrackedList
 
 Precedes = Callable[[Any, Any], Any]
@@ -92,22 +93,4 @@ def install() -> None:
         if type(module) is types.ModuleType and (module is heapq or sees_state):
             names = list(vars(module).values())
             if any(value is heapq or id(value) in wrappers for value in names):
-                _rebind(module, wrappers)
-
-
-def _rebind(owner: Any, wrappers: dict[int, Any]) -> None:
-    """Replace the originals in a module, in its classes and dicts, and in the default arguments of their functions."""
-    for name, value in list(vars(owner).items()):
-        if type(value) in (staticmethod, classmethod):
-            value = value.__func__
-        if id(value) in wrappers:
-            setattr(owner, name, wrappers[id(value)])
-        elif type(value) is dict and not name.startswith("__"):
-            value.update({key: wrappers[id(each)] for key, each in list(value.items()) if id(each) in wrappers})
-        elif type(value) is types.FunctionType:
-            if value.__defaults__:
-                value.__defaults__ = tuple(wrappers.get(id(each), each) for each in value.__defaults__)
-            if value.__kwdefaults__:
-                value.__kwdefaults__ = {key: wrappers.get(id(each), each) for key, each in value.__kwdefaults__.items()}
-        elif issubclass(type(value), type) and type(owner) is types.ModuleType and value.__module__ == owner.__name__:
-            _rebind(value, wrappers)
+                replace_functions(module, wrappers)

@@ -1,13 +1,12 @@
 """Values that the running command has stored. They are still its own objects, so their writes are not tracked."""
 
-import gc
 import operator
-import sys
 from collections import deque
 from collections.abc import Callable, Iterable
 from itertools import chain
 from typing import Any
 
+from octopii.interpreter import attribute_reference_count, referents
 from octopii.typed.layouts import find_layout
 from octopii.typed.sorted_sets import SCALARS, SortedFrozenSet, SortedSet
 from octopii.typed.tracking.nodes import find_node
@@ -80,7 +79,7 @@ class Savepoints:
 
     def _read_contents(self) -> tuple[list[int], list[Any]]:
         """Return what the copied values refer to, without a line of Python for each. Iteration adds keys and order."""
-        references = [*gc.get_referents(*self._objects, *self._containers), *chain.from_iterable(self._containers)]
+        references = [*referents(*self._objects, *self._containers), *chain.from_iterable(self._containers)]
         return [len(references), *map(len, self._containers)], references
 
 
@@ -114,8 +113,8 @@ def sort_sets(value: Any, cleanup: list[Step], seen: set[int]) -> Any:
     put = type(value).__setitem__ if layout is None else layout.put
     for key, new in replaced.items():
         put(value, key, new)
-        if type(new) is PendingSet and _references(new) == _UNSHARED:  # then a real set will do
-            put(value, key, SortedSet(new.target))
+        if type(new) is PendingSet and attribute_reference_count(new, "target") == _UNSHARED:
+            put(value, key, SortedSet(new.target))  # nothing else refers to the set, so a real set will do
     cleanup.append((_put_sets_back, value, put))
     return value
 
@@ -126,8 +125,4 @@ def _put_sets_back(value: Any, put: Callable[[Any, Any, Any], None]) -> None:
             put(value, key, item.target)
 
 
-def _references(pending: PendingSet) -> int:
-    return sys.getrefcount(pending.target)
-
-
-_UNSHARED = _references(PendingSet(set()))
+_UNSHARED = attribute_reference_count(PendingSet(set()), "target")

@@ -5,8 +5,6 @@ for the object's node. Objects outside of a state have none, and behave as befor
 """
 
 import functools
-import inspect
-import types
 import weakref
 from collections.abc import Callable, Iterable
 from threading import get_ident
@@ -14,6 +12,7 @@ from typing import Any
 
 from xxhash import xxh3_64_intdigest
 
+from octopii.interpreter import has_builtin_setattr, replace_attribute_methods
 from octopii.typed.layouts import Layout, ObjectLayout, Values, find_layout, is_cached_property
 from octopii.typed.tracking.dicts import DictNode
 from octopii.typed.tracking.nodes import (
@@ -165,7 +164,7 @@ def _intercept_writes(layout: ObjectLayout) -> None:
     set_attribute, delete_attribute = cls.__setattr__, cls.__delattr__
     is_inherited = "__setattr__" not in vars(cls)
     # Whether assigning a field runs no code of the user or of a library.
-    is_plain = all(isinstance(inspect.unwrap(base.__setattr__), types.WrapperDescriptorType) for base in cls.__mro__)
+    is_plain = has_builtin_setattr(cls)
 
     @functools.wraps(set_attribute)
     def set_tracked(self: Any, name: str, value: Any) -> None:
@@ -197,7 +196,7 @@ def _intercept_writes(layout: ObjectLayout) -> None:
             record._before_write()
         delete_attribute(self, name)
 
-    cls.__setattr__, cls.__delattr__ = set_tracked, delete_tracked
+    replace_attribute_methods(cls, set_tracked, delete_tracked)
 
 
 class _GuardedDict(dict[Any, Any]):

@@ -1,7 +1,5 @@
 """The sets of the state. They iterate in sorted order, which is the same on every node."""
 
-import dis
-import sys
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Set
 from itertools import chain, islice
@@ -11,6 +9,7 @@ from typing import Any
 from sortedcontainers import SortedList
 from xxhash import xxh3_64_intdigest
 
+from octopii.interpreter import caller_frame, is_at_augmented_assignment
 from octopii.typed import views
 from octopii.typed.sorted_sets import SortedFrozenSet, SortedSet, sort_key
 from octopii.typed.tracking.nodes import NODE_SLOTS, Container, encode, stored_key, sum_hashes_in_steps
@@ -228,13 +227,9 @@ def _forward(name: str) -> Any:
 def _reflect(name: str) -> Any:
     """Return the method that Python calls for `other | pending`, but also for `other |= pending`."""
     forwarded = _forward(f"__r{name}__")
-    code = compile(f"a {_SYMBOLS[name]}= b", "", "exec")
-    in_place = next(each for each in dis.get_instructions(code) if each.opname == "BINARY_OP")
-    instruction = bytes([in_place.opcode, in_place.arg or 0])
 
     def reflected(self: PendingSet, other: Any) -> Any:
-        caller = sys._getframe(1)
-        if isinstance(other, set) and caller.f_code.co_code.startswith(instruction, caller.f_lasti):
+        if isinstance(other, set) and is_at_augmented_assignment(caller_frame(), _SYMBOLS[name]):
             return getattr(other, f"__i{name}__")(self.target)
         return forwarded(self, other)
 

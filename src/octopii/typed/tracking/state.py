@@ -1,7 +1,6 @@
 """`TrackedState`, which runs the commands and queries of one typed state machine."""
 
 import contextlib
-import sys
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
@@ -13,6 +12,7 @@ from typing import Any, Final
 
 from xxhash import xxh3_64_intdigest
 
+from octopii.interpreter import current_stack, has_exception_handler, module_name
 from octopii.state_machine import Clock
 from octopii.typed import views
 from octopii.typed.local_errors import is_local_error
@@ -28,6 +28,9 @@ from octopii.typed.values import UNCHECKED, DeclaredType, plain_class
 
 MAX_UNCOMPARED_COMMANDS = 1024
 """Commands after which class attributes are compared with their copies. The first commands are compared more often."""
+
+_TYPED_PREFIX: Final = ".".join(__name__.split(".")[:2]) + "."
+"""The names of all modules of typed state machines begin with this, in whichever subpackage they are."""
 
 _convert = Converter().convert
 
@@ -157,6 +160,7 @@ class TrackedState(Tracker):
 
     # --- commands and queries ---------------------------------------------------------------------------------------
 
+    @constants.runs_calls
     def run(self, clock: Clock, function: Callable[[Any], Any], argument: Any) -> Any:
         """Run a function that may change the state."""
         if self.thread:
@@ -223,6 +227,7 @@ class TrackedState(Tracker):
         finally:
             self.depth -= 1
 
+    @constants.runs_calls
     def query(self, function: Callable[..., Any], *arguments: Any) -> Any:
         """Run a function that must not change the state."""
         if self.journal and not self.is_running:
@@ -365,9 +370,10 @@ def _check_now(value: Any, declared_type: DeclaredType) -> Any:
 
 def _may_be_caught() -> bool:
     """Whether a function between this nested command and the command that called it has an exception handler."""
-    frame: Any = sys._getframe(3)
-    while frame is not None and frame.f_globals is not globals():
-        if frame.f_code.co_exceptiontable and not frame.f_globals.get("__name__", "").startswith("octopii.typed."):
+    for frame in current_stack(skip=3):  # this function, `_run_nested`, and the nested command's `run`
+        module = module_name(frame)
+        if module == __name__:
+            return False
+        if has_exception_handler(frame) and not module.startswith(_TYPED_PREFIX):
             return True
-        frame = frame.f_back
-    return frame is None
+    return True
