@@ -58,9 +58,6 @@ INTERNAL_ATTRIBUTE = re.compile(
     r"|cr_await|ag_await|gi_yieldfrom|co_(code|exceptiontable)|__(kw)?defaults__|__closure__|_fut_waiter"
 )
 
-ALLOWED_ATTRIBUTES = {"state_machine_errors.py": {"f_globals", "tb_frame", "tb_next"}}
-"""What other files use, by the name of the file. Add nothing."""
-
 
 def internal_attributes(text):
     """Return the internals that source code names, as attributes or as strings for `getattr`."""
@@ -76,7 +73,7 @@ def test_no_other_module_uses_internal_attributes():
     found = {
         str(path.relative_to(SOURCE)): used
         for path in SOURCE.rglob("*.py")
-        if (used := internal_attributes(path.read_text(encoding="utf-8")) - ALLOWED_ATTRIBUTES.get(path.name, set()))
+        if (used := internal_attributes(path.read_text(encoding="utf-8")))
     }
     assert found.pop("interpreter.py")
     assert found == {}

@@ -125,6 +125,18 @@ def test_a_plain_object_shows_and_runs_its_jobs():
         send_receipt.enqueue(7)
 
 
+@pytest.mark.parametrize(
+    ("name", "value"), [("KEY_REUSED", "another wording"), ("JobKeyReused", CommandError)], ids=["type", "text of 1.1"]
+)
+def test_a_client_recognises_a_reused_key(octopii_cluster, monkeypatch, name, value):
+    """A node sends the type of the error, so its text may change. A node of 1.1 sends only the text."""
+    monkeypatch.setattr(f"octopii.jobs.table.{name}", value)
+    client, note = octopii_cluster(None, nodes=1).client, task(name="note")(lambda name: None)
+    client.enqueue(note.options(idempotency_key="k"), "first")
+    with pytest.raises(IdempotencyKeyReused, match="use a new key"):
+        client.enqueue(note.options(idempotency_key="k"), "other")
+
+
 def test_order_delay_and_keys(octopii_cluster):
     """Higher priorities go first, a delay is kept without any further call, and a key makes one job."""
     client, ran = octopii_cluster(None, nodes=1).client, []

@@ -1,9 +1,9 @@
 """Tells the checks of typed state machines from the user's own exceptions."""
 
-import traceback
 from typing import Final
 
 from octopii.errors import CommandError
+from octopii.interpreter import error_origin
 from octopii.typed import machine, method
 from octopii.typed.commands import UnknownCommand
 from octopii.typed.version1 import state, values
@@ -19,5 +19,5 @@ _CHECKS: Final = {
 
 def is_failed_check(error: BaseException) -> bool:
     """Whether Octopii has raised this exception to reject a command, under the rules of cluster version 1."""
-    modules = [frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_tb(error.__traceback__)]
-    return type(error) is UnknownCommand or (bool(modules) and type(error) is _CHECKS.get(modules[-1]))
+    origin = error_origin(error)
+    return type(error) is UnknownCommand or (origin is not None and type(error) is _CHECKS.get(origin.module))

@@ -1,4 +1,4 @@
-"""Exceptions of a state machine: which of them are results, and which are logged.
+"""Logs the exceptions of a state machine that are results.
 
 An exception that is a result leaves no other trace on the node, so it has to be logged here. But a bug may raise at
 every command. Exceptions are therefore grouped by method, type and the line that raised them. The first one of a group
@@ -9,6 +9,7 @@ replicated state.
 import traceback
 from typing import Final
 
+from octopii.interpreter import error_origin
 from octopii.replica.apply.work import StateMachineError
 from octopii.wire.entries import truncate_text
 
@@ -51,7 +52,8 @@ class StateMachineErrorLog:
 
     def record(self, method: str, index: int, error: BaseException, text: str) -> None:
         """Count an exception that `method` raised."""
-        key = (method, type(error).__name__, *_place_of(error))
+        origin = error_origin(error)
+        key = (method, type(error).__name__, *((origin.filename, origin.line) if origin else ("", 0)))
         if key not in self._counts and len(self._counts) >= MAX_KINDS:
             key = _OTHERS
         count = self._counts[key] = self._counts.get(key, 0) + 1
@@ -68,16 +70,6 @@ class StateMachineErrorLog:
 
 def _is_power_of_ten(count: int) -> bool:
     return str(count).strip("0") == "1"
-
-
-def _place_of(error: BaseException) -> tuple[str, int]:
-    """File and line that raised the exception."""
-    trace = error.__traceback__
-    if trace is None:
-        return "", 0
-    while trace.tb_next is not None:
-        trace = trace.tb_next
-    return trace.tb_frame.f_code.co_filename, trace.tb_lineno
 
 
 def _trace_of(error: BaseException) -> str:
