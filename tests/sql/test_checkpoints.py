@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from octopii.sql import checkpoints
+from octopii.sql.engine import checkpoints
 from tests.sql.member import Member
 
 pytestmark = pytest.mark.skipif(not checkpoints.IS_SUPPORTED, reason="this SQLite checkpoints within each commit")

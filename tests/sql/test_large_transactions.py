@@ -11,7 +11,9 @@ import pytest
 
 from octopii import CommandError, sql
 from octopii.machines import IncrementalStateMachine
-from octopii.sql import database, transactions, uploads
+from octopii.sql import uploads
+from octopii.sql.client import transactions
+from octopii.sql.engine import database
 from octopii.sql.messages import (
     TURN,
     Applied,

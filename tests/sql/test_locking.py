@@ -18,7 +18,9 @@ from octopii import BlockingClient, Config, OctopiiNode, sql
 from octopii.client import driver
 from octopii.client.api.calls import blocking, query_kind
 from octopii.client.core.protocol import ClientProtocol
-from octopii.sql import database, messages, turn
+from octopii.sql import messages
+from octopii.sql.client import turn
+from octopii.sql.engine import database
 from octopii.store.messages import GetHolders, decode_holders, queue_name
 from octopii.testing.cluster import LocalCluster
 from tests.releases.stored import wait_until

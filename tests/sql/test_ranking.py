@@ -8,8 +8,8 @@ import apsw
 import pytest
 
 from octopii import sql
+from octopii.sql.engine.ranking import bm25
 from octopii.sql.messages import Execute, Failure, Statement, decode_reply, encode
-from octopii.sql.ranking import bm25
 from octopii.testing.cluster import LocalCluster
 
 TABLE = """CREATE VIRTUAL TABLE t USING fts5 (a, b);

@@ -17,7 +17,7 @@ from octopii.client.core.limits import ClientLimits
 from octopii.machines import InstrumentedStateMachine
 from octopii.node import apply_monitor
 from octopii.replica.calls.background import MAX_RUNNING
-from octopii.sql import database, reads, wal_limit
+from octopii.sql.engine import database, reads, wal_limit
 from octopii.sql.messages import (
     Commit,
     Committed,

@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 
 from octopii import sql
-from octopii.sql import transactions
+from octopii.sql.client import transactions
 from tests.sql.test_locking import cluster, connect, rows  # noqa: F401
 
 # ruff: noqa: F811  (the fixtures)

@@ -11,7 +11,8 @@ from octopii.sim.checks.history import Query
 from octopii.sim.checks.models import Model
 from octopii.sim.traffic.workload import Workload
 from octopii.sim.world import node
-from octopii.sql import SqliteStateMachine, database
+from octopii.sql import SqliteStateMachine
+from octopii.sql.engine import database
 from octopii.sql.messages import Execute, Read, Result, Statement, encode
 
 NUMBERS = "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 300)"

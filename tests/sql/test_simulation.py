@@ -11,6 +11,7 @@ from octopii.sim.checks.history import Query
 from octopii.sim.checks.models import Model
 from octopii.sim.traffic.workload import Workload
 from octopii.sql import SqliteStateMachine
+from octopii.sql.engine.trial import digest
 from octopii.sql.messages import (
     Commit,
     Committed,
@@ -26,7 +27,6 @@ from octopii.sql.messages import (
     decode_query,
     encode,
 )
-from octopii.sql.trial import digest
 
 COUNTERS = 4
 

@@ -8,7 +8,7 @@ import apsw
 import pytest
 
 from octopii import CommandError
-from octopii.sql import database
+from octopii.sql.engine import database
 from octopii.sql.messages import (
     Continue,
     Failure,

@@ -12,7 +12,7 @@ from pydantic import BaseModel, PositiveInt
 
 from octopii import CommandError, TypedStateMachine, command
 from octopii.state_machine import ClockDriver
-from octopii.typed.arguments import ErrorCodec
+from octopii.typed.calls.arguments import ErrorCodec
 
 
 class Color(enum.Enum):

@@ -12,8 +12,8 @@ from typing import Annotated, Any, Generic, NamedTuple, NotRequired, TypedDict, 
 import msgspec
 import pytest
 
-from octopii.typed.codec import Codec
-from octopii.typed.sorted_sets import SortedFrozenSet, SortedSet
+from octopii.typed.encoding.codec import Codec
+from octopii.typed.encoding.sorted_sets import SortedFrozenSet, SortedSet
 
 T = TypeVar("T")
 plain = msgspec.msgpack.encode

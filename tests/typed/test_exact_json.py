@@ -15,8 +15,8 @@ import pytest
 
 from octopii import ConfigError, TypedStateMachine, command
 from octopii.cli.typed_calls import parse_arguments
-from octopii.typed.exact_json import MAX_DEPTH, canonical, parse_json
-from octopii.typed.json_types import JsonType
+from octopii.typed.json.exact_json import MAX_DEPTH, canonical, parse_json
+from octopii.typed.json.json_types import JsonType
 
 LONG = "1.000000000000000001"
 

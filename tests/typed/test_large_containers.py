@@ -9,7 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from octopii.state_machine import SnapshotChunks
-from octopii.typed import TypedStateMachine, command, views
+from octopii.typed import TypedStateMachine, command
+from octopii.typed.fields import views
 
 
 class Item(msgspec.Struct):

@@ -7,7 +7,7 @@ import pytest
 
 from octopii.errors import CommandError
 from octopii.typed import Method, TypedStateMachine, command, query
-from octopii.typed.arguments import MAX_ARGUMENTS_BYTES
+from octopii.typed.calls.arguments import MAX_ARGUMENTS_BYTES
 
 
 class Part(msgspec.Struct):
@@ -313,7 +313,7 @@ def test_copies_of_a_method_share_its_codecs(monkeypatch: pytest.MonkeyPatch) ->
 
     encoded = Derived.first.encode([1])
     assert Derived.first.decode(b"\x01") == 1
-    monkeypatch.delattr("octopii.typed.arguments.resolve_annotations")
+    monkeypatch.delattr("octopii.typed.calls.arguments.resolve_annotations")
     for method in Derived.first, Base.first.options(timeout=1.0):
         assert (method.encode([1]), method.decode(b"\x01")) == (encoded, 1)
 

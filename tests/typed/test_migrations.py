@@ -14,8 +14,8 @@ from octopii.snapshot_format import read_blocks, write_blocks
 from octopii.state_machine import restore_snapshot
 from octopii.testing.migrations import migrate_state
 from octopii.typed import TypedStateMachine, migrates
+from octopii.typed.evolution.plain import PlainRecord
 from octopii.typed.migrations import read_plain_fields
-from octopii.typed.plain import PlainRecord
 from tests.typed.edits import edited, load, written, written_by_1_0
 
 TYPES = """

@@ -16,7 +16,8 @@ import xxhash
 
 from octopii.errors import CommandError
 from octopii.state_machine import SnapshotChunks
-from octopii.typed import TypedStateMachine, command, query, snapshot, views
+from octopii.typed import TypedStateMachine, command, query, snapshot
+from octopii.typed.fields import views
 from octopii.typed.tracking import commit, dicts, frozen, nodes, pending, sets
 from octopii.typed.tracking.nodes import RECORDS, StateIsReadOnly, children
 from tests.typed import programs

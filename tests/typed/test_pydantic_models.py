@@ -14,8 +14,8 @@ import pydantic
 import pytest
 from pydantic import BaseModel, Field, HttpUrl, SecretStr
 
-from octopii.typed.codec import Codec
-from octopii.typed.pydantic_models import field_hints
+from octopii.typed.encoding.codec import Codec
+from octopii.typed.encoding.pydantic_models import field_hints
 
 T = TypeVar("T")
 plain = msgspec.msgpack.encode

@@ -16,7 +16,8 @@ from hypothesis import strategies as st
 
 from octopii.errors import CommandError
 from octopii.state_machine import ClockDriver, SnapshotChunks
-from octopii.typed import TypedStateMachine, command, query, values
+from octopii.typed import TypedStateMachine, command, query
+from octopii.typed.fields import values
 
 _FOR_COMMANDS = (Counter, OrderedDict, defaultdict, timedelta, ZoneInfo)  # names that the code of commands uses
 

@@ -9,7 +9,7 @@ import pytest
 
 from octopii.state_machine import ClockDriver, SnapshotChunks
 from octopii.typed import TypedStateMachine, command
-from octopii.typed.sorted_sets import SortedSet
+from octopii.typed.encoding.sorted_sets import SortedSet
 
 
 @dataclasses.dataclass(unsafe_hash=True)

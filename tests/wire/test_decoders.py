@@ -39,7 +39,7 @@ from octopii.replica.apply.write_digests import StateDigests
 from octopii.replica.backup import backup_file
 from octopii.replica.disk import checkpoint, identity, membership, snapshots, storage
 from octopii.sim.filesystem import MemoryFileSystem
-from octopii.typed import shapes
+from octopii.typed.evolution import shapes
 from octopii.wire import entries, frames, handshake, peer_messages, peers, requests
 from octopii.wire.entries import ReplicatedTime
 from octopii.wire.frames import FrameDecoder, MalformedMessage, Preface, WireError

@@ -16,7 +16,7 @@ from typing import Any
 
 import msgspec
 
-from octopii.typed.pydantic_models import is_model
+from octopii.typed.encoding.pydantic_models import is_model
 
 _NOT_ASCII = re.compile(r"[^\x00-\x7e]")
 

@@ -10,9 +10,9 @@ import msgspec
 from octopii.cli.common import load_class
 from octopii.errors import ConfigError
 from octopii.typed import Method, TypedStateMachine
-from octopii.typed.exact_json import parse_json
-from octopii.typed.hints import hint_name
-from octopii.typed.json_types import JsonType
+from octopii.typed.encoding.hints import hint_name
+from octopii.typed.json.exact_json import parse_json
+from octopii.typed.json.json_types import JsonType
 from octopii.typed.method import with_request
 from octopii.units import parse_duration
 

@@ -24,8 +24,8 @@ from octopii.http.messages import Request, Response, json_response
 from octopii.http.origins import check_origin
 from octopii.http.problems import Problem, problem_from_error
 from octopii.http.routes import url_options
-from octopii.typed.exact_json import canonical, parse_json
-from octopii.typed.json_types import JsonType
+from octopii.typed.json.exact_json import canonical, parse_json
+from octopii.typed.json.json_types import JsonType
 from octopii.typed.method import check_idempotency_key, with_request
 
 MIN_TIMEOUT_SECONDS = 1.0

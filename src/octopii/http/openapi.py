@@ -14,7 +14,7 @@ from octopii.http.calls import JsonMethod, Role
 from octopii.http.keys import DeleteOptions, ReadOptions, WriteOptions
 from octopii.http.messages import Request, Response, json_response
 from octopii.http.watches import WatchOptions
-from octopii.typed.json_types import json_schemas
+from octopii.typed.json.json_types import json_schemas
 from octopii.typed.method import MAX_IDEMPOTENCY_KEY_CHARACTERS
 
 

@@ -4,8 +4,8 @@ from typing import Any, Final
 
 import msgspec
 
-from octopii.typed.losses import LossCheck
-from octopii.typed.ordering import OrderedCodec
+from octopii.typed.calls.losses import LossCheck
+from octopii.typed.calls.ordering import OrderedCodec
 
 
 class PayloadCodec:

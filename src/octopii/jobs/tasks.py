@@ -98,7 +98,7 @@ class Task(Generic[P, R]):
 
     def __init__(self, function: Callable[P, R] | Callable[P, Awaitable[R]], **options: Unpack[TaskOptions]) -> None:
         """Raises `TypeError` or `ValueError` for an invalid function or option."""
-        from octopii.typed.arguments import resolve_signature  # only programs with tasks load the codecs
+        from octopii.typed.calls.arguments import resolve_signature  # only programs with tasks load the codecs
 
         if not inspect.isfunction(inspect.unwrap(function)) or not callable(function):
             raise TypeError(f"@task takes a function, and its options by name, not {function!r:.100}")
@@ -244,7 +244,7 @@ class Task(Generic[P, R]):
         codec = self._codecs.get(name)
         if codec is None:
             from octopii.jobs.payloads import PayloadCodec
-            from octopii.typed.arguments import resolve_annotations
+            from octopii.typed.calls.arguments import resolve_annotations
 
             label = f"{self.function.__name__}()"
             hint = resolve_annotations(self.function, label).get(name, Any)

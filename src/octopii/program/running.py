@@ -9,9 +9,9 @@ from octopii.program.transactional import TransactionalClasses
 from octopii.state_machine import StateMachine
 from octopii.typed import Method, command_table, typed_methods
 from octopii.typed.commands import UnknownCommand, called_name, split_prefix
+from octopii.typed.evolution.shape_changes import harmful_changes
+from octopii.typed.evolution.shapes import decode_shape, encode_shape, shape_from_type
 from octopii.typed.machine import field_hashes, follow_cluster_version
-from octopii.typed.shape_changes import harmful_changes
-from octopii.typed.shapes import decode_shape, encode_shape, shape_from_type
 from octopii.typed.tracking.state import TrackedState
 
 BOOKKEEPING_FUNCTIONS: Final = (follow_cluster_version, TrackedState.commit, TrackedState._clean_up)

@@ -8,12 +8,13 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from octopii.state_machine import StateMachine
-from octopii.typed import Method, plain, typed_methods
+from octopii.typed import Method, typed_methods
 from octopii.typed.commands import decode_call, split_prefix
+from octopii.typed.evolution import plain
+from octopii.typed.evolution.shape_changes import changes_text, harmful_changes
+from octopii.typed.evolution.shapes import Shape, decode_shape, encode_shape, shape_from_parameters
 from octopii.typed.machine import TypedStateMachine
 from octopii.typed.parts import routed_parts
-from octopii.typed.shape_changes import changes_text, harmful_changes
-from octopii.typed.shapes import Shape, decode_shape, encode_shape, shape_from_parameters
 
 
 class ProgramRecord(msgspec.Struct, array_like=True, frozen=True):

@@ -18,9 +18,9 @@ from typing import Any, Self
 
 from octopii import BlockingClient, BlockingNode, Client, OctopiiNode
 from octopii.client.api.calls import blocking
+from octopii.sql.client.transactions import TransactionMode, TransactionRunner
+from octopii.sql.client.turn import close_after_turn
 from octopii.sql.cursors import AsyncCursor, Cursor, Values
-from octopii.sql.transactions import TransactionMode, TransactionRunner
-from octopii.sql.turn import close_after_turn
 from octopii.typed import ConsistencyName
 from octopii.units import Duration
 

@@ -9,17 +9,17 @@ from itertools import islice
 from typing import Any, Final, Self, TypeAlias
 
 from octopii.client.api.calls import blocking
-from octopii.sql.converters import column_name, row_converter
+from octopii.sql.client.converters import column_name, row_converter
+from octopii.sql.client.open_transaction import OpenTransaction
+from octopii.sql.client.results import PageReader
+from octopii.sql.client.transactions import RowFactory, TransactionRunner
 from octopii.sql.messages import (
     PagedResult,
     Parameters,
     Result,
     Row,
 )
-from octopii.sql.open_transaction import OpenTransaction
-from octopii.sql.results import PageReader
 from octopii.sql.tokens import first_word, split_statements
-from octopii.sql.transactions import RowFactory, TransactionRunner
 
 Values: TypeAlias = Sequence[Any] | Mapping[str, Any]
 """Values for the placeholders of a statement: `?` by position, or `:name` by name."""

@@ -31,7 +31,7 @@ MAX_INLINE_STATEMENTS = 10_000
 """Maximum number of statements in a command or query. Those before them are uploaded."""
 
 TURN: Final = ("sql", "writer")
-"""Kind and name of the lock that writers wait for (`turn.py`)."""
+"""Kind and name of the lock that writers wait for (`client/turn.py`)."""
 
 FOR_TRANSACTION: Final = "transaction"
 FOR_STATEMENT: Final = "statement"

@@ -8,12 +8,12 @@ A client sends each statement as a `Try`, together with those before it. They ru
 again, at the same times and with the same random numbers, and commits only if every result is the same. So a committed
 transaction had the effect of running alone. A large one sends its statements ahead (`uploads.py`).
 
-While a transaction holds the turn (`turn.py`), other writers get `Busy`, so its results stay the same. Only clients of
-1.0 ignore the turn.
+While a transaction holds the turn (`client/turn.py`), other writers get `Busy`, so its results stay the same. Only
+clients of 1.0 ignore the turn.
 
-A tried transaction stays open until another one writes (`trial.py`). Until then, each statement runs once
+A tried transaction stays open until another one writes (`engine/trial.py`). Until then, each statement runs once
 on its member. Plain reads have a connection of their own, which sees only what is committed. Slow reads
-continue on another thread (`reads.py`).
+continue on another thread (`engine/reads.py`).
 """
 
 import os
@@ -29,7 +29,9 @@ from octopii.background import BackgroundQuery, background_queries
 from octopii.environment import ReplicatedLocks
 from octopii.errors import CommandError
 from octopii.sql import uploads
-from octopii.sql.database import Database
+from octopii.sql.engine.database import Database
+from octopii.sql.engine.reads import Reader, delete_database
+from octopii.sql.engine.trial import Trial
 from octopii.sql.messages import (
     FOR_TRANSACTION,
     MAX_INLINE_STATEMENTS,
@@ -62,8 +64,6 @@ from octopii.sql.messages import (
     encode,
 )
 from octopii.sql.pages import ResultFiles
-from octopii.sql.reads import Reader, delete_database
-from octopii.sql.trial import Trial
 from octopii.sql.uploads import UploadFile
 from octopii.state_machine import StateMachine, cluster_version_of, locks_of
 from octopii.version import TRANSACTIONS_VERSION

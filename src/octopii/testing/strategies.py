@@ -23,11 +23,11 @@ import msgspec
 
 from octopii.state_machine import StateMachine
 from octopii.typed import Method, TypedStateMachine
-from octopii.typed.arguments import resolve_signature
-from octopii.typed.codec import Codec
-from octopii.typed.hints import Conversion, annotate
-from octopii.typed.pydantic_models import Model, by_field_name
-from octopii.typed.stored_types import StoredType, Translator
+from octopii.typed.calls.arguments import resolve_signature
+from octopii.typed.encoding.codec import Codec
+from octopii.typed.encoding.hints import Conversion, annotate
+from octopii.typed.encoding.pydantic_models import Model, by_field_name
+from octopii.typed.encoding.stored_types import StoredType, Translator
 
 if TYPE_CHECKING:
     from hypothesis.strategies import SearchStrategy

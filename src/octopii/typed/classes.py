@@ -18,7 +18,7 @@ import msgspec
 from octopii.errors import ConfigError
 from octopii.log_text import get_logger
 from octopii.state_machine import StateMachine
-from octopii.typed.arguments import own_annotations
+from octopii.typed.calls.arguments import own_annotations
 from octopii.typed.machine import SETTINGS, TypedStateMachine
 from octopii.typed.method import Method
 from octopii.typed.parts import routed_parts

@@ -19,7 +19,7 @@ from octopii.errors import CommandError
 from octopii.outbox import ACTIVE, run_with_outbox
 from octopii.snapshot_format import write_blocks
 from octopii.state_machine import Buffer, Clock, SnapshotChunks, StateMachine, cluster_version_of, find_parts
-from octopii.typed.arguments import ErrorCodec, error_codecs
+from octopii.typed.calls.arguments import ErrorCodec, error_codecs
 from octopii.typed.commands import (
     CommandTable,
     CompositeCommandTable,
@@ -28,7 +28,9 @@ from octopii.typed.commands import (
     open_guarded,
     unknown,
 )
-from octopii.typed.layouts import MAX_CACHED_LAYOUTS
+from octopii.typed.encoding.layouts import MAX_CACHED_LAYOUTS
+from octopii.typed.fields.declarations import StateField, state_fields
+from octopii.typed.fields.values import DeclaredType, fingerprint
 from octopii.typed.method import Method
 from octopii.typed.migrations import find_migrations, migrate_snapshot, require_same_meaning
 from octopii.typed.parts import routed_parts
@@ -42,12 +44,10 @@ from octopii.typed.snapshot import (
     with_shapes,
     without_shapes,
 )
-from octopii.typed.state import StateField, state_fields
 from octopii.typed.tracking import constants, heaps
 from octopii.typed.tracking.nodes import encode, find_node
 from octopii.typed.tracking.state import TrackedState
 from octopii.typed.transactional import declare, is_declared
-from octopii.typed.values import DeclaredType, fingerprint
 from octopii.typed.version1.state import Version1State
 
 SETTINGS = frozenset({"errors", "removed_commands", "snapshot_version", "command_version"})

@@ -14,7 +14,7 @@ from octopii.typed.transactional import is_declared
 from octopii.units import Duration, to_seconds
 
 if TYPE_CHECKING:
-    from octopii.typed.arguments import ErrorCodec
+    from octopii.typed.calls.arguments import ErrorCodec
 
 
 class MethodOwner(Protocol):
@@ -75,7 +75,7 @@ class Method(Generic[P, R]):
     def __init__(self, function: Callable[..., R], *, is_query: bool, name: str | None = None, since: int = 1) -> None:
         """Raises `TypeError` for an invalid name or version, or a signature that cannot be encoded."""
         # Imported here, because a client without typed methods needs no codec.
-        from octopii.typed.arguments import ArgumentsCodec, ResultCodec, resolve_signature
+        from octopii.typed.calls.arguments import ArgumentsCodec, ResultCodec, resolve_signature
 
         self.function = function
         self.name: str = function.__name__ if name is None else name

@@ -13,13 +13,13 @@ import msgspec
 
 from octopii.snapshot_format import MAX_BLOCK_ITEMS, write_blocks
 from octopii.state_machine import StateMachine
-from octopii.typed.codec import Codec
-from octopii.typed.plain import UNKNOWN, decode_plain, stored_from_plain
-from octopii.typed.shape_changes import changes_text, harmful_changes
-from octopii.typed.shapes import Shape, decode_shape, shape_from_type
+from octopii.typed.encoding.codec import Codec
+from octopii.typed.encoding.stored_types import encode
+from octopii.typed.evolution.plain import UNKNOWN, decode_plain, stored_from_plain
+from octopii.typed.evolution.shape_changes import changes_text, harmful_changes
+from octopii.typed.evolution.shapes import Shape, decode_shape, shape_from_type
+from octopii.typed.fields.values import DeclaredType
 from octopii.typed.snapshot import FORMAT_NAME, SnapshotBlock, read_typed_blocks
-from octopii.typed.stored_types import encode
-from octopii.typed.values import DeclaredType
 
 State = dict[str, Any]
 """The fields of a state as plain values."""

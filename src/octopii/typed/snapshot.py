@@ -21,10 +21,10 @@ from typing import Any, Final
 import msgspec
 
 from octopii.snapshot_format import MAX_BLOCK_ITEMS, TARGET_BLOCK_BYTES, read_blocks, write_blocks
+from octopii.typed.fields.values import DeclaredType
+from octopii.typed.fields.views import ContainerView
 from octopii.typed.tracking.frozen import FrozenTree
 from octopii.typed.tracking.nodes import encode
-from octopii.typed.values import DeclaredType
-from octopii.typed.views import ContainerView
 
 FORMAT_NAME: Final = "typed/1"
 

@@ -4,15 +4,15 @@ import copy
 from collections.abc import Callable, Container, Iterable
 from typing import Any, Final
 
-from octopii.typed.layouts import Layout, TupleLayout, find_layout
-from octopii.typed.sorted_sets import SCALARS
+from octopii.typed.encoding.layouts import Layout, TupleLayout, find_layout
+from octopii.typed.encoding.sorted_sets import SCALARS
+from octopii.typed.fields.values import UNCHECKED, DeclaredType, plain_class
 from octopii.typed.tracking.dicts import TrackedCounter, TrackedDefaultDict, TrackedDict, TrackedOrderedDict
 from octopii.typed.tracking.nodes import HASH_MASK, Node, Tracker, find_node
 from octopii.typed.tracking.pending import slots
 from octopii.typed.tracking.records import RecordNode, track_objects
 from octopii.typed.tracking.sequences import TrackedDeque, TrackedList
 from octopii.typed.tracking.sets import TrackedSet
-from octopii.typed.values import UNCHECKED, DeclaredType, plain_class
 
 CONTAINERS: Final[dict[type, Any]] = {
     cls._plain: cls

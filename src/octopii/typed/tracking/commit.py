@@ -3,14 +3,14 @@
 from collections.abc import Callable
 from typing import Any
 
-from octopii.typed.layouts import find_layout
-from octopii.typed.sorted_sets import SCALARS
+from octopii.typed.encoding.layouts import find_layout
+from octopii.typed.encoding.sorted_sets import SCALARS
+from octopii.typed.fields.values import DeclaredType, plain_class
 from octopii.typed.tracking import pending
 from octopii.typed.tracking.adoption import Adoption, is_mutable
 from octopii.typed.tracking.conversion import Converter, check_length
 from octopii.typed.tracking.nodes import Node, Tracker, children, detach, find_node
 from octopii.typed.tracking.sets import PendingSet
-from octopii.typed.values import DeclaredType, plain_class
 
 
 class Commit(Converter):

@@ -8,9 +8,9 @@ from types import CodeType
 from typing import Any, Final, TypeVar
 
 from octopii.interpreter import current_stack, local_variables
+from octopii.typed.fields.values import UNCHECKED
 from octopii.typed.tracking.adoption import Adoption, is_mutable
 from octopii.typed.tracking.nodes import Tracker, find_node
-from octopii.typed.values import UNCHECKED
 
 F = TypeVar("F", bound=Callable[..., Any])
 

@@ -3,11 +3,11 @@
 from collections import defaultdict, deque
 from typing import Any
 
-from octopii.typed.arguments import shown
-from octopii.typed.layouts import is_cached_property
+from octopii.typed.calls.arguments import shown
+from octopii.typed.encoding.layouts import is_cached_property
+from octopii.typed.fields.values import DeclaredType, plain_class
 from octopii.typed.tracking.adoption import is_mutable
 from octopii.typed.tracking.nodes import MISSING, find_node
-from octopii.typed.values import DeclaredType, plain_class
 
 MAX_DEPTH = 250
 """Maximum levels of containers and records within each other. It keeps commands below Python's recursion limit."""

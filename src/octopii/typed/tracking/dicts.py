@@ -8,7 +8,7 @@ from typing import Any, NamedTuple, Self
 
 from xxhash import xxh3_64_intdigest
 
-from octopii.typed import views
+from octopii.typed.fields import views
 from octopii.typed.tracking.nodes import MISSING, NODE_SLOTS, Container, Slots, encode, stored_key, sum_hashes_in_steps
 
 MIN_ORDER_KEYS = 16

@@ -10,8 +10,8 @@ from typing import Any, ClassVar, Final
 import msgspec
 from xxhash import xxh3_64_intdigest
 
-from octopii.typed.pydantic_models import is_model
-from octopii.typed.values import PLAIN_CLASSES, UNCHECKED, DeclaredType
+from octopii.typed.encoding.pydantic_models import is_model
+from octopii.typed.fields.values import PLAIN_CLASSES, UNCHECKED, DeclaredType
 
 MISSING: Final[Any] = object()
 HASH_MASK = (1 << 64) - 1

@@ -7,11 +7,11 @@ from itertools import chain
 from typing import Any
 
 from octopii.interpreter import attribute_reference_count, referents
-from octopii.typed.layouts import find_layout
-from octopii.typed.sorted_sets import SCALARS, SortedFrozenSet, SortedSet
+from octopii.typed.encoding.layouts import find_layout
+from octopii.typed.encoding.sorted_sets import SCALARS, SortedFrozenSet, SortedSet
+from octopii.typed.fields.values import plain_class
 from octopii.typed.tracking.nodes import find_node
 from octopii.typed.tracking.sets import PendingSet
-from octopii.typed.values import plain_class
 
 MAX_SAVED_OBJECTS = 1000
 """Pending objects that are copied before a nested command whose failure might be caught.

@@ -13,7 +13,8 @@ from typing import Any
 from xxhash import xxh3_64_intdigest
 
 from octopii.interpreter import has_builtin_setattr, replace_attribute_methods
-from octopii.typed.layouts import Layout, ObjectLayout, Values, find_layout, is_cached_property
+from octopii.typed.encoding.layouts import Layout, ObjectLayout, Values, find_layout, is_cached_property
+from octopii.typed.fields.values import PLAIN_CLASSES, UNCHECKED, DeclaredType
 from octopii.typed.tracking.dicts import DictNode
 from octopii.typed.tracking.nodes import (
     DETACHED,
@@ -28,7 +29,6 @@ from octopii.typed.tracking.nodes import (
     sum_hashes,
     summarize,
 )
-from octopii.typed.values import PLAIN_CLASSES, UNCHECKED, DeclaredType
 
 
 class RecordNode(Node):

@@ -10,10 +10,10 @@ from sortedcontainers import SortedList
 from xxhash import xxh3_64_intdigest
 
 from octopii.interpreter import caller_frame, is_at_augmented_assignment
-from octopii.typed import views
-from octopii.typed.sorted_sets import SortedFrozenSet, SortedSet, sort_key
+from octopii.typed.encoding.sorted_sets import SortedFrozenSet, SortedSet, sort_key
+from octopii.typed.fields import views
+from octopii.typed.fields.values import PLAIN_CLASSES
 from octopii.typed.tracking.nodes import NODE_SLOTS, Container, encode, stored_key, sum_hashes_in_steps
-from octopii.typed.values import PLAIN_CLASSES
 
 MIN_INDEXED_ITEMS = 32
 """Size from which a set keeps its items sorted, once their order was needed. Smaller sets are sorted each time."""

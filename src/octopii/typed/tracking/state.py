@@ -14,7 +14,8 @@ from xxhash import xxh3_64_intdigest
 
 from octopii.interpreter import current_stack, has_exception_handler, module_name
 from octopii.state_machine import Clock
-from octopii.typed import views
+from octopii.typed.fields import views
+from octopii.typed.fields.values import UNCHECKED, DeclaredType, plain_class
 from octopii.typed.local_errors import is_local_error
 from octopii.typed.snapshot import CheckedParts, SnapshotBlock, iter_blocks
 from octopii.typed.tracking import constants, pending
@@ -24,7 +25,6 @@ from octopii.typed.tracking.conversion import Converter, wrong_class
 from octopii.typed.tracking.frozen import FrozenTree
 from octopii.typed.tracking.nodes import MISSING, RECORDS, Node, Slots, Tracker, children, detach, encode, find_node
 from octopii.typed.transactional import is_active, is_declared
-from octopii.typed.values import UNCHECKED, DeclaredType, plain_class
 
 MAX_UNCOMPARED_COMMANDS = 1024
 """Commands after which class attributes are compared with their copies. The first commands are compared more often."""

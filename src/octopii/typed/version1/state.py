@@ -7,8 +7,8 @@ from typing import Any
 import msgspec
 
 from octopii.state_machine import Clock
+from octopii.typed.fields.declarations import StateField
 from octopii.typed.snapshot import SnapshotBlock, iter_blocks
-from octopii.typed.state import StateField
 from octopii.typed.tracking.frozen import FrozenTree
 from octopii.typed.version1.containers import ChangeTracker, TrackedDeque, shallow_copy, wrap_container
 from octopii.typed.version1.values import DeclaredType

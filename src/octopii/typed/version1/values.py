@@ -7,9 +7,9 @@ from typing import Any, Final
 
 import msgspec
 
-from octopii.typed.arguments import shown
-from octopii.typed.codec import Codec
-from octopii.typed.values import is_immutable, plain_class
+from octopii.typed.calls.arguments import shown
+from octopii.typed.encoding.codec import Codec
+from octopii.typed.fields.values import is_immutable, plain_class
 
 encode: Final = msgspec.msgpack.Encoder().encode
 

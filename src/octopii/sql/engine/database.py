@@ -17,12 +17,12 @@ from typing import Any, Final
 
 import apsw
 
-from octopii.sql.checkpoints import Checkpoints
+from octopii.sql.engine.checkpoints import Checkpoints
+from octopii.sql.engine.refusals import MAX_ROW_ID, Refusals
+from octopii.sql.engine.watch import Watch
 from octopii.sql.messages import Counters, Failure, PagedResult, Parameters, Result, Statement, Value
 from octopii.sql.pages import ResultTooLarge, collect_rows, drop_frames
-from octopii.sql.refusals import MAX_ROW_ID, Refusals
 from octopii.sql.tokens import first_word
-from octopii.sql.watch import Watch
 
 MAX_VALUE_BYTES = 8 << 20
 """Maximum bytes of a text, a blob or a row."""

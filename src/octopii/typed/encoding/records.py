@@ -16,7 +16,7 @@ from typing import Any, NotRequired, Required
 import msgspec
 from msgspec import UNSET
 
-from octopii.typed.hints import class_hints
+from octopii.typed.encoding.hints import class_hints
 
 # ruff: noqa: D102
 

@@ -14,11 +14,11 @@ from typing import Any, Final, Literal, Union
 
 import msgspec
 
-from octopii.typed.hints import Conversion, Hint, hint_name, split_hint, union_members
-from octopii.typed.pydantic_models import Model, is_model, is_pydantic_dataclass, resolve_field_defaults
-from octopii.typed.records import Dataclass, Record, record_from_class
-from octopii.typed.sorted_sets import with_sorted_sets
-from octopii.typed.stored_types import encode
+from octopii.typed.encoding.hints import Conversion, Hint, hint_name, split_hint, union_members
+from octopii.typed.encoding.pydantic_models import Model, is_model, is_pydantic_dataclass, resolve_field_defaults
+from octopii.typed.encoding.records import Dataclass, Record, record_from_class
+from octopii.typed.encoding.sorted_sets import with_sorted_sets
+from octopii.typed.encoding.stored_types import encode
 
 UNSET_KEY: Final = "$unset"
 """The key under which a pydantic model lists the fields that it was not given."""

@@ -17,12 +17,12 @@ import msgspec
 import xxhash
 from msgspec import inspect as declared
 
-from octopii.typed.arguments import shown
-from octopii.typed.codec import Codec, default_factory
-from octopii.typed.hints import Hint, class_hints, hint_name, split_hint, type_nodes
-from octopii.typed.layouts import Layout, ObjectLayout, find_layout, record_hints
-from octopii.typed.pydantic_models import is_model
-from octopii.typed.shapes import encode_shape, shape_from_type
+from octopii.typed.calls.arguments import shown
+from octopii.typed.encoding.codec import Codec, default_factory
+from octopii.typed.encoding.hints import Hint, class_hints, hint_name, split_hint, type_nodes
+from octopii.typed.encoding.layouts import Layout, ObjectLayout, find_layout, record_hints
+from octopii.typed.encoding.pydantic_models import is_model
+from octopii.typed.evolution.shapes import encode_shape, shape_from_type
 
 _EXAMPLES: Final[dict[Any, str]] = {
     dict: "dict[str, int]", defaultdict: "defaultdict[str, int]", OrderedDict: "OrderedDict[str, int]",

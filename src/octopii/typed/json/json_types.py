@@ -11,11 +11,11 @@ from typing import Any, ClassVar, Final, Union
 
 import msgspec
 
-from octopii.typed.exact_json import fit_to_type
-from octopii.typed.hints import Hint, annotate, split_hint, union_members
-from octopii.typed.pydantic_json import validate_exactly
-from octopii.typed.pydantic_models import by_field_name, is_model, is_pydantic_dataclass
-from octopii.typed.stored_types import StoredType, Translator
+from octopii.typed.encoding.hints import Hint, annotate, split_hint, union_members
+from octopii.typed.encoding.pydantic_models import by_field_name, is_model, is_pydantic_dataclass
+from octopii.typed.encoding.stored_types import StoredType, Translator
+from octopii.typed.json.exact_json import fit_to_type
+from octopii.typed.json.pydantic_json import validate_exactly
 
 
 class _Validated:

@@ -10,11 +10,11 @@ from typing import Any, Final
 import msgspec
 from msgspec import inspect as declared
 
-from octopii.typed.codec import Codec
-from octopii.typed.hints import split_hint
-from octopii.typed.pydantic_models import is_model
-from octopii.typed.sorted_sets import SCALARS, map_fields, sort_key
-from octopii.typed.stored_types import OrderedItems, dict_items
+from octopii.typed.encoding.codec import Codec
+from octopii.typed.encoding.hints import split_hint
+from octopii.typed.encoding.pydantic_models import is_model
+from octopii.typed.encoding.sorted_sets import SCALARS, map_fields, sort_key
+from octopii.typed.encoding.stored_types import OrderedItems, dict_items
 
 
 def _is_set(value: Any) -> bool:

@@ -8,10 +8,10 @@ from datetime import timedelta
 from decimal import Decimal
 from typing import Any, Union
 
-from octopii.typed.hints import hint_name, split_hint
-from octopii.typed.pydantic_models import is_model
-from octopii.typed.records import record_from_class
-from octopii.typed.sorted_sets import SortedFrozenSet, SortedSet
+from octopii.typed.encoding.hints import hint_name, split_hint
+from octopii.typed.encoding.pydantic_models import is_model
+from octopii.typed.encoding.records import record_from_class
+from octopii.typed.encoding.sorted_sets import SortedFrozenSet, SortedSet
 
 _OWN_FACTORIES = (int, float, bool, str, bytes, bytearray, Decimal, timedelta, list, dict, deque, Counter, OrderedDict)
 

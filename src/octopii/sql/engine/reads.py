@@ -29,7 +29,10 @@ import apsw
 import msgspec
 
 from octopii.background import BackgroundQuery, QueryInterrupted, watch_query
-from octopii.sql.database import Database
+from octopii.sql.engine.database import Database
+from octopii.sql.engine.trial import Trial
+from octopii.sql.engine.wal_limit import WalLimit
+from octopii.sql.engine.watch import Watch
 from octopii.sql.messages import (
     Conflict,
     Continue,
@@ -45,9 +48,6 @@ from octopii.sql.messages import (
 )
 from octopii.sql.pages import ResultFiles, ResultTooLarge
 from octopii.sql.tokens import first_word, tokens
-from octopii.sql.trial import Trial
-from octopii.sql.wal_limit import WalLimit
-from octopii.sql.watch import Watch
 from octopii.state_machine import Clock
 
 QUICK_CHECKS = 3

@@ -15,9 +15,13 @@ import apsw
 from octopii import BlockingClient, BlockingNode
 from octopii.client.api.calls import Calls
 from octopii.client.api.operations import check_timeout
-from octopii.sql import control, uploads
-from octopii.sql.channel import Channel, Oversized
-from octopii.sql.converters import Converter
+from octopii.sql import uploads
+from octopii.sql.client import control
+from octopii.sql.client.channel import Channel, Oversized
+from octopii.sql.client.converters import Converter
+from octopii.sql.client.mutex import TaskMutex, ThreadMutex
+from octopii.sql.client.open_transaction import OpenTransaction
+from octopii.sql.client.results import LargeResults
 from octopii.sql.exceptions import SerializationFailure, error_from_failure, result_from_reply, wrong_state_machine
 from octopii.sql.messages import (
     FOR_STATEMENT,
@@ -46,9 +50,6 @@ from octopii.sql.messages import (
     Upload,
     encode,
 )
-from octopii.sql.mutex import TaskMutex, ThreadMutex
-from octopii.sql.open_transaction import OpenTransaction
-from octopii.sql.results import LargeResults
 from octopii.sql.tokens import first_word
 from octopii.typed import ConsistencyName
 from octopii.units import Duration, to_seconds

@@ -12,10 +12,10 @@ from typing import Any, Final, Union
 
 import msgspec
 
-from octopii.typed.codec import Codec
-from octopii.typed.hints import Conversion, split_hint, union_members
-from octopii.typed.pydantic_models import Model, is_model
-from octopii.typed.records import Record, record_from_class
+from octopii.typed.encoding.codec import Codec
+from octopii.typed.encoding.hints import Conversion, split_hint, union_members
+from octopii.typed.encoding.pydantic_models import Model, is_model
+from octopii.typed.encoding.records import Record, record_from_class
 
 _PLAIN: Final = (str, int, float, bytes, bytearray, type(None))
 

@@ -13,10 +13,10 @@ from typing import Any, Final
 
 import msgspec
 
-from octopii.typed.hints import Hint, without_requirement
-from octopii.typed.pydantic_models import field_hints, is_model
-from octopii.typed.records import record_from_class
-from octopii.typed.sorted_sets import SortedSet
+from octopii.typed.encoding.hints import Hint, without_requirement
+from octopii.typed.encoding.pydantic_models import field_hints, is_model
+from octopii.typed.encoding.records import record_from_class
+from octopii.typed.encoding.sorted_sets import SortedSet
 
 Values = dict[Any, Any]
 """The values of a record by name, or by position for a tuple."""

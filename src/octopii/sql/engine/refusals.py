@@ -9,8 +9,8 @@ from typing import Final, NoReturn
 
 import apsw
 
+from octopii.sql.engine.ranking import bm25
 from octopii.sql.messages import Parameters, Value
-from octopii.sql.ranking import bm25
 from octopii.sql.tokens import first_word, tokens
 
 MAX_ROW_ID: Final = 2**63 - 1

@@ -20,12 +20,12 @@ from uuid import UUID
 
 import msgspec
 
-from octopii.typed.arguments import shown
-from octopii.typed.codec import Codec
-from octopii.typed.layouts import find_layout
-from octopii.typed.pydantic_models import is_model
-from octopii.typed.shapes import UNSET_KEY, Shape, ShapeNode, alternatives, shape_from_type, type_text
-from octopii.typed.sorted_sets import SortedFrozenSet, SortedSet
+from octopii.typed.calls.arguments import shown
+from octopii.typed.encoding.codec import Codec
+from octopii.typed.encoding.layouts import find_layout
+from octopii.typed.encoding.pydantic_models import is_model
+from octopii.typed.encoding.sorted_sets import SortedFrozenSet, SortedSet
+from octopii.typed.evolution.shapes import UNSET_KEY, Shape, ShapeNode, alternatives, shape_from_type, type_text
 
 UNKNOWN: Final[Shape] = [ShapeNode("Any")]
 """The shape of what was stored without one."""

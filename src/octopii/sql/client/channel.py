@@ -10,6 +10,8 @@ import msgspec
 from octopii.client.api.calls import Calls, query_kind, result_bytes
 from octopii.client.core.pins import Pin
 from octopii.errors import ApplyFailed, CommandError, OctopiiError, OutcomeUnknown, QueryNotSupported, TooLarge
+from octopii.sql.client.results import query_alone
+from octopii.sql.client.turn import Turn
 from octopii.sql.exceptions import error_from_failure, wrong_state_machine
 from octopii.sql.messages import (
     FOR_STATEMENT,
@@ -27,8 +29,6 @@ from octopii.sql.messages import (
     decode_reply,
     encode,
 )
-from octopii.sql.results import query_alone
-from octopii.sql.turn import Turn
 from octopii.typed import ConsistencyName
 
 MAX_MESSAGE_BYTES = 12 << 20

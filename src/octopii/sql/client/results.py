@@ -1,4 +1,4 @@
-"""The client's side of slow queries and of results that come in pages (`pages.py` describes them)."""
+"""The client's side of slow queries and of results that come in pages (`sql/pages.py` describes them)."""
 
 import sqlite3
 import weakref

@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from octopii.typed.exact_json import exact_float, map_fractions
+from octopii.typed.json.exact_json import exact_float, map_fractions
 
 
 def validate_exactly(adapter: Any, data: Any, options: Mapping[str, Any]) -> Any:

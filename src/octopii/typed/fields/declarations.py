@@ -10,8 +10,8 @@ from typing import Any, ClassVar
 import msgspec
 
 from octopii.compat.init_state import init_annotations
-from octopii.typed.arguments import own_annotations, resolve_annotations
-from octopii.typed.values import DeclaredType
+from octopii.typed.calls.arguments import own_annotations, resolve_annotations
+from octopii.typed.fields.values import DeclaredType
 
 
 class StateField(msgspec.Struct, frozen=True):

@@ -12,7 +12,7 @@ from typing import TypeVar
 import xxhash
 from msgspec import Struct
 
-from octopii.sql.database import Database, NeedsFreshRun
+from octopii.sql.engine.database import Database, NeedsFreshRun
 from octopii.sql.messages import Conflict, Expected, Failure, PagedResult, Result, Statement, Transaction, Tried, encode
 from octopii.sql.uploads import BadBlock, UploadFile
 

@@ -21,10 +21,10 @@ from typing import Any
 import msgspec
 from msgspec import UNSET
 
-from octopii.typed.hints import class_hints
-from octopii.typed.pydantic_fields import UNTYPED, field_hint
-from octopii.typed.records import Dataclass, Record
-from octopii.typed.sorted_sets import SortedSet
+from octopii.typed.encoding.hints import class_hints
+from octopii.typed.encoding.pydantic_fields import UNTYPED, field_hint
+from octopii.typed.encoding.records import Dataclass, Record
+from octopii.typed.encoding.sorted_sets import SortedSet
 
 # ruff: noqa: D102
 

@@ -31,9 +31,9 @@ import msgspec
 from octopii.errors import MAX_ARGUMENTS_BYTES, CommandError
 from octopii.log_text import get_logger
 from octopii.state_machine import StateMachine
-from octopii.typed.codec import Codec, Decode
-from octopii.typed.losses import untyped_check
-from octopii.typed.ordering import OrderedCodec, encode_sorted
+from octopii.typed.calls.losses import untyped_check
+from octopii.typed.calls.ordering import OrderedCodec, encode_sorted
+from octopii.typed.encoding.codec import Codec, Decode
 from octopii.typed.transactional import is_active
 
 logger: Final = get_logger("octopii.client")

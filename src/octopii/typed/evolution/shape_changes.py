@@ -7,7 +7,7 @@ optional and are required now, are left to the decoder: it refuses the values th
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
-from octopii.typed.shapes import UNSET_KEY, Shape, ShapeField, ShapeNode, alternatives, type_text
+from octopii.typed.evolution.shapes import UNSET_KEY, Shape, ShapeField, ShapeNode, alternatives, type_text
 
 MAX_SHOWN_CHANGES = 5
 """Changes that one message lists. The text of a failure is cut, and its remedy comes last."""

@@ -13,7 +13,7 @@ from typing import Annotated, Any, Literal, Union
 import msgspec
 from msgspec import Meta
 
-from octopii.typed.hints import Conversion, annotate, split_hint
+from octopii.typed.encoding.hints import Conversion, annotate, split_hint
 
 _BOUNDS = ("gt", "ge", "lt", "le")
 _LENGTHS = ("min_length", "max_length")

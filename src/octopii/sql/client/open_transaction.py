@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final
 
-from octopii.sql.control import savepoint_name
+from octopii.sql.client.control import savepoint_name
 from octopii.sql.messages import Block, Expected, Result, Statement, Transaction, Tried, encode
 
 _DROPPED: Final = (

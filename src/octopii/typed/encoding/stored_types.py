@@ -16,11 +16,11 @@ from typing import Annotated, Any, Final, Generic, Literal, NamedTuple, TypeVar,
 
 import msgspec
 
-from octopii.typed.factories import default_factory, require_factory
-from octopii.typed.hints import Conversion, Hint, annotate, hint_name, split_hint, union_members
-from octopii.typed.pydantic_models import Model, is_model, is_pydantic_dataclass, resolve_field_defaults
-from octopii.typed.records import Dataclass, Record, default_filler, record_from_class
-from octopii.typed.sorted_sets import SortedFrozenSet, SortedSet
+from octopii.typed.encoding.factories import default_factory, require_factory
+from octopii.typed.encoding.hints import Conversion, Hint, annotate, hint_name, split_hint, union_members
+from octopii.typed.encoding.pydantic_models import Model, is_model, is_pydantic_dataclass, resolve_field_defaults
+from octopii.typed.encoding.records import Dataclass, Record, default_filler, record_from_class
+from octopii.typed.encoding.sorted_sets import SortedFrozenSet, SortedSet
 
 T = TypeVar("T")
 Convert = Callable[[Any], Any]

@@ -7,10 +7,10 @@ from typing import Any, Final
 import msgspec
 from msgspec.inspect import CustomType
 
-from octopii.typed.factories import default_factory
-from octopii.typed.hints import type_nodes
-from octopii.typed.pydantic_models import is_model
-from octopii.typed.stored_types import COLLECTIONS, StoredType, Translator, encode
+from octopii.typed.encoding.factories import default_factory
+from octopii.typed.encoding.hints import type_nodes
+from octopii.typed.encoding.pydantic_models import is_model
+from octopii.typed.encoding.stored_types import COLLECTIONS, StoredType, Translator, encode
 
 __all__ = ["Codec", "Decode", "default_factory"]
 

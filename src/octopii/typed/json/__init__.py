@@ -1,0 +1,1 @@
+"""Declared types as JSON, for HTTP and the command line."""
