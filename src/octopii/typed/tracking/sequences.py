@@ -315,7 +315,7 @@ class TrackedDeque(SequenceNode, deque[Any]):
         self._splice(index, index + 1, [])
         return value
 
-    def rotate(self, steps: int = 1, /) -> None:
+    def rotate(self, steps: SupportsIndex = 1, /) -> None:
         """Move items from the end to the front."""
         length = len(self)
         cut = -operator.index(steps) % (length or 1)
