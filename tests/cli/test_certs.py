@@ -2,14 +2,18 @@
 
 import json
 import stat
+from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import Mock
 
+import pytest
 from cryptography import x509
 from typer.testing import CliRunner
 
 from octopii.cli.certs import certs
 from octopii.net.certificates import read_hosts
 from tests.cli.processes import invoke, one_line
+from tests.node.authorities import ODD_NAMES, ROOT, Issued
 
 
 def test_certificates_are_made_and_named(tmp_path: Path) -> None:
@@ -138,3 +142,39 @@ def test_odd_input_gets_one_line(tmp_path: Path) -> None:
     ):
         assert option in one_line(invoke("certs", *arguments))
     assert sorted(path.name for path in tmp_path.iterdir()) == ["ca.key", "ca.pem"]
+
+
+def test_a_certificate_without_alternative_names_is_shown_and_renewed(tmp_path: Path) -> None:
+    """An authority has no such names, and neither has a certificate that another tool has issued with it."""
+    holder = Issued(ROOT, subject="CN=node-1")
+    for name, each in (("ca", ROOT), ("node-1", holder)):
+        (tmp_path / f"{name}.pem").write_bytes(each.pem)
+        (tmp_path / f"{name}.key").write_bytes(each.key_pem)
+    shown = CliRunner().invoke(certs, ["show", "--json", "--dir", str(tmp_path)])
+    assert [row["name"] for row in json.loads(shown.output)] == ["root", "node-1"]
+    assert CliRunner().invoke(certs, ["renew", "node-1", "--dir", str(tmp_path)]).exit_code == 0
+    assert read_hosts((tmp_path / "node-1.pem").read_bytes()) == []
+
+
+@pytest.mark.parametrize(
+    ("content", "text"),
+    [
+        (lambda: b"hello", "{} is not a certificate"),
+        (lambda: ROOT.with_odd_version(ROOT.pem), "cannot read the certificate {}"),
+        (lambda: Issued(None, subject="CN=a", extensions=ODD_NAMES["EDI party"]).pem, "cannot read the certificate {}"),
+        (lambda: ROOT.pem + ROOT.with_odd_version(ROOT.revocation_list()), "cannot read the revocation list in {}"),
+    ],
+    ids=["text", "version", "names", "list"],
+)
+def test_show_says_what_it_cannot_read(tmp_path: Path, content: Callable[[], bytes], text: str) -> None:
+    """Only a file without a certificate is called "not a certificate"."""
+    (tmp_path / "ca.pem").write_bytes(content())
+    shown = CliRunner().invoke(certs, ["show", "--dir", str(tmp_path)])
+    assert (shown.exit_code, text.format(tmp_path / "ca.pem") in shown.output) == (2, True)
+
+
+def test_init_does_not_blame_the_name_for_other_errors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An error that nobody expects keeps its text and its traceback."""
+    error = ValueError("a new rule of the library")
+    monkeypatch.setattr("octopii.net.certificates.create_authority", Mock(side_effect=error))
+    assert CliRunner().invoke(certs, ["init", "--dir", str(tmp_path)]).exception is error

@@ -12,12 +12,22 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
-from cryptography.x509.oid import ExtendedKeyUsageOID
+from cryptography.x509.oid import ExtendedKeyUsageOID, ExtensionOID
+
+from octopii.net.pem import Block, parse
 
 SERVER, CLIENT = ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH
 
 NODES = "*.octopii.shop.svc"
 MAPPING: dict[str, Any] = {"tls_node_names": [NODES], "tls_clients": {"app.shop": "write", "ops.shop": "admin"}}
+
+ODD_NAMES = {
+    what: [x509.UnrecognizedExtension(ExtensionOID.SUBJECT_ALTERNATIVE_NAME, bytes.fromhex(der))]
+    for what, der in {"no name": "3000", "EDI party": "3007a505a1030c0161"}.items()
+}
+"""Alternative names that OpenSSL accepts, and that `cryptography` may refuse."""
+
+_ECDSA_WITH_SHA256 = bytes.fromhex("300a06082a8648ce3d040302")
 
 _versions = itertools.count()
 
@@ -40,6 +50,7 @@ class Issued:
         key: Any = None,
         serial: int = 0,
         is_authority: bool = False,
+        extensions: Sequence[x509.ExtensionType] = (),
     ) -> None:
         self.issuer, self.key = issuer, key or ec.generate_private_key(ec.SECP256R1())
         name, serial = x509.Name.from_rfc4514_string(subject), serial or x509.random_serial_number()
@@ -51,6 +62,8 @@ class Issued:
             builder = builder.add_extension(x509.SubjectAlternativeName(found), critical=not subject)
         if usages and not is_authority:
             builder = builder.add_extension(x509.ExtendedKeyUsage(usages), critical=False)
+        for extension in extensions:
+            builder = builder.add_extension(extension, critical=False)
         self.certificate = builder.sign((issuer or self).key, hashes.SHA256())
         self.pem = self.certificate.public_bytes(Encoding.PEM)
 
@@ -71,6 +84,18 @@ class Issued:
             entry = x509.RevokedCertificateBuilder(each.certificate.serial_number, in_days(-0.01))
             builder = builder.add_revoked_certificate(entry.build())
         return builder.sign(self.key, hashes.SHA256()).public_bytes(Encoding.PEM)
+
+    def with_odd_version(self, pem: bytes) -> bytes:
+        """Sign a certificate or a revocation list again, with a version that only OpenSSL accepts."""
+        [(label, der)] = parse(pem)
+        if label == "CERTIFICATE":
+            content = x509.load_der_x509_certificate(der).tbs_certificate_bytes.replace(b"\2\1\2", b"\2\1\1", 1)
+        else:
+            content = x509.load_der_x509_crl(der).tbs_certlist_bytes.replace(b"\2\1\1", b"\2\1\0", 1)
+        signature = b"\0" + self.key.sign(content, ec.ECDSA(hashes.SHA256()))
+        body = content + _ECDSA_WITH_SHA256 + bytes([3, len(signature)]) + signature
+        length = len(body).to_bytes(1 if len(body) < 256 else 2)
+        return Block(label, bytes([0x30, 0x80 + len(length)]) + length + body).encode()
 
 
 def authority(name: str, issuer: Issued | None = None, days: tuple[float, float] = (-900, 900)) -> Issued:

@@ -2,6 +2,7 @@
 
 import base64
 import os
+import re
 import ssl
 import textwrap
 import time
@@ -10,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.hazmat.primitives.serialization import (
     BestAvailableEncryption,
@@ -22,9 +24,10 @@ from cryptography.hazmat.primitives.serialization import (
 
 from octopii import Config, ConfigError
 from octopii.net import pem, tls
+from octopii.net.inspection import find_fault
 from octopii.node.certificate import SECONDS_PER_DAY, NodeTls, server_context
 from octopii.wire.access import CertificateFields, NameMapping
-from tests.node.authorities import CLIENT, MAPPING, NODES, ROOT, SERVER, TEAM, Issued, authority, mount
+from tests.node.authorities import CLIENT, MAPPING, NODES, ODD_NAMES, ROOT, SERVER, TEAM, Issued, authority, mount
 
 NODE = Issued(TEAM, NODES)
 OTHER = authority("other", ROOT)
@@ -231,6 +234,62 @@ def test_a_node_warns_of_all_that_its_certificate_needs(tmp_path: Path) -> None:
     assert start(tmp_path, ca=ending.pem + TEAM.pem).warning(now) == ""
     renewed = Issued(ROOT, subject="CN=ending", key=ending.key, is_authority=True)
     assert start(tmp_path, holder, ca=renewed.pem).warning(now) == ""
+
+
+@pytest.mark.parametrize("names", ["absent", *ODD_NAMES])
+def test_the_warning_does_not_depend_on_alternative_names(tmp_path: Path, names: str) -> None:
+    """Neither does the error for a certificate that has expired."""
+    holder = Issued(TEAM, subject="CN=node-1", days=(-80, 1), extensions=ODD_NAMES.get(names, ()))
+    warning = start(tmp_path, holder, PEERS).warning(time.time())
+    assert warning.endswith("expires in 24 hours: run octopii certs renew node-1, and replace it")
+    expired = Issued(TEAM, subject="CN=node-1", days=(-80, -1), extensions=ODD_NAMES.get(names, ()))
+    assert "has expired" in find_fault(expired.certificate.public_bytes(Encoding.DER), time.time(), is_node=False)
+
+
+def test_a_node_warns_if_it_cannot_read_when_something_expires(tmp_path: Path) -> None:
+    """It starts, because OpenSSL accepts the files. An expiry that it does know of comes first."""
+    now, odd_team = time.time(), ROOT.with_odd_version(TEAM.pem)
+    own = start(tmp_path, chain=TEAM.with_odd_version(NODE.pem)).warning(now)
+    assert re.search(r"cannot read the certificate \S+tls.crt \(.*version.*\), so it cannot warn", own)
+    for files, text in (
+        (
+            {"ca": TEAM.pem + TEAM.with_odd_version(TEAM.revocation_list())},
+            r"cannot read a revocation list in \S+ca.crt",
+        ),
+        ({"ca": odd_team, "chain": NODE.pem}, "cannot read the authority 'CN=team'"),
+        ({"ca": ROOT.with_odd_version(ROOT.pem)}, "cannot read the authority 'CN=root'"),
+    ):
+        context = start(tmp_path, **files)
+        assert re.search(text, context.warning(now))
+        assert "tls.crt of node 1 expires in 24 hours" in context.warning(now + 89 * SECONDS_PER_DAY)
+
+
+def test_an_authority_that_is_not_needed_may_be_unreadable(tmp_path: Path) -> None:
+    """Bundles of public authorities have such certificates."""
+    assert start(tmp_path, ca=ROOT.with_odd_version(OTHER.pem) + TEAM.pem).warning(time.time()) == ""
+
+
+def test_a_node_follows_an_authority_that_has_changed_its_key(tmp_path: Path) -> None:
+    """The certificate for the new key has the same subject and issuer, but the root above it counts too."""
+
+    def key_ids(own: bytes, issuer: bytes) -> list[x509.ExtensionType]:
+        return [x509.SubjectKeyIdentifier(own), x509.AuthorityKeyIdentifier(issuer, None, None)]
+
+    old = Issued(None, subject="CN=root", days=(-900, 1), is_authority=True, extensions=key_ids(b"old", b"old"))
+    new = Issued(old, subject="CN=root", is_authority=True, extensions=key_ids(b"new", b"old"))
+    holder = Issued(new, NODES, extensions=key_ids(b"node", b"new"))
+    assert "ca.crt of node 1 expires in 24 hours" in start(tmp_path, holder, ca=old.pem).warning(time.time())
+
+
+def test_a_revocation_list_that_only_openssl_reads_is_used(tmp_path: Path) -> None:
+    """A running node takes the new files as it would at its start, and the other lists still end connections."""
+    context, client = start(tmp_path), Issued(OTHER, "app.shop")
+    first, odd = context.current(), TEAM.with_odd_version(TEAM.revocation_list())
+    mount(tmp_path, NODE, ca=TEAM.pem + OTHER.pem + odd + OTHER.revocation_list(client))
+    assert context.current() is not first
+    assert "cannot read a revocation list" in context.warning(time.time())
+    fields = CertificateFields(issuer="other", serial=client.certificate.serial_number, valid_until=2)
+    assert "was revoked" in context.fault_of(NameMapping().identify(fields), 1)
 
 
 def test_a_node_does_not_switch_to_a_certificate_that_fails(tmp_path: Path) -> None:

@@ -36,6 +36,8 @@ certs: Final = typer.Typer(
 REPLACED = "replaced"
 """Subdirectory for certificates that were renewed or revoked."""
 
+_MAX_NAME_BYTES = 64  # the limit of a common name in RFC 5280
+
 _TOO_MANY_DAYS = "--days is too large: a certificate has to end before the year 10000"
 
 DirectoryOption = Annotated[
@@ -88,10 +90,11 @@ def init(
     """
     from octopii.net.certificates import create_authority
 
+    encoded = name.encode(errors="replace")
+    if encoded.decode() != name or not 1 <= len(encoded) <= _MAX_NAME_BYTES:
+        fail(f"--name has to be text of 1 to {_MAX_NAME_BYTES} bytes, not {name!r}", EXIT_USAGE)
     try:
         certificate, key = create_authority(name=name, now=_now(), days=days)
-    except ValueError:
-        fail(f"--name has to be text of 1 to 64 bytes, not {name!r}", EXIT_USAGE)
     except OverflowError:
         fail(_TOO_MANY_DAYS, EXIT_USAGE)
     try:
@@ -199,8 +202,11 @@ def show(directory: DirectoryOption = Path("certs"), as_json: JsonOption = False
     from octopii.net.inspection import read_revoked
 
     _read_certificate(directory / "ca.pem")
-    revoked, now = read_revoked(_read(directory / "ca.pem")), _now()
-    rows = []
+    try:
+        revoked = read_revoked(_read(directory / "ca.pem"))
+    except ValueError as error:
+        fail(f"cannot read the revocation list in {directory / 'ca.pem'}: {error}", EXIT_USAGE)
+    rows, now = [], _now()
     for path in [directory / "ca.pem", *_issued(directory)]:
         found = _read_certificate(path)
         end = datetime.datetime.fromtimestamp(found.valid_until, datetime.UTC)
@@ -256,11 +262,15 @@ def _read_certificate(path: Path) -> CertificateFields:
     from octopii.net.inspection import read_fields
 
     try:
-        return read_fields(PemFile(str(path)).certificates()[0].der)
+        der = PemFile(str(path)).certificates()[0].der
     except OSError as error:
         fail(f"cannot read {path}: {error.strerror}; octopii certs show lists what is there", EXIT_USAGE)
     except ValueError as error:
         fail(f"{path} is not a certificate: {error}", EXIT_USAGE)
+    try:
+        return read_fields(der)
+    except ValueError as error:
+        fail(f"cannot read the certificate {path}: {error}; inspect it with: openssl x509 -text -in FILE", EXIT_USAGE)
 
 
 def _read_authority(directory: Path) -> tuple[bytes, bytes]:

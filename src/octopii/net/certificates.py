@@ -72,7 +72,11 @@ def issue_certificate(
 
 def read_hosts(pem: bytes) -> list[str]:
     """Return the `hosts` of a certificate. Raises `ValueError`."""
-    names = x509.load_pem_x509_certificate(pem).extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    extensions = x509.load_pem_x509_certificate(pem).extensions
+    try:
+        names = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    except x509.ExtensionNotFound:
+        return []
     return [str(name.value) for name in names][1:]
 
 

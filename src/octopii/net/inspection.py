@@ -5,8 +5,8 @@
 
 import datetime
 import warnings
-from collections.abc import Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from typing import NamedTuple, TypeVar
 
 from cryptography import x509
@@ -19,16 +19,26 @@ from octopii.wire.access import CertificateFields
 _Extension = TypeVar("_Extension", bound=x509.ExtensionType)
 
 
+@contextmanager
+def _refusals_as_value_errors() -> Iterator[None]:
+    """`cryptography` refuses some files that OpenSSL accepts, and not all of its errors for that are a `ValueError`."""
+    try:
+        yield
+    except (x509.InvalidVersion, x509.DuplicateExtension, x509.UnsupportedGeneralNameType) as error:
+        raise ValueError(str(error)) from error
+
+
+@_refusals_as_value_errors()
 def read_fields(der: bytes) -> CertificateFields:
     """Return what a certificate states. Raises `ValueError`."""
     certificate = x509.load_der_x509_certificate(der)
     units = certificate.subject.get_attributes_for_oid(NameOID.ORGANIZATIONAL_UNIT_NAME)
-    alternatives = _extension(certificate, x509.SubjectAlternativeName) or x509.SubjectAlternativeName([])
+    alternatives = _extension(certificate, x509.SubjectAlternativeName) or ()
     return CertificateFields(
         common_name=_common_name(certificate.subject),
         units=[str(unit.value) for unit in units],
-        dns_names=alternatives.get_values_for_type(x509.DNSName),
-        ip_addresses=[str(address) for address in alternatives.get_values_for_type(x509.IPAddress)],
+        dns_names=[name.value for name in alternatives if isinstance(name, x509.DNSName)],
+        ip_addresses=[str(name.value) for name in alternatives if isinstance(name, x509.IPAddress)],
         issuer=_common_name(certificate.issuer),
         serial=certificate.serial_number,
         valid_until=certificate.not_valid_after_utc.timestamp(),
@@ -54,8 +64,15 @@ def read_revoked(authority: bytes) -> frozenset[int]:
 
 def revoked_certificates(revocation_lists: Iterable[bytes]) -> frozenset[tuple[str, int]]:
     """Return the issuer's common name and the serial number of all in these lists (DER). Raises `ValueError`."""
-    lists = [(each, _common_name(each.issuer)) for each in map(x509.load_der_x509_crl, revocation_lists)]
+    lists = [(each, _common_name(each.issuer)) for each in map(_load_revocation_list, revocation_lists)]
     return frozenset((issuer, revoked.serial_number) for each, issuer in lists for revoked in each)
+
+
+@_refusals_as_value_errors()
+def _load_revocation_list(der: bytes) -> x509.CertificateRevocationList:
+    loaded = x509.load_der_x509_crl(der)
+    _ = loaded.issuer  # a name is parsed when it is first used
+    return loaded
 
 
 def format_time(seconds: float) -> str:
@@ -66,15 +83,20 @@ def format_time(seconds: float) -> str:
 def find_fault(der: bytes, now: float, *, is_node: bool) -> str:
     """Return why nobody accepts this certificate, whatever its issuer, as the end of a sentence; empty if not so."""
     try:
-        certificate = x509.load_der_x509_certificate(der)
-        usages = _extension(certificate, x509.ExtendedKeyUsage)
-    except ValueError:  # OpenSSL is less strict, and it decides
+        return _find_fault(der, now, is_node=is_node)
+    except ValueError:  # OpenSSL is less strict, and the caller reports its error
         return ""
+
+
+@_refusals_as_value_errors()
+def _find_fault(der: bytes, now: float, *, is_node: bool) -> str:
+    certificate = x509.load_der_x509_certificate(der)
     start, end = certificate.not_valid_before_utc.timestamp(), certificate.not_valid_after_utc.timestamp()
     if end <= now:
         return f"has expired at {format_time(end)}; renew it"
     if now < start:
         return f"is not valid before {format_time(start)}, and it is {format_time(now)}; check the clock of this host"
+    usages = _extension(certificate, x509.ExtendedKeyUsage)
     needed = {"serverAuth": ExtendedKeyUsageOID.SERVER_AUTH} if is_node else {}
     needed["clientAuth"] = ExtendedKeyUsageOID.CLIENT_AUTH
     if missing := [name for name, usage in needed.items() if usages is not None and usage not in usages]:
@@ -86,6 +108,7 @@ def find_fault(der: bytes, now: float, *, is_node: bool) -> str:
     return ""
 
 
+@_refusals_as_value_errors()
 def read_issuer(der: bytes) -> str:
     """Return the name of a certificate's issuer. Raises `ValueError`."""
     return x509.load_der_x509_certificate(der).issuer.rfc4514_string()
@@ -100,22 +123,29 @@ class Validity(NamedTuple):
     is_in_ca_file: bool
 
 
+class Validities(NamedTuple):
+    """The lifetimes of a certificate and of what it depends on, as far as they can be read."""
+
+    common_name: str
+    found: list[Validity]
+    """The first is that of the certificate itself."""
+    unread_authority: str
+    """The name of the issuer at which the path ends before it has reached the CA file; empty if it gets there."""
+    list_error: str
+    """Why a revocation list cannot be read; empty if all can."""
+
+
+@_refusals_as_value_errors()
 def read_validities(
     chain: Sequence[bytes], authorities: Sequence[bytes], revocation_lists: Sequence[bytes]
-) -> list[Validity]:
-    """Return the validity of `chain[0]`, and then of all that it depends on. All are DER. Raises `ValueError`.
+) -> Validities:
+    """Return the validity of `chain[0]`, and then of all that it depends on. All are DER.
 
-    Other authorities do not count, such as the previous one during a rotation.
+    Other authorities do not count, such as the previous one during a rotation. No extension is read, so an unusual one
+    hides no expiry. Raises `ValueError` if `chain[0]` cannot be read.
     """
-    trusted, path = _load_readable(authorities), [x509.load_der_x509_certificate(chain[0])]
-    candidates = [*trusted, *_load_readable(chain[1:])]
-    while path[-1].issuer != path[-1].subject:
-        issuers = [each for each in candidates if each not in path and has_issued(each, path[-1])]
-        if path[-1] in trusted:  # OpenSSL does not return to the chain
-            issuers = [each for each in issuers if each in trusted]
-        if not issuers:
-            break
-        path.append(max(issuers, key=lambda each: (each in trusted, each.not_valid_after_utc)))
+    own, trusted = x509.load_der_x509_certificate(chain[0]), _load_readable(authorities)
+    path = _find_path(own, trusted, _load_readable(chain[1:]))
     found = [
         Validity(
             f"the authority {each.subject.rfc4514_string()!r}",
@@ -125,12 +155,33 @@ def read_validities(
         )
         for each in path
     ]
-    lists = [
-        Validity("the revocation list", each.last_update_utc.timestamp(), each.next_update_utc.timestamp(), True)
-        for each in map(x509.load_der_x509_crl, revocation_lists)
-        if each.issuer == path[0].issuer and each.next_update_utc is not None
-    ]
-    return found + sorted(lists, key=lambda each: each.end)[-1:]
+    lists, list_error = [], ""
+    for der in revocation_lists:
+        try:
+            each = _load_revocation_list(der)
+        except ValueError as error:
+            list_error = str(error)
+            continue
+        if each.issuer == own.issuer and each.next_update_utc is not None:
+            start, end = each.last_update_utc.timestamp(), each.next_update_utc.timestamp()
+            lists.append(Validity("the revocation list", start, end, True))
+    found += sorted(lists, key=lambda each: each.end)[-1:]
+    unread_authority = "" if path[-1] in trusted else repr(path[-1].issuer.rfc4514_string())
+    return Validities(_common_name(own.subject), found, unread_authority, list_error)
+
+
+def _find_path(
+    own: x509.Certificate, trusted: Sequence[x509.Certificate], intermediates: Sequence[x509.Certificate]
+) -> list[x509.Certificate]:
+    """Return a certificate and the authorities above it, as OpenSSL chooses them."""
+    path = [own]
+    while path[-1] not in trusted or path[-1].issuer != path[-1].subject:
+        candidates = trusted if path[-1] in trusted else [*trusted, *intermediates]  # no way leads back to the chain
+        issuers = [each for each in candidates if each not in path and has_issued(each, path[-1])]
+        if not issuers:
+            break
+        path.append(max(issuers, key=lambda each: (each in trusted, each.not_valid_after_utc)))
+    return path
 
 
 def _load_readable(certificates: Iterable[bytes]) -> list[x509.Certificate]:
@@ -138,8 +189,10 @@ def _load_readable(certificates: Iterable[bytes]) -> list[x509.Certificate]:
     loaded = []
     with warnings.catch_warnings(action="ignore"):
         for der in certificates:
-            with suppress(ValueError, x509.InvalidVersion):
-                loaded.append(x509.load_der_x509_certificate(der))
+            with suppress(ValueError), _refusals_as_value_errors():  # if it is needed, the path ends too early
+                certificate = x509.load_der_x509_certificate(der)
+                _ = certificate.subject, certificate.issuer  # names are parsed when they are first used
+                loaded.append(certificate)
     return loaded
 
 

@@ -15,7 +15,7 @@ import ssl
 import stat
 import time
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, Final
 
 import msgspec
@@ -163,6 +163,17 @@ def _fields_from_ssl(certificate: Mapping[str, Any]) -> CertificateFields:
     )
 
 
+def _read_revoked(context: LoadedContext) -> frozenset[tuple[str, int]]:
+    """Skip a list that only OpenSSL can read: it still counts for new connections, and a node warns of it."""
+    from octopii.net.inspection import revoked_certificates
+
+    revoked: frozenset[tuple[str, int]] = frozenset()
+    for each in context.revocation_lists:
+        with suppress(ValueError):
+            revoked |= revoked_certificates([each])
+    return revoked
+
+
 class TlsContext:
     """The TLS context of one side, which follows its files. Raises `ConfigError` if they cannot be used at first."""
 
@@ -186,17 +197,15 @@ class TlsContext:
         """Return the context for a new connection. Reads the files again if they have changed."""
         versions = self.files.versions()
         if versions != self._versions or time.monotonic() >= self._retry_at:
-            from octopii.net.inspection import revoked_certificates
-
             self._retry_delay = 2 * self._retry_delay if versions == self._versions else RETRY_SECONDS
             self._versions = versions  # first, because the files may change again while they are read
             try:
                 context = self._load()
-                revoked = revoked_certificates(context.revocation_lists)
             except (ConfigError, ValueError) as error:  # for example, the key is not replaced yet
                 self.problem = f"{error}; the earlier files remain in use"
                 self._retry_at = time.monotonic() + self._retry_delay
             else:
+                revoked = _read_revoked(context)
                 self._context, self._revoked, self.problem, self._retry_at = context, revoked, "", math.inf
         return self._context
 

@@ -50,6 +50,7 @@ class NodeTls(TlsContext):
         self._certificate = b""
         self._fault = ""
         self._deadlines: list[_Deadline] = []
+        self._unread_warning = ""
         paths = config.tls_ca_file, config.tls_certificate_file, config.tls_key_file
         files = TlsFiles(*(resolve_path(path) for path in paths if path is not None))
         super().__init__(protocol, files, NameMapping(config.tls_node_names, config.tls_clients))
@@ -58,13 +59,14 @@ class NodeTls(TlsContext):
         server = load_context(ssl.PROTOCOL_TLS_SERVER, self.files, self._names)
         client = load_context(ssl.PROTOCOL_TLS_CLIENT, self.files, self._names)
         context = server if self._protocol == ssl.PROTOCOL_TLS_SERVER else client
-        deadlines = self._read_deadlines(context)
+        deadlines, unread = self._read_deadlines(context)
         fault = self._check_handshake(server, client, deadlines)
         # With the same certificate, only the CA file has changed. Its revocations have to count.
         if fault and not self._is_alone and context.chain[0] != self._certificate:
             raise ConfigError(fault, field="tls_certificate_file")
         context.verify_mode = self._verify_mode
         self._certificate, self._fault, self._deadlines = context.chain[0], fault, deadlines
+        self._unread_warning = unread
         return context
 
     def _check_handshake(self, server: LoadedContext, client: LoadedContext, deadlines: list[_Deadline]) -> str:
@@ -111,26 +113,42 @@ class NodeTls(TlsContext):
             "and a key that TLS 1.3 supports"
         )
 
-    def _read_deadlines(self, context: LoadedContext) -> list[_Deadline]:
-        from octopii.net.inspection import read_fields, read_validities
+    def _read_deadlines(self, context: LoadedContext) -> tuple[list[_Deadline], str]:
+        """Return the deadlines, and a warning if some cannot be read. That is no fault, because OpenSSL decides."""
+        from octopii.net.inspection import read_validities
 
-        files, deadlines = self.files, []
-        with suppress(ValueError):  # OpenSSL is less strict, and it decides
-            name = read_fields(context.chain[0]).common_name
-            renew = (
-                "check what renews it"
-                if self._config.tls_node_names
-                else f"run octopii certs renew {name}, and replace it"
+        files, node, deadlines = self.files, f"node {self._config.node_id}", []
+        try:
+            validities = read_validities(context.chain, context.authorities, context.revocation_lists)
+        except ValueError as error:
+            return [], (
+                f"{node} cannot read the certificate {files.certificate} ({error}), so it cannot warn before it "
+                "expires; issue one that follows RFC 5280"
             )
-            for number, each in enumerate(
-                read_validities(context.chain, context.authorities, context.revocation_lists)
-            ):
-                file = files.ca if each.is_in_ca_file else files.certificate
-                what = f"{each.what} in {file}" if number else f"the certificate {files.certificate}"
-                notice = min(EXPIRY_WARNING_DAYS * SECONDS_PER_DAY, EXPIRY_WARNING_SHARE * (each.end - each.start))
-                remedy = "replace it with its successor" if number else renew
-                deadlines.append(_Deadline(each.end - notice, each.end, what, remedy))
-        return sorted(deadlines, key=lambda deadline: deadline.end)
+        renew = (
+            "check what renews it"
+            if self._config.tls_node_names
+            else f"run octopii certs renew {validities.common_name}, and replace it"
+        )
+        for number, each in enumerate(validities.found):
+            file = files.ca if each.is_in_ca_file else files.certificate
+            what = f"{each.what} in {file}" if number else f"the certificate {files.certificate}"
+            notice = min(EXPIRY_WARNING_DAYS * SECONDS_PER_DAY, EXPIRY_WARNING_SHARE * (each.end - each.start))
+            remedy = "replace it with its successor" if number else renew
+            deadlines.append(_Deadline(each.end - notice, each.end, what, remedy))
+        unread = ""
+        if validities.list_error:
+            unread = (
+                f"{node} cannot read a revocation list in {files.ca} ({validities.list_error}), so it cannot warn "
+                "before the list expires, or close the open connections of certificates in it; "
+                "issue a list that follows RFC 5280"
+            )
+        elif validities.unread_authority:
+            unread = (
+                f"{node} cannot read the authority {validities.unread_authority} of {files.certificate}, or check its "
+                "signature, so it cannot warn before that authority expires; use one that follows RFC 5280"
+            )
+        return sorted(deadlines, key=lambda deadline: deadline.end), unread
 
     def warning(self, now: float) -> str:
         """Return what an operator has to do about the files; empty if nothing."""
@@ -139,7 +157,7 @@ class NodeTls(TlsContext):
         for warn_at, end, what, remedy in self._deadlines:
             if warn_at <= now:
                 return f"{what} of node {self._config.node_id} {_describe_rest(end - now)}: {remedy}"
-        return ""
+        return self._unread_warning
 
 
 def _describe_rest(seconds: float) -> str:
