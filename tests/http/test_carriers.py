@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterator
 import pytest
 import uvicorn
 from starlette.applications import Starlette
-from starlette.routing import Mount
 
 import octopii.http
 from octopii import BlockingNode, Config
@@ -27,6 +26,8 @@ from tests.http.test_server import Clients, read_all
 from tests.node.certificates import Certificates
 from tests.node.cluster import until
 
+KEYS = {"a%0A": "a\n", "%0Aa%0A%0Ab/": "\na\n\nb/", "a%00": "a\0", "b%2F%25": "b/%", "%EF%BF%BD+": "\ufffd+"}
+
 
 @pytest.fixture
 def node(octopii_cluster: Callable[..., LocalCluster]) -> BlockingNode:
@@ -35,15 +36,23 @@ def node(octopii_cluster: Callable[..., LocalCluster]) -> BlockingNode:
 
 
 @contextlib.contextmanager
-def mounted(node: BlockingNode) -> Iterator[str]:
+def mounted(node: BlockingNode, program: Starlette | None = None) -> Iterator[str]:
     """Serve the application below /in/ of another one; yields its URL."""
-    program = Starlette(routes=[Mount("/in", octopii.http.app(node, calls=True))])
+    program = program or Starlette()
+    octopii.http.mount(program, "/in", node, calls=True)
+    with serving(program) as url:
+        yield f"{url}in/"
+
+
+@contextlib.contextmanager
+def serving(program: Starlette) -> Iterator[str]:
+    """Serve a program with uvicorn; yields its URL."""
     server = uvicorn.Server(uvicorn.Config(program, log_config=None, ws="none", lifespan="off", loop="asyncio"))
     with socket.create_server(("127.0.0.1", 0)) as listener:
         thread = threading.Thread(target=server.run, args=([listener],))
         thread.start()
         try:
-            yield f"http://127.0.0.1:{listener.getsockname()[1]}/in/"
+            yield f"http://127.0.0.1:{listener.getsockname()[1]}/"
         finally:
             server.should_exit = True
             thread.join()
@@ -55,7 +64,7 @@ def test_both_carry_the_same(node: BlockingNode, is_mounted: bool) -> None:
     with contextlib.ExitStack() as opened:
         url = opened.enter_context(mounted(node)) if is_mounted else opened.enter_context(HttpServer(node)).url
         root = "/in" if is_mounted else ""
-        for escaped, key in {"a%0A": "a\n", "b%2F%25": "b/%", "%EF%BF%BD+": "\ufffd+"}.items():
+        for escaped, key in KEYS.items():
             assert request(url, f"v1/kv/{escaped}", method="PUT", body=iter([b"1", b"2"])).status == 200
             assert request(url, f"v1/kv/{escaped}").json["key"] == key
             assert node.kv.get(key).value == b"12"
@@ -75,6 +84,38 @@ def test_both_carry_the_same(node: BlockingNode, is_mounted: bool) -> None:
         with contextlib.closing(Events(url, "a%0A")) as events:
             assert events.next()["event"] == "put"
         asyncio.run(until(lambda: node.status["subscriptions"] == 0, "the watch has ended"))
+
+
+def test_mount_leaves_the_rest_of_a_fastapi_program_alone(node: BlockingNode) -> None:
+    """Keys with line breaks arrive, only below the given path, and calls are off unless they are switched on."""
+    program = pytest.importorskip("fastapi").FastAPI()
+    program.get("/files/{name:path}")(lambda name: name)
+    octopii.http.mount(program, "/status only/", node)
+    with mounted(node, program) as url:
+        assert request(url, "v1/kv/a%0Ab", method="PUT", body=b"1").status == 200
+        assert node.kv.get("a\nb").value == b"1"
+        top = url.removesuffix("in/")
+        expected = {
+            "files/a": 200,
+            "files/a%0Ab": 404,
+            "in%0A/livez": 404,
+            "openapi.json": 200,
+            "status%20only/livez": 200,
+            "status%0Aonly/livez": 404,
+            "status%20only/v1/kv/a%0Ab": 403,
+        }
+        assert {path: request(top, path).status for path in expected} == expected
+
+
+def test_the_application_works_below_the_mount_of_starlette(node: BlockingNode) -> None:
+    """That mount passes on every key without a line break."""
+    program = Starlette()
+    program.mount("/in", octopii.http.app(node, calls=True))
+    with serving(program) as url:
+        for escaped, key in KEYS.items():
+            if "\n" not in key:
+                assert request(url, f"in/v1/kv/{escaped}", method="PUT", body=b"1").status == 200
+                assert node.kv.get(key).value == b"1"
 
 
 @pytest.mark.parametrize("is_mounted", [False, True])

@@ -2,7 +2,7 @@
 
     octopii serve --http 127.0.0.1:8001                 beside a node that runs as a process
     HttpServer(node, port=8001)                         beside a node in a program without a web server
-    fastapi_app.mount("/octopii", octopii.http.app(node))     in a program that has one
+    octopii.http.mount(fastapi_app, "/octopii", node)   in a program that has one
 
 The package needs `pip install 'octopii[http]'`. It uses a node only as a client would.
 
@@ -35,7 +35,7 @@ except ModuleNotFoundError as error:
         f"octopii.http needs {error.name}, which is not installed; run: pip install 'octopii[http]'", name=error.name
     ) from None
 
-from octopii.http.application import app
+from octopii.http.application import app, mount
 from octopii.http.server import HttpServer
 
-__all__ = ["HttpServer", "app"]
+__all__ = ["HttpServer", "app", "mount"]

@@ -19,7 +19,7 @@ from starlette.applications import Starlette
 
 from octopii import BlockingNode, OctopiiNode, ShuttingDown
 from octopii.http.admission import Admission
-from octopii.http.asgi import asgi_application
+from octopii.http.asgi import AnyPathMount, asgi_application
 from octopii.http.calls import CallEndpoints, Role
 from octopii.http.job_reader import JobReader
 from octopii.http.keys import KeyEndpoint
@@ -38,6 +38,8 @@ def app(node: OctopiiNode | BlockingNode, *, calls: bool = False) -> Starlette:
 
     The node may be started later. Whoever can reach the application can see the status of the node. With `calls`, they
     can also call the state machine, so protect it as you protect the rest of your program.
+
+    The mounts of Starlette and FastAPI answer 404 for a key with a line break. `mount` passes such keys on.
     """
 
     def check_access(_request: Request, _role: Role) -> None:
@@ -45,6 +47,14 @@ def app(node: OctopiiNode | BlockingNode, *, calls: bool = False) -> Starlette:
             raise Problem(403, "calls are off: create the application with octopii.http.app(node, calls=True)")
 
     return asgi_application(create_router(node, check_access, Admission()))
+
+
+def mount(program: Starlette, path: str, node: OctopiiNode | BlockingNode, *, calls: bool = False) -> None:
+    """Serve `app(node, calls=calls)` below `path` of a FastAPI or Starlette application.
+
+    Unlike `program.mount`, this also reaches keys that contain a line break. Other routes stay as they are.
+    """
+    program.routes.append(AnyPathMount(path, app(node, calls=calls)))
 
 
 def create_router(

@@ -45,6 +45,16 @@ def asgi_application(router: Router) -> Starlette:
     return Starlette(routes=routes, exception_handlers=dict.fromkeys((404, 405), on_mismatch))
 
 
+class AnyPathMount(routing.Mount):
+    """A mount that also takes paths with line breaks, which keys may have. Starlette's pattern stops at them."""
+
+    def matches(self, scope: Scope) -> tuple[routing.Match, Scope]:
+        """Match a copy of the path. The result has only the mount's own part, so the application gets the original."""
+        if "\n" in scope.get("path", ""):
+            scope = {**scope, "path": scope["path"].replace("\n", "\0")}
+        return super().matches(scope)
+
+
 class _AsgiEndpoint(responses.Response):
     """The response to any request, which it computes when it is sent."""
 
