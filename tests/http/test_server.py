@@ -1,6 +1,7 @@
 """The limits of the HTTP server: clients that are slow, many or malformed."""
 
 import contextlib
+import errno
 import os
 import signal
 import socket
@@ -10,6 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, NoReturn
+from unittest.mock import Mock
 from urllib.parse import urlsplit
 
 import pytest
@@ -135,6 +137,49 @@ def test_a_malformed_request_gets_400(url: str) -> None:
         assert b'"outcome":"not_applied"' in response
         long = read_all(clients.connect(HEAD + b"X: " + b"x" * parser.MAX_HEAD_BYTES * 2))
         assert long.startswith(b"HTTP/1.1 400 ")
+
+
+@pytest.mark.parametrize(
+    ("head", "text"),
+    [
+        (b"GET /livez HTTP/1.1\r\nConnection: upgrade\r\nUpgrade: h2c\r\n", b"exactly one header Host"),
+        (b"GET /\xff HTTP/1.1\r\nHost: localhost\r\n", b"the request is not HTTP"),
+    ],
+)
+def test_a_wrong_head_gets_its_reason(url: str, head: bytes, text: bytes) -> None:
+    """That also holds if the head is parsed a second time, without `Upgrade`."""
+    with Clients(url) as clients:
+        response = read_all(clients.connect(head + b"\r\n"))
+        assert (response.startswith(b"HTTP/1.1 400 "), text in response) == (True, True), response
+
+
+def test_a_bug_in_the_parser_is_not_blamed_on_the_client(
+    url: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """httptools turns every exception of a callback into an error of the request. The log output has its traceback."""
+    monkeypatch.setattr(parser, "unquote", Mock(side_effect=TypeError("a changed signature")))
+    assert request(url, "v1/kv/%41").status == 500
+    assert "TypeError: a changed signature" in caplog.text
+
+
+def test_a_server_that_cannot_accept_connections_says_so(
+    url: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """It warns once, however often it tries, and then serves again."""
+    add, failures = HttpServer._add, [OSError(errno.EMFILE, "Too many open files")] * 2
+
+    def fail_at_first(self: HttpServer, accepted: socket.socket) -> None:
+        if not failures:
+            return add(self, accepted)
+        accepted.close()
+        raise failures.pop()
+
+    monkeypatch.setattr(HttpServer, "_add", fail_at_first)
+    with Clients(url) as clients:
+        for _ in range(2):
+            assert read_all(clients.connect(b"")) == b""
+    assert request(url, "livez").status == 200
+    assert caplog.text.count("cannot accept HTTP connections: Too many open files") == 1
 
 
 def test_a_connection_serves_several_requests(url: str) -> None:

@@ -2,13 +2,16 @@
 
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any
+from typing import Any, Final
 from urllib.parse import unquote
 
 import httptools
 
 from octopii.http.messages import Request
 from octopii.http.problems import Problem
+from octopii.log_text import get_logger
+
+logger: Final = get_logger("octopii.http")
 
 MAX_HEAD_BYTES = 16 << 10
 """Maximum bytes of a request's first line and headers. The same holds for what is between or after chunks."""
@@ -56,14 +59,15 @@ class RequestParser:
         try:
             self._parser.feed_data(piece)
         except httptools.HttpParserUpgrade as upgrade:
-            self._ignore_upgrade()
-            return int(upgrade.args[0])
+            parsed = int(upgrade.args[0])
         except httptools.HttpParserError as error:
-            cause = error.__context__ or error  # that of a method below
-            raise cause if isinstance(cause, Problem) else Problem(400, f"the request is not HTTP: {cause}") from None
-        if self._head_bytes >= MAX_HEAD_BYTES:
-            raise Problem(400, f"the headers have more than {MAX_HEAD_BYTES} bytes")
-        return len(piece)
+            raise _problem_from_parser_error(error) from None
+        else:
+            if self._head_bytes >= MAX_HEAD_BYTES:
+                raise Problem(400, f"the headers have more than {MAX_HEAD_BYTES} bytes")
+            return len(piece)
+        self._ignore_upgrade()  # not within `except`, where the upgrade would replace the context of an error
+        return parsed
 
     def _ignore_upgrade(self) -> None:
         """Parse the head again without `Upgrade`, which makes httptools skip the body. Java's client sends it."""
@@ -135,3 +139,14 @@ class RequestParser:
         if request is not None:
             request.body, request.received = bytes(request.received or b""), None
             self._head_bytes, self._headers = 0, {}
+
+
+def _problem_from_parser_error(error: httptools.HttpParserError) -> Problem:
+    """httptools wraps what the methods `on_*` raise, and gives it as the context."""
+    cause = error.__context__ if isinstance(error, httptools.HttpParserCallbackError) else error
+    if isinstance(cause, Problem):
+        return cause
+    if isinstance(cause, httptools.HttpParserError | UnicodeDecodeError):
+        return Problem(400, f"the request is not HTTP: {cause}")
+    logger.error("parsing a request has failed", exc_info=cause)
+    return Problem(500, "an error in Octopii; see the node's log output", outcome="not_applied")

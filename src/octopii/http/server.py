@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Mapping
 from email.utils import formatdate
 from types import TracebackType
-from typing import Any
+from typing import Any, Final
 
 from octopii import BlockingNode, OctopiiNode
 from octopii.fork import leave_at_fork, leave_descriptor
@@ -27,11 +27,14 @@ from octopii.http.connection import Connection, SharedState
 from octopii.http.messages import Request
 from octopii.http.origins import LOOPBACK_HOSTS, check_loopback_host
 from octopii.http.problems import Problem
+from octopii.log_text import get_logger
 
 if sys.platform != "win32":  # no node runs there, but tools import this module
     import resource
 
     import uvloop
+
+logger: Final = get_logger("octopii.http")
 
 MAX_CONNECTIONS = 1280
 """Maximum number of connections: for 1,024 callers, all watches, and probes. More clients than this take turns."""
@@ -67,6 +70,9 @@ not mistake its own delay for the client's."""
 
 ACCEPT_RETRY_SECONDS = 0.1
 """Seconds to wait if the process has no file descriptor left."""
+
+ACCEPT_WARNING_SECONDS = 60.0
+"""Seconds between two warnings of that, so that the retries do not fill the log output."""
 
 MAX_WAITING_CONNECTIONS = 4096
 """Connections that wait in the operating system until there is a place for them."""
@@ -208,6 +214,7 @@ class HttpServer:
 
     async def _accept(self, listener: socket.socket) -> None:
         """Accept connections as long as there are places."""
+        warn_at = 0.0
         while True:
             await self._make_place()
             try:
@@ -217,7 +224,10 @@ class HttpServer:
                     self._add(listener.accept()[0])
             except BlockingIOError:
                 continue
-            except OSError:  # the node needs the last file descriptors, so do not insist
+            except OSError as error:  # the node needs the last file descriptors, so do not insist
+                if not isinstance(error, ConnectionError) and time.monotonic() >= warn_at:  # not a client that has left
+                    warn_at = time.monotonic() + ACCEPT_WARNING_SECONDS
+                    logger.warning("cannot accept HTTP connections: %s", error.strerror)
                 await asyncio.sleep(ACCEPT_RETRY_SECONDS)
 
     def _add(self, accepted: socket.socket) -> None:
