@@ -171,3 +171,17 @@ def test_a_node_that_lags_is_not_ready(tmp_path: Path) -> None:
             status |= change
             notifier.report(status)
             assert systemd.recv(4096).decode() == expected
+
+
+def test_a_message_that_did_not_reach_systemd_is_sent_again(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """Without READY, systemd would end a node that works. The log output names the error once."""
+    notifier = ServiceNotifier({"NOTIFY_SOCKET": str(tmp_path / "notify")})
+    status = {"leader": 2, "caught_up": True, "failure": None, "role": "follower", "term": 3}
+    for _ in range(2):
+        notifier.report(status)
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
+        systemd.bind(str(tmp_path / "notify"))
+        systemd.settimeout(30.0)
+        notifier.report(status)
+        assert systemd.recv(4096).decode() == "WATCHDOG=1\nREADY=1\nSTATUS=follower in term 3"
+    assert caplog.text.count("cannot notify systemd") == 1

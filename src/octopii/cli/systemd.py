@@ -5,7 +5,11 @@ The protocol is one datagram of "NAME=VALUE" lines to the socket that the enviro
 
 import socket
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Final
+
+from octopii.log_text import get_logger
+
+logger: Final = get_logger("octopii")
 
 
 class ServiceNotifier:
@@ -16,31 +20,38 @@ class ServiceNotifier:
         self._address = "\0" + address[1:] if address.startswith("@") else address
         self._is_ready = False
         self._status = ""
+        self._is_failing = False
 
     def report(self, status: Mapping[str, Any]) -> None:
         """Report the status of a node that has just replied. Call this often: it also resets the watchdog."""
         text = describe(status)
         lines = ["WATCHDOG=1"]
-        if not self._is_ready and status["leader"] and status["caught_up"] and status["failure"] is None:
-            self._is_ready = True
+        is_ready = self._is_ready or bool(status["leader"] and status["caught_up"] and status["failure"] is None)
+        if is_ready != self._is_ready:
             lines.append("READY=1")
         if text != self._status:
-            self._status = text
             lines.append(f"STATUS={text}")
-        self._send(lines)
+        if self._send(lines):  # otherwise the next report says it again
+            self._is_ready, self._status = is_ready, text
 
     def stopping(self) -> None:
         """Report that the node is shutting down."""
         self._send(["STOPPING=1", "STATUS=shutting down"])
 
-    def _send(self, lines: list[str]) -> None:
+    def _send(self, lines: list[str]) -> bool:
+        """Return whether the message was sent. Of several failures in a row, only the first is logged."""
         if not self._address:
-            return
-        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as sender:
-            try:
+            return False
+        try:
+            with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as sender:
                 sender.sendto("\n".join(lines).encode(), self._address)
-            except OSError:  # the service manager restarts; it gets the next message
-                return
+        except OSError as error:  # for example, the service manager restarts
+            if not self._is_failing:
+                logger.warning("cannot notify systemd at %r: %s; check NOTIFY_SOCKET", self._address, error)
+            self._is_failing = True
+            return False
+        self._is_failing = False
+        return True
 
 
 def describe(status: Mapping[str, Any]) -> str:
