@@ -42,6 +42,7 @@ ROWS = (
     "cluster_failover",
     "cluster_idle",
     "cluster_slow_links",
+    "cluster_attacks",
     "cluster_memory",
     "large_state",
     "observed_queries",

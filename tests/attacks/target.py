@@ -3,7 +3,9 @@
 import asyncio
 import contextlib
 import re
+import resource
 import sys
+import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -14,6 +16,15 @@ from tests.node.cluster import TIMEOUT
 from tests.node.processes import ProcessCluster
 
 ROOT = Path(__file__).resolve().parents[2]
+
+WAVE_SECONDS = 10.0
+"""Seconds after which a lasting attack drops its connections and begins again."""
+
+FEW_DESCRIPTORS = 1024
+"""The usual limit of a process, which is too low for all connections of an attack."""
+
+MANY_DESCRIPTORS = min(65_536, resource.getrlimit(resource.RLIMIT_NOFILE)[1])
+"""A limit under which a node's own settings decide how many connections it takes."""
 
 
 class Target(ProcessCluster):
@@ -82,3 +93,18 @@ async def running_target(directory: Path, *, size: int, descriptors: int) -> Asy
             assert "Traceback" not in target.log_of(node_id), target.log_of(node_id)
     finally:
         target.kill()
+
+
+async def write_and_read(client: Client, number: int) -> None:
+    """Do what an honest client does."""
+    await client.propose(b"SET honest %d" % number)
+    assert await client.query(b"GET honest") == b"%d" % number
+
+
+async def keep_calling(client: Client, seconds: float) -> float:
+    """Make one call after the other, and return the calls per second. None may fail."""
+    start, calls = time.monotonic(), 0
+    while time.monotonic() - start < seconds:
+        await write_and_read(client, calls)
+        calls += 2
+    return calls / (time.monotonic() - start)

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import resource
 import time
 from pathlib import Path
 
@@ -11,31 +10,21 @@ import pytest
 from octopii import Client, Config
 from octopii.node.descriptors import raise_descriptor_limit
 from tests.attacks.attacker import ATTACKS
-from tests.attacks.target import Target, running_target
+from tests.attacks.target import (
+    FEW_DESCRIPTORS,
+    MANY_DESCRIPTORS,
+    WAVE_SECONDS,
+    Target,
+    keep_calling,
+    running_target,
+    write_and_read,
+)
 from tests.node.cluster import eventually, until
 from tests.sampling import sample
 
 MAX_MIB = 300
 ATTACK_SECONDS = 60.0
-WAVE_SECONDS = 10.0
 CALM_SECONDS = 5.0
-
-MANY_DESCRIPTORS = min(65_536, resource.getrlimit(resource.RLIMIT_NOFILE)[1])
-
-
-async def write_and_read(client: Client, number: int) -> None:
-    """Do what an honest client does."""
-    await client.propose(b"SET honest %d" % number)
-    assert await client.query(b"GET honest") == b"%d" % number
-
-
-async def rate_of(client: Client, seconds: float) -> float:
-    """Make one call after the other, and return the calls per second. None may fail."""
-    start, calls = time.monotonic(), 0
-    while time.monotonic() - start < seconds:
-        await write_and_read(client, calls)
-        calls += 2
-    return calls / (time.monotonic() - start)
 
 
 @pytest.mark.parametrize(
@@ -46,7 +35,7 @@ def test_a_node_under_attack_serves_a_new_client(tmp_path: Path, attack: str) ->
 
     async def play() -> None:
         async with (
-            running_target(tmp_path, size=1, descriptors=1024) as target,
+            running_target(tmp_path, size=1, descriptors=FEW_DESCRIPTORS) as target,
             target.attacked(attack, leader=1, wave_seconds=ATTACK_SECONDS) as waves,
         ):
             assert await waves.readline()
@@ -71,29 +60,31 @@ def growth(target: Target, before: list[float]) -> float:
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("attack", ATTACKS)
-@pytest.mark.parametrize("descriptors", [1024, MANY_DESCRIPTORS])
+@pytest.mark.parametrize("descriptors", [FEW_DESCRIPTORS, MANY_DESCRIPTORS])
 def test_a_cluster_withstands_a_minute_of_attack(tmp_path: Path, attack: str, descriptors: int) -> None:
-    """Memory is bounded and returns, the leader stays, and an honest client keeps half of its rate."""
+    """Memory is bounded and returns, the leader stays, and no call of an honest client fails.
+
+    The rate of that client depends on the host, so the benchmark `cluster_attacks` measures it.
+    """
 
     async def play() -> None:
         async with running_target(tmp_path, size=3, descriptors=descriptors) as target, target.client() as client:
-            rate_before = await rate_of(client, CALM_SECONDS)
+            await keep_calling(client, CALM_SECONDS)
             status, before = await client.node_status(), target.memory("VmRSS")
             async with target.attacked(attack, leader=status["leader"], wave_seconds=WAVE_SECONDS) as waves:
-                rate = await rate_of(client, ATTACK_SECONDS)
+                await keep_calling(client, ATTACK_SECONDS)
                 assert await waves.readline()
-            calm_rate = (rate_before + await rate_of(client, CALM_SECONDS)) / 2
+            await keep_calling(client, CALM_SECONDS)
             with contextlib.suppress(AssertionError):  # print the figures first
                 await until(lambda: growth(target, before) <= 0.2, "memory returns")
             peak, grown = max(target.memory("VmHWM")), growth(target, before)
             print(
                 f"\n{attack}, {descriptors} descriptors: {max(before):.0f} MiB before, peak {peak:.0f} MiB, "
-                f"{grown:+.0%} afterwards; {rate / calm_rate:.0%} of {calm_rate:.0f} calls/s"
+                f"{grown:+.0%} afterwards"
             )
             assert (await client.node_status())["term"] == status["term"]
             assert peak < MAX_MIB
             assert grown <= 0.2
-            assert rate >= calm_rate / 2
 
     asyncio.run(play())
 
