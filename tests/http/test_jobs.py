@@ -155,5 +155,5 @@ def test_operators_learn_that_the_job_queue_is_nearly_full(octopii_cluster, monk
     job.cancel()
     assert "jobs" not in node.status["warnings"]
     usage = JobUsage(limits=JobLimits(size_bytes=100), size_bytes=90)
-    assert usage.jobs_above(0.9) == ""
-    assert msgspec.structs.replace(usage, job_bytes=91).jobs_above(0.9).startswith("it has 91 of 100 bytes")
+    assert usage.above(0.9) == ""
+    assert msgspec.structs.replace(usage, size_bytes=91).above(0.9).startswith("it has 91 of 100 bytes")

@@ -66,7 +66,7 @@ def test_replay(tmp_path, release, name):
         info = describe_program(state_machine)
         export_backup(str(directory), f"{directory}.backup", applier, info, vfs=RealFileSystem())
         store, sessions = applier.state.built_in.store, [session.id for session in applier.state.sessions.capture()]
-        assert store.version == CLUSTER_VERSIONS[release]
+        assert applier.state.built_in.version == CLUSTER_VERSIONS[release]
         assert list(store.leases.values()) == ([3600] * 3 if name == "sql-and-keys" else [])
         found.append((applier.state.results_digest, store.digest(), store.revision))
         assert sessions_at.setdefault(applier.state.index, sessions) == sessions  # the members stopped one by one

@@ -18,6 +18,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+import octopii.program
 import octopii.raft
 import octopii.replica
 import octopii.wire
@@ -184,7 +185,7 @@ def is_decoder(name: str, value: object) -> bool:
 def test_every_decoder_has_a_case() -> None:
     """No decoder of the wire format, the Raft core and the replica is missing here."""
     found = set()
-    for package in (octopii.wire, octopii.raft, octopii.replica):
+    for package in (octopii.wire, octopii.raft, octopii.replica, octopii.program):
         for info in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
             module = importlib.import_module(info.name)
             found |= {value for name, value in vars(module).items() if is_decoder(name, value)}

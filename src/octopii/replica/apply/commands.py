@@ -27,10 +27,7 @@ from octopii.replica.apply.results import REJECTED, command_error_result, requir
 from octopii.replica.apply.running_call import RunningCall
 from octopii.replica.apply.sessions import NEW, BatchVerdict
 from octopii.replica.apply.state import ReplicatedState
-from octopii.replica.apply.work import (
-    BatchResult,
-    OpenedSession,
-)
+from octopii.replica.apply.work import BatchResult, OpenedSession
 from octopii.replica.apply.write_digests import Comparison
 from octopii.state_machine import StateMachine, unwrap
 from octopii.version import TRANSACTIONS_VERSION

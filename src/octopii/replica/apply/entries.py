@@ -21,9 +21,7 @@ from octopii.replica.apply.work import (
 from octopii.replica.apply.write_digests import StateDigests
 from octopii.version import TRANSACTIONS_VERSION
 from octopii.wire import entries as codec
-from octopii.wire.entries import (
-    CommandBatch,
-)
+from octopii.wire.entries import CommandBatch
 
 
 class EntryRunner:
@@ -104,8 +102,7 @@ class EntryRunner:
             self._report.checked_index = state.index
 
     def _apply_entry(self, entry: Entry, work: ApplyWork) -> None:
-        state = self._state
-        report, changes = self._report, work.changes
+        state, report, changes = self._state, self._report, work.changes
         if entry.kind == MEMBERSHIP:
             self._apply_membership(changes[entry.index])
         elif entry.data:
@@ -137,8 +134,7 @@ class EntryRunner:
     def _apply_system(
         self, entry: Entry, item: codec.SystemCommand, changes: dict[int, AppliedMembershipChange]
     ) -> None:
-        state = self._state
-        report = self._report
+        state, report = self._state, self._report
         if isinstance(item, codec.OpenSession):
             session = state.sessions.open(item, index=entry.index, now_ns=state.time.monotonic)
             report.opened.append(
@@ -189,16 +185,14 @@ class EntryRunner:
             state.driver.set_active_version(version)
 
     def _activate_cluster_version(self, index: int, item: codec.ActivateClusterVersion) -> None:
-        state = self._state
+        state, transactional = self._state, self._state.program.transactional
         if item.version > state.built_in.command_version:
             state.failure = cluster_version_failure(index, item.version, state.built_in.command_version)
-        elif lacking := state.program.transactional.set_activated(
-            state.program.transactional.activated + item.transactional
-        ):
+        elif lacking := transactional.set_activated(transactional.activated + item.transactional):
             state.failure = keyword_failure(index, lacking)
         else:
             state.built_in.version = max(state.built_in.version, item.version)
-            state.driver.set_cluster_version(state.built_in.version, state.program.transactional.in_effect)
+            state.driver.set_cluster_version(state.built_in.version, transactional.in_effect)
             if state.built_in.version >= TRANSACTIONS_VERSION:
                 state.writes.start()
                 state.sessions.use_fixed_error_size()

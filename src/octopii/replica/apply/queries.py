@@ -22,10 +22,7 @@ from octopii.replica.apply.work import (
 )
 from octopii.store.messages import Change, WatchedChanges, encode, rejection
 from octopii.store.store import Changes, Compacted, Store
-from octopii.wire.entries import (
-    ApplyFailedResult,
-    CommandResult,
-)
+from octopii.wire.entries import ApplyFailedResult, CommandResult
 from octopii.wire.requests import limit_result
 
 MAX_QUERY_BYTES = 512 << 10

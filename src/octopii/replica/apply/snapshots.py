@@ -7,9 +7,7 @@ import msgspec
 from octopii.replica.apply.failures import cluster_version_failure, keyword_failure, version_failure
 from octopii.replica.apply.sessions import Session, decode_sessions, iter_sessions
 from octopii.replica.apply.state import ReplicatedState
-from octopii.replica.apply.state_machine_errors import (
-    exception_text,
-)
+from octopii.replica.apply.state_machine_errors import exception_text
 from octopii.replica.apply.work import (
     CapturedSnapshot,
     FailureCause,

@@ -11,21 +11,12 @@ from octopii.raft import ConfState
 from octopii.replica.apply.failures import local_failure
 from octopii.replica.apply.members import Members
 from octopii.replica.apply.sessions import SessionTable
-from octopii.replica.apply.state_machine_errors import (
-    StateMachineErrorLog,
-    exception_text,
-)
-from octopii.replica.apply.work import (
-    LocalFailure,
-)
+from octopii.replica.apply.state_machine_errors import StateMachineErrorLog, exception_text
+from octopii.replica.apply.work import LocalFailure
 from octopii.replica.apply.write_digests import StateDigests, WriteDigests
 from octopii.state_machine import ClockDriver, StateMachine
 from octopii.store.built_in import BuiltInState
-from octopii.wire.entries import (
-    ApplyFailedResult,
-    CommandResult,
-    ReplicatedTime,
-)
+from octopii.wire.entries import ApplyFailedResult, CommandResult, ReplicatedTime
 
 MAX_SESSION_CACHED_BYTES = 16 << 20
 """Maximum bytes of cached results per session. Above it, new commands wait until the client acknowledges results.

@@ -22,10 +22,7 @@ import xxhash
 
 from octopii.errors import CorruptLogError, UnknownFormatError
 from octopii.replica.apply.work import SnapshotManifest
-from octopii.replica.disk.snapshots import (
-    decode_manifest,
-    hash_payload,
-)
+from octopii.replica.disk.snapshots import decode_manifest, hash_payload
 from octopii.walrus.filesystem import File
 from octopii.wire.frames import MalformedMessage
 

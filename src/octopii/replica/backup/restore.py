@@ -9,9 +9,7 @@ from xxhash import xxh3_64_digest
 from octopii.config import Config
 from octopii.errors import ConfigError
 from octopii.paths import is_empty_directory
-from octopii.raft import (
-    ConfState,
-)
+from octopii.raft import ConfState
 from octopii.replica.apply.members import Member, Members, member_address, members_from_info
 from octopii.replica.apply.work import CapturedSnapshot, SnapshotFailed, SnapshotManifest
 from octopii.replica.backup.backup_file import read_header, verify_file

@@ -3,9 +3,7 @@
 from typing import Final
 
 from octopii.errors import OctopiiError
-from octopii.replica.apply.work import (
-    RestoreResult,
-)
+from octopii.replica.apply.work import RestoreResult
 from octopii.replica.calls.conditions import ConditionalProposals
 from octopii.replica.calls.proposals import EntryProposer, ProposalQueue
 from octopii.replica.calls.reads import QueryQueue

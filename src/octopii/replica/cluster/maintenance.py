@@ -2,12 +2,7 @@
 
 from collections.abc import Callable
 
-from octopii.replica.apply.work import (
-    ApplyResult,
-    SnapshotManifest,
-    WakeupResult,
-    WakeupWork,
-)
+from octopii.replica.apply.work import ApplyResult, SnapshotManifest, WakeupResult, WakeupWork
 from octopii.replica.core.local_node import LocalNode
 from octopii.replica.core.replicated_clock import ReplicatedClock
 from octopii.replica.snapshot.snapshot_transfer import SnapshotSender

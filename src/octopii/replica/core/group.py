@@ -3,9 +3,7 @@
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from octopii.replica.apply.work import (
-    SnapshotManifest,
-)
+from octopii.replica.apply.work import SnapshotManifest
 from octopii.replica.core.apply_pipeline import ApplyPipeline
 from octopii.replica.core.deferred_appends import AppendScheduler
 from octopii.replica.core.local_node import LocalNode

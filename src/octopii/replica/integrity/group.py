@@ -3,11 +3,7 @@
 from collections.abc import Callable
 from typing import Final
 
-from octopii.replica.apply.work import (
-    FailureCause,
-    LocalFailure,
-    RestoreResult,
-)
+from octopii.replica.apply.work import FailureCause, LocalFailure, RestoreResult
 from octopii.replica.calls.group import CallGroup
 from octopii.replica.cluster.group import ClusterGroup
 from octopii.replica.core.group import Core

@@ -7,10 +7,7 @@ from octopii.replica.apply.work import SnapshotManifest
 from octopii.replica.core.actions import Origin
 from octopii.replica.core.local_node import LocalNode
 from octopii.replica.disk.snapshots import SnapshotPayload, encode_manifest
-from octopii.wire.requests import (
-    FetchSnapshot,
-    SnapshotPart,
-)
+from octopii.wire.requests import FetchSnapshot, SnapshotPart
 
 MAX_DOWNLOADS = 4
 """Maximum snapshots that clients fetch from one node at a time. A further one replaces the longest idle one."""

@@ -4,13 +4,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from octopii.replica.apply.work import (
-    ApplyResult,
-    FailureCause,
-    SnapshotFailed,
-    SnapshotManifest,
-    SnapshotWork,
-)
+from octopii.replica.apply.work import ApplyResult, FailureCause, SnapshotFailed, SnapshotManifest, SnapshotWork
 from octopii.replica.core.apply_pipeline import ApplyPipeline
 from octopii.replica.core.local_node import LocalNode
 from octopii.replica.core.writer import ReadyWriter
