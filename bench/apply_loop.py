@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Callable, Iterator
+from typing import Any
 
 from bench import measure
 from bench.measure import Effort, Row
@@ -13,7 +14,6 @@ from octopii.replica.apply.sessions import new_session_id
 from octopii.replica.apply.work import ApplyWork
 from octopii.wire.entries import (
     CommandBatch,
-    CommandResult,
     EntryItem,
     EntryPayload,
     OpenSession,
@@ -44,8 +44,10 @@ class TypedKv(TypedStateMachine):
 class WithoutDigest(Applier):
     """An applier that keeps no digest of its answers."""
 
-    def _update_results_digest(self, results: list[CommandResult]) -> None:
-        """Nothing."""
+    def __init__(self, state_machine: StateMachine, **options: Any) -> None:
+        super().__init__(state_machine, **options)
+        assert callable(self.state.add_results)  # or the next line would replace nothing
+        self.state.add_results = lambda _results: None
 
 
 def rows(effort: Effort) -> Iterator[Row]:

@@ -21,19 +21,19 @@ class Probe(StateMachine):
     def use_clock(self, clock):
         """Announce the fields."""
         super().use_clock(clock)
-        clock.environment.writes.fields.update(self.fields)
+        clock.octopii_environment.writes.fields.update(self.fields)
 
     def apply(self, command):
         """Run the command, and return the cluster version."""
         name, (value,) = msgspec.msgpack.decode(command)
         if name == "warn":
-            self.clock.environment.warn(value)
+            self.clock.octopii_environment.warn(value)
         for field in self.fields:
             self._store(field, value + self.local if name == "stamp" and field == self.fields[-1] else value)
-        return b"%d" % self.clock.environment.cluster_version
+        return b"%d" % self.clock.octopii_environment.cluster_version
 
     def _store(self, field, value):
-        name, writes = field.partition("/")[0], self.clock.environment.writes.sums
+        name, writes = field.partition("/")[0], self.clock.octopii_environment.writes.sums
         before, after = (xxhash.xxh3_64_intdigest(f"{field}{v}".encode()) for v in (self.values.get(name, ""), value))
         self.values[name] = value
         if writes is not None:

@@ -76,7 +76,7 @@ class Clock:
     `set` and `advance`, so tests control the time.
     """
 
-    __slots__ = ("_index", "_monotonic", "_random", "_seeded_at", "_term", "_time", "_was_read", "environment")
+    __slots__ = ("_index", "_monotonic", "_random", "_seeded_at", "_term", "_time", "_was_read", "octopii_environment")
 
     def __init__(self) -> None:
         self._time = 0.0
@@ -86,10 +86,10 @@ class Clock:
         self._was_read = False
         self._random: random.Random | None = None
         self._seeded_at = (-1, -1)
-        self.environment: Final = Environment()  # for Octopii's own use
+        self.octopii_environment: Final = Environment()  # the prefix leaves other names to users' subclasses
 
     def __repr__(self) -> str:
-        kind = "replicated" if self.environment.is_replicated else "manual"
+        kind = "replicated" if self.octopii_environment.is_replicated else "manual"
         time = f"monotonic={self._monotonic!r} time={self._time!r}"
         return f"<{kind} Clock {time} index={self._index} term={self._term}>"
 
@@ -129,7 +129,7 @@ class Clock:
         Use `advance` to let time pass. Raises `ValueError` if a time is earlier than before or not finite, and
         `RuntimeError` if a replica moves the clock.
         """
-        if self.environment.is_replicated:
+        if self.octopii_environment.is_replicated:
             raise RuntimeError("this clock follows the cluster's log and cannot be set manually")
         monotonic = self._monotonic if monotonic is None else monotonic
         for before, after in ((self._time, time), (self._monotonic, monotonic)):
@@ -148,7 +148,7 @@ class Clock:
     @property
     def context(self) -> "CommandContext":
         """Context of the command being applied: gives another state machine the same time and random numbers."""
-        environment = self.environment
+        environment = self.octopii_environment
         return CommandContext(
             environment.cluster_id,
             self._index,
@@ -161,9 +161,9 @@ class Clock:
 
     def _rng(self) -> random.Random:
         """Return the generator for the command being applied, seeded on the command's first use."""
-        at = (self._index, self.environment.position)
+        at = (self._index, self.octopii_environment.position)
         if self._seeded_at != at or self._random is None:
-            seed = b"%b|%d|%d" % (self.environment.cluster_id, *at)
+            seed = b"%b|%d|%d" % (self.octopii_environment.cluster_id, *at)
             if self._random is None:
                 self._random = random.Random()
             self._random.seed(xxhash.xxh3_128_intdigest(seed))
@@ -219,7 +219,7 @@ class StateMachine(ABC):
         A cluster starts with 1. A log entry raises the version once every member's program supports the higher one.
         Outside a cluster, it equals `command_version`.
         """
-        return self.clock.environment.active_version or self.command_version
+        return self.clock.octopii_environment.active_version or self.command_version
 
     @cached_property
     def scratch_dir(self) -> str:
@@ -232,7 +232,7 @@ class StateMachine(ABC):
         they are first used, for example in a `functools.cached_property`. In a test without a node, first call
         `use_clock(ManualClock())`.
         """
-        create = self.clock.environment.create_scratch_dir
+        create = self.clock.octopii_environment.create_scratch_dir
         if create is None:
             name = type(self).__name__
             raise RuntimeError(
@@ -338,17 +338,18 @@ def unwrap(state_machine: StateMachine) -> StateMachine:
 
 def environment_of(clock: Clock) -> Environment:
     """Return the environment of a clock. A clock of a test's own making has none, and gets the rules of release 1.0."""
-    return getattr(clock, "environment", None) or Environment(cluster_version=1)
+    found = getattr(clock, "octopii_environment", None)
+    return found if type(found) is Environment else Environment(cluster_version=1)
 
 
 def find_parts(state_machine: StateMachine) -> list[tuple[str, StateMachine]]:
     """Return a state machine and all that it passes its clock to, each after its place: "" or "<part>:"."""
     clock = state_machine.clock
-    clock.environment.found_parts = parts = list[tuple[str, StateMachine]]()
+    clock.octopii_environment.found_parts = parts = list[tuple[str, StateMachine]]()
     try:
         state_machine.use_clock(clock)
     finally:
-        clock.environment.found_parts = None
+        clock.octopii_environment.found_parts = None
     return parts
 
 
@@ -362,8 +363,8 @@ def locks_of(clock: Clock) -> ReplicatedLocks | None:
 
 def cluster_version_of(clock: Clock) -> int:
     """Return the active cluster version, as `environment_of` has it. Commands ask often, so it saves that call."""
-    environment: Environment | None = getattr(clock, "environment", None)
-    return 1 if environment is None else environment.cluster_version
+    found = getattr(clock, "octopii_environment", None)
+    return found.cluster_version if type(found) is Environment else 1
 
 
 def pass_clock(clock: Clock, name: str, part: StateMachine) -> None:
@@ -384,7 +385,7 @@ def check_state_machine(state_machine: object) -> None:
         raise TypeError(f"state_machine has to be an instance, not the class {name}: use {name}(...)")
     if not isinstance(state_machine, StateMachine):
         raise TypeError(f"state_machine has to be an instance of a StateMachine, not {state_machine!r}")
-    if state_machine.clock.environment.is_replicated:
+    if state_machine.clock.octopii_environment.is_replicated:
         name = type(state_machine).__name__
         raise ValueError(f"this {name} was already used by a node: create a new one with {name}(...)")
     for name in (
@@ -426,7 +427,7 @@ class ClockDriver:
     ) -> None:
         self._state_machine = state_machine
         self._clock = state_machine.clock
-        self._environment = environment = self._clock.environment
+        self._environment = environment = self._clock.octopii_environment
         environment.is_replicated, environment.cluster_id, environment.on_warning = True, cluster_id, on_warning
         state_machine.use_clock(self._clock)  # shows state machines inside it, too, that a replica runs them
 

@@ -2,10 +2,13 @@
 
 import json
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
 from octopii import CommandError, machines
+from octopii.state_machine import cluster_version_of, locks_of
+from octopii.testing import ManualClock
 
 
 def with_own_clock(state_machine):
@@ -38,3 +41,21 @@ def test_what_depends_on_the_cluster_version_runs():
     halving = with_own_clock(Halving())
     halving.compact()
     assert halving.state == 4
+
+
+def test_a_subclass_of_a_clock_keeps_its_own_attributes():
+    """What Octopii stores on a clock takes no ordinary name."""
+
+    class Staged(ManualClock):
+        def __init__(self):
+            super().__init__()
+            self.environment = "staging"
+
+    store = machines.KvStateMachine()
+    store.use_clock(Staged())
+    assert store.clock.environment == "staging"
+
+
+def test_a_mock_is_a_clock_outside_a_cluster():
+    """It has every attribute, but none of them is Octopii's."""
+    assert (cluster_version_of(Mock()), locks_of(Mock())) == (1, None)

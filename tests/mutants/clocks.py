@@ -37,9 +37,9 @@ def count_pauses(right: Function) -> Function:
 def forget_the_time(right: Function) -> Function:
     """Replicated time follows each entry, even if it goes back."""
 
-    def wrong(applier: Any, *args: Any) -> None:
-        applier._state.time = ReplicatedTime()
-        right(applier, *args)
+    def wrong(runner: Any, *args: Any) -> None:
+        runner._state.time = ReplicatedTime()
+        right(runner, *args)
 
     return wrong
 

@@ -26,7 +26,7 @@ from octopii.replica.apply.members import Members
 from octopii.replica.apply.sessions import BatchVerdict, Session
 from octopii.replica.apply.work import CapturedSnapshot, SnapshotFailed, SnapshotWritten
 from octopii.sim import Simulation
-from octopii.wire.entries import CompareDigests
+from octopii.wire.entries import CompareDigests, ReplicatedTime
 from tests.jobs import test_schedules, test_simulated_jobs, test_table
 from tests.mutants.clocks import CLOCK_MUTANTS
 from tests.mutants.jobs import JOB_MUTANTS
@@ -96,8 +96,8 @@ def results_with(**lost: Any) -> Callable[[Function], Function]:
     """A snapshot lacks some data."""
 
     def build(right: Function) -> Function:
-        def wrong(applier: Any) -> Any:
-            view = right(applier)
+        def wrong(runner: Any) -> Any:
+            view = right(runner)
             if not isinstance(view, CapturedSnapshot):
                 return view  # it failed, as the right one would have
             return msgspec.structs.replace(view, manifest=msgspec.structs.replace(view.manifest, **lost))
@@ -110,8 +110,8 @@ def results_with(**lost: Any) -> Callable[[Function], Function]:
 def results_without_sessions(right: Function) -> Function:
     """A snapshot lacks the sessions."""
 
-    def wrong(applier: Any) -> Any:
-        view = right(applier)
+    def wrong(runner: Any) -> Any:
+        view = right(runner)
         return msgspec.structs.replace(view, sessions=[]) if isinstance(view, CapturedSnapshot) else view
 
     return wrong
@@ -185,8 +185,8 @@ def judge_late_copies_new(right: Function) -> Function:
 def drop_results_too_early(right: Function) -> Function:
     """A result is dropped before the client has acknowledged it."""
 
-    def wrong(session: Any, acked: int) -> None:
-        right(session, acked + 1)
+    def wrong(session: Any, acked: int, *rest: Any) -> None:
+        right(session, acked + 1, *rest)
 
     return wrong
 
@@ -217,7 +217,7 @@ def reopen_expired_sessions(right: Function) -> Function:
 
 def forget_failures(right: Function) -> Function:
     """A local error is ignored, and the replica continues."""
-    return lambda _applier, _index, _trouble: None
+    return lambda _runner, _index, _trouble: None
 
 
 def keep_the_text(right: Function) -> Function:
@@ -308,11 +308,11 @@ def number_sessions_by_index(right: Function) -> Function:
 def compare_at_once(right: Function) -> Function:
     """Each comparison of an entry has its own digest, from its own position."""
 
-    def wrong(applier: Any, entry: Any, item: Any, changes: Any) -> None:
+    def wrong(runner: Any, entry: Any, item: Any, changes: Any) -> None:
         if isinstance(item, CompareDigests):
-            applier._digest(entry.index, item)
+            runner._digest(entry.index, item)
         else:
-            right(applier, entry, item, changes)
+            right(runner, entry, item, changes)
 
     return wrong
 
@@ -378,9 +378,9 @@ def propose_during_bootstrap(right: Function) -> Function:
 def compact_by_oneself(right: Function) -> Function:
     """A replica compacts after each batch, and not when the log says so."""
 
-    def wrong(applier: Any, job: Any) -> Any:
-        result = right(applier, job)
-        applier._state.state_machine.compact()
+    def wrong(runner: Any, work: Any) -> Any:
+        result = right(runner, work)
+        runner._state.state_machine.compact()
         return result
 
     return wrong
@@ -436,8 +436,8 @@ def remember_reports(right: Function) -> Function:
 def take_what_is_too_new(right: Function) -> Function:
     """An old program applies entries that need a newer one."""
 
-    def wrong(applier: Any, index: int, version: int) -> None:
-        applier._state.active_version = version
+    def wrong(runner: Any, index: int, version: int) -> None:
+        runner._state.active_version = version
 
     return wrong
 
@@ -502,7 +502,12 @@ MUTANTS = [
     Mutant(
         "snapshot lacks digest", 12, REPLICA + "apply.snapshots:SnapshotRunner.capture", results_with(results_digest=0)
     ),
-    Mutant("snapshot lacks time", 12, REPLICA + "apply.snapshots:SnapshotRunner.capture", results_with(time=0)),
+    Mutant(
+        "snapshot lacks time",
+        12,
+        REPLICA + "apply.snapshots:SnapshotRunner.capture",
+        results_with(time=ReplicatedTime()),
+    ),
     Mutant("snapshot file purged", 12, REPLICA + "disk.snapshots:SnapshotStore.prune", purge_what_is_being_sent),
     Mutant("manifest before its sync", 13, REPLICA + "core.writer:ReadyWriter.write_manifest", count_at_record),
     Mutant("payload without a sync", 13, REPLICA + "disk.snapshots:SnapshotStore.write", write_without_sync),

@@ -27,10 +27,10 @@ def end_all_leases(right: Function) -> Function:
 def end_leases_of_any_term(right: Function) -> Function:
     """What a former leader has decided ends leases that were renewed since."""
 
-    def wrong(applier: Any, entry: Any, item: Any, changes: Any) -> None:
+    def wrong(runner: Any, entry: Any, item: Any, changes: Any) -> None:
         if isinstance(item, ExpireLeases):
             item = msgspec.structs.replace(item, term=entry.term)
-        right(applier, entry, item, changes)
+        right(runner, entry, item, changes)
 
     return wrong
 

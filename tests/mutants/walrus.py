@@ -66,8 +66,8 @@ def trust_every_commit(right: Function) -> Function:
 def count_units_without_commit(right: Function) -> Function:
     """Each entry of an incomplete batch counts."""
 
-    def wrong(recovery: Any, ordinal: int, fragment: Any) -> bool:
-        return bool(right(recovery, ordinal, msgspec.structs.replace(fragment, kind=fragment.kind & ~(UNIT | BEGIN))))
+    def wrong(recovery: Any, fragment: Any) -> bool:
+        return bool(right(recovery, msgspec.structs.replace(fragment, kind=fragment.kind & ~(UNIT | BEGIN))))
 
     return wrong
 

@@ -218,7 +218,7 @@ def test_the_conversion_of_a_state_before_a_query_is_not_interrupted() -> None:
     def activate_version_2() -> None:
         items._as_command(lambda _: None, None)
         assert items._tracker.is_version_1
-        items.clock.environment.cluster_version = 2
+        items.clock.octopii_environment.cluster_version = 2
 
     [result] = interrupt_first(items, Items.count.encode(), prepare=activate_version_2)
     assert result == b"\x01"

@@ -303,7 +303,7 @@ def test_cluster_version_1_applies_what_release_1_0_applies():
     member, select = Holder(), [Statement("SELECT last_insert_rowid()", counters=Counters(7))]
     assert member.apply(Execute(select, turn=0)) == Busy()
     assert member.apply(Execute(select)).rows == [(0,)]
-    member.state_machine.clock.environment.cluster_version = 1
+    member.state_machine.clock.octopii_environment.cluster_version = 1
     assert member.apply(Execute(select, turn=0)).rows == [(0,)]
     upload = Upload(1, False, 0, b"", LEASE)
     with pytest.raises(msgspec.DecodeError) as in_1_0:

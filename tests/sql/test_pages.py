@@ -155,7 +155,7 @@ def test_a_commit_compares_all_pages() -> None:
         Member(*TABLE, "UPDATE t SET body = 'row 1001' WHERE id = 1000"),
         Member(*TABLE),
     )
-    old.state_machine.clock.environment.cluster_version = 1
+    old.state_machine.clock.octopii_environment.cluster_version = 1
     first = Try(Transaction(0.0, SEED, [ALL], []))
     assert "MAX_RESULT_BYTES" in old.query(first).result.message
     assert isinstance(old.query(Read(ALL)), PagedResult)

@@ -99,7 +99,11 @@ def expect(model, seed, fields, transactional):
 
 
 def reported(state_machine):
-    return {key: value % 2**64 for key, value in state_machine.clock.environment.writes.sums.items() if value % 2**64}
+    return {
+        key: value % 2**64
+        for key, value in state_machine.clock.octopii_environment.writes.sums.items()
+        if value % 2**64
+    }
 
 
 def compare(seed):
@@ -116,7 +120,7 @@ def compare(seed):
         return [describe(getattr(state, name)) for name in fields]
 
     live, unread = cls(), []
-    live.clock.environment.writes.sums = {}
+    live.clock.octopii_environment.writes.sums = {}
     for number in range(seed * COMMANDS, (seed + 1) * COMMANDS):
         found = outcome(lambda call: cls.run.decode(live.apply(call)), cls.run.encode(number))
         assert found == expect(model, number, fields, transactional), f"seed {seed}"
@@ -136,7 +140,7 @@ def compare(seed):
 
     # Another way to the same state reports the same writes.
     direct = cls()
-    direct.clock.environment.writes.sums = {}
+    direct.clock.octopii_environment.writes.sums = {}
     direct._as_command(lambda _: [setattr(direct, name, copy.deepcopy(getattr(live, name))) for name in fields], None)
     assert reported(direct) == reported(live), f"seed {seed}"
     tree = [live._tracker.root]

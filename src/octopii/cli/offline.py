@@ -54,7 +54,7 @@ class OfflineLoader:
     def create_applier(self) -> Applier:
         """Return an applier with an empty state. Raises `ConfigError`."""
         machine = load_machine(self._name)
-        machine.clock.environment.create_scratch_dir = lambda: tempfile.mkdtemp(dir=self._scratch)
+        machine.clock.octopii_environment.create_scratch_dir = lambda: tempfile.mkdtemp(dir=self._scratch)
         return Applier(machine, timer=time.perf_counter, skip_entries=self._skip_entries)
 
     def load(self, applier: Applier, directory: Path, *, until: int | None, accept_replay: bool) -> Gap:

@@ -240,7 +240,7 @@ class JobTable:
             return 0
         command = Enqueue(tick.task, "", NO_ARGUMENTS)
         try:
-            self.check(command, reuse_error=JobKeyReused)
+            self.check(command)
         except StoreFull:
             return 0
         return self.enqueue(command, tick.scheduled_at)

@@ -179,7 +179,7 @@ class IncrementalStateMachine(StateMachine):
             raise ValueError(f"not an incremental snapshot: it has the parts {sorted(parts)!a}")
         version, base = parts["base"]
         inner = self._factory()
-        own, replayed = self.clock.environment, inner.clock.environment
+        own, replayed = self.clock.octopii_environment, inner.clock.octopii_environment
         replayed.create_scratch_dir = own.create_scratch_dir
         replayed.cluster_version, replayed.transactional = own.cluster_version, own.transactional
         restore_snapshot(inner, version=version, data=base)

@@ -64,7 +64,9 @@ class ApplyMonitor:
         work, queries, now = self._thread.work, self._applier.running.queries, self._replica.clock.now
         clock = self._applier.state.state_machine.clock
         position = (
-            (0, 0, 0) if work is None else (clock.index, clock.environment.position, len(queries[1]) if queries else 0)
+            (0, 0, 0)
+            if work is None
+            else (clock.index, clock.octopii_environment.position, len(queries[1]) if queries else 0)
         )
         if work is None or work is not self._work or queries is not self._queries or position != self._position:
             self._work, self._queries, self._position, self._since = work, queries, position, now
@@ -100,7 +102,7 @@ class ApplyMonitor:
 
     def _tell_query(self, results: list[CommandResult], position: int, overdue: str) -> None:
         """Report to a query that has asked for it with `watch_query`."""
-        on_slow = self._applier.state_machine.clock.environment.on_slow_query
+        on_slow = self._applier.state_machine.clock.octopii_environment.on_slow_query
         if on_slow is not None and len(results) == position:  # in this order, or it could be that of the next query
             on_slow(self._replica.clock.now - self._since, self._max_seconds, overdue)
 

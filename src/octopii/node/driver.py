@@ -115,7 +115,7 @@ class NodeDriver:
         config = self.config
         if self._scratch is None:
             self._scratch = ScratchDirectory(directory)
-            state_machine.clock.environment.create_scratch_dir = self._scratch.create
+            state_machine.clock.octopii_environment.create_scratch_dir = self._scratch.create
         else:
             self._scratch.continue_with(directory)
         if config.accept_replay:

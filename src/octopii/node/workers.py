@@ -164,7 +164,7 @@ class ApplyThread:
         work, clock = self.work, self._applier.state_machine.clock
         if work is None or isinstance(work, SnapshotWork | RestoreWork):
             return None
-        return id(work), clock.index, clock.environment.position
+        return id(work), clock.index, clock.octopii_environment.position
 
     def _run(self) -> None:
         try:

@@ -61,7 +61,8 @@ class BuiltInState(StateMachine):
     def apply(self, command: bytes, minimum_ttl: float = 0.0) -> bytes:
         """Apply a command. `minimum_ttl` is what the leader allows for a lease, in seconds."""
         decoded = decode_command(command)
-        if self.store.cluster_id != self.clock.environment.cluster_id:  # `enter_cluster` asks too, but costs a call
+        # `enter_cluster` checks this too. Checking here saves each command a call.
+        if self.store.cluster_id != self.clock.octopii_environment.cluster_id:
             self.enter_cluster()
         if isinstance(decoded, Write):
             return encode(self.store.write(decoded, minimum_ttl, self.version))
@@ -78,7 +79,7 @@ class BuiltInState(StateMachine):
 
     def enter_cluster(self) -> None:
         """Let the store go on with new revisions, if the running entry is the first one that it sees of its cluster."""
-        if self.store.cluster_id != self.clock.environment.cluster_id:
+        if self.store.cluster_id != self.clock.octopii_environment.cluster_id:
             context = self.clock.context  # not `now()`, which would make the node compact the user's state machine
             self.store.enter_cluster(context.cluster_id, context.time)
 
@@ -159,7 +160,7 @@ class BuiltInState(StateMachine):
         return partial(encode_snapshot, saved)
 
     def restore(self, data: memoryview) -> None:
-        """Replace the state. Raises `ValueError`, and then has changed nothing."""
+        """Replace the state. Raises `ValueError` for a snapshot that cannot be decoded."""
         self._load(decode_snapshot(data))
 
     def verify_snapshot(self, data: memoryview) -> Iterator[None]:

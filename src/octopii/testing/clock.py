@@ -26,7 +26,7 @@ class ManualClock(Clock):
         Raises `ValueError` for a time that is negative or not finite.
         """
         super().__init__()
-        self.environment.create_scratch_dir = TemporaryDirectories().create
+        self.octopii_environment.create_scratch_dir = TemporaryDirectories().create
         self.set(time, index=index, term=term)
 
     def next_entry(self, *, seconds: float = 0.0, term: int | None = None) -> None:

@@ -17,7 +17,7 @@ def enqueued_jobs(state_machine: StateMachine) -> list[TaskCall]:
 
     An idempotency key counts once. Each has `task`, `arguments` by name, `delay`, `priority` and `idempotency_key`.
     """
-    calls: list[TaskCall] = state_machine.clock.environment.jobs
+    calls: list[TaskCall] = state_machine.clock.octopii_environment.jobs
     first: dict[object, TaskCall] = {}
     for at, call in enumerate(calls):
         first.setdefault((call.task.name, call.message.key) if call.message.key else at, call)
@@ -26,7 +26,7 @@ def enqueued_jobs(state_machine: StateMachine) -> list[TaskCall]:
 
 def apply_with_jobs(state_machine: StateMachine, command: bytes) -> bytes:
     """Call `apply` of a plain object that is not typed, so that it may enqueue jobs. Typed ones need no help."""
-    return run_with_outbox(state_machine.clock.environment.jobs, state_machine.apply, command)
+    return run_with_outbox(state_machine.clock.octopii_environment.jobs, state_machine.apply, command)
 
 
 def run_jobs(state_machine: StateMachine) -> list[Any]:
@@ -34,7 +34,7 @@ def run_jobs(state_machine: StateMachine) -> list[Any]:
 
     Arguments and results are encoded as for a worker. The error of a job is raised, and the later jobs stay.
     """
-    results, calls = list[Any](), state_machine.clock.environment.jobs
+    results, calls = list[Any](), state_machine.clock.octopii_environment.jobs
     while pending := enqueued_jobs(state_machine):
         call = pending[0]
         calls[:] = pending[1:]

@@ -25,7 +25,7 @@ class TemporaryDirectories:
 
         def create() -> StateMachine:
             state_machine = factory()
-            state_machine.clock.environment.create_scratch_dir = self.create
+            state_machine.clock.octopii_environment.create_scratch_dir = self.create
             return state_machine
 
         return create

@@ -167,10 +167,10 @@ class TypedStateMachine(StateMachine, metaclass=_Checked):
     def _as_command(self, function: Callable[[Any], Any], argument: Any) -> Any:
         """Run a function that may change the state."""
         clock, outbox = self.clock, ACTIVE.outbox
-        if self._tracker.is_version_1 is not (clock.environment.cluster_version == 1):
+        if self._tracker.is_version_1 is not (clock.octopii_environment.cluster_version == 1):
             follow_cluster_version(self)
         if outbox is None:  # no replica runs this
-            return run_with_outbox(clock.environment.jobs, self._tracker.run, clock, function, argument)
+            return run_with_outbox(clock.octopii_environment.jobs, self._tracker.run, clock, function, argument)
         earlier = len(outbox.calls) if outbox.calls else 0
         try:
             return self._tracker.run(clock, function, argument)
@@ -181,10 +181,10 @@ class TypedStateMachine(StateMachine, metaclass=_Checked):
     def _call_locally(self, method: Method[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Run a method that was called on the object itself, by another one or without a cluster, as in a test."""
         if method.is_query:
-            if self.clock.environment.is_replicated or self._tracker.is_running:
+            if self.clock.octopii_environment.is_replicated or self._tracker.is_running:
                 return method.function(self, *args, **kwargs)
             return self._tracker.query(lambda: method.function(self, *args, **kwargs))
-        if self.clock.environment.is_replicated and not self._tracker.is_running:
+        if self.clock.octopii_environment.is_replicated and not self._tracker.is_running:
             name = f"{type(self).__name__}.{method.function.__name__}"
             raise RuntimeError(
                 f"{name}() was called on the state machine of a running node, where the change would be lost: "
@@ -204,7 +204,7 @@ class TypedStateMachine(StateMachine, metaclass=_Checked):
         """Use `clock`. Once a replica drives it, only commands can change the state."""
         super().use_clock(clock)
         types = [field.declared_type for field in _fields_of(type(self)).values()]
-        environment = clock.environment
+        environment = clock.octopii_environment
         environment.writes.fields.update(each.digest_key for each in types if not each.untracked)
         environment.writes.result_keys.update(_result_keys(type(self)))
         if environment.is_replicated and not self._tracker.is_running:
@@ -218,7 +218,7 @@ class TypedStateMachine(StateMachine, metaclass=_Checked):
 
     def query(self, command: bytes) -> bytes:
         """Run a `@query`. Raises `CommandError` if it is unknown or its arguments do not match."""
-        if self._tracker.is_version_1 and self.clock.environment.cluster_version > 1:
+        if self._tracker.is_version_1 and self.clock.octopii_environment.cluster_version > 1:
             follow_cluster_version(self)
         result: bytes = self._tracker.query(self._run, command, True)
         return result
@@ -235,7 +235,7 @@ class TypedStateMachine(StateMachine, metaclass=_Checked):
             or (method.since > 1 and method.since > self.active_version)  # rejected like an unknown one
         ):
             raise CommandError(unknown("query", name)) if is_query else UnknownCommand(unknown("command", name))
-        environment = self.clock.environment
+        environment = self.clock.octopii_environment
         if not is_query and environment.writes.sums is not None:
             environment.writes.methods[environment.position] = method
         try:
@@ -300,7 +300,7 @@ def _collector_paused() -> Iterator[None]:
 def _load(state_machine: TypedStateMachine, blocks: Iterable[SnapshotBlock]) -> None:
     """Replace the state with that of a snapshot, in the form that the cluster version asks for."""
     cls, old = type(state_machine), state_machine._tracker
-    is_version_1 = old.is_version_1 if old.is_running else state_machine.clock.environment.cluster_version == 1
+    is_version_1 = old.is_version_1 if old.is_running else state_machine.clock.octopii_environment.cluster_version == 1
     fields = _fields_of(cls)
     by_field: dict[str, list[SnapshotBlock]] = {}
     for block in blocks:
@@ -332,7 +332,7 @@ def follow_cluster_version(state_machine: TypedStateMachine) -> None:
         if isinstance(state_machine._tracker, Version1State):
             state_machine._tracker.restore_set_order(state_machine)
     except (TypeError, ValueError, OverflowError) as error:  # under version 1, `heapq` stores values without a check
-        state_machine.clock.environment.warn(
+        state_machine.clock.octopii_environment.warn(
             f"{type(state_machine).__name__} keeps the rules of cluster version 1 and cannot be saved, because its "
             f"state does not match its annotations; correct them: {error}"
         )

@@ -273,7 +273,7 @@ class Method(Generic[P, R]):
 
         def run(state_machine: Any, arguments: msgspec.Raw) -> bytes:
             try:
-                if decode is decode_version_1 or state_machine.clock.environment.cluster_version > 1:
+                if decode is decode_version_1 or state_machine.clock.octopii_environment.cluster_version > 1:
                     values = astuple(decode(arguments))
                 else:
                     values = astuple(decode_version_1(arguments))

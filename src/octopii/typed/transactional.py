@@ -32,11 +32,11 @@ def is_active(state_machine: StateMachine) -> bool:
     cls = type(state_machine)
     if not getattr(cls, _KEYWORD, False):
         return False
-    in_effect = state_machine.clock.environment.transactional
+    in_effect = state_machine.clock.octopii_environment.transactional
     try:
         return in_effect is None or in_effect[cls.__module__, cls.__qualname__]  # `class_key`, without a call
     except KeyError:
-        state_machine.clock.environment.warn(
+        state_machine.clock.octopii_environment.warn(
             f"transactional=True is not in effect for {cls.__name__}, because the node did not see this class at its "
             f"start: in use_clock of the state machine that creates it, call {cls.__name__}().use_clock(clock)"
         )

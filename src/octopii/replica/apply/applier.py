@@ -93,5 +93,5 @@ class Applier:
         if isinstance(work, DigestWork):
             self._entries.expected = work.expected or self._entries.expected
             return DigestResult(self.state.digests() if self.state.failure is None else None)
-        self.state_machine.clock.environment.may_change_code = not work.is_routine
+        self.state_machine.clock.octopii_environment.may_change_code = not work.is_routine
         return self.snapshots.capture()

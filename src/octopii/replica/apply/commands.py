@@ -94,7 +94,7 @@ class CommandRunner:
         self._timer = timer
         self._slow_seconds = slow_seconds
         self._skip_entries = skip_entries
-        self._tally = state.state_machine.clock.environment.writes
+        self._tally = state.state_machine.clock.octopii_environment.writes
         self._has_compact = type(unwrap(state.state_machine)).compact is not StateMachine.compact
         self.outbox: Final = CommandJobs(lambda: state.built_in.change_jobs())
         """Has to be the active outbox while commands run."""

@@ -31,7 +31,7 @@ class EntryRunner:
         self._state = state
         self._commands = commands
         self._skip_entries = skip_entries
-        self._tally = state.state_machine.clock.environment.writes
+        self._tally = state.state_machine.clock.octopii_environment.writes
         self._report = ApplyReport()
         self._comparison: codec.CompareDigests | None = None  # what to do at the end of the current entry
         self.expected: StateDigests | None = None

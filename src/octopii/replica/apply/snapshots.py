@@ -105,9 +105,8 @@ class SnapshotRunner:
             if lacking := state.program.transactional.set_activated(attached.transactional):
                 state.failure = keyword_failure(manifest.index, lacking)
                 return RestoreResult(manifest, state.failure)
-            state.driver.set_cluster_version(
-                built_in.version, state.program.transactional.in_effect
-            )  # `restore` may replay
+            # The user's `restore` may replay commands, so it needs the rules of the snapshot.
+            state.driver.set_cluster_version(built_in.version, state.program.transactional.in_effect)
             state.writes.stop()
             restore_snapshot(state.state_machine, version=manifest.snapshot_version, data=own)
         except BaseException as error:  # noqa: BLE001  (the user's code may raise anything; the replica then stops applying)

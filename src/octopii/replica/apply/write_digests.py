@@ -97,7 +97,7 @@ class WriteDigests:
 
     def __init__(self, state_machine: StateMachine, program: RunningProgram) -> None:
         self._program = program
-        self._environment = state_machine.clock.environment
+        self._environment = state_machine.clock.octopii_environment
         self._tally = self._environment.writes
         # A migration may change the values of a field and keep its type.
         versions = sorted({str(part.snapshot_version) for _, part in find_parts(state_machine)} - {"1"})

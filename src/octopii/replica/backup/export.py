@@ -105,17 +105,10 @@ def load_directory(directory: str, applier: Applier, program: Program, *, vfs: F
                 intact_after += len(part)
             else:
                 apply_entries(applier, part)
-        lost = identity.lost
-        if (
-            corrupt is None
-            and lost is not None
-            and (applier.state.term, applier.state.index) < (lost.log_term, lost.log_index)
-        ):
-            kept = {index for index in _cut_indexes(log) if index > applier.state.index + 1}
-            corrupt, intact_after = (
-                range(applier.state.index + 1, min(kept, default=lost.log_index + 1)) or None,
-                len(kept),
-            )
+        lost, state = identity.lost, applier.state
+        if corrupt is None and lost is not None and (state.term, state.index) < (lost.log_term, lost.log_index):
+            kept = {index for index in _cut_indexes(log) if index > state.index + 1}
+            corrupt, intact_after = range(state.index + 1, min(kept, default=lost.log_index + 1)) or None, len(kept)
     return Gap(corrupt, intact_after)
 
 

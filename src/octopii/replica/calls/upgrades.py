@@ -198,9 +198,9 @@ class ClusterUpgrades(UpgradeCoordinator):
     _subject = "Octopii's formats"
 
     def __init__(self, node: LocalNode, proposals: ProposalQueue) -> None:
-        info = node.directory.program
-        super().__init__(node, proposals, info.cluster_version)
-        self.declared: tuple[str, ...] = info.transactional
+        program = node.directory.program
+        super().__init__(node, proposals, program.cluster_version)
+        self.declared: tuple[str, ...] = program.transactional
         self.declared_hash: bytes = xxhash.xxh3_64_digest("\n".join(self.declared).encode()) if self.declared else b""
         self.pending: tuple[str, ...] = self.declared
         """The declared classes whose commands are no transactions in the applied state."""

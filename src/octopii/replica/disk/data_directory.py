@@ -252,10 +252,10 @@ class DataDirectory:
 
     def remember_state_machine(self) -> None:
         """Record this program, once its state is restored and confirmed. Until then, the earlier one can start."""
-        info = self.program
-        if info.name:
-            commands = info.commands.signatures if info.commands is not None else {}
-            self.identity.set_state_machine(info.name, commands, self._programs)
+        program = self.program
+        if program.name:
+            commands = program.commands.signatures if program.commands is not None else {}
+            self.identity.set_state_machine(program.name, commands, self._programs)
 
     def _discard_interrupted_bootstrap(self) -> None:
         """Drop what a node wrote before it belonged to a cluster. It has acknowledged nothing, so nothing is lost."""

@@ -640,7 +640,7 @@ class Observer:
         """Called when a node sends messages, which may get lost."""
 
     def on_job_done(self, node: SimulatedNode, job: Work, result: WorkResult) -> None:
-        """Called when the apply thread has finished a work item, before the replica gets the result."""
+        """Called when the apply thread has finished the work item `job`, before the replica gets the result."""
 
 
 class World(Timeline):

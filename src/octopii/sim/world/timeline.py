@@ -21,7 +21,7 @@ class NetworkConditions:
 
     def __init__(self) -> None:
         self.delay: tuple[float, float] = (0.0002, 0.002)
-        self.job_time: tuple[float, float] = (0.0, 0.001)
+        self.job_time: tuple[float, float] = (0.0, 0.001)  # of a work item of the apply thread
         self.sync_time: tuple[float, float] = (0.0005, 0.002)
         self.loss: float = 0.0
         self.duplicate: float = 0.0

@@ -96,7 +96,7 @@ class ErrorCodec:
         args, kwargs = error.init_arguments
         keeps_order = state_machine is not None and is_active(state_machine)
         try:
-            if state_machine is not None and state_machine.clock.environment.cluster_version < 2:
+            if state_machine is not None and state_machine.clock.octopii_environment.cluster_version < 2:
                 encode_sorted((args, kwargs))  # what this refuses, the members of release 1.0 send as text
             if self._arguments is None:
                 payload = _untyped.encode_ordered(args, keeps_order)
@@ -318,7 +318,7 @@ class ResultCodec:
             text = f"the result of {self._name}(): {error}"
             if is_active(state_machine):
                 raise TypeError(text) from None
-            state_machine.clock.environment.warn(text)
+            state_machine.clock.octopii_environment.warn(text)
         except RecursionError:
             pass  # the encoder reports it
 
@@ -328,7 +328,7 @@ class ResultCodec:
         if self.check_untyped is not None and state_machine is not None:
             self._report_change(result, state_machine)
         try:
-            if state_machine is not None and state_machine.clock.environment.cluster_version < 2:
+            if state_machine is not None and state_machine.clock.octopii_environment.cluster_version < 2:
                 return self._encode_version_1(result)
             if codec.has_dicts and (state_machine is None or is_active(state_machine)):
                 return codec.encode(codec.decode(codec.encode_ordered(result, True)))

@@ -156,7 +156,9 @@ class TrackedState(Tracker):
     def _warn(self, text: str, effect: str) -> None:
         state_machine = self.root.owner()
         name = type(state_machine).__name__
-        state_machine.clock.environment.warn(f"{text}; `class {name}(TypedStateMachine, transactional=True)` {effect}")
+        state_machine.clock.octopii_environment.warn(
+            f"{text}; `class {name}(TypedStateMachine, transactional=True)` {effect}"
+        )
 
     # --- commands and queries ---------------------------------------------------------------------------------------
 
@@ -169,7 +171,7 @@ class TrackedState(Tracker):
             return self._run_nested(function, argument) if self.is_transactional else function(argument)
         if self.journal:
             self.commit()
-        environment = clock.environment
+        environment = clock.octopii_environment
         if environment.transactional is not self._in_effect:  # it is replaced, never changed
             self.is_transactional, self._in_effect = is_active(self.root.owner()), environment.transactional
         self.writes = {} if environment.writes.sums is None else environment.writes.sums

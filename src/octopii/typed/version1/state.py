@@ -84,7 +84,7 @@ class Version1State(ChangeTracker):
             self.canonicalize()
             raise
         finally:
-            self.is_running, self.is_writable = False, not clock.environment.is_replicated
+            self.is_running, self.is_writable = False, not clock.octopii_environment.is_replicated
 
     def query(self, function: Callable[..., Any], *arguments: Any) -> Any:
         """Run a function that must not change the state."""
