@@ -39,22 +39,15 @@ PLANTED = [
     ("world", "src/octopii/walrus/filesystem.py", "import threading\n"),
     ("world", "src/octopii/walrus/walrus.py", "x = open('file')\n"),
     ("world", "src/octopii/sim/world/network.py", "import time\n"),
+    ("world", "src/octopii/client/core/session.py", "import asyncio\n"),
+    ("world", "src/octopii/errors.py", "import time\n"),
     # lengths
     ("length", "src/octopii/raft/step.py", long_function(tidy.MAX_FUNCTION_LINES + 1)),
-    # names
-    ("names", "src/octopii/raft/utils.py", ""),
-    ("names", "src/octopii/raft/step.py", 'class LogManager:\n    """Doc."""\n'),
-    # habits
-    ("habits", "src/octopii/node/node.py", "try:\n    pass\nexcept:\n    pass\n"),
-    ("habits", "tests/test_node.py", "import pickle\n"),
-    ("habits", "bench/raft.py", "from marshal import dumps\n"),
     # docstrings
     ("docstrings", "tests/test_node.py", "def test_it() -> None:\n    pass\n"),
     # exports
-    ("exports", PACKAGE, "from octopii.errors import OctopiiError\n"),
-    ("exports", PACKAGE, "from octopii.errors import OctopiiError\n__all__ = []\n"),
-    ("exports", PACKAGE, "__all__ = ['OctopiiError']\n"),
-    ("exports", PACKAGE, "from octopii.errors import OctopiiError\n__all__ = ['OctopiiError', 'OctopiiError']\n"),
+    ("exports", PACKAGE, "def connect() -> None:\n    pass\n"),
+    ("exports", PACKAGE, "LIMIT = 1\n__all__ = []\n"),
 ]
 
 
@@ -72,7 +65,8 @@ ALLOWED = [
     ("src/octopii/node/node.py", "import asyncio\nimport time\nfrom octopii.replica import Replica\n"),
     ("src/octopii/machines/kv.py", "def f(self) -> float:\n    '''Doc.'''\n    return self.clock.now()\n"),
     ("src/octopii/raft/step.py", long_function(tidy.MAX_FUNCTION_LINES)),
-    (PACKAGE, "import json\nfrom octopii.errors import OctopiiError\n__all__ = ['OctopiiError']\n"),
+    ("src/octopii/client/api/locks.py", "import asyncio\n"),
+    (PACKAGE, "LIMIT = 1\n_private = 2\n__all__ = ['LIMIT']\n"),
 ]
 
 

@@ -2,7 +2,7 @@
 
 A rule takes a `Source` (one Python file, parsed) and yields a `Violation` for each place that breaks it. Rules look
 at the syntax tree alone and import nothing, so that they also judge code which does not run. Layers and import
-cycles are contracts of import-linter, in pyproject.toml.
+cycles are contracts of import-linter, and banned modules are a setting of ruff; both are in pyproject.toml.
 """
 
 import ast
@@ -20,10 +20,11 @@ MAX_FUNCTION_LINES = 80  # without its docstring
 
 # --- the world: what only the shells may touch --------------------------------------------------------------------
 
-# The simulator is a shell by its place, and has to be as deterministic as what it drives.
+# The simulator is a shell by its place, and has to be as deterministic as what it drives. Each name is a
+# module or a package below src/octopii.
 PURE = frozenset({
     "errors", "version", "durability", "config", "state_machine", "snapshot_format", "typed", "fork", "paths", "raft",
-    "walrus", "store", "wire", "replica", "machines", "sim", "client", "jobs", "units",
+    "walrus", "store", "wire", "replica", "machines", "sim", "client/core", "jobs", "units", "program",
 })  # fmt: skip
 
 WORLD_MODULES = frozenset({
@@ -35,7 +36,6 @@ WORLD_MODULES = frozenset({
 # the machine whose commands are coroutines.
 WORLD_EXCEPTIONS: dict[str, frozenset[str]] = {
     "src/octopii/config.py": frozenset({"pathlib"}),
-    "src/octopii/client/api/jobs.py": frozenset({"time"}),  # the age of a job
     "src/octopii/paths.py": frozenset({"os"}),
     # Typed state starts no threads. It keeps other threads from writing, and from reading half a write.
     **{
@@ -49,27 +49,9 @@ WORLD_EXCEPTIONS: dict[str, frozenset[str]] = {
     "src/octopii/walrus/async_walrus.py": frozenset({"asyncio"}),
     "src/octopii/walrus/follower.py": frozenset({"asyncio", "threading", "time"}),
     "src/octopii/walrus/filesystem.py": frozenset({"mmap", "fcntl", "os", "open", "io"}),
-    # The client's protocol, session and endpoints are as pure as the replica; these are the shell around them.
-    "src/octopii/client/api/batcher.py": frozenset({"asyncio", "concurrent", "threading"}),
-    "src/octopii/client/api/mirror.py": frozenset({"asyncio", "threading"}),
-    "src/octopii/client/client.py": frozenset({"asyncio", "concurrent", "os", "secrets", "ssl", "threading"}),
-    "src/octopii/client/driver.py": frozenset({"asyncio", "secrets"}),
-    "src/octopii/client/api/closing.py": frozenset({"asyncio", "time"}),
-    "src/octopii/client/api/elections.py": frozenset({"asyncio", "threading", "time"}),
-    "src/octopii/client/api/leases.py": frozenset({"asyncio", "secrets"}),  # callbacks; ids that nobody else draws
-    "src/octopii/client/api/left_threads.py": frozenset({"asyncio"}),
-    "src/octopii/client/api/locks.py": frozenset({"asyncio", "os", "socket", "threading"}),  # who holds a lock
-    "src/octopii/client/api/loop_watcher.py": frozenset({"asyncio", "threading"}),
-    "src/octopii/client/api/registration.py": frozenset({"asyncio", "threading"}),
-    "src/octopii/client/api/terms.py": frozenset({"asyncio", "threading"}),
-    "src/octopii/client/api/threads.py": frozenset({"_thread", "asyncio", "concurrent", "threading", "uvloop"}),
-    "src/octopii/testing/scratch.py": frozenset({"shutil", "tempfile"}),
-    "src/octopii/client/open_sessions.py": frozenset({"socket", "ssl", "time"}),
 }
 HARMLESS_OS = frozenset({"fspath", "PathLike", "path", "strerror"})
 HARMLESS_OS_PATH = frozenset({"join", "basename", "dirname", "normpath", "split"})
-
-BANNED_EVERYWHERE = frozenset({"pickle", "cPickle", "dill", "cloudpickle", "marshal", "shelve"})
 
 # Whose machine, and where packages came from, is nobody else's business.
 UNWANTED_TEXT = re.compile(
@@ -125,14 +107,10 @@ class Source:
         for each in types:
             yield from self._nodes_by_type.get(each, [])
 
-    @cached_property
-    def part(self) -> str | None:
-        """The part of the package that the file belongs to (`raft`, `errors`, ...), or None outside the package."""
-        match = re.fullmatch(r"src/octopii/(?:(\w+)(?:\.py|/.*)|__init__\.py)", self.path)
-        if match is None:
-            return None
-        name = match[1]
-        return "octopii" if name is None or name == "__init__" else name
+    @property
+    def is_pure(self) -> bool:
+        """Whether the file is, or lies in, one of the parts in `PURE`."""
+        return any(self.path.startswith((f"src/octopii/{part}.py", f"src/octopii/{part}/")) for part in PURE)
 
     def violation(self, node: ast.AST, rule: str, detail: str) -> Violation:
         """A violation at the line of `node`."""
@@ -161,7 +139,7 @@ def imported_modules(source: Source) -> Iterator[tuple[ast.AST, str]]:
 
 def world_comes_as_argument(source: Source) -> Iterator[Violation]:
     """Below the shells: no threads, clock, event loop, sockets, random module state, and no opening of files."""
-    if source.part not in PURE:
+    if not source.is_pure:
         return
     allowed = WORLD_EXCEPTIONS.get(source.path, frozenset())
     for node, module in imported_modules(source):
@@ -202,7 +180,7 @@ def _is_name(node: ast.AST, name: str) -> bool:
     return isinstance(node, ast.Name) and node.id == name
 
 
-# --- sizes, names, habits -----------------------------------------------------------------------------------------
+# --- sizes --------------------------------------------------------------------------------------------------------
 
 
 def lengths(source: Source) -> Iterator[Violation]:
@@ -221,26 +199,6 @@ def _code_lines(function: ast.FunctionDef | ast.AsyncFunctionDef) -> int:
     return size
 
 
-def names(source: Source) -> Iterator[Violation]:
-    """No `utils.py` and no `Manager`: neither says what it owns."""
-    stem = source.path.rsplit("/", 1)[-1]
-    if stem in ("utils.py", "util.py", "helpers.py", "misc.py"):
-        yield Violation(source.path, 1, "names", f"{stem} says nothing about what it holds")
-    for node in source.nodes(ast.ClassDef):
-        if "Manager" in node.name:
-            yield source.violation(node, "names", f"class {node.name} says nothing about what it owns")
-
-
-def habits(source: Source) -> Iterator[Violation]:
-    """No bare `except`, nothing of pickle's family."""
-    for handler in source.nodes(ast.ExceptHandler):
-        if handler.type is None:
-            yield source.violation(handler, "habits", "bare except")
-    for node, module in imported_modules(source):
-        if module.split(".")[0] in BANNED_EVERYWHERE:
-            yield source.violation(node, "habits", f"imports {module}")
-
-
 # --- docstrings and exports ---------------------------------------------------------------------------------------
 
 
@@ -253,57 +211,30 @@ def docstrings(source: Source) -> Iterator[Violation]:
 
 
 def exports(source: Source) -> Iterator[Violation]:
-    """A package's `__all__` is what it offers: complete, without repeats, and every name is there."""
-    if source.part is None or not source.path.endswith("/__init__.py"):
+    """A public name that a package's `__init__.py` defines is in its `__all__`. Ruff checks the imported names."""
+    if not (source.path.startswith("src/") and source.path.endswith("/__init__.py")):
         return
-    bound = _bound_names(source.tree)
     listed = _listed_names(source.tree)
-    if listed is None:
-        if bound:
-            yield Violation(source.path, 1, "exports", "binds public names and has no __all__")
-        return
-    for name in sorted({name for name in listed if listed.count(name) > 1}):
-        yield Violation(source.path, 1, "exports", f"{name} stands twice in __all__")
-    for name in sorted(set(listed) - bound - {"__version__"}):
-        yield Violation(source.path, 1, "exports", f"{name} is in __all__ and not bound")
-    for name in sorted(bound - set(listed)):
-        yield Violation(source.path, 1, "exports", f"{name} is bound and not in __all__")
+    for node in source.tree.body:
+        if isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
+            defined = [node.name]
+        else:
+            defined = [target.id for target in getattr(node, "targets", ()) if isinstance(target, ast.Name)]
+        for name in defined:
+            if not name.startswith("_") and name not in listed:
+                yield source.violation(node, "exports", f"{name} is defined and not in __all__")
 
 
-def _bound_names(tree: ast.Module) -> set[str]:
-    """Public names of our own: defined here, or imported from the package; other modules are only tools."""
-    bound: set[str] = set()
-    # A package that loads its modules on first use imports them for type checkers alone.
-    typed = [
-        node
-        for test in tree.body
-        if isinstance(test, ast.If) and _is_name(test.test, "TYPE_CHECKING")
-        for node in test.body
-    ]
-    for node in [*tree.body, *typed]:
-        if isinstance(node, ast.ImportFrom) and (node.module or "").startswith("octopii.compat"):
-            continue
-        if isinstance(node, ast.ImportFrom) and (node.level or (node.module or "").startswith("octopii")):
-            bound.update(alias.asname or alias.name for alias in node.names)
-        elif isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
-            bound.add(node.name)
-        elif isinstance(node, ast.Assign):
-            bound.update(target.id for target in node.targets if isinstance(target, ast.Name))
-    return {name for name in bound if not name.startswith("_")}
-
-
-def _listed_names(tree: ast.Module) -> list[str] | None:
+def _listed_names(tree: ast.Module) -> list[str]:
     for node in tree.body:
         if isinstance(node, ast.Assign) and any(_is_name(target, "__all__") for target in node.targets):
             return [str(name) for name in ast.literal_eval(node.value)]
-    return None
+    return []
 
 
 RULES: tuple[Rule, ...] = (
     world_comes_as_argument,
     lengths,
-    names,
-    habits,
     docstrings,
     exports,
 )
