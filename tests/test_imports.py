@@ -5,8 +5,6 @@ import sys
 
 import pytest
 
-MAX_CLIENT_MODULES = 78
-
 
 def loaded_by(code: str) -> set[str]:
     """The modules of the package that an interpreter has loaded after running `code`."""
@@ -15,21 +13,17 @@ def loaded_by(code: str) -> set[str]:
     return set(ran.stdout.split())
 
 
-def test_a_client_loads_few_modules() -> None:
-    """A program that only calls a cluster does not load the node, the log or the consensus core."""
-    assert len(loaded_by("from octopii import Client")) <= MAX_CLIENT_MODULES
-
-
 @pytest.mark.parametrize(
     ("code", "unwanted"),
     [
+        ("from octopii import Client", {"octopii.node", "octopii.raft", "octopii.replica", "octopii.walrus"}),
         ("import octopii.walrus", {"octopii.client", "octopii.node", "octopii.raft"}),
         ("import octopii.pytest_plugin", {"octopii.sim", "octopii.client"}),
         ("import octopii.cli.cluster", {"octopii.node", "octopii.raft", "octopii.sim", "octopii.walrus"}),
     ],
 )
 def test_a_part_loads_no_other_part(code: str, unwanted: set[str]) -> None:
-    """The log works without the cluster, pytest starts without the simulator, and `octopii query` without a node."""
+    """Clients and `octopii query` start without a node, the log without Raft, and pytest without the simulator."""
     assert not loaded_by(code) & unwanted
 
 
