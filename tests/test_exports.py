@@ -1,4 +1,4 @@
-"""Programs can import every documented name, and every exported name is documented."""
+"""Every exported name exists and is documented. `tests/releases/test_interfaces.py` checks that none disappears."""
 
 import importlib
 import importlib.resources
@@ -12,61 +12,26 @@ import pytest
 import octopii
 from octopii import walrus
 
-ERRORS = """
-    OctopiiError OpenedBeforeFork
-    NotApplied NoLeader NoCluster Overloaded TooLarge DiskFull ShuttingDown VersionNotActive
-    OutcomeUnknown CallTimeout ConnectionLost SessionExpired
-    Rejected CommandError ApplyFailed QueryNotSupported
-    ConfigError
-    RefusedError WrongCluster WipedNode RemovedNode BadCertificate
-    WalrusError CorruptLogError LogInUse LogPoisoned LogClosed LogFull EntryTooLarge InvalidTopic OffsetTrimmedError
-    OffsetBeyondEndError UnknownFormatError
-"""
 
-# The names that users rely on: taking one away breaks somebody's program.
-PROMISED = {
-    "octopii.errors": ERRORS,
-    "octopii.raft": "RawNode Ready RaftConfig Message MemoryStorage",
-    "octopii.walrus": "Walrus Entry StrictlyAtOnce AtLeastOnce SyncEach Milliseconds NoFsync",
-}
-
-
-@pytest.mark.parametrize("module", sorted(PROMISED))
-def test_promised_names_are_there(module: str) -> None:
-    """Every name in the documents can be imported from the module that they give."""
-    loaded = importlib.import_module(module)
-    missing = [name for name in PROMISED[module].split() if not hasattr(loaded, name)]
-    assert missing == []
-
-
-def packages() -> list[str]:
-    """Return all importable modules that have an `__all__`."""
-    found = ["octopii"]
-    for module in pkgutil.walk_packages(octopii.__path__, "octopii."):
-        if not module.name.endswith("__main__"):
-            found.append(module.name)
-    return found
-
-
-@pytest.mark.parametrize("name", packages())
-def test_everything_in_all_exists_and_is_documented(name: str) -> None:
+def test_everything_in_all_exists_and_is_documented() -> None:
     """Each module can be imported. Every name in its `__all__` exists; our classes and functions have docstrings."""
-    module = importlib.import_module(name)
-    for exported in getattr(module, "__all__", ()):
-        value = getattr(module, exported)
-        if (inspect.isclass(value) or inspect.isfunction(value)) and value.__module__.startswith("octopii"):
-            assert inspect.getdoc(value), f"{name}.{exported} has no docstring"
+    names = [module.name for module in pkgutil.walk_packages(octopii.__path__, "octopii.")]
+    assert "octopii.walrus.log" in names
+    for name in ["octopii", *(name for name in names if not name.endswith("__main__"))]:
+        module = importlib.import_module(name)
+        for exported in getattr(module, "__all__", ()):
+            value = getattr(module, exported)
+            if (inspect.isclass(value) or inspect.isfunction(value)) and value.__module__.startswith("octopii"):
+                assert inspect.getdoc(value), f"{name}.{exported} has no docstring"
 
 
 def test_errors_have_one_root() -> None:
     """`except OctopiiError` catches every exception that this package raises intentionally."""
     errors = importlib.import_module("octopii.errors")
-    for name in ERRORS.split():
-        assert issubclass(getattr(errors, name), errors.OctopiiError)
     classes = [value for value in vars(errors).values() if inspect.isclass(value)]
-    defined = {value.__name__ for value in classes if value.__module__ == errors.__name__}
-    assert set(ERRORS.split()) <= defined
-    assert all(issubclass(getattr(errors, name), errors.OctopiiError) for name in defined)
+    defined = [value for value in classes if value.__module__ == errors.__name__]
+    assert errors.NoLeader in defined
+    assert [value for value in defined if not issubclass(value, errors.OctopiiError)] == []
 
 
 def test_timeouts_are_also_the_language_s_own() -> None:
