@@ -147,10 +147,11 @@ class Sink(StateMachine):
         self.size = int(bytes(data))
 
 
-def catch_up(directory: Path, *, size: int) -> float:
-    """Let a follower miss this many bytes, and send them from the leader's disk. Returns the seconds."""
+def test_a_follower_catches_up_from_the_leaders_disk(tmp_path: Path) -> None:
+    """None of the entries that it has missed is in the leader's cache."""
+    size = 4 * MIB
     sinks = [Sink() for _ in range(3)]
-    cluster = Direct(directory, [*sinks], fsync_schedule=NoFsync(), entry_cache_bytes=0, snapshot_every_entries=1 << 30)
+    cluster = Direct(tmp_path, [*sinks], fsync_schedule=NoFsync(), entry_cache_bytes=0, snapshot_every_entries=1 << 30)
     command = bytes(64 << 10)
     cluster.propose([command])
     cluster.tick()
@@ -161,27 +162,10 @@ def catch_up(directory: Path, *, size: int) -> float:
         cluster.propose([command] * 16)
     behind = cluster.nodes[late]
     assert behind.replica.store.last_index() < cluster.leader.replica.store.last_index() - size // MIB + 2
-    began = time.perf_counter()
     cluster.join(late)
     for _ in range(20):
         if behind.applier.state.index == cluster.leader.applier.state.index:
             break
         cluster.tick()
-    took = time.perf_counter() - began
     assert len({sink.size for sink in sinks}) == 1
     cluster.close()
-    return took
-
-
-def test_a_follower_catches_up_from_the_leaders_disk(tmp_path: Path) -> None:
-    """None of the entries is in the leader's cache."""
-    catch_up(tmp_path, size=4 * MIB)
-
-
-@pytest.mark.heavy
-@pytest.mark.timeout(0)
-def test_how_fast_a_follower_catches_up(tmp_path: Path) -> None:
-    """Read, write and apply 400 MiB in one thread, and print the rate."""
-    size = 400 * MIB
-    took = catch_up(tmp_path, size=size)
-    print(f"caught up with {size / MIB:.0f} MiB in {took:.2f} s: {size / took / 1e6:.0f} MB/s")
