@@ -15,6 +15,7 @@ from octopii import OctopiiNode, OutcomeUnknown
 from octopii.node import driver
 from octopii.node.aio import KernelSync
 from octopii.node.workers import SyncThreads
+from octopii.replica.disk.storage import LogStore
 from octopii.walrus import Log, SyncTicket
 from tests.node.cluster import TIMEOUT, Cluster, until
 
@@ -53,20 +54,31 @@ class Disk:
 
     def __init__(self, monkeypatch):
         self.errno = 0
+        self.failing_command = None
+        """The syncs that start once the log has this command fail with `errno`."""
+        self._has_command = self._is_failing = False
         self.is_slow = self.is_holding = False
         self.is_refusing = False
         self.thread_syncs = 0
         create, on_signal, on_thread = KernelSync.__init__, KernelSync._on_signal, SyncThreads.submit
+        append = LogStore.append
+
+        def append_and_look(store, entries):
+            append(store, entries)
+            if self.failing_command is not None and any(self.failing_command in entry.data for entry in entries):
+                self._has_command = True
 
         def create_with_faults(sync, loop):
             create(sync, loop)
             real = sync._system_call
 
             def system_call(number, *arguments):
-                if self.is_refusing and number is sync._submit[0]:
-                    return -1
+                if number is sync._submit[0]:
+                    self._is_failing = self._has_command
+                    if self.is_refusing:
+                        return -1
                 result = real(number, *arguments)
-                if self.errno and number is sync._get_event[0]:
+                if self._is_failing and self.errno and number is sync._get_event[0]:
                     struct.pack_into("<q", sync._event, 16, -self.errno)  # `res` of `struct io_event`
                 return result
 
@@ -84,6 +96,7 @@ class Disk:
             self.thread_syncs += 1
             on_thread(*arguments)
 
+        monkeypatch.setattr(LogStore, "append", append_and_look)
         monkeypatch.setattr(KernelSync, "__init__", create_with_faults)
         monkeypatch.setattr(KernelSync, "_on_signal", on_signal_late)
         monkeypatch.setattr(SyncThreads, "submit", count)
@@ -120,7 +133,8 @@ def test_a_failed_sync_acknowledges_nothing_and_stops_the_node(tmp_path, monkeyp
     async def main():
         async with OctopiiNode(config) as node:
             await node.propose(b"SET a 1", timeout=TIMEOUT)
-            disk.errno = code
+            # Not just the next sync: that may be a checkpoint's, and stop the node before it gets the command.
+            disk.errno, disk.failing_command = code, b"SET b 2"
             with pytest.raises(OutcomeUnknown):
                 await node.propose(b"SET b 2", timeout=TIMEOUT)
             await until(lambda: node.failure is not None, "the node has failed")
@@ -139,10 +153,12 @@ def test_a_thread_runs_the_sync_that_the_kernel_refuses(tmp_path, monkeypatch):
     async def main():
         async with OctopiiNode(Cluster(tmp_path, 1).config(1)) as node:
             await node.propose(b"SET a 1", timeout=TIMEOUT)
-            for disk.is_refusing in (True, False):
+            for is_refusing in (True, False):
+                # On the node's thread, so that this does not fall into the start of a checkpoint's sync.
+                node._thread.run_on_driver(lambda _driver, value=is_refusing: setattr(disk, "is_refusing", value))
                 before = disk.thread_syncs
                 assert await node.propose(b"SET a 2", timeout=TIMEOUT) == b"OK"
-                assert (disk.thread_syncs > before) == disk.is_refusing
+                assert (disk.thread_syncs > before) == is_refusing
 
     asyncio.run(main())
 
