@@ -28,6 +28,7 @@ PACKAGES = {
 """Debian package of each program."""
 
 CONDA_PACKAGES = {
+    "actionlint": "actionlint",
     "docker-compose": "docker-compose",
     "etcd": "etcd",
     "helm": "kubernetes-helm",
