@@ -23,14 +23,20 @@ else
 seed_option := --randomly-seed=$(SEED)
 endif
 
+SUPPORTED := 3.11 3.12 3.13 3.14 3.15
+# Where .ci/run installs the versions that this host lacks.
+CONDA := $(CURDIR)/.venv/conda-forge
+# The interpreter of one version, if there is one that runs: by its name, as pyenv installs it, or as .ci/run does.
+find_python = $(shell for python in python$(1) "$$HOME"/.pyenv/versions/$(1).*/bin/python \
+	"$(CONDA)/python$(1)/bin/python$(1)"; do "$$python" -c '' 2>/dev/null && echo "$$python" && break; done; true)
 # Interpreters of `make test-all` and `make test-pythons`, for example PYTHONS="python3.12 /opt/python3.14/bin/python3".
-# Unless given: each of 3.11 to 3.15 that runs, by its name or as pyenv installs it.
-PYTHONS ?= $(shell for minor in 11 12 13 14 15; do \
-	for python in python3.$$minor "$$HOME"/.pyenv/versions/3.$$minor.*/bin/python; do \
-	"$$python" -c '' 2>/dev/null && echo "$$python" && break; done; done; true)
-# What may differ between versions of Python: annotations, and the order of everything.
-PORTABLE := tests/typed tests/test_state_machine.py tests/test_snapshot_format.py tests/test_docs.py tests/walrus/test_interruptions.py \
-	tests/node/test_elections.py tests/jobs/test_workers.py tests/cli/sql/test_dumps.py
+PYTHONS ?= $(foreach version,$(SUPPORTED),$(call find_python,$(version)))
+# What may differ between versions of Python: annotations, syntax trees, frames, bytecode, the internals of asyncio,
+# and the order of everything.
+PORTABLE := tests/typed tests/test_state_machine.py tests/test_snapshot_format.py tests/test_docs.py \
+	tests/walrus/test_interruptions.py tests/node/test_elections.py tests/jobs/test_workers.py \
+	tests/cli/sql/test_dumps.py tests/node/test_interrupter.py tests/node/test_lock_mistakes.py \
+	tests/node/test_left_threads.py tests/replica/disk/test_code_hash.py
 # What uses each dependency, for `make test-floors`.
 DEPENDENT := tests/cli/test_help.py tests/cli/test_kv.py tests/cli/test_certs.py tests/cli/test_terminal.py \
 	tests/cli/sql/test_rows.py tests/http/test_calls.py tests/http/test_keys.py tests/http/test_metrics.py \
@@ -39,7 +45,8 @@ DEPENDENT := tests/cli/test_help.py tests/cli/test_kv.py tests/cli/test_certs.py
 	tests/http/test_carriers.py::test_both_carry_the_same \
 	tests/node/test_tls.py::test_a_cluster_and_its_clients_speak_over_mutual_tls
 
-.PHONY: demo test test-all test-pythons test-floors integration check docs dist format bench sim heavy chaos mutants install clean
+.PHONY: demo test test-quick test-all test-pythons missing-pythons test-floors test-newest integration check docs dist
+.PHONY: format bench sim heavy chaos mutants install clean
 .DEFAULT_GOAL := help
 
 help: ; @sed -n '3,9s/^# \{0,1\}//p' Makefile
@@ -89,9 +96,11 @@ demo: $(VENV)/.ready
 	@$(BIN)/octopii demo $(ARGS)
 
 # More workers than processors, because tests with real nodes wait much.
+run_suite := -m pytest -n 4 --dist worksteal -m 'not heavy and not integration' $(seed_option) \
+	--deselect tests/test_tidy.py::test_the_tree_is_tidy
+
 test: $(VENV)/.ready
-	$(BIN)/python -m pytest -n 4 --dist worksteal -m 'not heavy and not integration' $(seed_option) \
-		--deselect tests/test_tidy.py::test_the_tree_is_tidy $(ARGS)
+	$(BIN)/python $(run_suite) $(ARGS)
 
 # Each interpreter has an environment of its own, .venv/python3.N.
 test-all:
@@ -104,6 +113,9 @@ test-all:
 
 test-pythons:
 	@$(MAKE) --no-print-directory test-all ARGS="$(PORTABLE) $(ARGS)"
+
+missing-pythons:
+	@echo $(foreach version,$(SUPPORTED),$(if $(call find_python,$(version)),,$(version)))
 
 # An environment with the minimum versions of pyproject.toml. It compiles only the modules that the tests import.
 FLOORS := $(VENV)/floors
@@ -122,6 +134,15 @@ $(FLOORS)/.ready: $(VENV)/.ready tests/floors.py
 test-floors: $(FLOORS)/.ready
 	env -u PYTHONDONTWRITEBYTECODE $(FLOORS)/bin/python -m pytest -n 3 --dist worksteal $(seed_option) \
 		-m 'not heavy and not integration' -W "ignore:'click.:DeprecationWarning" $(DEPENDENT) $(ARGS)
+
+# An environment with the newest version of every package, as users get them. Each run resolves them again.
+NEWEST := $(VENV)/newest
+
+test-newest:
+	"$(PYTHON)" -m venv --clear $(NEWEST)
+	$(NEWEST)/bin/python -m pip install --quiet --disable-pip-version-check --only-binary :all: -e '.[dev,http,sql]'
+	$(NEWEST)/bin/python -m pip list --disable-pip-version-check --format freeze
+	$(NEWEST)/bin/python $(run_suite) $(ARGS)
 
 check: $(VENV)/.ready
 	$(BIN)/ruff format --check .
