@@ -12,6 +12,7 @@ from pathlib import Path
 
 from typer.testing import CliRunner
 
+from octopii import BlockingClient, NotApplied
 from octopii.cli.app import app
 from tests.node.cluster import free_addresses
 
@@ -140,9 +141,31 @@ class Servers:
         return ",".join(self.addresses.values())
 
     def start(self) -> None:
-        """Start all nodes, and wait until they listen."""
+        """Start all nodes, and wait until they listen. At the first start, also wait until all have joined.
+
+        Two of three nodes already answer calls, while the third may not even know its cluster.
+        """
+        is_first = all(server.process is None for server in self.servers.values())
         for server in self.servers.values():
             server.start()
+        if is_first and len(self.servers) > 1:
+            self.agree()
+
+    def agree(self) -> None:
+        """Wait until every node has applied what the leader has committed."""
+        deadline = time.monotonic() + TIMEOUT_SECONDS
+        with BlockingClient(self.cluster, timeout=TIMEOUT_SECONDS) as client:
+            index = client.read_index()
+
+            def has_applied(node_id: int) -> bool:
+                with contextlib.suppress(NotApplied):  # the node in use is not connected to it yet
+                    return bool(client.node_status(node_id=node_id)["applied_index"] >= index)
+                return False
+
+            for node_id, server in self.servers.items():
+                while not has_applied(node_id):
+                    assert time.monotonic() < deadline, server.log
+                    time.sleep(0.02)
 
     def close(self) -> None:
         """Kill all processes."""

@@ -27,6 +27,7 @@ def saved(tmp_path_factory: pytest.TempPathFactory) -> Path:
         assert ran.returncode == 0, ran.stderr
         again = invoke("snapshot", "save", "--cluster", servers.cluster, directory / "saved")
         assert (again.returncode, "already exists" in one_line(again)) == (2, True)
+        servers.agree()  # tests export node 2, which a majority can do without
     finally:
         servers.close()
     assert [path.name for path in directory.glob("saved*")] == ["saved"]
