@@ -50,6 +50,9 @@ assert client._driver.protocol.session_id == before, "the child has ended its pa
 print("sessions", before)
 """
 
+# A busy host may need more than the usual limit for a handshake and a sync. The limit has a test of its own.
+PATIENCE = f"import octopii.client.open_sessions; octopii.client.open_sessions.EXIT_SECONDS = {TIMEOUT / 2}\n"
+
 
 @pytest.mark.parametrize("program", [ASYNC, BLOCKING, FORK], ids=["async", "blocking", "fork"])
 def test_a_program_that_closes_no_client_leaves_no_session(tmp_path: Path, program: str) -> None:
@@ -59,7 +62,7 @@ def test_a_program_that_closes_no_client_leaves_no_session(tmp_path: Path, progr
         async with running(tmp_path, 1) as cluster:
             [node] = cluster.nodes.values()
             before = node.status["sessions"]
-            command = [sys.executable, "-c", program, cluster.addresses[1]]
+            command = [sys.executable, "-c", PATIENCE + program, cluster.addresses[1]]
             process = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
             output, _ = await asyncio.wait_for(process.communicate(), TIMEOUT)
             assert output.startswith(b"sessions ")
