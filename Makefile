@@ -111,8 +111,9 @@ test-all:
 		$(MAKE) --no-print-directory test VENV=.venv/$$version PYTHON="$$python"; \
 	done
 
+# This and `make test-floors` include the tests marked `integration`: `make integration` has only one environment.
 test-pythons:
-	@$(MAKE) --no-print-directory test-all ARGS="$(PORTABLE) $(ARGS)"
+	@$(MAKE) --no-print-directory test-all ARGS="-m 'not heavy' $(PORTABLE) $(ARGS)"
 
 missing-pythons:
 	@echo $(foreach version,$(SUPPORTED),$(if $(call find_python,$(version)),,$(version)))
@@ -133,7 +134,7 @@ $(FLOORS)/.ready: $(VENV)/.ready tests/floors.py
 # The oldest Typer imports names that today's Click deprecates.
 test-floors: $(FLOORS)/.ready
 	env -u PYTHONDONTWRITEBYTECODE $(FLOORS)/bin/python -m pytest -n 3 --dist worksteal $(seed_option) \
-		-m 'not heavy and not integration' -W "ignore:'click.:DeprecationWarning" $(DEPENDENT) $(ARGS)
+		-m 'not heavy' -W "ignore:'click.:DeprecationWarning" $(DEPENDENT) $(ARGS)
 
 # An environment with the newest version of every package, as users get them. Each run resolves them again.
 NEWEST := $(VENV)/newest

@@ -18,6 +18,7 @@ import octopii.walrus
 from tests.cli.processes import invoke
 from tests.documents import BLOCKS, DOCUMENTS, ROOT, blocks
 from tests.node.cluster import free_addresses
+from tests.sampling import representatives
 
 _LINK = re.compile(r"\]\(([^)#]*)(?:#([^)]*))?\)")
 
@@ -25,11 +26,13 @@ _FIRST_SIMULATION = blocks("docs/simulation.md", "python")[0]  # has a test of i
 PROGRAMS = {
     str(block): block.text for block in BLOCKS if block.language == "python" and block.text != _FIRST_SIMULATION
 }
+FIRST_STEPS = [place for place in PROGRAMS if place.startswith(("README.md", "docs/tutorial.md"))]
 
 
-@pytest.mark.parametrize("code", PROGRAMS.values(), ids=list(PROGRAMS))
-def test_the_code_in_the_documents_runs(code: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("place", representatives(PROGRAMS, *FIRST_STEPS))
+def test_the_code_in_the_documents_runs(place: str, tmp_path: Path) -> None:
     """Each Python block is a whole program or test that ends without an error or a warning."""
+    code = PROGRAMS[place]
     fixed = set(re.findall(r"127\.0\.0\.1:\d{4}\b", code))  # another test may use the same port at the same time
     for address, free in zip(fixed, free_addresses(len(fixed)), strict=True):
         code = re.sub(rf"{address}\b", free, code)

@@ -19,6 +19,7 @@ import pytest
 from octopii.testing.cluster import LocalCluster
 from tests.cli.processes import OCTOPII, TIMEOUT_SECONDS, Server, octopii
 from tests.documents import ROOT, blocks
+from tests.sampling import representatives
 
 PROGRAMS = [path for path in sorted((ROOT / "examples").glob("*.py")) if "__main__" in path.read_text()]
 SHOWN = {
@@ -80,7 +81,9 @@ def _running(document: str, directory: Path, *extra: str) -> Iterator[list[Serve
             server.close()
 
 
-@pytest.mark.parametrize("program", PROGRAMS, ids=lambda path: path.stem)
+@pytest.mark.parametrize(
+    "program", representatives(PROGRAMS, ROOT / "examples/inventory.py"), ids=lambda path: path.stem
+)
 def test_an_example_does_what_it_says(program: Path, tmp_path: Path) -> None:
     """Each program of `examples/` ends by itself and prints what is expected of it."""
     assert run(program, tmp_path) == SHOWN[program.stem]

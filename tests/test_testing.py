@@ -79,7 +79,7 @@ CAUSES: dict[type[StateMachine], Cause] = {
 ONE_OF_EACH = (WallClock, HashOrder, ProcessNumber, Dice, SharedList, Forgetful, LeakyView, WritingQuery)
 
 
-@pytest.mark.parametrize("state_machine", sample(CAUSES, *ONE_OF_EACH))
+@pytest.mark.parametrize("state_machine", sample(CAUSES, *ONE_OF_EACH[:2], integration=ONE_OF_EACH[2:]))
 def test_the_cause_of_each_fault_is_named(state_machine: type[StateMachine]) -> None:
     """Every faulty state machine fails, and the error names the likely cause and how to fix it."""
     with pytest.raises(NotDeterministic) as caught:
@@ -197,6 +197,7 @@ def test_the_first_difference_is_reported() -> None:
         assert f"command {position} (b'{chr(ord('a') + position)}')" in str(error)
 
 
+@pytest.mark.integration
 def test_a_state_that_no_result_shows_is_compared_after_each_command() -> None:
     """The error has the first command that led to another state, and the bytes that differ."""
     with pytest.raises(NotDeterministic, match=r"after command 1 .* restored state machine differs") as caught:

@@ -194,6 +194,7 @@ def test_addresses_of_two_clusters_are_status_6(servers: Servers, tmp_path: Path
         other.close()
 
 
+@pytest.mark.integration
 def test_a_node_that_is_gone_cannot_lead(tmp_path: Path) -> None:
     """`transfer-leader` to a voter that is down fails at once with status 3, and the leader stays."""
     servers = Servers(tmp_path)

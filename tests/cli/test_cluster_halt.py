@@ -44,6 +44,7 @@ def servers(tmp_path: Path) -> Iterator[Servers]:
         servers.close()
 
 
+@pytest.mark.integration
 def test_a_command_that_stops_every_node(servers: Servers) -> None:
     """Calls fail soon, there are no more elections, `status` begins with the reason, and `--skip-entry` on every node
     helps.

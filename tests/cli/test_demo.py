@@ -86,7 +86,7 @@ def test_the_books_are_compared_only_when_all_nodes_have_every_order(
     assert seen == []
 
 
-@pytest.mark.parametrize("number", sample([signal.SIGINT, signal.SIGTERM, signal.SIGHUP], signal.SIGTERM))
+@pytest.mark.parametrize("number", sample([signal.SIGINT, signal.SIGTERM, signal.SIGHUP], integration=[signal.SIGTERM]))
 def test_ctrl_c_cleans_up(tmp_path: Path, number: signal.Signals) -> None:
     """After Ctrl-C, `kill` or a closed terminal, the demo ends its nodes, removes its directory, and exits with 130."""
     demo = start(tmp_path)

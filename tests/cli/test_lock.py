@@ -95,6 +95,7 @@ def test_a_program_runs_under_a_lock(servers: Servers, tmp_path: Path) -> None:
     assert tokens[0] < tokens[1]
 
 
+@pytest.mark.integration
 def test_signals_reach_the_program_and_the_queue(tmp_path: Path, request: pytest.FixtureRequest) -> None:
     """A program handles SIGTERM itself. A command that waits leaves the queue, so that the next one need not wait."""
     servers = Servers(tmp_path, size=1)  # without the keys of other tests

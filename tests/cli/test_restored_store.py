@@ -24,6 +24,7 @@ async def lead_until_the_cluster_is_replaced(address: str, has_begun: asyncio.Ev
         await client.election("jobs", ttl=TTL).run(job)
 
 
+@pytest.mark.integration
 def test_a_restored_cluster_continues_with_keys_and_locks(tmp_path: Path) -> None:
     """A lock of the old cluster is free after its ttl, and the next holder has a higher token."""
     (tmp_path / "settings.toml").write_text(SETTINGS)

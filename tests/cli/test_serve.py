@@ -69,6 +69,7 @@ def test_the_log_is_one_json_object_a_line(server: Server) -> None:
     assert [text.partition(" of ")[0] for text in after_signal] == ["node 1: took a snapshot", "node 1: has stopped"]
 
 
+@pytest.mark.integration
 def test_a_node_that_was_killed_starts_again(server: Server, address: str) -> None:
     """After SIGKILL, the same command starts the node with all acknowledged data, and ignores `--initial-leader`."""
     server.start()
@@ -102,6 +103,7 @@ def test_a_locked_directory_is_named(server: Server, tmp_path: Path) -> None:
     assert "--data-dir" in text
 
 
+@pytest.mark.integration
 def test_another_node_s_directory_is_refused(server: Server, tmp_path: Path) -> None:
     """A data directory belongs to one node id."""
     server.start()
@@ -110,6 +112,7 @@ def test_another_node_s_directory_is_refused(server: Server, tmp_path: Path) -> 
     assert "belongs to node 1" in text
 
 
+@pytest.mark.integration
 def test_a_corrupt_log_is_refused(server: Server, address: str, tmp_path: Path) -> None:
     """If an entry is corrupt, the node does not start. The exit status is 7, and the error names the file."""
     server.start()
@@ -202,6 +205,7 @@ def status_of(address: str) -> dict[str, Any]:
     return node
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
@@ -235,6 +239,7 @@ def test_a_node_without_a_cluster_says_what_it_waits_for(
         server.close()
 
 
+@pytest.mark.integration
 def test_a_founder_of_a_cluster_that_is_there_ends(tmp_path: Path) -> None:
     """With `--initial-leader` and an empty directory, a node exits with 6 if a peer already belongs to a cluster."""
     first, second = free_addresses(2)
@@ -340,6 +345,7 @@ def test_what_a_replica_does_that_differs_is_chosen_at_the_start(tmp_path: Path,
     assert b"resync" in ran.stderr
 
 
+@pytest.mark.integration
 def test_a_module_that_fails_is_told_with_its_line(tmp_path: Path) -> None:
     """If a module raises an error, the message has the line in it, and does not say that the module is missing."""
     (tmp_path / "half_done.py").write_text("import octopii\n\nx = 1 / 0\n", encoding="utf-8")

@@ -28,6 +28,7 @@ def run(*arguments: str) -> subprocess.CompletedProcess[str]:
     )
 
 
+@pytest.mark.integration
 def test_seeds_that_hold_end_with_a_summary() -> None:
     """Several seeds run in two processes. The exit status is 0, and two tables show the runs and the faults."""
     ran = run("--profile", "network", "--seeds", "2", "--first-seed", "10", "--jobs", "2", "--seconds", "2")

@@ -53,6 +53,7 @@ def test_a_snapshot_becomes_a_new_cluster(saved: Path, tmp_path: Path) -> None:
         servers.close()
 
 
+@pytest.mark.integration
 def test_a_restored_node_starts_again(saved: Path, tmp_path: Path) -> None:
     """Later starts work with and without `--restore`. A directory with other data is refused with it."""
     (address,) = free_addresses(1)
@@ -75,7 +76,7 @@ def test_a_restored_node_starts_again(saved: Path, tmp_path: Path) -> None:
             server.close()
 
 
-@pytest.mark.parametrize("position", sample([0, 9, 13, 17, 40, -1], 40, -1))
+@pytest.mark.parametrize("position", sample([0, 9, 13, 17, 40, -1], 40, integration=[-1]))
 def test_corruption_in_the_file_is_found(saved: Path, tmp_path: Path, position: int) -> None:
     """A flipped bit in the file is status 7, the error names the file, and no directory is created."""
     data = bytearray(saved.read_bytes())
@@ -87,7 +88,7 @@ def test_corruption_in_the_file_is_found(saved: Path, tmp_path: Path, position: 
     assert not (tmp_path / "node").exists()
 
 
-@pytest.mark.parametrize("size", sample([0, 10, 100, -1], 10, -1))
+@pytest.mark.parametrize("size", sample([0, 10, 100, -1], 10, integration=[-1]))
 def test_a_file_that_was_cut_is_refused(saved: Path, tmp_path: Path, size: int) -> None:
     """A truncated file is refused."""
     (tmp_path / "cut").write_bytes(saved.read_bytes()[:size])
@@ -103,6 +104,7 @@ def test_a_missing_file_is_one_line(tmp_path: Path) -> None:
     assert str(tmp_path / "missing") in one_line(ran)
 
 
+@pytest.mark.integration
 def test_a_backup_of_another_state_machine_is_refused(saved: Path, tmp_path: Path) -> None:
     """After this error, the same directory works with the correct state machine."""
     (address,) = free_addresses(1)
@@ -153,6 +155,7 @@ runpy.run_module("octopii", run_name="__main__")
 """
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("restores", [False, True])
 def test_a_start_on_a_full_disk_may_be_repeated(saved: Path, tmp_path: Path, restores: bool) -> None:
     """The exit status is not that of a wrong option, after which systemd would give up."""

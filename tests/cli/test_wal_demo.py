@@ -13,6 +13,7 @@ OCTOPII = Path(sys.executable).with_name("octopii")
 program = _load("kill_the_writer")
 
 
+@pytest.mark.integration
 def test_the_demo_ends_well(tmp_path: Path) -> None:
     """`octopii wal demo` kills a writer, finds all of its entries, and leaves nothing behind."""
     ran = subprocess.run(

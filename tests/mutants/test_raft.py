@@ -19,6 +19,7 @@ def test_a_known_bug_is_caught(mutant: Mutant) -> None:
     assert caught["claim"] or caught["scenario"], f"nothing noticed: {mutant.name}"
 
 
+@pytest.mark.integration
 def test_without_a_bug_nothing_fails() -> None:
     """Without a bug, the same checks pass."""
     failing = [name for family in SUITE.values() for name, check in family.items() if fails(check)]

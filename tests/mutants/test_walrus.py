@@ -14,6 +14,7 @@ def test_a_known_bug_is_caught(mutant: Mutant) -> None:
     assert first_failure(mutant) is not None, f"nothing noticed: {mutant.name}"
 
 
+@pytest.mark.integration
 def test_a_log_without_a_bug_passes() -> None:
     """Without the bug, the same test passes."""
     (mutant,) = (one for one in MUTANTS if one.name == "short read taken for whole")

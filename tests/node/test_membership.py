@@ -112,6 +112,7 @@ async def _promote(asked: OctopiiNode, node_id: int) -> bool:
     return True
 
 
+@pytest.mark.integration
 def test_a_cluster_grows_to_five_and_shrinks_to_three(tmp_path: Path) -> None:
     """The commands of operators add two nodes and remove two others, first the leader. No call fails meanwhile."""
 

@@ -184,6 +184,7 @@ def test_without_a_majority_calls_are_refused_and_reads_are_stale_only(tmp_path:
     asyncio.run(play())
 
 
+@pytest.mark.integration
 def test_a_frozen_leader_is_left_by_calls_with_short_timeouts(tmp_path: Path) -> None:
     """After SIGSTOP, the kernel still accepts data. Calls change to another node before their timeout."""
 
@@ -202,6 +203,7 @@ def test_a_frozen_leader_is_left_by_calls_with_short_timeouts(tmp_path: Path) ->
     asyncio.run(play())
 
 
+@pytest.mark.integration
 def test_an_orderly_end_hands_leadership_over(tmp_path: Path) -> None:
     """After SIGTERM, another node leads at once in the next term, and no call fails."""
 
@@ -224,6 +226,7 @@ def test_an_orderly_end_hands_leadership_over(tmp_path: Path) -> None:
     asyncio.run(play())
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("state", ["in use", "cannot listen"])
 def test_what_another_process_has_is_not_taken(state: str) -> None:
     """If a port or a directory is in use, the second process exits with the reason, and the first one continues."""

@@ -20,6 +20,7 @@ from tests.attacks.target import running_target
 from tests.node.certificates import NOW, Certificates
 from tests.node.cluster import TIMEOUT, Cluster, running, until
 from tests.node.internals import accepted_connections, node_driver
+from tests.sampling import representatives
 
 
 async def _tls_cluster(directory: Path, certificates: Certificates) -> Cluster:
@@ -188,7 +189,7 @@ def test_sessions_end_at_exit_over_tls(tmp_path: Path) -> None:
     asyncio.run(play())
 
 
-@pytest.mark.parametrize("kind", ["none", "wrong authority", "expired"])
+@pytest.mark.parametrize("kind", representatives(["none", "wrong authority", "expired"], "wrong authority"))
 def test_a_client_without_a_good_certificate_is_not_served(tmp_path: Path, kind: str) -> None:
     """A foreign or expired one soon raises `BadCertificate`. Without one, the error mentions TLS."""
 
@@ -226,7 +227,9 @@ def _settings_of_an_impostor(kind: str, directory: Path, certificates: Certifica
     return {"tls_ca_file": certificates.ca, "tls_certificate_file": certificate, "tls_key_file": key}
 
 
-@pytest.mark.parametrize("kind", ["node-2", "client-x", "no certificate", "wrong authority", "expired"])
+@pytest.mark.parametrize(
+    "kind", representatives(["node-2", "client-x", "no certificate", "wrong authority", "expired"], "node-2")
+)
 def test_a_node_needs_a_good_certificate_of_its_own_name(
     tmp_path: Path, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

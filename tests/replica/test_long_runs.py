@@ -60,6 +60,7 @@ def show(what: str, values: list[int]) -> None:
     print(f"{what}: {' '.join(f'{value / MIB:.1f}' for value in values)} MiB")
 
 
+@pytest.mark.integration
 def test_disk_is_flat_over_many_commands(tmp_path: Path) -> None:
     """Snapshots let the log be trimmed, so ten times as many commands need no more space."""
     settings: dict[str, object] = {"snapshot_every_entries": 10, "log_keep_entries": 5}

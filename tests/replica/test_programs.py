@@ -52,6 +52,7 @@ def test_a_fence_stops_a_holder_that_does_not_know_of_its_loss() -> None:
     cluster.world.run_until(lambda: program.is_idle, what="the program has ended")
 
 
+@pytest.mark.integration
 def test_programs_give_up_and_try_again() -> None:
     """Attempts that are cancelled or time out block nobody."""
     assert any(run_programs("calm", seed).programs.given_up for seed in (2, 3))

@@ -73,9 +73,9 @@ def test_each_call_has_the_effect_that_its_caller_was_told(profile: str) -> None
         _run(100 + seed, profile)
 
 
-@pytest.mark.parametrize("block", sample(range(50), 0))
+@pytest.mark.parametrize("block", sample(range(50), integration=[0]))
 def test_each_call_has_its_effect_in_short_runs(block: int) -> None:
-    """The same in 500 shorter runs, of which `make test` has 10."""
+    """The same in 500 shorter runs, of which `make integration` has 10."""
     _run_short(range(block * 10, block * 10 + 10))
 
 

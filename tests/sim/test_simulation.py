@@ -17,7 +17,7 @@ from octopii.sim import PROFILES, RunReport, Simulation, SimulationFailed, Workl
 from octopii.sim.nemesis.faults import KINDS
 from octopii.sim.nemesis.plan import create_plan
 from octopii.state_machine import StateMachine
-from tests.sampling import sample
+from tests.sampling import representatives, sample
 from tests.sim.specimens import (
     Counting,
     Fickle,
@@ -35,7 +35,7 @@ SECONDS = 4.0
 """Simulated time with faults in the runs of each profile; `make sim` runs longer ones, and a thousand of them."""
 
 
-@pytest.mark.parametrize("profile", PROFILES)
+@pytest.mark.parametrize("profile", representatives(PROFILES, "chaos", "crashes", "membership", "upgrade"))
 def test_nothing_is_lost(profile: str) -> None:
     """No rule is violated at any step of any profile, and the history is linearizable."""
     outcome = Simulation(seed=0, profile=profile, seconds=SECONDS).run()
@@ -228,6 +228,7 @@ def test_an_error_in_a_workload_is_reported_with_its_line() -> None:
     assert "sim/traffic/workload.py" not in text
 
 
+@pytest.mark.integration
 def test_the_log_output_of_simulated_nodes_is_dropped_by_default(caplog: pytest.LogCaptureFixture) -> None:
     """A run has no log output unless the logger has a level, and does not change the level."""
     logger = logging.getLogger("octopii")
@@ -255,6 +256,7 @@ def test_a_failure_shrinks_to_what_it_needs() -> None:
     assert str(again.value) == str(smallest)
 
 
+@pytest.mark.integration
 def test_bursts_reach_spare_members(monkeypatch: pytest.MonkeyPatch) -> None:
     """Leaders often defer entries in this profile. In the others, commits rarely follow each other quickly enough."""
     send_deferred, behind = RawNode.send_deferred, list[int]()

@@ -246,7 +246,9 @@ def increment(cluster: LocalCluster, row: int, committed: threading.Semaphore, i
     return commits
 
 
-@pytest.mark.parametrize("kills", [2, pytest.param(30, marks=pytest.mark.heavy)])
+@pytest.mark.parametrize(
+    "kills", [pytest.param(2, marks=pytest.mark.integration), pytest.param(30, marks=pytest.mark.heavy)]
+)
 def test_transactions_count_once_when_leaders_are_killed(octopii_cluster: StartCluster, kills: int) -> None:
     """20 connections increment rows during every kill. Each commit counts once, and the only errors are conflicts."""
     cluster = octopii_cluster(sql.SqliteStateMachine)

@@ -20,6 +20,7 @@ from octopii.typed import TypedStateMachine, command, query, snapshot
 from octopii.typed.fields import views
 from octopii.typed.tracking import commit, dicts, frozen, nodes, pending, sets
 from octopii.typed.tracking.nodes import RECORDS, StateIsReadOnly, children
+from tests.sampling import sample
 from tests.typed import programs
 from tests.typed.programs import FIELDS, Program, contents, describe
 
@@ -163,7 +164,7 @@ def first_seed(request, monkeypatch):
     return 100_000
 
 
-@pytest.mark.parametrize("seeds", [60, pytest.param(5000, marks=pytest.mark.heavy)])
+@pytest.mark.parametrize("seeds", sample([20, 60, 5000], 20, integration=[60]))
 def test_state_behaves_as_plain_python(first_seed, seeds):
     """Results, state and old snapshots equal those of the model, and the hash of writes depends only on the state."""
     for seed in range(first_seed, first_seed + seeds):
@@ -193,6 +194,7 @@ def test_a_nested_command_restores_the_very_keys():
     compare(4904)
 
 
+@pytest.mark.integration
 def test_all_hash_seeds_give_the_same_snapshots_and_digests():
     """Processes with different hash seeds agree byte for byte."""
     root = Path(__file__).parents[2]

@@ -42,6 +42,7 @@ def state(state_machine: Deep) -> dict[str, Any]:
     return {name: value for name, value in vars(state_machine).items() if name not in ("_init_arguments", "clock")}
 
 
+@pytest.mark.integration
 def test_a_large_container_within_another_is_written_in_parts() -> None:
     """No piece is much larger than a block. The restored state is equal, in the same order."""
     state_machine = full()

@@ -175,9 +175,10 @@ grouped: dict[str, tuple[list[Step], list[Step]]] = {
 
 
 LONG = {"blocks are recycled", "replace over blocks", "spanning", "cursors and cuts", "spanning batch"}
+SLOW = {"segment rolls", "topics are created", "truncate over blocks", "replace", "delete", "block is filled"}
 
 
-@pytest.mark.parametrize("name", sample(scripts, *(scripts.keys() - LONG), integration=["segment rolls"]))
+@pytest.mark.parametrize("name", sample(scripts, *(scripts.keys() - LONG), integration=SLOW))
 def test_crash_at_every_operation(name: str) -> None:
     """Crash at every operation of a script whose steps are synced one by one."""
     setup, script = scripts[name]

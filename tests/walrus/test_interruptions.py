@@ -84,8 +84,13 @@ class Program:
 
 
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
-@pytest.mark.parametrize("share", [0.003, pytest.param(1, marks=[pytest.mark.heavy, pytest.mark.timeout(7200)])])
-@pytest.mark.parametrize("schedule", SCHEDULES)
+@pytest.mark.parametrize(
+    ("schedule", "share"),
+    [
+        *(pytest.param(name, 0.003, marks=() if name == "each" else pytest.mark.integration) for name in SCHEDULES),
+        *(pytest.param(name, 1, marks=[pytest.mark.heavy, pytest.mark.timeout(7200)]) for name in SCHEDULES),
+    ],
+)
 def test_interrupted_calls(schedule: str, share: float, monkeypatch: pytest.MonkeyPatch) -> None:
     """An exception at any point of a program affects only the call that it interrupts."""
     monkeypatch.setattr("octopii.walrus.walrus._run_background", lambda *_arguments: None)  # forks copy no threads

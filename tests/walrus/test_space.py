@@ -66,6 +66,7 @@ def churn(log: Walrus, path: str, *, total: int, live: int, entry: int, samples:
     return usages
 
 
+@pytest.mark.integration
 def test_disk_use_is_bounded(tmp_path: Path) -> None:
     """With 4 MiB of live data and 200 MiB written, the log needs at most the live blocks and two segments."""
     path = str(tmp_path / "log")

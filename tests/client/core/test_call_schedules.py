@@ -11,6 +11,7 @@ from octopii.errors import (
     OutcomeUnknown,
 )
 from tests.client.model_cluster import Faults, ModelCluster, cluster
+from tests.sampling import representatives
 
 CALLS = 60
 
@@ -44,7 +45,7 @@ def run_schedule(seed: int) -> tuple[ModelCluster, dict[int, list[bytes]]]:
     return model, calls
 
 
-@pytest.mark.parametrize("block", range(20))
+@pytest.mark.parametrize("block", representatives(range(20), *range(5)))
 def test_every_outcome_is_true(block: int) -> None:
     """With refusals, losses, expired sessions and broken connections, each outcome matches what was applied.
 

@@ -18,6 +18,7 @@ from tests.replica.deploys import (
     running,
     warnings,
 )
+from tests.sampling import representatives
 
 
 def bank(*, fee=0, text="no funds", declares=False, receipt=(), account=(), limit=1000):
@@ -180,7 +181,7 @@ def test_data_without_a_checkpoint_is_accepted_once():
     assert balances(cluster) == [None]
 
 
-@pytest.mark.parametrize("crashes", [False, True])
+@pytest.mark.parametrize("crashes", representatives([False, True], True))
 @pytest.mark.parametrize("program", [*HARMLESS.values(), bank(account=["points"])])
 def test_harmless_edits_halt_nobody_in_a_rolling_restart(program, crashes):
     """Each node misses commands while it is down, which the others confirm."""

@@ -17,6 +17,7 @@ from octopii.wire.entries import ReplicatedTime
 from octopii.wire.requests import Done
 from tests.replica.clusters import KIB, Cluster, Node
 from tests.replica.journal import Journal, Ledger
+from tests.sampling import representatives
 
 
 def big_machine(ledger: Ledger) -> Journal:
@@ -319,7 +320,7 @@ def test_a_failed_sync_at_each_step_of_taking_a_snapshot_loses_nothing() -> None
     cluster.check()
 
 
-@pytest.mark.parametrize("lag", [1, 3])
+@pytest.mark.parametrize("lag", representatives([1, 3], 1))
 def test_a_crash_at_each_step_of_installing_a_snapshot_loses_nothing(lag: int) -> None:
     """A follower returns with its old state, or with the snapshot."""
     cluster = Cluster(10, state_machine=big_machine, snapshot_every_entries=2, log_keep_entries=0)

@@ -1,11 +1,14 @@
 """Rolling upgrades in the simulator activate cluster version 2 and `transactional=True`, under faults."""
 
+import pytest
+
 from octopii.machines import KvStateMachine
 from octopii.sim import Simulation
 from octopii.typed.transactional import is_active
 from tests.sim.specimens import NextStock, Restocking, Stock
 
 
+@pytest.mark.integration
 def test_the_upgrade_of_the_default_state_machine_raises_the_cluster_version(caplog):
     """Its nodes begin as the previous release, so the activation follows their restarts."""
     caplog.set_level("INFO", "octopii.node")

@@ -112,12 +112,14 @@ def test_a_disk_that_nobody_changed_is_never_corrupt() -> None:
         cluster.restart(node, node.incarnation)
 
 
+@pytest.mark.integration
 def test_nothing_is_lost_when_power_fails_after_a_failed_sync() -> None:
     """A process restarts after a failed sync, acknowledges more entries, and then its host loses power."""
     outcome = Simulation(seed=2, profile="failed syncs").run()
     assert outcome.faults["sync error, then crash"] > 0
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("mutant", CLOCK_MUTANTS[:2], ids=lambda mutant: mutant.name)
 def test_a_leader_that_believes_its_wall_clock_is_found(mutant: Mutant) -> None:
     """The simulator compares replicated time with the true time."""
@@ -128,6 +130,7 @@ def test_a_leader_that_believes_its_wall_clock_is_found(mutant: Mutant) -> None:
     assert failure.value.rule == "clock"
 
 
+@pytest.mark.integration
 def test_a_backup_that_lacks_committed_entries_is_found(monkeypatch) -> None:
     """Here, nodes discard the read index."""
     correct = SnapshotRequests.on_read_index
