@@ -1,11 +1,18 @@
 # The same commands on a desk and in CI. Each works first on a fresh clone, with nothing there but make and Python 3.11.
 #
-#   make demo    watch it work                     make bench   the benchmarks, beside other systems
-#   make test    the test suite, about 4 minutes   make sim     1,000 seeds of the simulator, about 15 minutes
-#   make test-all  the same on every Python from 3.11 to 3.15 that is there
-#   make check   format, lint, types, tidiness     make chaos   real processes, and a nemesis
-#   make integration  Prometheus, a browser        make heavy   the long and large versions of all other tests, over an hour
-#   make docs    the documentation site            make dist    the wheel, tried on each Python
+#   make demo          watch it work
+#   make test          the test suite, about 3 minutes
+#   make test-quick    the parts below the node, about a minute
+#   make test-all      the test suite on every Python from 3.11 to 3.15 that is there
+#   make test-newest   the test suite with the newest version of every dependency
+#   make check         format, lint, types, tidiness
+#   make integration   slow tests, Prometheus, a browser; as root, it installs packages and mounts volumes
+#   make heavy         the long and large versions of all other tests, over an hour
+#   make sim           1,000 seeds of the simulator, about 15 minutes
+#   make chaos         real processes, and a nemesis
+#   make bench         the benchmarks, beside other systems
+#   make docs          the documentation site
+#   make dist          the wheel, tried on each Python
 
 # The system's Python is built with profile-guided optimisation, and one from pyenv is not, so tests take longer on it.
 # Debian's can create no environment without the package python3-venv.
@@ -37,6 +44,8 @@ PORTABLE := tests/typed tests/test_state_machine.py tests/test_snapshot_format.p
 	tests/walrus/test_interruptions.py tests/node/test_elections.py tests/jobs/test_workers.py \
 	tests/cli/sql/test_dumps.py tests/node/test_interrupter.py tests/node/test_lock_mistakes.py \
 	tests/node/test_left_threads.py tests/replica/disk/test_code_hash.py
+# The parts that work without a real node, for `make test-quick`. Pytest refuses a path that no longer exists.
+QUICK := tests/raft tests/walrus tests/wire tests/store tests/typed tests/machines tests/replica tests/client/core
 # What uses each dependency, for `make test-floors`.
 DEPENDENT := tests/cli/test_help.py tests/cli/test_kv.py tests/cli/test_certs.py tests/cli/test_terminal.py \
 	tests/cli/sql/test_rows.py tests/http/test_calls.py tests/http/test_keys.py tests/http/test_metrics.py \
@@ -49,7 +58,7 @@ DEPENDENT := tests/cli/test_help.py tests/cli/test_kv.py tests/cli/test_certs.py
 .PHONY: format bench sim heavy chaos mutants install clean
 .DEFAULT_GOAL := help
 
-help: ; @sed -n '3,9s/^# \{0,1\}//p' Makefile
+help: ; @sed -n 's/^#   make/  make/p' Makefile
 .PHONY: help
 
 install: $(VENV)/.ready
@@ -101,6 +110,10 @@ run_suite := -m pytest -n 4 --dist worksteal -m 'not heavy and not integration' 
 
 test: $(VENV)/.ready
 	$(BIN)/python $(run_suite) $(ARGS)
+
+# These tests hardly wait, so further workers would only repeat the collection.
+test-quick: $(VENV)/.ready
+	$(BIN)/python $(run_suite) -n 2 --no-nodes $(QUICK) $(ARGS)
 
 # Each interpreter has an environment of its own, .venv/python3.N.
 test-all:

@@ -36,6 +36,19 @@ YOUNG_OBJECTS = 10_000
 """New objects that start a garbage collection. With Python's 700, collections take a twentieth of the tests' time."""
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    """Add the option of `make test-quick`."""
+    parser.addoption("--no-nodes", action="store_true", help="skip each test that creates a real node in this process")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """With `--no-nodes`, a test ends as skipped where it would create a node. So no test needs a marker for that."""
+    if config.getoption("--no-nodes", False):
+        patch = pytest.MonkeyPatch()
+        patch.setattr("octopii.node.thread.NodeThread.__init__", lambda *_, **__: pytest.skip("needs a real node"))
+        config.add_cleanup(patch.undo)
+
+
 def pytest_runtest_setup() -> None:
     """Let each test see log output, even if an earlier one has run `octopii sim`, which silences its process."""
     logging.disable(logging.NOTSET)
