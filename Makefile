@@ -44,6 +44,9 @@ PORTABLE := tests/typed tests/test_state_machine.py tests/test_snapshot_format.p
 	tests/walrus/test_interruptions.py tests/node/test_elections.py tests/jobs/test_workers.py \
 	tests/cli/sql/test_dumps.py tests/node/test_interrupter.py tests/node/test_lock_mistakes.py \
 	tests/node/test_left_threads.py tests/replica/disk/test_code_hash.py
+# Large cases in these files. They do not depend on the version, and `make integration` runs them once.
+NOT_PORTABLE := tests/cli/sql/test_dumps.py::test_a_database_above_the_size_of_a_command \
+	tests/test_docs.py::test_the_story_in_the_page_on_simulation_is_such_as_its_program_tells
 # The parts that work without a real node, for `make test-quick`. Pytest refuses a path that no longer exists.
 QUICK := tests/raft tests/walrus tests/wire tests/store tests/typed tests/machines tests/replica tests/client/core
 # What uses each dependency, for `make test-floors`.
@@ -126,7 +129,7 @@ test-all:
 
 # This and `make test-floors` include the tests marked `integration`: `make integration` has only one environment.
 test-pythons:
-	@$(MAKE) --no-print-directory test-all ARGS="-m 'not heavy' $(PORTABLE) $(ARGS)"
+	@$(MAKE) --no-print-directory test-all ARGS="-m 'not heavy' $(PORTABLE) $(NOT_PORTABLE:%=--deselect %) $(ARGS)"
 
 missing-pythons:
 	@echo $(foreach version,$(SUPPORTED),$(if $(call find_python,$(version)),,$(version)))
