@@ -128,10 +128,12 @@ def test_alerts_use_metrics_that_exist() -> None:
     assert all(rule["annotations"].keys() == {"summary", "action"} for rule in rules)
 
 
-@pytest.mark.skipif(shutil.which("promtool") is None, reason="needs promtool")
+@pytest.mark.integration
 def test_prometheus_accepts_its_configuration() -> None:
     """`promtool` accepts the configuration and the alerts."""
-    ran = subprocess.run(["promtool", "check", "config", DEPLOY / "prometheus.yml"], capture_output=True, check=False)
+    ran = subprocess.run(
+        [require("promtool"), "check", "config", DEPLOY / "prometheus.yml"], capture_output=True, check=False
+    )
     assert ran.returncode == 0, ran.stderr
 
 
