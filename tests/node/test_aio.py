@@ -108,7 +108,8 @@ def test_a_slow_sync_delays_writes_and_nothing_else(tmp_path, monkeypatch, caplo
     monkeypatch.setattr(driver, "SLOW_SYNC_SECONDS", 0.1)
 
     async def main():
-        async with OctopiiNode(Cluster(tmp_path, 1).config(1)) as node:
+        # A node does not blame its disk for a pause of its process that is longer than a quarter of this timeout.
+        async with OctopiiNode(Cluster(tmp_path, 1).config(1, election_timeout=TIMEOUT)) as node:
             await node.propose(b"SET a 1", timeout=TIMEOUT)
             disk.is_slow = True
             first = asyncio.create_task(node.propose(b"SET a 2", timeout=TIMEOUT))

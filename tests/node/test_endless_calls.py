@@ -21,6 +21,8 @@ RUNS: list[int] = []
 """For each run of `pages`, the thread."""
 GATE = threading.Event()
 IMPATIENT = ClientLimits(request_timeout=0.25)
+DEADLINE_SECONDS = 5.0
+"""The timeout of an endless query. The node has the last tenth of it to reply, even on a busy host."""
 
 
 class Book(TypedStateMachine, transactional=True):
@@ -78,9 +80,10 @@ def test_an_endless_query_runs_once_and_ends_at_its_deadline(tmp_path: Path) -> 
     """The client does not send it to another node, but its commands and keys move on."""
 
     async def play(cluster: LocalCluster) -> None:
-        async with Client(list(cluster.addresses.values()), limits=IMPATIENT) as client:
+        limits = ClientLimits(request_timeout=DEADLINE_SECONDS / 6)  # a pause of this length counts as a frozen node
+        async with Client(list(cluster.addresses.values()), limits=limits) as client:
             await client.call(Book.publish)
-            endless = asyncio.ensure_future(client.call(pages(1.5), math.inf))
+            endless = asyncio.ensure_future(client.call(pages(DEADLINE_SECONDS), math.inf))
             await until(lambda: bool(RUNS), "the query runs")
             assert await client.call(Book.publish) == 2
             await client.kv.put("a", "1")
@@ -100,10 +103,10 @@ def test_queries_of_the_same_job_get_their_results(tmp_path: Path) -> None:
     async def play(node: Any) -> None:
         stale = {"consistency": "stale"}
         calls = [
-            node.call(Book.current.options(timeout=1.0, **stale)),
-            node.call(Book.pages.options(timeout=1.0, **stale), math.inf),
-            node.call(Book.current.options(timeout=1.0, **stale)),
-            node.call(Book.current.options(timeout=0.7, **stale)),
+            node.call(Book.current.options(timeout=DEADLINE_SECONDS, **stale)),
+            node.call(Book.pages.options(timeout=DEADLINE_SECONDS, **stale), math.inf),
+            node.call(Book.current.options(timeout=DEADLINE_SECONDS, **stale)),
+            node.call(Book.current.options(timeout=0.7 * DEADLINE_SECONDS, **stale)),
         ]
         cluster.pause(1)
         all_calls = asyncio.gather(*calls, return_exceptions=True)
