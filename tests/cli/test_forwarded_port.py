@@ -13,7 +13,7 @@ from octopii.client import driver
 from octopii.machines import KvStateMachine
 from octopii.testing.cluster import FAST_SETTINGS, LocalCluster
 from tests.cli.processes import invoke
-from tests.node.cluster import free_addresses, until
+from tests.node.cluster import free_addresses, until, wait_for_cluster_version
 
 FORWARDED = "forwarded.invalid:15001"
 
@@ -24,6 +24,7 @@ Port = tuple[LocalCluster, int]
 def port(octopii_cluster: Callable[..., LocalCluster], monkeypatch: pytest.MonkeyPatch) -> Port:
     """A cluster, and the id of the follower that clients reach at `FORWARDED`. Their other dials fail."""
     cluster = octopii_cluster(KvStateMachine, election_timeout=1.0)
+    wait_for_cluster_version(cluster)
     follower, dial = cluster.leader.id % 3 + 1, driver.dial
 
     async def forward(address: str, *arguments: Any, **options: Any) -> None:

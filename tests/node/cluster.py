@@ -9,7 +9,8 @@ from typing import Any
 
 from octopii import CommandError, Config, NotApplied, OctopiiError, OctopiiNode, OutcomeUnknown, StateMachine
 from octopii.machines import KvStateMachine
-from octopii.testing.cluster import FAST_SETTINGS, ReservedAddresses
+from octopii.testing.cluster import FAST_SETTINGS, LocalCluster, ReservedAddresses
+from octopii.version import CLUSTER_VERSION
 
 ELECTION_TIMEOUT: float = FAST_SETTINGS["election_timeout"]
 TIMEOUT = 20.0
@@ -42,6 +43,15 @@ async def eventually(ask: Callable[[], Awaitable[bool]], what: str, seconds: flo
         if time.monotonic() > deadline:
             raise AssertionError(f"not within {seconds} s: {what}")
         await asyncio.sleep(0.02)
+
+
+def wait_for_cluster_version(cluster: LocalCluster) -> None:
+    """Wait until a new cluster has activated its version. Commands wait for that, but queries and `pause` do not."""
+
+    def is_active() -> bool:
+        return all(node.status["cluster_version"] == CLUSTER_VERSION for node in cluster.nodes.values())
+
+    asyncio.run(until(is_active, "the cluster version is active"))
 
 
 def term_of(node: OctopiiNode) -> int:

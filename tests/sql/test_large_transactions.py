@@ -37,6 +37,7 @@ from octopii.store import messages as store_messages
 from octopii.store.built_in import BuiltInState
 from octopii.testing.cluster import LocalCluster
 from tests.cli.processes import Servers
+from tests.node.cluster import wait_for_cluster_version
 from tests.sql.member import Member
 from tests.sql.test_size import anonymous_memory_mib
 from tests.sql.test_state_machine import numbers
@@ -52,6 +53,7 @@ def cluster(tmp_path_factory):
     """One node that takes only small commands."""
     directory = tmp_path_factory.mktemp("sql")
     with LocalCluster(sql.SqliteStateMachine, nodes=1, directory=directory, max_command_bytes=MAX_COMMAND_BYTES) as one:
+        wait_for_cluster_version(one)
         yield one
 
 
