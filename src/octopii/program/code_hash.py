@@ -31,6 +31,9 @@ _PARSE_TRIES = 10
 _hashing = threading.Lock()
 """Nodes of one process take turns, because neither the parser nor the filters of warnings are thread-safe."""
 
+_EAGER_IMPORT = ("is_lazy", 0)
+"""The field that Python 3.15 adds to every import that is not lazy."""
+
 _NOT_THE_USERS = sys.stdlib_module_names | {"octopii"}
 
 
@@ -128,7 +131,8 @@ def _canonical(node: object) -> str:
         return ""
     if isinstance(node, ast.JoinedStr):  # some versions of Python add empty strings
         return f"f({_canonical([part for part in node.values if getattr(part, 'value', None) != ''])})"
-    fields = ((name, _canonical(value)) for name, value in sorted(ast.iter_fields(node)) if value is not None)
+    given = (field for field in sorted(ast.iter_fields(node)) if field[1] is not None and field != _EAGER_IMPORT)
+    fields = ((name, _canonical(value)) for name, value in given)
     return f"{type(node).__name__}({';'.join(f'{name}={text}' for name, text in fields if text)})"
 
 
