@@ -43,18 +43,19 @@ PYTHONS ?= $(foreach version,$(SUPPORTED),$(call find_python,$(version)))
 PORTABLE := tests/typed tests/test_state_machine.py tests/test_snapshot_format.py tests/test_docs.py \
 	tests/walrus/test_interruptions.py tests/node/test_elections.py tests/jobs/test_workers.py \
 	tests/cli/sql/test_dumps.py tests/node/test_interrupter.py tests/node/test_lock_mistakes.py \
-	tests/node/test_left_threads.py tests/replica/disk/test_code_hash.py tests/test_interpreter.py
+	tests/node/test_left_threads.py tests/program tests/test_interpreter.py
 # Large cases in these files. They do not depend on the version, and `make integration` runs them once.
 NOT_PORTABLE := tests/cli/sql/test_dumps.py::test_a_database_above_the_size_of_a_command \
 	tests/test_docs.py::test_the_story_in_the_page_on_simulation_is_such_as_its_program_tells
 # The parts that work without a real node, for `make test-quick`. Pytest refuses a path that no longer exists.
-QUICK := tests/raft tests/walrus tests/wire tests/store tests/typed tests/machines tests/replica tests/client/core
+QUICK := tests/raft tests/walrus tests/wire tests/store tests/typed tests/machines tests/program tests/replica \
+	tests/client/core
 # What uses each dependency, for `make test-floors`.
 DEPENDENT := tests/cli/test_help.py tests/cli/test_kv.py tests/cli/test_certs.py tests/cli/test_terminal.py \
 	tests/cli/sql/test_rows.py tests/http/test_calls.py tests/http/test_keys.py tests/http/test_metrics.py \
 	tests/sql/test_determinism.py tests/sql/test_dialect.py tests/wire/test_format.py tests/wire/test_decoders.py \
 	tests/jobs/test_schedules.py tests/typed/test_large_containers.py tests/node/test_unreachable.py \
-	tests/http/test_carriers.py::test_both_carry_the_same \
+	tests/node/test_certificate_files.py tests/http/test_server.py tests/http/test_carriers.py::test_both_carry_the_same \
 	tests/node/test_tls.py::test_a_cluster_and_its_clients_speak_over_mutual_tls
 
 .PHONY: demo test test-quick test-all test-pythons missing-pythons test-floors test-newest integration check docs dist
@@ -166,7 +167,8 @@ check: $(VENV)/.ready
 	$(BIN)/ruff check .
 	$(BIN)/lint-imports --no-cache --no-logo
 	$(BIN)/mypy
-	$(BIN)/python -m pytest -q -p no:randomly tests/test_tidy.py tests/test_exports.py
+	$(BIN)/python -m pytest -q -p no:randomly tests/test_tidy.py tests/test_exports.py \
+		tests/test_interpreter.py::test_no_other_module_uses_internal_attributes
 
 # Most of these tests wait. Those with the same `xdist_group` run one after another, on one worker.
 integration: $(VENV)/.ready-integration

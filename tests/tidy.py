@@ -25,6 +25,7 @@ MAX_FUNCTION_LINES = 80  # without its docstring
 PURE = frozenset({
     "errors", "version", "durability", "config", "state_machine", "snapshot_format", "typed", "fork", "paths", "raft",
     "walrus", "store", "wire", "replica", "machines", "sim", "client/core", "jobs", "units", "program",
+    "environment",
 })  # fmt: skip
 
 WORLD_MODULES = frozenset({
