@@ -118,7 +118,7 @@ def test_an_open_connection_ends_with_its_certificate(
                     "the other client is disconnected",
                 )
                 # A call that it sent on the closed connection would end in `ConnectionLost`.
-                await until(lambda: other._driver.protocol.connected_to is None, "the other client has noticed that")
+                await until(lambda: "not connected" in repr(other), "the other client has noticed that")
                 with pytest.raises(BadCertificate):
                     await other.query(b"GET ready", timeout=TIMEOUT)
                 done.set()
