@@ -269,6 +269,26 @@ def test_an_authority_that_is_not_needed_may_be_unreadable(tmp_path: Path) -> No
     assert start(tmp_path, ca=ROOT.with_odd_version(OTHER.pem) + TEAM.pem).warning(time.time()) == ""
 
 
+def test_a_node_follows_the_signature_of_an_intermediate_that_leads_to_its_ca_file(tmp_path: Path) -> None:
+    """Another root has signed the same intermediate for longer, and the node does not know that root."""
+    root = authority("root", days=(-900, 1))
+    team = authority("team", root, days=(-900, 800))
+    crossed = Issued(OTHER, subject="CN=team", key=team.key, days=(-900, 900), is_authority=True)
+    holder = Issued(team, NODES)
+    context = start(tmp_path, holder, ca=root.pem, chain=holder.chain + crossed.pem)
+    assert "ca.crt of node 1 expires in 24 hours" in context.warning(time.time())
+
+
+def test_a_node_follows_an_authority_whose_name_is_encoded_in_two_ways(tmp_path: Path) -> None:
+    """OpenSSL takes a PrintableString and a UTF8String with the same text for the same name."""
+    root = authority("root", days=(-900, 1))
+    [(label, der)] = pem.parse(root.pem)
+    printable = pem.Block(label, der.replace(b"\x0c\x04root", b"\x13\x04root")).encode()
+    assert printable != root.pem
+    context = start(tmp_path, Issued(root, NODES), ca=printable)
+    assert "ca.crt of node 1 expires in 24 hours" in context.warning(time.time())
+
+
 def test_a_node_follows_an_authority_that_has_changed_its_key(tmp_path: Path) -> None:
     """The certificate for the new key has the same subject and issuer, but the root above it counts too."""
 

@@ -145,7 +145,7 @@ def read_validities(
     hides no expiry. Raises `ValueError` if `chain[0]` cannot be read.
     """
     own, trusted = x509.load_der_x509_certificate(chain[0]), _load_readable(authorities)
-    path = _find_path(own, trusted, _load_readable(chain[1:]))
+    path = _find_path([own], trusted, _load_readable(chain[1:]))
     found = [
         Validity(
             f"the authority {each.subject.rfc4514_string()!r}",
@@ -171,17 +171,24 @@ def read_validities(
 
 
 def _find_path(
-    own: x509.Certificate, trusted: Sequence[x509.Certificate], intermediates: Sequence[x509.Certificate]
+    path: list[x509.Certificate], trusted: Sequence[x509.Certificate], intermediates: Sequence[x509.Certificate]
 ) -> list[x509.Certificate]:
-    """Return a certificate and the authorities above it, as OpenSSL chooses them."""
-    path = [own]
-    while path[-1] not in trusted or path[-1].issuer != path[-1].subject:
-        candidates = trusted if path[-1] in trusted else [*trusted, *intermediates]  # no way leads back to the chain
-        issuers = [each for each in candidates if each not in path and has_issued(each, path[-1])]
-        if not issuers:
-            break
-        path.append(max(issuers, key=lambda each: (each in trusted, each.not_valid_after_utc)))
-    return path
+    """Continue a path with the authorities above its last certificate, and prefer one that reaches a trusted one."""
+    last = path[-1]
+    if last in trusted and last.issuer == last.subject:
+        return path
+    candidates = trusted if last in trusted else [*trusted, *intermediates]  # no way leads back to the chain
+    named = [each for each in candidates if each.subject == last.issuer and each not in path]
+    # `has_issued` compares the bytes of names, and OpenSSL their text. The handshake checks the signatures in any case.
+    issuers = [each for each in named if has_issued(each, last)] or named
+    issuers.sort(key=lambda each: (each in trusted, each.not_valid_after_utc), reverse=True)
+    dead_end = None
+    for issuer in issuers:
+        found = _find_path([*path, issuer], trusted, intermediates)
+        if found[-1] in trusted:
+            return found
+        dead_end = dead_end or found
+    return dead_end or path
 
 
 def _load_readable(certificates: Iterable[bytes]) -> list[x509.Certificate]:
