@@ -155,12 +155,15 @@ test-floors: $(FLOORS)/.ready
 
 # An environment with the newest version of every package, as users get them. Each run resolves them again.
 NEWEST := $(VENV)/newest
+# The slower tests of these files use the dependencies in ways that `make test` does not.
+SLOW_DEPENDENT := tests/test_docs.py tests/test_examples.py tests/node/test_tls.py
 
 test-newest:
 	"$(PYTHON)" -m venv --clear $(NEWEST)
 	$(NEWEST)/bin/python -m pip install --quiet --disable-pip-version-check --only-binary :all: -e '.[dev,http,sql]'
 	$(NEWEST)/bin/python -m pip list --disable-pip-version-check --format freeze
 	$(NEWEST)/bin/python $(run_suite) $(ARGS)
+	$(NEWEST)/bin/python $(run_suite) -m 'integration and not heavy' $(SLOW_DEPENDENT) $(ARGS)
 
 check: $(VENV)/.ready
 	$(BIN)/ruff format --check .
@@ -173,7 +176,7 @@ check: $(VENV)/.ready
 # Most of these tests wait. Those with the same `xdist_group` run one after another, on one worker.
 integration: $(VENV)/.ready-integration
 	$(BIN)/python -m tests.integration.software
-	$(BIN)/python -m pytest -n 3 --dist loadgroup -m integration $(seed_option) --timeout=900 $(ARGS)
+	$(BIN)/python -m pytest -n 3 --dist loadgroup -m 'integration and not heavy' $(seed_option) --timeout=900 $(ARGS)
 
 format: $(VENV)/.ready
 	$(BIN)/ruff format .

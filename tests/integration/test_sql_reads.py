@@ -19,7 +19,7 @@ NUMBERS = "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 200000)"
 LARGE = f"{NUMBERS} SELECT i, printf('%0100d', i) AS body FROM n"
 
 
-@pytest.mark.parametrize("isolation_level", [pytest.param("AUTOCOMMIT", marks=pytest.mark.heavy), "SERIALIZABLE"])
+@pytest.mark.parametrize("isolation_level", ["AUTOCOMMIT", "SERIALIZABLE"])
 def test_pandas_reads_a_large_table(octopii_cluster, isolation_level):
     """At once and in chunks, with a new client that has yet to find the leader."""
     pandas = pytest.importorskip("pandas")

@@ -203,7 +203,7 @@ def test_a_result_leaves_room_on_the_disk(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("autocommit", [pytest.param(True, marks=pytest.mark.heavy), False])
+@pytest.mark.parametrize("autocommit", [True, False])
 def test_memory_is_bounded_at_real_size(octopii_cluster: Any, autocommit: bool) -> None:
     """Node and client together need a fifth of a result of 200 MB."""
     db = sql.connect(filled(octopii_cluster).client, autocommit=autocommit, timeout=60)

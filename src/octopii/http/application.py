@@ -44,7 +44,7 @@ def app(node: OctopiiNode | BlockingNode, *, calls: bool = False) -> Starlette:
 
     def check_access(_request: Request, _role: Role) -> None:
         if not calls:
-            raise Problem(403, "calls are off: create the application with octopii.http.app(node, calls=True)")
+            raise Problem(403, "calls are off: pass calls=True to octopii.http.mount or octopii.http.app")
 
     return asgi_application(create_router(node, check_access, Admission()))
 
