@@ -37,7 +37,7 @@ def app(node: OctopiiNode | BlockingNode, *, calls: bool = False) -> Starlette:
     """Return an application to mount in another one, for example `fastapi_app.mount("/octopii", app(node))`.
 
     The node may be started later. Whoever can reach the application can see the status of the node. With `calls`, they
-    can also call the state machine, so protect it as you protect the rest of your program.
+    can also call the state machine, so protect it with a middleware or a proxy.
 
     The mounts of Starlette and FastAPI answer 404 for a key with a line break. `mount` passes such keys on.
     """
@@ -52,7 +52,8 @@ def app(node: OctopiiNode | BlockingNode, *, calls: bool = False) -> Starlette:
 def mount(program: Starlette, path: str, node: OctopiiNode | BlockingNode, *, calls: bool = False) -> None:
     """Serve `app(node, calls=calls)` below `path` of a FastAPI or Starlette application.
 
-    Unlike `program.mount`, this also reaches keys that contain a line break. Other routes stay as they are.
+    Unlike `program.mount`, this also reaches keys that contain a line break, if `program` is the outermost application.
+    The `dependencies` of FastAPI do not apply to a mount.
     """
     program.routes.append(AnyPathMount(path, app(node, calls=calls)))
 
