@@ -23,7 +23,7 @@ from cryptography.hazmat.primitives.serialization import (
 )
 
 from octopii import Config, ConfigError
-from octopii.net import pem, tls
+from octopii.net import inspection, pem, tls
 from octopii.net.inspection import find_fault
 from octopii.node.certificate import SECONDS_PER_DAY, NodeTls, server_context
 from octopii.wire.access import CertificateFields, NameMapping
@@ -287,6 +287,26 @@ def test_a_node_follows_an_authority_whose_name_is_encoded_in_two_ways(tmp_path:
     assert printable != root.pem
     context = start(tmp_path, Issued(root, NODES), ca=printable)
     assert "ca.crt of node 1 expires in 24 hours" in context.warning(time.time())
+
+
+def test_a_node_tells_authorities_of_one_name_apart_by_their_keys(tmp_path: Path) -> None:
+    """During a rotation there are two. The one that has signed nothing of the node's chain does not count."""
+    old, new, now = authority("root"), authority("root"), time.time()
+    team = authority("team", old, days=(-900, 1))
+    crossed = Issued(new, subject="CN=team", key=team.key, days=(-900, 800), is_authority=True)
+    holder = Issued(team, NODES)
+    assert "expires in 24 hours" in start(tmp_path, holder, ca=old.pem, chain=holder.chain + crossed.pem).warning(now)
+    assert start(tmp_path, ca=TEAM.pem + authority("root", days=(-900, 1)).pem).warning(now) == ""
+
+
+def test_the_search_for_an_authority_tries_each_certificate_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Renewals of a root with the same key have all signed each other, and here none is in the CA file."""
+    renewals = [Issued(None, subject="CN=root", key=ROOT.key, is_authority=True) for _ in range(6)]
+    checks, has_issued = [], inspection.has_issued
+    monkeypatch.setattr(inspection, "has_issued", lambda *pair: checks.append(pair) or has_issued(*pair))
+    chain = [each.certificate.public_bytes(Encoding.DER) for each in (NODE, TEAM, *renewals)]
+    assert inspection.read_validities(chain, [], []).unread_authority == "'CN=root'"
+    assert len(checks) <= len(chain) ** 2
 
 
 def test_a_node_follows_an_authority_that_has_changed_its_key(tmp_path: Path) -> None:

@@ -7,10 +7,11 @@ import datetime
 import warnings
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+from cryptography.hazmat.primitives.asymmetric.ec import ECDSA
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from octopii.net.pem import parse
@@ -145,7 +146,7 @@ def read_validities(
     hides no expiry. Raises `ValueError` if `chain[0]` cannot be read.
     """
     own, trusted = x509.load_der_x509_certificate(chain[0]), _load_readable(authorities)
-    path = _find_path([own], trusted, _load_readable(chain[1:]))
+    path = _find_path(own, trusted, _load_readable(chain[1:]))
     found = [
         Validity(
             f"the authority {each.subject.rfc4514_string()!r}",
@@ -171,24 +172,28 @@ def read_validities(
 
 
 def _find_path(
-    path: list[x509.Certificate], trusted: Sequence[x509.Certificate], intermediates: Sequence[x509.Certificate]
+    own: x509.Certificate, trusted: Sequence[x509.Certificate], intermediates: Sequence[x509.Certificate]
 ) -> list[x509.Certificate]:
-    """Continue a path with the authorities above its last certificate, and prefer one that reaches a trusted one."""
-    last = path[-1]
-    if last in trusted and last.issuer == last.subject:
-        return path
-    candidates = trusted if last in trusted else [*trusted, *intermediates]  # no way leads back to the chain
-    named = [each for each in candidates if each.subject == last.issuer and each not in path]
-    # `has_issued` compares the bytes of names, and OpenSSL their text. The handshake checks the signatures in any case.
-    issuers = [each for each in named if has_issued(each, last)] or named
-    issuers.sort(key=lambda each: (each in trusted, each.not_valid_after_utc), reverse=True)
-    dead_end = None
-    for issuer in issuers:
-        found = _find_path([*path, issuer], trusted, intermediates)
-        if found[-1] in trusted:
-            return found
-        dead_end = dead_end or found
-    return dead_end or path
+    """Return a certificate and the authorities above it. A path that reaches a trusted one is preferred."""
+    tried = set[x509.Certificate]()
+
+    def path_from(last: x509.Certificate) -> list[x509.Certificate]:
+        tried.add(last)
+        if last in trusted and last.issuer == last.subject:
+            return [last]
+        candidates = trusted if last in trusted else [*trusted, *intermediates]  # no way leads back to the chain
+        issuers = [each for each in candidates if each not in tried and has_issued(each, last)]
+        issuers.sort(key=lambda each: (each in trusted, each.not_valid_after_utc), reverse=True)
+        dead_end: list[x509.Certificate] = []
+        for issuer in issuers:
+            if issuer not in tried:
+                above = path_from(issuer)
+                if above[-1] in trusted:
+                    return [last, *above]
+                dead_end = dead_end or above
+        return [last, *dead_end]
+
+    return path_from(own)
 
 
 def _load_readable(certificates: Iterable[bytes]) -> list[x509.Certificate]:
@@ -204,9 +209,18 @@ def _load_readable(certificates: Iterable[bytes]) -> list[x509.Certificate]:
 
 
 def has_issued(issuer: x509.Certificate, certificate: x509.Certificate) -> bool:
-    """Whether the certificate has the issuer's name and signature."""
+    """Whether the certificate has the issuer's name and signature.
+
+    `verify_directly_issued_by` would compare the bytes of the names. OpenSSL compares their text, and so does this.
+    """
     try:
-        certificate.verify_directly_issued_by(issuer)
+        if certificate.issuer != issuer.subject:
+            return False
+        scheme, digest = certificate.signature_algorithm_parameters, certificate.signature_hash_algorithm
+        # ECDSA includes its hash, RSA takes a padding and a hash, DSA only a hash, and EdDSA neither.
+        details = [scheme] if isinstance(scheme, ECDSA) else [each for each in (scheme, digest) if each is not None]
+        key: Any = issuer.public_key()
+        key.verify(certificate.signature, certificate.tbs_certificate_bytes, *details)
     except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
         return False
     return True
