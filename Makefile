@@ -155,7 +155,7 @@ test-floors: $(FLOORS)/.ready
 
 # An environment with the newest version of every package, as users get them. Each run resolves them again.
 NEWEST := $(VENV)/newest
-# The slower tests of these files use the dependencies in ways that `make test` does not.
+# The slower tests of these files use the dependencies in ways that `make test` does not. ARGS leaves them out.
 SLOW_DEPENDENT := tests/test_docs.py tests/test_examples.py tests/node/test_tls.py
 
 test-newest:
@@ -163,7 +163,7 @@ test-newest:
 	$(NEWEST)/bin/python -m pip install --quiet --disable-pip-version-check --only-binary :all: -e '.[dev,http,sql]'
 	$(NEWEST)/bin/python -m pip list --disable-pip-version-check --format freeze
 	$(NEWEST)/bin/python $(run_suite) $(ARGS)
-	$(NEWEST)/bin/python $(run_suite) -m 'integration and not heavy' $(SLOW_DEPENDENT) $(ARGS)
+	$(if $(ARGS),,$(NEWEST)/bin/python $(run_suite) -m 'integration and not heavy' $(SLOW_DEPENDENT))
 
 check: $(VENV)/.ready
 	$(BIN)/ruff format --check .
