@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 from cryptography import x509
-from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
+from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa, x25519
 from cryptography.hazmat.primitives.serialization import (
     BestAvailableEncryption,
     Encoding,
@@ -297,6 +297,12 @@ def test_a_node_tells_authorities_of_one_name_apart_by_their_keys(tmp_path: Path
     holder = Issued(team, NODES)
     assert "expires in 24 hours" in start(tmp_path, holder, ca=old.pem, chain=holder.chain + crossed.pem).warning(now)
     assert start(tmp_path, ca=TEAM.pem + authority("root", days=(-900, 1)).pem).warning(now) == ""
+
+
+def test_a_certificate_whose_key_cannot_sign_is_no_authority(tmp_path: Path) -> None:
+    """It may still have the name of one."""
+    namesake = Issued(OTHER, subject="CN=root", key=x25519.X25519PrivateKey.generate())
+    assert start(tmp_path, ca=ROOT.pem + namesake.pem).warning(time.time()) == ""
 
 
 def test_the_search_for_an_authority_tries_each_certificate_once(monkeypatch: pytest.MonkeyPatch) -> None:

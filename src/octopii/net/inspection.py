@@ -211,15 +211,15 @@ def _load_readable(certificates: Iterable[bytes]) -> list[x509.Certificate]:
 def has_issued(issuer: x509.Certificate, certificate: x509.Certificate) -> bool:
     """Whether the certificate has the issuer's name and signature.
 
-    `verify_directly_issued_by` would compare the bytes of the names. OpenSSL compares their text, and so does this.
+    Like OpenSSL, and unlike `verify_directly_issued_by`, this ignores in which string types the names are encoded.
     """
     try:
-        if certificate.issuer != issuer.subject:
+        key: Any = issuer.public_key() if certificate.issuer == issuer.subject else None
+        if not hasattr(key, "verify"):  # another name, or a key that cannot sign
             return False
         scheme, digest = certificate.signature_algorithm_parameters, certificate.signature_hash_algorithm
         # ECDSA includes its hash, RSA takes a padding and a hash, DSA only a hash, and EdDSA neither.
         details = [scheme] if isinstance(scheme, ECDSA) else [each for each in (scheme, digest) if each is not None]
-        key: Any = issuer.public_key()
         key.verify(certificate.signature, certificate.tbs_certificate_bytes, *details)
     except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
         return False
