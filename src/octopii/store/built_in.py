@@ -89,10 +89,9 @@ class BuiltInState(StateMachine):
         jobs = self.change_jobs()
         try:
             if isinstance(command, AddWorker):  # its lease needs no room: workers have a limit of their own
-                lease = NewLease(command.lease, command.ttl)
-                check_lease(lease, minimum_ttl)
+                check_lease(NewLease(command.lease, command.ttl), minimum_ttl)
                 jobs.check_worker(command)
-                self.store.add_lease(lease)
+                self.store.add_lease(command.lease, command.ttl)
             return encode(jobs.apply(command))
         except CommandError as error:
             raise (error if type(error) is CommandError else rejection(error)) from None

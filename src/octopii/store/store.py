@@ -211,8 +211,7 @@ class Store:
             self._check_reads(write.keys, write.prefixes)
         self._check_write(write, minimum_ttl, has_lock_room=cluster_version >= LOCK_ROOM_VERSION)
         for each in write.leases:
-            if each.lease not in self._leases:
-                self._add_lease(each.lease, each.ttl)
+            self.add_lease(each.lease, each.ttl)
         written = self._change(write.changes)
         if write.leases and cluster_version >= QUICK_GRANT_VERSION and self._is_granted(write.changes):
             written = Entered(written.revision, written.changed, is_granted=True)
@@ -226,10 +225,11 @@ class Store:
         queue = self._queues.get(_queue_of(key))
         return queue is not None and queue.holds_with_own_limit(key)
 
-    def add_lease(self, new: NewLease) -> None:
-        """Create a lease that has passed `check_lease`, unless it exists. It needs no room in the store."""
-        if new.lease not in self._leases:
-            self._add_lease(new.lease, new.ttl)
+    def add_lease(self, number: int, ttl: float) -> None:
+        """Create a lease, unless it exists. The caller has checked the lease, and that there is room for it."""
+        if number not in self._leases:
+            self._leases[number] = Lease(ttl, set())
+            self.lease_changes.append((number, ttl))
 
     def enter_cluster(self, cluster_id: bytes, date: float) -> None:
         """In a cluster with another id, go on with revisions that no other cluster has used or will use.
@@ -282,7 +282,7 @@ class Store:
                 lease = change.lease
                 if change.ttl:
                     lease = revision
-                    self._add_lease(lease, change.ttl)
+                    self.add_lease(lease, change.ttl)
                 if lease:
                     self._leases[lease].keys.add(key)
                 if old is None:
@@ -296,10 +296,6 @@ class Store:
         if done:
             self._record(Transaction(done, size))
         return Written(self.revision, len(done))
-
-    def _add_lease(self, number: int, ttl: float) -> None:
-        self._leases[number] = Lease(ttl, set())
-        self.lease_changes.append((number, ttl))
 
     def _leave_lease(self, number: int, key: str) -> None:
         """Take a key out of its lease. A lease that belongs to the key alone ends with that."""

@@ -207,8 +207,7 @@ class CommandRunner:
 
     def _commit_jobs(self) -> None:
         """Make the jobs of a command that has succeeded. Replicas compare them like results."""
-        state = self._state
-        state.add_results([self.outbox.commit()])
+        self._state.add_results([self.outbox.commit()])
 
     def _stops_at_migrated(self, index: int, error: BaseException) -> bool:
         state = self._state
