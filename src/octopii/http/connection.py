@@ -19,7 +19,7 @@ import msgspec
 from octopii.http.admission import SMALL_BODY_BYTES
 from octopii.http.messages import Endpoint, Headers, Request, Response, Stream
 from octopii.http.parser import ParsedRequest, RequestParser
-from octopii.http.problems import Problem
+from octopii.http.problems import Problem, internal_problem
 from octopii.log_text import get_logger
 
 READ_BYTES = 32 << 10
@@ -311,7 +311,7 @@ def _response_from_error(error: Exception, request: Request) -> Response:
     if isinstance(error, Problem):
         return error.response()
     logger.error("%s %r has failed", request.method, request.path, exc_info=error)
-    return Problem(500, "an error in Octopii; see the node's log output", outcome="outcome_unknown").response()
+    return internal_problem("outcome_unknown").response()
 
 
 @functools.lru_cache(MAX_REMEMBERED_HEADS)

@@ -8,7 +8,7 @@ from urllib.parse import unquote
 import httptools
 
 from octopii.http.messages import Request
-from octopii.http.problems import Problem
+from octopii.http.problems import Problem, internal_problem
 from octopii.log_text import get_logger
 
 logger: Final = get_logger("octopii.http")
@@ -149,4 +149,4 @@ def _problem_from_parser_error(error: httptools.HttpParserError) -> Problem:
     if isinstance(cause, httptools.HttpParserError | UnicodeDecodeError):
         return Problem(400, f"the request is not HTTP: {cause}")
     logger.error("parsing a request has failed", exc_info=cause)
-    return Problem(500, "an error in Octopii; see the node's log output", outcome="not_applied")
+    return internal_problem("not_applied")

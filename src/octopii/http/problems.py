@@ -93,3 +93,8 @@ def problem_from_error(error: OctopiiError) -> Problem:
         else "outcome_unknown"
     )
     return Problem(status, str(error) or type(error).__name__, outcome=outcome, error=type(error).__name__)
+
+
+def internal_problem(outcome: Outcome) -> Problem:
+    """Return the problem for a bug in Octopii. The caller logs the exception, because no client may see it."""
+    return Problem(500, "an error in Octopii; see the node's log output", outcome=outcome)
