@@ -2,7 +2,7 @@
 
 __version__ = "1.1.0"
 
-CLUSTER_VERSION = 2
+CLUSTER_VERSION = 3
 """The newest cluster version that this release supports.
 
 Raise it with any item of an entry, part of a snapshot or command of the built-in store that the previous release could
@@ -24,3 +24,6 @@ QUICK_GRANT_VERSION = 2
 
 LOCK_ROOM_VERSION = 2
 """The cluster version from which a full store has room for locks, and for putting a key with a ttl again."""
+
+DEPLOYS_VERSION = 3
+"""The cluster version from which the log can name the program that runs the commands."""
