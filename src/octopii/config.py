@@ -134,6 +134,14 @@ class Config(msgspec.Struct, metaclass=AcceptsOldFields, frozen=True, kw_only=Tr
     """Serve even if the log, applied again, gives another state than was acknowledged, or if that cannot be checked.
     Set it for one start only; see docs/deploy.md."""
 
+    rolling_deploys: bool | None = None
+    """Whether only members with the active program answer, so that any change of the code is deployed by restarting one
+    node at a time; see docs/deploy.md. None means true under `octopii serve`, and false for an embedded node."""
+
+    program: str | None = None
+    """The name of this node's program. None derives it from the code and the versions of Python and SQLite. Members
+    with the same name count as one program, whatever their code."""
+
     lease_drift_max: Annotated[float, Meta(ge=0, le=0.5, extra={"unit": "fraction"})] = 0.1
     """Maximum relative drift between two nodes' clocks. Leases end this fraction before the election timeout."""
 
@@ -280,6 +288,7 @@ class Config(msgspec.Struct, metaclass=AcceptsOldFields, frozen=True, kw_only=Tr
         _check_security(self)
         _check_times(self)
         _check_limits(self)
+        _check_program(self)
 
     # --- derived values ---
 
@@ -576,6 +585,11 @@ def _check_times(config: Config) -> None:
     )
 
 
+def _check_program(config: Config) -> None:
+    is_valid = config.program is None or re.fullmatch(r"[\w.:/@+-]{1,100}", config.program, re.ASCII) is not None
+    _require(is_valid, "program", "has to be 1 to 100 ASCII letters, digits and characters of ._:/@+-", config.program)
+
+
 def _check_limits(config: Config) -> None:
     _require_minimum(config, "max_batch_bytes", "max_command_bytes")
     _require_minimum(config, "max_frame_bytes", "max_batch_bytes", margin=FRAME_OVERHEAD_BYTES)
@@ -602,6 +616,8 @@ def _describe_fields() -> dict[str, tuple[tuple[type, ...], str, Meta | None]]:
     path = ((str, os.PathLike, type(None)), "a path")
     special: dict[str, tuple[tuple[type, ...], str]] = {
         "advertise_addr": ((str, type(None)), "a string"),
+        "program": ((str, type(None)), "a string"),
+        "rolling_deploys": ((bool, type(None)), "True or False"),
         "members": ((list, tuple, str), 'a list of "host:port"'),
         "tls_node_names": ((list, tuple, str), "a list of names"),
         "tls_clients": ((Mapping,), "a mapping of names to roles"),

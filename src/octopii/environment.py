@@ -75,6 +75,10 @@ class Environment:
 
     may_change_code: bool = False
     """Whether other code may restore the snapshot that is being taken, as after a deploy."""
+    skips_stored_commands: bool = False
+    """Whether the snapshot that is being restored is of another program, so that commands in it must not run."""
+    has_stored_commands: bool = False
+    """Set by a state machine that has found commands in this snapshot, in place of their effect."""
     found_parts: list[tuple[str, Any]] | None = None
     """The state machines that have been given the clock while `find_parts` runs; None at other times."""
 

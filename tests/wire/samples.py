@@ -45,6 +45,9 @@ VERSION_2_ITEMS: list[codec.EntryItem] = [
     codec.ActivateClusterVersion(2, ("a:Bank",)),
     codec.CompareWrites(["ids/1"], {3: codec.SuspectEntries(5, 9, ["add"])}),
     codec.SetPause(True),
+    codec.NameProgram("c0de-py3.11"),
+    codec.SetHold(7, 0, "next"),
+    codec.SwitchProgram(7, 9, 2, "next", 9, {"ids/1": 2**64 - 1}, 3),
     codec.ConditionalBatch(
         session=7, base_sequence=3, acked=2, commands=[b"SET a 1"], key=codec.HashedKey(b"k" * 16, b"c" * 8, b"", 9, 2)
     ),
@@ -137,6 +140,12 @@ PEER_MESSAGES: list[peer_messages.PeerMessage] = [
     ),
     peer_messages.MemberStatus(1, False, cluster_version=2, transactional=b"t" * 8, writes={"ids/1": {0: 2**64 - 1}}),
     peer_messages.MemberStatus(1, False, program=peer_messages.CodeStatus("c0de", 7, True, 9, 8)),
+    peer_messages.MemberStatus(
+        1, False, deploy=peer_messages.DeployStatus(program="next", is_standby=True, answered=0)
+    ),
+    peer_messages.RelayedRequest(5, "client", requests.ReadIndex(1)),
+    peer_messages.RelayedReply(5, requests.Done(1, 9)),
+    peer_messages.TunnelState(5, is_closed=True),
 ]
 ENTRIES = [Entry(3, 11, EntryKind.NORMAL, b"data"), Entry(4, 12, EntryKind.MEMBERSHIP, b"")]
 RAFT = [

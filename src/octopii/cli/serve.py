@@ -205,6 +205,9 @@ def serve(
     skip_entry: SkipEntryOption = None,
     on_divergence: OnDivergenceOption = None,
     accept_replay: AcceptReplayOption = False,
+    program: Annotated[
+        str | None, typer.Option(metavar="NAME", help="Name of the program, in place of a hash; see docs/deploy.md.")
+    ] = None,
     tls_ca: Annotated[Path | None, file_option("The cluster's CA (PEM).")] = None,
     tls_cert: Annotated[Path | None, file_option("This node's certificate (PEM).")] = None,
     tls_key: Annotated[Path | None, file_option("The certificate's key (PEM).")] = None,
@@ -232,6 +235,7 @@ def serve(
         "is_initial_leader": True if initial_leader else None,
         "on_divergence": on_divergence,
         "accept_replay": True if accept_replay else None,
+        "program": program,
         "tls_ca_file": tls_ca,
         "tls_certificate_file": tls_cert,
         "tls_key_file": tls_key,
@@ -265,6 +269,8 @@ def _read_settings(file: Path | None, options: dict[str, Any]) -> Config:
     config = Config.from_toml(file, **options) if file is not None else Config(**options)
     if config.members and "node_id" in options:
         raise ConfigError("with --members, the cluster assigns the ids: remove --node-id", field="node_id")
+    if config.rolling_deploys is None:
+        config = config.replace(rolling_deploys=True)
     return with_own_entry(config, may_choose_bind=file is None and "bind_addr" not in options)
 
 

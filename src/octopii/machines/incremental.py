@@ -185,7 +185,8 @@ class IncrementalStateMachine(StateMachine):
         restore_snapshot(inner, version=version, data=base)
         driver = ClockDriver(inner)
         for block in _read_commands(parts):
-            for logged in block:
+            own.has_stored_commands = True
+            for logged in () if own.skips_stored_commands else block:
                 driver.set_context(logged.context)
                 outcome = run_with_outbox([], _replay, inner, logged.command)  # its jobs exist already
                 if logged.outcome not in (outcome, 0):

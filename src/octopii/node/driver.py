@@ -124,6 +124,7 @@ class NodeDriver:
                 choose_readable_snapshot(directory, new_applier)
                 on_error.pop_all()
             applier = new_applier()
+        applier.state.gate.local = directory.local_program
         self.replica: Replica = Replica(config, directory, self._connections(), rng=rng, now=now, wall=time.time_ns())
         self._logger = self.replica.node.logger
         self.replica.cluster.joining.restores = self._restore is not None

@@ -1,5 +1,6 @@
 """`Program`, the description of the user's state machine that a replica starts with."""
 
+import sys
 from collections.abc import Callable
 
 import msgspec
@@ -8,7 +9,7 @@ from octopii.program.calls import normalize_call
 from octopii.program.code_hash import code_hash
 from octopii.program.shapes import CommandShapes
 from octopii.program.transactional import TransactionalClasses
-from octopii.state_machine import StateMachine, unwrap
+from octopii.state_machine import StateMachine, find_parts, unwrap
 from octopii.typed import command_table
 from octopii.typed.classes import ClassInfo, describe_classes
 from octopii.typed.commands import CommandTable
@@ -24,6 +25,8 @@ class Program(msgspec.Struct, frozen=True, kw_only=True):
     """The earlier name of the class, if the user has given one."""
     code: str = ""
     """A short hash of the user's code; empty if it is unknown."""
+    runtime: tuple[str, ...] = ()
+    """The versions of Python, and of libraries that decide what the commands of this package do."""
     command_version: int = 1
     cluster_version: int = CLUSTER_VERSION
     """The newest cluster version that the program supports."""
@@ -51,6 +54,7 @@ class Program(msgspec.Struct, frozen=True, kw_only=True):
 def describe_program(state_machine: StateMachine, *, renamed_from: str = "") -> Program:
     """Describe a state machine for its replica."""
     classes = describe_classes(state_machine, renamed_from=renamed_from)
+    libraries = {getattr(type(unwrap(part)), "octopii_library", "") for _, part in find_parts(state_machine)}
     return Program(
         name=type(unwrap(state_machine)).__name__,
         command_version=state_machine.command_version,
@@ -60,5 +64,6 @@ def describe_program(state_machine: StateMachine, *, renamed_from: str = "") -> 
         has_wakeups=type(state_machine).next_wakeup is not StateMachine.next_wakeup,
         transactional=TransactionalClasses(state_machine).declared,
         code=code_hash(state_machine),
+        runtime=(f"py{sys.version_info.major}.{sys.version_info.minor}", *sorted(libraries - {""})),
         shapes=CommandShapes(state_machine) if classes else None,
     )

@@ -76,6 +76,8 @@ from octopii.replica.core.availability import Availability, Leadership
 from octopii.replica.core.group import Core
 from octopii.replica.core.local_node import Connections, LocalClock, LocalNode, raft_config
 from octopii.replica.core.node_logger import NodeLogger
+from octopii.replica.deploy.group import DeployGroup
+from octopii.replica.deploy.relay import NEEDS_STATE, RelayedClients
 from octopii.replica.disk.data_directory import DataDirectory
 from octopii.replica.integrity.group import IntegrityGroup
 from octopii.replica.snapshot.group import SnapshotGroup
@@ -95,6 +97,7 @@ _FROM_MEMBERS = (
     peer_messages.ForwardedRequest,
     peer_messages.LostEntriesNotice,
     peer_messages.SnapshotRequest,
+    peer_messages.RelayedRequest,
 )
 """Messages that count only from members: they change the cluster, or what this node may do."""
 
@@ -102,9 +105,9 @@ _FROM_MEMBERS = (
 class Replica:
     """One node; the module's docstring describes how to drive it.
 
-    Five groups of parts build on its `core`: `calls`, `snapshots`, `cluster`, `integrity` and `status`, each in a
-    package of its own. The replica passes each event on to the groups that it concerns. Events that every call causes
-    go straight to the parts, which saves a call of a function for each group.
+    Six groups of parts build on its `core`: `calls`, `snapshots`, `cluster`, `integrity`, `deploy` and `status`, each
+    in a package of its own. The replica passes each event on to the groups that it concerns. Events that every call
+    causes go straight to the parts, which saves a call of a function for each group.
 
     All times are seconds of a monotonic clock, except `wall`, which is UTC in nanoseconds.
     """
@@ -130,6 +133,7 @@ class Replica:
         self.store: Final = directory.store
         self.leadership: Final = Leadership(node_id=config.node_id, has_no_cluster=self.identity.is_empty)
         self.availability: Final = Availability(self.leadership, on_refusal=self._refuse_queued)
+        self._relayed = RelayedClients(connections, self.on_client_disconnected)
         logger = NodeLogger(config.node_id, lambda: self.clock.now)
         try:
             pipeline = ApplyPipeline(config, self.outbox, directory, logger)
@@ -141,15 +145,20 @@ class Replica:
             self.raft: Final = RawNode(raft_config(config, rng, applied=pipeline.dispatched_index), self.store)
             self.node: Final = LocalNode(
                 config, self.clock, self.outbox, self.leadership, self.availability, self.raft, directory, logger,
-                connections,
+                self._relayed.connections,
             )  # fmt: skip
             self.statistics: Final = self.node.statistics
             self.core = core = Core(self.node, pipeline, numbers, on_snapshot_durable=self._on_snapshot_durable)
             self.calls = calls = CallGroup(core)
             self.snapshots = snapshots = SnapshotGroup(core, replaces_state=self._replaces_state)
-            self.cluster = ClusterGroup(core, calls, snapshots, rng, incarnation=incarnation, on_joined=self._on_joined)
+            self.cluster = ClusterGroup(
+                core, calls, snapshots, rng, incarnation=incarnation, on_joined=self._send_status
+            )
             self.integrity = IntegrityGroup(core, calls, snapshots, self.cluster, halt=self._halt)
-            self.status = StatusGroup(core, calls, snapshots, self.cluster, self.integrity)
+            self.deploy = DeployGroup(
+                core, calls, snapshots, self.cluster, self.integrity, send_status=self._send_status
+            )
+            self.status = StatusGroup(core, calls, snapshots, self.cluster, self.integrity, self.deploy)
         except BaseException:
             directory.log.close()
             raise
@@ -164,6 +173,7 @@ class Replica:
             self.core.replicated_clock.forget(forgotten)
             self.cluster.measurements.forget(forgotten)
             self.calls.on_peer_disconnected(forgotten)
+            self._forget_deploy_of(forgotten)
         self.cluster.bootstrap.on_hello(hello)
         if self.leadership.is_leader:
             self.cluster.bootstrap.record_peer(hello)
@@ -171,6 +181,11 @@ class Replica:
     def on_inbound_disconnected(self, peer: int, incarnation: bytes) -> None:
         """The connection that a peer's process had opened has ended; no more messages of that process follow."""
         self.cluster.peers.on_inbound_disconnected(peer, incarnation)
+        self._forget_deploy_of(peer)
+
+    def _forget_deploy_of(self, peer: int) -> None:
+        self.deploy.on_peer_disconnected(peer)
+        self._relayed.on_peer_disconnected(peer)
 
     def on_outbound_connected(self, hello: Hello) -> None:
         """This node has connected to another one, which admitted it."""
@@ -193,6 +208,7 @@ class Replica:
         """The connection to a node has ended; messages in flight may be lost."""
         self.cluster.on_outbound_disconnected(peer)
         self.calls.on_peer_disconnected(peer)
+        self._forget_deploy_of(peer)
         self.raft.report_unreachable(peer)
         if peer == self.leadership.leader:
             self.calls.proposals.on_leader_disconnected()
@@ -222,6 +238,8 @@ class Replica:
         self.cluster.tick_requests()
         self.cluster.catch_up.tick()
         self.integrity.tick()
+        if not self.deploy.is_idle:
+            self.deploy.tick()
         if now >= self.status.exchange.next_message:
             self.status.exchange.send()
             self.status.warnings.log_changes()
@@ -270,6 +288,13 @@ class Replica:
         elif isinstance(message, peer_messages.ForwardedReply):
             self.cluster.admin.handle_forwarded_reply(peer, message)
             self.cluster.relay.handle_reply(peer, message.reply)
+        elif isinstance(message, peer_messages.RelayedRequest):
+            self.request(self._relayed.origin_of(peer, message), message.request, message.principal)
+        elif isinstance(message, peer_messages.RelayedReply):
+            self.deploy.relay.handle_reply(peer, message)
+        elif isinstance(message, peer_messages.TunnelState):
+            self._relayed.handle_state(peer, message)
+            self.calls.queries.run_postponed()
         elif isinstance(message, peer_messages.LostEntriesNotice):
             self.cluster.raft_messages.check_terms(peer, message.term, message.log_term)
             self.cluster.quarantine.handle_acknowledged(peer, message)
@@ -305,6 +330,10 @@ class Replica:
         self.cluster.on_member_status(peer, status)
         self.calls.on_member_status(peer, status)
         self.integrity.divergence.on_peer_digest(peer, status.digest_index, status.digest, status.writes, status.hashes)
+        known = self.deploy.statuses.get(peer)
+        self.deploy.statuses[peer] = status
+        if not self.deploy.is_idle or known is None or status.deploy != known.deploy:
+            self.deploy.step()
         if not status.cluster_id:
             self.cluster.raft_messages.on_empty_peer(peer)
 
@@ -324,6 +353,8 @@ class Replica:
             if denied is not None:
                 self.outbox.reply(origin, self.leadership.failure(denied, request.request_id))
                 return
+        if self.availability.standby is not None and self._pass_on(origin, request, principal):
+            return
         if isinstance(request, requests.Propose):
             self.calls.proposals.propose(origin, request)
         elif isinstance(request, requests.Query):
@@ -367,6 +398,15 @@ class Replica:
         else:
             self.cluster.admin.handle_request(origin, request)
 
+    def _pass_on(self, origin: Origin, request: requests.Request, principal: str) -> bool:
+        """As standby, let an active member serve a request that needs the state; False if it stays here."""
+        is_for_member = isinstance(request, RelayableRequest) and request.member != 0
+        if isinstance(origin, PeerOrigin) or is_for_member or not isinstance(request, NEEDS_STATE):
+            return False
+        return self.availability.refusal is self.availability.standby and self.deploy.relay.pass_on(
+            origin, request, principal
+        )
+
     def on_client_disconnected(self, origin: Origin) -> None:
         """The connection of a client has ended. Its calls in progress may still be applied."""
         self.calls.subscriptions.on_client_disconnected(origin)
@@ -404,6 +444,10 @@ class Replica:
         self.statistics.on_applied(result.index, result.commands, self.clock.now)
         is_first = not self.core.pipeline.applied_index
         self.core.pipeline.on_applied(result)
+        deploy = self.deploy
+        if result.standing is not deploy.standby.standing:
+            deploy.follow(result.standing)
+        deploy.standby.index, deploy.standby.term = result.index, result.term
         self.core.replicated_clock.continue_from(result.time)
         self.calls.proposals.on_applied(result)
         if result.active_version > self.calls.upgrades.active_version:
@@ -411,7 +455,8 @@ class Replica:
         if not self.calls.cluster_upgrades.is_complete:
             self.calls.cluster_upgrades.on_applied(result)
         self.integrity.replay.on_applied(result)
-        self.integrity.divergence.on_applied(result)
+        if result.standing.has_state:
+            self.integrity.divergence.on_applied(result)
         self.cluster.maintenance.on_applied(result)
         if result.lease_changes:
             self.cluster.leases.on_applied(result.lease_changes)
@@ -431,6 +476,8 @@ class Replica:
             self.snapshots.snapshotter.on_applied(result)
             if is_first:  # from now on the leader may count this member as working
                 self.status.exchange.send()
+            if not deploy.is_idle:
+                deploy.step()
 
     def _on_restored(self, result: RestoreResult) -> None:
         manifest = result.manifest
@@ -438,6 +485,7 @@ class Replica:
         if result.failure is not None:
             self._halt(result.failure)
             return
+        self.deploy.on_restored(result)
         if self.availability.unconfirmed is None:
             self.directory.remember_state_machine()
         self.core.replicated_clock.continue_from(manifest.time)
@@ -447,10 +495,13 @@ class Replica:
         self.raft.on_applied(manifest.index)
         if self.calls.subscriptions.by_client:
             self.calls.subscriptions.on_restored(result)
+        self.deploy.step()
 
     def on_sync_done(self, ticket: SyncTicket) -> None:
         """A sync has finished: everything written before it started is on disk. Raises what the sync raised."""
         self.core.writer.on_sync_done(ticket)
+        if not self.deploy.is_idle:
+            self.deploy.step()
 
     def _on_snapshot_durable(self, manifest: SnapshotManifest) -> None:
         """A snapshot's manifest is on disk: trim the log and the snapshots before it, except for the history."""
@@ -463,6 +514,7 @@ class Replica:
         if received is not None:
             self.integrity.resync.on_snapshot_received(received)
         self.snapshots.snapshotter.on_durable(manifest)
+        self.deploy.fetcher.on_durable(manifest)
 
     # --- actions ------------------------------------------------------------------------------------------------------
 
@@ -569,6 +621,7 @@ class Replica:
         self.calls.on_leadership_change()
         self.cluster.on_leadership_change()
         self.integrity.divergence.on_leadership_change()
+        self.deploy.switch.on_leadership_change()
 
     def _on_members_change(self, index: int) -> None:
         """The members or addresses as of entry `index` have taken effect on this node."""
@@ -588,15 +641,15 @@ class Replica:
         self.cluster.transfer.transfer("it has stopped applying")
         self.integrity.on_halted(failure)
 
-    # A group knows only the groups that were created before it. These three reach a later one.
+    # A group knows only the groups that were created before it. These reach a later one.
 
     def _refuse_queued(self, error: OctopiiError) -> None:
         self.calls.refuse_queued(error)
 
     def _replaces_state(self, index: int) -> bool:
-        return self.integrity.resync.accepts_snapshot(index)
+        return self.integrity.resync.accepts_snapshot(index) or self.deploy.fetcher.accepts_snapshot(index)
 
-    def _on_joined(self) -> None:
+    def _send_status(self) -> None:
         self.status.exchange.send()
 
     def close(self) -> None:

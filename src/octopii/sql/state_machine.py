@@ -81,6 +81,9 @@ _HEADER = b"SQLite format 3\x00"
 class SqliteStateMachine(StateMachine):
     """An SQLite database on every member. Use it with `octopii.sql.connect`, not with bytes."""
 
+    octopii_library = f"sqlite{apsw.sqlite_lib_version()}"
+    """Counts as a part of the program, because another SQLite may give other results."""
+
     _upload: UploadFile | None = None
 
     @cached_property

@@ -73,6 +73,12 @@ Principal = Annotated[str, Meta(max_length=MAX_PRINCIPAL_CHARACTERS)]
 Text = Annotated[str, Meta(max_length=MAX_TEXT_CHARACTERS)]
 """Text for people."""
 
+ProgramName = Annotated[str, Meta(max_length=200)]
+"""What tells the programs of members apart; empty if there is none."""
+
+FieldHashes = Annotated[dict[str, int], Meta(max_length=MAX_COMPARED_FIELDS)]
+"""The hashes of the fields of a typed state."""
+
 FieldDigests = Annotated[
     dict[str, Annotated[dict[Number, int], Meta(max_length=MAX_BASELINES)]], Meta(max_length=MAX_COMPARED_FIELDS)
 ]
@@ -300,6 +306,39 @@ class SetPause(msgspec.Struct, array_like=True, tag=14, frozen=True, gc=False):
     is_paused: bool
 
 
+class NameProgram(msgspec.Struct, array_like=True, tag=18, frozen=True, gc=False):
+    """The later commands belong to the program that all members run. It needs cluster version 3, as do the next two."""
+
+    program: ProgramName
+
+
+class SetHold(msgspec.Struct, array_like=True, tag=19, frozen=True, gc=False):
+    """Hold the user's commands until the members of a program have the state; without a program, go on.
+
+    It counts only if the active program and its hold (0: none) still are those of the entries `since` and `held_at`.
+    """
+
+    since: Number
+    held_at: Number
+    program: ProgramName
+
+
+class SwitchProgram(msgspec.Struct, array_like=True, tag=20, frozen=True, gc=False):
+    """Another program inherits the state at entry `base`. Commands after `base` have no effect, until a hold ends.
+
+    It counts under the conditions of `SetHold`, and only in an entry of `term`. The state has the `hashes` when the
+    program has loaded it. If `source` is set, the state is instead what that member has made of the log.
+    """
+
+    since: Number
+    held_at: Number
+    term: Number
+    program: ProgramName
+    base: Number
+    hashes: FieldHashes = {}
+    source: Number = 0
+
+
 SystemCommand = (
     OpenSession
     | CloseSession
@@ -314,6 +353,9 @@ SystemCommand = (
     | ExpireLeases
     | Migrated
     | SetPause
+    | NameProgram
+    | SetHold
+    | SwitchProgram
 )
 """Commands of Octopii itself, as opposed to those of the user's state machine."""
 
@@ -335,6 +377,9 @@ EntryItem = (
     | Migrated
     | SetPause
     | ActivateClusterVersion
+    | NameProgram
+    | SetHold
+    | SwitchProgram
 )
 """One item of a log entry."""
 

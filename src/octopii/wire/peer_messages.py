@@ -6,14 +6,16 @@ import msgspec
 from msgspec import Meta
 
 from octopii.wire.entries import (
-    MAX_COMPARED_FIELDS,
     MAX_ITEMS_PER_ENTRY,
     Address,
     Buffer,
     EntryItem,
     FieldDigests,
+    FieldHashes,
     Identifier,
     Number,
+    Principal,
+    ProgramName,
     ReplicatedTime,
     Text,
     checked_decode,
@@ -104,6 +106,34 @@ class CodeStatus(msgspec.Struct, array_like=True, frozen=True, gc=False):
     stopped_at: Number = 0
 
 
+class DeployStatus(msgspec.Struct, array_like=True, frozen=True, kw_only=True, gc=False):
+    """The part of a member in a deploy; see `octopii.replica.deploy`.
+
+    - `program` is its program, and `wants_name` says that it has `rolling_deploys`.
+    - `since` is the entry that has named the active program, as far as the member has applied the log.
+    - `has_state` says that it runs this program, and has missed none of its commands.
+
+    The other fields are only set while it `is_standby`:
+
+    - `has_loaded` says that its program has loaded a recent snapshot; the slowest load took `load_ms`.
+    - `covered` is the entry up to which its state has all commands, and `hashes` are those of that state.
+    - `answered` is the last entry for which it may have answered a call; None if that is unknown.
+    - `vouches` says that it has run the missed commands with its own program, and may offer the result.
+    """
+
+    program: ProgramName = ""
+    wants_name: bool = False
+    since: Number = 0
+    has_state: bool = False
+    is_standby: bool = False
+    has_loaded: bool = False
+    covered: Number = 0
+    answered: Number | None = None
+    vouches: bool = False
+    hashes: FieldHashes = {}
+    load_ms: Number = 0
+
+
 class MemberStatus(msgspec.Struct, array_like=True, tag=10, frozen=True, gc=False):
     """The status of a node, sent a few times per election timeout.
 
@@ -123,6 +153,7 @@ class MemberStatus(msgspec.Struct, array_like=True, tag=10, frozen=True, gc=Fals
     - `writes` are its digests of what commands wrote, at entry `digest_index`.
     - `program` says which code it runs.
     - `hashes` are those of its typed fields at entry `digest_index`.
+    - `deploy` is its part in a deploy.
     """
 
     wall: Number
@@ -147,7 +178,8 @@ class MemberStatus(msgspec.Struct, array_like=True, tag=10, frozen=True, gc=Fals
     transactional: Identifier = b""
     writes: FieldDigests = {}
     program: CodeStatus = CodeStatus()
-    hashes: Annotated[dict[str, int], Meta(max_length=MAX_COMPARED_FIELDS)] = {}
+    hashes: FieldHashes = {}
+    deploy: DeployStatus = DeployStatus()
 
 
 class LostEntriesNotice(msgspec.Struct, array_like=True, tag=11, frozen=True, kw_only=True, gc=False):
@@ -159,9 +191,32 @@ class LostEntriesNotice(msgspec.Struct, array_like=True, tag=11, frozen=True, kw
 
 
 class SnapshotRequest(msgspec.Struct, array_like=True, tag=12, frozen=True, gc=False):
-    """From a diverged member to the leader: send me a snapshot at this index or a later one."""
+    """From a diverged member or a standby to the leader: send me a snapshot at this index or a later one."""
 
     index: Number
+
+
+class RelayedRequest(msgspec.Struct, array_like=True, tag=13, frozen=True, gc=False):
+    """From a standby: serve this request of the client `principal`, whose connection has the number `tunnel`."""
+
+    tunnel: Number
+    principal: Principal
+    request: Request
+
+
+class RelayedReply(msgspec.Struct, array_like=True, tag=14, frozen=True, gc=False):
+    """To a standby: pass this on to the client of a tunnel."""
+
+    tunnel: Number
+    reply: Reply
+
+
+class TunnelState(msgspec.Struct, array_like=True, tag=15, frozen=True, gc=False):
+    """From a standby: whether the client of a tunnel has to read results before it gets more, or has left."""
+
+    tunnel: Number
+    is_full: bool = False
+    is_closed: bool = False
 
 
 PeerMessage = (
@@ -177,6 +232,9 @@ PeerMessage = (
     | MemberStatus
     | LostEntriesNotice
     | SnapshotRequest
+    | RelayedRequest
+    | RelayedReply
+    | TunnelState
 )
 """All messages between nodes except Raft messages and snapshot chunks."""
 

@@ -29,8 +29,11 @@ from octopii.wire.frames import (
 from octopii.wire.peer_messages import (
     ForwardedProposals,
     PeerMessage,
+    RelayedReply,
+    RelayedRequest,
     SnapshotChunk,
     SnapshotOffer,
+    TunnelState,
     decode_peer_message,
     encode_peer_message,
 )
@@ -41,6 +44,7 @@ NodeMessage: TypeAlias = Message | PeerMessage | SnapshotChunk
 MAX_MESSAGES_PER_FRAME = 1024
 """Maximum Raft messages in one frame."""
 
+_DATA = ForwardedProposals, SnapshotOffer, SnapshotChunk, RelayedRequest, RelayedReply, TunnelState
 _RAFT = FrameType.RAFT  # a global name is several times faster to read
 _MAX_NUMBER = 2**63 - 1
 _POSITION = struct.Struct("<Q")
@@ -51,14 +55,14 @@ _raft_decoder: msgspec.msgpack.Decoder[list[Message]] = msgspec.msgpack.Decoder(
 
 
 def is_data(output: NodeMessage) -> bool:
-    """Whether a message may be large, and so must not delay others: appends, forwarded commands and snapshots.
+    """Whether a message may be large, and so must not delay others: appends, calls of clients and snapshots.
 
     All other messages are control traffic. On a slow link, they have to arrive while data is on its way, or elections
     start without a reason. The type decides, not the size: a small append must not overtake the large one before it.
     """
     if isinstance(output, Message):
         return output.type is APPEND
-    return isinstance(output, ForwardedProposals | SnapshotOffer | SnapshotChunk)
+    return isinstance(output, _DATA)
 
 
 def encode_peer_frames(outputs: Iterable[NodeMessage]) -> list[Buffer]:

@@ -72,6 +72,11 @@ class Applier:
         """The user's state machine."""
         return self.state.state_machine
 
+    @property
+    def last_command_index(self) -> int:
+        """The last entry for which this applier has run the user's code."""
+        return self._commands.last_command_index
+
     def run(self, work: ApplierWork) -> WorkResult:
         """Run one work item. Exceptions of the user's code are part of the result."""
         if isinstance(work, ApplyWork):

@@ -112,7 +112,8 @@ class CommandRunner:
             now_ns=state.time.monotonic,
         )
         batch_results = report.results
-        if state.paused_at and verdict is NEW and not isinstance(batch, StoreBatch):
+        is_stopped = (state.paused_at or not state.gate.is_open) and not isinstance(batch, StoreBatch)
+        if is_stopped and verdict is NEW and not self._may_run(entry.index):
             verdict = BatchVerdict.PAUSED
         if verdict is not NEW:
             batch_results.append(BatchResult(batch.session, batch.base_sequence, cached, verdict))
@@ -157,6 +158,11 @@ class CommandRunner:
         state.add_results(compared)
         state.sessions.record(batch.session, first=batch.base_sequence, results=cached)
         batch_results.append(BatchResult(batch.session, batch.base_sequence, full_results))
+
+    def _may_run(self, index: int) -> bool:
+        """Whether the user's code runs for this entry: commands may be paused, held, or those of another program."""
+        state = self._state
+        return not state.paused_at and (state.gate.is_open or state.gate.admits(index))
 
     def _run_commands(
         self, entry: Entry, commands: list[bytes], position: int, apply: Callable[[bytes], bytes], report: ApplyReport
@@ -218,7 +224,7 @@ class CommandRunner:
     def compact(self, index: int) -> None:
         """Run the `compact` of the user's state machine. Its exceptions mean the same as those of a command."""
         state = self._state
-        if index in self._skip_entries or state.paused_at:
+        if index in self._skip_entries or not self._may_run(index):
             return
         if self._has_compact:
             self.last_command_index = index

@@ -84,6 +84,7 @@ class EntryRunner:
             checked_index=report.checked_index,
             paused_at=state.paused_at,
             has_pause_entry=report.has_pause_entry,
+            standing=state.gate.standing,
         )
 
     def _check_replay(self, expected: StateDigests) -> None:
@@ -92,6 +93,8 @@ class EntryRunner:
         self.expected = None
         if expected.term != state.term or any(index <= state.index for index in self._skip_entries):
             return  # a lost entry was replaced, or the operator has asked for another effect
+        if not state.gate.has_run_all(state.index):
+            return
         found = state.digests()
         if differences := found.describe_differences(expected):
             reason = (
@@ -167,6 +170,10 @@ class EntryRunner:
         elif isinstance(item, codec.SetPause):
             state.paused_at = (state.paused_at or entry.index) if item.is_paused else 0
             report.has_pause_entry = True
+        elif isinstance(item, codec.NameProgram | codec.SetHold | codec.SwitchProgram):
+            state.gate.apply(item, entry.index, entry.term)
+            if isinstance(item, codec.SwitchProgram):
+                state.writes.compared = None  # the two programs may have recorded it differently
         elif isinstance(item, codec.Migrated):
             state.results_digest = 0
         elif isinstance(item, codec.UpdateAddress):

@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterator
 import msgspec
 
 from octopii.replica.apply.failures import cluster_version_failure, keyword_failure, version_failure
+from octopii.replica.apply.gate import ActiveProgram
 from octopii.replica.apply.sessions import Session, decode_sessions, iter_sessions
 from octopii.replica.apply.state import ReplicatedState
 from octopii.replica.apply.state_machine_errors import exception_text
@@ -32,7 +33,9 @@ class _Attachment(msgspec.Struct, array_like=True, frozen=True):
     writes: SavedWrites = SavedWrites()
     paused_at: int = 0
     cluster_id: bytes = b""
-    """A cluster that is restored from a backup has another id, and is not paused."""
+    """A cluster that is restored from a backup has another id, is not paused, and names its program anew."""
+    program: ActiveProgram = ActiveProgram()
+    """Empty before cluster version 3, so 1.1 loses nothing by ignoring it."""
 
 
 class SnapshotRunner:
@@ -47,6 +50,8 @@ class SnapshotRunner:
         state = self._state
         if state.failure is not None:
             return SnapshotFailed(f"the replica has stopped applying at entry {state.failure.index}")
+        if not state.gate.standing.has_state:
+            return SnapshotFailed("the replica does not have the state of the active program")
         try:
             source = SnapshotChunks(state.state_machine.snapshot())
         except BaseException as error:  # noqa: BLE001  (reported, and the snapshot is retried)
@@ -65,8 +70,9 @@ class SnapshotRunner:
         sessions = [_frozen_session(session) for session in state.sessions.capture()]
         attachment = b""
         if state.built_in.version >= TRANSACTIONS_VERSION:
+            activated, writes = state.program.transactional.activated, state.writes.save()
             attached = _Attachment(
-                state.program.transactional.activated, state.writes.save(), state.paused_at, state.members.cluster_id
+                activated, writes, state.paused_at, state.members.cluster_id, state.gate.standing.active
             )
             attachment = msgspec.msgpack.encode(attached)
         return CapturedSnapshot(
@@ -100,14 +106,16 @@ class SnapshotRunner:
             if built_in.version > built_in.command_version:
                 state.failure = cluster_version_failure(manifest.index, built_in.version, built_in.command_version)
                 return RestoreResult(manifest, state.failure)
-            attachment = built_in.attachment
-            attached = msgspec.msgpack.decode(attachment, type=_Attachment) if attachment else _Attachment()
+            attached = _decode_attachment(built_in.attachment, manifest.members.cluster_id)
             if lacking := state.program.transactional.set_activated(attached.transactional):
                 state.failure = keyword_failure(manifest.index, lacking)
                 return RestoreResult(manifest, state.failure)
             # The user's `restore` may replay commands, so it needs the rules of the snapshot.
             state.driver.set_cluster_version(built_in.version, state.program.transactional.in_effect)
             state.writes.stop()
+            environment = state.state_machine.clock.octopii_environment
+            environment.skips_stored_commands = not state.gate.runs_commands_of(attached.program, manifest.index)
+            environment.has_stored_commands = False
             restore_snapshot(state.state_machine, version=manifest.snapshot_version, data=own)
         except BaseException as error:  # noqa: BLE001  (the user's code may raise anything; the replica then stops applying)
             reason = f"restore() raised {type(error).__name__}: {exception_text(error)}"
@@ -118,7 +126,7 @@ class SnapshotRunner:
         built_in.use_clock(state.state_machine.clock)
         state.built_in = built_in
         state.sessions.restore(sessions)
-        state.paused_at = attached.paused_at if attached.cluster_id == manifest.members.cluster_id else 0
+        state.paused_at = attached.paused_at
         state.members = manifest.members.copy()
         state.conf_state = manifest.conf_state
         state.index, state.term, state.time = manifest.index, manifest.term, manifest.time
@@ -131,6 +139,7 @@ class SnapshotRunner:
             state.writes.start()
             state.writes.restore(attached.writes, state.index)
             state.sessions.use_fixed_error_size()
+        state.gate.on_restored(attached.program, state.index, has_commands=environment.has_stored_commands)
         return RestoreResult(
             manifest,
             None,
@@ -142,7 +151,15 @@ class SnapshotRunner:
             pending_classes=state.program.transactional.pending,
             compared=state.writes.compared,
             paused_at=state.paused_at,
+            standing=state.gate.standing,
         )
+
+
+def _decode_attachment(data: bytes, cluster_id: bytes) -> _Attachment:
+    """Decode an attachment of any cluster version, without what belongs to another cluster."""
+    attached = msgspec.msgpack.decode(data, type=_Attachment) if data else _Attachment()
+    is_same_cluster = attached.cluster_id == cluster_id
+    return attached if is_same_cluster else _Attachment(attached.transactional, attached.writes)
 
 
 def _split_payload(manifest: SnapshotManifest, data: memoryview) -> tuple[memoryview, memoryview, memoryview]:

@@ -14,6 +14,7 @@ import msgspec
 from octopii.background import BackgroundQuery
 from octopii.jobs.table import JobUsage
 from octopii.raft import ConfState, Entry
+from octopii.replica.apply.gate import UNNAMED, Standing
 from octopii.replica.apply.members import Members
 from octopii.replica.apply.sessions import BatchVerdict, Session
 from octopii.replica.apply.write_digests import Comparison, StateDigests
@@ -261,6 +262,7 @@ class ApplyResult(msgspec.Struct, frozen=True):
     - `checked_index` is the entry at which the state had the expected digests; 0 if there was none.
     - `paused_at` is the entry that has paused the user's commands, or 0.
     - `has_pause_entry` tells whether one of these entries has paused or resumed them.
+    - `standing` tells whether the state is that of the active program.
     """
 
     index: int
@@ -293,6 +295,7 @@ class ApplyResult(msgspec.Struct, frozen=True):
     has_pause_entry: bool = False
     seconds: float = 0.0
     store_subjects: Sequence[str] = ()
+    standing: Standing = UNNAMED
 
 
 class QueryResult(msgspec.Struct, frozen=True):
@@ -400,6 +403,7 @@ class RestoreResult(msgspec.Struct, frozen=True):
     pending_classes: tuple[str, ...] = ()
     compared: Comparison | None = None
     paused_at: int = 0
+    standing: Standing = UNNAMED
 
 
 WorkResult: TypeAlias = (

@@ -163,6 +163,11 @@ class WriteDigests:
             hashes = {key: value for key, value in self.compared.hashes.items() if key in writes}
             self.compared = msgspec.structs.replace(self.compared, writes=writes, hashes=hashes)
 
+    def all_hashes(self) -> dict[str, int]:
+        """Return the hashes of the fields, also of those that have no digest yet."""
+        hashes = sorted(self._program.field_hashes().items())
+        return {field: value & _MASK for field, value in hashes[:MAX_COMPARED_FIELDS]}
+
     def _hashes(self) -> dict[str, int]:
         """Return the values with which digests begin at a baseline."""
         hashes = ((field + self._suffix, value) for field, value in self._program.field_hashes().items())

@@ -26,7 +26,7 @@ from octopii.replica.apply.work import (
     SnapshotWork,
 )
 from octopii.replica.backup.backup_file import encode_header
-from octopii.replica.disk.compatibility import check_compatible
+from octopii.replica.disk.compatibility import check_compatible, items_of
 from octopii.replica.disk.data_directory import TOPIC_PREFIX
 from octopii.replica.disk.identity import Identity, decode_identity
 from octopii.replica.disk.log_repair import cut_topic, index_of_cut
@@ -43,6 +43,7 @@ from octopii.replica.disk.storage import decode_entry_record
 from octopii.walrus.filesystem import FileSystem
 from octopii.walrus.inspect import ReadOnlyLog, TopicStats
 from octopii.walrus.salvage import read_intact
+from octopii.wire.entries import SwitchProgram
 
 T = TypeVar("T")
 
@@ -97,6 +98,7 @@ def load_directory(directory: str, applier: Applier, program: Program, *, vfs: F
         check_compatible(program, identity, directory=directory, log=_decoded(entries_after(log, manifest)))
         if manifest is not None:
             restore_file(applier, manifest, f"{directory}/{manifest.file_name}", vfs)
+        leave_out_cancelled(applier, log, manifest)
         corrupt, intact_after = None, 0
         for part in entries_after(log, manifest):
             if isinstance(part, range):
@@ -110,6 +112,16 @@ def load_directory(directory: str, applier: Applier, program: Program, *, vfs: F
             kept = {index for index in _cut_indexes(log) if index > state.index + 1}
             corrupt, intact_after = range(state.index + 1, min(kept, default=lost.log_index + 1)) or None, len(kept)
     return Gap(corrupt, intact_after)
+
+
+def leave_out_cancelled(applier: Applier, log: ReadOnlyLog, start: SnapshotManifest | None) -> None:
+    """Tell an applier ahead which commands after a snapshot have no effect, because a switch has cancelled them."""
+    applier.state.gate.cancel([
+        range(item.base + 1, entry.index)
+        for entry in _decoded(entries_after(log, start))
+        for item in items_of(entry)
+        if type(item) is SwitchProgram and item.term == entry.term and not item.held_at
+    ])  # fmt: skip
 
 
 def newest_manifest(log: ReadOnlyLog) -> SnapshotManifest | None:

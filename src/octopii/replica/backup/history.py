@@ -4,6 +4,7 @@ An earlier state is the result of a replay from the last snapshot before it. Cod
 another state, so `check_replay` goes on to the next snapshot and compares.
 """
 
+import contextlib
 from collections import deque
 from collections.abc import Callable, Iterator
 from itertools import chain
@@ -13,20 +14,19 @@ import xxhash
 
 from octopii.errors import ConfigError, CorruptLogError
 from octopii.program import Program
-from octopii.raft import Entry, EntryKind
+from octopii.raft import Entry
 from octopii.replica.apply.applier import Applier
 from octopii.replica.apply.work import SnapshotManifest
 from octopii.replica.backup import export
 from octopii.replica.disk.checkpoint import decode_checkpoint
 from octopii.replica.disk.compatibility import check_compatible
-from octopii.replica.disk.data_directory import TOPIC_PREFIX
+from octopii.replica.disk.data_directory import TOPIC_PREFIX, code_in_name
 from octopii.replica.disk.snapshots import decode_manifest
 from octopii.state_machine import StateMachine
 from octopii.store.built_in import BuiltInState
 from octopii.walrus.filesystem import FileSystem
 from octopii.walrus.inspect import ReadOnlyLog
 from octopii.walrus.salvage import read_intact
-from octopii.wire.entries import USER_BATCHES, CommandBatch, Compact, decode_entry
 
 _REMEDY = "use the code that applied the entries, or pass --accept-replay"
 
@@ -99,6 +99,7 @@ class History:
         """Apply the entries from a snapshot up to `until`, or all, and yield the index of each."""
         if start is not None:
             export.restore_file(applier, start, self._path(start), self._vfs)
+        export.leave_out_cancelled(applier, self._log, start)
         for entry in self._entries_after(start):
             if applier.state.index == until:
                 return
@@ -122,8 +123,12 @@ class History:
         None stands for the end of the log. Returns a warning if the code is not known to be the same.
         """
         start = self._start_for(until)
-        if not self._runs_code(start, until):
+        programs = self._programs_with_commands(start, until)
+        if not programs:
             return ""
+        if others := sorted(each for each in programs if code_in_name(each) not in ("", code)):
+            text = f"the log has commands of program {others[0]} after entry {_index(start)}, but this is code {code}"
+            raise ConfigError(f"{text}, which may lead to another state; {_REMEDY}", field="state_machine")
         entries = f"the entries after {_index(start)}"
         later = next((each for each in self._starts if each is not None and each.index > _index(start)), None)
         checkpoint = export.last_record(self._log, "checkpoint", decode_checkpoint)
@@ -144,19 +149,16 @@ class History:
             raise ConfigError(f"{text}, which may lead to another state; {_REMEDY}", field="state_machine")
         return f"{text}; both lead to the same state at entry {later.index}, but may differ before it"
 
-    def _runs_code(self, start: SnapshotManifest | None, until: int | None) -> bool:
-        """Whether a replay calls the user's state machine."""
-        for entry in self._entries_after(start):
-            if isinstance(entry, int) or (until is not None and entry.index > until):
-                break
-            items = decode_entry(entry.data).items if entry.kind is EntryKind.NORMAL and entry.data else ()
-            if any(type(item) is Compact or _has_commands(item) for item in items):
-                return True
-        return False
-
-
-def _has_commands(item: object) -> bool:
-    return isinstance(item, CommandBatch) and type(item) in USER_BATCHES and bool(item.commands)
+    def _programs_with_commands(self, start: SnapshotManifest | None, until: int | None) -> set[str]:
+        """Return the programs whose commands a replay passes to the user's state machine; "" for an unnamed one."""
+        applier, programs = _create_listing_applier([]), set[str]()
+        with contextlib.suppress(CorruptLogError):  # the replay itself reports it
+            for index in self._replay(applier, start, None):
+                if until is not None and index > until:
+                    break
+                if applier.last_command_index == index:
+                    programs.add(applier.state.gate.standing.active.name)
+        return programs
 
 
 def _index(start: SnapshotManifest | None) -> int:
@@ -179,6 +181,9 @@ class _AnyStateMachine(StateMachine):
 
     def apply(self, command: bytes) -> bytes:
         return b""
+
+    def compact(self) -> None:
+        pass
 
     def snapshot(self) -> bytes:
         return b""

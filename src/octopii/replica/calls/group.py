@@ -59,6 +59,11 @@ class CallGroup:
         self.cluster_upgrades.on_restored(result)
         self.proposals.is_paused = result.paused_at > 0
 
+    def end_in_flight(self, reason: str) -> None:
+        """The node has begun to refuse calls: end the commands and subscriptions that it has accepted."""
+        self.proposals.fail_in_flight(reason)
+        self.subscriptions.end_refused()
+
     def refuse_queued(self, error: OctopiiError) -> None:
         """Refuse the commands that are queued. They are in no log."""
         self.proposals.fail_queued(error)

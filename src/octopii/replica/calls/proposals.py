@@ -81,6 +81,8 @@ SLOWEST_FORWARD_BYTES_PER_SECOND = 16_000
 
 PAUSED_TEXT = "commands are paused for a deploy: when all members run the new code, run octopii deploy resume"
 
+HELD_TEXT = "commands wait while the new program of a deploy loads the state; try again, or use a longer timeout"
+
 _LIMITED = frozenset({OpenSession, StoreBatch, ConditionalStoreBatch})
 
 ProposalKey = tuple[int, int] | bytes
@@ -177,6 +179,8 @@ class ProposalQueue:
         self._uncommitted: dict[ProposalKey | None, float] = {}  # by large batch: its log index; infinite if queued
         self.is_paused: bool = False
         """Whether the user's commands are paused, as far as this node has applied the log."""
+        self.held_for: str = ""
+        """The same for a hold: the program whose members are loading the state; empty if there is none."""
         self._compactions: list[Waiter] = []
         self._compactions_packed: list[Waiter] = []
 
@@ -240,8 +244,8 @@ class ProposalQueue:
         """Return why a batch may not enter the log, or None."""
         if self._node.availability.write_refusal is not None:
             return self._node.availability.write_refusal
-        if self.is_paused and not isinstance(batch, StoreBatch):
-            return Overloaded(PAUSED_TEXT, limit=PAUSED)
+        if (self.is_paused or self.held_for) and not isinstance(batch, StoreBatch):
+            return self._paused_error()
         config = self._node.config
         error = _check_batch_size(config, batch, size)
         if error is not None:
@@ -254,6 +258,9 @@ class ProposalQueue:
         if (batch.session, batch.base_sequence) in self._waiting:
             return self._check_overload(size)
         return self.session_quota.check_calls(batch.session, size) or self._check_overload(size)
+
+    def _paused_error(self) -> Overloaded:
+        return Overloaded(PAUSED_TEXT if self.is_paused else HELD_TEXT, limit=PAUSED)
 
     def _check_overload(self, size: int) -> Overloaded | None:
         config = self._node.config
@@ -472,7 +479,7 @@ class ProposalQueue:
         if answered.verdict is BatchVerdict.EXPIRED:
             return _session_expired(answered.session)
         if answered.verdict is BatchVerdict.PAUSED:
-            return self._node.leadership.failure(Overloaded(PAUSED_TEXT, limit=PAUSED), 0)
+            return self._node.leadership.failure(self._paused_error(), 0)
         if answered.verdict is BatchVerdict.FULL:
             text = f"session {answered.session} has too many bytes of unacknowledged results"
             return self._node.leadership.failure(Overloaded(text, limit=CACHED_RESULTS), 0)

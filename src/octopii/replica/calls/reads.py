@@ -288,7 +288,7 @@ class QueryQueue:
         """
         batch = self._dispatched.pop(result.token)
         failure = self._node.availability.failure or result.failure
-        if failure is not None:  # this state must not reach a caller
+        if failure is not None or self._node.availability.standby is not None:  # this state must not reach a caller
             self._fail_halted(batch.queries, failure)
             return
         found = result.results[batch.replied :] if batch.replied else result.results
@@ -311,8 +311,10 @@ class QueryQueue:
         if self._postponed:
             self.run_postponed()
 
-    def _fail_halted(self, queries: list[PendingQuery], failure: LocalFailure) -> None:
-        text = f"node {self._node.config.node_id} has stopped applying: {failure.reason}"
+    def _fail_halted(self, queries: list[PendingQuery], failure: LocalFailure | None) -> None:
+        text = str(self._node.availability.standby)
+        if failure is not None:
+            text = f"node {self._node.config.node_id} has stopped applying: {failure.reason}"
         for pending in queries:
             self._fail(pending, Failure(request_id=0, kind=FailureKind.SHUTTING_DOWN, text=text))
 
@@ -355,7 +357,8 @@ class QueryQueue:
         `results` has at least those before it. With `notifies`, tell its client that it runs.
         """
         batch, node = self._dispatched[token], self._node
-        may_reply = node.availability.failure is None and (not batch.needs_lease or self.lease_holds)
+        has_state = node.availability.failure is None and node.availability.standby is None
+        may_reply = has_state and (not batch.needs_lease or self.lease_holds)
         if position > batch.replied and may_reply:
             rest = self._reply(batch.queries, results[batch.replied : position])
             batch = self._dispatched[token] = msgspec.structs.replace(batch, queries=rest, replied=position)
@@ -404,8 +407,9 @@ class QueryQueue:
         )
 
     def _on_background_result(self, pending: PendingQuery, needs_lease: bool, result: CommandResult) -> None:
-        if (failure := self._node.availability.failure) is not None:  # it may have read a later state
-            self._fail_halted([pending], failure)
+        availability = self._node.availability
+        if availability.failure is not None or availability.standby is not None:  # it may have read a later state
+            self._fail_halted([pending], availability.failure)
         elif rest := self._reply([pending], [result]):
             self._postponed.setdefault(pending.origin, []).append(DispatchedQueries(rest, needs_lease, False))
             if not is_interrupted(result):  # otherwise the next tick decides whether its caller still waits

@@ -250,7 +250,7 @@ class Subscriptions:
 
     def on_result(self, result: ObserveResult) -> None:
         """Observed queries have run."""
-        self._end_refused()
+        self.end_refused()
         source = self._store_queries if result.for_store else self._queries
         source.on_result(result, self._node.clock.now)
 
@@ -267,7 +267,7 @@ class Subscriptions:
 
     def on_history(self, result: WatchResult) -> None:
         """The history of the store was read."""
-        self._end_refused()
+        self.end_refused()
         self._watches.on_result(result)
 
     def run_due(self) -> None:
@@ -288,7 +288,7 @@ class Subscriptions:
 
     def tick(self) -> None:
         """Check that this node follows the cluster, and tell the clients that it is alive."""
-        self._end_refused()
+        self.end_refused()
         now, timeout = self._node.clock.now, self._node.config.election_timeout
         oldest = now - MAX_AGE_ELECTIONS * timeout
         if self._confirmed_at < oldest:
@@ -328,7 +328,7 @@ class Subscriptions:
         members = self._node.directory.membership.members.by_id
         return [member.address for member in members.values() if member.address]
 
-    def _end_refused(self) -> None:
+    def end_refused(self) -> None:
         """End all subscriptions if this node refuses calls. Its state may be wrong, and must not reach a client."""
         refusal = self._node.availability.refusal
         if refusal is not None:

@@ -114,7 +114,7 @@ class UpgradeCoordinator:
     def _maybe_activate(self) -> None:
         own_id = self._node.config.node_id
         others = self._node.directory.membership.members.by_id.keys() - {own_id}
-        if not others <= self.reported.keys():
+        if not others <= self.reported.keys() or self._node.availability.standby is not None:
             return
         lowest = min([self.own_version, *(self.reported[peer] for peer in others)])
         if lowest > max(self.active_version, self._proposed):

@@ -79,7 +79,8 @@ class ClusterGroup:
         self.transfer.tick()
         self.leases.tick()
         if self._node.availability.failure is None:
-            self.maintenance.tick()
+            if self._node.availability.standby is None:
+                self.maintenance.tick()
             if self._node.config.members:
                 self.admission.tick()
             if (wakeup := self._core.pipeline.job_usage.wakeup) < math.inf:

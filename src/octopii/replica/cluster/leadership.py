@@ -14,7 +14,7 @@ apply (`MemberStatus`), a few times per election timeout.
 """
 
 import logging
-from collections.abc import Container
+from collections.abc import Container, Iterable
 
 from octopii.raft import Role, SoftState
 from octopii.replica.core.local_node import LocalNode
@@ -102,6 +102,8 @@ class LeadershipTransfer:
         self._find_faster_disks(sync_seconds)
         if self._node.availability.failure is not None:
             self.transfer("it has stopped applying")
+        elif self._node.availability.standby is not None:
+            return  # the deploy decides who leads
         elif self._node.availability.unconfirmed is not None:
             self.transfer("its state is not confirmed yet", is_planned=True)
         elif self._faster and sync_seconds > SLOW_SYNC_ELECTIONS * self._node.config.election_timeout:
@@ -150,8 +152,12 @@ class LeadershipTransfer:
         candidates = [
             peer for peer in self._health.reachable_voters if (among is None or peer in among) and self._can_lead(peer)
         ]
-        if not candidates:
-            return False
+        if candidates:
+            self.hand_over(candidates, reason, is_planned=is_planned)
+        return bool(candidates)
+
+    def hand_over(self, candidates: Iterable[int], reason: str, *, is_planned: bool = True) -> None:
+        """Transfer leadership to the one of these voters with the longest log, at most once per election timeout."""
         if self._node.clock.now >= self._next:
             self._next = self._node.clock.now + self._node.config.election_timeout
             successor = max(candidates, key=lambda peer: (self._node.raft.match_index(peer), -peer))
@@ -159,7 +165,6 @@ class LeadershipTransfer:
             text = "is transferring leadership to node %d: %s"
             self._node.logger.change(text, successor, reason, kind="transfer", level=level)
             self._node.raft.transfer_leader(successor)
-        return True
 
     def _can_lead(self, peer: int) -> bool:
         health = self._health

@@ -35,7 +35,8 @@ class LeaderMaintenance:
     def on_applied(self, result: ApplyResult) -> None:
         """Note what has been done, and what the state machine wants."""
         self._is_uncompared = result.is_uncompared or (self._is_uncompared and not result.digests)
-        self._wants_compaction, self._is_paused = result.wants_compaction, result.paused_at > 0
+        self._wants_compaction = result.wants_compaction
+        self._is_paused = result.paused_at > 0 or result.standing.active.held_at > 0
         if result.job_usage is not None or result.store_usage is not None:
             self._next_job_entry = 0.0
         if result.digests:

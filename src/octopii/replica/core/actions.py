@@ -7,7 +7,7 @@ import msgspec
 from octopii.raft import Entry
 from octopii.replica.apply.work import ApplyWork, Work
 from octopii.walrus import SyncTicket
-from octopii.wire.peer_messages import ForwardedReply
+from octopii.wire.peer_messages import ForwardedReply, RelayedReply
 from octopii.wire.peers import NodeMessage
 from octopii.wire.requests import Reply
 
@@ -19,6 +19,12 @@ class PeerOrigin(msgspec.Struct, frozen=True):
     """The origin of a request that another node has forwarded for its client."""
 
     peer: int
+
+
+class RelayedOrigin(PeerOrigin, frozen=True):
+    """The origin of the requests that a standby passes on for one of its clients."""
+
+    tunnel: int
 
 
 class Actions(msgspec.Struct):
@@ -52,10 +58,12 @@ class ActionQueue:
 
     def reply(self, origin: Origin, reply: Reply) -> None:
         """Queue a reply to the origin of a request."""
-        if isinstance(origin, PeerOrigin):
-            self.send(origin.peer, ForwardedReply(reply))
-        else:
+        if not isinstance(origin, PeerOrigin):
             self._actions.replies.append((origin, reply))
+        elif isinstance(origin, RelayedOrigin):
+            self.send(origin.peer, RelayedReply(origin.tunnel, reply))
+        else:
+            self.send(origin.peer, ForwardedReply(reply))
 
     def submit(self, work: Work) -> None:
         """Queue a work item for the apply thread."""

@@ -70,7 +70,8 @@ class Availability:
     3. It has stopped applying (`failure`). It keeps its log and its vote. Clients try another node, unless the cluster
        has halted: this node and all voters that it is connected to have stopped, and together they are a majority. The
        halt ends when a voter that applies is connected again, usually after a restart.
-    4. Its code has changed, and its state is `unconfirmed`; see `octopii.replica.integrity.replay`.
+    4. Its state is `unconfirmed`: it is a `standby` (`octopii.replica.deploy`), or it has `unchecked_code`
+       (`octopii.replica.integrity.replay`).
     5. It belongs to no cluster, and cannot create one by itself.
     6. The disks of all members are nearly full. Queries are still served.
     """
@@ -91,6 +92,8 @@ class Availability:
         self.cluster_halt: str = ""
         """Why the cluster has halted; empty if it has not."""
         self._halt: OctopiiError | None = None
+        self.standby: ShuttingDown | None = None
+        self.unchecked_code: ShuttingDown | None = None
         self.unconfirmed: ShuttingDown | None = None
         self.waits_for_confirmation: str = ""
         """What an operator has to do about an unconfirmed state; empty if nothing."""
@@ -103,6 +106,7 @@ class Availability:
 
     def _update(self) -> None:
         before = self.write_refusal
+        self.unconfirmed = self.standby or self.unchecked_code
         self.refusal = self._shutdown or self.exclusion or self._halt or self.unconfirmed or self._no_cluster
         self.write_refusal = self.refusal or self.disks_full
         if self.write_refusal is not None and self.write_refusal is not before:
@@ -154,8 +158,15 @@ class Availability:
 
     def set_unconfirmed(self, error: ShuttingDown | None) -> None:
         """Refuse calls with `error` until the state is confirmed; None once it is."""
-        self.unconfirmed = error
+        self.unchecked_code = error
         if error is None:
+            self.waits_for_confirmation = ""
+        self._update()
+
+    def set_standby(self, error: ShuttingDown | None) -> None:
+        """Refuse calls with `error` while the node stands by; None once it answers."""
+        self.standby = error
+        if error is not None:
             self.waits_for_confirmation = ""
         self._update()
 

@@ -17,11 +17,13 @@ class PeerHealth(msgspec.Struct, frozen=True):
     applied_index: int
     has_lost_entries: bool
     is_unconfirmed: bool = False
+    is_standby: bool = False
 
     @property
     def is_working(self) -> bool:
-        """Whether the member has loaded its state, applies commands, and has everything that it acknowledged."""
-        return self.applied_index > 0 and not (self.halted_at or self.has_lost_entries or self.is_unconfirmed)
+        """Whether the member has loaded its state, follows the log, and has everything that it acknowledged."""
+        is_in_doubt = self.is_unconfirmed and not self.is_standby
+        return self.applied_index > 0 and not (self.halted_at or self.has_lost_entries or is_in_doubt)
 
 
 class PeerHealthTable:
@@ -35,8 +37,9 @@ class PeerHealthTable:
         """Record a member's status."""
         has_lost = status.log_index > 0 and (status.log_term, status.log_index) < (status.lost_term, status.lost_index)
         self._peers[peer] = PeerHealth(
-            status.disk_low, status.halted_at, status.applied_index, has_lost, status.program.is_unconfirmed
-        )
+            status.disk_low, status.halted_at, status.applied_index, has_lost, status.program.is_unconfirmed,
+            status.deploy.is_standby,
+        )  # fmt: skip
         self._node.programs[peer] = status.program
 
     def forget(self, peer: int) -> None:

@@ -1,5 +1,7 @@
 """Which code has served from a data directory, and digests of what it had applied. A replay is checked against them."""
 
+from typing import Any
+
 import msgspec
 
 from octopii.errors import LogFull
@@ -16,6 +18,8 @@ class Checkpoint(msgspec.Struct, array_like=True, frozen=True):
     applied the entries up to `since`. `is_final` says that the node has answered no call for an entry after `digests`.
     At `agreed_index` it has last agreed with a majority. `earlier_since` was `since` under the code before this one.
     `is_disputed` says that it has disagreed with members that ran other code, so any start needs a confirmation.
+    `program` is the program that last served while the log named one. `is_standby` says that the node has promised to
+    answer nothing; see `octopii.replica.deploy.standby`.
     """
 
     code: str | None
@@ -25,6 +29,8 @@ class Checkpoint(msgspec.Struct, array_like=True, frozen=True):
     agreed_index: int = 0
     earlier_since: int = 0
     is_disputed: bool = False
+    program: str = ""
+    is_standby: bool = False
 
 
 _decoder = msgspec.msgpack.Decoder(Checkpoint)
@@ -45,6 +51,10 @@ class CheckpointStore:
         """None in a directory of release 1.0."""
         self.is_written: bool = True
         """False while the disk has no room for `newest`; save it again later."""
+
+    def update(self, **changes: Any) -> None:
+        """Save the checkpoint with other values for some fields."""
+        self.save(msgspec.structs.replace(self.newest or Checkpoint(""), **changes))
 
     def save(self, checkpoint: Checkpoint) -> None:
         """Replace the checkpoint; durable with the next sync."""

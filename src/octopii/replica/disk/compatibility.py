@@ -27,7 +27,7 @@ def check_compatible(
     `log` has the entries after the newest snapshot. It is only read if commands have changed. `active_version` is that
     of the commands in this snapshot.
     """
-    _require_same_class(program, identity.state_machine, directory)
+    require_same_class(program, identity.state_machine, directory)
     missing = [] if program.commands is None else program.commands.missing(identity.commands)
     if missing and not _is_older(program, identity.programs, len(identity.programs) - 1):
         raise _missing_command(program, missing[0], directory)
@@ -56,7 +56,8 @@ def programs_after_start(
     return programs
 
 
-def _require_same_class(program: Program, before: str, directory: str) -> None:
+def require_same_class(program: Program, before: str, directory: str) -> None:
+    """Raise `ConfigError` if a directory belongs to a class with another name."""
     if before and program.name and before not in (program.name, program.renamed_from):
         raise ConfigError(
             f"{directory} belongs to state machine {before}, not {program.name}; if you renamed the class, start with "
@@ -88,7 +89,7 @@ def _missing_command(program: Program, command: str, directory: str) -> ConfigEr
 def _in_own_version(program: Program, log: Iterable[Entry], version: int, directory: str) -> Iterator[Entry]:
     """Yield the entries. Raises `ConfigError` if `version`, or one that they activate, is too high for the program."""
     for entry in log:
-        version = max([version, *(item.version for item in _items_of(entry) if type(item) is ActivateVersion)])
+        version = max([version, *(item.version for item in items_of(entry) if type(item) is ActivateVersion)])
         if version > program.command_version:
             break
         yield entry
@@ -144,11 +145,12 @@ def _cannot_apply(program: Program, entry: Entry, directory: str, reason: str) -
     return ConfigError(text, field="state_machine")
 
 
-def _items_of(entry: Entry) -> Sequence[object]:
+def items_of(entry: Entry) -> Sequence[object]:
+    """Return the items of an entry; those of the Raft core have none."""
     return decode_entry(entry.data).items if entry.kind is EntryKind.NORMAL and entry.data else ()
 
 
 def _commands_of(entry: Entry) -> Iterable[bytes]:
-    for item in _items_of(entry):
+    for item in items_of(entry):
         if isinstance(item, CommandBatch) and type(item) in USER_BATCHES:
             yield from item.commands

@@ -1,15 +1,18 @@
 """Opens a node's data directory: one Walrus log with several topics, snapshot files, and the reserve file."""
 
 import contextlib
+import math
+import re
 from typing import Final
 
 from octopii.config import Config
 from octopii.errors import ConfigError, CorruptLogError, LogInUse
 from octopii.program import Program
 from octopii.raft import HardState
+from octopii.replica.apply.gate import LocalProgram
 from octopii.replica.apply.work import SnapshotManifest
 from octopii.replica.disk.checkpoint import CheckpointStore
-from octopii.replica.disk.compatibility import check_compatible, programs_after_start
+from octopii.replica.disk.compatibility import check_compatible, programs_after_start, require_same_class
 from octopii.replica.disk.identity import IdentityStore
 from octopii.replica.disk.log_repair import cut_topic, repair_log
 from octopii.replica.disk.membership import MembershipStore
@@ -20,6 +23,9 @@ from octopii.walrus.filesystem import FileSystem
 
 TOPIC_PREFIX = "group-1"
 """Begins the names of all topics. The number is that of the Raft group; there is only one today."""
+
+ANY_PROGRAM = "unnamed"
+"""The program of a node without `rolling_deploys`, or with unknown code. Such nodes count as running the same."""
 
 _RESERVE_PROBE_BYTES = 128 << 10
 """Bytes that are read to recognise the reserve. Even the image of a disk has data by then."""
@@ -175,6 +181,7 @@ class DataDirectory:
             self.store: Final = self._open_store(config)
             self.has_cut_entries: bool = log.has_topic(cut_topic(TOPIC_PREFIX))
             self.membership: Final = MembershipStore(log, self.store, prefix=TOPIC_PREFIX)
+            self.local_program: Final = self._name_program()
             self._check_name()
             self._check(program)
             if self.snapshots.newest is not None:
@@ -209,6 +216,24 @@ class DataDirectory:
             self.log.delete_topic(cut_topic(TOPIC_PREFIX))
             self.has_cut_entries = False
 
+    @property
+    def is_only_member(self) -> bool:
+        """Whether the cluster has no other member."""
+        return self.membership.members.by_id.keys() == {self.config.node_id}
+
+    def _name_program(self) -> LocalProgram:
+        """A node without other members checks a replay against its checkpoint, because nobody else has answered."""
+        config, program = self.config, self.program
+        is_exact = bool(config.rolling_deploys and program.code and not config.program)
+        name = "-".join((program.code, *program.runtime)) if is_exact else config.program or ANY_PROGRAM
+        replays_until = math.inf if config.accept_replay else self.store.last_index() * self.is_only_member
+        return LocalProgram(name, config.node_id, is_exact, replays_until)
+
+    def _runs_only_own_commands(self) -> bool:
+        """Whether the log tells which commands are this program's, so that those of others need not fit it."""
+        saved, local = self.checkpoints.newest, self.local_program
+        return saved is not None and bool(saved.program) and (local.is_exact or saved.program != local.name)
+
     def _check_name(self) -> None:
         """Raise `ConfigError` if the order of the member list has led to the directory of another listed node."""
         config, member = self.config, self.membership.members.by_id.get(self.config.node_id)
@@ -228,7 +253,9 @@ class DataDirectory:
             self._discard_interrupted_bootstrap()
         identity, newest, last = self.identity.identity, self.snapshots.newest, self.store.last_index()
         index, term, version = (0, 0, 1) if newest is None else (newest.index, newest.term, newest.active_version)
-        if not self.identity.is_empty:
+        if self._runs_only_own_commands():
+            require_same_class(program, identity.state_machine, self.path)
+        elif not self.identity.is_empty:
             entries = self.store.entries_from(max(index + 1, self.store.first_index()))
             check_compatible(program, identity, directory=self.path, log=entries, active_version=version)
         self._programs = programs_after_start(
@@ -289,6 +316,12 @@ class DataDirectory:
     def sync(self) -> None:
         """Sync and wait. Only for the few steps that nothing may overtake: opening, and creating a cluster."""
         sync_log(self.log)
+
+
+def code_in_name(program: str) -> str:
+    """Return the hash of the code that the name of a program was derived from; empty if the user has chosen it."""
+    derived = re.match(r"([0-9a-f]{12})-py3\.", program)
+    return derived[1] if derived else ""
 
 
 def _is_default_of_position(config: Config) -> bool:

@@ -61,7 +61,7 @@ class DivergenceDetector:
         self.diverged: Final = node.diverged
         self.undecided: str = ""
         """What differs in the last comparison in which no majority could agree; empty if one did."""
-        self._undecided_index = 0
+        self._undecided_index = self._first_index = 0
         self._disputing: set[int] = set()  # the members whose writes differed there
         self.agreed_index: int = 0  # newest index at which a majority agreed
         self.newest: Comparison = Comparison(0, b"")  # of this node
@@ -95,6 +95,15 @@ class DivergenceDetector:
         if index and peer in self._node.directory.membership.members.by_id:
             self._record(peer, Comparison(index, digest, writes or {}, hashes=hashes or {}))
 
+    def forget_before(self, index: int) -> None:
+        """Another program has the state from this entry on. Its members cannot be compared at earlier ones."""
+        self._first_index = index
+        self._digests = {at: reports for at, reports in self._digests.items() if at >= index}
+        self.undecided, self._disputing = "", set()
+        for member in self.diverged.keys() - {self._node.config.node_id}:
+            del self.diverged[member]
+        self.newest = Comparison(0, b"")
+
     def on_members_change(self) -> None:
         """Forget other nodes that were removed."""
         for member in self._node.directory.membership.members.removed - {self._node.config.node_id}:
@@ -104,6 +113,8 @@ class DivergenceDetector:
 
     def _record(self, member: int, comparison: Comparison) -> None:
         index = comparison.index
+        if index < self._first_index:
+            return
         if index not in self._digests:
             if len(self._digests) >= MAX_COMPARED:
                 oldest = min(self._digests)

@@ -26,7 +26,7 @@ class IntegrityGroup:
         halt: Callable[[LocalFailure], None],
     ) -> None:
         node, pipeline, propose = core.node, core.pipeline, calls.proposals.propose_system
-        self._availability = node.availability
+        self._availability, self._snapshotter = node.availability, snapshots.snapshotter
         self.divergence: Final = DivergenceDetector(node, on_diverged=halt)
         self.resync: Final = Resync(node, self.divergence, pipeline, snapshots.snapshotter, snapshots.sender, propose)
         self.replay: Final = ReplayCheck(
@@ -46,11 +46,21 @@ class IntegrityGroup:
 
     def on_restored(self, result: RestoreResult) -> None:
         """A snapshot has replaced the state. If a resync has asked for it, the node serves again."""
-        self.replay.on_restored(result.manifest.index)
+        self.replay.on_restored(result.manifest.index, is_inherited=result.standing.is_inherited)
         if self.resync.on_restored(result.manifest):
             self._availability.resume()
-        if result.compared is not None:
+        if result.compared is not None and result.standing.has_state:
             self.divergence.on_compared(result.compared)
+
+    def on_program_named(self, index: int, *, is_first: bool) -> None:
+        """The log has named a program at this entry.
+
+        A snapshot covers the commands before the first one, because nothing else says whose they are.
+        """
+        if not is_first:
+            self.divergence.forget_before(index)
+        elif self.replay.has_run_commands:
+            self._snapshotter.request("the log has named its program", is_routine=True)
 
     def on_halted(self, failure: LocalFailure) -> None:
         """The node has stopped applying. Begin a resync if the leader's state is a remedy for this failure."""

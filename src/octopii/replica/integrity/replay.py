@@ -25,6 +25,9 @@ unconfirmed until it has been compared, but does not wait for members that are u
 
 `Config.accept_replay` drops the checkpoint, and stands in for a confirmation that no member gives. A directory of
 release 1.0 has no checkpoint, and is accepted as it is.
+
+A standby (`octopii.replica.deploy`) runs no commands of other code, so it needs no confirmation, unless it has no other
+members: then it replays its log as described here, and vouches for the result once that is confirmed.
 """
 
 from collections.abc import Callable, Iterator
@@ -84,6 +87,8 @@ class ReplayCheck:
         self._is_stopping = False
         self._may_vouch = node.config.accept_replay  # for itself, if no member confirms or contradicts it
         self._was_unconfirmed = False
+        self._is_inherited = False
+        self.is_alone: Final = node.directory.is_only_member
         self.is_active: bool = True
         """Whether `tick` has something to do."""
         self._start()
@@ -101,11 +106,13 @@ class ReplayCheck:
                 self._request_digests(expected=found.digests)
             self._detector.suspects.on_agreed(node.config.node_id, found.agreed_index)
             self._stopped_at = found.digests.index if found.is_final else 0
-            self._store.save(found if found.code != self._code else msgspec.structs.replace(found, is_final=False))
-            if found.code != self._code or found.is_disputed:
+            has_changed = found.code != self._code or found.program not in ("", node.directory.local_program.name)
+            may_answer = not (has_changed or found.is_standby)
+            self._store.save(msgspec.structs.replace(found, is_final=False) if may_answer else found)
+            if has_changed or found.is_disputed:
                 self._begin_confirmation()
         node.directory.sync()
-        self._publish()
+        self.publish()
 
     @property
     def _is_unconfirmed(self) -> bool:
@@ -120,7 +127,12 @@ class ReplayCheck:
         """Whether this is a new member that waits for its first confirmation. It has no state to lose."""
         return self._store.newest is not None and self._store.newest.code is None
 
-    def _publish(self) -> None:
+    @property
+    def has_run_commands(self) -> bool:
+        """Whether this process has run the user's code for an entry."""
+        return self._last_command_index > 0
+
+    def publish(self) -> None:
         """Update what this node tells the other parts, and the other members, about its code."""
         saved, is_unconfirmed = self._store.newest, self._is_unconfirmed
         self._node.programs[self._node.config.node_id] = CodeStatus(
@@ -135,6 +147,7 @@ class ReplayCheck:
 
     def on_applied(self, result: ApplyResult) -> None:
         """Entries have been applied."""
+        self._is_inherited = result.standing.is_inherited
         if result.checked_index:
             self._trusted_index = max(self._trusted_index, result.checked_index)
         if result.last_command_index != self._last_command_index:
@@ -142,8 +155,9 @@ class ReplayCheck:
         if not self._catch_up.is_done or self._node.availability.is_replay_unchecked:
             self._node.availability.is_replay_unchecked = result.index < self._checkpoint_index
 
-    def on_restored(self, index: int) -> None:
+    def on_restored(self, index: int, *, is_inherited: bool) -> None:
         """A snapshot has replaced the state. Only confirmed members take snapshots."""
+        self._is_inherited = is_inherited
         self._trusted_index = max(self._trusted_index, index)
         if index >= self._checkpoint_index:
             self._node.availability.is_replay_unchecked = False
@@ -151,18 +165,21 @@ class ReplayCheck:
     def on_read_index(self, index: int) -> None:
         """The leader has named an entry that no acknowledged command follows. The first response counts."""
         self._read_index = self._read_index or index
-        self._publish()
+        self.publish()
 
     def on_member_status(self, status: MemberStatus) -> None:
         """Ask for a confirmation if other code may have applied the entries that this node is catching up on."""
         peer = status.program
         if self._catch_up.is_done or self._was_unconfirmed or peer.is_unconfirmed or status.halted_at:
             return
+        local, saved = self._node.directory.local_program, self._store.newest
+        if local.is_exact and (self._is_inherited or (saved is not None and saved.program and saved.digests.index)):
+            return  # the log says which commands are those of this code
         has_other_code = peer.code not in ("", self._code) and status.digest_index > 0  # founders have no digests yet
         if has_other_code or peer.since > max(self._trusted_index, self._checkpoint_index):
             self._may_vouch = self._may_vouch or not self._is_new
             if self._is_new:
-                self._store.save(Checkpoint(None))
+                self._store.update(code=None)
             self._begin_confirmation()
 
     def on_diverged(self, failure: LocalFailure) -> None:
@@ -181,7 +198,8 @@ class ReplayCheck:
         elif node.availability.failure is not None:
             return
         elif self._is_unconfirmed:
-            self._continue_confirmation()
+            if node.availability.unchecked_code is not None and (node.availability.standby is None or self.is_alone):
+                self._continue_confirmation()
         elif saved is not None and self._last_command_index <= saved.digests.index:
             self.is_active = False
         elif self._catch_up.is_done and node.clock.now >= self._next_checkpoint and not self._pending_work:
@@ -227,14 +245,14 @@ class ReplayCheck:
         self.is_active = self._was_unconfirmed = True
         text = f"node {self._node.config.node_id} is checking that its state is the acknowledged one with this code"
         self._node.availability.set_unconfirmed(ShuttingDown(text))
-        self._publish()
+        self.publish()
 
     def _continue_confirmation(self) -> None:
         node = self._node
         if self._awaited_sync:
             if self._writer.has_synced(self._awaited_sync):
                 node.availability.set_unconfirmed(None)
-                self._publish()
+                self.publish()
                 node.logger.info("has confirmed its state, and serves with code %s", self._code or "unknown")
             else:
                 self._writer.require_sync()
@@ -302,10 +320,27 @@ class ReplayCheck:
         elif saved.code != self._code:
             since, earlier_since = max(self._trusted_index, 1), saved.since
         digests = StateDigests() if self._node.config.accept_replay else saved.digests
-        self._store.save(Checkpoint(self._code, since, digests, earlier_since=earlier_since))
+        self._record_code(since, earlier_since, digests)
+        self._awaited_sync = self._writer.require_sync()
+
+    def inherit(self, *, since: int) -> None:
+        """Record the code of a standby that is about to serve. Its program has had the state since this entry."""
+        saved = self._store.newest or Checkpoint(self._code)
+        if (saved.code, saved.program) == (self._code, self._node.directory.local_program.name):
+            digests = StateDigests() if self._node.config.accept_replay else saved.digests
+            self._record_code(saved.since, saved.earlier_since, digests)
+        else:
+            self._record_code(since, saved.since if saved.since != since else saved.earlier_since, StateDigests())
+        self._was_unconfirmed = self.is_active = True
+        self._node.availability.set_unconfirmed(None)
+
+    def _record_code(self, since: int, earlier_since: int, digests: StateDigests) -> None:
+        self._store.update(
+            code=self._code, since=since, earlier_since=earlier_since, digests=digests,
+            is_final=False, agreed_index=0, is_disputed=False,
+        )  # fmt: skip
         self._node.directory.remember_state_machine()
         self._node.availability.is_replay_unchecked = False
-        self._awaited_sync = self._writer.require_sync()
 
     def _unchecked_text(self) -> str:
         before = self._store.newest.code if self._store.newest is not None else None

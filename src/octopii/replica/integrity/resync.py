@@ -131,6 +131,7 @@ class Resync:
         if newest is not None and newest.index >= message.index:
             self._sender.start(peer, term=self._node.leadership.term)
         elif self._pipeline.applied_index >= message.index:
-            self._snapshotter.request(f"node {peer} has diverged and needs a snapshot")
-        else:
+            if self._snapshotter.can_begin:  # the member asks again
+                self._snapshotter.request(f"node {peer} needs a snapshot")
+        elif self._node.availability.standby is None:
             self._propose(CompareDigests())  # any new entry is enough to reach that index

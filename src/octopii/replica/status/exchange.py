@@ -7,6 +7,7 @@ from octopii.replica.calls.group import CallGroup
 from octopii.replica.cluster.group import ClusterGroup
 from octopii.replica.core.group import Core
 from octopii.replica.core.local_node import LocalNode
+from octopii.replica.deploy.group import DeployGroup
 from octopii.replica.integrity.group import IntegrityGroup
 from octopii.wire.peer_messages import MemberStatus
 
@@ -22,6 +23,7 @@ class StatusExchange(msgspec.Struct):
     calls: CallGroup
     cluster: ClusterGroup
     integrity: IntegrityGroup
+    deploy: DeployGroup
     next_message: float = 0.0
     log_ends: dict[int, int] = {}
     """The last log entry of each other member, as it has last reported it."""
@@ -69,4 +71,5 @@ class StatusExchange(msgspec.Struct):
             writes=compared.writes,
             hashes=compared.hashes,
             program=self.node.programs[self.node.config.node_id],
+            deploy=self.deploy.report,
         )

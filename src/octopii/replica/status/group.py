@@ -6,6 +6,7 @@ from octopii.replica.calls.group import CallGroup
 from octopii.replica.cluster.group import ClusterGroup
 from octopii.replica.core.actions import Origin
 from octopii.replica.core.group import Core
+from octopii.replica.deploy.group import DeployGroup
 from octopii.replica.integrity.group import IntegrityGroup
 from octopii.replica.snapshot.group import SnapshotGroup
 from octopii.replica.status.exchange import StatusExchange
@@ -19,14 +20,20 @@ class StatusGroup:
     """Creates these parts. They read the other groups, and no group depends on them."""
 
     def __init__(
-        self, core: Core, calls: CallGroup, snapshots: SnapshotGroup, cluster: ClusterGroup, integrity: IntegrityGroup
+        self,
+        core: Core,
+        calls: CallGroup,
+        snapshots: SnapshotGroup,
+        cluster: ClusterGroup,
+        integrity: IntegrityGroup,
+        deploy: DeployGroup,
     ) -> None:
         node = core.node
-        self.exchange: Final = StatusExchange(node, core, calls, cluster, integrity)
-        self.warnings: Final = Warnings(node, core, calls, snapshots, cluster, integrity)
-        self.readiness: Final = Readiness(node, core.health, core.pipeline, core.writer, cluster.catch_up)
+        self.exchange: Final = StatusExchange(node, core, calls, cluster, integrity, deploy)
+        self.warnings: Final = Warnings(node, core, calls, snapshots, cluster, integrity, deploy)
+        self.readiness: Final = Readiness(node, core.health, core.pipeline, core.writer, cluster.catch_up, deploy)
         self._reporter = StatusReporter(
-            node, core, calls, snapshots, cluster, integrity, self.exchange, self.warnings, self.readiness
+            node, core, calls, snapshots, cluster, integrity, deploy, self.exchange, self.warnings, self.readiness
         )
 
     def report(self) -> dict[str, object]:

@@ -9,6 +9,7 @@ from octopii.replica.core.apply_pipeline import ApplyPipeline
 from octopii.replica.core.local_node import LocalNode
 from octopii.replica.core.peer_health import PeerHealthTable
 from octopii.replica.core.writer import ReadyWriter
+from octopii.replica.deploy.group import DeployGroup
 from octopii.replica.status.warnings import stall_warning
 from octopii.wire.peer_messages import MemberStatus
 
@@ -20,13 +21,20 @@ class Readiness:
     """Reads the parts of a replica; changes none of them."""
 
     def __init__(
-        self, node: LocalNode, health: PeerHealthTable, pipeline: ApplyPipeline, writer: ReadyWriter, catch_up: CatchUp
+        self,
+        node: LocalNode,
+        health: PeerHealthTable,
+        pipeline: ApplyPipeline,
+        writer: ReadyWriter,
+        catch_up: CatchUp,
+        deploy: DeployGroup,
     ) -> None:
         self._node = node
         self._health = health
         self._pipeline = pipeline
         self._writer = writer
         self._catch_up = catch_up
+        self._deploy = deploy
         self._goal = 0  # an entry that the leader had applied
         self._goal_at = node.clock.now
         self._lags = False
@@ -80,6 +88,8 @@ class Readiness:
         return ""
 
     def _missing_progress(self) -> str:
+        if self._node.availability.standby is not None:
+            return self._deploy.progress.missing(self._deploy.reports)
         if self._node.availability.unconfirmed is not None:
             return "its code has changed, and its state is not confirmed yet"
         if not self._catch_up.is_done or (self._lags and not self._node.leadership.is_leader):

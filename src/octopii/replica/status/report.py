@@ -11,6 +11,7 @@ from octopii.replica.cluster.group import ClusterGroup
 from octopii.replica.core.actions import Origin
 from octopii.replica.core.group import Core
 from octopii.replica.core.local_node import LocalNode
+from octopii.replica.deploy.group import DeployGroup
 from octopii.replica.integrity.group import IntegrityGroup
 from octopii.replica.snapshot.group import SnapshotGroup
 from octopii.replica.status.exchange import StatusExchange
@@ -31,6 +32,7 @@ class StatusReporter(msgspec.Struct):
     snapshots: SnapshotGroup
     cluster: ClusterGroup
     integrity: IntegrityGroup
+    deploy: DeployGroup
     exchange: StatusExchange
     warnings: Warnings
     readiness: Readiness
@@ -98,6 +100,7 @@ class StatusReporter(msgspec.Struct):
                 "reported": {str(peer): version for peer, version in sorted(self.calls.upgrades.reported.items())},
                 "transactional": {name: name not in cluster.pending for name in cluster.declared},
             },
+            "deploy": self.deploy.progress.report(self.deploy.reports),
             "digest": {
                 "index": self.integrity.divergence.newest.index,
                 "value": self.integrity.divergence.newest.digest.hex(),
@@ -154,6 +157,7 @@ class StatusReporter(msgspec.Struct):
             "role": "voter" if node_id in conf.voters else "learner",
             "connected": is_self or node_id in self.node.connected,
             "code": self.node.programs.get(node_id, CodeStatus()).code or None,
+            "program": self.deploy.program_of(node_id) or None,
             "round_trip_seconds": measured.round_trip_seconds,
             "unsent_bytes": measured.unsent_bytes,
             "sync_seconds": self.core.writer.longest_sync_seconds if is_self else measured.sync_seconds,

@@ -13,6 +13,7 @@ from octopii.replica.calls.proposals import PAUSED_TEXT
 from octopii.replica.cluster.group import ClusterGroup
 from octopii.replica.core.group import Core
 from octopii.replica.core.local_node import LocalNode
+from octopii.replica.deploy.group import DeployGroup
 from octopii.replica.integrity.group import IntegrityGroup
 from octopii.replica.snapshot.group import SnapshotGroup
 
@@ -25,7 +26,7 @@ NEARLY_FULL_PART = 0.9
 LASTING_ELECTIONS = 10
 """Election timeouts after which a problem with a connection is reported. Restarts and bursts of writes take less."""
 
-SEVERE = frozenset({"refused", "apply", "cluster", "unconfirmed"})
+SEVERE = frozenset({"refused", "apply", "cluster", "unconfirmed", "deploy"})
 """Warnings that are logged as errors: the node serves nobody."""
 
 
@@ -49,6 +50,7 @@ class Warnings(msgspec.Struct):
     snapshots: SnapshotGroup
     cluster: ClusterGroup
     integrity: IntegrityGroup
+    deploy: DeployGroup
     logged: dict[str, str] = {}
     """The warnings that have been logged and still hold."""
 
@@ -74,6 +76,8 @@ class Warnings(msgspec.Struct):
             "cluster": self.node.availability.cluster_halt,
             "unconfirmed": self.node.availability.waits_for_confirmation,
             "paused": PAUSED_TEXT if self.core.pipeline.paused_at else "",
+            "deploy": self.deploy.switch.problem,
+            "program": self.deploy.unnamed_warning,
             "accept-replay": self._accept_replay_warning(),
             "disks": str(self.node.availability.disks_full or ""),
             "disk": self._disk_warning(),
@@ -104,8 +108,9 @@ class Warnings(msgspec.Struct):
                 "synchronization"
             )
         own_python = sys.version_info.minor
+        is_named = self.deploy.standby.standing.active.name and self.node.directory.local_program.is_exact
         for peer, hello in self.cluster.peers.hellos.items():
-            if hello.python_minor not in (0, own_python) and peer in self.cluster.peers.wanted:
+            if hello.python_minor not in (0, own_python) and peer in self.cluster.peers.wanted and not is_named:
                 found[f"python-{peer}"] = (
                     f"node {node_id} runs Python 3.{own_python}, node {peer} Python 3.{hello.python_minor}: use the "
                     "same version on all nodes, or the replicas may diverge"

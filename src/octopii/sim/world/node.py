@@ -302,11 +302,13 @@ class SimulatedNode:
                     describe_program(state_machine),
                     name=self.class_name,
                     code=self.release.code,
+                    runtime=(),
                     cluster_version=self.cluster_version,
                 ),
                 block_bytes=BLOCK_BYTES,
                 segment_blocks=SEGMENT_BLOCKS,
             )
+            self.applier.state.gate.local = directory.local_program
             self.replica = replica = ObservedReplica(
                 directory.config, directory, self._connections(), rng=rng, now=self.now, wall=self.wall
             )

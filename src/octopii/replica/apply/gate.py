@@ -1,0 +1,157 @@
+"""Which program the log has named, and whether this replica has the state that this program has made.
+
+A replica runs only the commands that belong to its own program. It passes over the others as it does over paused ones,
+and has then *missed* them: it still follows the members and the programs, but only a later snapshot gives it the state
+again. A state that has missed nothing can cross a `SwitchProgram` entry, but only to the program that this entry names.
+
+`octopii.replica.deploy` describes the whole procedure.
+"""
+
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from octopii.wire.entries import NameProgram, SetHold, SwitchProgram
+
+
+class ActiveProgram(msgspec.Struct, array_like=True, frozen=True):
+    """The replicated part: the commands after entry `since` belong to the program `name`; empty if none was named.
+
+    From entry `held_at` on, commands wait until the members of the program `held_for` have the state.
+    """
+
+    name: str = ""
+    since: int = 0
+    held_at: int = 0
+    held_for: str = ""
+
+
+class LocalProgram(msgspec.Struct, frozen=True):
+    """The program of this node.
+
+    `is_exact` says that members with this name run the same code. Up to entry `replays_until`, the node also runs the
+    commands of other programs. The result counts only if the node vouches for it in a switch.
+    """
+
+    name: str
+    node_id: int
+    is_exact: bool = False
+    replays_until: float = 0
+
+
+class Standing(msgspec.Struct, frozen=True):
+    """How the state of this replica relates to the active program.
+
+    - `has_state` says that the replica runs that program and has missed nothing. Otherwise it must not answer.
+    - `first_missed` and `last_missed` are the entries from which it lacks the true state, and up to which; 0 if none.
+    - `has_replayed` says that it has run the missed commands with its own program, and left out none.
+    - `is_inherited` says that the state contains no command that this process has run before a program was named.
+    - `hashes` are those of the typed fields after this program has loaded the snapshot of another.
+    """
+
+    active: ActiveProgram = ActiveProgram()
+    has_state: bool = True
+    first_missed: int = 0
+    last_missed: int = 0
+    has_replayed: bool = False
+    is_inherited: bool = False
+    hashes: dict[str, int] = {}
+
+
+UNNAMED: Final = Standing()
+"""The standing while the log names no program."""
+
+
+class ProgramGate:
+    """Decides on the apply thread which of the user's commands run."""
+
+    def __init__(self, field_hashes: Callable[[], dict[str, int]]) -> None:
+        self._field_hashes = field_hashes
+        self._cancelled: list[range] = []
+        self.local: LocalProgram | None = None
+        """None outside a node. All commands that are not held then run."""
+        self.standing: Standing = UNNAMED
+        """It is replaced, never changed: the node's thread reads it."""
+        self.is_open: bool = True
+        """Whether commands run without a call of `admits`."""
+
+    def _update(self, standing: Standing) -> None:
+        has_state = self._is_own(standing.active.name) and not standing.first_missed
+        self.standing = replace(standing, has_state=has_state)
+        self.is_open = has_state and not (standing.active.held_at or self._cancelled)
+
+    def cancel(self, entries: list[range]) -> None:
+        """Outside a node: leave out the commands in these entries, which a later switch cancels."""
+        self._cancelled = entries
+        self._update(self.standing)
+
+    def _is_own(self, name: str) -> bool:
+        return self.local is None or name in ("", self.local.name)
+
+    def _replays(self, index: int) -> bool:
+        return self.local is not None and index <= self.local.replays_until
+
+    def _miss(self, index: int, *, is_replayed: bool) -> None:
+        before = self.standing
+        is_replayed = is_replayed and (before.has_replayed or not before.first_missed)
+        first = before.first_missed or index
+        self._update(replace(before, first_missed=first, last_missed=index, has_replayed=is_replayed))
+
+    def admits(self, index: int) -> bool:
+        """Whether a command or a compaction in this entry runs, although the gate is not open."""
+        if self.standing.active.held_at:
+            return False
+        if self.local is None:
+            return not any(index in entries for entries in self._cancelled)
+        self._miss(index, is_replayed=self._replays(index))
+        return self.standing.has_replayed
+
+    def has_run_all(self, index: int) -> bool:
+        """Whether the state at this entry is meant to be the acknowledged one, so that a checkpoint applies to it."""
+        standing = self.standing
+        return standing.has_state or standing.has_replayed or (not standing.first_missed and self._replays(index))
+
+    def apply(self, item: NameProgram | SetHold | SwitchProgram, index: int, term: int) -> None:
+        """Apply an item. One that was decided in another situation, such as a repeated one, has no effect."""
+        active = self.standing.active
+        if isinstance(item, NameProgram):
+            if not active.name:
+                self._activate(ActiveProgram(item.program, index), keeps_state=self._is_own(item.program))
+        elif not active.name or (item.since, item.held_at) != (active.since, active.held_at):
+            return
+        elif isinstance(item, SetHold):
+            active = replace(active, held_at=index if item.program else 0, held_for=item.program)
+            self._update(replace(self.standing, active=active))
+        elif item.term == term:
+            keeps_state = self._may_cross(item)
+            if keeps_state:
+                self.standing = Standing(is_inherited=True)
+            self._activate(ActiveProgram(item.program, index, index, item.program), keeps_state=keeps_state)
+
+    def _may_cross(self, item: SwitchProgram) -> bool:
+        standing, local = self.standing, self.local
+        if local is None or local.name != item.program:
+            return local is None
+        if item.source:
+            return item.source == local.node_id and standing.has_replayed
+        is_complete = not standing.first_missed or (standing.first_missed > item.base and not standing.has_replayed)
+        return is_complete and standing.hashes == item.hashes
+
+    def _activate(self, active: ActiveProgram, *, keeps_state: bool) -> None:
+        self._update(replace(self.standing, active=active))
+        if not keeps_state:
+            self._miss(active.since, is_replayed=self._replays(active.since))
+
+    def runs_commands_of(self, active: ActiveProgram, index: int) -> bool:
+        """Whether the commands that the snapshot at `index` may contain in place of their effect can be run here."""
+        return self._is_own(active.name) or self._replays(index)
+
+    def on_restored(self, active: ActiveProgram, index: int, *, has_commands: bool) -> None:
+        """A snapshot has replaced the state. `has_commands` says that it contains commands in place of their effect."""
+        is_own = self._is_own(active.name)
+        self._update(Standing(active, is_inherited=bool(active.name), hashes={} if is_own else self._field_hashes()))
+        if has_commands and not is_own:
+            self._miss(1, is_replayed=self._replays(index))
+            self._miss(index + 1, is_replayed=self._replays(index))

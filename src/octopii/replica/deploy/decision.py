@@ -1,0 +1,146 @@
+"""What the leader does next about the active program. It is a pure function of what the members have reported."""
+
+from collections import Counter
+from collections.abc import Iterable, Mapping
+
+import msgspec
+
+from octopii.replica.apply.gate import ActiveProgram
+from octopii.replica.apply.write_digests import MAX_NAMED_FIELDS, field_names
+from octopii.wire.entries import NameProgram, SetHold, SwitchProgram
+from octopii.wire.peer_messages import DeployStatus
+
+
+class Facts(msgspec.Struct, frozen=True, kw_only=True):
+    """What a leader knows once it has applied an entry of its own term."""
+
+    leader: int
+    term: int
+    active: ActiveProgram
+    voters: frozenset[int]
+    members: frozenset[int]
+    reports: Mapping[int, DeployStatus]
+    """Of the leader, and of the connected members that apply the log; from this term, and about this active program."""
+    applied: int
+    is_at_end: bool = True
+    """Whether the leader has applied its whole log."""
+    members_changed_at: int = 0
+    """A member that has left may have answered any entry before this one."""
+    may_hold: bool = True
+    """False if the switch to the program of the majority has failed, and none of its members has restarted since."""
+    may_release: bool = True
+    """False while the state that the active program has inherited is in no snapshot."""
+    is_late: bool = False
+    """Whether the leader has waited long enough for absent members, or for standbys to load the state."""
+
+
+class HandOver(msgspec.Struct, frozen=True):
+    """One of these voters has to lead."""
+
+    voters: frozenset[int]
+
+
+class GiveUp(msgspec.Struct, frozen=True):
+    """The switch to a program has failed."""
+
+    program: str
+    reason: str
+
+
+class NoState(msgspec.Struct, frozen=True):
+    """No voter has the state, so the cluster waits for an operator."""
+
+
+Decision = NameProgram | SetHold | SwitchProgram | HandOver | GiveUp | NoState | None
+
+
+def majority_program(reports: Mapping[int, DeployStatus], voters: frozenset[int]) -> str:
+    """Return the program that most voters run; empty if there is none."""
+    counts = Counter(report.program for member, report in reports.items() if member in voters)
+    return next((program for program, count in counts.items() if 2 * count > len(voters)), "")
+
+
+def decide(facts: Facts) -> Decision:
+    """Return the next step; None if there is nothing to do but wait for reports."""
+    own = facts.reports[facts.leader]
+    if not facts.active.name:
+        agree = all(each.program == own.program and each.wants_name for each in facts.reports.values())
+        return NameProgram(own.program) if agree and facts.reports.keys() >= facts.members else None
+    return _decide_as_standby(facts) if own.is_standby else _decide_as_active(facts)
+
+
+def _decide_as_active(facts: Facts) -> Decision:
+    active = facts.active
+    loaded = {member: each for member, each in facts.reports.items() if each.has_loaded}
+    program = majority_program(loaded, facts.voters) if facts.may_hold else ""
+    if program == active.name:
+        program = ""
+    if program != active.held_for:
+        return SetHold(active.since, active.held_at, program) if facts.may_release else None
+    if not program:
+        return None
+    decision = _switch(facts, program, base=active.held_at)
+    if decision is None and facts.is_late:
+        return GiveUp(program, "its members have not loaded the state in time")
+    return decision
+
+
+def _decide_as_standby(facts: Facts) -> Decision:
+    active, own = facts.active, facts.reports[facts.leader]
+    voters = {member: each for member, each in facts.reports.items() if member in facts.voters}
+    with_state = frozenset(member for member, each in voters.items() if each.has_state)
+    if with_state:
+        serving = frozenset(member for member in with_state if not voters[member].is_standby)
+        return None if own.has_state else HandOver(serving or with_state)
+    if not facts.is_at_end:
+        return None
+    program, base = majority_program(facts.reports, facts.voters), _last_answered(facts)
+    sources = _prepared(facts, program, base) if program != active.name else {}
+    if facts.leader in sources:
+        return _switch(facts, program, base=base)  # the others fetch the leader's snapshot
+    if sources:
+        return HandOver(frozenset(sources))
+    if not facts.is_late and not facts.reports.keys() >= facts.members:
+        return None
+    if own.vouches:
+        return SwitchProgram(active.since, active.held_at, facts.term, own.program, facts.applied, source=facts.leader)
+    vouching = frozenset(member for member, each in voters.items() if each.vouches)
+    return HandOver(vouching) if vouching else NoState()
+
+
+def _last_answered(facts: Facts) -> int:
+    """Return an entry after which no member has answered a call, or will."""
+    bounds = [facts.active.since, facts.members_changed_at]
+    for member in facts.members:
+        report = facts.reports.get(member)
+        bounds.append(facts.applied if report is None or report.answered is None else report.answered)
+    return min(max(bounds), facts.applied)
+
+
+def _prepared(facts: Facts, program: str, base: int) -> dict[int, DeployStatus]:
+    """Return the voters with this program whose state has all commands up to an entry."""
+    return {
+        member: each
+        for member, each in facts.reports.items()
+        if member in facts.voters and each.program == program and each.covered >= base
+    }
+
+
+def _switch(facts: Facts, program: str, *, base: int) -> SwitchProgram | GiveUp | None:
+    prepared = list(_prepared(facts, program, base).values())
+    for each in prepared:
+        if 2 * sum(other.hashes == each.hashes for other in prepared) > len(facts.voters):
+            return SwitchProgram(facts.active.since, facts.active.held_at, facts.term, program, base, each.hashes)
+    if len(prepared) < sum(each.program == program for member, each in facts.reports.items() if member in facts.voters):
+        return None
+    fields = ", ".join(map(repr, _differing_fields(each.hashes for each in prepared)[:MAX_NAMED_FIELDS]))
+    return GiveUp(
+        program,
+        f"its members have loaded the same state with different values in {fields}; a migration and a default may "
+        "depend only on the state",
+    )
+
+
+def _differing_fields(hashes: Iterable[dict[str, int]]) -> list[str]:
+    first, *others = hashes
+    return field_names(key for other in others for key in first.keys() | other if first.get(key) != other.get(key))

@@ -1,0 +1,99 @@
+"""Gets a standby the leader's snapshot. A standby takes none itself, and needs one for any of these reasons:
+
+to serve     It runs the active program, but has missed commands.
+to prepare   Commands are held for its program, or a leader with its program is about to switch.
+to try       It has to show that its program can load the state. The snapshot of its own clean stop will do.
+to trim      Its log has become long. It keeps this snapshot without loading it, because it may be unable to.
+"""
+
+from octopii.replica.apply.work import SnapshotManifest
+from octopii.replica.cluster.catch_up import CatchUp
+from octopii.replica.core.group import Core
+from octopii.replica.deploy.standby import Standby
+from octopii.wire.peer_messages import DeployStatus, SnapshotRequest
+
+
+class SnapshotFetcher:
+    """Requests and loads snapshots while this node stands by."""
+
+    def __init__(self, core: Core, standby: Standby, catch_up: CatchUp) -> None:
+        self._node, self._pipeline, self._standby, self._catch_up = core.node, core.pipeline, standby, catch_up
+        directory = core.node.directory
+        self._durable = self._own = directory.snapshots.newest
+        saved = directory.checkpoints.newest
+        self._was_stopped = saved is not None and saved.is_final
+        self._is_recent = False  # whether a snapshot from the leader was loaded
+        self._needed = 0  # the lowest index of a snapshot that has to be loaded; 0 if none has
+        self._lowest = 0  # too many entries follow any snapshot before this index
+        self._wanted = 0  # the same for one that has to be received
+        self._next_request = self._loading_since = core.node.clock.now
+        self.has_loaded: bool = False
+        """Whether this program has loaded a recent snapshot, and the node has caught up with the log."""
+        self.load_seconds: float = 0.0
+        """The longest time that loading a snapshot has taken."""
+
+    def accepts_snapshot(self, index: int) -> bool:
+        """Whether a snapshot is useful although the log covers it."""
+        return 0 < self._wanted <= index and self._standby.is_on
+
+    def on_durable(self, manifest: SnapshotManifest) -> None:
+        """A snapshot is on disk."""
+        self._durable = manifest
+
+    def on_restored(self, manifest: SnapshotManifest) -> None:
+        """A snapshot has replaced the state."""
+        self._is_recent = self._is_recent or manifest is not self._own
+        self._needed = 0
+        if self._loading_since:
+            self.load_seconds = max(self.load_seconds, self._node.clock.now - self._loading_since)
+            self._loading_since = 0.0
+
+    def step(self, leader: DeployStatus | None) -> None:
+        """Ask for a snapshot, or load one. `leader` is the report of the leader, if that is another node."""
+        node, standing = self._node, self._standby.standing
+        if self._pipeline.is_restoring or not self._catch_up.is_done or not standing.active.name:
+            return
+        is_own_recent = self._standby.has_served or (self._was_stopped and self._own is not None)
+        if not standing.first_missed or self._is_recent or is_own_recent:
+            self.has_loaded = True
+        needed = self._needed_index(leader)
+        needed = min(self._needed or needed, needed)  # under load, a moving goal would never be reached
+        self._needed = needed and max(needed, self._lowest)
+        stored = self._durable.index if self._durable is not None else 0
+        if self._durable is not None and 0 < self._needed <= stored:
+            self._load(self._durable)
+            return
+        self._wanted = self._needed or (stored + 1 if self._is_log_long() else 0)
+        if self._wanted and leader is not None and node.clock.now >= self._next_request:
+            self._next_request = node.clock.now + node.config.tick_interval
+            node.outbox.send(node.leadership.leader, SnapshotRequest(self._wanted))
+
+    def _needed_index(self, leader: DeployStatus | None) -> int:
+        standing, own = self._standby.standing, self._node.directory.local_program.name
+        if leader is None or not standing.first_missed:
+            return 0
+        if leader.is_standby:
+            is_ahead = leader.program == own != standing.active.name and leader.covered > self._standby.covered
+            return standing.first_missed if is_ahead else 0
+        is_needed = own in (standing.active.name, standing.active.held_for) or not self.has_loaded
+        return standing.last_missed if is_needed else 0
+
+    def _load(self, manifest: SnapshotManifest) -> None:
+        pipeline = self._pipeline
+        self._wanted = 0
+        if manifest.index > pipeline.dispatched_index or manifest is not self._node.directory.snapshots.newest:
+            return  # the log, or a later snapshot, is on its way
+        if pipeline.can_rewind_to(manifest):
+            self._loading_since = self._node.clock.now
+            pipeline.rewind_to(manifest)
+        else:
+            self._lowest = manifest.index + 1
+
+    def _is_log_long(self) -> bool:
+        directory, config = self._node.directory, self._node.config
+        newest = directory.snapshots.newest
+        start = max(newest.index + 1 if newest is not None else 1, directory.store.first_index())
+        size = directory.store.size_from(start)
+        if newest is not None and directory.uses_scratch_dir and size < newest.size:
+            return False  # the leader does not write such a large state again either
+        return self._standby.index - start >= config.snapshot_every_entries or size >= config.snapshot_every_bytes

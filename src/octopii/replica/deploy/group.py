@@ -1,0 +1,165 @@
+"""`DeployGroup`: the parts that the package's docstring lists, and the reports of the members."""
+
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+
+from octopii.replica.apply.gate import Standing
+from octopii.replica.apply.work import RestoreResult
+from octopii.replica.calls.group import CallGroup
+from octopii.replica.cluster.group import ClusterGroup
+from octopii.replica.core.group import Core
+from octopii.replica.deploy.fetch import SnapshotFetcher
+from octopii.replica.deploy.progress import DeployProgress
+from octopii.replica.deploy.relay import CallRelay
+from octopii.replica.deploy.standby import Standby
+from octopii.replica.deploy.switch import SwitchCoordinator
+from octopii.replica.integrity.group import IntegrityGroup
+from octopii.replica.snapshot.group import SnapshotGroup
+from octopii.version import DEPLOYS_VERSION
+from octopii.wire.peer_messages import DeployStatus, MemberStatus
+
+
+class DeployGroup:
+    """Creates these parts, and lets them take a step after each event, unless the group `is_idle`."""
+
+    def __init__(
+        self,
+        core: Core,
+        calls: CallGroup,
+        snapshots: SnapshotGroup,
+        cluster: ClusterGroup,
+        integrity: IntegrityGroup,
+        *,
+        send_status: Callable[[], None],
+    ) -> None:
+        self._node = node = core.node
+        self._pipeline, self._calls, self._snapshots, self._integrity = core.pipeline, calls, snapshots, integrity
+        self._send_status = send_status
+        self.standby: Final = Standby(core, integrity.replay, cluster.catch_up, calls.end_in_flight)
+        self.fetcher: Final = SnapshotFetcher(core, self.standby, cluster.catch_up)
+        self.switch: Final = SwitchCoordinator(core, snapshots, cluster, self.standby, calls.proposals.propose_system)
+        self.relay: Final = CallRelay(node, core.request_numbers)
+        self.progress: Final = DeployProgress(node, self.standby)
+        self.statuses: dict[int, MemberStatus] = {}
+        """The last status of each connected node."""
+        self._announced: object = None
+        self.report: DeployStatus = self._create_report()
+        """What this node tells the others."""
+        self.unnamed_warning: str = ""
+        self.is_idle: bool = False
+        """Whether only a new `Standing`, or a new report, can give it something to do."""
+
+    @property
+    def reports(self) -> dict[int, DeployStatus]:
+        """The reports of this node and the connected members that apply the log."""
+        node = self._node
+        members = node.connected & node.directory.membership.members.by_id.keys()
+        found = {peer: each.deploy for peer, each in self.statuses.items() if peer in members and not each.halted_at}
+        return found | {node.config.node_id: self.report}
+
+    def program_of(self, member: int) -> str:
+        """The program that a member has last reported; empty if it is unknown."""
+        if member == self._node.config.node_id:
+            return self.report.program
+        return self.statuses[member].deploy.program if member in self.statuses else ""
+
+    def on_restored(self, result: RestoreResult) -> None:
+        """A snapshot has replaced the state."""
+        self.standby.index, self.standby.term = result.manifest.index, result.manifest.term
+        self.fetcher.on_restored(result.manifest)
+        self.follow(result.standing)
+
+    def follow(self, standing: Standing) -> None:
+        """The standing has changed. Call this before any result of the same work item is used."""
+        before, active = self.standby.standing.active, standing.active
+        self.standby.follow(standing)
+        self._calls.proposals.held_for = active.held_for
+        if active.since != before.since and active.name:
+            self._integrity.on_program_named(active.since, is_first=not before.name and not standing.is_inherited)
+        self.is_idle = False
+
+    def on_peer_disconnected(self, peer: int) -> None:
+        """Forget the report of a member, because it may come back with another program."""
+        if self.statuses.pop(peer, None) is not None:
+            self.step()
+
+    def tick(self) -> None:
+        """Retry, expire, and look after the tunnels."""
+        self.relay.tick()
+        self.step()
+
+    def step(self) -> None:
+        """Do what is due, and tell the others if the report of this node has changed."""
+        node, standby = self._node, self.standby
+        works = node.availability.failure is None and node.availability.exclusion is None
+        if works and not node.availability.is_stopping:
+            leader = self._current_reports().get(node.leadership.leader) if not node.leadership.is_leader else None
+            if not self._pipeline.is_restoring:
+                standby.step(leader)
+            if standby.is_on:
+                self.fetcher.step(leader)
+        self.report = self._create_report()
+        reports, active = self.reports, standby.standing.active
+        self.relay.use({peer for peer, each in reports.items() if self._answers(peer, each)} if standby.is_on else ())
+        if works and node.leadership.is_leader and not self._pipeline.is_restoring and self._may_decide:
+            self.switch.step(self._current_reports())
+        news = node.raft.term, msgspec.structs.replace(self.report, covered=min(self.report.covered, active.held_at))
+        if news != self._announced and active.name:
+            self._announced = news
+            self._send_status()
+        self.unnamed_warning = self.progress.unnamed_warning(reports)
+        self.is_idle = (
+            standby.is_settled
+            and not (active.held_at or self.switch.problem)
+            and bool(active.name or not node.config.rolling_deploys)
+            and all(each == self.report for each in reports.values())
+        )
+
+    def _answers(self, peer: int, report: DeployStatus) -> bool:
+        status = self.statuses.get(peer)
+        is_current = report.since >= self.standby.standing.active.since and report.has_state
+        return is_current and status is not None and not status.program.is_unconfirmed
+
+    @property
+    def _may_decide(self) -> bool:
+        """The first program is named only while the checks of `integrity/` have no doubt about any member."""
+        node = self._node
+        if self.standby.standing.active.name:
+            return self.standby.is_on or node.availability.unconfirmed is None
+        return (
+            self._calls.cluster_upgrades.active_version >= DEPLOYS_VERSION
+            and not (node.diverged or self._integrity.divergence.undecided)
+            and not any(each.is_unconfirmed for each in node.connected_programs().values())
+        )
+
+    def _current_reports(self) -> dict[int, DeployStatus]:
+        """The reports from this term that are about the same active program."""
+        term, since = self._node.raft.term, self.standby.standing.active.since
+        return {
+            member: each
+            for member, each in self.reports.items()
+            if member not in self.statuses or (each.since == since and self.statuses[member].term == term)
+        }
+
+    def _create_report(self) -> DeployStatus:
+        node, standby, standing = self._node, self.standby, self.standby.standing
+        report = DeployStatus(
+            program=node.directory.local_program.name,
+            wants_name=bool(node.config.rolling_deploys),
+            since=standing.active.since,
+            has_state=standing.has_state and bool(standing.active.name),
+        )
+        if not standby.is_on:
+            return report
+        return msgspec.structs.replace(
+            report,
+            is_standby=True,
+            has_loaded=self.fetcher.has_loaded,
+            covered=0 if self._pipeline.is_restoring else standby.covered,
+            answered=standby.answered,
+            vouches=standby.vouches,
+            hashes=standing.hashes,
+            load_ms=int(self.fetcher.load_seconds * 1e3),
+        )

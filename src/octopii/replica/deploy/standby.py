@@ -1,0 +1,136 @@
+"""When this node stands by, when it answers again, and what it reports to the others.
+
+**A report is a promise.** A standby tells the leader up to which entry it may have answered, and a switch may cancel
+the commands after the highest of these. So the node first records on disk that it stands by. From then on it answers
+nothing, whatever program it is restarted with, until it has caught up with a leader that is active itself: such a
+leader cancels nothing, and a later one asks again. A new member begins in the same way, because its log may contain
+commands that a later entry cancels.
+"""
+
+from collections.abc import Callable
+
+from octopii.errors import ShuttingDown
+from octopii.replica.apply.gate import UNNAMED, Standing
+from octopii.replica.cluster.catch_up import CatchUp
+from octopii.replica.core.group import Core
+from octopii.replica.integrity.replay import ReplayCheck
+from octopii.wire.peer_messages import DeployStatus
+
+
+class Standby:
+    """The role of this node in a deploy; see the module's docstring."""
+
+    def __init__(self, core: Core, replay: ReplayCheck, catch_up: CatchUp, on_begin: Callable[[str], None]) -> None:
+        """`on_begin(reason)` has to end the calls in progress."""
+        self._node, self._writer = core.node, core.writer
+        self._replay, self._catch_up, self._on_begin = replay, catch_up, on_begin
+        self._local = core.node.directory.local_program
+        self._checkpoints = core.node.directory.checkpoints
+        self._is_new = core.node.directory.identity.is_empty
+        self._awaited_sync = 0  # makes the newest change of the role durable
+        self._is_leaving = False
+        self.standing: Standing = UNNAMED
+        self.index: int = 0
+        """The entry that `standing` is about. It goes back when an earlier snapshot is loaded."""
+        self.term: int = 0
+        self.has_served: bool = False
+        """Whether this process has answered calls under a named program."""
+        saved = self._checkpoints.newest
+        if saved is not None and saved.is_standby:
+            self._refuse_calls()
+
+    @property
+    def is_on(self) -> bool:
+        """Whether this node stands by."""
+        return self._node.availability.standby is not None
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether the node answers, and has recorded its program if the log names one."""
+        return not self.is_on and (self.has_served or not self.standing.active.name)
+
+    def follow(self, standing: Standing) -> None:
+        """The standing has changed. Call this before any result of the same work item is used."""
+        before, self.standing = self.standing, standing
+        if not standing.active.name:
+            return
+        saved = self._checkpoints.newest
+        has_changed = saved is not None and saved.program not in ("", self._local.name)
+        has_joined = self._is_new and not before.active.name and not self._catch_up.is_done
+        if (not standing.has_state and (self._is_leaving or not self.is_on)) or (
+            (has_changed or has_joined) and not self.is_on
+        ):
+            self._begin(is_new=has_joined)
+        elif self.is_on and standing.active.name != before.active.name:
+            self._refuse_calls()
+
+    def _begin(self, *, is_new: bool) -> None:
+        node, active = self._node, self.standing.active.name
+        self._is_leaving = False
+        self._on_begin(self._refuse_calls())
+        self._checkpoints.update(is_standby=True, **{"program": self._local.name} if is_new else {})
+        self._awaited_sync = self._writer.require_sync()
+        if active != self._local.name:
+            node.logger.info("stands by with program %s, while %s is active", self._local.name, active)
+
+    def _refuse_calls(self) -> str:
+        node, own, active = self._node, self._local.name, self.standing.active.name
+        text = f"node {node.config.node_id} is catching up with the active program"
+        if active not in ("", own):
+            text = f"node {node.config.node_id} runs program {own}, and reaches no member with the active one, {active}"
+        node.availability.set_standby(ShuttingDown(text))
+        self._replay.publish()
+        return text
+
+    @property
+    def _is_durable(self) -> bool:
+        return self._checkpoints.is_written and self._writer.has_synced(self._awaited_sync)
+
+    def step(self, leader: DeployStatus | None) -> None:
+        """Answer again if that is safe. `leader` is the report of the leader, if it is from the current term."""
+        node = self._node
+        if not self._checkpoints.is_written:
+            self._checkpoints.update()
+            self._awaited_sync = self._writer.require_sync()
+        elif not self.is_on:
+            if not self.is_settled and node.availability.unconfirmed is None:
+                self.has_served = True
+                self._checkpoints.update(program=self._local.name)
+                self._writer.require_sync()
+        elif not self._is_leaving:
+            follows_active = node.leadership.is_leader or (leader is not None and not leader.is_standby)
+            if self.standing.has_state and self.term == node.raft.term and follows_active:
+                if self.standing.is_inherited:
+                    self._replay.inherit(since=self.standing.active.since)
+                self._checkpoints.update(program=self._local.name, is_standby=False, is_final=False)
+                self._is_leaving, self._awaited_sync = True, self._writer.require_sync()
+        elif self._is_durable:
+            self._is_leaving, self.has_served = False, True
+            node.availability.set_standby(None)
+            self._replay.publish()
+            node.logger.info("serves with the active program %s", self._local.name)
+
+    @property
+    def covered(self) -> int:
+        """The entry up to which the state has the true effect of all commands, and of no later ones."""
+        standing = self.standing
+        if standing.has_replayed:
+            return 0
+        return standing.first_missed - 1 if standing.first_missed else self.index
+
+    @property
+    def answered(self) -> int | None:
+        """The last entry for which this node may have answered, or has a snapshot; None if it can promise nothing."""
+        directory, saved = self._node.directory, self._checkpoints.newest
+        if saved is None or not saved.is_standby or not self._is_durable or directory.identity.identity.lost:
+            return None
+        newest = directory.snapshots.newest.index if directory.snapshots.newest is not None else 0
+        if saved.program not in ("", self.standing.active.name):
+            return newest
+        return max(newest, saved.digests.index) if saved.is_final else None
+
+    @property
+    def vouches(self) -> bool:
+        """Whether the replay with this program may stand for the state: by a checkpoint, or the operator's word."""
+        is_confirmed = self._replay.is_alone and self._node.availability.unchecked_code is None
+        return self.standing.has_replayed and (self._node.config.accept_replay or is_confirmed)

@@ -1,0 +1,95 @@
+"""Simulated clusters with `rolling_deploys`, and programs whose commands have different effects."""
+
+import msgspec
+
+from octopii import CommandError, TypedStateMachine, command, query
+from octopii.sim.world.node import Release
+from octopii.version import CLUSTER_VERSION
+from tests.replica.deploys import outcome, result, running
+
+
+def shop(mark, limit=100):
+    """Return a release that writes its mark into each order."""
+
+    class Shop(TypedStateMachine, transactional=True):
+        orders: list[str]
+
+        @command
+        def order(self, count: int) -> str:
+            if count > limit:
+                raise CommandError("too many")
+            self.orders.append(f"{mark}{count}")
+            return self.orders[-1]
+
+        @query
+        def listed(self) -> list[str]:
+            return list(self.orders)
+
+    return Shop
+
+
+PROGRAMS = {"a": shop("a"), "b": shop("b", limit=10), "c": shop("c")}
+Shop = PROGRAMS["a"]
+
+
+def started(members=3, *, seed=1, **settings):
+    """Return a cluster whose log has named the program "a", and that has one order."""
+    settings = {"rolling_deploys": True} | settings
+    cluster = running(*[Shop] * members, cluster_version=CLUSTER_VERSION, code="a", seed=seed, **settings)
+    cluster.world.run_until(lambda: set(states(cluster)) == {"active"}, what="the log names the program")
+    order(cluster, 50)
+    cluster.settle()
+    return cluster
+
+
+def order(cluster, count):
+    """Place an order, and return the answer."""
+    return Shop.order.decode(result(cluster, Shop.order.encode(count)))
+
+
+def listed(cluster, node_id):
+    """Return the orders as one node gives them; None if it does not."""
+    call = outcome(cluster, Shop.listed.encode(), at=node_id)
+    return None if call.error else Shop.listed.decode(call.result[0])
+
+
+def start(cluster, node_id, code, machine=None, **settings):
+    """Start a node with a program, after a clean stop if it runs."""
+    node = cluster.nodes[node_id]
+    if node.up:
+        node.stop()
+    node.state_machine_factory, node.release = machine or PROGRAMS[code], Release(code)
+    node.config = msgspec.structs.replace(node.config, **{"accept_replay": False} | settings)
+    node.start()
+
+
+def is_ready(cluster, node_id):
+    node = cluster.nodes[node_id]
+    return node.up and not node.replica.status.readiness.missing()
+
+
+def restart(cluster, node_id, code, machine=None, *, kills=False, **settings):
+    """Take one step of a rollout. Return whether the node has become ready."""
+    if kills:
+        cluster.nodes[node_id].kill()
+    start(cluster, node_id, code, machine, **settings)
+    for _ in range(100):
+        cluster.world.run(0.05)
+        if is_ready(cluster, node_id):
+            return True
+    return False
+
+
+def roll(cluster, code, machine=None, **options):
+    """Restart all nodes, the last first. Return the one that has not become ready; 0 if all have."""
+    return next((each for each in reversed(cluster.nodes) if not restart(cluster, each, code, machine, **options)), 0)
+
+
+def states(cluster):
+    """Return the state of each running node in the deploy."""
+    return [node.replica.status.report()["deploy"]["state"] for node in cluster.nodes.values() if node.up]
+
+
+def active(cluster):
+    """Return the active program, as the leader knows it."""
+    return cluster.wait_for_leader().replica.status.report()["deploy"]["active_program"]

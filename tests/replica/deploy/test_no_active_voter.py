@@ -1,0 +1,162 @@
+"""Without a voter that runs the active program, the cluster switches if that contradicts no answer, or else waits."""
+
+import pytest
+
+from octopii.replica.integrity.replay import CHECKPOINT_SECONDS
+from octopii.wire.requests import (
+    ChangeMembership,
+    Consistency,
+    Done,
+    MemberChange,
+    MemberOperation,
+    Query,
+    QueryReply,
+)
+from tests.replica.deploy.rollouts import (
+    PROGRAMS,
+    Shop,
+    active,
+    listed,
+    order,
+    restart,
+    start,
+    started,
+    states,
+)
+from tests.replica.deploys import halted, warnings
+
+
+def start_all(cluster, code, **settings):
+    for node_id in cluster.nodes:
+        start(cluster, node_id, code, **settings)
+    cluster.world.run(4.0)
+
+
+def kill_all(cluster):
+    cluster.world.run(2 * CHECKPOINT_SECONDS)
+    for node in cluster.nodes.values():
+        node.kill()
+
+
+def stopped_with_an_unanswered_order(cluster):
+    """Stop all nodes cleanly, the leader last, with an order that only its log has. Return it and the call."""
+    leader = cluster.leader
+    for node in cluster.followers:
+        node.stop()
+    call = cluster.clients[0].propose(Shop.order.encode(5), timeout=60.0)
+    end = leader.replica.raft.last_index
+    cluster.world.run_until(lambda: leader.replica.raft.last_index > end)
+    leader.stop()
+    return leader, call
+
+
+def test_nodes_that_have_stopped_earlier_get_the_snapshot_of_the_last():
+    cluster = started()
+    cluster.nodes[1].stop()
+    order(cluster, 20)
+    for node_id in (2, 3):
+        cluster.nodes[node_id].stop()
+    start_all(cluster, "b")
+    assert [listed(cluster, each) for each in cluster.nodes] == [["a50", "a20"]] * 3
+    assert order(cluster, 1) == "b1"
+
+
+def test_a_command_that_nobody_has_answered_is_repeated_under_the_next_program():
+    cluster = started(2)
+    _, call = stopped_with_an_unanswered_order(cluster)
+    start_all(cluster, "b")
+    cluster.wait(call)
+    assert Shop.order.decode(call.result[0]) == "b5"
+    assert [listed(cluster, each) for each in cluster.nodes] == [["a50", "b5"]] * 2
+
+
+def test_an_absent_member_may_have_answered_everything():
+    cluster = started()
+    leader, _ = stopped_with_an_unanswered_order(cluster)
+    absent, other = cluster.nodes.keys() - {leader.id}
+    for node_id in (leader.id, other):
+        start(cluster, node_id, "b")
+    assert "start one voter with that program" in "".join(warnings(cluster, "deploy") + warnings(cluster, "deploy"))
+    start(cluster, absent, "b")
+    assert order(cluster, 1) == "b1"
+
+
+def test_a_removed_member_may_have_answered_everything_before_its_removal():
+    cluster = started()
+    assert restart(cluster, 3, "b")
+    assert not restart(cluster, 2, "c")
+    order(cluster, 20)
+    cluster.nodes[1].kill()
+    remove = ChangeMembership(1, [MemberChange(operation=MemberOperation.REMOVE, node_id=1)])
+    cluster.world.run(2.0)
+    assert isinstance(cluster.reply(cluster.wait_for_leader(), remove), Done)
+    assert not restart(cluster, 2, "b")
+    assert (active(cluster), states(cluster)) == ("a", ["waiting"] * 2)
+    assert restart(cluster, 2, "a")
+    assert listed(cluster, 3) == ["a50", "a20"]
+
+
+@pytest.mark.parametrize("returning", [1, 2, 3])
+def test_after_a_kill_of_all_the_cluster_waits_for_one_node_with_the_old_program(returning):
+    cluster = started()
+    kill_all(cluster)
+    start_all(cluster, "b")
+    assert states(cluster) == ["waiting"] * 3
+    assert listed(cluster, 1) is None
+    (warning,) = warnings(cluster, "deploy")
+    assert "active program a" in warning
+    start(cluster, returning, "a")
+    cluster.world.run(3.0)
+    assert (order(cluster, 1), listed(cluster, 1)) == ("b1", ["a50", "b1"])
+    assert not warnings(cluster, "")
+
+
+@pytest.mark.parametrize("accepting", [1, 2, 3])
+def test_one_node_can_vouch_for_its_replay(accepting):
+    cluster = started()
+    kill_all(cluster)
+    start_all(cluster, "c")
+    start(cluster, accepting, "c", accept_replay=True)
+    assert order(cluster, 1) == "c1"
+    kill_all(cluster)
+    start_all(cluster, "c")
+    assert [listed(cluster, each) for each in cluster.nodes] == [["c50", "c1"]] * 3
+
+
+def test_a_replay_does_not_count_while_a_voter_has_the_state():
+    cluster = started()
+    for node_id in cluster.nodes:
+        assert restart(cluster, node_id, "c", kills=True, accept_replay=True)
+    assert listed(cluster, 1) == ["a50"]
+
+
+def test_the_only_member_goes_on_if_its_checkpoint_confirms_the_replay():
+    cluster = started(1)
+    kill_all(cluster)
+    assert restart(cluster, 1, "b", Shop)
+    assert (active(cluster), order(cluster, 1)) == ("b", "a1")
+    kill_all(cluster)
+    assert not restart(cluster, 1, "c")
+    assert "--accept-replay" in cluster.nodes[1].replica.availability.halt_text
+    assert restart(cluster, 1, "b", Shop)
+    assert listed(cluster, 1) == ["a50", "a1"]
+
+
+def test_the_only_member_does_not_vouch_for_commands_after_its_checkpoint():
+    cluster = started(1)
+    cluster.world.run(0.3)
+    order(cluster, 20)
+    assert not restart(cluster, 1, "c", PROGRAMS["a"], kills=True)
+    assert "cannot check" in halted(cluster)[1]
+
+
+def test_a_former_standby_answers_nothing_before_it_has_an_active_leader():
+    """The leader may have used its promise to cancel the last commands."""
+    cluster = started()
+    assert restart(cluster, 3, "b")
+    kill_all(cluster)
+    for node_id, answers in ((1, True), (3, False)):
+        start(cluster, node_id, "a")
+        stale = Query(request_id=1, consistency=Consistency.STALE, commands=[Shop.listed.encode()])
+        assert isinstance(cluster.reply(cluster.nodes[node_id], stale), QueryReply) == answers
+        cluster.nodes[node_id].kill()

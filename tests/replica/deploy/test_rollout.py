@@ -1,0 +1,275 @@
+"""Restarting one node at a time deploys any edit, and contradicts no answer."""
+
+import itertools
+
+import pytest
+
+from octopii import TypedStateMachine, command, migrates, query
+from octopii.machines import IncrementalStateMachine, KvStateMachine
+from octopii.replica.deploy.switch import HOLD_SECONDS
+from octopii.version import CLUSTER_VERSION
+from octopii.wire.requests import ChangeMembership, Done, MemberChange, MemberOperation, PauseRequest
+from tests.replica.deploy.rollouts import (
+    PROGRAMS,
+    Shop,
+    active,
+    is_ready,
+    listed,
+    order,
+    restart,
+    roll,
+    started,
+    states,
+)
+from tests.replica.deploys import add_learner, halted, outcome, result, running, take_snapshots, warnings
+
+
+def migrating(convert):
+    """Return the next release of the shop, which converts its orders."""
+
+    class Shop(PROGRAMS["b"]):
+        snapshot_version = 2
+
+        @migrates(from_version=1)
+        def change(self, state):
+            return {"orders": convert(state["orders"])}
+
+    return Shop
+
+
+@pytest.mark.parametrize("kills", [False, True])
+@pytest.mark.parametrize("members", [3, 4, 5])
+def test_the_old_program_answers_until_a_majority_has_the_new_one(members, kills):
+    cluster, expected = started(members), ["a50"]
+    for count, node_id in enumerate(cluster.nodes, start=1):
+        assert restart(cluster, node_id, "b", kills=kills)
+        expected.append(f"{'b' if 2 * count > members else 'a'}{count}")
+        assert order(cluster, count) == expected[-1]
+        assert [listed(cluster, each) for each in cluster.nodes] == [expected] * members
+    assert set(states(cluster)) == {"active"}
+    assert not warnings(cluster, "")
+
+
+@pytest.mark.parametrize("members", [1, 2, 3])
+def test_going_back_is_a_deploy(members):
+    cluster = started(members)
+    assert not roll(cluster, "b")
+    assert order(cluster, 1) == "b1"
+    assert not roll(cluster, "a")
+    assert order(cluster, 50) == "a50"
+    assert [listed(cluster, each) for each in cluster.nodes] == [["a50", "b1", "a50"]] * members
+
+
+def test_a_rollout_that_is_aborted_before_the_switch_changes_nothing():
+    cluster = started()
+    assert restart(cluster, 3, "b", migrating(lambda orders: []))
+    order(cluster, 20)
+    assert restart(cluster, 3, "a")
+    assert states(cluster) == ["active"] * 3
+    assert listed(cluster, 3) == ["a50", "a20"]
+
+
+def test_a_migration_sees_all_commands_of_the_old_program():
+    cluster, program = started(), migrating(lambda orders: [each.upper() for each in orders])
+    assert restart(cluster, 3, "b", program)
+    order(cluster, 20)
+    assert not roll(cluster, "b", program)
+    order(cluster, 1)
+    assert [listed(cluster, each) for each in cluster.nodes] == [["A50", "A20", "b1"]] * 3
+
+
+@pytest.mark.parametrize("kills", [False, True])
+def test_a_program_that_cannot_load_the_state_stops_the_rollout_at_the_first_node(kills):
+    """After a kill the node has no snapshot of its own, so it has to try that of the leader."""
+    cluster = started()
+    assert roll(cluster, "b", migrating(lambda orders: 1 / 0), kills=kills) == 3
+    assert "ZeroDivisionError" in halted(cluster)[3]
+    assert order(cluster, 20) == "a20"
+    assert restart(cluster, 3, "a")
+    assert listed(cluster, 3) == ["a50", "a20"]
+
+
+def test_the_hold_ends_if_only_the_last_state_cannot_be_loaded():
+    cluster, program = started(), migrating(lambda orders: orders if len(orders) < 2 else 1 / 0)
+    assert restart(cluster, 3, "b", program)
+    cluster.nodes[2].stop()
+    cluster.nodes[3].replica.deploy.fetcher.step = lambda leader: None  # it would fail too, and prevent the hold
+    order(cluster, 20)
+    assert not restart(cluster, 2, "b", program)
+    assert order(cluster, 30) == "a30"
+
+
+def test_a_random_migration_is_not_switched_to():
+    numbers = itertools.count()
+    cluster, program = started(), migrating(lambda orders: [str(next(numbers))])
+    assert roll(cluster, "b", program) == 2
+    (warning,) = warnings(cluster, "deploy")
+    assert "different values in 'orders'" in warning
+    assert order(cluster, 20) == "a20"
+    assert not restart(cluster, 3, "c")
+    assert restart(cluster, 2, "c")
+    assert order(cluster, 1) == "c1"
+    assert not warnings(cluster, "")
+
+
+def test_standbys_that_do_not_load_in_time_end_the_hold_until_one_restarts():
+    cluster = started()
+    assert restart(cluster, 3, "b")
+    order(cluster, 20)
+    cluster.nodes[3].replica.deploy.fetcher.step = lambda leader: None
+    assert not restart(cluster, 2, "b")
+    assert states(cluster) == ["active", "preparing", "preparing"]
+    assert listed(cluster, 2) == ["a50", "a20"]
+    cluster.world.run(HOLD_SECONDS)
+    assert order(cluster, 30) == "a30"
+    assert "in time" in warnings(cluster, "deploy")[0]
+    assert not is_ready(cluster, 2)
+    assert restart(cluster, 3, "b")
+    assert order(cluster, 1) == "b1"
+
+
+def test_a_third_program_does_not_stop_the_last_active_voter():
+    cluster = started()
+    assert restart(cluster, 3, "b")
+    assert not restart(cluster, 2, "c")
+    assert "last voter" in cluster.nodes[2].replica.status.readiness.missing()[0]
+    assert order(cluster, 20) == "a20"
+    assert restart(cluster, 3, "c")
+    assert order(cluster, 1) == "c1"
+
+
+def test_a_standby_that_wins_an_election_hands_over():
+    cluster = started()
+    assert restart(cluster, 3, "b")
+    cluster.nodes[3].replica.raft.campaign()
+    cluster.wait_for_leader().replica.raft.transfer_leader(3)
+    cluster.wait_for_leader(among=(3,))
+    assert order(cluster, 20) == "a20"
+    assert cluster.leader.id != 3
+
+
+def test_the_log_of_a_standby_stays_bounded_although_it_cannot_load_the_snapshots():
+    cluster = started(snapshot_every_entries=20, log_keep_entries=5)
+    program = migrating(list)
+    assert restart(cluster, 3, "b", program)
+    assert restart(cluster, 2, "b", program)
+    for _ in range(200):
+        order(cluster, 1)
+    status = cluster.nodes[1].replica.status.report()
+    assert status["last_index"] - status["first_index"] < 80
+    assert (status["deploy"]["state"], status["not_ready"]) == ("standby", [])
+
+
+def test_a_new_command_works_from_the_switch_on_and_the_old_program_can_return():
+    class Shop(PROGRAMS["b"]):
+        @command
+        def clear(self) -> None:
+            self.orders.clear()
+
+    cluster = started()
+    assert restart(cluster, 3, "b", Shop)
+    assert not isinstance(result(cluster, Shop.clear.encode()), bytes)
+    assert restart(cluster, 2, "b", Shop)
+    assert isinstance(result(cluster, Shop.clear.encode()), bytes)
+    assert restart(cluster, 1, "b", Shop)
+    result(cluster, Shop.clear.encode())
+    assert not roll(cluster, "a", kills=True)
+    assert not halted(cluster)
+    assert listed(cluster, 1) == []
+
+
+def test_an_edit_that_only_changes_the_order_of_a_dict_is_not_applied_to_earlier_commands():
+    def release(arrange):
+        class Names(TypedStateMachine, transactional=True):
+            names: dict[str, None]
+
+            @command
+            def add(self, names: list[str]) -> None:
+                self.names.update(dict.fromkeys(arrange(names)))
+
+            @query
+            def joined(self) -> str:
+                return "".join(self.names)
+
+        return Names
+
+    old = release(list)
+    cluster = running(old, old, old, cluster_version=CLUSTER_VERSION, code="a", rolling_deploys=True)
+    cluster.world.run(2.0)
+    result(cluster, old.add.encode(["y", "x"]))
+    assert not roll(cluster, "b", release(sorted), kills=True)
+    answers = [outcome(cluster, old.joined.encode(), at=each).result[0] for each in cluster.nodes]
+    assert set(map(old.joined.decode, answers)) == {"yx"}
+
+
+def test_commands_inside_an_incremental_snapshot_are_not_run_by_the_next_program():
+    class Loud(KvStateMachine):
+        def apply(self, command):
+            return super().apply(command.upper())
+
+    def wrapped(inner):
+        return lambda: IncrementalStateMachine(inner)
+
+    cluster = running(*[wrapped(KvStateMachine)] * 3, cluster_version=CLUSTER_VERSION, code="a", rolling_deploys=True)
+    cluster.world.run(2.0)
+    take_snapshots(cluster)
+    result(cluster, b"SET a x")
+    take_snapshots(cluster)
+    assert not roll(cluster, "b", wrapped(Loud), kills=True)
+    assert [outcome(cluster, b"GET a", at=each).result for each in cluster.nodes] == [[b"x"]] * 3
+
+
+def test_a_learner_with_the_next_program_can_be_promoted_and_follows_the_switch():
+    cluster = started()
+    add_learner(cluster, 4, PROGRAMS["b"], "b")
+    cluster.nodes[4].cluster_version = CLUSTER_VERSION
+    cluster.world.run_until(lambda: is_ready(cluster, 4))
+    assert listed(cluster, 4) == ["a50"]
+    promote = MemberChange(operation=MemberOperation.PROMOTE, node_id=4)
+    assert isinstance(cluster.reply(cluster.leader, ChangeMembership(1, [promote])), Done)
+    assert not roll(cluster, "b")
+    assert (order(cluster, 1), states(cluster)) == ("b1", ["active"] * 4)
+
+
+def test_a_pause_outlasts_the_switch():
+    cluster = started()
+    assert isinstance(cluster.reply(cluster.leader, PauseRequest(request_id=1, is_paused=True)), Done)
+    assert not roll(cluster, "b")
+    call = cluster.client().propose(Shop.order.encode(1), timeout=1.0)
+    cluster.wait(call)
+    assert "deploy resume" in str(call.error)
+    assert isinstance(cluster.reply(cluster.leader, PauseRequest(request_id=1, is_paused=False)), Done)
+    assert order(cluster, 1) == "b1"
+
+
+def test_members_with_the_same_name_count_as_one_program():
+    cluster = started(program="shop")
+    assert restart(cluster, 3, "b", Shop, program="shop")
+    assert (states(cluster), active(cluster)) == (["active"] * 3, "shop")
+    assert restart(cluster, 3, "b", Shop, program="shop-2")
+    assert states(cluster) == ["active", "active", "standby"]
+
+
+def test_a_cluster_can_take_up_rolling_deploys_and_give_them_up():
+    cluster = running(Shop, Shop, Shop, cluster_version=CLUSTER_VERSION, code="a")
+    order(cluster, 50)
+    assert restart(cluster, 3, "a", rolling_deploys=True)
+    cluster.world.run(3.0)
+    assert "node 1 has no rolling_deploys" in warnings(cluster, "program")[0]
+    assert set(states(cluster)) == {"unnamed"}
+    assert not roll(cluster, "a", rolling_deploys=True)
+    assert not warnings(cluster, "")
+    assert not roll(cluster, "b", kills=True)
+    assert not roll(cluster, "b", rolling_deploys=False)
+    assert (listed(cluster, 1), order(cluster, 1)) == (["a50"], "b1")
+
+
+def test_no_program_is_named_before_all_members_have_cluster_version_3():
+    cluster = running(Shop, Shop, Shop, cluster_version=2, code="a", rolling_deploys=True)
+    order(cluster, 50)
+    for node in cluster.nodes.values():
+        assert set(states(cluster)) == {"unnamed"}
+        node.cluster_version = CLUSTER_VERSION
+        assert restart(cluster, node.id, "a")
+    cluster.world.run(1.0)
+    assert active(cluster) == "a"
