@@ -1,4 +1,4 @@
-"""`octopii deploy`: lets all members change their code at the same log index."""
+"""`octopii deploy`: a pause, so that members whose programs have one name change their code at the same log index."""
 
 import time
 from typing import Annotated, Final
@@ -8,9 +8,10 @@ import typer
 from octopii.cli.cluster_reader import STATUS_TIMEOUT, ClusterReader, Node
 from octopii.cli.common import Cluster, JsonOption, cluster_command, fail, print_change
 from octopii.cli.exit_codes import EXIT_FAILED
+from octopii.cli.rollout import is_standby
 
 deploy: Final = typer.Typer(
-    help="Change what commands do: pause them, restart the nodes one by one, resume.",
+    help="Pause and resume commands, for a deploy with --program or without rolling_deploys.",
     no_args_is_help=True,
     add_completion=False,
     rich_markup_mode=None,
@@ -52,7 +53,7 @@ def _problems(nodes: list[Node], *, index: int) -> str:
             found.append(f"{node['address']} does not reply ({node['error']})")
         elif node["failure"] is not None:
             found.append(f"node {node['id']} has stopped applying")
-        elif node["snapshot"]["index"] < index:
+        elif node["snapshot"]["index"] < index and not is_standby(node):
             found.append(node["warnings"].get("snapshot") or f"node {node['id']} has no snapshot yet")
     return ", ".join(found)
 

@@ -15,6 +15,7 @@ from rich.text import Text
 from octopii.cli.cluster_reader import STATUS_TIMEOUT, ClusterReader, Node
 from octopii.cli.common import Cluster, JsonOption, cluster_command, fail, print_json, table_console
 from octopii.cli.exit_codes import EXIT_FAILED, EXIT_NOT_APPLIED, EXIT_REFUSED
+from octopii.cli.rollout import describe_rollout, is_standby, waits_for_operator
 from octopii.cli.terminal import escape_controls
 
 WATCH_SECONDS = 1.0
@@ -29,8 +30,8 @@ def status(
 ) -> None:
     """Show the status of every node of the cluster.
 
-    It is enough to name one node: the others are found through it. The exit status is 1 if the cluster has no leader.
-    With --watch and --json, each line is the status at one time.
+    It is enough to name one node: the others are found through it. The exit status is 1 if the cluster has no leader,
+    or if a deploy waits for an operator. With --watch and --json, each line is the status at one time.
     """
     with ClusterReader(cluster, timeout=cluster.timeout) as reader:
         if watch:
@@ -46,6 +47,8 @@ def status(
         table_console().print(_page(nodes))
     if not find_leader(nodes):
         fail(no_leader_text(replying), EXIT_FAILED)
+    if waits_for_operator(replying):
+        fail("the deploy cannot go on; follow the warning", EXIT_FAILED)
 
 
 def _watch(reader: ClusterReader, *, as_json: bool) -> None:
@@ -199,6 +202,7 @@ def _table(nodes: list[Node], rates: dict[int, float] | None) -> Table:
             table.add_row(str(node.get("id", "?")), escape_controls(node["address"]), Text("no reply", "bold red"))
             continue
         role = node["role"].replace("_", "-") + (", stopped" if node["failure"] is not None else "")
+        role += ", standby" if is_standby(node) and node["failure"] is None else ""
         cells: list[RenderableType] = [
             str(node["id"]),
             escape_controls(node["address"]),
@@ -232,6 +236,7 @@ def _notes(nodes: list[Node]) -> list[Text]:
     warnings = [f"warning: {warning}" for node in replying for warning in node["warnings"].values()]
     reserve = [Text(text, "yellow") for text in quorum_warning(nodes)]
     return [
+        *(Text(escape_controls(text)) for text in describe_rollout(replying)),
         *reserve,
         *(Text(escape_controls(text)) for text in errors),
         *map(Text, schedules),

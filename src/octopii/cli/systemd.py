@@ -7,6 +7,7 @@ import socket
 from collections.abc import Mapping
 from typing import Any, Final
 
+from octopii.cli.rollout import is_standby
 from octopii.log_text import get_logger
 
 logger: Final = get_logger("octopii")
@@ -60,6 +61,8 @@ def describe(status: Mapping[str, Any]) -> str:
         return f"has stopped applying commands: {' '.join(status['failure'].split())}"
     if not status["leader"]:
         return "waits for a leader: a majority of the voters has to run"
+    if is_standby(status):
+        return status["not_ready"][0] if status["not_ready"] else "stands by, and passes calls on to the active program"
     if not status["caught_up"]:
         return f"catches up with leader {status['leader']}"
     return f"{status['role']} in term {status['term']}"

@@ -51,6 +51,7 @@ def stopped_with_an_unanswered_order(cluster):
 
 
 def test_nodes_that_have_stopped_earlier_get_the_snapshot_of_the_last():
+    """After clean stops, all nodes can start with the next program at once."""
     cluster = started()
     cluster.nodes[1].stop()
     order(cluster, 20)
@@ -62,6 +63,7 @@ def test_nodes_that_have_stopped_earlier_get_the_snapshot_of_the_last():
 
 
 def test_a_command_that_nobody_has_answered_is_repeated_under_the_next_program():
+    """The switch cancels it, and its client sends it again."""
     cluster = started(2)
     _, call = stopped_with_an_unanswered_order(cluster)
     start_all(cluster, "b")
@@ -71,6 +73,7 @@ def test_a_command_that_nobody_has_answered_is_repeated_under_the_next_program()
 
 
 def test_an_absent_member_may_have_answered_everything():
+    """The last order cannot be cancelled before all members have reported."""
     cluster = started()
     leader, _ = stopped_with_an_unanswered_order(cluster)
     absent, other = cluster.nodes.keys() - {leader.id}
@@ -82,6 +85,7 @@ def test_an_absent_member_may_have_answered_everything():
 
 
 def test_a_removed_member_may_have_answered_everything_before_its_removal():
+    """The others have answered less, so their reports alone would cancel its last order."""
     cluster = started()
     assert restart(cluster, 3, "b")
     assert not restart(cluster, 2, "c")
@@ -98,6 +102,7 @@ def test_a_removed_member_may_have_answered_everything_before_its_removal():
 
 @pytest.mark.parametrize("returning", [1, 2, 3])
 def test_after_a_kill_of_all_the_cluster_waits_for_one_node_with_the_old_program(returning):
+    """Any one node can bring the state back, and the deploy then completes by itself."""
     cluster = started()
     kill_all(cluster)
     start_all(cluster, "b")
@@ -113,6 +118,7 @@ def test_after_a_kill_of_all_the_cluster_waits_for_one_node_with_the_old_program
 
 @pytest.mark.parametrize("accepting", [1, 2, 3])
 def test_one_node_can_vouch_for_its_replay(accepting):
+    """The others get its state, which also outlasts the next kill."""
     cluster = started()
     kill_all(cluster)
     start_all(cluster, "c")
@@ -124,6 +130,7 @@ def test_one_node_can_vouch_for_its_replay(accepting):
 
 
 def test_a_replay_does_not_count_while_a_voter_has_the_state():
+    """A forgotten `accept_replay` rewrites nothing in a rollout."""
     cluster = started()
     for node_id in cluster.nodes:
         assert restart(cluster, node_id, "c", kills=True, accept_replay=True)
@@ -131,6 +138,7 @@ def test_a_replay_does_not_count_while_a_voter_has_the_state():
 
 
 def test_the_only_member_goes_on_if_its_checkpoint_confirms_the_replay():
+    """A harmless edit needs no operator after a kill, and a harmful one is refused."""
     cluster = started(1)
     kill_all(cluster)
     assert restart(cluster, 1, "b", Shop)
@@ -143,6 +151,7 @@ def test_the_only_member_goes_on_if_its_checkpoint_confirms_the_replay():
 
 
 def test_the_only_member_does_not_vouch_for_commands_after_its_checkpoint():
+    """It may have answered them, and nothing shows their effect."""
     cluster = started(1)
     cluster.world.run(0.3)
     order(cluster, 20)

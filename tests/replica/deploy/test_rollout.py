@@ -40,6 +40,7 @@ def migrating(convert):
 @pytest.mark.parametrize("kills", [False, True])
 @pytest.mark.parametrize("members", [3, 4, 5])
 def test_the_old_program_answers_until_a_majority_has_the_new_one(members, kills):
+    """All nodes give the same answers at each step, whichever program they run."""
     cluster, expected = started(members), ["a50"]
     for count, node_id in enumerate(cluster.nodes, start=1):
         assert restart(cluster, node_id, "b", kills=kills)
@@ -52,6 +53,7 @@ def test_the_old_program_answers_until_a_majority_has_the_new_one(members, kills
 
 @pytest.mark.parametrize("members", [1, 2, 3])
 def test_going_back_is_a_deploy(members):
+    """Each order keeps the effect of the program that has answered it."""
     cluster = started(members)
     assert not roll(cluster, "b")
     assert order(cluster, 1) == "b1"
@@ -61,6 +63,7 @@ def test_going_back_is_a_deploy(members):
 
 
 def test_a_rollout_that_is_aborted_before_the_switch_changes_nothing():
+    """A standby stores nothing that its migration has made."""
     cluster = started()
     assert restart(cluster, 3, "b", migrating(lambda orders: []))
     order(cluster, 20)
@@ -70,6 +73,7 @@ def test_a_rollout_that_is_aborted_before_the_switch_changes_nothing():
 
 
 def test_a_migration_sees_all_commands_of_the_old_program():
+    """It also converts what was ordered after the first restart."""
     cluster, program = started(), migrating(lambda orders: [each.upper() for each in orders])
     assert restart(cluster, 3, "b", program)
     order(cluster, 20)
@@ -90,6 +94,7 @@ def test_a_program_that_cannot_load_the_state_stops_the_rollout_at_the_first_nod
 
 
 def test_the_hold_ends_if_only_the_last_state_cannot_be_loaded():
+    """The old program goes on, and the second standby stays unready."""
     cluster, program = started(), migrating(lambda orders: orders if len(orders) < 2 else 1 / 0)
     assert restart(cluster, 3, "b", program)
     cluster.nodes[2].stop()
@@ -100,6 +105,7 @@ def test_the_hold_ends_if_only_the_last_state_cannot_be_loaded():
 
 
 def test_a_random_migration_is_not_switched_to():
+    """The standbys get different states, so the old program goes on until a corrected one comes."""
     numbers = itertools.count()
     cluster, program = started(), migrating(lambda orders: [str(next(numbers))])
     assert roll(cluster, "b", program) == 2
@@ -113,6 +119,7 @@ def test_a_random_migration_is_not_switched_to():
 
 
 def test_standbys_that_do_not_load_in_time_end_the_hold_until_one_restarts():
+    """Queries go on during the hold, and commands after it."""
     cluster = started()
     assert restart(cluster, 3, "b")
     order(cluster, 20)
@@ -129,6 +136,7 @@ def test_standbys_that_do_not_load_in_time_end_the_hold_until_one_restarts():
 
 
 def test_a_third_program_does_not_stop_the_last_active_voter():
+    """With three programs, the second standby is not ready before one of them has a majority."""
     cluster = started()
     assert restart(cluster, 3, "b")
     assert not restart(cluster, 2, "c")
@@ -139,6 +147,7 @@ def test_a_third_program_does_not_stop_the_last_active_voter():
 
 
 def test_a_standby_that_wins_an_election_hands_over():
+    """It cannot serve as leader."""
     cluster = started()
     assert restart(cluster, 3, "b")
     cluster.nodes[3].replica.raft.campaign()
@@ -149,6 +158,7 @@ def test_a_standby_that_wins_an_election_hands_over():
 
 
 def test_the_log_of_a_standby_stays_bounded_although_it_cannot_load_the_snapshots():
+    """The last member with the old program keeps the new snapshots without reading them."""
     cluster = started(snapshot_every_entries=20, log_keep_entries=5)
     program = migrating(list)
     assert restart(cluster, 3, "b", program)
@@ -161,6 +171,8 @@ def test_the_log_of_a_standby_stays_bounded_although_it_cannot_load_the_snapshot
 
 
 def test_a_new_command_works_from_the_switch_on_and_the_old_program_can_return():
+    """Neither direction needs `since=` or `removed_commands`."""
+
     class Shop(PROGRAMS["b"]):
         @command
         def clear(self) -> None:
@@ -179,6 +191,8 @@ def test_a_new_command_works_from_the_switch_on_and_the_old_program_can_return()
 
 
 def test_an_edit_that_only_changes_the_order_of_a_dict_is_not_applied_to_earlier_commands():
+    """No digest would show this difference."""
+
     def release(arrange):
         class Names(TypedStateMachine, transactional=True):
             names: dict[str, None]
@@ -203,6 +217,8 @@ def test_an_edit_that_only_changes_the_order_of_a_dict_is_not_applied_to_earlier
 
 
 def test_commands_inside_an_incremental_snapshot_are_not_run_by_the_next_program():
+    """Such a snapshot has commands in place of their effect, so the standby asks for a whole one."""
+
     class Loud(KvStateMachine):
         def apply(self, command):
             return super().apply(command.upper())
@@ -220,6 +236,7 @@ def test_commands_inside_an_incremental_snapshot_are_not_run_by_the_next_program
 
 
 def test_a_learner_with_the_next_program_can_be_promoted_and_follows_the_switch():
+    """A cluster can grow with the new image before its other members restart."""
     cluster = started()
     add_learner(cluster, 4, PROGRAMS["b"], "b")
     cluster.nodes[4].cluster_version = CLUSTER_VERSION
@@ -232,6 +249,7 @@ def test_a_learner_with_the_next_program_can_be_promoted_and_follows_the_switch(
 
 
 def test_a_pause_outlasts_the_switch():
+    """The end of the hold does not resume commands that an operator has paused."""
     cluster = started()
     assert isinstance(cluster.reply(cluster.leader, PauseRequest(request_id=1, is_paused=True)), Done)
     assert not roll(cluster, "b")
@@ -243,6 +261,7 @@ def test_a_pause_outlasts_the_switch():
 
 
 def test_members_with_the_same_name_count_as_one_program():
+    """Other code under the same name answers at once, and the same code under another name stands by."""
     cluster = started(program="shop")
     assert restart(cluster, 3, "b", Shop, program="shop")
     assert (states(cluster), active(cluster)) == (["active"] * 3, "shop")
@@ -251,6 +270,7 @@ def test_members_with_the_same_name_count_as_one_program():
 
 
 def test_a_cluster_can_take_up_rolling_deploys_and_give_them_up():
+    """Both are ordinary rollouts. Meanwhile a warning says that the log names no program."""
     cluster = running(Shop, Shop, Shop, cluster_version=CLUSTER_VERSION, code="a")
     order(cluster, 50)
     assert restart(cluster, 3, "a", rolling_deploys=True)
@@ -265,6 +285,7 @@ def test_a_cluster_can_take_up_rolling_deploys_and_give_them_up():
 
 
 def test_no_program_is_named_before_all_members_have_cluster_version_3():
+    """A member of 1.1 could not read the entry."""
     cluster = running(Shop, Shop, Shop, cluster_version=2, code="a", rolling_deploys=True)
     order(cluster, 50)
     for node in cluster.nodes.values():

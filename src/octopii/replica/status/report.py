@@ -51,7 +51,9 @@ class StatusReporter(msgspec.Struct):
             self.node.directory.store,
             self.node.directory.snapshots.newest,
         )
-        pipeline, cluster = self.core.pipeline, self.calls.cluster_upgrades
+        pipeline = self.core.pipeline
+        availability, not_ready = self.node.availability, self.readiness.missing()
+        is_confirmed = availability.unconfirmed is None or (availability.standby is not None and not not_ready)
         status = {
             "id": self.node.config.node_id,
             "version": __version__,
@@ -66,7 +68,7 @@ class StatusReporter(msgspec.Struct):
             "commit_index": raft.committed,
             "applied_index": pipeline.applied_index,
             "applied_time": pipeline.applied_time.utc / 1e9,
-            "caught_up": self.cluster.catch_up.is_done and self.node.availability.unconfirmed is None,
+            "caught_up": self.cluster.catch_up.is_done and is_confirmed,
             "first_index": store.first_index(),
             "last_index": store.last_index(),
             "log_bytes": store.size_from(store.first_index()),
@@ -90,16 +92,7 @@ class StatusReporter(msgspec.Struct):
             "store": self._store(),
             "pending": self._pending(),
             "connections": self.node.connections.count(),
-            "state_machine": {
-                "classes": msgspec.to_builtins(self.node.directory.program.classes),
-                "code": self.node.directory.program.code or None,
-                "confirmed": self.node.availability.unconfirmed is None,
-                "paused_at": pipeline.paused_at or None,
-                "command_version": self.calls.upgrades.own_version,
-                "active_version": self.calls.upgrades.active_version,
-                "reported": {str(peer): version for peer, version in sorted(self.calls.upgrades.reported.items())},
-                "transactional": {name: name not in cluster.pending for name in cluster.declared},
-            },
+            "state_machine": self._state_machine(is_confirmed=is_confirmed),
             "deploy": self.deploy.progress.report(self.deploy.reports),
             "digest": {
                 "index": self.integrity.divergence.newest.index,
@@ -116,11 +109,25 @@ class StatusReporter(msgspec.Struct):
             "cluster_halted": self.node.availability.cluster_halt or None,
             "refused": str(exclusion) if exclusion is not None else None,
             "was_removed": self.node.availability.was_removed,
-            "not_ready": self.readiness.missing(),
+            "not_ready": not_ready,
             "warnings": self.warnings.find(),
             "statistics": self.node.statistics.report(),
         }
         return with_old_status_fields(status)
+
+    def _state_machine(self, *, is_confirmed: bool) -> dict[str, object]:
+        """The user's code, and its versions."""
+        pipeline, cluster = self.core.pipeline, self.calls.cluster_upgrades
+        return {
+            "classes": msgspec.to_builtins(self.node.directory.program.classes),
+            "code": self.node.directory.program.code or None,
+            "confirmed": is_confirmed,
+            "paused_at": pipeline.paused_at or None,
+            "command_version": self.calls.upgrades.own_version,
+            "active_version": self.calls.upgrades.active_version,
+            "reported": {str(peer): version for peer, version in sorted(self.calls.upgrades.reported.items())},
+            "transactional": {name: name not in cluster.pending for name in cluster.declared},
+        }
 
     def _store(self) -> dict[str, int]:
         """What the built-in store holds."""

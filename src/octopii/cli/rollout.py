@@ -1,0 +1,41 @@
+"""Reads from the statuses of the nodes how far a deploy is. Nodes of 1.1 and earlier report nothing about it."""
+
+from collections.abc import Mapping
+from typing import Any
+
+from octopii.cli.cluster_reader import Node
+
+
+def is_standby(node: Mapping[str, Any]) -> bool:
+    """Whether a node leaves its calls to the members with the active program."""
+    return node.get("deploy", {}).get("state") in ("standby", "preparing", "waiting")
+
+
+def waits_for_operator(replying: list[Node]) -> bool:
+    """Whether a leader has given up a switch, or has found no member with the state."""
+    return any("deploy" in node["warnings"] for node in replying)
+
+
+def describe_rollout(replying: list[Node]) -> list[str]:
+    """Return which nodes run which program, and what holds the rollout back; nothing if no node stands by."""
+    standbys = [node for node in replying if is_standby(node)]
+    if not standbys:
+        return []
+    newest = max((node["deploy"] for node in replying if "deploy" in node), key=lambda each: each["active_since"] or 0)
+    active, held_for = newest["active_program"], newest["held_for"]
+    running: dict[str, list[str]] = {active: []} if active else {}
+    for node in replying:
+        if "deploy" in node:
+            running.setdefault(node["deploy"]["program"], []).append(str(node["id"]))
+    lines = [
+        f"program {program} {'is active' if program == active else 'stands by'} on {_nodes(ids)}"
+        for program, ids in running.items()
+    ]
+    if held_for not in (None, active):
+        lines.append(f"commands wait while program {held_for} loads the state")
+    waiting = [node for node in standbys if node["not_ready"] and node["failure"] is None]
+    return lines + [f"node {node['id']} is not ready: {node['not_ready'][0]}" for node in waiting]
+
+
+def _nodes(ids: list[str]) -> str:
+    return f"node{'s' * (len(ids) > 1)} {', '.join(ids)}" if ids else "no node"

@@ -1,0 +1,44 @@
+"""What `octopii status` and systemd are told about a deploy."""
+
+from octopii.cli.rollout import describe_rollout, waits_for_operator
+from octopii.cli.systemd import describe
+from tests.replica.deploy.rollouts import restart, start, started
+
+
+def statuses(cluster):
+    return [node.replica.status.report() for node in cluster.nodes.values() if node.up]
+
+
+def test_the_status_shows_how_far_a_rollout_is():
+    """It names the nodes of each program, and says nothing once all run the same."""
+    cluster = started()
+    assert describe_rollout(statuses(cluster)) == []
+    assert restart(cluster, 3, "b")
+    assert describe_rollout(statuses(cluster)) == ["program a is active on nodes 1, 2", "program b stands by on node 3"]
+    assert restart(cluster, 2, "b")
+    assert describe_rollout(statuses(cluster)) == ["program b is active on nodes 2, 3", "program a stands by on node 1"]
+    assert not waits_for_operator(statuses(cluster))
+
+
+def test_a_standby_has_caught_up_exactly_when_it_is_ready():
+    """systemd, and scripts written for 1.1, wait for these fields before they restart the next node."""
+    cluster = started()
+    assert restart(cluster, 3, "b")
+    assert not restart(cluster, 2, "c")
+    _, held_back, ready = statuses(cluster)
+    assert (ready["caught_up"], ready["state_machine"]["confirmed"]) == (True, True)
+    assert (held_back["caught_up"], held_back["state_machine"]["confirmed"]) == (False, False)
+    assert describe(ready).startswith("stands by")
+    assert describe(held_back).startswith("the next restart could stop the last voter")
+    assert describe_rollout(statuses(cluster))[-1].startswith("node 2 is not ready: the next restart")
+
+
+def test_the_status_fails_while_no_node_has_the_state():
+    """The cluster has a leader, but serves nobody."""
+    cluster = started()
+    for node in cluster.nodes.values():
+        node.kill()
+        start(cluster, node.id, "b")
+    cluster.world.run(4.0)
+    assert waits_for_operator(statuses(cluster))
+    assert describe_rollout(statuses(cluster))[0] == "program a is active on no node"
