@@ -55,6 +55,9 @@ TESTED_BY = {
         "snapshot export": "test_a_new_cluster_continues_with_the_data_of_the_last_node",
         "--skip-entry": "test_a_command_that_stops_a_replica_can_be_skipped",
     },
+    "docs/deploy.md": dict.fromkeys(
+        ("stands by on node 3", "is holding commands", "stands by on node 1"), "test_the_page_shows_a_real_deploy"
+    ),
     "docs/deployment-models.md": {"# flags.py": "test_the_parts_of_web_applications_work"},
     "docs/simulation.md": {
         "seed 0, profile": "test_the_story_in_the_page_on_simulation_is_such_as_its_program_tells",

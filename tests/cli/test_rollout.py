@@ -1,7 +1,14 @@
 """What `octopii status` and systemd are told about a deploy."""
 
+import io
+import re
+
+from rich.console import Console
+
 from octopii.cli.rollout import describe_rollout, waits_for_operator
+from octopii.cli.status import _page
 from octopii.cli.systemd import describe
+from tests.documents import blocks
 from tests.replica.deploy.rollouts import restart, start, started
 
 
@@ -42,3 +49,30 @@ def test_the_status_fails_while_no_node_has_the_state():
     cluster.world.run(4.0)
     assert waits_for_operator(statuses(cluster))
     assert describe_rollout(statuses(cluster))[0] == "program a is active on no node"
+
+
+def words(text):
+    """Return the lines without what differs between runs."""
+    text = re.sub(r"(a75ec42b7c55|be9459b263a6)(-py3\.11)?", lambda found: found[0][0], text)
+    return [re.sub(r"[\d.,:]+|[KMGT]iB|\bB\b", "", line).split() for line in text.splitlines()]
+
+
+def shown(cluster):
+    """Return the output of `octopii status`."""
+    nodes = [status | {"address": "1:1", "lag": 0} for status in statuses(cluster)]
+    console = Console(width=200, file=io.StringIO())
+    console.print(_page(nodes))
+    return console.file.getvalue()
+
+
+def test_the_page_shows_a_real_deploy(caplog):
+    """The tables and the log lines of docs/deploy.md are those of a rollout, apart from numbers."""
+    first, logged, second = blocks("docs/deploy.md", "text")
+    cluster = started()
+    assert restart(cluster, 3, "b")
+    assert words(shown(cluster)) == words(first)
+    with caplog.at_level("INFO", "octopii"):
+        assert restart(cluster, 2, "b")
+    assert sorted(words(shown(cluster))) == sorted(words(second))
+    found = words("\n".join(f"INFO {message}" for message in caplog.messages))
+    assert [line for line in words(logged) if line not in found] == []

@@ -77,7 +77,7 @@ class Standby:
         node, own, active = self._node, self._local.name, self.standing.active.name
         text = f"node {node.config.node_id} is catching up with the active program"
         if active not in ("", own):
-            text = f"node {node.config.node_id} runs program {own}, and reaches no member with the active one, {active}"
+            text = f"node {node.config.node_id} stands by with program {own}; only members with program {active} answer"
         node.availability.set_standby(ShuttingDown(text))
         self._replay.publish()
         return text

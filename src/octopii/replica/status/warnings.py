@@ -70,6 +70,7 @@ class Warnings(msgspec.Struct):
     def find(self) -> dict[str, str]:
         """What needs an operator's attention now; each text says what to do."""
         node_id, skew = self.node.config.node_id, self.core.replicated_clock.skew
+        has_state = self.node.availability.standby is None
         found = {
             "refused": str(self.node.availability.exclusion or ""),
             "apply": self.node.availability.halt_text,
@@ -87,8 +88,8 @@ class Warnings(msgspec.Struct):
             "divergence": self.integrity.divergence.undecided,
             "transactional": self._transactional_warning(),
             "slow-disk": self._slow_disk_warning(),
-            "store": self._store_warning(),
-            "jobs": self._jobs_warning(),
+            "store": self._store_warning() if has_state else "",
+            "jobs": self._jobs_warning() if has_state else "",
             "certificate": self.node.connections.certificate_warning(),
         }
         members = self.node.directory.membership.members.by_id
