@@ -25,5 +25,8 @@ QUICK_GRANT_VERSION = 2
 LOCK_ROOM_VERSION = 2
 """The cluster version from which a full store has room for locks, and for putting a key with a ttl again."""
 
+CALLER_CHECKS_VERSION = 3
+"""The cluster version from which a leader logs a refusal for a call that would be misread."""
+
 DEPLOYS_VERSION = 3
 """The cluster version from which the log can name the program that runs the commands."""

@@ -15,6 +15,7 @@ from octopii.cli.offline import open_history
 from octopii.errors import CommandError
 from octopii.replica.backup.history import LoggedCommand
 from octopii.store.messages import Write, decode_command
+from octopii.typed.call_marks import REFUSED
 from octopii.typed.commands import called_name, split_prefix
 
 
@@ -49,6 +50,8 @@ def _describe(logged: LoggedCommand) -> tuple[str, object]:
             decoded = decode_command(logged.command)
             arguments = decoded.changes if isinstance(decoded, Write) else list(msgspec.structs.astuple(decoded))
             return f"octopii.{type(decoded).__name__}", arguments
+    elif logged.command.startswith(REFUSED):
+        return "octopii.Refused", [logged.command.removeprefix(REFUSED).decode(errors="replace")]
     elif (name := called_name(call)) is not None:
         try:
             return prefix + name, msgspec.msgpack.decode(call)[1]

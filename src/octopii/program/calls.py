@@ -4,6 +4,7 @@ import re
 
 import msgspec
 
+from octopii.typed.call_marks import split_checked
 from octopii.typed.commands import CommandTable, called_name, decode_call, split_prefix
 from octopii.typed.method import MAX_NAME_CHARACTERS
 
@@ -19,7 +20,7 @@ _CALL = re.compile(rb"([ -~]{1,200}:)?[\x92\x93](?:([\xa1-\xbf])|\xd9(.))", re.D
 
 def call_name(command: bytes) -> str | None:
     """Return the name of a typed call. Other commands have none: their bytes are data, which no status may show."""
-    prefix, call = split_prefix(command)
+    prefix, call = split_prefix(split_checked(command)[1])
     name = called_name(call)
     return None if name is None else (prefix + name)[:MAX_NAME_CHARACTERS]
 

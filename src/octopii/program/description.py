@@ -5,12 +5,14 @@ from collections.abc import Callable
 
 import msgspec
 
+from octopii.program.callers import CallerChecks
 from octopii.program.calls import normalize_call
 from octopii.program.code_hash import code_hash
 from octopii.program.shapes import CommandShapes
 from octopii.program.transactional import TransactionalClasses
 from octopii.state_machine import StateMachine, find_parts, unwrap
 from octopii.typed import command_table
+from octopii.typed.call_marks import split_checked
 from octopii.typed.classes import ClassInfo, describe_classes
 from octopii.typed.commands import CommandTable
 from octopii.version import CLUSTER_VERSION
@@ -40,14 +42,26 @@ class Program(msgspec.Struct, frozen=True, kw_only=True):
     """The commands by name; None if the state machine does not declare them."""
     shapes: CommandShapes | None = None
     """The shapes of the commands' parameters; None if there are no typed classes."""
+    callers: CallerChecks | None = None
+    """Checks the types of callers; None if there are no typed classes."""
 
-    def command_guard(self, active_version: Callable[[], int]) -> Callable[[list[bytes]], list[bytes]] | None:
+    def command_guard(
+        self, active_version: Callable[[], int], cluster_version: Callable[[], int]
+    ) -> Callable[[list[bytes]], list[bytes]] | None:
         """Return what checks commands before they enter the leader's log; None if there is nothing to check."""
-        table = self.commands
-        return None if table is None else lambda commands: table.guard(commands, active_version())
+        table, callers = self.commands, self.callers
+
+        def guard(commands: list[bytes]) -> list[bytes]:
+            if callers is not None:
+                commands = callers.guard(commands, cluster_version)
+            return commands if table is None else table.guard(commands, active_version())
+
+        return None if table is None and callers is None else guard
 
     def normalize_call(self, command: bytes) -> bytes:
         """Return the same bytes for all commands that mean the same, so that a retry is recognised."""
+        if self.callers is not None:
+            command = split_checked(command)[1]
         return command if self.commands is None else normalize_call(command, self.commands)
 
 
@@ -66,4 +80,5 @@ def describe_program(state_machine: StateMachine, *, renamed_from: str = "") -> 
         code=code_hash(state_machine),
         runtime=(f"py{sys.version_info.major}.{sys.version_info.minor}", *sorted(libraries - {""})),
         shapes=CommandShapes(state_machine) if classes else None,
+        callers=CallerChecks(state_machine) if classes else None,
     )

@@ -5,14 +5,18 @@ from collections import Counter
 from typing import Any, Final
 
 from octopii.errors import CommandError
+from octopii.program.callers import CallerChecks
 from octopii.program.transactional import TransactionalClasses
-from octopii.state_machine import StateMachine
+from octopii.state_machine import StateMachine, cluster_version_of
 from octopii.typed import Method, command_table, typed_methods
+from octopii.typed.call_marks import MARK_BYTES, REFUSED
+from octopii.typed.classes import describe_classes
 from octopii.typed.commands import UnknownCommand, called_name, split_prefix
 from octopii.typed.evolution.shape_changes import harmful_changes
 from octopii.typed.evolution.shapes import decode_shape, encode_shape, shape_from_type
 from octopii.typed.machine import field_hashes, follow_cluster_version
 from octopii.typed.tracking.state import TrackedState
+from octopii.version import CALLER_CHECKS_VERSION
 
 BOOKKEEPING_FUNCTIONS: Final = (follow_cluster_version, TrackedState.commit, TrackedState._clean_up)
 """These change a typed state before or after a query, and may call the user's code. Nothing may interrupt them."""
@@ -25,6 +29,14 @@ class RunningProgram:
         self._state_machine = state_machine
         self._commands, self._methods = command_table(state_machine), typed_methods(state_machine)
         self.transactional: Final = TransactionalClasses(state_machine)
+        self.callers: Final = CallerChecks(state_machine) if describe_classes(state_machine) else None
+
+    def refusal(self, command: bytes) -> CommandError | None:
+        """Return the error that the leader has logged in the place of a call; None for any other command."""
+        is_refused = command[:MARK_BYTES] == REFUSED and self.callers is not None
+        if is_refused and cluster_version_of(self._state_machine.clock) >= CALLER_CHECKS_VERSION:
+            return CommandError(command[MARK_BYTES:].decode(errors="replace"))
+        return None
 
     def lacks_command(self, command: bytes, error: CommandError, cluster_version: int) -> bool:
         """Whether `error` shows that the leader had a command which this program lacks, so that it is no result."""

@@ -116,6 +116,8 @@ class SharedSettings(msgspec.Struct, array_like=True, frozen=True, gc=False):
     idempotency_ttl: float = 0.0
     max_idempotency_keys: Number = 0
     """0 from a node of 1.0, which has neither of these two settings."""
+    cluster_version: Number = 0
+    """The newest one that the node supports, which is no setting; 0 from a node of 1.0 or 1.1."""
 
 
 class Admission(msgspec.Struct, array_like=True, frozen=True, kw_only=True, gc=False):

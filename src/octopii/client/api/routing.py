@@ -1,6 +1,7 @@
 """Sends each typed call to the class that it names. `typed/classes.py` has the rules.
 
 A node knows its own classes. A client reads them from the node's status, at the first typed call on a connection.
+The prefix of a call also has the numbering of the caller's types, if there is one; see `typed/call_marks.py`.
 """
 
 import json
@@ -13,6 +14,7 @@ from octopii.client.api.batcher import Command, deliver_results
 from octopii.client.api.calls import Operation, Unrouted
 from octopii.errors import ConfigError, NoLeader, OctopiiError, OutcomeUnknown
 from octopii.typed import Method
+from octopii.typed.call_marks import checked_head
 from octopii.wire.requests import StatusReply, StatusRequest
 
 WAIT_STEP_SECONDS = 0.05
@@ -48,9 +50,11 @@ class Router:
         prefixes, classes = self.prefixes, self.classes  # in this order: after `reset`, no old prefix is remembered
         key = method.owner, method.name, method.prefix
         if classes is not None and key not in prefixes:
-            from octopii.typed.classes import find_prefix  # only programs with typed calls load it
+            from octopii.typed.classes import find_prefix  # only programs with typed calls load these
+            from octopii.typed.evolution.numbering import Numbering
 
-            prefixes[key] = find_prefix(method, classes).encode()
+            head = checked_head(Numbering(method).encoded) if classes and method.owner is not None else b""
+            prefixes[key] = head + find_prefix(method, classes).encode()
         return prefixes.get(key)
 
 

@@ -23,9 +23,30 @@ from octopii.client.core.pins import Pin, PinnedQuery
 from octopii.client.core.session import PendingSend, too_large, too_new
 from octopii.client.core.subscriptions import ACKNOWLEDGE_BYTES, OutageWarning, PendingSubscription, PendingWatch
 from octopii.errors import RefusedError
+from octopii.typed.call_marks import plain_calls
+from octopii.version import CALLER_CHECKS_VERSION
 from octopii.wire.handshake import SharedSettings
-from octopii.wire.requests import Failure, LeaderHint, ProposeReply, QueryReply, Reply, Request, SubscriptionEnded
-from octopii.wire.subscriptions import AcknowledgeEvents, Event, MemberAddresses, SubscriptionsAlive, Unsubscribe
+from octopii.wire.requests import (
+    Failure,
+    LeaderHint,
+    Propose,
+    ProposeConditional,
+    ProposeMinVersion,
+    ProposeReply,
+    Query,
+    QueryReply,
+    Reply,
+    Request,
+    SubscriptionEnded,
+)
+from octopii.wire.subscriptions import (
+    AcknowledgeEvents,
+    Event,
+    MemberAddresses,
+    Observe,
+    SubscriptionsAlive,
+    Unsubscribe,
+)
 
 _Pushed: TypeAlias = LeaderHint | Event | SubscriptionEnded | MemberAddresses | SubscriptionsAlive
 _Results: TypeAlias = ProposeReply | QueryReply
@@ -42,6 +63,16 @@ class SendRequests(msgspec.Struct, frozen=True, gc=False):
 
     address: str
     requests: list[Request]
+
+
+def _with_plain_calls(request: Request) -> Request:
+    """Return a request for a node of 1.0 or 1.1, which does not check the types of callers."""
+    replace = msgspec.structs.replace
+    if isinstance(request, Propose | ProposeMinVersion | ProposeConditional):
+        return replace(request, batch=replace(request.batch, commands=plain_calls(request.batch.commands)))
+    if isinstance(request, Query):
+        return replace(request, commands=plain_calls(request.commands))
+    return replace(request, query=plain_calls([request.query])[0]) if isinstance(request, Observe) else request
 
 
 class InflightRequests:
@@ -166,6 +197,9 @@ class InflightRequests:
         self._outstanding[pending.request_id] = pending
         if self._silence_timeout != math.inf and pending.is_idempotent:  # others, such as a snapshot, may take any time
             self._silent_since.setdefault(address, now)
+        settings = self._settings.get(address)
+        if settings is not None and settings.cluster_version < CALLER_CHECKS_VERSION:
+            return _with_plain_calls(pending.request())
         return pending.request()
 
     def send_without_reply(self, request: Request) -> None:

@@ -18,7 +18,7 @@ from typing import Final
 import msgspec
 
 from octopii.errors import CommandError
-from octopii.program import is_local_error
+from octopii.program import MARK_BYTES, REFUSED, is_local_error
 from octopii.raft import Entry
 from octopii.replica.apply.command_jobs import CommandJobs
 from octopii.replica.apply.conditions import check_conditions, keep_result
@@ -172,12 +172,14 @@ class CommandRunner:
         append, at, timer = results.append, state.driver.enter_command, self._timer
         slow, room, running = self._slow_seconds, MAX_BATCH_RESULT_BYTES, self._running
         began = before = timer()
-        enqueued = self.outbox.calls
+        enqueued, is_typed = self.outbox.calls, state.program.callers is not None
         for command in commands:
             at(position)
             running.command = command
             position += 1
             try:
+                if is_typed and command[:MARK_BYTES] == REFUSED and (logged := state.program.refusal(command)):
+                    raise logged
                 result = apply(command)
                 if type(result) is not bytes:
                     result = require_bytes(result)

@@ -57,8 +57,8 @@ def _check_key(
 def keep_result(
     batch: BatchWithConditions, table: IdempotencyTable, now_ns: int, program: RunningProgram, result: CommandResult
 ) -> None:
-    """Record the key of a batch that has run."""
-    if (key := batch.key) is not None:
+    """Record the key of a batch that has run. A call that the leader has refused leaves its key unused."""
+    if (key := batch.key) is not None and (type(result) is bytes or program.refusal(batch.commands[0]) is None):
         is_rejection = type(result) is not bytes
         kept = _encode((result, b"" if is_rejection else program.result_shape(batch.commands[0])))
         table.add(KeyRecord(now_ns + key.ttl_ns, key.id, key.command_hash, key.request_hash, is_rejection, kept))

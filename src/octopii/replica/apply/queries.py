@@ -5,6 +5,7 @@ from collections.abc import Callable
 
 from octopii.background import BackgroundQuery, BeginQuery, begin_query
 from octopii.errors import CommandError, FutureRevision, QueryNotSupported, RevisionCompacted
+from octopii.program import CHECKED, MARK_BYTES
 from octopii.replica.apply.results import command_error_result, require_bytes
 from octopii.replica.apply.running_call import RunningCall
 from octopii.replica.apply.state import ReplicatedState
@@ -49,13 +50,16 @@ class QueryRunner:
         if work.token and query == self._whole_query:  # an observed query stays on this thread
             query = self._begin_query
         total, running, background = 0, self._running, None
-        running.queries = work, results
+        running.queries, callers = (work, results), state.program.callers
         for command in work.commands:
             if total > self.max_bytes:
                 break
             try:
                 try:
-                    result = query(command)
+                    if callers is not None and command[:MARK_BYTES] == CHECKED:
+                        result = query(callers.open_call(command))
+                    else:
+                        result = query(command)
                 finally:
                     if running.interruption is not None:
                         raise running.interruption

@@ -18,11 +18,13 @@ class CallGroup:
 
     def __init__(self, core: Core) -> None:
         node, numbers, program = core.node, core.request_numbers, core.node.directory.program
-        guard = program.command_guard(lambda: self.upgrades.active_version)
+        guard = program.command_guard(
+            lambda: self.upgrades.active_version, lambda: self.cluster_upgrades.active_version
+        )
         self.proposals: Final = ProposalQueue(node, numbers, guard=guard)
         self.proposer: Final = EntryProposer(node, self.proposals, core.writer, core.pipeline, core.replicated_clock)
         self.upgrades: UpgradeCoordinator = UpgradeCoordinator(node, self.proposals, program.command_version)
-        self.cluster_upgrades: Final = ClusterUpgrades(node, self.proposals)
+        self.cluster_upgrades: ClusterUpgrades = ClusterUpgrades(node, self.proposals)
         self.conditional: Final = ConditionalProposals(node, self.upgrades, self.cluster_upgrades)
         self.queries: Final = QueryQueue(node, core.pipeline, numbers)
         self.subscriptions: Final = Subscriptions(node, core.health, core.pipeline, numbers)

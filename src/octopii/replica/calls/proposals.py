@@ -21,6 +21,7 @@ import msgspec
 
 from octopii.config import Config
 from octopii.errors import NotApplied, OctopiiError, Overloaded, TooLarge
+from octopii.program import plain_calls
 from octopii.raft import ProposalDropped
 from octopii.replica.apply.sessions import BatchVerdict
 from octopii.replica.apply.work import ApplyResult, BatchResult, OpenedSession
@@ -29,6 +30,7 @@ from octopii.replica.core.apply_pipeline import ApplyPipeline, ProposedEntry
 from octopii.replica.core.local_node import LocalNode
 from octopii.replica.core.replicated_clock import ReplicatedClock
 from octopii.replica.core.writer import ReadyWriter
+from octopii.version import CALLER_CHECKS_VERSION
 from octopii.wire.entries import (
     ActivateClusterVersion,
     BatchWithConditions,
@@ -401,6 +403,9 @@ class ProposalQueue:
             self._waiting[key].forward = number
         if keys:
             self._forwards[number] = PendingForward(leader, keys)
+        settings = self._node.leadership.settings
+        if settings is not None and settings.cluster_version < CALLER_CHECKS_VERSION and self._guard is not None:
+            items = [_guarded(item, plain_calls) if isinstance(item, CommandBatch) else item for item in items]
         self._node.outbox.send(leader, ForwardedProposals(number, items))
 
     def handle_forwarded(self, peer: int, message: ForwardedProposals) -> None:

@@ -74,9 +74,12 @@ class ConnectedProcesses:
         return {peer: process.incarnation for peer, process in self._processes.items() if process.heard >= oldest}
 
 
-def shared_settings(config: Config) -> SharedSettings:
+_SETTINGS: Final = tuple(name for name in SharedSettings.__struct_fields__ if name != "cluster_version")
+
+
+def shared_settings(config: Config, cluster_version: int) -> SharedSettings:
     """Return the settings that all members should share."""
-    return SharedSettings(*(getattr(config, name) for name in SharedSettings.__struct_fields__))
+    return SharedSettings(**{name: getattr(config, name) for name in _SETTINGS}, cluster_version=cluster_version)
 
 
 class Peers:
@@ -88,7 +91,7 @@ class Peers:
         self.processes: Final = ConnectedProcesses(silence=node.config.election_timeout)
         self.hellos: dict[int, Hello] = {}
         """What each node has said about itself; the newest one is the last."""
-        self._settings = shared_settings(node.config)
+        self._settings = shared_settings(node.config, node.directory.program.cluster_version)
         self._moved: dict[int, str] = {}  # addresses of members, as other members have last told them
         self._sources: dict[int, str] = {}  # the hosts that nodes with a wildcard address have dialled from
         self._refusals: dict[int, tuple[str, float]] = {}  # the text, and when the handshake has failed
@@ -269,7 +272,7 @@ class Peers:
             theirs, own = self.other_settings(peer), self._settings
             if theirs is None:
                 continue
-            names = [name for name in SharedSettings.__struct_fields__ if getattr(theirs, name) != getattr(own, name)]
+            names = [name for name in _SETTINGS if getattr(theirs, name) != getattr(own, name)]
             if not theirs.max_idempotency_keys:  # release 1.0
                 names = [name for name in names if "idempotency" not in name]
             if not names:

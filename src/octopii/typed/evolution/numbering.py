@@ -1,0 +1,123 @@
+"""Numberings: the part of a method's types that another program can misread without any error.
+
+An enum is encoded as its value, and a `NamedTuple` or an `array_like` struct as positions. A numbering has a short hash
+of each name and of its value or position, and the ways that lead to them from the parameters and the result. Names of
+classes and parameters are no part of it, because they may change.
+
+Two numberings conflict only if each has a pair that the other lacks. So a program that has only added members or
+fields never conflicts with an earlier one, whatever the hashes are.
+"""
+
+from collections.abc import Iterator
+from typing import Any, Final, NamedTuple
+
+import msgspec
+from xxhash import xxh32_digest, xxh32_intdigest
+
+from octopii.typed.evolution.shapes import Shape, ShapeNode, shape_from_type
+from octopii.typed.method import Method
+
+_HASH_BYTES: Final = 2
+_PAIR_BYTES: Final = 2 * _HASH_BYTES
+
+_decode = msgspec.msgpack.Decoder(list[tuple[bytes, dict[int, int]]]).decode
+
+
+class _Node(NamedTuple):
+    """An enum or a record. `pairs` has names and values by their hashes, and `ways` the nodes within it."""
+
+    type: ShapeNode
+    pairs: dict[bytes, tuple[str, Any]]
+    ways: dict[int, int]
+
+
+class Numbering:
+    """The numbering of one method. `encoded` is empty if nothing in its types can be misread."""
+
+    def __init__(self, method: Method[..., Any]) -> None:
+        try:
+            parameters = tuple[*method.parameters.values()] if method.parameters else None  # type: ignore[misc]
+            shape = shape_from_type(tuple[parameters, method.result_type])  # type: ignore[name-defined, valid-type]
+        except TypeError:  # a call of the method reports it
+            shape = [ShapeNode("None")]
+        self._nodes = _nodes(shape)
+        described = [(b"".join(node.pairs), node.ways) for node in self._nodes]
+        self.encoded: Final = msgspec.msgpack.encode(described) if described else b""
+
+    def conflicts(self, other: bytes) -> list[str]:
+        """Return what a caller with the encoded numbering `other` means differently, as sentences."""
+        found: dict[str, None] = {}
+        try:
+            nodes = _decode(other)
+            pending = [(0, 0)] if self._nodes else []
+            seen = set(pending)
+            for own, at in pending:  # it grows
+                node, (pairs, ways) = self._nodes[own], nodes[at]
+                found |= dict.fromkeys(_conflicts(node, pairs))
+                further = [(inner, ways[way]) for way, inner in node.ways.items() if way in ways]
+                pending += [each for each in dict.fromkeys(further) if each not in seen]
+                seen.update(further)
+        except (msgspec.DecodeError, IndexError):
+            return ["the description of the caller's types is corrupt"]
+        return list(found)
+
+
+def _nodes(shape: Shape) -> list[_Node]:
+    """Return the root and the enums and records that have pairs or lead to some; nothing if none has."""
+    places = [0, *(at for at, node in enumerate(shape) if node.kind in ("enum", "flag", "record"))]
+    pairs = {at: _pairs(shape[at]) for at in places}
+    ways = {at: dict(_ways(shape, at, "")) for at in places}
+    kept = {at for at in places if pairs[at]}
+    while more := {at for at in places if at not in kept and not kept.isdisjoint(ways[at].values())}:
+        kept |= more
+    numbers = {at: number for number, at in enumerate(sorted(kept))}
+    return [
+        _Node(shape[at], pairs[at], {way: numbers[inner] for way, inner in ways[at].items() if inner in kept})
+        for at in numbers
+    ]
+
+
+def _pairs(node: ShapeNode) -> dict[bytes, tuple[str, Any]]:
+    if node.is_array:  # a field that keeps its name or its key is the same one
+        pairs = [(name, place) for place, field in enumerate(node.fields) for name in (field.key, field.name)]
+    else:  # a value that spells its name cannot be misread
+        pairs = [(name, value) for name, value in node.members.items() if str(value).lower() != name.lower()]
+    return {_hash(name) + _hash(repr(value)): (name, value) for name, value in pairs}
+
+
+def _hash(text: str) -> bytes:
+    return xxh32_digest(text.encode(errors="surrogatepass"))[:_HASH_BYTES]
+
+
+def _ways(shape: Shape, at: int, way: str) -> Iterator[tuple[int, int]]:
+    """Yield the next enums and records within a node, each after a hash of where its values are in the encoding."""
+    node = shape[at]
+    steps = [(str(place) if node.is_array else field.key, field.node) for place, field in enumerate(node.fields)]
+    steps += [(str(place) if node.kind in ("tuple", "dict") else "", item) for place, item in enumerate(node.items)]
+    for step, inner in steps:
+        here, found = way if node.kind == "union" else f"{way}/{step}", shape[inner]
+        if found.kind == "record":
+            yield xxh32_intdigest(f"{here} {'array' if found.is_array else 'map'} {found.tag}".encode()), inner
+        elif found.members:
+            yield xxh32_intdigest(f"{here} {'text' if _is_text(found) else 'number'}".encode()), inner
+        else:
+            yield from _ways(shape, inner, here)
+
+
+def _is_text(node: ShapeNode) -> bool:
+    return any(isinstance(value, str) for value in node.members.values())
+
+
+def _conflicts(node: _Node, described: bytes) -> Iterator[str]:
+    theirs = {described[at : at + _PAIR_BYTES] for at in range(0, len(described), _PAIR_BYTES)}
+    other, shared = theirs - node.pairs.keys(), theirs & node.pairs.keys()
+    names = {pair[:_HASH_BYTES] for pair in other}
+    # A value that both know under one name has only got an alias. Text shows that a member was only renamed.
+    values = {pair[_HASH_BYTES:] for pair in other} - {pair[_HASH_BYTES:] for pair in shared}
+    place, part = ("position", "field") if node.type.is_array else ("value", "member")
+    for pair, (name, value) in node.pairs.items():
+        label = f"{node.type.name}.{name} has the {place} {value!r}"
+        if pair not in shared and pair[:_HASH_BYTES] in names:
+            yield f"{label}, but another one for the caller"
+        elif pair[_HASH_BYTES:] in values and not _is_text(node.type):
+            yield f"{label}, which is another {part} for the caller"

@@ -1,0 +1,84 @@
+"""The leader checks the types of callers, and nodes of earlier releases get only what they know."""
+
+import pytest
+
+from octopii.typed.call_marks import checked_head
+from octopii.typed.evolution.numbering import Numbering
+from octopii.wire.entries import CommandBatch, CommandErrorResult
+from octopii.wire.requests import OpenSessionRequest, Propose
+from tests.replica.deploys import deploy, halted, running
+from tests.typed.accounts import OLD, RENUMBERED, closed
+
+
+def checked(method, *arguments):
+    return checked_head(Numbering(method).encoded) + method.encode(*arguments)
+
+
+def started(*programs, cluster_version=3):
+    cluster = running(*programs, cluster_version=cluster_version)
+    cluster.wait_for_leader()
+    cluster.world.run(2.0)
+    return cluster
+
+
+def open_session(cluster):
+    return cluster.reply(cluster.leader, OpenSessionRequest(request_id=1, nonce=bytes(16), ttl_ns=0)).session
+
+
+def propose(cluster, node, session, sequence, *commands):
+    batch = CommandBatch(session=session, base_sequence=sequence, acked=1, commands=list(commands))
+    return cluster.reply(node, Propose(1, batch)).results
+
+
+def states(cluster):
+    cluster.world.run(1.0)
+    assert not halted(cluster)
+    return [dict(node.applier.state_machine.accounts) for node in cluster.nodes.values()]
+
+
+def test_the_leader_refuses_one_call_of_a_forwarded_batch():
+    """The others run, and a node that applies the log again refuses the same one."""
+    cluster = started(RENUMBERED, RENUMBERED, RENUMBERED)
+    follower = cluster.followers[0]
+    calls = [checked(cls.put, name, closed(cls)) for cls, name in ((OLD, "ann"), (RENUMBERED, "bob"))]
+    refused, _ = propose(cluster, follower, open_session(cluster), 1, *calls)
+    assert isinstance(refused, CommandErrorResult)
+    assert "put was not run" in refused.text
+    follower.kill()
+    deploy(cluster, follower.id, RENUMBERED, cluster_version=3)
+    assert states(cluster) == [{"bob": "CLOSED"}] * 3
+
+
+def test_a_retry_after_a_deploy_gets_the_first_result():
+    """The earlier program has run the call, so its result has the caller's types. Only new calls are refused."""
+    cluster = started(OLD)
+    session, call = open_session(cluster), checked(OLD.close, "ann")
+    first = propose(cluster, cluster.leader, session, 1, call)
+    deploy(cluster, 1, RENUMBERED, cluster_version=3)
+    assert propose(cluster, cluster.leader, session, 1, call) == first == [b"\x02"]
+    assert "close was not run" in propose(cluster, cluster.leader, session, 2, call)[0].text
+
+
+def test_an_earlier_cluster_version_logs_no_refusal():
+    """A member of 1.1 could not apply it."""
+    cluster = started(RENUMBERED, cluster_version=2)
+    propose(cluster, cluster.leader, open_session(cluster), 1, checked(OLD.put, "ann", closed(OLD)))
+    assert states(cluster) == [{"ann": "FROZEN"}]
+
+
+@pytest.mark.parametrize("through_follower", [False, True])
+def test_a_node_of_an_earlier_release_gets_plain_calls(through_follower):
+    """Clients and followers leave the numbering out."""
+    cluster = started(OLD, OLD, OLD, cluster_version=2)
+    leader, follower = cluster.leader, cluster.followers[0]
+    deploy(cluster, follower.id, OLD, cluster_version=3)
+    leader.replica.calls.proposals._guard = leader.applier.queries._state.program.callers = None  # as in 1.1
+    call = checked(OLD.put, "ann", closed(OLD))
+    if through_follower:
+        propose(cluster, follower, open_session(cluster), 1, call)
+    else:
+        client = cluster.client(at=leader.id)
+        cluster.wait(client.propose(call))
+        cluster.wait(asked := client.query(command=checked(OLD.get, "ann")))
+        assert asked.result == [b"\x02"]
+    assert states(cluster) == [{"ann": "CLOSED"}] * 3
