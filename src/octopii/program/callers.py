@@ -1,14 +1,17 @@
 """Refuses the calls of callers whose types this program would misread, or that would misread its results."""
 
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Final
+
+import msgspec
 
 from octopii.errors import CommandError
 from octopii.state_machine import StateMachine
 from octopii.typed import typed_methods
-from octopii.typed.call_marks import CHECKED, MARK_BYTES, REFUSED, plain_calls, split_checked
-from octopii.typed.commands import called_name, split_prefix
+from octopii.typed.call_marks import CHECKED, REFUSED, plain_calls, split_checked
+from octopii.typed.commands import called_name, decode_call, split_prefix
+from octopii.typed.evolution.defaults import FactoryFields
 from octopii.typed.evolution.numbering import Numbering
 from octopii.typed.evolution.shape_changes import changes_text
 from octopii.version import CALLER_CHECKS_VERSION
@@ -16,18 +19,27 @@ from octopii.version import CALLER_CHECKS_VERSION
 MAX_REMEMBERED_NUMBERINGS = 1024
 """Numberings of callers that are not compared again: one for each method in each version of a caller."""
 
+_REMEDY: Final = "Give the caller the types of the program that the cluster runs"
+
 
 class CallerChecks:
     """Compares the numbering in a call with that of the method. It calls nothing of the state machine."""
 
-    def __init__(self, state_machine: StateMachine) -> None:
+    def __init__(self, state_machine: StateMachine, factory_fields: Mapping[str, FactoryFields]) -> None:
+        """`factory_fields` has, by command, the fields that `guard` requires unless their default is constant."""
         self._methods = typed_methods(state_machine)
+        self._factory_fields = factory_fields
+        methods = (self._methods[name] for name in factory_fields)
+        self._heads = (
+            CHECKED,
+            *(one.prefix.encode() + msgspec.msgpack.encode((one.name, None))[:-1] for one in methods),
+        )
         self._conflict: Final = functools.lru_cache(MAX_REMEMBERED_NUMBERINGS)(self._find_conflict)
 
     def guard(self, commands: list[bytes], cluster_version: Callable[[], int]) -> list[bytes]:
         """Return the commands as a leader logs them: each is a plain call, or a refused one."""
         for command in commands:
-            if command[:MARK_BYTES] == CHECKED:
+            if command.startswith(self._heads):
                 break
         else:
             return commands
@@ -37,9 +49,21 @@ class CallerChecks:
 
     def _guarded(self, command: bytes) -> bytes:
         try:
-            return self.open_call(command)
+            plain = self.open_call(command)
+            if self._factory_fields:
+                self._require_fields(plain)
         except CommandError as error:
             return REFUSED + str(error).encode(errors="replace")
+        return plain
+
+    def _require_fields(self, command: bytes) -> None:
+        prefix, call = split_prefix(command)
+        try:
+            name, arguments = decode_call(call)
+        except (msgspec.DecodeError, RecursionError, UnicodeDecodeError):
+            return
+        if (fields := self._factory_fields.get(prefix + name)) and (lacking := fields.find_lacking(arguments)):
+            raise CommandError(f"{prefix}{name} was not run, because the call {lacking}. {_REMEDY}")
 
     def open_call(self, command: bytes) -> bytes:
         """Return a call without its numbering. Raises `CommandError` if that conflicts with the method's."""
@@ -57,5 +81,5 @@ class CallerChecks:
             return ""
         return (
             f"{name} was not run, because the caller's types differ from the cluster's, and values would be misread: "
-            f"{changes_text(conflicts)}. Give the caller the types of the program that the cluster runs"
+            f"{changes_text(conflicts)}. {_REMEDY}"
         )

@@ -69,6 +69,7 @@ def describe_program(state_machine: StateMachine, *, renamed_from: str = "") -> 
     """Describe a state machine for its replica."""
     classes = describe_classes(state_machine, renamed_from=renamed_from)
     libraries = {getattr(type(unwrap(part)), "octopii_library", "") for _, part in find_parts(state_machine)}
+    shapes = CommandShapes(state_machine) if classes else None
     return Program(
         name=type(unwrap(state_machine)).__name__,
         command_version=state_machine.command_version,
@@ -79,6 +80,6 @@ def describe_program(state_machine: StateMachine, *, renamed_from: str = "") -> 
         transactional=TransactionalClasses(state_machine).declared,
         code=code_hash(state_machine),
         runtime=(f"py{sys.version_info.major}.{sys.version_info.minor}", *sorted(libraries - {""})),
-        shapes=CommandShapes(state_machine) if classes else None,
-        callers=CallerChecks(state_machine) if classes else None,
+        shapes=shapes,
+        callers=None if shapes is None else CallerChecks(state_machine, shapes.factory_fields),
     )

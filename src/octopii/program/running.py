@@ -29,7 +29,7 @@ class RunningProgram:
         self._state_machine = state_machine
         self._commands, self._methods = command_table(state_machine), typed_methods(state_machine)
         self.transactional: Final = TransactionalClasses(state_machine)
-        self.callers: Final = CallerChecks(state_machine) if describe_classes(state_machine) else None
+        self.callers: Final = CallerChecks(state_machine, {}) if describe_classes(state_machine) else None
 
     def refusal(self, command: bytes) -> CommandError | None:
         """Return the error that the leader has logged in the place of a call; None for any other command."""

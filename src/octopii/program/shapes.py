@@ -3,6 +3,7 @@
 import contextlib
 import functools
 from collections.abc import Mapping
+from types import GenericAlias
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -11,8 +12,9 @@ from octopii.state_machine import StateMachine
 from octopii.typed import Method, typed_methods
 from octopii.typed.commands import decode_call, split_prefix
 from octopii.typed.evolution import plain
+from octopii.typed.evolution.defaults import FactoryFields
 from octopii.typed.evolution.shape_changes import changes_text, harmful_changes
-from octopii.typed.evolution.shapes import Shape, decode_shape, encode_shape, shape_from_parameters
+from octopii.typed.evolution.shapes import Shape, decode_shape, encode_shape, shape_from_parameters, shape_with_records
 from octopii.typed.machine import TypedStateMachine
 from octopii.typed.parts import routed_parts
 
@@ -48,6 +50,9 @@ class CommandShapes:
                 if not method.is_query:
                     parameters[name], self._methods[name] = method.parameters, method
         shapes = {name: encode_shape(shape_from_parameters(types)) for name, types in parameters.items()}
+        factories = {name: _factory_fields(types) for name, types in parameters.items()}
+        self.factory_fields: Final = {name: fields for name, fields in factories.items() if fields}
+        """For the commands that have some: the fields within their parameters whose default factory may vary."""
         # The commands of these parts are their own business, whatever they look like.
         self._untyped = tuple(
             prefix
@@ -82,6 +87,9 @@ class CommandShapes:
         if prefix + name not in changes:
             return None
         found = changes[prefix + name]
+        if found is None and (fields := self.factory_fields.get(prefix + name)):
+            lacking = fields.find_lacking(arguments)
+            found = Incompatibility(f", which {lacking}", may_be_older=False) if lacking else None
         if found is None and not self._methods[prefix + name].accepts(arguments):
             found = Incompatibility(", whose arguments do not match its parameters now", may_be_older=False)
         part = f"in part {prefix[:-1]!r}, " if prefix else ""
@@ -100,6 +108,10 @@ class CommandShapes:
         except ValueError:
             return False
         return True
+
+
+def _factory_fields(parameters: Mapping[str, Any]) -> FactoryFields:
+    return FactoryFields(*shape_with_records(GenericAlias(tuple, tuple(parameters.values()))))
 
 
 @functools.lru_cache

@@ -32,7 +32,7 @@ from octopii.typed.encoding.layouts import MAX_CACHED_LAYOUTS
 from octopii.typed.fields.declarations import StateField, state_fields
 from octopii.typed.fields.values import DeclaredType, fingerprint
 from octopii.typed.method import Method
-from octopii.typed.migrations import find_migrations, migrate_snapshot, require_same_meaning
+from octopii.typed.migrations import find_migrations, migrate_snapshot, require_same_meaning, with_equal_defaults
 from octopii.typed.parts import routed_parts
 from octopii.typed.snapshot import (
     FORMAT_NAME,
@@ -264,8 +264,9 @@ class TypedStateMachine(StateMachine, metaclass=_Checked):
 
     def restore(self, data: memoryview) -> None:
         """Replace all declared fields. Raises `ValueError`, and changes nothing, if the snapshot does not match."""
-        require_same_meaning(self, declared_types(type(self)), data)
-        _load(self, read_typed_blocks(data))
+        types = declared_types(type(self))
+        require_same_meaning(self, types, data)
+        _load(self, with_equal_defaults(read_typed_blocks(data), types))
 
     def migrate(self, version: int, data: memoryview) -> Buffer:
         """Convert a snapshot of an earlier version with the methods that have `@migrates`. Raises `ValueError`."""

@@ -5,7 +5,7 @@ one, and `migrate_snapshot` runs these conversions.
 """
 
 import inspect
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import islice
 from typing import Any, NamedTuple, TypeVar
 
@@ -15,11 +15,12 @@ from octopii.snapshot_format import MAX_BLOCK_ITEMS, write_blocks
 from octopii.state_machine import StateMachine
 from octopii.typed.encoding.codec import Codec
 from octopii.typed.encoding.stored_types import encode
+from octopii.typed.evolution.defaults import FactoryFields
 from octopii.typed.evolution.plain import UNKNOWN, decode_plain, stored_from_plain
 from octopii.typed.evolution.shape_changes import changes_text, harmful_changes
 from octopii.typed.evolution.shapes import Shape, decode_shape, shape_from_type
 from octopii.typed.fields.values import DeclaredType
-from octopii.typed.snapshot import FORMAT_NAME, SnapshotBlock, read_typed_blocks
+from octopii.typed.snapshot import FORMAT_NAME, ShapedBlock, SnapshotBlock, read_typed_blocks
 
 State = dict[str, Any]
 """The fields of a state as plain values."""
@@ -99,6 +100,22 @@ def require_same_meaning(state_machine: StateMachine, types: Mapping[str, Declar
             f"If it is older, start the later program; if you meant the change, {remedy}"
         )
     raise ValueError(f"the types of {name} have changed since this snapshot: {text}. Undo that, or {remedy}")
+
+
+def with_equal_defaults(blocks: Iterable[ShapedBlock], types: Mapping[str, DeclaredType]) -> Iterator[ShapedBlock]:
+    """Yield the blocks. Raises `ValueError` if a record in them would get a default that differs between nodes."""
+    factories: dict[str, FactoryFields | None] = {}
+    for block in blocks:
+        if block.field not in factories:
+            own = types[block.field]
+            is_same = block.shape == own.shape
+            factories[block.field] = None if is_same else FactoryFields(decode_shape(own.shape), own.records)
+        if (fields := factories[block.field]) and (lacking := fields.find_lacking(block.payload, len(block.path))):
+            raise ValueError(
+                f"the snapshot's field {block.field!r} {lacking}. Give it a constant default, or raise "
+                "snapshot_version and set it in a method with @migrates"
+            )
+        yield block
 
 
 # --- converting -------------------------------------------------------------------------------------------------------

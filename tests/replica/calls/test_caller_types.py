@@ -8,6 +8,7 @@ from octopii.wire.entries import CommandBatch, CommandErrorResult
 from octopii.wire.requests import OpenSessionRequest, Propose
 from tests.replica.deploys import deploy, halted, running
 from tests.typed.accounts import OLD, RENUMBERED, closed
+from tests.typed.edits import edited, load
 
 
 def checked(method, *arguments):
@@ -57,6 +58,30 @@ def test_a_retry_after_a_deploy_gets_the_first_result():
     deploy(cluster, 1, RENUMBERED, cluster_version=3)
     assert propose(cluster, cluster.leader, session, 1, call) == first == [b"\x02"]
     assert "close was not run" in propose(cluster, cluster.leader, session, 2, call)[0].text
+
+
+def test_a_call_that_lacks_a_field_with_a_varying_factory_is_refused():
+    """Each member would store another value. A caller that knows the field has filled it in."""
+    source = """
+@dataclass
+class Account:
+    name: str
+    pass
+class App(TypedStateMachine):
+    accounts: dict[str, Account]
+    @command
+    def add(self, n: int, accounts: list[Account]) -> None:
+        self.accounts.update({each.name: each for each in accounts})
+"""
+    old, new = load(source), load(edited(source, "pass", "id: UUID = field(default_factory=__import__('uuid').uuid4)"))
+    cluster = started(new, new, new)
+    account = new.add.parameters["accounts"].__args__[0]
+    calls = old.add.encode(1, [{"name": "ann"}]), new.add.encode(1, [account("bob")]), b"\x92\xa3add\x92\x01\x02"
+    refused, _, invalid = propose(cluster, cluster.followers[0], open_session(cluster), 1, *calls)
+    assert "add was not run, because the call has no value for Account.id" in refused.text
+    assert "do not match" in invalid.text
+    first, *others = states(cluster)
+    assert (list(first), others) == (["bob"], [first] * 2)
 
 
 def test_an_earlier_cluster_version_logs_no_refusal():

@@ -155,6 +155,14 @@ def test_a_program_that_cannot_restore_the_snapshot_is_not_recorded():
     assert cluster.nodes[1].applier.state_machine.total == 10
 
 
+def test_a_logged_call_must_not_lack_a_field_with_a_varying_factory():
+    """Each start would give it another value."""
+    cluster = running(first := program())
+    add(cluster, first)
+    later = program("] = 0", "] = 0; id: UUID = field(default_factory=__import__('uuid').uuid4)")
+    assert "command 'add', which has no value for Account.id, whose default factory" in refusal(cluster, later)
+
+
 def test_a_real_node_starts_once_the_state_is_migrated(tmp_path):
     """Its refusal has the change and the remedy. Afterwards, the earlier program is the one that is refused."""
 

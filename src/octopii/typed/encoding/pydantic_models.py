@@ -12,7 +12,6 @@ Decoding checks types and constraints, but runs no code of the user. Validators,
 """
 
 import dataclasses
-import functools
 import typing
 from collections import Counter, OrderedDict, deque
 from copy import deepcopy
@@ -23,12 +22,12 @@ from msgspec import UNSET
 
 from octopii.typed.encoding.hints import class_hints
 from octopii.typed.encoding.pydantic_fields import UNTYPED, field_hint
-from octopii.typed.encoding.records import Dataclass, Record
+from octopii.typed.encoding.records import Constant, Dataclass, Record
 from octopii.typed.encoding.sorted_sets import SortedSet
 
 # ruff: noqa: D102
 
-_CONSTANT_FACTORIES = (list, dict, set, frozenset, tuple, deque, Counter, OrderedDict, str, bytes, int, float, bool)
+CONSTANT_FACTORIES = (list, dict, set, frozenset, tuple, deque, Counter, OrderedDict, str, bytes, int, float, bool)
 
 # The names of "$unset" and "$extra" in a stand-in. No field or private attribute of a model can have them.
 _UNSET_FIELDS, _EXTRA_FIELDS = "__unset__", "__extra__"
@@ -158,12 +157,19 @@ def _default(cls: Any, name: str, field: Any) -> Any:
     factory = field.default_factory
     if factory is None:
         return deepcopy(field.default)
-    if (typing.get_origin(factory) or factory) in _CONSTANT_FACTORIES:
+    if (typing.get_origin(factory) or factory) in CONSTANT_FACTORIES:
         return factory()
     raise ValueError(
         f"the data has no {cls.__name__}.{name}, and its default factory could give each node another value; "
         "give the field a constant default"
     )
+
+
+class _FieldDefault(Constant, frozen=True):
+    """`_default` with these arguments, which raises unless it is constant."""
+
+    def __call__(self) -> Any:
+        return _default(*self.value)
 
 
 def resolve_field_defaults(record: Dataclass) -> None:
@@ -174,4 +180,4 @@ def resolve_field_defaults(record: Dataclass) -> None:
         if isinstance(field.default, FieldInfo):
             del record.defaults[field.name]
             if _has_default(field.default):
-                record.defaults[field.name] = functools.partial(_default, record.cls, field.name, field.default)
+                record.defaults[field.name] = _FieldDefault((record.cls, field.name, field.default))

@@ -21,6 +21,15 @@ from octopii.typed.encoding.hints import class_hints
 # ruff: noqa: D102
 
 
+class Constant(msgspec.Struct, frozen=True):
+    """A plain default, in the form of a factory."""
+
+    value: Any
+
+    def __call__(self) -> Any:
+        return self.value
+
+
 class Record(ABC):
     """How the instances of one class are taken apart and put together. `hints` has the types of its fields."""
 
@@ -31,6 +40,10 @@ class Record(ABC):
     @abstractmethod
     def define_stand_in(self) -> Any:
         """Return a new stand-in class. Its fields get their types later, because these may refer to it."""
+
+    def default_factories(self) -> dict[str, Callable[[], Any]]:
+        """Return what gives the default, for each field that has one."""
+        return {}
 
     def read(self, value: Any) -> dict[str, Any] | None:
         """Return the fields of an instance, or None for a value of another class."""
@@ -62,6 +75,13 @@ class _Struct(Record):
             **{name: getattr(config, name) for name in ("tag", "tag_field", "array_like", "forbid_unknown_fields")},
         )
 
+    def default_factories(self) -> dict[str, Callable[[], Any]]:
+        return {
+            one.name: one.default_factory if callable(one.default_factory) else Constant(one.default)
+            for one in msgspec.structs.fields(self.cls)
+            if not one.required
+        }
+
     def replace(self, value: Any, name: str, field: Any) -> Any:
         msgspec.structs.force_setattr(value, name, field)
         return value
@@ -73,6 +93,9 @@ class Dataclass(Record):
     def __init__(self, cls: Any, hints: dict[str, Any], defaults: dict[str, Callable[[], Any]]) -> None:
         super().__init__(cls, hints)
         self.defaults = defaults
+
+    def default_factories(self) -> dict[str, Callable[[], Any]]:
+        return self.defaults
 
     def define_stand_in(self) -> Any:
         fields: list[Any] = [(name, Any, UNSET) if name in self.defaults else (name, Any) for name in self.hints]
@@ -142,12 +165,12 @@ def record_from_class(cls: Any, arguments: tuple[Any, ...] = ()) -> Record | Non
         return _NamedTuple(cls, hints(cls._fields))
     if dataclasses.is_dataclass(cls):
         fields, missing = dataclasses.fields(cls), dataclasses.MISSING
-        defaults: dict[str, Any] = {one.name: _constant(one.default) for one in fields if one.default is not missing}
+        defaults: dict[str, Any] = {one.name: Constant(one.default) for one in fields if one.default is not missing}
         defaults |= {one.name: one.default_factory for one in fields if one.default_factory is not missing}
         return Dataclass(cls, hints(one.name for one in fields), defaults)
     if hasattr(cls, "__attrs_attrs__"):
         optional = [one for one in cls.__attrs_attrs__ if repr(one.default) != "NOTHING"]
-        defaults = {one.name: getattr(one.default, "factory", _constant(one.default)) for one in optional}
+        defaults = {one.name: getattr(one.default, "factory", Constant(one.default)) for one in optional}
         return _Attrs(cls, hints(one.name for one in cls.__attrs_attrs__), defaults)
     return None
 
@@ -185,7 +208,3 @@ def default_filler(classes: list[Any]) -> Callable[[Any], Any] | None:
         return value
 
     return fill if any(defaults.values()) else None
-
-
-def _constant(value: Any) -> Callable[[], Any]:
-    return lambda: value

@@ -9,6 +9,7 @@ fields never conflicts with an earlier one, whatever the hashes are.
 """
 
 from collections.abc import Iterator
+from types import GenericAlias
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -36,8 +37,8 @@ class Numbering:
 
     def __init__(self, method: Method[..., Any]) -> None:
         try:
-            parameters = tuple[*method.parameters.values()] if method.parameters else None  # type: ignore[misc]
-            shape = shape_from_type(tuple[parameters, method.result_type])  # type: ignore[name-defined, valid-type]
+            parameters = GenericAlias(tuple, tuple(method.parameters.values()))
+            shape = shape_from_type(GenericAlias(tuple, (parameters, method.result_type)))
         except TypeError:  # a call of the method reports it
             shape = [ShapeNode("None")]
         self._nodes = _nodes(shape)

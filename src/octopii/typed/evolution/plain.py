@@ -67,21 +67,22 @@ class MemberName(str):
 def decode_plain(data: bytes | msgspec.Raw, shape: Shape, at: int = 0) -> Any:
     """Return the plain value of what is stored as node `at`. Raises `ValueError` if it does not match."""
     try:
-        return _plain(_decode_untyped(data), shape, at)
+        return _plain(decode_untyped(data), shape, at)
     except (TypeError, LookupError, AttributeError, msgspec.DecodeError) as error:
         raise ValueError(f"a stored value does not match its recorded type, {type_text(shape, at)}: {error}") from None
 
 
-def _decode_untyped(data: bytes | msgspec.Raw) -> Any:
+def decode_untyped(data: bytes | msgspec.Raw) -> Any:
+    """Return a stored value as MessagePack has it, even if it has records as keys."""
     try:
         return msgspec.msgpack.decode(data)
     except (TypeError, msgspec.DecodeError):  # somewhere in it, a key is a map; if not, this fails again
         raw = bytes(data)
     head = _MAP_HEAD_BYTES.get(raw[0])
     if head is None:
-        return [*map(_decode_untyped, _decode_array(raw))]
+        return [*map(decode_untyped, _decode_array(raw))]
     count = int.from_bytes(raw[1:head], "big") if head > 1 else raw[0] - 0x80
-    items = [*map(_decode_untyped, _decode_array(b"\xdd" + (2 * count).to_bytes(4, "big") + raw[head:]))]
+    items = [*map(decode_untyped, _decode_array(b"\xdd" + (2 * count).to_bytes(4, "big") + raw[head:]))]
     return dict(zip(map(_hashable, items[::2]), items[1::2]))
 
 
@@ -94,7 +95,7 @@ def _hashable(value: Any) -> Any:
 def _plain(value: Any, shape: Shape, at: int) -> Any:
     node = shape[at]
     if node.kind == "union":
-        members = [shape[each] for each in node.items if _is_stored_as(value, shape[each])]
+        members = [shape[each] for each in node.items if is_stored_as(value, shape[each])]
         node = next((each for each in members if each.kind == type(value).__name__), members[0] if members else node)
     kind = node.kind
     if value is None:  # msgspec lets it pass as the default of any type
@@ -124,7 +125,7 @@ def _complete(plain: Any, stored: Any) -> Any:
     return plain
 
 
-def _is_stored_as(value: Any, node: ShapeNode) -> bool:
+def is_stored_as(value: Any, node: ShapeNode) -> bool:
     """Whether a stored value belongs to this member of a union. msgspec refuses unions in which that is open."""
     is_array, is_map = isinstance(value, list | tuple), isinstance(value, dict)
     if node.kind == "record":

@@ -66,9 +66,14 @@ _decoder = msgspec.msgpack.Decoder(Shape)
 
 def shape_from_type(hint: Any) -> Shape:
     """Describe a type that `Codec` accepts."""
+    return shape_with_records(hint)[0]
+
+
+def shape_with_records(hint: Any) -> tuple[Shape, dict[int, Record]]:
+    """Return the shape of a type, and the classes of its records by the positions of their nodes."""
     builder = _Builder()
     builder.add(hint)
-    return builder.nodes
+    return builder.nodes, builder.records
 
 
 def shape_from_parameters(types: Mapping[str, Any]) -> Shape:
@@ -126,6 +131,7 @@ def _describe_record(cls: Any, arguments: tuple[Any, ...] = (), *, is_tagged: bo
 class _Builder:
     def __init__(self) -> None:
         self.nodes: Shape = []
+        self.records: dict[int, Record] = {}
         self._seen: list[tuple[tuple[Any, ...], int]] = []
 
     def add(self, hint: Any, *, is_tagged: bool = False) -> int:
@@ -144,10 +150,10 @@ class _Builder:
         at = len(self.nodes)
         self._seen.append((key, at))
         self.nodes.append(ShapeNode(""))  # before its fields, which may refer to it
-        self.nodes[at] = msgspec.structs.replace(self._describe(split, is_tagged), limits=limits)
+        self.nodes[at] = msgspec.structs.replace(self._describe(split, at, is_tagged), limits=limits)
         return at
 
-    def _describe(self, hint: Hint, is_tagged: bool) -> ShapeNode:
+    def _describe(self, hint: Hint, at: int, is_tagged: bool) -> ShapeNode:
         origin, arguments, _ = hint
         if origin is Union:
             return self._union([one for one in union_members(arguments) if one is not msgspec.UnsetType])
@@ -166,6 +172,7 @@ class _Builder:
         if isinstance(origin, enum.EnumType):
             return _describe_enum(origin)
         if record := _describe_record(origin, arguments, is_tagged=is_tagged):
+            self.records[at] = record
             return self._record(record)
         return ShapeNode(_KINDS.get(origin) or hint_name(origin))
 

@@ -22,7 +22,8 @@ from octopii.typed.encoding.codec import Codec, default_factory
 from octopii.typed.encoding.hints import Hint, class_hints, hint_name, split_hint, type_nodes
 from octopii.typed.encoding.layouts import Layout, ObjectLayout, find_layout, record_hints
 from octopii.typed.encoding.pydantic_models import is_model
-from octopii.typed.evolution.shapes import encode_shape, shape_from_type
+from octopii.typed.encoding.records import Record
+from octopii.typed.evolution.shapes import encode_shape, shape_with_records
 
 _EXAMPLES: Final[dict[Any, str]] = {
     dict: "dict[str, int]", defaultdict: "defaultdict[str, int]", OrderedDict: "OrderedDict[str, int]",
@@ -76,6 +77,8 @@ class DeclaredType:
         self.digest_key = ""
         self.shape = b""
         """For a field of the state: the encoded shape, which snapshots record."""
+        self.records: dict[int, Record] = {}
+        """For a field of the state: the classes of the records in its shape."""
         self.is_flat = self.is_recursive = self.has_post_init = self.is_variadic = self.allows_none = False
         self.attributes: frozenset[Any] | None = None
         self.mutable_fields: dict[Any, DeclaredType] = {}
@@ -91,7 +94,8 @@ class DeclaredType:
             self._analyse()
             if not outer:
                 self.digest_key = f"{where.rpartition('.')[2]}/{fingerprint(hint)}"
-                self.shape = encode_shape(shape_from_type(hint))
+                shape, self.records = shape_with_records(hint)
+                self.shape = encode_shape(shape)
                 is_rechecked = any(each._has_rules for each in self._family)
                 for each in self._family:
                     each.is_rechecked = is_rechecked

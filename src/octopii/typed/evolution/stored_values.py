@@ -1,0 +1,62 @@
+"""Visits the records and the members of enums in a stored value, without their classes."""
+
+from collections.abc import Callable
+from typing import Any
+
+from octopii.typed.evolution.plain import PlainRecord, is_stored_as
+from octopii.typed.evolution.shapes import Shape, ShapeNode
+
+Visit = Callable[[int, Any], Any]
+"""Gets the node of a record or an enum, and its value as MessagePack has it. Returns what replaces that value."""
+
+
+def map_stored(value: Any, shape: Shape, at: int, visit: Visit) -> Any:
+    """Return a stored value of node `at` after `visit` has seen it, the outer records first.
+
+    A value that does not match the shape raises `TypeError`, `LookupError` or `AttributeError`, or is passed over.
+    """
+    node = shape[at]
+    if node.kind == "union":
+        member = next((each for each in node.items if is_stored_as(value, shape[each])), None)
+        return value if member is None else map_stored(value, shape, member, visit)
+    if value is None:
+        return None
+    if node.kind in ("enum", "flag"):
+        return visit(at, value)
+    if node.kind == "record":
+        return _map_record(visit(at, value), shape, node, visit)
+    if node.kind == "dict":
+        key_at, item_at = node.items
+        return {map_stored(k, shape, key_at, visit): map_stored(v, shape, item_at, visit) for k, v in value.items()}
+    if node.kind == "tuple":
+        return tuple([map_stored(item, shape, each, visit) for item, each in zip(value, node.items)])
+    if node.kind == "deque" and isinstance(value, dict):
+        return value | {"items": map_stored(value["items"], shape, at, visit)}
+    return tuple([map_stored(item, shape, node.items[0], visit) for item in value]) if node.items else value
+
+
+def _map_record(value: Any, shape: Shape, node: ShapeNode, visit: Visit) -> Any:
+    mapped = dict(enumerate(value)) if node.is_array else PlainRecord(value)
+    for slot, field in zip(slots(node), node.fields, strict=True):
+        if slot in mapped:
+            mapped[slot] = map_stored(mapped[slot], shape, field.node, visit)
+    return tuple(mapped.values()) if node.is_array else mapped
+
+
+def slots(record: ShapeNode) -> list[Any]:
+    """Return for each field of a record its key in the stored map, or its index in the stored array."""
+    first = int(record.tag is not None)
+    return [first + place if record.is_array else field.key for place, field in enumerate(record.fields)]
+
+
+def has_slot(value: Any, slot: int | str) -> bool:
+    """Whether a stored record has a value for a field."""
+    return slot < len(value) if isinstance(slot, int) else slot in value
+
+
+def node_at_depth(shape: Shape, depth: int) -> int:
+    """Return the node of the containers that a path of this length leads to."""
+    at = 0
+    for _ in range(depth):
+        at = shape[at].items[-1]
+    return at
