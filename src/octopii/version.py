@@ -28,5 +28,8 @@ LOCK_ROOM_VERSION = 2
 CALLER_CHECKS_VERSION = 3
 """The cluster version from which a leader logs a refusal for a call that would be misread."""
 
+RECORDED_DEFAULTS_VERSION = 3
+"""The cluster version from which typed snapshots record defaults, so that an older class can drop an unused field."""
+
 DEPLOYS_VERSION = 3
 """The cluster version from which the log can name the program that runs the commands."""

@@ -26,6 +26,9 @@ OLD = Shop
 class Shop(OLD):
     visits: int = 0
 
+    def __init__(self):
+        self.visits = 1  # with its default, the older class would read every snapshot
+
 
 def config(directory, **settings):
     return Config(bind_addr="127.0.0.1:0", data_dir=str(directory), is_initial_leader=True, **FAST_SETTINGS | settings)

@@ -132,7 +132,12 @@ def _includes(new, old):
 
 
 @pytest.mark.parametrize(
-    ("source", "edit"), [(DATACLASS, ADD), (ENUM, ("pass", "CLOSED = auto()")), (DATACLASS, ("x:", "y: int = 0; x:"))]
+    ("source", "edit"),
+    [
+        (DATACLASS, (*ADD, "(1, 2)", "(1, 2, 3)")),
+        (ENUM, ("pass", "CLOSED = auto()", "E(2)", "E(3)")),
+        (DATACLASS, ("a: int", "a: int | None")),
+    ],
 )
 def test_an_older_program_is_told_that_it_is_older(source, edit):
     """That is not said of edits that no later program could have made without a migration."""

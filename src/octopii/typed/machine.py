@@ -29,10 +29,12 @@ from octopii.typed.commands import (
     unknown,
 )
 from octopii.typed.encoding.layouts import MAX_CACHED_LAYOUTS
+from octopii.typed.encoding.records import Constant
+from octopii.typed.evolution.defaults import RecordedDefaults, record_defaults
 from octopii.typed.fields.declarations import StateField, state_fields
 from octopii.typed.fields.values import DeclaredType, fingerprint
 from octopii.typed.method import Method
-from octopii.typed.migrations import find_migrations, migrate_snapshot, require_same_meaning, with_equal_defaults
+from octopii.typed.migrations import find_migrations, migrate_snapshot, readable_blocks, with_equal_defaults
 from octopii.typed.parts import routed_parts
 from octopii.typed.snapshot import (
     FORMAT_NAME,
@@ -49,6 +51,7 @@ from octopii.typed.tracking.nodes import encode, find_node
 from octopii.typed.tracking.state import TrackedState
 from octopii.typed.transactional import declare, is_declared
 from octopii.typed.version1.state import Version1State
+from octopii.version import RECORDED_DEFAULTS_VERSION
 
 SETTINGS = frozenset({"errors", "removed_commands", "snapshot_version", "command_version"})
 """Class attributes that configure the class, and are not part of the state."""
@@ -249,8 +252,9 @@ class TypedStateMachine(StateMachine, metaclass=_Checked):
     def snapshot(self) -> Callable[[], Iterator[bytes]]:
         """Return a frozen view of the declared fields, which is encoded block by block."""
         blocks = self._tracker.snapshot()
-        if cluster_version_of(self.clock) >= SHAPES_VERSION:
-            blocks = with_shapes(blocks, declared_types(type(self)))
+        if (version := cluster_version_of(self.clock)) >= SHAPES_VERSION:
+            defaults = _recorded_defaults(type(self)) if version >= RECORDED_DEFAULTS_VERSION else None
+            blocks = with_shapes(blocks, declared_types(type(self)), defaults)
         return functools.partial(write_blocks, FORMAT_NAME, blocks)
 
     def verify_snapshot(self, data: memoryview) -> Iterator[None]:
@@ -265,8 +269,7 @@ class TypedStateMachine(StateMachine, metaclass=_Checked):
     def restore(self, data: memoryview) -> None:
         """Replace all declared fields. Raises `ValueError`, and changes nothing, if the snapshot does not match."""
         types = declared_types(type(self))
-        require_same_meaning(self, types, data)
-        _load(self, with_equal_defaults(read_typed_blocks(data), types))
+        _load(self, with_equal_defaults(readable_blocks(self, types, data), types))
 
     def migrate(self, version: int, data: memoryview) -> Buffer:
         """Convert a snapshot of an earlier version with the methods that have `@migrates`. Raises `ValueError`."""
@@ -278,6 +281,18 @@ class TypedStateMachine(StateMachine, metaclass=_Checked):
 def declared_types(cls: type[TypedStateMachine]) -> dict[str, DeclaredType]:
     """Return the types of the state's fields."""
     return {name: field.declared_type for name, field in _fields_of(cls).items()}
+
+
+@functools.lru_cache(MAX_CACHED_LAYOUTS)
+def _recorded_defaults(cls: type[TypedStateMachine]) -> dict[str, RecordedDefaults]:
+    return {
+        name: record_defaults(
+            field.declared_type.hint,
+            Constant(field.initial()) if field.has_default else None,
+            field.declared_type.records,
+        )
+        for name, field in _fields_of(cls).items()
+    }
 
 
 def _new_state(state_machine: TypedStateMachine) -> TrackedState:

@@ -1,6 +1,6 @@
 """What a typed state machine does with a snapshot that another version of its class has written.
 
-`require_same_meaning` refuses a snapshot whose types have changed in a harmful way. `@migrates` declares how to convert
+`readable_blocks` refuses a snapshot whose types have changed in a harmful way. `@migrates` declares how to convert
 one, and `migrate_snapshot` runs these conversions.
 """
 
@@ -15,12 +15,13 @@ from octopii.snapshot_format import MAX_BLOCK_ITEMS, write_blocks
 from octopii.state_machine import StateMachine
 from octopii.typed.encoding.codec import Codec
 from octopii.typed.encoding.stored_types import encode
+from octopii.typed.evolution.additions import Additions
 from octopii.typed.evolution.defaults import FactoryFields
 from octopii.typed.evolution.plain import UNKNOWN, decode_plain, stored_from_plain
 from octopii.typed.evolution.shape_changes import changes_text, harmful_changes
 from octopii.typed.evolution.shapes import Shape, decode_shape, shape_from_type
 from octopii.typed.fields.values import DeclaredType
-from octopii.typed.snapshot import FORMAT_NAME, ShapedBlock, SnapshotBlock, read_typed_blocks
+from octopii.typed.snapshot import FORMAT_NAME, DescribedBlock, ShapedBlock, SnapshotBlock, read_typed_blocks
 
 State = dict[str, Any]
 """The fields of a state as plain values."""
@@ -74,21 +75,36 @@ def find_migrations(cls: type[StateMachine]) -> dict[int, _Migration]:
 # --- refusing ---------------------------------------------------------------------------------------------------------
 
 
-def require_same_meaning(state_machine: StateMachine, types: Mapping[str, DeclaredType], data: memoryview) -> None:
-    """Raise `ValueError` if the declared `types` would lose values of a snapshot, or give them another meaning."""
+def readable_blocks(
+    state_machine: StateMachine, types: Mapping[str, DeclaredType], data: memoryview
+) -> Iterable[ShapedBlock]:
+    """Return the blocks of a snapshot, without what a later program has added and nothing uses.
+
+    Raises `ValueError` if the declared `types` would lose values, or give them another meaning.
+    """
     name, version = type(state_machine).__name__, state_machine.snapshot_version
     changes: dict[str, None] = {}
+    changed: dict[str, DescribedBlock] = {}  # the first block of each such field
+    stored_fields: set[str] = set()
     may_be_older = True  # whether a later program could have made these changes without a migration
     for block in read_typed_blocks(data):
+        stored_fields.add(block.field)
         if block.field not in types:
             changes[f"the snapshot has a field {block.field!r}, which {name} does not declare"] = None
+            changed.setdefault(block.field, block)
         elif block.shape and block.shape != types[block.field].shape:
             stored, own = decode_shape(block.shape), decode_shape(types[block.field].shape)
             if found := harmful_changes(stored, own, f"{name}.{block.field}"):
                 changes |= dict.fromkeys(found)
+                changed[block.field] = block
                 may_be_older = may_be_older and not harmful_changes(own, stored, "")
     if not changes:
-        return
+        return read_typed_blocks(data)
+    may_be_renamed = bool(stored_fields - types.keys() and types.keys() - stored_fields)
+    if may_be_older and not may_be_renamed and (dropped := _drop_additions(name, types, data, changed)):
+        blocks, changes = dropped
+        if not changes:
+            return blocks
     text = changes_text(list(changes))
     remedy = (
         f"set snapshot_version = {version + 1} in {name}, and convert the state in a method with "
@@ -97,9 +113,44 @@ def require_same_meaning(state_machine: StateMachine, types: Mapping[str, Declar
     if may_be_older:
         raise ValueError(
             f"{name} is older than the program that wrote this snapshot, or has dropped a part of its types: {text}. "
-            f"If it is older, start the later program; if you meant the change, {remedy}"
+            f"If it is older, start the later program, or deploy the old logic with the new types; if you meant the "
+            f"change, {remedy}"
         )
     raise ValueError(f"the types of {name} have changed since this snapshot: {text}. Undo that, or {remedy}")
+
+
+def _drop_additions(
+    name: str, types: Mapping[str, DeclaredType], data: memoryview, changed: Mapping[str, DescribedBlock]
+) -> tuple[list[ShapedBlock], dict[str, None]] | None:
+    """Return the blocks without what `types` lack, and sentences on what has data; None if that is not the only change.
+
+    It is also None for a snapshot that records no defaults.
+    """
+    additions: dict[str, Additions] = {}
+    in_use: dict[str, None] = {}
+    for field, first in changed.items():
+        if first.defaults is None:
+            return None
+        shape = decode_shape(first.shape)
+        if field in types:
+            additions[field] = Additions(shape, decode_shape(types[field].shape), first.defaults.fields)
+            if not additions[field].are_all_changes:
+                return None
+            continue
+        value = _plain_fields((block for block in read_typed_blocks(data) if block.field == field), {})[field]
+        if not first.defaults.value or value != decode_plain(first.defaults.value, shape):
+            in_use[f"{name}.{field} does not have its default"] = None
+    blocks: list[ShapedBlock] = []
+    for block in read_typed_blocks(data):
+        if block.field in additions:
+            drop = additions[block.field].drop
+            block.payload = msgspec.Raw(drop(block.payload, len(block.path)))
+            block.path = [msgspec.Raw(drop(key, depth, is_key=True)) for depth, key in enumerate(block.path)]
+        if block.field in types:
+            blocks.append(block)
+    for each in additions.values():
+        in_use |= each.in_use
+    return blocks, in_use
 
 
 def with_equal_defaults(blocks: Iterable[ShapedBlock], types: Mapping[str, DeclaredType]) -> Iterator[ShapedBlock]:
@@ -126,12 +177,16 @@ def read_plain_fields(data: memoryview, types: Mapping[str, Any] | None = None) 
 
     `types` has annotations for fields whose shape the snapshot does not record.
     """
+    return _plain_fields(read_typed_blocks(data), types or {})
+
+
+def _plain_fields(blocks: Iterable[ShapedBlock], types: Mapping[str, Any]) -> State:
     state: State = {}
     shapes: dict[str, Shape] = {}
-    for block in read_typed_blocks(data):
+    for block in blocks:
         name = block.field
         if name not in shapes:
-            shapes[name] = decode_shape(block.shape) if block.shape else _given_shape(name, types or {})
+            shapes[name] = decode_shape(block.shape) if block.shape else _given_shape(name, types)
             state[name] = decode_plain(block.payload, shapes[name])
             continue
         shape, into, at = shapes[name], state[name], 0

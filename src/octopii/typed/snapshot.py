@@ -8,7 +8,8 @@ keys (of dicts) and indexes (of lists) that lead to the item, and the payload co
 containers within containers are split, as far as the annotations declare them (`dict[str, dict[str, list[int]]]`). A
 struct or a tuple is written whole.
 
-From cluster version 2 on, the first block of each field has a fourth value: the shape of the field's type.
+From cluster version 2 on, the first block of each field has a fourth value: the shape of the field's type. From
+version 3 on, it has a fifth: the defaults of the field and of its records.
 """
 
 import contextlib
@@ -21,6 +22,7 @@ from typing import Any, Final
 import msgspec
 
 from octopii.snapshot_format import MAX_BLOCK_ITEMS, TARGET_BLOCK_BYTES, read_blocks, write_blocks
+from octopii.typed.evolution.defaults import RecordedDefaults
 from octopii.typed.fields.values import DeclaredType
 from octopii.typed.fields.views import ContainerView
 from octopii.typed.tracking.frozen import FrozenTree
@@ -55,19 +57,32 @@ class ShapedBlock(SnapshotBlock):
     shape: bytes = b""
 
 
-_block_decoder = msgspec.msgpack.Decoder(ShapedBlock)
+class DescribedBlock(ShapedBlock):
+    """A block with the defaults of its field too."""
+
+    defaults: RecordedDefaults | None = None
+
+
+_block_decoder = msgspec.msgpack.Decoder(DescribedBlock)
 _decode_index = msgspec.msgpack.Decoder(int).decode
 
 
 # --- writing ----------------------------------------------------------------------------------------------------
 
 
-def with_shapes(blocks: Iterable[SnapshotBlock], types: Mapping[str, DeclaredType]) -> Iterator[SnapshotBlock]:
-    """Add its shape to the first block of each field."""
+def with_shapes(
+    blocks: Iterable[SnapshotBlock], types: Mapping[str, DeclaredType], defaults: Mapping[str, RecordedDefaults] | None
+) -> Iterator[SnapshotBlock]:
+    """Add its shape to the first block of each field, and its defaults if they are given."""
     field = None
     for block in blocks:
         is_first, field = block.field != field, block.field
-        yield ShapedBlock(field, block.payload, block.path, types[field].shape) if is_first else block
+        if not is_first:
+            yield block
+        elif defaults is None:
+            yield ShapedBlock(field, block.payload, block.path, types[field].shape)
+        else:
+            yield DescribedBlock(field, block.payload, block.path, types[field].shape, defaults[field])
 
 
 def without_shapes(data: memoryview) -> memoryview:
@@ -207,7 +222,7 @@ def _in_fixed_order(values: Any) -> Iterator[Any]:
 # --- reading ----------------------------------------------------------------------------------------------------
 
 
-def read_typed_blocks(data: memoryview) -> Iterator[ShapedBlock]:
+def read_typed_blocks(data: memoryview) -> Iterator[DescribedBlock]:
     """Yield the blocks of a snapshot. Raises `ValueError` if it is corrupt or has another format."""
     return read_blocks(FORMAT_NAME, data, _block_decoder)
 

@@ -14,6 +14,7 @@ Decoding checks types and constraints, but runs no code of the user. Validators,
 import dataclasses
 import typing
 from collections import Counter, OrderedDict, deque
+from collections.abc import Callable
 from copy import deepcopy
 from typing import Any
 
@@ -93,6 +94,10 @@ class Model(Record):
             kw_only=True,
             eq=False,
         )
+
+    def default_factories(self) -> dict[str, Callable[[], Any]]:
+        fields = (self._fields | self._private).items()
+        return {name: _FieldDefault((self.cls, name, field)) for name, field in fields if _has_default(field)}
 
     def read(self, value: Any) -> dict[str, Any] | None:
         kind = type(value)

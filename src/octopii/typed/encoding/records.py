@@ -126,6 +126,9 @@ class _NamedTuple(Record):
     def define_stand_in(self) -> Any:
         return collections.namedtuple(self.cls.__name__, self.hints, defaults=[UNSET] * len(self.cls._field_defaults))
 
+    def default_factories(self) -> dict[str, Callable[[], Any]]:
+        return {name: Constant(default) for name, default in self.cls._field_defaults.items()}
+
     def replace(self, value: Any, name: str, field: Any) -> Any:
         return value._replace(**{name: field})
 

@@ -1,4 +1,7 @@
-"""The defaults that records get for the fields which older data lacks. They have to be the same on every node."""
+"""The defaults of fields. Only those count that are the same on every node.
+
+Older data gets them for the fields that it lacks. Snapshots record them, so an older class can tell what it would lose.
+"""
 
 import contextlib
 import re
@@ -8,6 +11,7 @@ from typing import Any, Final
 
 import msgspec
 
+from octopii.typed.encoding.codec import Codec
 from octopii.typed.encoding.pydantic_models import CONSTANT_FACTORIES
 from octopii.typed.encoding.records import Constant, Record, record_from_class
 from octopii.typed.encoding.sorted_sets import with_sorted_sets
@@ -18,6 +22,9 @@ from octopii.typed.evolution.stored_values import has_slot, map_stored, node_at_
 
 FACTORY_SAMPLES = 16
 """Calls in which a factory has to give the same value. One that tosses a coin passes once in 32,768 times."""
+
+MAX_RECORDED_DEFAULT_BYTES = 4096
+"""Each snapshot repeats the defaults. A field with a larger one counts as having none."""
 
 _PRESENT_YEARS: Final = range(2025, 2100)
 _PRESENT_SECONDS: Final = (1_735_689_600, 4_102_444_800)
@@ -54,6 +61,35 @@ def _may_be_now(value: object) -> bool:
     if isinstance(value, int | float):
         return any(_PRESENT_SECONDS[0] <= each < _PRESENT_SECONDS[1] for each in (value, value / 1000))
     return isinstance(value, time) and value != time.min
+
+
+class RecordedDefaults(msgspec.Struct, array_like=True, frozen=True):
+    """The encoded defaults of a field of the state, and of the fields of its records by node and name."""
+
+    value: bytes = b""
+    fields: dict[int, dict[str, bytes]] = {}
+
+
+def record_defaults(hint: Any, default: Constant | None, records: Mapping[int, Record]) -> RecordedDefaults:
+    """Return the constant defaults of a field of the state, given the records in its shape."""
+    fields: dict[int, dict[str, bytes]] = {}
+    for at, record in records.items():
+        for name, factory in record.default_factories().items():
+            if encoded := _encode_default(record.hints[name], factory):
+                fields.setdefault(at, {})[name] = encoded
+    return RecordedDefaults(b"" if default is None else _encode_default(hint, default), fields)
+
+
+def _encode_default(hint: Any, factory: Callable[[], Any]) -> bytes:
+    """Return a default as a snapshot would have it; empty if it varies, is too large or cannot be stored."""
+    if is_varying(factory):
+        return b""
+    try:
+        codec = Codec(hint, "")
+        encoded = codec.encode(codec.decode(codec.encode(factory())))
+    except Exception:  # noqa: BLE001  (user code: an invalid default that is never used must not prevent snapshots)
+        return b""
+    return encoded if len(encoded) <= MAX_RECORDED_DEFAULT_BYTES else b""
 
 
 class FactoryFields:

@@ -30,6 +30,16 @@ def harmful_changes(old: Shape, new: Shape, where: str) -> list[str]:
     return list(dict.fromkeys(_Comparison(old, new).compare(0, 0, where)))
 
 
+def readers_by_node(old: Shape, new: Shape) -> dict[int, list[int]]:
+    """Return for the records and enums of `old` the nodes of `new` that get their values."""
+    comparison, readers = _Comparison(old, new), dict[int, list[int]]()
+    list(comparison.compare(0, 0, ""))
+    for at, reader in sorted(comparison.seen):
+        if old[at].kind in ("record", "enum", "flag"):
+            readers.setdefault(at, []).append(reader)
+    return readers
+
+
 def changes_text(changes: Sequence[str]) -> str:
     """Return the first few changes as one text."""
     more = len(changes) - MAX_SHOWN_CHANGES
@@ -39,7 +49,7 @@ def changes_text(changes: Sequence[str]) -> str:
 class _Comparison:
     def __init__(self, old: Shape, new: Shape) -> None:
         self._old, self._new = old, new
-        self._seen: set[tuple[int, int]] = set()
+        self.seen: set[tuple[int, int]] = set()
 
     def compare(self, old: int, new: int, where: str) -> Iterator[str]:
         olds, news = alternatives(self._old, old), alternatives(self._new, new)
@@ -50,8 +60,8 @@ class _Comparison:
             found = [each for each in news if _can_read(self._new[each], node, needs_tag)]
             if found:
                 reader = next((each for each in found if self._new[each].kind == node.kind), found[0])
-                if node.kind not in ("record", "enum", "flag") or (at, reader) not in self._seen:
-                    self._seen.add((at, reader))
+                if node.kind not in ("record", "enum", "flag") or (at, reader) not in self.seen:
+                    self.seen.add((at, reader))
                     yield from self._compare_nodes(node, self._new[reader], where)
             elif not _takes_values(readers, node):
                 before, now = type_text(self._old, old), type_text(self._new, new)
