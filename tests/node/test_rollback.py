@@ -9,6 +9,7 @@ from octopii.program import description
 from octopii.state_machine import SnapshotChunks
 from octopii.testing.cluster import FAST_SETTINGS
 from tests.cli.processes import invoke
+from tests.releases.stored import wait_until
 
 
 class Shop(TypedStateMachine, transactional=True):
@@ -100,3 +101,19 @@ def test_new_code_that_gives_an_incremental_snapshot_other_results_is_refused():
     data = memoryview(b"".join(SnapshotChunks(old.snapshot())))
     with pytest.raises(ValueError, match="another result than was acknowledged"):
         IncrementalStateMachine(Doubling).restore(data)
+
+
+def test_the_flag_also_goes_back_while_the_log_names_programs(tmp_path, monkeypatch):
+    """The older program replays the commands of the later one, and vouches for the result."""
+
+    def sell(code, program, **settings):
+        monkeypatch.setattr(description, "code_hash", lambda _: code)
+        with run(tmp_path, program(), rolling_deploys=True, **settings) as node:
+            sold = node.call(program.sell)
+            wait_until(lambda: node.status["deploy"]["state"] == "active")
+            return sold
+
+    assert [sell("1", OLD), sell("2", Shop)] == [1, 2]
+    with pytest.raises(ConfigError, match="older"):
+        sell("1", OLD)
+    assert [sell("1", OLD, accept_replay=True), sell("1", OLD)] == [3, 4]
