@@ -486,8 +486,6 @@ class Replica:
             self._halt(result.failure)
             return
         self.deploy.on_restored(result)
-        if self.availability.unconfirmed is None:
-            self.directory.remember_state_machine()
         self.core.replicated_clock.continue_from(manifest.time)
         self.calls.on_restored(result)
         self.cluster.leases.on_restored(result.leases)

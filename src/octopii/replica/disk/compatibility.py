@@ -27,7 +27,7 @@ def check_compatible(
     `log` has the entries after the newest snapshot. It is only read if commands have changed. `active_version` is that
     of the commands in this snapshot.
     """
-    require_same_class(program, identity.state_machine, directory)
+    require_same_class(program, identity, directory)
     missing = [] if program.commands is None else program.commands.missing(identity.commands)
     if missing and not _is_older(program, identity.programs, len(identity.programs) - 1):
         raise _missing_command(program, missing[0], directory)
@@ -56,9 +56,11 @@ def programs_after_start(
     return programs
 
 
-def require_same_class(program: Program, before: str, directory: str) -> None:
+def require_same_class(program: Program, identity: Identity, directory: str) -> None:
     """Raise `ConfigError` if a directory belongs to a class with another name."""
-    if before and program.name and before not in (program.name, program.renamed_from):
+    before = identity.state_machine
+    known = {before, identity.renamed_to or before}
+    if before and program.name and known.isdisjoint((program.name, program.renamed_from)):
         raise ConfigError(
             f"{directory} belongs to state machine {before}, not {program.name}; if you renamed the class, start with "
             f'--renamed-from {before} (renamed_from="{before}" when embedded)',

@@ -135,6 +135,7 @@ class DataDirectory:
         corrupt in a way that `log_repair.py` does not handle, `LogInUse` if another process has it open, and `OSError`.
         """
         self.program: Final = program
+        self.has_remembered_program: bool = False
         self.uses_scratch_dir: bool = False
         """Whether the state machine keeps files in its scratch directory."""
         self.repairs: Final[list[str]] = []
@@ -254,7 +255,7 @@ class DataDirectory:
         identity, newest, last = self.identity.identity, self.snapshots.newest, self.store.last_index()
         index, term, version = (0, 0, 1) if newest is None else (newest.index, newest.term, newest.active_version)
         if self._runs_only_own_commands():
-            require_same_class(program, identity.state_machine, self.path)
+            require_same_class(program, identity, self.path)
         elif not self.identity.is_empty:
             entries = self.store.entries_from(max(index + 1, self.store.first_index()))
             check_compatible(program, identity, directory=self.path, log=entries, active_version=version)
@@ -267,10 +268,10 @@ class DataDirectory:
             snapshot_index=index,
         )
         saved = self.checkpoints.newest
-        if newest is None and (saved is None or saved.code == program.code or self.identity.is_empty):
+        if newest is None and (self.identity.is_empty or (saved and program.code and saved.code == program.code)):
             self.remember_state_machine()
         elif program.name:
-            self.identity.set_state_machine(program.name, identity.commands, identity.programs)
+            self.identity.allow_name(program.name)
 
     def start_from(self, manifest: SnapshotManifest | None) -> None:
         """Ignore the snapshots after a retained one, or all. Raises `ConfigError` as opening does."""
@@ -279,7 +280,7 @@ class DataDirectory:
 
     def remember_state_machine(self) -> None:
         """Record this program, once its state is restored and confirmed. Until then, the earlier one can start."""
-        program = self.program
+        program, self.has_remembered_program = self.program, True
         if program.name:
             commands = program.commands.signatures if program.commands is not None else {}
             self.identity.set_state_machine(program.name, commands, self._programs)

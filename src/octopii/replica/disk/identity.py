@@ -29,8 +29,9 @@ class LostLogEnd(msgspec.Struct, array_like=True, frozen=True):
 class Identity(msgspec.Struct, array_like=True, frozen=True):
     """The content of the topic `identity`. `cluster_id` is empty while the node belongs to no cluster.
 
-    `state_machine` is the class name at the last start; empty if it is not known. `commands` are the commands of a
+    `state_machine` is the name of the class that served last; empty if it is not known. `commands` are those of a
     typed state machine, each with its parameters. `programs` have the shapes of these, for that start and earlier ones.
+    `renamed_to` is a new name of the class, under which no node has served yet. Until one has, both names may start.
     """
 
     node_id: int
@@ -40,6 +41,7 @@ class Identity(msgspec.Struct, array_like=True, frozen=True):
     state_machine: str = ""
     commands: dict[str, list[str]] = {}
     programs: tuple[ProgramRecord, ...] = ()
+    renamed_to: str = ""
 
 
 _identity_decoder = msgspec.msgpack.Decoder(Identity)
@@ -84,9 +86,14 @@ class IdentityStore:
         self, state_machine: str, commands: dict[str, list[str]], programs: tuple[ProgramRecord, ...] = ()
     ) -> None:
         """Remember the state machine's class and commands."""
-        identity = msgspec.structs.replace(
-            self.identity, state_machine=state_machine, commands=commands, programs=programs
-        )
+        self._update(state_machine=state_machine, commands=commands, programs=programs, renamed_to="")
+
+    def allow_name(self, state_machine: str) -> None:
+        """Let a class with this name start, besides the one that has served."""
+        self._update(renamed_to="" if state_machine == self.identity.state_machine else state_machine)
+
+    def _update(self, **changes: object) -> None:
+        identity = msgspec.structs.replace(self.identity, **changes)
         if identity != self.identity:
             try:
                 self._save(identity)

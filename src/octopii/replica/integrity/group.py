@@ -26,7 +26,8 @@ class IntegrityGroup:
         halt: Callable[[LocalFailure], None],
     ) -> None:
         node, pipeline, propose = core.node, core.pipeline, calls.proposals.propose_system
-        self._availability, self._snapshotter = node.availability, snapshots.snapshotter
+        self._availability, self._directory, self._pipeline = node.availability, node.directory, pipeline
+        self._snapshotter = snapshots.snapshotter
         self.divergence: Final = DivergenceDetector(node, on_diverged=halt)
         self.resync: Final = Resync(node, self.divergence, pipeline, snapshots.snapshotter, snapshots.sender, propose)
         self.replay: Final = ReplayCheck(
@@ -43,6 +44,15 @@ class IntegrityGroup:
             self.divergence.read_suspects()
         if self.replay.is_active:
             self.replay.tick()
+        if not self._directory.has_remembered_program and self._has_accepted_program():
+            self._directory.remember_state_machine()
+
+    def _has_accepted_program(self) -> bool:
+        """Whether nothing is left that could refuse this start: snapshot, checkpoint or confirmation."""
+        saved, availability = self._directory.checkpoints.newest, self._availability
+        if availability.failure or availability.unconfirmed or self._pipeline.is_restoring:
+            return False
+        return saved is None or self._pipeline.applied_index >= saved.digests.index
 
     def on_restored(self, result: RestoreResult) -> None:
         """A snapshot has replaced the state. If a resync has asked for it, the node serves again."""
