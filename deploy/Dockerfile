@@ -2,6 +2,9 @@
 #
 #   docker build -f deploy/Dockerfile -t octopii .
 #
+# Run it with --stop-timeout 75, which is the node's setting stop_timeout plus 15 seconds. Docker's default of 10 seconds is
+# too short for the snapshot of a large state.
+#
 # For your own state machine, build an image from this one, and add --state-machine to the command. Install the class as a
 # package, because the node's volume hides files in the working directory:
 #

@@ -21,7 +21,8 @@ x-node: &node
   environment:
     OCTOPII_CLUSTER: node1:5001,node2:5001,node3:5001
   restart: on-failure
-  stop_grace_period: 20s
+  # The setting stop_timeout, plus 15 seconds.
+  stop_grace_period: 75s
 
 services:
   node1:

@@ -17,6 +17,7 @@ stateMachine: ""
 replicaCount: 3
 
 # Further settings of the nodes, as the text of a TOML file; see docs/reference.md.
+# The grace period of the pods follows its stop_timeout.
 config: ""
 # Further options of `octopii serve`.
 extraArgs: []

@@ -154,6 +154,10 @@ class Config(msgspec.Struct, metaclass=AcceptsOldFields, frozen=True, kw_only=Tr
     reconnect_delay_max: Annotated[float, _seconds(0.001, 3600)] = 2.0
     """Maximum seconds between two attempts to reconnect to a peer."""
 
+    stop_timeout: Annotated[float, _seconds(1, 86_400)] = 60.0
+    """Maximum seconds for a clean stop to finish the work in progress and take a snapshot. Raise it for a state of
+    several million records, and give the process 15 s more before it is killed."""
+
     slow_apply_threshold: Annotated[float, _seconds(0, 3600)] = 0.01
     """Seconds above which an `apply` is logged as slow, with its size and index."""
 

@@ -18,7 +18,7 @@ import yaml  # type: ignore[import-untyped]
 from octopii import Config
 from octopii.cli.app import app
 from octopii.cli.exit_codes import FINAL
-from octopii.cli.serve import STOP_SECONDS
+from octopii.cli.serve import grace_seconds
 from octopii.cli.systemd import ServiceNotifier
 from octopii.node.own_entry import find_entry
 from octopii.version import __version__
@@ -60,7 +60,7 @@ def test_the_unit_starts_a_node() -> None:
     assert parse_serve(words)["http"]
     assert "pip install './octopii[http]'" in (ROOT / "docs/operations.md").read_text(encoding="utf-8")
     assert [int(code) for code in section["RestartPreventExitStatus"].split()] == sorted(FINAL)
-    assert int(section["TimeoutStopSec"]) > STOP_SECONDS
+    assert int(section["TimeoutStopSec"]) == grace_seconds(Config())
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd-analyze")
@@ -80,6 +80,7 @@ def test_the_nodes_of_the_compose_file_are_one_cluster() -> None:
         options = parse_serve(shlex.split(one["command"]))
         config = Config(members=options["members"], bind_addr=options["bind"], insecure=options["insecure"])
         assert list(config.members) == [f"{each}:5001" for each in nodes]
+        assert one["stop_grace_period"] == f"{grace_seconds(config):g}s"
         assert find_entry(config, one["hostname"]) == f"{name}:5001"
         assert options["http"].endswith(one["ports"][0].rpartition(":")[2])
         assert str(options["data_dir"]).startswith(one["volumes"][0].partition(":")[2])
@@ -138,21 +139,24 @@ def test_prometheus_accepts_its_configuration() -> None:
 
 
 def test_systemd_learns_when_a_node_is_ready(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node reports that it is ready, that it works, and that it stops."""
+    """A node reports that it is ready, that it works, and that it stops within a time that follows its settings."""
     [address] = free_addresses(1)
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.bind(str(tmp_path / "notify"))
         systemd.settimeout(30.0)
         monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "notify"))
         server = Server(["--bind", address, "--data-dir", tmp_path / "node", "--initial-leader"], tmp_path / "log")
+        (tmp_path / "node.toml").write_text('stop_timeout = "5m"')
+        server.add("--config", tmp_path / "node.toml")
         try:
             server.start()
             while "READY=1" not in (lines := systemd.recv(4096).decode().splitlines()):
                 assert "WATCHDOG=1" in lines
             assert any(line.startswith("STATUS=leader in term") for line in lines)
             assert server.end(signal.SIGTERM) == 0
-            while "STOPPING=1" not in systemd.recv(4096).decode().splitlines():
-                pass
+            while "STOPPING=1" not in lines:
+                lines = systemd.recv(4096).decode().splitlines()
+            assert "EXTEND_TIMEOUT_USEC=315000000" in lines
         finally:
             server.close()
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from octopii.cli.serve import STOP_SECONDS
+from octopii.cli.serve import CLOSE_SECONDS
 from tests.cli.processes import TIMEOUT_SECONDS, Servers, invoke, octopii
 from tests.node.cluster import free_addresses
 
@@ -45,9 +45,10 @@ def readiness(address: str) -> int:
 def test_the_way_out_of_an_endless_command(tmp_path: Path, way_out: str) -> None:
     """No node is ready, SIGTERM ends each in time, and both remedies keep what was acknowledged."""
     (tmp_path / "export.py").write_text(PROGRAM)
+    (tmp_path / "node.toml").write_text("stop_timeout = 1")
     servers, probes = Servers(tmp_path, extra=("--state-machine", "export:Export"), cwd=tmp_path), free_addresses(3)
     for server, address in zip(servers.servers.values(), probes, strict=True):
-        server.add("--http", address)
+        server.add("--http", address, "--config", "node.toml")
 
     def export(size: int, timeout: float) -> bytes:
         options = ("--cluster", servers.cluster, "--timeout", timeout)
@@ -67,7 +68,7 @@ def test_the_way_out_of_an_endless_command(tmp_path: Path, way_out: str) -> None
         began = time.monotonic()
         with ThreadPoolExecutor() as pool:
             list(pool.map(lambda server: server.end(signal.SIGTERM), servers.servers.values()))
-        assert time.monotonic() - began < STOP_SECONDS + 3
+        assert time.monotonic() - began < 1 + CLOSE_SECONDS + 3
         if way_out == "--accept-replay":
             (tmp_path / "export.py").write_text(PROGRAM.replace("left = 1", "left = 1; assert size > 0"))
         for server in servers.servers.values():

@@ -12,7 +12,6 @@ from typing import Any
 
 import pytest
 
-from octopii.cli.serve import STOP_SECONDS
 from octopii.version import __version__
 from tests.cli.processes import Server, invoke, octopii, one_line
 from tests.http.requests import request
@@ -259,9 +258,10 @@ def test_a_founder_of_a_cluster_that_is_there_ends(tmp_path: Path) -> None:
         member.close()
 
 
-@pytest.mark.heavy
+@pytest.mark.integration
 def test_a_node_that_does_not_end_is_ended(tmp_path: Path, address: str) -> None:
     """If `apply` hangs after SIGTERM, the process exits with 10 after the documented time."""
+    (tmp_path / "node.toml").write_text("stop_timeout = 1")
     (tmp_path / "stuck.py").write_text(
         "import time\n"
         "from octopii.machines import KvStateMachine\n"
@@ -273,6 +273,8 @@ def test_a_node_that_does_not_end_is_ended(tmp_path: Path, address: str) -> None
     arguments = [
         "--state-machine",
         "stuck:Stuck",
+        "--config",
+        tmp_path / "node.toml",
         "--bind",
         address,
         "--data-dir",
@@ -285,8 +287,8 @@ def test_a_node_that_does_not_end_is_ended(tmp_path: Path, address: str) -> None
         octopii("propose", "--cluster", address, "--timeout", 0.5, "SET a 1")
         began = time.monotonic()
         assert server.end(signal.SIGTERM) == 10
-        assert time.monotonic() - began < STOP_SECONDS + 10
-        assert "did not shut down within 10 s" in server.log
+        assert time.monotonic() - began < 15
+        assert "did not shut down within 6 s" in server.log
     finally:
         server.close()
 

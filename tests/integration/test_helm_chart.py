@@ -9,6 +9,8 @@ from typing import Any
 import pytest
 import yaml  # type: ignore[import-untyped]
 
+from octopii import Config
+from octopii.cli.serve import grace_seconds
 from tests.documents import BLOCKS, blocks
 from tests.integration.kubernetes.control_plane import CHART, ApiError, ControlPlane, control_plane, run_helm
 
@@ -138,6 +140,7 @@ def test_the_commands_of_the_page_work(plane: ControlPlane, monkeypatch: pytest.
         ({"restore": {"file": "monday"}}, "set both restore.claimName and restore.file"),
         ({"restore": {"file": "monday", "claimName": "backups"}}, "restore with replicaCount=1"),
         ({"replicaCount": 0}, "replicaCount"),
+        ({"config": 'stop_timeout = "1m30s"'}, "write stop_timeout in config as whole seconds"),
         ({"replicas": 5}, "replicas"),
         ({"stateMachine": "shop.Shop"}, "stateMachine"),
     ],
@@ -147,3 +150,19 @@ def test_wrong_values_are_refused(tmp_path: Path, values: dict[str, Any], messag
     ran = run_helm(tmp_path, "template", "--kube-version=1.30.0", CHART, values=MINIMAL | values)
     assert ran.returncode == 1
     assert re.search(message, ran.stderr), ran.stderr
+
+
+@pytest.mark.parametrize(
+    "config",
+    [
+        "# stop_timeout = 5\n",
+        "stop_timeout=300",
+        'session_ttl = "2h"\n  stop_timeout = "90s"  # 2 million records\ncall_timeout = 5\n',
+        "'stop_timeout' = '10min'\r\n",
+    ],
+)
+def test_a_pod_has_the_time_to_stop(tmp_path: Path, config: str) -> None:
+    """Its grace period follows the `stop_timeout` that the node reads from the same text."""
+    values = MINIMAL | {"config": config, "preStopSeconds": 7}
+    ran = run_helm(tmp_path, "template", "--kube-version=1.30.0", CHART, values=values)
+    assert f"terminationGracePeriodSeconds: {7 + grace_seconds(Config.from_toml(config)):g}\n" in ran.stdout, ran.stderr

@@ -259,7 +259,7 @@ def test_an_endless_command_fails_readiness_and_not_the_stop(
     assert "--accept-replay" in text
     assert "hunter2" not in text
     monkeypatch.setattr(workers, "STOP_CALL_SECONDS", 0.05)
-    monkeypatch.setattr("octopii.node.thread.SHUTDOWN_SECONDS", 0.2)
+    node._thread.driver.config = node._thread.config.replace(stop_timeout=1)
     node._thread.request_stop()
     assert node._thread.join(TIMEOUT)
 

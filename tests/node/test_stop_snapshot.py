@@ -9,7 +9,6 @@ import pytest
 
 from octopii import BlockingNode, Config
 from octopii.machines import KvStateMachine
-from octopii.node import thread
 from tests.node.cluster import free_addresses
 from tests.sampling import sample
 
@@ -24,7 +23,7 @@ def snapshot_files(directory):
 
 
 @pytest.mark.parametrize("form", sample(["call", "generator", "frozen view"], "generator"))
-def test_an_endless_snapshot_is_abandoned(tmp_path, monkeypatch, caplog, form):
+def test_an_endless_snapshot_is_abandoned(tmp_path, caplog, form):
     """The next node has the state from the log. If the snapshot ends after all, it leaves the directory alone."""
     release, stuck = threading.Event(), []
 
@@ -46,14 +45,13 @@ def test_an_endless_snapshot_is_abandoned(tmp_path, monkeypatch, caplog, form):
         def verify_snapshot(self, data):
             return None
 
-    settings = config(tmp_path)
-    monkeypatch.setattr(thread, "SHUTDOWN_SECONDS", 0.8)
+    settings = config(tmp_path).replace(stop_timeout=1)
     try:
         with BlockingNode(settings, Stuck()) as node:
             node.propose(b"SET a 1")
             began = time.monotonic()
-        assert time.monotonic() - began < 10.0
-        assert "stops without a snapshot (it did not end in time)" in caplog.text
+        assert time.monotonic() - began < 4.0
+        assert "stops without a snapshot (it did not end in time; raise stop_timeout, which is 1 s)" in caplog.text
         assert snapshot_files(tmp_path) == []
         with BlockingNode(settings, Stuck()) as node:
             assert node.query(b"GET a") == b"1"
@@ -64,20 +62,49 @@ def test_an_endless_snapshot_is_abandoned(tmp_path, monkeypatch, caplog, form):
         release.set()
 
 
+@pytest.mark.integration
+def test_a_stop_waits_for_the_snapshot_of_a_large_state(tmp_path):
+    """A million records take over five seconds. The stop ends with the snapshot, long before its timeout."""
+
+    class Large(KvStateMachine):
+        def snapshot(self):
+            time.sleep(6.0)
+            return super().snapshot()
+
+    with BlockingNode(config(tmp_path), Large()) as node:
+        node.propose(b"SET a 1")
+        began = time.monotonic()
+    assert time.monotonic() - began < 30.0
+    assert len(snapshot_files(tmp_path)) == 1
+
+
+def test_a_node_that_fails_during_its_stop_waits_no_longer(tmp_path, caplog):
+    """It takes no more turns, so its snapshot would never end."""
+
+    class Failing(KvStateMachine):
+        def snapshot(self):
+            driver._from_thread(driver.fail, OSError("the disk is gone"))
+            return super().snapshot()
+
+    with BlockingNode(config(tmp_path).replace(stop_timeout=20), Failing()) as node:
+        node.propose(b"SET a 1")
+        driver, began = node._thread.driver, time.monotonic()
+    assert time.monotonic() - began < 10.0
+    assert "stop_timeout" not in caplog.text
+
+
 PROGRAM = """
 import atexit, sys, time
 from octopii import BlockingNode, Config
 from octopii.machines import KvStateMachine
-from octopii.node import thread
 
 class Endless(KvStateMachine):
     def snapshot(self):
         return lambda: time.sleep(1000)
 
 is_endless = sys.argv[3] == "True"
-thread.SHUTDOWN_SECONDS = 0.8 if is_endless else 5.0
 config = Config(node_id=1, bind_addr=sys.argv[1], data_dir=sys.argv[2], is_initial_leader=True, election_timeout=0.3)
-node = BlockingNode(config, Endless() if is_endless else KvStateMachine())
+node = BlockingNode(config.replace(stop_timeout=1 if is_endless else 5), Endless() if is_endless else KvStateMachine())
 node.start()
 node.propose(b"SET a 1")
 node.shutdown() if is_endless else atexit.register(node.shutdown)

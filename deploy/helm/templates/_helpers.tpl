@@ -148,3 +148,13 @@ envFrom: {{- toYaml . | nindent 2 }}
       - {key: tls.key, path: tls.key}
 {{- end }}
 {{- end }}
+
+{{/* The seconds of stop_timeout in the nodes' settings. Helm reads TOML only from 3.17 on, and never its units. */}}
+{{- define "octopii.stopTimeout" -}}
+{{- $line := regexFind `(?m)^[ \t]*["']?stop_timeout["']?[ \t]*=[^#\n]*` .Values.config | default "=60" }}
+{{- $value := splitList "=" $line | last | trim | trimAll `"'` }}
+{{- if not (regexMatch `^[1-9][0-9]*(s|m|min|h)?$` $value) }}
+{{- fail (printf "write stop_timeout in config as whole seconds, or like \"90s\" or \"5m\", not %s" $value) }}
+{{- end }}
+{{- mul (regexFind `^[0-9]+` $value) (get (dict "" 1 "s" 1 "m" 60 "min" 60 "h" 3600) (regexFind `[a-z]*$` $value)) }}
+{{- end }}

@@ -20,8 +20,8 @@ spec:
       annotations: {{- merge (dict "checksum/config" (sha256sum .Values.config)) .Values.podAnnotations | toYaml | nindent 8 }}
     spec:
       {{- include "octopii.pod" (list . .Values) | nindent 6 }}
-      # A node exits within 10 seconds of SIGTERM.
-      terminationGracePeriodSeconds: {{ add .Values.preStopSeconds 20 }}
+      # After SIGTERM, a node needs at most its stop_timeout and 15 seconds.
+      terminationGracePeriodSeconds: {{ add .Values.preStopSeconds (include "octopii.stopTimeout" .) 15 }}
       affinity:
         {{- with .Values.nodeAffinity }}
         nodeAffinity: {{- toYaml . | nindent 10 }}

@@ -51,8 +51,11 @@ from octopii.walrus.filesystem import RealFileSystem
 from octopii.wire.entries import MemberInfo
 from octopii.wire.handshake import STORAGE_ID_BYTES
 
-STOP_SECONDS = 10.0
-"""Maximum duration of a graceful shutdown after SIGTERM or SIGINT; then the process exits without it."""
+CLOSE_SECONDS = 5.0
+"""Seconds after `stop_timeout` for closing the node; then the process exits without it."""
+
+_EXIT_SECONDS = 10.0
+"""Further seconds that a service manager should leave to the process: a large state takes a while to free."""
 
 _WATCH_SECONDS = 0.5
 """Interval at which a running node is checked for failures."""
@@ -375,17 +378,23 @@ def _run_node(node: BlockingNode, config: Config, status_page: str, stop: _StopS
             fail(f"node {config.node_id} cannot join the cluster: {status['refused']}", EXIT_REFUSED)
         notifier.report(status)
     NodeLogger(node.id, time.monotonic).info("received %s and stops", signal.Signals(stop.received[0]).name)
-    notifier.stopping()
+    notifier.stopping(grace_seconds(config))
     _shut_down(node, config)
+
+
+def grace_seconds(config: Config) -> float:
+    """Return how long a service manager has to wait after SIGTERM. The files in `deploy/` use the same sum."""
+    return config.stop_timeout + CLOSE_SECONDS + _EXIT_SECONDS
 
 
 def _shut_down(node: BlockingNode, config: Config) -> None:
     """Shut down gracefully. If that takes too long, for example because a disk hangs, exit; the log recovers later."""
     ending = threading.Thread(target=node.shutdown, name="shutdown", daemon=True)
     ending.start()
-    ending.join(STOP_SECONDS)
+    seconds = config.stop_timeout + CLOSE_SECONDS
+    ending.join(seconds)
     if ending.is_alive():
-        text = f"octopii: node {config.node_id} did not shut down within {STOP_SECONDS:g} s; exiting without it"
+        text = f"octopii: node {config.node_id} did not shut down within {seconds:g} s; exiting without it"
         print(text, file=sys.stderr, flush=True)
         os._exit(EXIT_SLOW_STOP)  # `sys.exit` would wait for the thread that hangs
 

@@ -35,9 +35,9 @@ class ServiceNotifier:
         if self._send(lines):  # otherwise the next report says it again
             self._is_ready, self._status = is_ready, text
 
-    def stopping(self) -> None:
-        """Report that the node is shutting down."""
-        self._send(["STOPPING=1", "STATUS=shutting down"])
+    def stopping(self, seconds: float) -> None:
+        """Report that the node is shutting down, and may take this long even if `TimeoutStopSec=` is less."""
+        self._send(["STOPPING=1", "STATUS=shutting down", f"EXTEND_TIMEOUT_USEC={round(seconds * 1e6)}"])
 
     def _send(self, lines: list[str]) -> bool:
         """Return whether the message was sent. Of several failures in a row, only the first is logged."""

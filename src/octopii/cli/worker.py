@@ -18,7 +18,7 @@ import typer
 
 from octopii.cli.common import Cluster, cluster_command, duration_option, fail, load_module
 from octopii.cli.exit_codes import EXIT_FAILED, EXIT_SLOW_STOP, EXIT_USAGE
-from octopii.cli.serve import STOP_SECONDS, LogFormatOption, set_up_logging
+from octopii.cli.serve import LogFormatOption, set_up_logging
 from octopii.client.api.leases import MAX_BLOCKED_TTLS
 from octopii.client.api.locks import DEFAULT_TTL
 from octopii.errors import ConfigError, TtlTooShort
@@ -28,6 +28,9 @@ from octopii.node.descriptors import raise_descriptor_limit
 from octopii.worker.worker import DEFAULT_CONCURRENCY, DEFAULT_GRACE_SECONDS, BlockingWorker
 
 logger: Final = get_logger("octopii.worker")
+
+STOP_SECONDS = 10.0
+"""Seconds after the grace time for returning the unfinished jobs; then the process exits without that."""
 
 
 @cluster_command()

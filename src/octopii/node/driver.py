@@ -205,13 +205,13 @@ class NodeDriver:
                 "program that wrote it can still start. To go back to this one, see docs/deploy.md."
             )
 
-    async def stop(self, timeout: float) -> None:
-        """Transfer leadership, finish the work in progress, and close everything, within `timeout` seconds."""
+    async def stop(self) -> None:
+        """Transfer leadership, finish the work in progress, and close everything, within `Config.stop_timeout`."""
         self._may_reopen = False
         if self._reopening is not None:
             await self._reopening
         if self._is_open:
-            await self._close(timeout, keeps_calls=False)
+            await self._close(self.config.stop_timeout, keeps_calls=False)
         if isinstance(self.failure, Readmitted) and self._scratch is not None:
             self._scratch.remove()
         self._logger.info("has stopped")
@@ -301,6 +301,8 @@ class NodeDriver:
         """Stop the node after an error that it cannot recover from, and log it; an internal one with its traceback."""
         if self.failure is None:
             self.failure = error
+            if not self._is_open:  # no more turns follow, so a stop must not wait for one
+                self._driver.is_stopped = True
             if not isinstance(error, Readmitted):
                 self._logger.failed(error, with_trace=is_internal)
             self.local_client.fail_all(ShuttingDown(f"node {self.config.node_id} has failed ({error})"))

@@ -140,7 +140,7 @@ class OctopiiNode(NodeBase, AsyncOperations):
             raise
 
     async def shutdown(self) -> None:
-        """Transfer leadership, finish the work in progress, sync and close."""
+        """Transfer leadership, finish the work in progress, take a snapshot and close; see `Config.stop_timeout`."""
         try:
             await leave_locks(self)
         finally:
@@ -183,7 +183,7 @@ class BlockingNode(NodeBase, BlockingOperations):
             raise
 
     def shutdown(self) -> None:
-        """Transfer leadership, finish the work in progress, sync and close."""
+        """Transfer leadership, finish the work in progress, take a snapshot and close; see `Config.stop_timeout`."""
         try:
             leave_locks_blocking(self)
         finally:

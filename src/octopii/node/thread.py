@@ -42,8 +42,8 @@ logger: Final = get_logger("octopii.node")
 
 T = TypeVar("T")
 
-SHUTDOWN_SECONDS = 5.0
-"""Maximum seconds for a shutdown to transfer leadership and finish the work in progress."""
+REPLY_SECONDS = 5.0
+"""Seconds after which a caller gives up on the node's thread, if that owes a reply."""
 
 
 class NodeThread:
@@ -149,12 +149,12 @@ class NodeThread:
             try:
                 await self._start(driver, self._stop)
             except BaseException:
-                await driver.stop(SHUTDOWN_SECONDS)
+                await driver.stop()
                 raise
             self._driver = self._accepting_driver = driver
             self._started.set_result(None)
             await self._stop.wait()
-            await driver.stop(SHUTDOWN_SECONDS)
+            await driver.stop()
         finally:
             if self.shared_sync_threads is None:
                 threads.close()
@@ -309,7 +309,7 @@ class NodeThread:
 
     def _wait(self, future: "concurrent.futures.Future[T]", timeout: Duration | None) -> T:
         where = f"node {self.config.node_id}"
-        return wait_for_result(future, self._seconds(timeout), grace=SHUTDOWN_SECONDS, where=where)
+        return wait_for_result(future, self._seconds(timeout), grace=REPLY_SECONDS, where=where)
 
     def _cancel(self, started: list[int]) -> None:
         with suppress(ShuttingDown):
@@ -333,4 +333,4 @@ class NodeThread:
             future.set_exception(error)
 
         self._enqueue(SubmittedOperation(result, end))
-        return future.result(SHUTDOWN_SECONDS)
+        return future.result(REPLY_SECONDS)

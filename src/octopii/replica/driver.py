@@ -11,6 +11,9 @@ from octopii.wire.handshake import Hello, check_hello
 from octopii.wire.peers import NodeMessage
 from octopii.wire.requests import Reply
 
+TRANSFER_SECONDS = 4.5
+"""Maximum seconds that a stop waits for a successor. A transfer that works takes milliseconds."""
+
 
 class ReplicaDriver:
     """Carries out what a replica asks for, with the threads and connections that it is given as functions:
@@ -109,7 +112,8 @@ class ReplicaDriver:
             and replica.leadership.is_leader
             and replica.cluster.transfer.transfer("it is shutting down", is_planned=True)
         ):
-            await until(lambda: not replica.leadership.is_leader)
+            give_up = replica.clock.now + min(TRANSFER_SECONDS, replica.config.stop_timeout / 2)
+            await until(lambda: self.is_stopped or not replica.leadership.is_leader or replica.clock.now >= give_up)
         await disconnect()
         self._release_entries()
         await self._save_state(until)
@@ -150,13 +154,14 @@ class ReplicaDriver:
             await until(lambda: self.is_stopped or replica.integrity.replay.is_idle)
         if takes_none():
             return
+        too_long = f"did not end in time; raise stop_timeout, which is {replica.config.stop_timeout:g} s"
         if not was_idle:
-            trouble = "earlier work did not end in time"
+            trouble = f"earlier work {too_long}"
         elif snapshotter.begin_at_stop():
             await until(lambda: takes_none() or not snapshotter.is_running)
-            trouble = "it did not end in time" if snapshotter.is_running else snapshotter.failure_reason
+            trouble = f"it {too_long}" if snapshotter.is_running else snapshotter.failure_reason
         else:
             return
-        if trouble:
+        if trouble and not takes_none():  # a node that has failed meanwhile has logged why
             text = "stops without a snapshot (%s); start it with the same code, which applies its log again"
             replica.node.logger.warning(text, trouble)

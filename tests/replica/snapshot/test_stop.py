@@ -40,6 +40,16 @@ def test_a_running_snapshot_is_followed_by_one_of_the_rest(monkeypatch):
     assert node.replica.directory.snapshots.newest.index > dispatched
 
 
+def test_a_transfer_that_fails_leaves_time_for_the_snapshot(monkeypatch):
+    """The leader gives up on a successor that does not take over."""
+    cluster = Cluster(1, stop_timeout=1)
+    cluster.write(cluster.client(), 3)
+    node = cluster.wait_for_leader()
+    monkeypatch.setattr(type(node.replica.raft), "transfer_leader", lambda *_: None)
+    node.stop()
+    assert node.replica.directory.snapshots.newest is not None
+
+
 @pytest.mark.parametrize("cause", [FailureCause.LOCAL_ERROR, FailureCause.DIVERGENCE])
 def test_a_halted_or_diverged_node_takes_none(cause):
     """Its state may be wrong."""
