@@ -15,7 +15,7 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from types import FrameType
@@ -32,6 +32,7 @@ from octopii.cli.exit_codes import (
     EXIT_USAGE,
     exit_code_for,
 )
+from octopii.cli.hash_seed import HashSeed, hold_signals, release_signals
 from octopii.cli.http import HttpOption, http_server
 from octopii.cli.systemd import ServiceNotifier
 from octopii.config import Config, split_addresses
@@ -41,12 +42,13 @@ from octopii.node import BlockingNode
 from octopii.node.certificate import server_context
 from octopii.node.collector import limit_gc_pauses
 from octopii.node.descriptors import raise_descriptor_limit
-from octopii.node.driver import Readmitted
+from octopii.node.driver import OtherHashSeed, Readmitted
 from octopii.node.memory import limit_retained_memory
 from octopii.node.own_entry import with_own_entry
 from octopii.replica.backup.restore import bootstrap_from_file, check_restorable
 from octopii.replica.core.node_logger import NodeLogger
 from octopii.replica.disk.identity import ID_BYTES
+from octopii.state_machine import StateMachine
 from octopii.walrus.filesystem import RealFileSystem
 from octopii.wire.entries import MemberInfo
 from octopii.wire.handshake import STORAGE_ID_BYTES
@@ -253,18 +255,40 @@ def serve(
             overrides["tls_clients"] = parse_tls_clients(tls_clients)
         chosen = _read_settings(config, overrides)
         server_context(chosen)  # report bad TLS files before creating the data directory
-        loaded = load_machine(state_machine)
-        logger = NodeLogger(chosen.node_id, time.monotonic)
-        if restore is not None:
-            _prepare_restore(restore, chosen)
-        _report_missing_tls(logger, chosen)
-        stop = _StopSignal()
-        while not stop.received:  # again if the cluster has taken back a node that it had removed
-            node = BlockingNode(chosen, loaded, skip_entries=frozenset(skip_entry or ()), renamed_from=renamed_from)
-            if restore is not None and chosen.members:
-                node._thread.restore = partial(_restore, restore)
-            _run(node, chosen, http, stop)
-            loaded = loaded if stop.received else load_machine(state_machine)
+        seed = HashSeed()
+        seed.match(chosen.effective_data_dir, may_be_new=True, settings=config)
+        new_node = partial(BlockingNode, chosen, skip_entries=frozenset(skip_entry or ()), renamed_from=renamed_from)
+        _serve(new_node, state_machine, chosen, seed, restore=restore, http=http)
+
+
+def _serve(
+    new_node: Callable[[StateMachine], BlockingNode],
+    state_machine: str,
+    config: Config,
+    seed: HashSeed,
+    *,
+    restore: Path | None,
+    http: str | None,
+) -> None:
+    """Load the state machine, and run nodes with it until a signal comes."""
+    stop = _StopSignal()
+    if seed.has_listened:
+        stop.install(config)
+        release_signals()
+    loaded = load_machine(state_machine)
+    if restore is not None:
+        _prepare_restore(restore, config, seed)
+    is_quiet = seed.has_listened  # it has said all that before its restart
+    if not is_quiet:
+        _report_missing_tls(NodeLogger(config.node_id, time.monotonic), config)
+    while not stop.received:  # again if the cluster has taken back a node that it had removed
+        node = new_node(loaded)
+        node._thread.id_prefix = seed.id_prefix
+        if restore is not None and config.members:
+            node._thread.restore = partial(_restore, restore, seed)
+        _run(node, config, http, stop, seed, is_quiet=is_quiet)
+        is_quiet = False
+        loaded = loaded if stop.received else load_machine(state_machine)
 
 
 def _read_settings(file: Path | None, options: dict[str, Any]) -> Config:
@@ -285,6 +309,13 @@ class _StopSignal:
         self._running = threading.Lock()  # no `Event`: its `set` waits for a lock that the interrupted `wait` may hold
         self._running.acquire()
 
+    def install(self, config: Config) -> None:
+        """Handle the signals from now on."""
+        for number in (signal.SIGTERM, signal.SIGINT):
+            signal.signal(number, self.handle)
+        if config.uses_tls:  # tools send it after they have renewed a certificate; the node notices that by itself
+            signal.signal(signal.SIGHUP, lambda _number, _frame: None)
+
     def handle(self, number: int, _frame: FrameType | None) -> None:
         """The signal handler."""
         self.received.append(number)  # logging here could wait for a lock that the interrupted code holds
@@ -296,27 +327,27 @@ class _StopSignal:
         return self._running.acquire(timeout=seconds)
 
 
-def _restore(path: Path, config: Config, others: Sequence[MemberInfo] = ()) -> None:
+def _restore(path: Path, seed: HashSeed, config: Config, others: Sequence[MemberInfo] = ()) -> None:
     """Fill the node's data directory, which has to be empty, from a saved snapshot."""
     bootstrap_from_file(
         config,
         str(path),
         vfs=RealFileSystem(),
         storage_id=secrets.token_bytes(STORAGE_ID_BYTES),
-        cluster_id=secrets.token_bytes(ID_BYTES),
+        cluster_id=seed.id_prefix + secrets.token_bytes(ID_BYTES - len(seed.id_prefix)),
         others=others,
     )
     logger = NodeLogger(config.node_id, time.monotonic)
     logger.info("belongs to a new cluster, which begins with the state in %s", path)
 
 
-def _prepare_restore(path: Path, config: Config) -> None:
+def _prepare_restore(path: Path, config: Config, seed: HashSeed) -> None:
     """Restore now. With a member list only check: the first node restores when it knows that all are empty."""
     try:
         if config.members:
             check_restorable(config, str(path), vfs=RealFileSystem())
         else:
-            _restore(path, config)
+            _restore(path, seed, config)
     except OSError as error:
         code = EXIT_LOG if error.errno in _DISK_ERRORS else EXIT_USAGE
         fail(f"cannot restore node {config.node_id} from {path}: {error}", code)
@@ -333,7 +364,9 @@ def _report_missing_tls(logger: NodeLogger, config: Config) -> None:
         logger.info(text, "on this host")
 
 
-def _run(node: BlockingNode, config: Config, http: str | None, stop: _StopSignal) -> None:
+def _run(
+    node: BlockingNode, config: Config, http: str | None, stop: _StopSignal, seed: HashSeed, *, is_quiet: bool
+) -> None:
     """Start the node, watch it, and shut it down. The HTTP server runs all the time, so that probes get a reason."""
     server = http_server(node, config, http)
     with contextlib.ExitStack() as closing:
@@ -341,29 +374,47 @@ def _run(node: BlockingNode, config: Config, http: str | None, stop: _StopSignal
             started = closing.enter_context(server)
         except OSError as error:
             _cannot_listen(error, str(http), "--http")
-        _run_node(node, config, f", status page: {started.url}" if started is not None else "", stop)
+        url = started.url if started is not None else ""
+        _start(node, config, stop)
+        address = node._thread.first_address
+        if not is_quiet:
+            print(f"node {node.id} listens on {address}{url and f', status page: {url}'}", flush=True)
+        _watch(node, stop)
+    if isinstance(node.failure, OtherHashSeed):
+        hold_signals()
+        if not stop.received:
+            NodeLogger(node.id, time.monotonic).info("restarts, to join its cluster with the same hash seed")
+            same_ports = _keep_port("--bind", config.bind_addr, address) + _keep_port("--http", http, url.rstrip("/"))
+            seed.restart_to_join(node.failure.cluster_id, same_ports)
 
 
-def _run_node(node: BlockingNode, config: Config, status_page: str, stop: _StopSignal) -> None:
+def _keep_port(option: str, given: str | None, announced: str) -> list[str]:
+    """Return the option for listening on the announced port again, if the system has chosen that."""
+    host, _, port = (given or "").rpartition(":")
+    return [f"{option}={host}:{announced.rpartition(':')[2]}"] if port == "0" else []
+
+
+def _start(node: BlockingNode, config: Config, stop: _StopSignal) -> None:
     raise_descriptor_limit()
     limit_retained_memory()
     limit_gc_pauses()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, stop.handle)
-    if config.uses_tls:  # tools send it after they have renewed a certificate; the node notices that by itself
-        signal.signal(signal.SIGHUP, lambda _number, _frame: None)
+    stop.install(config)
     try:
         node.start()
     except OSError as error:
         _cannot_start(error, config)
-    print(f"node {node.id} listens on {node.address}{status_page}", flush=True)
+
+
+def _watch(node: BlockingNode, stop: _StopSignal) -> None:
+    """Report to systemd until a signal comes or the node fails, and shut the node down."""
+    config = node._thread.config
     notifier = ServiceNotifier(os.environ)
     while not stop.wait(_WATCH_SECONDS):
         config = node._thread.config  # with a member list, the id may have changed
         if node.failure is not None:
             failure = node.failure
             _shut_down(node, config)
-            if isinstance(failure, Readmitted):
+            if isinstance(failure, Readmitted | OtherHashSeed):
                 return
             if isinstance(failure, CorruptLogError):  # it may be in the part that can be repaired
                 text = "start it again: it repairs its log from the other members, or names the remedy"

@@ -21,6 +21,7 @@ from octopii.cli.common import (
     print_json,
 )
 from octopii.cli.exit_codes import EXIT_FAILED, EXIT_USAGE
+from octopii.cli.hash_seed import HashSeed
 from octopii.cli.offline import AcceptReplayOption, OfflineLoader, SkipEntryOption
 from octopii.cli.terminal import print_text
 from octopii.client.client import BlockingClient
@@ -150,6 +151,8 @@ def snapshot_export(
         fail(f"{directory} is not a directory; name the data directory of a node", EXIT_USAGE)
     if not file.parent.is_dir():
         fail(f"cannot write {file}: create the directory {file.parent} first", EXIT_USAGE)
+    with one_line_errors():
+        HashSeed().match(directory)
     with one_line_errors(), tempfile.TemporaryDirectory(dir=file.absolute().parent) as scratch:
         loader = OfflineLoader(state_machine, scratch, skip_entry)
         with contextlib.redirect_stdout(sys.stderr), partial_file(file) as partial:  # the state machine may print

@@ -9,8 +9,9 @@ from typing import Annotated, Any
 import typer
 
 from octopii.cli.backup import download_snapshot, new_file
-from octopii.cli.common import Cluster, JsonOption, cluster_command, fail, parse_path
+from octopii.cli.common import Cluster, JsonOption, cluster_command, fail, one_line_errors, parse_path
 from octopii.cli.exit_codes import EXIT_FAILED, EXIT_USAGE
+from octopii.cli.hash_seed import HashSeed
 from octopii.cli.json_values import json_from_value
 from octopii.cli.offline import AcceptReplayOption, OfflineLoader, SkipEntryOption
 from octopii.cli.snapshot import SNAPSHOT_TIMEOUT
@@ -39,6 +40,9 @@ def state(
 
     Without PATH it comes from the cluster, which takes a snapshot. That needs the same role as a backup.
     """
+    if source is not None and source.is_dir():
+        with one_line_errors():
+            HashSeed().match(source)
     with tempfile.TemporaryDirectory() as scratch, contextlib.redirect_stdout(sys.stderr):  # the class may print
         loader = OfflineLoader(state_machine, scratch, skip_entry)
         applier = loader.create_applier()

@@ -62,12 +62,23 @@ SLOW_SYNC_SECONDS = 0.5
 REOPEN_SECONDS = 5.0
 """Maximum seconds for closing a replica without a cluster, which has no work to finish."""
 
+HASH_SEED_FINGERPRINT = hash("octopii") % (1 << 32) + 1
+"""Equal in processes with the same hash seed, and never 0."""
+
 Restore = Callable[[Config, Sequence[MemberInfo]], None]
 """Fills a data directory from a backup; gets the other members of the new cluster."""
 
 
 class Readmitted(RemovedNode):
     """A removed node has got a new id. It has to start again, with a new state machine."""
+
+
+class OtherHashSeed(ShuttingDown):
+    """A cluster has contacted an empty node. To join it, the process has to start again with that cluster's seed."""
+
+    def __init__(self, cluster_id: bytes) -> None:
+        super().__init__(f"it restarts with the hash seed of cluster {cluster_id.hex()}")
+        self.cluster_id = cluster_id
 
 
 class NodeDriver:
@@ -82,12 +93,13 @@ class NodeDriver:
         skip_entries: frozenset[int],
         renamed_from: str = "",
         restore: Restore | None = None,
+        id_prefix: bytes = b"",
     ) -> None:
-        """`restore` fills the data directory when the nodes of a member list may create their cluster."""
+        """`NodeThread` describes `restore` and `id_prefix`."""
         self._loop = asyncio.get_running_loop()
         self._state_machine, self._skip_entries, self._renamed_from = state_machine, skip_entries, renamed_from
         self._sync_threads = sync_threads
-        self._restore = restore
+        self._restore, self._id_prefix = restore, id_prefix
         self._rng = random.Random(secrets.randbits(128))
         self._scratch: ScratchDirectory | None = None
         self._reopening: asyncio.Task[None] | None = None
@@ -128,6 +140,8 @@ class NodeDriver:
         self.replica: Replica = Replica(config, directory, self._connections(), rng=rng, now=now, wall=time.time_ns())
         self._logger = self.replica.node.logger
         self.replica.cluster.joining.restores = self._restore is not None
+        self.replica.cluster.bootstrap.id_prefix = self._id_prefix
+        self.replica.node.hash_seeds[config.node_id] = HASH_SEED_FINGERPRINT
         try:
             self.transport: Transport = Transport(config, self.replica, rng=rng, call_replica=self._call_replica)
         except BaseException:  # for example a bad certificate; release the lock on the data directory
@@ -303,7 +317,7 @@ class NodeDriver:
             self.failure = error
             if not self._is_open:  # no more turns follow, so a stop must not wait for one
                 self._driver.is_stopped = True
-            if not isinstance(error, Readmitted):
+            if not isinstance(error, Readmitted | OtherHashSeed):
                 self._logger.failed(error, with_trace=is_internal)
             self.local_client.fail_all(ShuttingDown(f"node {self.config.node_id} has failed ({error})"))
             self.transport.abort()
@@ -467,6 +481,8 @@ class NodeDriver:
             self.turn()
             if self.replica.cluster.joining.needs_restart:
                 self._restart()
+            elif self.replica.cluster.bootstrap.declined_cluster:
+                self.fail(OtherHashSeed(self.replica.cluster.bootstrap.declined_cluster))
 
     # --- completions --------------------------------------------------------------------------------------------
 

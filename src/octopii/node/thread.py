@@ -67,6 +67,10 @@ class NodeThread:
         """Threads for `fdatasync` that several nodes of the process use; None gives the node its own."""
         self.restore: Restore | None = None
         """Fills the data directory from a backup, when the nodes of a member list may create their cluster."""
+        self.id_prefix: bytes = b""
+        """Begins the id of a cluster that the node creates. Before it joins any other, it fails: `OtherHashSeed`."""
+        self.first_address: str = ""
+        """Where the node began to listen. Unlike `driver.address`, it is also known after a failure."""
         self._skip_entries = skip_entries
         self._renamed_from = renamed_from
         self._thread: threading.Thread | None = None
@@ -145,6 +149,7 @@ class NodeThread:
                 skip_entries=self._skip_entries,
                 renamed_from=self._renamed_from,
                 restore=self.restore,
+                id_prefix=self.id_prefix,
             )
             try:
                 await self._start(driver, self._stop)
@@ -152,6 +157,7 @@ class NodeThread:
                 await driver.stop()
                 raise
             self._driver = self._accepting_driver = driver
+            self.first_address = driver.address
             self._started.set_result(None)
             await self._stop.wait()
             await driver.stop()

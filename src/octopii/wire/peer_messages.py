@@ -154,6 +154,7 @@ class MemberStatus(msgspec.Struct, array_like=True, tag=10, frozen=True, gc=Fals
     - `program` says which code it runs.
     - `hashes` are those of its typed fields at entry `digest_index`.
     - `deploy` is its part in a deploy.
+    - `hash_seed` is a fingerprint of Python's hash seed in its process; 0 if unknown.
     """
 
     wall: Number
@@ -180,6 +181,7 @@ class MemberStatus(msgspec.Struct, array_like=True, tag=10, frozen=True, gc=Fals
     program: CodeStatus = CodeStatus()
     hashes: FieldHashes = {}
     deploy: DeployStatus = DeployStatus()
+    hash_seed: Number = 0
 
 
 class LostEntriesNotice(msgspec.Struct, array_like=True, tag=11, frozen=True, kw_only=True, gc=False):

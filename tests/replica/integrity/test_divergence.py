@@ -106,6 +106,24 @@ def is_named(cluster: Cluster, node_id: int) -> bool:
     return all(node_id in node.replica.integrity.divergence.diverged for node in cluster.nodes.values() if node.up)
 
 
+@pytest.mark.parametrize("faulty", [(3,), (2, 3)])
+@pytest.mark.parametrize(
+    ("seeds", "groups"), [((5, 5, 6), "nodes 1, 2 | node 3"), ((0, 5, 6), "node 2 | node 3"), ((5, 5, 0), "")]
+)
+def test_a_report_names_different_hash_seeds_first(
+    faulty: tuple[int, ...], seeds: tuple[int, ...], groups: str
+) -> None:
+    """It does so with and without a majority. A member of release 1.1 reports 0, which differs from none."""
+    cluster = faulty_cluster(1, {node_id: lambda *_, own=node_id: b"%d" % own for node_id in faulty})
+    for node, seed in zip(cluster.nodes.values(), seeds, strict=True):
+        node.replica.node.hash_seeds[node.id] = seed
+    cluster.client().propose(cluster.name())
+    detector = cluster.nodes[1].replica.integrity.divergence
+    cluster.world.run_until(lambda: bool(detector.undecided or detector.diverged), what="it is reported")
+    cause = (detector.undecided or detector.diverged[3]).partition(": ")[2]
+    assert cause.startswith(f"the members have different hash seeds ({groups})") if groups else "seed" not in cause
+
+
 FAULTS: dict[str, Result] = {
     "time.time()": by_time,
     "random": by_chance,

@@ -171,6 +171,10 @@ class ClusterBootstrap:
         self._knows_cluster = False
         self._needs_all = bool(node.config.members) and not node.directory.identity.is_empty
         self._no_cluster = ""
+        self.id_prefix: bytes = b""
+        """The node creates and joins only a cluster whose id begins with this."""
+        self.declined_cluster: bytes = b""
+        """The id of a cluster that the node would have joined otherwise."""
         is_empty = node.directory.identity.is_empty
         if is_empty and node.config.is_initial_leader:
             self._check = BootstrapCheck(node.config, storage_id=node.directory.identity.identity.storage_id)
@@ -315,6 +319,9 @@ class ClusterBootstrap:
         cluster_id = self._peers.cluster_id(peer)
         if not cluster_id or kind not in _FROM_LEADER:
             return False
+        if not cluster_id.startswith(self.id_prefix):
+            self.declined_cluster = cluster_id
+            return False
         try:
             self._node.directory.identity.join_cluster(cluster_id)
         except LogFull:
@@ -338,7 +345,8 @@ class ClusterBootstrap:
 
     def create(self, initial: list[MemberInfo], date: int) -> None:
         """Create a cluster, and restart Raft as its only voter. This node is the first of the members."""
-        entry = Bootstrap(cluster_id=self._rng.randbytes(ID_BYTES), members=initial)
+        cluster_id = self.id_prefix + self._rng.randbytes(ID_BYTES - len(self.id_prefix))
+        entry = Bootstrap(cluster_id=cluster_id, members=initial)
         directory, own = self._node.directory, self._node.config.node_id
         data = encode_entry(EntryPayload(ReplicatedTime(utc=date), [entry]))
         directory.store.append([Entry(term=1, index=1, kind=EntryKind.NORMAL, data=data)])

@@ -100,6 +100,8 @@ class LocalNode(msgspec.Struct, frozen=True):
     """The nodes that this node can send to."""
     programs: dict[int, CodeStatus] = msgspec.field(default_factory=dict)
     """Which code this node runs, and what the others have last reported."""
+    hash_seeds: dict[int, int] = msgspec.field(default_factory=dict)
+    """Fingerprints of Python's hash seed, by node; 0 if unknown. The driver enters that of this node."""
     diverged: dict[int, str] = msgspec.field(default_factory=dict)
     """By member, how its state differs from the others. Only the `DivergenceDetector` and `Resync` write this."""
     statistics: Statistics = msgspec.field(default_factory=Statistics)

@@ -41,11 +41,13 @@ class PeerHealthTable:
             status.deploy.is_standby,
         )  # fmt: skip
         self._node.programs[peer] = status.program
+        self._node.hash_seeds[peer] = status.hash_seed
 
     def forget(self, peer: int) -> None:
         """Remove a peer."""
         self._peers.pop(peer, None)
         self._node.programs.pop(peer, None)
+        self._node.hash_seeds.pop(peer, None)
 
     @property
     def other_voters(self) -> list[int]:

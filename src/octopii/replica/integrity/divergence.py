@@ -26,6 +26,7 @@ from octopii.environment import RESULT_MARK
 from octopii.replica.apply.work import ApplyResult, FailureCause, LocalFailure
 from octopii.replica.apply.write_digests import MAX_NAMED_FIELDS, Comparison, field_names
 from octopii.replica.core.local_node import LocalNode
+from octopii.replica.integrity.hash_seeds import describe_hash_seeds
 from octopii.replica.integrity.suspects import NO_MAJORITY, Suspects
 from octopii.wire.entries import CompareWrites, EntryItem, FieldDigests
 
@@ -247,6 +248,7 @@ class DivergenceDetector:
         else:
             digests = [f"node {member}: {each.digest.hex()}" for member, each in sorted(self._digests[index].items())]
             found = f"{', '.join(digests)}; {advice or 'find out what differs between the nodes'}"
+        found = describe_hash_seeds(self._node) + found
         self.undecided = f"the state machines have diverged at entry {index}, and no majority agrees: {found}"
         self._undecided_index, self._disputing = index, disputing
 
@@ -280,6 +282,7 @@ class DivergenceDetector:
         return f"wrote different values to the {'fields' if names[1:] else 'field'} {fields}; {began}"
 
     def _report_diverged(self, member: int, index: int, what: str, programs: str) -> None:
+        what = describe_hash_seeds(self._node) + what
         text = f"the state machine of node {member} has diverged from the others at entry {index}: {what}"
         if programs:
             text = f"node {member} disagrees with the others at entry {index}, and {programs}: {what}"

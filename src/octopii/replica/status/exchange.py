@@ -72,4 +72,5 @@ class StatusExchange(msgspec.Struct):
             hashes=compared.hashes,
             program=self.node.programs[self.node.config.node_id],
             deploy=self.deploy.report,
+            hash_seed=self.node.hash_seeds.get(self.node.config.node_id, 0),
         )

@@ -1,0 +1,108 @@
+"""Gives all members of a cluster one hash seed, so that a set of strings has the same order on each.
+
+The seed is the first bytes of the cluster id. Python takes a seed only at its start, so the process executes its own
+command line again, and keeps its process id. A node without a cluster takes a random seed, and begins the id of a
+cluster that it creates with it. If it is to join a cluster instead, it starts once more, before it has any state.
+
+A constant seed would need no such restart, but anyone could then compute keys that collide in a dict.
+"""
+
+import contextlib
+import os
+import secrets
+import signal
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final, NoReturn
+
+from octopii.errors import LogInUse, OctopiiError
+from octopii.log_text import get_logger
+from octopii.replica.backup.export import read_identity
+from octopii.walrus.filesystem import RealFileSystem
+from octopii.wire.frames import WireError
+
+logger: Final = get_logger("octopii")
+
+SEED_BYTES = 4
+"""`PYTHONHASHSEED` has 32 bits."""
+
+_SEED = "PYTHONHASHSEED"
+_RESTARTED = "OCTOPII_RESTARTED"
+"""Tells the next process that the seed is not the user's. Its value says how far the earlier one had come."""
+_AT_START, _TO_JOIN = "at-start", "to-join"
+
+
+class HashSeed:
+    """The hash seed of this process. Create it once, before any code of the user runs."""
+
+    def __init__(self) -> None:
+        restarted = os.environ.pop(_RESTARTED, "")
+        self.id_prefix: Final = int(os.environ.pop(_SEED)).to_bytes(SEED_BYTES) if restarted else b""
+        """How the ids of the clusters with this seed begin; empty if Octopii has not chosen it."""
+        self.has_listened: Final = restarted == _TO_JOIN
+        """Whether the process has run a node before its restart. Call `release_signals` then."""
+        self._environment = dict(os.environ)  # the user's code may change both
+        self._directory = "."
+        with contextlib.suppress(OSError):  # it has been deleted
+            self._directory = os.getcwd()
+
+    def match(self, data_dir: Path, *, may_be_new: bool = False, settings: Path | None = None) -> None:
+        """Return if the process has the seed for this directory, or has to keep its own. Otherwise restart it."""
+        if not _is_octopii_command() or (os.environ.get(_SEED, "random") or "random") != "random":
+            return
+        if obstacle := _obstacle(settings):
+            logger.info("this process cannot take the hash seed of its cluster: %s", obstacle)
+            return
+        wanted = _read_cluster_id(data_dir)[:SEED_BYTES]
+        if not wanted and may_be_new:
+            wanted = self.id_prefix or secrets.token_bytes(SEED_BYTES)
+        if len(wanted) == SEED_BYTES and wanted != self.id_prefix:
+            self._restart(wanted, _AT_START, ())
+
+    def restart_to_join(self, cluster_id: bytes, more_arguments: Sequence[str]) -> NoReturn:
+        """Restart with the seed of a cluster. Call `hold_signals` first."""
+        self._restart(cluster_id[:SEED_BYTES], _TO_JOIN, more_arguments)
+
+    def _restart(self, seed: bytes, stage: str, more_arguments: Sequence[str]) -> NoReturn:
+        environment = self._environment | {_SEED: str(int.from_bytes(seed)), _RESTARTED: stage}
+        sys.stdout.flush()
+        with contextlib.suppress(OSError):  # as after sudo -u, this user may be unable to enter it
+            os.chdir(self._directory)
+        os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:], *more_arguments], environment)
+
+
+def hold_signals() -> None:
+    """Keep signals pending across a restart, which resets their handlers."""
+    signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGTERM, signal.SIGINT, signal.SIGHUP))
+
+
+def release_signals() -> None:
+    """Deliver the signals that `hold_signals` has kept."""
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, (signal.SIGTERM, signal.SIGINT, signal.SIGHUP))
+
+
+def _is_octopii_command() -> bool:
+    """Whether this process is the script or `python -m octopii`. Any other program must not run twice."""
+    main = Path(getattr(sys.modules["__main__"], "__file__", ""))
+    return os.name == "posix" and (main.name == "octopii" or main.is_relative_to(Path(__file__).parents[1]))
+
+
+def _obstacle(settings: Path | None) -> str:
+    """Say why a restart would not work, and what to do; empty if it would."""
+    if sys.flags.ignore_environment:
+        return "Python runs with -E or -I; start it as python -m octopii"
+    if settings is not None and not settings.is_file():
+        return f"its settings come from a pipe; use a file, or give all members the same number in {_SEED}"
+    return ""
+
+
+def _read_cluster_id(data_dir: Path) -> bytes:
+    """Return the id of the directory's cluster; empty if it has none."""
+    try:
+        identity = read_identity(str(data_dir), vfs=RealFileSystem())
+    except LogInUse:
+        raise  # its owner may be gone in a moment, and the node would start with the wrong seed
+    except (OctopiiError, OSError, WireError):
+        return b""  # whoever opens the directory next says what is wrong, and names the remedy
+    return b"" if identity is None else identity.cluster_id

@@ -1,0 +1,200 @@
+"""The members that `octopii serve` runs hash alike, and so do the commands that replay their logs."""
+
+import contextlib
+import json
+import os
+import signal
+import subprocess
+import sys
+import urllib.request
+from pathlib import Path
+
+import pytest
+
+from octopii import BlockingClient
+from octopii.cli.common import load_machine
+from tests.cli.processes import OCTOPII, TIMEOUT_SECONDS, Server, Servers, invoke, octopii
+from tests.node.cluster import free_addresses
+
+PROGRAM = """
+import os, signal
+from octopii import TypedStateMachine, command, query
+
+with open(f"imports-{os.getpid()}", "a+") as imports:
+    imports.write(".")
+    imports.flush()
+    if imports.tell() == 2 and os.path.exists("terminate"):
+        os.kill(os.getpid(), signal.SIGTERM)
+
+
+class Order(TypedStateMachine, transactional=True):
+    letters: str = ""
+
+    @command
+    def shuffle(self) -> str:
+        self.letters = "".join(set("abcdefghijklmnopqrstuvwxyz"))
+        return self.letters
+
+    @query
+    def read(self) -> str:
+        return self.letters
+
+    @query
+    def environment(self) -> list[str]:
+        return [name for name in os.environ if name in ("PYTHONHASHSEED", "OCTOPII_RESTARTED")]
+"""
+MACHINE = ("--state-machine", "order:Order")
+
+
+@pytest.fixture(autouse=True)
+def program(tmp_path, monkeypatch):
+    monkeypatch.delenv("PYTHONHASHSEED", raising=False)
+    (tmp_path / "order.py").write_text(PROGRAM)
+    yield
+    sys.modules.pop("order", None)
+
+
+@pytest.fixture
+def server(tmp_path):
+    """A single node, which has yet to get its data directory."""
+    made = Server(["--bind", "127.0.0.1:0", "--initial-leader", *MACHINE], tmp_path / "log", cwd=tmp_path)
+    yield made
+    made.close()
+
+
+def call(directory: Path, method: str, cluster: str):
+    with contextlib.chdir(directory), BlockingClient(cluster, timeout=TIMEOUT_SECONDS) as client:
+        return client.call(getattr(load_machine("order:Order").__class__, method))
+
+
+def orders(servers: Servers) -> set[bytes]:
+    """Return the state of each member."""
+    servers.agree()
+    found = set()
+    for address in servers.addresses.values():
+        with BlockingClient(address, timeout=TIMEOUT_SECONDS) as client:
+            found.add(client.query(sys.modules["order"].Order.read.encode(), consistency="stale"))
+    return found
+
+
+def address_of(server: Server) -> str:
+    return server.start().split()[4].rstrip(",")
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("has_list", [False, True])
+def test_members_agree_on_the_order_of_a_set(tmp_path, has_list):
+    """They also do when they replay it after a crash. Each process keeps its id, and says once that it listens."""
+    servers = Servers(tmp_path, extra=MACHINE, cwd=tmp_path)
+    for node_id, address in servers.addresses.items() if has_list else ():
+        arguments = ["--members", servers.cluster, "--bind", address, *MACHINE]
+        servers.servers[node_id] = Server(arguments, tmp_path / f"{node_id}.log", cwd=tmp_path)
+    try:
+        servers.start()
+        call(tmp_path, "shuffle", servers.cluster)
+        before = orders(servers)
+        assert len(before) == 1
+        for server in servers.servers.values():
+            assert server.process.poll() is None
+            server.process.kill()
+            assert server.process.stdout.read() == b""
+            server.end(signal.SIGKILL)
+        servers.start()
+        assert orders(servers) == before
+    finally:
+        servers.close()
+
+
+@pytest.mark.integration
+def test_the_commands_that_replay_a_log_get_the_state_of_the_node(tmp_path, server):
+    """The node that has created the cluster loads its program once, and its children inherit no seed."""
+    server.add("--data-dir", "node")
+    address = address_of(server)
+    letters = call(tmp_path, "shuffle", address)
+    assert call(tmp_path, "environment", address) == []
+    assert (tmp_path / f"imports-{server.process.pid}").read_text() == "."
+    server.end(signal.SIGKILL)
+    command = [sys.executable, "-m", "octopii", "state", *MACHINE, "node"]
+    assert json.loads(subprocess.check_output(command, cwd=tmp_path)) == {"letters": letters}
+    assert octopii("snapshot", "export", "node", "backup", *MACHINE, cwd=tmp_path).returncode == 0
+    assert json.loads(invoke("state", *MACHINE, "backup", cwd=tmp_path).stdout) == {"letters": letters}
+
+
+@pytest.mark.integration
+def test_a_restored_cluster_has_a_seed_of_its_own(tmp_path, server):
+    """Its first node has that from its first command on."""
+    address = address_of(server)
+    first = call(tmp_path, "shuffle", address)
+    assert invoke("snapshot", "save", tmp_path / "backup", "--cluster", address).returncode == 0
+    server.end()
+    server.add("--data-dir", "restored", "--restore", "backup")
+    second = call(tmp_path, "shuffle", address_of(server))
+    server.end(signal.SIGKILL)
+    assert first != second == call(tmp_path, "shuffle", address_of(server))
+
+
+@pytest.mark.integration
+def test_a_numeric_seed_takes_precedence(tmp_path, server, monkeypatch):
+    """So a node can hash as embedded members do."""
+    monkeypatch.setenv("PYTHONHASHSEED", "7")
+    expected = subprocess.check_output([sys.executable, "-c", "print(*set('abcdefghijklmnopqrstuvwxyz'), sep='')"])
+    assert call(tmp_path, "shuffle", address_of(server)) == expected.decode().strip()
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("is_terminated", [False, True])
+def test_a_node_that_restarts_to_join(tmp_path, server, is_terminated):
+    """It keeps the ports that it has chosen. SIGTERM in the middle of the restart ends it in order."""
+    arguments = ["--node-id", 2, "--bind", "127.0.0.1:0", "--http", "127.0.0.1:0", *MACHINE]
+    joiner = Server(arguments, tmp_path / "joiner.log", cwd=tmp_path)
+    if is_terminated:
+        (tmp_path / "terminate").touch()
+    try:
+        cluster, words = address_of(server), joiner.start().replace(",", "").split()
+        with BlockingClient(cluster, timeout=TIMEOUT_SECONDS) as client:
+            client.add_learner(2, words[4])
+        if is_terminated:
+            assert joiner.process.wait(TIMEOUT_SECONDS) == 0
+        else:
+            joiner.wait_for_log("has caught up")
+            with urllib.request.urlopen(f"{words[-1]}livez", timeout=TIMEOUT_SECONDS) as response:
+                assert response.status == 200
+    finally:
+        joiner.close()
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("start", "reason"),
+    [
+        ([sys.executable, "-E", "-m", "octopii"], "Python runs with -E or -I"),
+        ([OCTOPII], "its settings come from a pipe"),
+        ([sys.executable, "-c", "input(); from octopii.cli import main; main()"], ""),
+    ],
+)
+def test_a_process_that_cannot_start_again_serves_with_its_own_seed(tmp_path, start, reason):
+    """It says why, unless it is the program of a user, which must not run twice."""
+    reader, writer = os.pipe()
+    os.write(writer, f"bind_addr = '{free_addresses(1)[0]}'".encode())
+    os.close(writer)
+    options = ["--config", f"/dev/fd/{reader}"] if "pipe" in reason else ["--bind", "127.0.0.1:0"]
+    pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+    command = [*start, "serve", "--initial-leader", *options]
+    with subprocess.Popen(command, cwd=tmp_path, pass_fds=[reader], text=True, **pipes) as process:
+        os.close(reader)
+        print(file=process.stdin)
+        process.stdin.close()
+        line = process.stdout.readline()
+        process.terminate()
+        log = process.stderr.read()
+    assert "listens on" in line, log
+    assert reason in log if reason else "hash seed" not in log
+
+
+def test_a_command_in_another_program_never_replaces_it(tmp_path, monkeypatch):
+    """That holds even if the program has made its arguments look like those of the script."""
+    words = ["serve", "--data-dir", str(tmp_path / "node"), "--state-machine", "missing:Class"]
+    monkeypatch.setattr(sys, "argv", ["octopii", *words])
+    monkeypatch.setattr(os, "execve", lambda *_: pytest.fail("has replaced the process"))
+    monkeypatch.setattr("octopii.cli.serve.set_up_logging", lambda _: None)
+    assert b"cannot import the module missing" in invoke(*words).stderr
