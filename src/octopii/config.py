@@ -127,8 +127,8 @@ class Config(msgspec.Struct, metaclass=AcceptsOldFields, frozen=True, kw_only=Tr
     """Minimum seconds between two log entries that compare the replicas' results; idle clusters write none."""
 
     on_divergence: str = "halt"
-    """What a replica does if its results or state differ from the majority's. "halt": stop serving until restarted.
-    "resync": stop serving until a snapshot from the leader has replaced its state."""
+    """What a replica does if its results or state differ from the majority's, or from the leader's verdict. "halt":
+    stop serving until restarted. "resync": stop serving until a snapshot from the leader has replaced its state."""
 
     accept_replay: bool = False
     """Serve even if the log, applied again, gives another state than was acknowledged, or if that cannot be checked.

@@ -33,3 +33,6 @@ RECORDED_DEFAULTS_VERSION = 3
 
 DEPLOYS_VERSION = 3
 """The cluster version from which the log can name the program that runs the commands."""
+
+VERDICTS_VERSION = 3
+"""The cluster version from which the leader's digests decide between members that a majority cannot judge."""

@@ -4,7 +4,9 @@ from typing import Any
 
 import pytest
 
+from octopii.cli.cluster_reader import ClusterReader
 from octopii.cli.status import no_leader_text, quorum_warning
+from tests.cli.processes import invoke
 
 VOTERS = {"voters": [1, 2, 3]}
 
@@ -37,6 +39,25 @@ def test_a_halted_voter_is_not_just_started() -> None:
     assert text.startswith("1 of 3 voters are working, and those that have stopped applying only vote:")
     (text,) = quorum_warning([node(1, leads=True), node(2), {"id": 3, "error": "connection refused"}])
     assert "fails, start node 3" in text
+
+
+@pytest.mark.parametrize(
+    ("changes", "fails"),
+    [
+        ({"warnings": {"divergence": "no majority agrees"}}, True),
+        ({"warnings": {"divergence-2": "it has diverged"}, "digest": {"overruled": True}}, True),
+        ({"warnings": {"divergence-2": "it has diverged"}, "digest": {}}, False),
+    ],
+)
+def test_it_fails_while_members_differ_without_a_majority(
+    changes: dict[str, Any], fails: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A member that a majority has outvoted is only a warning."""
+    nodes = [node(1, leads=True, warnings={}), node(2, **changes)]
+    monkeypatch.setattr(ClusterReader, "read", lambda _: nodes)
+    result = invoke("status", "--json", "--cluster", "127.0.0.1:1")
+    assert result.returncode == int(fails)
+    assert (b"follow the warning of node 2" in result.stderr) == fails
 
 
 def test_a_lost_majority_is_explained() -> None:

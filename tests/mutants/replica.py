@@ -39,7 +39,7 @@ from tests.replica.calls import test_late_replies, test_reads, test_upgrades
 from tests.replica.cluster import test_identity, test_leases, test_quarantine, test_removal
 from tests.replica.core import test_clock
 from tests.replica.disk import test_disk, test_log_repair, test_restarts
-from tests.replica.integrity import test_divergence
+from tests.replica.integrity import test_divergence, test_verdicts
 from tests.replica.snapshot import test_snapshots
 from tests.store import test_store
 
@@ -56,6 +56,7 @@ MODULES = (
     test_disk,
     test_upgrades,
     test_divergence,
+    test_verdicts,
     test_quarantine,
     test_log_repair,
     test_hostile,
@@ -538,6 +539,7 @@ MUTANTS = [
     Mutant(
         "differing node serves on", 15, REPLICA + "integrity.divergence:DivergenceDetector._report_diverged", do_nothing
     ),
+    Mutant("overruled node serves on", 15, REPLICA + "integrity.verdicts:Verdicts._maybe_halt", do_nothing),
     Mutant(
         "resync without the log", 15, REPLICA + "core.apply_pipeline:ApplyPipeline.rewind_to", go_back_without_the_log
     ),
@@ -689,7 +691,7 @@ LIKELY: dict[int, tuple[ModuleType, ...]] = {
     10: (test_reads,),
     13: (test_snapshots,),
     14: (test_sessions,),
-    15: (test_failures, test_upgrades, test_divergence),
+    15: (test_failures, test_upgrades, test_divergence, test_verdicts),
     4: (test_quarantine,),
     16: (test_log_repair, test_quarantine, test_identity),
     18: (test_disk,),

@@ -27,6 +27,7 @@ from octopii.replica.cluster.maintenance import LeaderMaintenance
 from octopii.replica.cluster.message_handler import RaftMessageHandler
 from octopii.replica.cluster.quarantine import Quarantine
 from octopii.replica.core.apply_pipeline import GROUP_SECONDS, ProposedEntry
+from octopii.replica.core.peer_health import PeerHealthTable
 from octopii.replica.disk.data_directory import DataDirectory
 from octopii.replica.disk.membership import SavedMembership
 from octopii.replica.integrity.divergence import DivergenceDetector
@@ -204,10 +205,10 @@ def test_a_member_that_differs_from_the_majority_has_diverged() -> None:
     """This node has diverged, so it halts."""
     parts, halted = Parts(), list[LocalFailure]()
     parts.directory.membership.members = MEMBERS
-    detector = DivergenceDetector(parts.node, halted.append)
+    detector = DivergenceDetector(parts.node, PeerHealthTable(parts.node), halted.append)
     detector.on_applied(applied(9, digests=[Comparison(9, b"wrong")]))
-    detector.on_peer_digest(2, 9, b"right")
-    detector.on_peer_digest(3, 9, b"right")
+    for peer in (2, 3):
+        detector.on_member_status(peer, peer_messages.MemberStatus(0, False, digest_index=9, digest=b"right"))
     assert [failure.cause for failure in halted] == [FailureCause.DIVERGENCE]
     assert detector.has_diverged
     assert detector.agreed_index == 9
@@ -218,7 +219,7 @@ def test_a_diverged_node_asks_the_leader_for_a_snapshot() -> None:
     parts = Parts(on_divergence="resync")
     parts.leadership.leader = 2
     parts.node.connected.add(2)
-    detector = DivergenceDetector(parts.node, lambda _: None)
+    detector = DivergenceDetector(parts.node, PeerHealthTable(parts.node), lambda _: None)
     sender = SnapshotSender(parts.node, count(1))
     resync = Resync(
         parts.node, detector, parts.pipeline, snapshotter(parts, []), sender, parts.proposals.propose_system

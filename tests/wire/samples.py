@@ -60,6 +60,10 @@ VERSION_2_ITEMS: list[codec.EntryItem] = [
         key=codec.HashedKey(b"k", b"c", b"", 9, 2),
     ),
 ]
+VERDICT_ITEMS: list[codec.EntryItem] = [
+    codec.AwaitVerdict(),
+    codec.LeaderVerdict(9, 2, "c0de", b"d" * 8, {"ids/1": {0: 2**64 - 1}}),
+]
 RESULTS: list[codec.CommandResult] = [
     b"OK",
     CommandErrorResult("no such key"),
@@ -185,7 +189,7 @@ DECODERS: dict[str, tuple[Callable[[Any], bytes], Callable[[bytes], Any], list[A
         codec.decode_entry,
         [
             EntryPayload(ReplicatedTime(86_400_000_000_000, 1_700_000_000_000_000_000), each)
-            for each in (ITEMS, LATER_ITEMS, STORE_ITEMS, VERSION_2_ITEMS)
+            for each in (ITEMS, LATER_ITEMS, STORE_ITEMS, VERSION_2_ITEMS, VERDICT_ITEMS)
         ],
     ),
     "members": (codec.encode_members, codec.decode_members, [[INFO, MemberInfo(1, "")], [INFO]]),

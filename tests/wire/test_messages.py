@@ -45,6 +45,7 @@ from tests.wire.samples import (
     REPLIES,
     REQUESTS,
     STORE_ITEMS,
+    VERDICT_ITEMS,
     VERSION_2_ITEMS,
 )
 
@@ -66,7 +67,7 @@ def test_every_struct_of_the_protocol_is_among_the_samples() -> None:
         (requests.Request, REQUESTS),
         (requests.Reply, REPLIES),
         (peer_messages.PeerMessage, PEER_MESSAGES),
-        (codec.EntryItem, ITEMS + LATER_ITEMS + STORE_ITEMS + VERSION_2_ITEMS + [codec.Migrated()]),
+        (codec.EntryItem, ITEMS + LATER_ITEMS + STORE_ITEMS + VERSION_2_ITEMS + VERDICT_ITEMS + [codec.Migrated()]),
     ):
         assert {type(sample) for sample in samples} == set(union.__args__)
 

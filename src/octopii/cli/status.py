@@ -31,7 +31,8 @@ def status(
     """Show the status of every node of the cluster.
 
     It is enough to name one node: the others are found through it. The exit status is 1 if the cluster has no leader,
-    or if a deploy waits for an operator. With --watch and --json, each line is the status at one time.
+    if a deploy waits for an operator, or if members differ and no majority has settled it. With --watch and --json,
+    each line is the status at one time.
     """
     with ClusterReader(cluster, timeout=cluster.timeout) as reader:
         if watch:
@@ -49,6 +50,9 @@ def status(
         fail(no_leader_text(replying), EXIT_FAILED)
     if waits_for_operator(replying):
         fail("the deploy cannot go on; follow the warning", EXIT_FAILED)
+    if disputing := [str(node["id"]) for node in replying if _is_in_dispute(node)]:
+        text = f"the states of the members differ: follow the warning of node {', '.join(disputing)}"
+        fail(text, EXIT_FAILED)
 
 
 def _watch(reader: ClusterReader, *, as_json: bool) -> None:
@@ -142,6 +146,11 @@ def quorum_warning(nodes: list[Node]) -> list[str]:
         f"one fails, {start} node {missing}, or replace it: octopii member replace ID --with ID HOST:PORT; "
         "with --members, start it with an empty data directory instead"
     ]
+
+
+def _is_in_dispute(node: Node) -> bool:
+    """Whether a node differs from the leader's verdict, or knows that no majority agrees."""
+    return "divergence" in node["warnings"] or bool(node.get("digest", {}).get("overruled"))
 
 
 def _is_working(node: Node) -> bool:

@@ -107,13 +107,19 @@ class ReplicaDriver:
         """
         replica = self._replica
         replica.availability.is_stopping = True
+        term = replica.raft.term  # a successor that halts hands leadership back at once
         if (
             not self.is_stopped
             and replica.leadership.is_leader
             and replica.cluster.transfer.transfer("it is shutting down", is_planned=True)
         ):
             give_up = replica.clock.now + min(TRANSFER_SECONDS, replica.config.stop_timeout / 2)
-            await until(lambda: self.is_stopped or not replica.leadership.is_leader or replica.clock.now >= give_up)
+
+            def has_ended() -> bool:
+                has_handed_over = not replica.leadership.is_leader or replica.raft.term != term
+                return has_handed_over or self.is_stopped or replica.clock.now >= give_up
+
+            await until(has_ended)
         await disconnect()
         self._release_entries()
         await self._save_state(until)

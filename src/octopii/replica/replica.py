@@ -329,7 +329,9 @@ class Replica:
         self.core.replicated_clock.on_member_status(peer, status)
         self.cluster.on_member_status(peer, status)
         self.calls.on_member_status(peer, status)
-        self.integrity.divergence.on_peer_digest(peer, status.digest_index, status.digest, status.writes, status.hashes)
+        self.integrity.divergence.on_member_status(peer, status)
+        if self.leadership.is_leader:
+            self.integrity.verdicts.on_member_status(status)
         known = self.deploy.statuses.get(peer)
         self.deploy.statuses[peer] = status
         if not self.deploy.is_idle or known is None or status.deploy != known.deploy:
@@ -449,6 +451,8 @@ class Replica:
             deploy.follow(result.standing)
         deploy.standby.index, deploy.standby.term = result.index, result.term
         self.core.replicated_clock.continue_from(result.time)
+        if (result.awaited is not None or result.judgements) and result.standing.has_state:
+            self.integrity.verdicts.on_applied(result)
         self.calls.proposals.on_applied(result)
         if result.active_version > self.calls.upgrades.active_version:
             self.calls.upgrades.on_activated(result.active_version)
@@ -620,6 +624,7 @@ class Replica:
         self.cluster.on_leadership_change()
         self.integrity.divergence.on_leadership_change()
         self.deploy.switch.on_leadership_change()
+        self.integrity.verdicts.on_leadership_change()
 
     def _on_members_change(self, index: int) -> None:
         """The members or addresses as of entry `index` have taken effect on this node."""

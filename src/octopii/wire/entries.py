@@ -339,6 +339,23 @@ class SwitchProgram(msgspec.Struct, array_like=True, tag=20, frozen=True, gc=Fal
     source: Number = 0
 
 
+class AwaitVerdict(msgspec.Struct, array_like=True, tag=21, frozen=True, gc=False):
+    """Ends an entry whose digests every replica keeps until a `LeaderVerdict`. It needs cluster version 3."""
+
+
+class LeaderVerdict(msgspec.Struct, array_like=True, tag=22, frozen=True, gc=False):
+    """The digests that `leader`, which ran `code`, had at the `AwaitVerdict` of entry `index`. They are the right ones.
+
+    It needs cluster version 3.
+    """
+
+    index: Number
+    leader: Number
+    code: Text
+    digest: Identifier
+    writes: FieldDigests
+
+
 SystemCommand = (
     OpenSession
     | CloseSession
@@ -356,6 +373,8 @@ SystemCommand = (
     | NameProgram
     | SetHold
     | SwitchProgram
+    | AwaitVerdict
+    | LeaderVerdict
 )
 """Commands of Octopii itself, as opposed to those of the user's state machine."""
 
@@ -380,6 +399,8 @@ EntryItem = (
     | NameProgram
     | SetHold
     | SwitchProgram
+    | AwaitVerdict
+    | LeaderVerdict
 )
 """One item of a log entry."""
 

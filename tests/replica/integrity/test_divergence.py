@@ -15,6 +15,7 @@ from octopii.replica.apply.sessions import new_session_id
 from octopii.replica.apply.work import ApplyResult, ApplyWork, FailureCause, LocalFailure, SnapshotManifest
 from octopii.replica.integrity.divergence import MAX_COMPARED
 from octopii.sim.filesystem import survive_none
+from octopii.version import CLUSTER_VERSION
 from octopii.wire import requests
 from octopii.wire.entries import (
     CommandBatch,
@@ -92,11 +93,14 @@ def test_several_comparisons_in_one_entry_are_one() -> None:
     assert Applier(CounterStateMachine(), timer=lambda: 0.0).run(ApplyWork(entries, {})).is_uncompared
 
 
-def faulty_cluster(seed: int, faults: dict[int, Result], **changes: Any) -> Cluster:
+def faulty_cluster(
+    seed: int, faults: dict[int, Result], cluster_version: int = CLUSTER_VERSION, **changes: Any
+) -> Cluster:
     """Return a cluster in which some nodes have a fault."""
     cluster = Cluster(seed, start=False, digest_interval=0.5, **changes)
     for node_id, result in faults.items():
         cluster.nodes[node_id].state_machine_factory = lambda result=result: Faulty(cluster.ledger, result)  # type: ignore[misc]
+        cluster.nodes[node_id].cluster_version = cluster_version
     cluster.start()
     return cluster
 
@@ -323,9 +327,9 @@ def test_nobody_is_sent_the_state_of_a_leader_that_has_come_apart() -> None:
     assert b"rotten" not in away.state_machine.state.names
 
 
-def test_without_a_majority_all_report_and_none_stops() -> None:
-    """If three replicas have three different results, every status reports it, because none is known to be correct."""
-    cluster = faulty_cluster(4, dict.fromkeys((1, 2, 3), by_chance), on_divergence="resync")
+def test_without_a_majority_or_verdicts_all_report_and_none_stops() -> None:
+    """If three replicas have three different results under cluster version 2, every status reports it."""
+    cluster = faulty_cluster(4, dict.fromkeys((1, 2, 3), by_chance), cluster_version=2, on_divergence="resync")
     client = cluster.client()
     client.propose(cluster.name())
     cluster.world.run_until(

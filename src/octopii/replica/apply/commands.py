@@ -28,7 +28,7 @@ from octopii.replica.apply.running_call import RunningCall
 from octopii.replica.apply.sessions import NEW, BatchVerdict
 from octopii.replica.apply.state import ReplicatedState
 from octopii.replica.apply.work import BatchResult, OpenedSession
-from octopii.replica.apply.write_digests import Comparison
+from octopii.replica.apply.write_digests import Comparison, Judgement
 from octopii.state_machine import StateMachine, unwrap
 from octopii.version import TRANSACTIONS_VERSION
 from octopii.wire.entries import (
@@ -66,6 +66,7 @@ class ApplyReport(msgspec.Struct):
     compacted: list[int] = msgspec.field(default_factory=list)
     slow: list[tuple[int, int, float]] = msgspec.field(default_factory=list)
     digests: list[Comparison] = msgspec.field(default_factory=list)
+    judgements: tuple[Judgement, ...] = ()
     members_changed: bool = False
     entry_bytes: int = 0
     commands: int = 0

@@ -68,6 +68,8 @@ class EntryRunner:
             wants_compaction=state.driver.wants_compaction,
             active_version=state.active_version,
             digests=report.digests,
+            judgements=report.judgements,
+            awaited=state.writes.awaited[-1] if state.writes.awaited else None,
             failure=state.failure,
             errors=state.errors.take_due(),
             commands=report.commands,
@@ -164,6 +166,10 @@ class EntryRunner:
         elif isinstance(item, codec.CompareDigests):
             if self._comparison is None or isinstance(item, codec.CompareWrites):
                 self._comparison = item
+        elif isinstance(item, codec.AwaitVerdict):
+            state.writes.await_verdict(entry.index, state.results_digest)
+        elif isinstance(item, codec.LeaderVerdict):
+            report.judgements += state.writes.judge(entry.index, item)
         elif isinstance(item, codec.ExpireLeases):
             if item.term == entry.term:  # otherwise a former leader decided it, and clients may have renewed them since
                 state.built_in.end_leases(item.leases)

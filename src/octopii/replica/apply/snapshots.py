@@ -150,6 +150,8 @@ class SnapshotRunner:
             job_usage=built_in.jobs.usage,
             pending_classes=state.program.transactional.pending,
             compared=state.writes.compared,
+            awaited=state.writes.awaited[-1] if state.writes.awaited else None,
+            verdict_index=state.writes.verdict_index,
             paused_at=state.paused_at,
             standing=state.gate.standing,
         )

@@ -17,7 +17,7 @@ from octopii.raft import ConfState, Entry
 from octopii.replica.apply.gate import UNNAMED, Standing
 from octopii.replica.apply.members import Members
 from octopii.replica.apply.sessions import BatchVerdict, Session
-from octopii.replica.apply.write_digests import Comparison, StateDigests
+from octopii.replica.apply.write_digests import Comparison, Judgement, StateDigests
 from octopii.state_machine import SnapshotChunks
 from octopii.store.messages import Change
 from octopii.store.store import StoreUsage
@@ -263,6 +263,7 @@ class ApplyResult(msgspec.Struct, frozen=True):
     - `paused_at` is the entry that has paused the user's commands, or 0.
     - `has_pause_entry` tells whether one of these entries has paused or resumed them.
     - `standing` tells whether the state is that of the active program.
+    - `judgements` has the verdicts among the entries, and `awaited` the digests at the newest entry that awaits one.
     """
 
     index: int
@@ -296,6 +297,8 @@ class ApplyResult(msgspec.Struct, frozen=True):
     seconds: float = 0.0
     store_subjects: Sequence[str] = ()
     standing: Standing = UNNAMED
+    judgements: Sequence[Judgement] = ()
+    awaited: Comparison | None = None
 
 
 class QueryResult(msgspec.Struct, frozen=True):
@@ -402,6 +405,8 @@ class RestoreResult(msgspec.Struct, frozen=True):
     job_usage: JobUsage = JobUsage()
     pending_classes: tuple[str, ...] = ()
     compared: Comparison | None = None
+    awaited: Comparison | None = None
+    verdict_index: int = 0
     paused_at: int = 0
     standing: Standing = UNNAMED
 

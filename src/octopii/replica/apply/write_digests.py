@@ -11,6 +11,8 @@ index, and takes in these sums. Two members can compare digests of the same fiel
   while they could not compare.
 
 The results of each typed command have such a digest too, so a new field in one result leaves the others comparable.
+
+The digests at entries that await the leader's verdict are kept here too; see `integrity/verdicts.py`.
 """
 
 from collections.abc import Iterable
@@ -28,16 +30,23 @@ from octopii.wire.entries import (
     CompareDigests,
     CompareWrites,
     FieldDigests,
+    LeaderVerdict,
     SuspectEntries,
 )
 
 MAX_NAMED_FIELDS = 10
 """Fields that one report names."""
 
+MAX_AWAITED = 16
+"""Entries without a verdict whose digests are kept. Digests are running ones, so a later verdict covers the rest."""
+
 _MASK = (1 << 64) - 1
 
 _MULTIPLIER = 0x9E3779B97F4A7C15
 """Each comparison multiplies the digests by this odd number, so that a later write does not cancel a difference."""
+
+Column = tuple[str, int]
+"""A field and a baseline: what members need in common to compare a digest of writes."""
 
 
 class Comparison(msgspec.Struct, array_like=True, frozen=True):
@@ -53,11 +62,34 @@ class Comparison(msgspec.Struct, array_like=True, frozen=True):
     hashes: dict[str, int] = {}
 
 
+class Judgement(msgspec.Struct, frozen=True):
+    """The verdict in entry `at`, and the digests that this replica had at the entry that it is about."""
+
+    at: int
+    verdict: LeaderVerdict
+    own: Comparison
+
+    @property
+    def right(self) -> Comparison:
+        """The digests of the leader."""
+        return Comparison(self.verdict.index, self.verdict.digest, self.verdict.writes)
+
+    @property
+    def is_contradicted(self) -> bool:
+        """Whether the two differ in something that both have."""
+        return self.own.digest != self.verdict.digest or bool(differing_writes([self.own, self.right]))
+
+
 class SavedWrites(msgspec.Struct, array_like=True, frozen=True):
-    """What a snapshot keeps: the digests, and the last comparison, so that a restarted node reports it again."""
+    """What a snapshot keeps: the digests, and the last comparison, so that a restarted node reports it again.
+
+    `awaited` and `verdict_index` are those of `WriteDigests`.
+    """
 
     digests: FieldDigests = {}
     compared: Comparison | None = None
+    awaited: tuple[Comparison, ...] = ()
+    verdict_index: int = 0
 
 
 class StateDigests(msgspec.Struct, array_like=True, frozen=True):
@@ -87,6 +119,18 @@ class StateDigests(msgspec.Struct, array_like=True, frozen=True):
         return all(other.writes[key].keys() & self.writes.get(key, {}).keys() for key in fields)
 
 
+def differing_writes(reports: Iterable[Comparison]) -> list[Column]:
+    """Return the digests of writes that two members both have, with different values."""
+    first: dict[Column, int] = {}
+    return sorted({
+        (key, since)
+        for report in reports
+        for key, digests in report.writes.items()
+        for since, digest in digests.items()
+        if first.setdefault((key, since), digest) != digest
+    })  # fmt: skip
+
+
 def field_names(keys: Iterable[str]) -> list[str]:
     """Return the names in the keys of digests: "stock" for a field, "reserve()" for the results of a command."""
     return sorted({key.partition("/")[0] for key in keys})
@@ -106,6 +150,10 @@ class WriteDigests:
         self._baseline = 0  # of the fields that have no digest yet
         self.compared: Comparison | None = None
         """The last comparison; None if the state machine has no fields."""
+        self.awaited: tuple[Comparison, ...] = ()
+        """The digests at the entries that await a verdict, oldest first."""
+        self.verdict_index: int = 0
+        """The entry that has the last verdict."""
 
     def start(self) -> None:
         """Count writes from now on."""
@@ -143,16 +191,32 @@ class WriteDigests:
                 self._digests[key] = dict([oldest, *newer[2 - MAX_BASELINES :], (index, hashes.get(key, 0))])
         comparison = Comparison(index, digest, self._digests, suspects, hashes)
         self.compared = comparison if self._digests else None
+        if self.awaited and self.awaited[-1].index == index:
+            self.awaited = (*self.awaited[:-1], Comparison(index, digest, self._digests))
         return comparison
+
+    def await_verdict(self, index: int, results_digest: int) -> None:
+        """Keep the running digests. Unlike a comparison, this costs the same for a state of any size."""
+        self._collect()
+        own = Comparison(index, results_digest.to_bytes(8, "big"), self._digests)
+        self.awaited = (*self.awaited[1 - MAX_AWAITED :], own)
+
+    def judge(self, index: int, verdict: LeaderVerdict) -> tuple[Judgement, ...]:
+        """Apply the verdict in entry `index`. There is no judgement if the digests that it is about were dropped."""
+        found = tuple(Judgement(index, verdict, own) for own in self.awaited if own.index == verdict.index)
+        self.awaited = tuple(own for own in self.awaited if own.index > verdict.index)
+        self.verdict_index = index
+        return found
 
     def save(self) -> SavedWrites:
         """Return what a snapshot has to contain."""
         self._collect()
-        return SavedWrites(self._digests, self.compared)
+        return SavedWrites(self._digests, self.compared, self.awaited, self.verdict_index)
 
     def restore(self, saved: SavedWrites, index: int) -> None:
         """Continue from the snapshot at `index`, with the fields of this program."""
         self._digests, self._baseline, self.compared = saved.digests, index, saved.compared
+        self.awaited, self.verdict_index = saved.awaited, saved.verdict_index
         self._collect()
         if added := self._digests.keys() - saved.digests.keys():
             hashes = self._hashes()

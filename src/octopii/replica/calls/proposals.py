@@ -32,7 +32,9 @@ from octopii.replica.core.replicated_clock import ReplicatedClock
 from octopii.replica.core.writer import ReadyWriter
 from octopii.version import CALLER_CHECKS_VERSION
 from octopii.wire.entries import (
+    MAX_ITEMS_PER_ENTRY,
     ActivateClusterVersion,
+    AwaitVerdict,
     BatchWithConditions,
     CloseSession,
     CommandBatch,
@@ -41,6 +43,7 @@ from octopii.wire.entries import (
     ConditionalStoreBatch,
     EntryItem,
     EntryPayload,
+    LeaderVerdict,
     OpenSession,
     ReplicatedTime,
     StoreBatch,
@@ -113,7 +116,7 @@ class Waiter(msgspec.Struct, frozen=True, gc=False):
 class PendingProposal(msgspec.Struct):
     """An accepted item without a reply yet: who waits, its commands and bytes, the id of its last forward (0: none).
 
-    `since` is when it was accepted, in monotonic seconds.
+    `since` is when it was accepted, in monotonic seconds. `held` is its result, and the entry that needs a verdict.
     """
 
     waiters: list[Waiter]
@@ -121,6 +124,7 @@ class PendingProposal(msgspec.Struct):
     size: int
     since: float
     forward: int = 0
+    held: tuple[BatchResult, int] | None = None
 
 
 class PendingForward(msgspec.Struct, frozen=True):
@@ -183,6 +187,8 @@ class ProposalQueue:
         """Whether the user's commands are paused, as far as this node has applied the log."""
         self.held_for: str = ""
         """The same for a hold: the program whose members are loading the state; empty if there is none."""
+        self.needs_verdicts: bool = False
+        """Whether this leader has to give a verdict on its next entries; see `integrity/verdicts.py`."""
         self._compactions: list[Waiter] = []
         self._compactions_packed: list[Waiter] = []
 
@@ -333,6 +339,8 @@ class ProposalQueue:
         if self._compactions and any(type(item) is Compact for item in items):
             self._compactions_packed += self._compactions
             self._compactions = []
+        if self.needs_verdicts and any(type(item) is not LeaderVerdict for item in items):
+            items.append(AwaitVerdict())
         return EntryPayload(time, items)
 
     def _limited(self, item: EntryItem) -> EntryItem:
@@ -358,7 +366,7 @@ class ProposalQueue:
         """Remove items from the queue, up to the limits of one entry."""
         max_bytes, max_commands = (
             self._node.config.max_batch_bytes + ITEM_OVERHEAD_BYTES,
-            self._node.config.max_batch_commands,
+            min(self._node.config.max_batch_commands, MAX_ITEMS_PER_ENTRY - 1),  # one item may be added
         )
         items: list[EntryItem] = []
         taken, commands = 0, 0
@@ -437,13 +445,22 @@ class ProposalQueue:
     def on_applied(self, result: ApplyResult) -> None:
         """Reply to everyone who waits for the entries that were just applied here."""
         for answered in result.results if self._waiting else ():
-            self._reply_batch(answered)
+            if result.awaited is None:
+                self._reply_batch(answered)
+            elif (pending := self._waiting.get((answered.session, answered.base_sequence))) and not pending.held:
+                pending.held = answered, result.awaited.index
         for opened in result.opened:
             self._reply_open(opened)
         if result.compacted and self._compactions_packed:
             waiters, self._compactions_packed = self._compactions_packed, []
             for waiter in waiters:
                 self._node.outbox.reply(waiter.origin, Done(waiter.request_id, result.compacted[-1]))
+
+    def release(self, index: int) -> None:
+        """Reply with the results that were held back, because this node agrees with the verdict on entry `index`."""
+        for answered, awaited in [pending.held for pending in self._waiting.values() if pending.held]:
+            if awaited <= index:
+                self._reply_batch(answered)
 
     def _take_waiters(self, key: ProposalKey | None) -> list[Waiter]:
         """Remove an item, and return its waiters."""

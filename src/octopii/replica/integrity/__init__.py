@@ -7,6 +7,9 @@
     Do the members still have the same state?
         `divergence.py`. It compares their digests at the same log entry, and halts a node that a majority contradicts.
 
+    Whose state counts if the members run different code, or no majority agrees?
+        `verdicts.py`. The leader logs its digests, and a node that differs from them halts.
+
     With which entries and commands did they begin to differ?
         `suspects.py`. It reads them from the log, for the report of a divergence.
 

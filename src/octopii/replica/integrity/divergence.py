@@ -7,13 +7,14 @@ state machine has one. From cluster version 2 on, it also records digests of wha
 The members send each other these digests with their status, and each compares them:
 
     a majority of voters agrees     Every member that differs, voter or learner, is reported in every member's status.
-    no majority can agree           Every member reports it. It is unknown which state is right, so no member stops or
-                                    resyncs.
+    no majority can agree           Every member reports it. From cluster version 3 on, the leader then decides
+                                    (`verdicts.py`). Before that, no member stops or resyncs.
     this node differs               It refuses calls, and transfers leadership if it is the leader. It keeps its log and
     from a majority                 its vote, which are not affected.
 
 If the members that disagree have applied the entries with different code, the report says so, and no node resyncs by
-itself: a majority does not show which code was right. An unconfirmed member (`replay.py`) has no say at all.
+itself: a majority does not show which code was right. An unconfirmed member (`replay.py`) has no say at all,
+nor has one that has halted. No majority judges a difference that a verdict of the leader covers, or will cover.
 """
 
 from collections import Counter
@@ -24,11 +25,20 @@ import msgspec
 
 from octopii.environment import RESULT_MARK
 from octopii.replica.apply.work import ApplyResult, FailureCause, LocalFailure
-from octopii.replica.apply.write_digests import MAX_NAMED_FIELDS, Comparison, field_names
+from octopii.replica.apply.write_digests import (
+    MAX_NAMED_FIELDS,
+    Column,
+    Comparison,
+    Judgement,
+    differing_writes,
+    field_names,
+)
 from octopii.replica.core.local_node import LocalNode
+from octopii.replica.core.peer_health import PeerHealthTable
 from octopii.replica.integrity.hash_seeds import describe_hash_seeds
 from octopii.replica.integrity.suspects import NO_MAJORITY, Suspects
-from octopii.wire.entries import CompareWrites, EntryItem, FieldDigests
+from octopii.wire.entries import CompareWrites, EntryItem
+from octopii.wire.peer_messages import MemberStatus
 
 MAX_COMPARED = 16
 """Comparisons that are remembered. A member that lags by up to this many is still compared."""
@@ -36,8 +46,11 @@ MAX_COMPARED = 16
 RESULTS_BYTES = 8
 """The first bytes of a digest, which cover the results. Those that cover the state follow."""
 
-_Column = tuple[str, int]
-"""A field and a baseline: what members need in common to compare a digest of writes."""
+_REPLICATED_SOURCES = "commands have to take the time from self.clock, and random values from self.rng"
+
+
+class _Discredited(Comparison, frozen=True):
+    """The digests of a member that had halted by then. They are compared, but they have no vote."""
 
 
 class Verdict(msgspec.Struct, frozen=True):
@@ -53,8 +66,9 @@ class Verdict(msgspec.Struct, frozen=True):
 class DivergenceDetector:
     """Compares the members' digests. Calls `on_diverged(failure)` when this node differs from a majority."""
 
-    def __init__(self, node: LocalNode, on_diverged: Callable[[LocalFailure], None]) -> None:
+    def __init__(self, node: LocalNode, health: PeerHealthTable, on_diverged: Callable[[LocalFailure], None]) -> None:
         self._node = node
+        self._health = health
         self._on_diverged = on_diverged
         self._digests: dict[int, dict[int, Comparison]] = {}  # by index, then by member
         self.compared_index: dict[int, int] = {}
@@ -69,6 +83,10 @@ class DivergenceDetector:
         self.suspects: Final = Suspects(node)
         self.has_news: bool = False
         """Whether a leader has to call `maybe_propose`."""
+        self.awaits_verdict: bool = False
+        """Whether the leader has yet to give its verdict on an applied entry."""
+        self.verdict_index: int = 0
+        """The entry that has the last verdict."""
         self._proposed_after = 0  # the comparison after which this leader has asked for another one
 
     def on_applied(self, result: ApplyResult) -> None:
@@ -82,19 +100,21 @@ class DivergenceDetector:
             if index > comparison.index:  # of a state that a resync has replaced
                 reports.pop(self._node.config.node_id, None)
         self.newest, self.suspects.logged = comparison, comparison.suspects
-        self._record(self._node.config.node_id, comparison)
+        failure = self._node.availability.failure
+        self._record(self._node.config.node_id, comparison, halted_at=failure.index if failure is not None else 0)
 
-    def on_peer_digest(
-        self,
-        peer: int,
-        index: int,
-        digest: bytes,
-        writes: FieldDigests | None = None,
-        hashes: dict[str, int] | None = None,
-    ) -> None:
+    def on_member_status(self, peer: int, status: MemberStatus) -> None:
         """A peer has reported its newest digests."""
-        if index and peer in self._node.directory.membership.members.by_id:
-            self._record(peer, Comparison(index, digest, writes or {}, hashes=hashes or {}))
+        if status.digest_index and peer in self._node.directory.membership.members.by_id:
+            comparison = Comparison(status.digest_index, status.digest, status.writes, hashes=status.hashes)
+            self._record(peer, comparison, halted_at=status.halted_at)
+
+    def on_verdict(self, judgement: Judgement) -> None:
+        """This node has applied a verdict, which ends a dispute."""
+        self.verdict_index = judgement.at
+        self.undecided, self._disputing = "", set()
+        if judgement.verdict.leader != self._node.config.node_id:
+            self.diverged.pop(judgement.verdict.leader, None)
 
     def forget_before(self, index: int) -> None:
         """Another program has the state from this entry on. Its members cannot be compared at earlier ones."""
@@ -112,10 +132,12 @@ class DivergenceDetector:
             for reports in self._digests.values():
                 reports.pop(member, None)
 
-    def _record(self, member: int, comparison: Comparison) -> None:
+    def _record(self, member: int, comparison: Comparison, *, halted_at: int) -> None:
         index = comparison.index
         if index < self._first_index:
             return
+        if 0 < halted_at <= index:
+            comparison = _Discredited(*msgspec.structs.astuple(comparison))
         if index not in self._digests:
             if len(self._digests) >= MAX_COMPARED:
                 oldest = min(self._digests)
@@ -209,8 +231,16 @@ class DivergenceDetector:
     def _compare(self, index: int) -> None:
         """Compare all known digests of one index."""
         conf, reports = self._node.raft.conf_state, self._confirmed_reports(index)
-        columns = _differing(reports.values())
-        votes = _votes(reports, columns)
+        voting = {member: each for member, each in reports.items() if type(each) is not _Discredited}
+        differ = _differ(voting.values())
+        if differ and (self.awaits_verdict or index < self.verdict_index):
+            return
+        if voting and not differ:  # the members that a verdict has left may be no majority
+            for member in reports.keys() - voting.keys() - self.diverged.keys():
+                if self.compared_index.get(member, 0) <= index:
+                    self._report_if_different(member, sorted(voting), index)
+        columns = differing_writes(voting.values())
+        votes = _votes(voting, columns)
         present = self._node.connected | {self._node.config.node_id}
         right = None
         for voters in (conf.voters, conf.voters_outgoing):  # in a joint membership, both majorities have to agree
@@ -218,13 +248,11 @@ class DivergenceDetector:
                 continue
             known = Counter(votes[voter] for voter in voters if voter in votes)
             vote, count = known.most_common(1)[0] if known else (None, 0)
-            silent = set(voters) - reports.keys()
-            if columns:  # different writes are reported without waiting for a member that is down
-                silent &= present
+            silent = set(voters) - voting.keys()
+            if differ:  # a difference is reported without waiting for a member that has no say
+                silent &= self._possible_voters() - reports.keys()
             if 2 * (count + len(silent)) <= len(voters):
-                self._report_undecided(
-                    index, columns, {member for each in columns for member in _values(reports, each)}
-                )
+                self._report_undecided(index, columns, {member for each in columns for member in _values(voting, each)})
                 return
             if 2 * count <= len(voters) or right not in (None, vote):
                 return
@@ -237,13 +265,19 @@ class DivergenceDetector:
             self.suspects.on_agreed(NO_MAJORITY, index)
         self._mark_diverged(sorted(member for member in votes if votes[member] == right), index)
 
-    def _report_undecided(self, index: int, columns: list[_Column], disputing: set[int]) -> None:
+    def _possible_voters(self) -> set[int]:
+        """The nodes whose digests may still arrive."""
+        node = self._node
+        present = {peer for peer in node.connected if not self._health.halted_at(peer)} | {node.config.node_id}
+        return present - {member for member, each in node.programs.items() if each.is_unconfirmed}
+
+    def _report_undecided(self, index: int, columns: list[Column], disputing: set[int]) -> None:
         if index < max(self.agreed_index, self._undecided_index):
             return
         programs = self._describe_programs(self._confirmed_reports(index), after=self.agreed_index)
         advice = programs and f"{programs}; no state is discarded, see docs/deploy.md"
         if columns:
-            advice = advice or "commands have to take the time from self.clock, and random values from self.rng"
+            advice = advice or _REPLICATED_SOURCES
             found = f"nodes {_listed(disputing)} {self._describe(NO_MAJORITY, index, columns)}; {advice}"
         else:
             digests = [f"node {member}: {each.digest.hex()}" for member, each in sorted(self._digests[index].items())]
@@ -253,26 +287,47 @@ class DivergenceDetector:
         self._undecided_index, self._disputing = index, disputing
 
     def _mark_diverged(self, majority: list[int], index: int) -> None:
-        reports = self._confirmed_reports(index)
-        right, agreeing = reports[majority[0]], _listed(majority)
-        for member, own in reports.items():
+        for member in self._confirmed_reports(index):
             if self.compared_index.get(member, 0) > index:
                 continue
             self.compared_index[member] = index
-            found = []
-            if own.digest != right.digest:
-                what = "results" if own.digest[:RESULTS_BYTES] != right.digest[:RESULTS_BYTES] else "state"
-                found.append(f"its {what} differ from those of nodes {agreeing}")
-            if columns := _differing([own, *(reports[each] for each in majority)]):
-                found.append(f"compared with nodes {agreeing}, it {self._describe(member, index, columns)}")
-            if found:
-                programs = self._describe_programs([member, *majority], after=self.suspects.agreed_index(member))
-                self._report_diverged(member, index, "; ".join(found), programs)
-            else:
+            if not self._report_if_different(member, majority, index):
                 self.diverged.pop(member, None)
                 self.suspects.on_agreed(member, index)
 
-    def _describe(self, member: int, index: int, columns: list[_Column]) -> str:
+    def _report_if_different(self, member: int, right: list[int], index: int) -> bool:
+        """Report a member if it differs from those that are right, and return whether it does."""
+        reports, whom = self._digests[index], f"node{'s' * (len(right) > 1)} {_listed(right)}"
+        if what := self._describe_member(member, reports[member], [reports[each] for each in right], whom):
+            programs = self._describe_programs([member, *right], after=self.suspects.agreed_index(member))
+            self._report_diverged(member, index, what, programs)
+        return bool(what)
+
+    def report_overruled(self, judgement: Judgement) -> None:
+        """Halt this node, whose digests differ from those of a verdict."""
+        own, leader, code = self._node.config.node_id, judgement.verdict.leader, judgement.verdict.code
+        what = self._describe_member(own, judgement.own, [judgement.right], f"leader {leader}")
+        programs = self._describe_programs([own, leader], after=self.suspects.agreed_index(own))
+        what += "; the leader's verdict counts, because callers may have its results"
+        own_code = self._node.directory.program.code
+        if code and own_code and code != own_code:
+            programs = f"they ran different code (node {leader} ran {code}, node {own} ran {own_code})"
+            what += f"; if no member serves, first start node {leader} with code {code}"
+        elif not programs:
+            what += f"; {_REPLICATED_SOURCES}"
+        self._report_diverged(own, judgement.verdict.index, what, programs)
+
+    def _describe_member(self, member: int, own: Comparison, right: list[Comparison], whom: str) -> str:
+        """Say how the digests of a member differ from the right ones, those of `whom`; empty if they agree."""
+        found = []
+        if own.digest != right[0].digest:
+            what = "results" if own.digest[:RESULTS_BYTES] != right[0].digest[:RESULTS_BYTES] else "state"
+            found.append(f"its {what} differ from those of {whom}")
+        if columns := differing_writes([own, *right]):
+            found.append(f"compared with {whom}, it {self._describe(member, own.index, columns)}")
+        return "; ".join(found)
+
+    def _describe(self, member: int, index: int, columns: list[Column]) -> str:
         written = field_names(key for key, _ in columns if RESULT_MARK not in key)
         names = written or field_names(key for key, _ in columns)
         fields = ", ".join(map(repr, names[:MAX_NAMED_FIELDS])) + (" and others" if names[MAX_NAMED_FIELDS:] else "")
@@ -296,21 +351,13 @@ class DivergenceDetector:
         return self._node.config.node_id in self.diverged
 
 
-def _differing(reports: Iterable[Comparison]) -> list[_Column]:
-    """Return the digests of writes that two members both have, with different values."""
-    first: dict[_Column, int] = {}
-    return sorted({
-        (key, since)
-        for report in reports
-        for key, digests in report.writes.items()
-        for since, digest in digests.items()
-        if first.setdefault((key, since), digest) != digest
-    })  # fmt: skip
+def _differ(reports: Collection[Comparison]) -> bool:
+    return len({each.digest for each in reports}) > 1 or bool(differing_writes(reports))
 
 
 def _differences(one: Comparison, other: Comparison) -> list[str]:
     """Name what differs between two members, among what they can compare."""
-    keys = [key for key, _ in _differing([one, other])]
+    keys = [key for key, _ in differing_writes([one, other])]
     for key in one.hashes.keys() & other.hashes.keys():
         has_baseline = _share_baseline([one.writes.get(key, {}), other.writes.get(key, {})])
         if not has_baseline and one.hashes[key] != other.hashes[key]:
@@ -328,13 +375,13 @@ def _covers(own: Comparison, other: Comparison) -> bool:
     )
 
 
-def _values(reports: dict[int, Comparison], column: _Column) -> dict[int, int]:
+def _values(reports: dict[int, Comparison], column: Column) -> dict[int, int]:
     """Return a digest of writes, for each member that has it."""
     key, since = column
     return {member: each.writes[key][since] for member, each in reports.items() if since in each.writes.get(key, ())}
 
 
-def _votes(reports: dict[int, Comparison], differing: list[_Column]) -> dict[int, tuple[object, ...]]:
+def _votes(reports: dict[int, Comparison], differing: list[Column]) -> dict[int, tuple[object, ...]]:
     """Return a value for each member, equal for those that agree in everything.
 
     A member has none if it lacks a digest that is needed to tell two others apart: it cannot know which is right.

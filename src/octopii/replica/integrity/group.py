@@ -10,6 +10,7 @@ from octopii.replica.core.group import Core
 from octopii.replica.integrity.divergence import DivergenceDetector
 from octopii.replica.integrity.replay import ReplayCheck
 from octopii.replica.integrity.resync import Resync
+from octopii.replica.integrity.verdicts import Verdicts
 from octopii.replica.snapshot.group import SnapshotGroup
 
 
@@ -28,8 +29,9 @@ class IntegrityGroup:
         node, pipeline, propose = core.node, core.pipeline, calls.proposals.propose_system
         self._availability, self._directory, self._pipeline = node.availability, node.directory, pipeline
         self._snapshotter = snapshots.snapshotter
-        self.divergence: Final = DivergenceDetector(node, on_diverged=halt)
+        self.divergence: Final = DivergenceDetector(node, core.health, on_diverged=halt)
         self.resync: Final = Resync(node, self.divergence, pipeline, snapshots.snapshotter, snapshots.sender, propose)
+        self.verdicts: Final = Verdicts(node, calls, core.health, self.divergence, snapshots.snapshotter)
         self.replay: Final = ReplayCheck(
             node, pipeline, core.writer, core.health, self.divergence, self.resync, cluster.catch_up,
             core.request_numbers, halt=halt,
@@ -43,7 +45,10 @@ class IntegrityGroup:
         if self.divergence.suspects.unread:
             self.divergence.read_suspects()
         if self.replay.is_active:
+            was_unconfirmed = self._availability.unconfirmed is not None
             self.replay.tick()
+            if was_unconfirmed and self._availability.unconfirmed is None:
+                self.verdicts.on_confirmed()
         if not self._directory.has_remembered_program and self._has_accepted_program():
             self._directory.remember_state_machine()
 
@@ -57,6 +62,7 @@ class IntegrityGroup:
     def on_restored(self, result: RestoreResult) -> None:
         """A snapshot has replaced the state. If a resync has asked for it, the node serves again."""
         self.replay.on_restored(result.manifest.index, is_inherited=result.standing.is_inherited)
+        self.verdicts.on_restored(result)
         if self.resync.on_restored(result.manifest):
             self._availability.resume()
         if result.compared is not None and result.standing.has_state:

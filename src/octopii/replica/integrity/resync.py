@@ -88,7 +88,7 @@ class Resync:
             if its is not None and self._needs_same_code:  # or it would soon diverge again
                 is_right = is_right and its.code == own.code
         else:
-            is_right = leader in detector.compared_index
+            is_right = leader in detector.compared_index or detector.verdict_index > 0
         if is_right and leader in self._node.connected and leader not in detector.diverged:
             self._node.outbox.send(leader, SnapshotRequest(self._needed_index))
 

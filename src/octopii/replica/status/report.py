@@ -99,6 +99,7 @@ class StatusReporter(msgspec.Struct):
                 "value": self.integrity.divergence.newest.digest.hex(),
                 "agreed_index": self.integrity.divergence.agreed_index,
                 "diverged": {str(member): text for member, text in sorted(self.integrity.divergence.diverged.items())},
+                "overruled": failure is not None and self.integrity.verdicts.overruled is not None,
                 "unchecked_fields": self.integrity.divergence.unchecked_fields,
                 "on_divergence": self.node.config.on_divergence,
                 "resyncing": self.integrity.resync.is_running,

@@ -1,0 +1,123 @@
+"""Makes the leader's state the right one where a majority shows nothing. It needs cluster version 3.
+
+A majority shows nothing while confirmed members run different code, because either code may have answered a caller, and
+when no majority agrees. In these two cases:
+
+1. The leader ends each entry with `AwaitVerdict`. Every member keeps its digests at that entry, also in snapshots, and
+   holds back the results for its callers.
+2. Once the leader has applied the entry, it logs its digests as a `LeaderVerdict`. If it is replaced before that, the
+   next leader does. Nobody has returned these results yet, so any state will do.
+3. A member that agrees with the verdict returns the results. One that differs is *overruled*, and halts as if outvoted.
+
+So the log has the verdict before a caller has the result, and no member serves past it with another state. A restart
+leads to the same verdict, because a halted member takes no snapshot.
+
+An unconfirmed member halts only when `replay.py` has confirmed it, because that check may replace its state first.
+"""
+
+from typing import Final
+
+from octopii.replica.apply.work import ApplyResult, RestoreResult
+from octopii.replica.apply.write_digests import Comparison, Judgement
+from octopii.replica.calls.group import CallGroup
+from octopii.replica.core.local_node import LocalNode
+from octopii.replica.core.peer_health import PeerHealthTable
+from octopii.replica.integrity.divergence import DivergenceDetector
+from octopii.replica.snapshot.snapshotter import Snapshotter
+from octopii.version import VERDICTS_VERSION
+from octopii.wire.entries import CompareDigests, LeaderVerdict
+from octopii.wire.peer_messages import MemberStatus
+
+
+class Verdicts:
+    """Gives verdicts as leader, and follows them as any member; see the module's docstring."""
+
+    def __init__(
+        self,
+        node: LocalNode,
+        calls: CallGroup,
+        health: PeerHealthTable,
+        detector: DivergenceDetector,
+        snapshotter: Snapshotter,
+    ) -> None:
+        self._node, self._health, self._detector, self._snapshotter = node, health, detector, snapshotter
+        self._proposals: Final = calls.proposals
+        self._upgrades: Final = calls.cluster_upgrades
+        self._awaited: Comparison | None = None  # the own digests at the newest entry without a verdict
+        self._applied_term = 0
+        self._proposed_index = 0  # the entry of this leader's last verdict
+        self._has_asked = False  # whether this leader has proposed a comparison to settle a dispute
+        self.overruled: Judgement | None = None
+        """The first verdict that the state of this node contradicts."""
+
+    def on_applied(self, result: ApplyResult) -> None:
+        """Entries have been applied that await a verdict, or have one. No caller has their results yet."""
+        self._awaited, self._applied_term = result.awaited, result.term
+        self._detector.awaits_verdict = result.awaited is not None
+        for each in result.judgements:
+            self._detector.on_verdict(each)
+            self._has_asked = False
+            if self.overruled is None and each.is_contradicted:
+                self.overruled = each
+            elif self.overruled is None:
+                self._proposals.release(each.verdict.index)
+        self._maybe_halt()
+        if self._node.leadership.is_leader:
+            self._maybe_give_verdict()
+
+    def on_restored(self, result: RestoreResult) -> None:
+        """A snapshot has replaced the state. No overruled member takes one."""
+        self._awaited, self.overruled = result.awaited, None
+        self._detector.awaits_verdict = result.awaited is not None
+        self._detector.verdict_index = result.verdict_index
+
+    def _maybe_halt(self) -> None:
+        availability = self._node.availability
+        if self.overruled is not None and availability.failure is None and availability.unconfirmed is None:
+            self._detector.report_overruled(self.overruled)
+
+    def on_confirmed(self) -> None:
+        """With `accept_replay`, a verdict counts only if another member serves: the right state may be lost."""
+        if self._node.config.accept_replay and not any(map(self._health.is_working, self._node.connected)):
+            self.overruled = None
+        self._maybe_halt()
+
+    # --- on the leader ------------------------------------------------------------------------------------------------
+
+    def on_leadership_change(self) -> None:
+        """What the former leader has proposed may be lost."""
+        self._proposed_index, self._has_asked = 0, False
+        if self._node.leadership.is_leader:
+            self._review()
+
+    def on_member_status(self, status: MemberStatus) -> None:
+        """A member has reported its code and its digests to this leader."""
+        has_other_code = status.program.code != self._node.directory.program.code
+        if has_other_code or self._proposals.needs_verdicts or self._detector.undecided or self._awaited is not None:
+            self._review()
+
+    def _review(self) -> None:
+        """Decide whether the next entries need a verdict, and propose what is missing."""
+        node, is_disputed = self._node, bool(self._detector.undecided)
+        if self._upgrades.active_version < VERDICTS_VERSION:
+            return
+        codes = {each.code for each in node.connected_programs().values() if each.code and not each.is_unconfirmed}
+        self._proposals.needs_verdicts = is_disputed or len(codes) > 1
+        if node.availability.write_refusal is not None:  # what was queued is dropped
+            self._proposed_index, self._has_asked = 0, False
+        if is_disputed and not self._has_asked and node.availability.refusal is None:
+            self._has_asked = True
+            self._proposals.propose_system(CompareDigests())  # only a comparison covers `digest()` and the store
+        self._maybe_give_verdict()
+
+    def _maybe_give_verdict(self) -> None:
+        node, own = self._node, self._awaited
+        if own is None or own.index <= self._proposed_index or node.availability.refusal is not None:
+            return
+        if self._applied_term != node.raft.term:
+            return  # the rest of the log may have a verdict against this node
+        self._proposed_index = own.index
+        code = node.directory.program.code
+        self._proposals.propose_system(LeaderVerdict(own.index, node.config.node_id, code, own.digest, own.writes))
+        if self._detector.undecided:  # a replay may not give this state again
+            self._snapshotter.request("its state counts, because no majority agrees")
