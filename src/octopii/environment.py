@@ -33,7 +33,7 @@ class ReplicatedLocks(Protocol):
 
 @dataclass(slots=True, eq=False)
 class WriteTally:
-    """Typed state machines add up here what their commands write. The replica turns the sums into digests."""
+    """Typed and SQL state machines add up here what their commands write. The replica turns it into digests."""
 
     fields: set[str] = field(default_factory=set)
     """The keys of the fields whose writes this program reports, each as "<name>/<fingerprint of its type>"."""
@@ -43,6 +43,8 @@ class WriteTally:
     """By key, the sum of hash(state after) - hash(state before). None while the members do not compare writes."""
     methods: dict[int, object] = field(default_factory=dict)
     """By position in the entry, the typed command that has run there. It is only filled while there are `sums`."""
+    changed_rows: int = 0
+    """The sum of the hashes of the rows that SQL has changed in the running batch. It counts like a result."""
 
 
 @dataclass(slots=True, eq=False)

@@ -36,3 +36,6 @@ DEPLOYS_VERSION = 3
 
 VERDICTS_VERSION = 3
 """The cluster version from which the leader's digests decide between members that a majority cannot judge."""
+
+CHANGED_ROWS_VERSION = 3
+"""The cluster version from which the digest of results covers the rows that SQL changes."""

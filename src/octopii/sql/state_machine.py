@@ -11,6 +11,8 @@ transaction had the effect of running alone. A large one sends its statements ah
 While a transaction holds the turn (`client/turn.py`), other writers get `Busy`, so its results stay the same. Only
 clients of 1.0 ignore the turn.
 
+The members compare a hash of the rows that they commit (`engine/changes.py`), as part of the digest of results.
+
 A tried transaction stays open until another one writes (`engine/trial.py`). Until then, each statement runs once
 on its member. Plain reads have a connection of their own, which sees only what is committed. Slow reads
 continue on another thread (`engine/reads.py`).
@@ -65,8 +67,8 @@ from octopii.sql.messages import (
 )
 from octopii.sql.pages import ResultFiles
 from octopii.sql.uploads import UploadFile
-from octopii.state_machine import StateMachine, cluster_version_of, locks_of
-from octopii.version import TRANSACTIONS_VERSION
+from octopii.state_machine import StateMachine, cluster_version_of, environment_of, locks_of
+from octopii.version import CHANGED_ROWS_VERSION, TRANSACTIONS_VERSION
 
 LONG_TRIAL_STATEMENTS = 32
 """Statements from which a trial is worth keeping: optimistic writers then wait if it holds the turn."""
@@ -150,6 +152,9 @@ class SqliteStateMachine(StateMachine):
         except msgspec.DecodeError as error:
             raise CommandError(f"not a command of octopii.sql, which programs send by connect(): {error}") from None
         self._drop_abandoned_upload()
+        if self._writer.row_changes is None and cluster_version_of(self.clock) >= CHANGED_ROWS_VERSION:
+            self._trial.end()  # its rows are not hashed
+            self._writer.hash_changes()
         self._writer.allows_pages = has_version_2 and not isinstance(message, Execute)
         if isinstance(message, Upload):
             return encode(self._add_to_upload(message))
@@ -197,6 +202,9 @@ class SqliteStateMachine(StateMachine):
         failure = self._trial.commit(transaction.time)
         if self._writer.is_schema_stale:
             self._reader.on_schema_change()
+        tally, changes = environment_of(self.clock).writes, self._writer.row_changes
+        if failure is None and changes is not None and tally.sums is not None:
+            tally.changed_rows += changes.total
         return failure
 
     def _add_to_upload(self, part: Upload) -> Reply:

@@ -157,6 +157,8 @@ class CommandRunner:
         elif DeclaredErrorResult in kinds:  # two versions of a program may differ in which errors are declared
             compared = [CommandErrorResult(a.text) if type(a) is DeclaredErrorResult else a for a in cached]
         state.add_results(compared)
+        if self._tally.changed_rows:
+            state.add_results([state.writes.take_changed_rows()])
         state.sessions.record(batch.session, first=batch.base_sequence, results=cached)
         batch_results.append(BatchResult(batch.session, batch.base_sequence, full_results))
 

@@ -164,6 +164,12 @@ class WriteDigests:
         """Count no writes until `start`, because a snapshot replaces the state."""
         self._tally.sums = None
         self._tally.methods.clear()
+        self._tally.changed_rows = 0
+
+    def take_changed_rows(self) -> bytes:
+        """Return the hash of the rows that a batch has changed."""
+        total, self._tally.changed_rows = self._tally.changed_rows, 0
+        return (total & _MASK).to_bytes(8, "big")
 
     def take_results(self, results: list[CommandResult], index: int, position: int) -> list[CommandResult]:
         """Count the results of typed commands, from `position` in entry `index` on. Return them without their bytes."""

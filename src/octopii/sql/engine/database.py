@@ -17,6 +17,7 @@ from typing import Any, Final
 
 import apsw
 
+from octopii.sql.engine.changes import RowChanges
 from octopii.sql.engine.checkpoints import Checkpoints
 from octopii.sql.engine.refusals import MAX_ROW_ID, Refusals
 from octopii.sql.engine.watch import Watch
@@ -134,6 +135,8 @@ class Database:
         self._can_cache = False  # the statement that runs
         self._counts_steps = False
         self._steps_left = 0
+        self.row_changes: RowChanges | None = None
+        """The hash of the last transaction; None until `hash_changes`."""
         self.commits: int = 0
         """Counts commits, each before another connection can see it."""
         self.watch: Watch | None = None
@@ -178,6 +181,13 @@ class Database:
         self._define("total_changes", 0, lambda: self.counters.total_changes)
         self._refusals.install(connection)
         self._checkpoints.install(connection)
+        if self.row_changes is not None:
+            self.row_changes.install(connection)
+
+    def hash_changes(self) -> None:
+        """Hash the rows that transactions change from now on. None may be open."""
+        self.row_changes = RowChanges()
+        self.reconnect()
 
     def _define(self, name: str, arguments: int, function: Callable[..., Any]) -> None:
         # Innocuous: a schema may use them in triggers and defaults, as it may use those that they replace.
@@ -266,6 +276,8 @@ class Database:
         self._counts_steps = counts_steps
         self._steps_left = MAX_STEPS if counts_steps else MAX_STEPS // 4
         self.only_reads = True
+        if self.row_changes is not None:
+            self.row_changes.total = 0
         # SQLite waits for the lock of a writer only at the beginning of a transaction.
         self._control("BEGIN" if self._is_read_only else "BEGIN IMMEDIATE")
 
@@ -331,8 +343,9 @@ class Database:
             self._steps_left = MAX_STEPS if is_exact else MAX_STEPS // 4
         result, row_count = Result(), 0
         is_paged = self.allows_pages and statement.accepts_pages and len(statement.parameters) == 1
+        run_once = self._run_once if self.row_changes is None else self._run_hashed
         for parameters in statement.parameters:
-            outcome = self._run_once(statement.sql, word, parameters, is_paged)
+            outcome = run_once(statement.sql, word, parameters, is_paged)
             if (self._steps_left < 0 and not is_exact) or self._has_shown_old_changes:
                 raise NeedsFreshRun
             if self._old_changes and self._total_changes():
@@ -348,6 +361,18 @@ class Database:
                 return outcome
             result, row_count = outcome, row_count + max(0, outcome.row_count)
         return result if len(statement.parameters) == 1 else Result(None, [], row_count, result.last_row_id)
+
+    def _run_hashed(self, sql: str, word: str, parameters: Parameters, is_paged: bool) -> Result | Failure:
+        changes = self.row_changes
+        assert changes is not None
+        if word == "delete" and "where" not in sql.lower():
+            with changes.suspended(self._connection):
+                return self._run_once(sql, word, parameters, is_paged)
+        before = changes.total
+        outcome = self._run_once(sql, word, parameters, is_paged)
+        if isinstance(outcome, Failure):  # how far it came depends on the plan
+            changes.total = before
+        return outcome
 
     def _run_once(self, sql: str, word: str, parameters: Parameters, is_paged: bool) -> Result | Failure:
         try:

@@ -1,0 +1,56 @@
+"""A hash of the rows that a transaction changes, which the members compare.
+
+It is a sum, so it does not depend on the order in which SQLite visits rows. It covers the values that are written, and
+which rows are deleted. SQLite does not report the rows of `CREATE TABLE ... AS`, `ALTER TABLE` and `DROP TABLE`, and
+apsw has no values for a table with a virtual generated column.
+"""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import apsw
+import msgspec
+from xxhash import xxh3_64_intdigest
+
+_INTEGER_LIMIT = 2.0**63
+"""Whole numbers below it count as integers, because some versions of SQLite report them so in a REAL column."""
+
+_encode = msgspec.msgpack.Encoder().encode
+
+
+class RowChanges:
+    """Adds up the hashes of the rows that one connection changes."""
+
+    def __init__(self) -> None:
+        if not hasattr(apsw, "PreUpdate"):
+            raise OSError("this build of apsw cannot report changed rows (preupdate_hook): install apsw from PyPI")
+        self.total: int = 0
+
+    def install(self, connection: apsw.Connection) -> None:
+        """Watch a connection. It must not have prepared a statement that changes rows."""
+        connection.preupdate_hook(self._on_row)
+
+    @contextmanager
+    def suspended(self, connection: apsw.Connection) -> Iterator[None]:
+        """Ignore the changes of a statement. Only then does SQLite empty a table without visiting each row."""
+        connection.preupdate_hook(None)
+        try:
+            yield
+        finally:
+            self.install(connection)
+
+    def _on_row(self, row: apsw.PreUpdate) -> None:
+        table, kind = row.table_name, row.opcode
+        if table.startswith("sqlite_"):  # the statistics of ANALYZE depend on the build
+            return
+        row_id = row.rowid if kind == apsw.SQLITE_DELETE else row.rowid_new  # 0 in a table without row ids
+        try:
+            values = row.new if kind != apsw.SQLITE_DELETE else None if row_id else row.old
+        except (UnicodeDecodeError, apsw.RangeError):  # a text that is no UTF-8, or a virtual column
+            values = None
+        if values is not None and float in map(type, values):
+            values = tuple([
+                int(each) if type(each) is float and each.is_integer() and abs(each) < _INTEGER_LIMIT else each
+                for each in values
+            ])  # fmt: skip
+        self.total += xxh3_64_intdigest(_encode((table, kind, row_id, values)))
