@@ -71,8 +71,10 @@ def test_nobody_serves_without_the_write_of_a_leader_that_crashes():
     """Only its code can restore the write."""
     cluster = with_old_leader()
     result(cluster, WITHDRAW)
+    assert not cluster.nodes[1].applier.state.writes.awaited, "the result has waited for the verdict"
     cluster.nodes[1].kill()
     assert balances(cluster) == [None] * 2
+    assert {item.leader for item in verdict_items(cluster.nodes[2]) if type(item) is LeaderVerdict} == {1}
     assert "start node 1 with code a" in halted(cluster)[2]
     redeploy(cluster, 1, STRICT, code="b")
     assert balances(cluster) == [None] * 3
@@ -109,11 +111,12 @@ def test_a_snapshot_between_a_command_and_its_verdict_hides_nothing(accept_repla
     leader.slow_apply = 0.5
     asked = cluster.clients[0].propose(WITHDRAW, timeout=10.0)
     cluster.world.run_until(lambda: node.applier.state.writes.awaited)
+    index = node.applier.state.writes.awaited[-1].index
     node.stop()
     cluster.wait(asked)
     leader.slow_apply = 0.0
     redeploy(cluster, 2, STRICT, code="b", accept_replay=accept_replay)
-    assert "verdict" in halted(cluster)[2]
+    assert node.replica.directory.snapshots.newest.index == node.replica.availability.failure.index == index
     assert balances(cluster) == [90, None, None]
 
 
