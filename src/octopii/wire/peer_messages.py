@@ -97,6 +97,7 @@ class CodeStatus(msgspec.Struct, array_like=True, frozen=True, gc=False):
     - `is_unconfirmed` is set while it serves nobody, because its state may not be the acknowledged one.
     - `needed_comparison` is the entry from which it needs a comparison to find that out; 0 if it needs none.
     - `stopped_at` is the last entry that its earlier code has applied; 0 if that is unknown.
+    - `runtime` has its versions of Python and SQLite; empty for a member of 1.1.
     """
 
     code: Annotated[str, Meta(pattern="^[0-9a-f]{0,32}$")] = ""
@@ -104,6 +105,7 @@ class CodeStatus(msgspec.Struct, array_like=True, frozen=True, gc=False):
     is_unconfirmed: bool = False
     needed_comparison: Number = 0
     stopped_at: Number = 0
+    runtime: ProgramName = ""
 
 
 class DeployStatus(msgspec.Struct, array_like=True, frozen=True, kw_only=True, gc=False):

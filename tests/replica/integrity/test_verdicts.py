@@ -7,6 +7,7 @@ import pytest
 from octopii import ClientLimits, ConnectionSettings
 from octopii.raft import EntryKind
 from octopii.replica.apply import write_digests
+from octopii.sim.world.node import Release
 from octopii.wire.entries import AwaitVerdict, CompareDigests, LeaderVerdict, decode_entry
 from tests.probe import Probe, call
 from tests.replica.clusters import Cluster
@@ -65,6 +66,23 @@ def test_a_write_of_the_old_leader_outlives_the_rollout(on_divergence):
     result(cluster, OLD.withdraw.encode(1))
     assert balances(cluster) == [89] * 3
     assert not warnings(cluster, "divergence")
+
+
+def test_another_version_of_python_or_sqlite_is_another_program():
+    """The code has the same hash, but the majority still does not outvote the leader that has acknowledged."""
+    cluster = with_old_leader(upgraded=())
+    for node_id, program, runtime in ((1, OLD, "sqlite1"), (2, STRICT, "sqlite2"), (3, STRICT, "sqlite2")):
+        node = cluster.nodes[node_id]
+        node.stop()
+        node.state_machine_factory, node.release = program, Release("a", runtime=(runtime,))
+        node.start()
+        cluster.world.run(2.0)
+    cluster.leader.replica.raft.transfer_leader(1)
+    cluster.wait_for_leader(among=(1,))
+    result(cluster, WITHDRAW)
+    cluster.world.run(2.0)
+    assert balances(cluster) == [90, None, None]
+    assert "node 1 ran sqlite1, node 2 ran sqlite2" in halted(cluster)[2]
 
 
 def test_nobody_serves_without_the_write_of_a_leader_that_crashes():

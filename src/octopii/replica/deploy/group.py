@@ -97,7 +97,10 @@ class DeployGroup:
         if works and not node.availability.is_stopping:
             leader = self._current_reports().get(node.leadership.leader) if not node.leadership.is_leader else None
             if not self._pipeline.is_restoring:
+                was_on = standby.is_on
                 standby.step(leader)
+                if was_on and not standby.is_on:
+                    self._integrity.verdicts.on_confirmed()
             if standby.is_on:
                 self.fetcher.step(leader)
         self.report = self._create_report()

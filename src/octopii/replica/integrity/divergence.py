@@ -223,6 +223,9 @@ class DivergenceDetector:
         if len({each.code for each in programs.values()}) > 1:
             codes = (f"node {member} ran {each.code}" for member, each in programs.items())
             return f"they ran different code ({', '.join(codes)})"
+        if len({each.runtime for each in programs.values()} - {""}) > 1:
+            runtimes = (f"node {member} ran {each.runtime or 'unknown ones'}" for member, each in programs.items())
+            return f"they ran different versions of Python or SQLite ({', '.join(runtimes)})"
         if len({max(each.since, after) for each in programs.values()}) > 1:
             changes = (f"node {member} after entry {each.since}" for member, each in programs.items())
             return f"they have run different code, and changed it at different entries ({', '.join(changes)})"

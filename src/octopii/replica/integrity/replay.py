@@ -141,6 +141,7 @@ class ReplayCheck:
             is_unconfirmed=is_unconfirmed,
             needed_comparison=self._read_index and self._read_index + 1,  # a restored one may lack fields
             stopped_at=self._stopped_at if is_unconfirmed else 0,
+            runtime="-".join(self._node.directory.program.runtime),
         )
 
     # --- events -------------------------------------------------------------------------------------------------------

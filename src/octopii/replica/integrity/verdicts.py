@@ -92,7 +92,8 @@ class Verdicts:
 
     def on_member_status(self, status: MemberStatus) -> None:
         """A member has reported its code and its digests to this leader."""
-        has_other_code = status.program.code != self._node.directory.program.code
+        own = self._node.programs[self._node.config.node_id]
+        has_other_code = status.program.code != own.code or status.program.runtime != own.runtime
         if has_other_code or self._proposals.needs_verdicts or self._detector.undecided or self._awaited is not None:
             self._review()
 
@@ -101,7 +102,8 @@ class Verdicts:
         node, is_disputed = self._node, bool(self._detector.undecided)
         if self._upgrades.active_version < VERDICTS_VERSION:
             return
-        codes = {each.code for each in node.connected_programs().values() if each.code and not each.is_unconfirmed}
+        confirmed = [each for each in node.connected_programs().values() if each.code and not each.is_unconfirmed]
+        codes = {(each.code, each.runtime) for each in confirmed}
         self._proposals.needs_verdicts = is_disputed or len(codes) > 1
         if node.availability.write_refusal is not None:  # what was queued is dropped
             self._proposed_index, self._has_asked = 0, False

@@ -193,6 +193,7 @@ class Release(msgspec.Struct, frozen=True):
 
     code: str = ""
     differs_until: int = 0
+    runtime: tuple[str, ...] = ()
 
 
 class SimulatedNode:
@@ -302,7 +303,7 @@ class SimulatedNode:
                     describe_program(state_machine),
                     name=self.class_name,
                     code=self.release.code,
-                    runtime=(),
+                    runtime=self.release.runtime,
                     cluster_version=self.cluster_version,
                 ),
                 block_bytes=BLOCK_BYTES,
