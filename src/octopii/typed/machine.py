@@ -124,6 +124,7 @@ class TypedStateMachine(StateMachine, metaclass=_Checked):
 
     def __new__(cls, *args: Any, **kwargs: Any) -> "typing.Self":
         """Create the instance with its declared defaults, so that `__init__` is optional."""
+        heaps.wrap_remaining()
         state_machine = super().__new__(cls)
         state_machine._tracker = _new_state(state_machine)
         state_machine._init_arguments = (args, kwargs)

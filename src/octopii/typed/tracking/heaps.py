@@ -8,10 +8,11 @@ call the original.
 import functools
 import heapq
 import operator
+import pkgutil
 import sys
 import types
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Final
 
 from octopii.interpreter import replace_functions
 from octopii.typed.tracking.sequences import TrackedList
@@ -64,29 +65,68 @@ def _shift(heap: TrackedList, path: list[int], item: Any) -> None:
     heap._assign(path, [*[heap[index] for index in path[1:]], item])
 
 
-def _wrap(original: Any, tracked: Callable[..., Any]) -> Any:
-    def dispatch(function: Any, heap: Any, /, *item: Any) -> Any:
-        return tracked(heap, *item) if type(heap) is TrackedList else function(heap, *item)
+class _Wrapper:
+    """Takes the place of one function of `heapq`. A plain function would be bound as the attribute of a class."""
 
-    # A bound method, because a plain function would be bound again as the attribute of a class.
-    return types.MethodType(functools.update_wrapper(dispatch, original), original)
+    def __init__(self, name: str, original: Callable[..., Any]) -> None:
+        functools.update_wrapper(self, original)
+        self._name, self._original = name, original
+        self._tracked: Callable[..., Any]
+        if (base := _base_name(name)) == "heapify":
+            self._tracked = functools.partial(TrackedList._rearrange, function=original)
+        else:
+            precedes = (lambda left, right: right < left) if name.endswith("_max") else operator.lt
+            self._tracked = functools.partial(_MOVES[base], precedes)
+
+    def __call__(self, heap: Any, /, *item: Any) -> Any:
+        return self._tracked(heap, *item) if type(heap) is TrackedList else self._original(heap, *item)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Load as whatever `heapq` has under this name, so that the other process needs no Octopii."""
+        return pkgutil.resolve_name, (f"heapq:{self._name}",)
+
+    def __repr__(self) -> str:
+        return f"<Octopii's wrapper of {self._original!r}>"
+
+
+def _base_name(name: str) -> str:
+    return name.lstrip("_").removesuffix("_max")
+
+
+_MOVES: Final[dict[str, Any]] = {
+    "heappush": _push,
+    "heappop": _pop,
+    "heapreplace": _replace,
+    "heappushpop": _push_pop,
+}
+
+_unwrapped: Final[set[str]] = set()
+"""The names in `heapq` whose built-in function still needs a wrapper."""
 
 
 @functools.cache
 def install() -> None:
     """Wrap the functions of `heapq`, also where a module has imported them by name."""
-    wrappers: dict[Any, Any] = {}
-    moves: dict[str, Any] = {"heappush": _push, "heappop": _pop, "heapreplace": _replace, "heappushpop": _push_pop}
-    for name, original in list(vars(heapq).items()):
-        base = name.lstrip("_").removesuffix("_max")
-        if base == "heapify":
-            tracked = functools.partial(TrackedList._rearrange, function=original)
-        elif base in moves:
-            precedes = (lambda left, right: right < left) if name.endswith("_max") else operator.lt
-            tracked = functools.partial(moves[base], precedes)
-        else:
-            continue
-        wrappers[id(original)] = _wrap(original, tracked)
+    _unwrapped.update(name for name in list(vars(heapq)) if _base_name(name) in ("heapify", *_MOVES))
+    wrap_remaining()
+
+
+def wrap_remaining() -> None:
+    """Wrap the functions that a test had patched during `install`: the end of a patch brings back the original."""
+    if not _unwrapped:
+        return
+    functions = {name: getattr(heapq, name) for name in sorted(_unwrapped)}
+    wrappers = {
+        id(function): _Wrapper(name, function)
+        for name, function in functions.items()
+        if type(function) is not _Wrapper and not hasattr(function, "assert_called")  # a mock stays in its place
+    }
+    if wrappers:
+        _replace_everywhere(wrappers)
+    _unwrapped.difference_update(name for name, each in functions.items() if type(each) is types.BuiltinFunctionType)
+
+
+def _replace_everywhere(wrappers: dict[int, _Wrapper]) -> None:
     for name, module in list(sys.modules.items()):
         package = name.partition(".")[0]
         sees_state = package != "octopii" and package not in sys.stdlib_module_names
