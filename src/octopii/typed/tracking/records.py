@@ -15,6 +15,7 @@ from xxhash import xxh3_64_intdigest
 from octopii.interpreter import has_builtin_setattr, replace_attribute_methods
 from octopii.typed.encoding.layouts import Layout, ObjectLayout, Values, find_layout, is_cached_property
 from octopii.typed.fields.values import PLAIN_CLASSES, UNCHECKED, DeclaredType
+from octopii.typed.tracking import nodes
 from octopii.typed.tracking.dicts import DictNode
 from octopii.typed.tracking.nodes import (
     DETACHED,
@@ -157,7 +158,12 @@ _intercepted: weakref.WeakSet[type] = weakref.WeakSet()
 
 @functools.lru_cache
 def _intercept_writes(layout: ObjectLayout) -> None:
-    cls = layout.cls
+    """Give a class the `__setattr__` and `__delattr__` that look for the node of an object.
+
+    Cloudpickle copies a class of `__main__` with these two functions and all that they refer to, and assigns the copies
+    to the same class when it comes back. So they refer to no layout, and reach the nodes only through their module.
+    """
+    cls, has_dict = layout.cls, layout.has_dict
     if layout.is_frozen or cls in _intercepted:
         return
     _intercepted.add(cls)
@@ -168,7 +174,7 @@ def _intercept_writes(layout: ObjectLayout) -> None:
 
     @functools.wraps(set_attribute)
     def set_tracked(self: Any, name: str, value: Any) -> None:
-        record = find_record(id(self))
+        record = nodes.RECORDS.get(id(self))
         if record is not None:
             field = record._type.immutable_fields.get(name) if is_plain and type(self) is cls else None
             if field is not None and (record._change is None or record._change.before is None):
@@ -186,11 +192,11 @@ def _intercept_writes(layout: ObjectLayout) -> None:
             raise AttributeError(f"immutable type: {type(self).__name__!r}")
         else:
             super(cls, self).__setattr__(name, value)
-        if record is not None and layout.has_dict and type(self.__dict__) is not _GuardedDict:
+        if record is not None and has_dict and type(self.__dict__) is not _GuardedDict:
             record._guard_attributes()  # pydantic replaces the `__dict__`
 
     def delete_tracked(self: Any, name: str) -> None:
-        if (record := find_record(id(self))) is not None:
+        if (record := nodes.RECORDS.get(id(self))) is not None:
             if is_cached_property(cls, name):
                 return
             record._before_write()
