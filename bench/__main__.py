@@ -29,6 +29,7 @@ ROWS = (
     "raft_core",
     "apply_loop",
     "typed_state",
+    "host_program",
     "sql_statements",
     "cluster_propose",
     "cluster_variants",
