@@ -74,6 +74,7 @@ def test_a_wrapper_can_be_mocked(options):
     wrapper = heapq.heappush
     with mock.patch("heapq.heappush", **options) as push:
         Waiting()
+        assert heapq.heappush is push
         heapq.heappush([], 1)
     push.assert_called_once_with([], 1)
     assert heapq.heappush is wrapper
@@ -103,9 +104,9 @@ class Waiting(TypedStateMachine, transactional=True):
         heapq.heapreplace(self.numbers, 9)
         raise KeyError
 
-with mock.patch("heapq.heappush") as push, mock.patch("heapq.heapreplace", lambda heap, item: None):
+with mock.patch("heapq.heappush"), mock.patch("heapq.heapreplace", lambda heap, item: None):
     Waiting()
-    assert heapq.heappush is push
+    assert isinstance(heapq.heappush, mock.Mock)
 waiting = Waiting()
 with contextlib.suppress(KeyError):
     waiting.fail()
