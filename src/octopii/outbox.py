@@ -7,13 +7,16 @@ import threading
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
+from octopii.environment import Environment
+
 T = TypeVar("T")
 
 
 class Outbox:
-    """Collects the jobs of one command."""
+    """Collects the jobs of one command. `environment` is that of its state machine."""
 
-    def __init__(self) -> None:
+    def __init__(self, environment: Environment) -> None:
+        self.environment: Final = environment
         self.calls: Final[list[Any]] = []
         """The `TaskCall`s, until the owner has taken or dropped them."""
         self.refusals: int = 0
@@ -35,11 +38,13 @@ class _Active(threading.local):
 ACTIVE: Final = _Active()
 
 
-def run_with_outbox(kept: list[Any], function: Callable[..., T], *arguments: Any) -> T:
+def run_with_outbox(
+    kept: list[Any], function: Callable[..., T], *arguments: Any, environment: Environment | None = None
+) -> T:
     """Run a command outside a cluster, and add its jobs to `kept` if it succeeds."""
     if ACTIVE.outbox is not None:  # another command has called this one
         return function(*arguments)
-    ACTIVE.outbox = outbox = Outbox()
+    ACTIVE.outbox = outbox = Outbox(environment or Environment())
     try:
         result = function(*arguments)
     finally:

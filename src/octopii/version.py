@@ -31,6 +31,9 @@ CALLER_CHECKS_VERSION = 3
 RECORDED_DEFAULTS_VERSION = 3
 """The cluster version from which typed snapshots record defaults, so that an older class can drop an unused field."""
 
+UNCHANGED_VALUES_VERSION = 3
+"""The cluster version from which a command fails if a record or enum would change, and a failure clears caches."""
+
 DEPLOYS_VERSION = 3
 """The cluster version from which the log can name the program that runs the commands."""
 

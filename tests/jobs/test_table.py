@@ -6,6 +6,7 @@ import sys
 import msgspec
 import pytest
 
+from octopii.environment import Environment
 from octopii.errors import CommandError, LeaseEnded, StoreFull
 from octopii.jobs import index, messages, queries, table
 from octopii.jobs.messages import (
@@ -336,7 +337,7 @@ def test_many_tasks_and_large_commands_cost_no_square():
         return lines_of(lambda: Table().join(*map(str, range(count))))
 
     def enqueue(count):
-        outbox = CommandJobs(Table().built_in.change_jobs)
+        outbox = CommandJobs(Table().built_in.change_jobs, Environment())
         return lines_of(lambda: [outbox.add(TaskCall(None, Enqueue("new", "", b""))) for _ in range(count)])
 
     assert join(300) < 11 * join(30)

@@ -210,6 +210,13 @@ def test_a_set_is_sorted_as_soon_as_it_is_stored(code):
     assert Bank().run(f"{code}; result = repr(list(found))") == "[1, 8]" != repr(list({8, 1}))
 
 
+def test_a_set_that_was_just_stored_has_a_real_copy():
+    """What demands a built-in set refuses the set itself, and gives no wrong result."""
+    with pytest.raises(TypeError):
+        Bank().run("self.seats = {1, 2}; set.intersection(self.seats, {2})")
+    assert Bank().run("self.seats = {1, 2}; result = repr(set.intersection(self.seats.copy(), {2}))") == "{2}"
+
+
 def test_a_loop_may_change_its_set():
     """It goes on with the items that the set had."""
     bank = Bank()

@@ -6,6 +6,8 @@ import msgspec
 
 from octopii.typed.calls.losses import LossCheck
 from octopii.typed.calls.ordering import OrderedCodec
+from octopii.typed.encoding.changes import find_change, safe_classes
+from octopii.typed.leniency import report_change
 
 
 class PayloadCodec:
@@ -17,15 +19,19 @@ class PayloadCodec:
         self._losses: Final = LossCheck(self._codec, checks_fields=True)
         classes = [getattr(node, "cls", None) for node in self._codec.types]
         self._has_post_init: Final = any(hasattr(cls, "__post_init__") for cls in classes)
+        self._safe_classes: Final = safe_classes(self._codec)
         self.decode: Final = self._codec.decode_unsorted
 
     def encode(self, value: object) -> bytes:
         """Encode a value as the declared type."""
-        encoded = self._encode(self.decode(self._encode(value)))
+        encoded = self._encode(copy := self.decode(self._encode(value)))
         if self._losses.has_records or self._losses.has_any:
             self._losses.check(value)
         if self._has_post_init and self._encode(self.decode(encoded)) != encoded:
             raise TypeError("a __post_init__ in it changes a field, and would do so again on arrival")
+        safe = self._safe_classes
+        if safe is not None and type(value) not in safe and (change := find_change(value, copy)):
+            report_change(change)
         return encoded
 
     def decode_whole(self, encoded: bytes | msgspec.Raw) -> Any:

@@ -188,7 +188,8 @@ class IncrementalStateMachine(StateMachine):
             own.has_stored_commands = True
             for logged in () if own.skips_stored_commands else block:
                 driver.set_context(logged.context)
-                outcome = run_with_outbox([], _replay, inner, logged.command)  # its jobs exist already
+                # Its jobs exist already.
+                outcome = run_with_outbox([], _replay, inner, logged.command, environment=replayed)
                 if logged.outcome not in (outcome, 0):
                     raise ValueError(
                         f"{type(inner).__name__} gives a command of entry {logged.context.index} another result than "

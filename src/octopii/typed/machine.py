@@ -28,11 +28,12 @@ from octopii.typed.commands import (
     open_guarded,
     unknown,
 )
-from octopii.typed.encoding.layouts import MAX_CACHED_LAYOUTS
+from octopii.typed.encoding.layouts import MAX_CACHED_LAYOUTS, is_cached_property
 from octopii.typed.encoding.records import Constant
 from octopii.typed.evolution.defaults import RecordedDefaults, record_defaults
 from octopii.typed.fields.declarations import StateField, state_fields
 from octopii.typed.fields.values import DeclaredType, fingerprint
+from octopii.typed.leniency import IS_CREATING
 from octopii.typed.method import Method
 from octopii.typed.migrations import find_migrations, migrate_snapshot, readable_blocks, with_equal_defaults
 from octopii.typed.parts import routed_parts
@@ -75,8 +76,12 @@ class _Checked(ABCMeta):
         super().__setattr__(name, value)
 
     def __call__(cls, *args: Any, **kwargs: Any) -> Any:
-        state_machine: TypedStateMachine = super().__call__(*args, **kwargs)
-        state_machine._tracker.commit()
+        token = IS_CREATING.set(True)
+        try:
+            state_machine: TypedStateMachine = super().__call__(*args, **kwargs)
+            state_machine._tracker.commit()
+        finally:
+            IS_CREATING.reset(token)
         kind = type(state_machine)
         missing = sorted(_fields_of(kind).keys() - vars(state_machine).keys()) if _is_saved(kind) else []
         if missing:
@@ -174,7 +179,8 @@ class TypedStateMachine(StateMachine, metaclass=_Checked):
         if self._tracker.is_version_1 is not (clock.octopii_environment.cluster_version == 1):
             follow_cluster_version(self)
         if outbox is None:  # no replica runs this
-            return run_with_outbox(clock.octopii_environment.jobs, self._tracker.run, clock, function, argument)
+            own = clock.octopii_environment
+            return run_with_outbox(own.jobs, self._tracker.run, clock, function, argument, environment=own)
         earlier = len(outbox.calls) if outbox.calls else 0
         try:
             return self._tracker.run(clock, function, argument)
@@ -184,25 +190,35 @@ class TypedStateMachine(StateMachine, metaclass=_Checked):
 
     def _call_locally(self, method: Method[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Run a method that was called on the object itself, by another one or without a cluster, as in a test."""
-        if method.is_query:
-            if self.clock.octopii_environment.is_replicated or self._tracker.is_running:
-                return method.function(self, *args, **kwargs)
-            return self._tracker.query(lambda: method.function(self, *args, **kwargs))
-        if self.clock.octopii_environment.is_replicated and not self._tracker.is_running:
+        is_replicated, is_running = self.clock.octopii_environment.is_replicated, self._tracker.is_running
+        if method.is_query and (is_replicated or is_running):
+            return method.function(self, *args, **kwargs)
+        if is_replicated and not is_running:
             name = f"{type(self).__name__}.{method.function.__name__}"
             raise RuntimeError(
                 f"{name}() was called on the state machine of a running node, where the change would be lost: "
                 f"use `await node.call({name}, ...)`"
             )
-        checks_result = is_declared(type(self)) and not self._tracker.is_running
+        checks_result = is_declared(type(self)) and not is_running
+        # No node converts what a query, another state machine's command or `__init__` passes.
+        is_outermost = checks_result and self._tracker.is_writable and ACTIVE.outbox is None and not IS_CREATING.get()
+        if is_outermost:
+            args, kwargs = method._arguments.convert(args, kwargs)
 
         def run(own: TypedStateMachine) -> Any:
-            result = method.function(own, *args, **kwargs)
-            if checks_result:
+            try:
+                result = method.function(own, *args, **kwargs)
+            except CommandError as error:
+                if is_outermost:
+                    _declare(own, error)
+                raise
+            if checks_result and not method.is_query:
                 method.check_result(result)
+            elif is_outermost:
+                method._result.require_unchanged(result)
             return result
 
-        return self._as_command(run, self)
+        return self._tracker.query(run, self) if method.is_query else self._as_command(run, self)
 
     def use_clock(self, clock: Clock) -> None:
         """Use `clock`. Once a replica drives it, only commands can change the state."""
@@ -245,9 +261,7 @@ class TypedStateMachine(StateMachine, metaclass=_Checked):
         try:
             return method.run(self, arguments)
         except CommandError as error:
-            declared = self._error_codecs.get(type(error).__name__)
-            if declared is not None and type(error) in self.errors:
-                declared.declare(error, self)
+            _declare(self, error)
             raise
 
     def snapshot(self) -> Callable[[], Iterator[bytes]]:
@@ -279,6 +293,13 @@ class TypedStateMachine(StateMachine, metaclass=_Checked):
         return migrate_snapshot(self, declared_types(type(self)), version, data)
 
 
+def _declare(state_machine: TypedStateMachine, error: CommandError) -> None:
+    """Encode an error for the caller if the class declares it."""
+    declared = state_machine._error_codecs.get(type(error).__name__)
+    if declared is not None and type(error) in state_machine.errors:
+        declared.declare(error, state_machine)
+
+
 def declared_types(cls: type[TypedStateMachine]) -> dict[str, DeclaredType]:
     """Return the types of the state's fields."""
     return {name: field.declared_type for name, field in _fields_of(cls).items()}
@@ -298,7 +319,14 @@ def _recorded_defaults(cls: type[TypedStateMachine]) -> dict[str, RecordedDefaul
 
 def _new_state(state_machine: TypedStateMachine) -> TrackedState:
     cls = type(state_machine)
-    return TrackedState(state_machine, declared_types(cls), getattr(cls, _WATCHED))
+    return TrackedState(state_machine, declared_types(cls), getattr(cls, _WATCHED), _caches_of(cls))
+
+
+@functools.lru_cache(MAX_CACHED_LAYOUTS)
+def _caches_of(cls: type[TypedStateMachine]) -> list[str]:
+    """Return the user's cached properties. In a class with its own snapshots, they may hold state, such as a file."""
+    names = set(dir(cls)) - _reserved_names() - _fields_of(cls).keys() if _is_saved(cls) else ()
+    return [name for name in names if is_cached_property(cls, name)]
 
 
 @contextlib.contextmanager

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 
+from octopii.environment import Environment
 from octopii.errors import CommandError
 from octopii.jobs.messages import KEY_REUSED
 from octopii.jobs.table import JobTable
@@ -13,8 +14,8 @@ from octopii.store.messages import encode
 class CommandJobs(Outbox):
     """The outbox of a replica. `change_jobs` returns its present table, for a change by the running entry."""
 
-    def __init__(self, change_jobs: Callable[[], JobTable]) -> None:
-        super().__init__()
+    def __init__(self, change_jobs: Callable[[], JobTable], environment: Environment) -> None:
+        super().__init__(environment)
         self._change_jobs = change_jobs
         self._keys: dict[tuple[str, str], int] = {}  # the position of the first job, by task and idempotency key
         self._tasks: dict[str, int] = {}  # the same for the tasks that the table lacks

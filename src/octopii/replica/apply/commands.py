@@ -97,7 +97,9 @@ class CommandRunner:
         self._skip_entries = skip_entries
         self._tally = state.state_machine.clock.octopii_environment.writes
         self._has_compact = type(unwrap(state.state_machine)).compact is not StateMachine.compact
-        self.outbox: Final = CommandJobs(lambda: state.built_in.change_jobs())
+        self.outbox: Final = CommandJobs(
+            lambda: state.built_in.change_jobs(), state.state_machine.clock.octopii_environment
+        )
         """Has to be the active outbox while commands run."""
         self.last_command_index: int = 0
         """The last entry for which this process has run the user's code."""

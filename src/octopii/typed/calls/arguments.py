@@ -24,7 +24,7 @@ import typing
 from collections.abc import Callable, Hashable
 from copy import deepcopy
 from functools import cached_property
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -33,8 +33,11 @@ from octopii.log_text import get_logger
 from octopii.state_machine import StateMachine
 from octopii.typed.calls.losses import untyped_check
 from octopii.typed.calls.ordering import OrderedCodec, encode_sorted
+from octopii.typed.encoding.changes import find_change, safe_classes
 from octopii.typed.encoding.codec import Codec, Decode
+from octopii.typed.leniency import report_change
 from octopii.typed.transactional import is_active
+from octopii.version import UNCHANGED_VALUES_VERSION
 
 logger: Final = get_logger("octopii.client")
 
@@ -92,20 +95,32 @@ class ErrorCodec:
         self._arguments = None if plain else ArgumentsCodec(kind.__init__, name=kind.__name__, annotated=False)
 
     def declare(self, error: CommandError, state_machine: StateMachine | None = None) -> None:
-        """Attach the encoded exception to `error`. If that is not possible, it stays a plain `CommandError`."""
+        """Attach the encoded exception to `error`. If that is not possible, it stays a plain `CommandError`.
+
+        In a transaction, it raises `TypeError` if a record or enum in it would arrive changed.
+        """
         args, kwargs = error.init_arguments
         keeps_order = state_machine is not None and is_active(state_machine)
+        changes: list[Change] = []
         try:
             if state_machine is not None and state_machine.clock.octopii_environment.cluster_version < 2:
                 encode_sorted((args, kwargs))  # what this refuses, the members of release 1.0 send as text
             if self._arguments is None:
                 payload = _untyped.encode_ordered(args, keeps_order)
             else:
-                payload = self._arguments.encode(args, kwargs, keeps_order)
+                payload = self._arguments.encode(args, kwargs, keeps_order, changes)
         except TypeError:
             return
-        if len(payload) <= MAX_ARGUMENTS_BYTES:
-            error.encoded_error = (self._kind.__name__, payload)
+        if len(payload) > MAX_ARGUMENTS_BYTES:
+            return
+        error.encoded_error = (self._kind.__name__, payload)
+        if state_machine is not None:
+            for name, change, is_untyped in changes:
+                text = f"{self._kind.__name__}(): {name}: {change}"
+                if is_untyped:  # callers that only catch the class get a right result
+                    state_machine.clock.octopii_environment.warn(text)
+                else:
+                    _refuse_or_warn(text, state_machine)
 
     def decode(self, error: CommandError) -> CommandError:
         """Create the exception again. Returns `error` itself if that is not possible."""
@@ -139,6 +154,22 @@ def error_codecs(owner: str, kinds: object) -> dict[str, ErrorCodec]:
 # --- arguments and results -------------------------------------------------------------------------------------------
 
 
+def _refuse_or_warn(text: str, state_machine: StateMachine) -> None:
+    """Raise `TypeError` in a transaction. Other commands cannot be undone, and earlier ones have to replay alike."""
+    environment = state_machine.clock.octopii_environment
+    if environment.cluster_version >= UNCHANGED_VALUES_VERSION and is_active(state_machine):
+        raise TypeError(text) from None
+    environment.warn(text)
+
+
+class Change(NamedTuple):
+    """How the argument for the parameter `name` would arrive changed. It `is_untyped` if the cause is `Any`."""
+
+    name: str
+    text: str
+    is_untyped: bool
+
+
 class ArgumentsCodec:
     """The encoding of one function's arguments. `name` is used in error messages.
 
@@ -153,7 +184,6 @@ class ArgumentsCodec:
         """
         self._function = function
         self._name = name
-        self._is_call = annotated
         self._warned: set[str] = set()
         parameters = list(resolve_signature(function).parameters.values())[1:]
         for parameter in parameters:
@@ -190,11 +220,14 @@ class ArgumentsCodec:
         types = list(self.types.values())
         return types if not self.has_keywords and all(hint in _EXACT_TYPES for hint in types) else None
 
-    def encode(self, args: tuple[Any, ...], kwargs: dict[str, Any], is_transactional: bool) -> bytes:
+    def encode(
+        self, args: tuple[Any, ...], kwargs: dict[str, Any], is_transactional: bool, changes: list[Change] | None = None
+    ) -> bytes:
         """Return the array, with all defaults filled in. Raises `TypeError` for arguments that do not match.
 
-        For a transactional class, dicts keep their order, and a value that `Any` would change does not match. Other
-        classes get one warning for each such parameter, because programs for release 1.0 pass them.
+        For a transactional class, dicts keep their order, and a value that would arrive changed does not match. Other
+        classes get one warning for each such parameter, because programs for release 1.0 pass them. If there is a
+        list of `changes`, it gets them instead.
         """
         struct, codec = self._struct, self.codec
         # The struct binds arguments much faster than the signature, but takes each both by position and by name.
@@ -211,25 +244,40 @@ class ArgumentsCodec:
         except OverflowError:
             raise TypeError(f"{self._name}(): an integer does not fit in 64 bits") from None
         try:
-            codec.decode_unsorted(payload)
+            copies = codec.decode_unsorted(payload)
         except msgspec.DecodeError as error:
             raise TypeError(f"{self._name}(): {error}") from None
-        for name, default, check in self._untyped_checks:
-            try:
-                if (value := getattr(values, name)) is not default and (is_transactional or name not in self._warned):
-                    check(value)
-            except TypeError as error:
-                if is_transactional:
-                    raise TypeError(f"{self._name}(): {name}: {error}") from None
-                self._warned.add(name)
-                logger.warning("%s(): %s: %s", self._name, name, error)
+        for name, default, check_untyped, safe in self._checks:
+            if (value := getattr(values, name)) is default or (name in self._warned and not is_transactional):
+                continue
+            if safe is not None and type(value) not in safe and (text := find_change(value, getattr(copies, name))):
+                self._report(Change(name, text, is_untyped=False), is_transactional, changes)
+            elif check_untyped is not None:
+                try:
+                    check_untyped(value)
+                except TypeError as error:
+                    self._report(Change(name, str(error), is_untyped=True), is_transactional, changes)
         return payload
 
+    def _report(self, change: Change, is_transactional: bool, changes: list[Change] | None) -> None:
+        if changes is not None:
+            changes.append(change)
+        elif is_transactional:
+            raise TypeError(f"{self._name}(): {change.name}: {change.text}") from None
+        else:
+            self._warned.add(change.name)
+            logger.warning("%s(): %s: %s", self._name, change.name, change.text)
+
     @cached_property
-    def _untyped_checks(self) -> list[tuple[str, Any, Callable[[Any], None]]]:
-        """Name, default and check of each parameter that has `Any`. An error is a result, so it has none."""
-        checks = {name: untyped_check(Codec(hint, name)) for name, hint in self.types.items() if self._is_call}
-        return [(name, self.signature.parameters[name].default, check) for name, check in checks.items() if check]
+    def _checks(self) -> list[tuple[str, Any, Callable[[Any], None] | None, frozenset[type] | None]]:
+        """Name, default, check of `Any` and safe classes of each parameter whose values could arrive changed."""
+        codecs = {name: Codec(hint, name) for name, hint in self.types.items()}
+        checks = [(name, untyped_check(codec), safe_classes(codec)) for name, codec in codecs.items()]
+        return [
+            (name, self.signature.parameters[name].default, check, safe)
+            for name, check, safe in checks
+            if check is not None or safe is not None
+        ]
 
     def _bind(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, ...]:
         """Return the value of each parameter. Raises `TypeError` if the function cannot be called like this."""
@@ -243,6 +291,12 @@ class ArgumentsCodec:
     def decode(self, payload: msgspec.Raw) -> tuple[tuple[Any, ...], dict[str, Any]]:
         """Return positional and keyword arguments. Raises `msgspec.DecodeError` for an array that does not match."""
         return self.with_keywords(msgspec.structs.astuple(self.codec.decode_unsorted(payload)))
+
+    def convert(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        """Return arguments as a method of a transactional class gets them on a node. Raises `TypeError`."""
+        if not kwargs and [*map(type, args)] == self.exact_types:
+            return args, kwargs
+        return self.with_keywords(msgspec.structs.astuple(self.codec.decode(self.encode(args, kwargs, True))))
 
     @property
     def has_keywords(self) -> bool:
@@ -309,6 +363,28 @@ class ResultCodec:
         """What raises `TypeError` for a result that would arrive changed; None if the type has no `Any`."""
         return untyped_check(self.codec)
 
+    @cached_property
+    def _safe_classes(self) -> frozenset[type] | None:
+        return safe_classes(self.codec)
+
+    def _compare(self, result: Any, copy: Any, state_machine: StateMachine | None) -> None:
+        if change := find_change(result, copy):
+            text = f"the result of {self._name}(): {change}"
+            if state_machine is None:
+                report_change(text)
+            else:
+                _refuse_or_warn(text, state_machine)
+
+    def require_unchanged(self, result: Any) -> None:
+        """Raise `TypeError` if a record or enum in a result would arrive changed. One of a wrong type passes."""
+        try:
+            if self._safe_classes is None:
+                return
+            copy = self.codec.decode(self.codec.encode_ordered(result, True))
+        except (TypeError, ValueError, OverflowError, msgspec.DecodeError):
+            return
+        self._compare(result, copy, None)
+
     def _report_change(self, result: Any, state_machine: StateMachine) -> None:
         """Raise `TypeError` in a transaction. Other commands cannot be undone, and their logs have to replay alike."""
         assert self.check_untyped is not None
@@ -330,16 +406,21 @@ class ResultCodec:
         try:
             if state_machine is not None and state_machine.clock.octopii_environment.cluster_version < 2:
                 return self._encode_version_1(result)
+            payload = None
             if codec.has_dicts and (state_machine is None or is_active(state_machine)):
-                return codec.encode(codec.decode(codec.encode_ordered(result, True)))
-            if codec.is_sortable:  # the usual case, without further calls
+                payload = codec.encode(copy := codec.decode(codec.encode_ordered(result, True)))
+            elif codec.is_sortable:  # the usual case, without further calls
                 try:
-                    return encode_sorted(codec.decode_for_sorting(encode_sorted(result)))
+                    payload = encode_sorted(copy := codec.decode_for_sorting(encode_sorted(result)))
                 except TypeError:
                     pass
-            return codec.encode_ordered(codec.decode(codec.encode_ordered(result, False)), False)
+            if payload is None:
+                payload = codec.encode_ordered(copy := codec.decode(codec.encode_ordered(result, False)), False)
         except msgspec.DecodeError as error:
             raise TypeError(f"{self._name}() returned {shown(result)}, which is not its return type: {error}") from None
+        if self._safe_classes is not None and type(result) not in self._safe_classes:
+            self._compare(result, copy, state_machine)
+        return payload
 
     def _encode_version_1(self, result: Any) -> bytes:
         try:

@@ -192,7 +192,7 @@ def record_hints(hint: Hint) -> Values | None:
     if (record := record_from_class(cls, arguments)) is None or hasattr(cls, "__attrs_attrs__"):
         return None
     if not issubclass(cls, tuple) and any(
-        _is_computed(inspect.getattr_static(cls, name, None)) for name in record.hints
+        is_computed(inspect.getattr_static(cls, name, None)) for name in record.hints
     ):
         return None
     if issubclass(cls, dict):
@@ -200,7 +200,8 @@ def record_hints(hint: Hint) -> Values | None:
     return dict(enumerate(record.hints.values())) if issubclass(cls, tuple) else record.hints
 
 
-def _is_computed(attribute: object) -> bool:
+def is_computed(attribute: object) -> bool:
+    """Whether a class attribute runs code when the field of its name is set, as a property does."""
     return hasattr(attribute, "__set__") and not isinstance(attribute, types.MemberDescriptorType)
 
 

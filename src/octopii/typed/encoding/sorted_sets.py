@@ -37,7 +37,7 @@ def sort_key(items: Iterable[Any]) -> Callable[[Any], bytes] | None:
     kinds = set(map(type, _unsorted(items)))
     if len(kinds) == 1 and kinds <= {int, str, bytes}:
         return None
-    return _encode if all(kind in SCALARS or issubclass(kind, Enum) for kind in kinds) else _encode_item
+    return _encode if all(kind in SCALARS or issubclass(kind, Enum) for kind in kinds) else encode_item
 
 
 def _unsorted(items: Iterable[Any]) -> Iterator[Any]:
@@ -50,7 +50,8 @@ def _sorted(items: Iterable[Any]) -> list[Any]:
     return sorted(_unsorted(items), key=sort_key(items))
 
 
-def _encode_item(item: Any) -> bytes:
+def encode_item(item: Any) -> bytes:
+    """Encode an immutable value, in every process alike."""
     return _encode(with_sorted_sets(item))
 
 

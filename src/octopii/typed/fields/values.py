@@ -18,12 +18,14 @@ import xxhash
 from msgspec import inspect as declared
 
 from octopii.typed.calls.arguments import shown
+from octopii.typed.encoding.changes import find_change, safe_classes
 from octopii.typed.encoding.codec import Codec, default_factory
 from octopii.typed.encoding.hints import Hint, class_hints, hint_name, split_hint, type_nodes
 from octopii.typed.encoding.layouts import Layout, ObjectLayout, find_layout, record_hints
 from octopii.typed.encoding.pydantic_models import is_model
 from octopii.typed.encoding.records import Record
 from octopii.typed.evolution.shapes import encode_shape, shape_with_records
+from octopii.typed.leniency import report_change
 
 _EXAMPLES: Final[dict[Any, str]] = {
     dict: "dict[str, int]", defaultdict: "defaultdict[str, int]", OrderedDict: "OrderedDict[str, int]",
@@ -88,6 +90,7 @@ class DeclaredType:
         self.is_mutable = self.has_sets = self.has_children = self.is_rechecked = True
         self._family: list[DeclaredType] = outer[0]._family if outer else []  # all types of the field
         self._family.append(self)
+        self._safe_classes: frozenset[type] | None = None
         self.regular = self  # the opposite of `whole`
         self.convert: Callable[[Any], Any] = _quick_conversion(hint, self._by_codec)
         if hint is not _Unchecked:
@@ -113,6 +116,7 @@ class DeclaredType:
         nodes = [node for node in self.codec.types if not isinstance(node, declared.Metadata)]
         if any(isinstance(node, declared.AnyType) for node in nodes):
             raise TypeError(f"{self.where} is declared as Any, which snapshots cannot restore; declare the type")
+        self._safe_classes = safe_classes(self.codec)
         self.is_mutable = not all(map(is_immutable, nodes))
         with_sets = declared.SetType | declared.FrozenSetType | declared.CustomType
         self.has_sets = any(isinstance(node, with_sets) for node in nodes)
@@ -224,11 +228,15 @@ class DeclaredType:
             return value
         try:
             found = self.codec.decode(self.codec.encode(value))
-            if found == value or _is_same(found, value):
-                return found
+            is_equal = found == value or _is_same(found, value)
         except (TypeError, ValueError, OverflowError, msgspec.MsgspecError) as error:
             raise self.refusal(value, str(error)) from None
-        raise self.refusal(value, f"a snapshot would return it as {shown(found)}")
+        if not is_equal:
+            raise self.refusal(value, f"a snapshot would return it as {shown(found)}")
+        safe = self._safe_classes
+        if safe is not None and type(value) not in safe and (change := find_change(value, found, in_state=True)):
+            report_change(f"{self.where}: {change}")
+        return found
 
     def refusal(self, value: object, reason: str) -> TypeError:
         """Return the error for a value that does not match."""

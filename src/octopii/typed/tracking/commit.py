@@ -3,9 +3,11 @@
 from collections.abc import Callable
 from typing import Any
 
+from octopii.typed.encoding.changes import is_replaced
 from octopii.typed.encoding.layouts import find_layout
 from octopii.typed.encoding.sorted_sets import SCALARS
 from octopii.typed.fields.values import DeclaredType, plain_class
+from octopii.typed.leniency import is_lenient
 from octopii.typed.tracking import pending
 from octopii.typed.tracking.adoption import Adoption, is_mutable
 from octopii.typed.tracking.conversion import Converter, check_length
@@ -90,7 +92,11 @@ class Commit(Converter):
         was_writable, tracker.is_writable = tracker.is_writable, False
         try:
             twin.__post_init__()
-            return bool(layout.read(twin) != values)
+            after = layout.read(twin)
+            return after != values or any(
+                after[name] is not old and not is_lenient() and is_replaced(old, after[name])
+                for name, old in values.items()
+            )
         except Exception:  # noqa: BLE001  (the whole check reports it)
             return True
         finally:

@@ -4,8 +4,10 @@ from collections import defaultdict, deque
 from typing import Any
 
 from octopii.typed.calls.arguments import shown
-from octopii.typed.encoding.layouts import is_cached_property
+from octopii.typed.encoding.changes import is_replaced
+from octopii.typed.encoding.layouts import find_layout, is_cached_property
 from octopii.typed.fields.values import DeclaredType, plain_class
+from octopii.typed.leniency import is_lenient
 from octopii.typed.tracking.adoption import is_mutable
 from octopii.typed.tracking.nodes import MISSING, find_node
 
@@ -94,7 +96,9 @@ class Converter:
         for name, value in layout.read(record).items():
             if not layout.is_undeclared(name) or is_cached_property(layout.cls, name):
                 continue
-            if is_mutable(value) or restored.get(name, MISSING) != value:
+            copy = restored.get(name, MISSING)
+            is_record = find_layout(plain_class(copy)) is not None
+            if is_mutable(value) or copy != value or (is_record and not is_lenient() and is_replaced(value, copy)):
                 self.complain(
                     f"{declared_type.where}: snapshots would lose {layout.cls.__name__}.{name}, because it is not "
                     f"declared: write `{name}: <type>` in the body of that class, or make it a property"

@@ -25,6 +25,7 @@ from octopii.typed.tracking.conversion import Converter, wrong_class
 from octopii.typed.tracking.frozen import FrozenTree
 from octopii.typed.tracking.nodes import MISSING, RECORDS, Node, Slots, Tracker, children, detach, encode, find_node
 from octopii.typed.transactional import is_active, is_declared
+from octopii.version import UNCHANGED_VALUES_VERSION
 
 MAX_UNCOMPARED_COMMANDS = 1024
 """Commands after which class attributes are compared with their copies. The first commands are compared more often."""
@@ -86,15 +87,21 @@ class _Root(Node):
 
 
 class TrackedState(Tracker):
-    """The state of one state machine. `watched` has copies of class attributes that commands must not change."""
+    """The state of one state machine.
 
-    def __init__(self, state_machine: Any, types: dict[str, DeclaredType], watched: dict[str, Any]) -> None:
+    `watched` has copies of class attributes that commands must not change. `caches` names its cached properties.
+    """
+
+    def __init__(
+        self, state_machine: Any, types: dict[str, DeclaredType], watched: dict[str, Any], caches: list[str]
+    ) -> None:
         super().__init__()
         self.is_version_1 = False
         self.root = _Root(self, state_machine, types)
         self.is_transactional = is_declared(type(state_machine))
         self._in_effect: object = None  # the table of the clock that `is_transactional` follows from
         self._watched, self._commands = watched, 0
+        self._caches = caches
         self._pending: list[Any] = []
         self._last_valid: list[tuple[Any, DeclaredType, Any]] = []
         self._savepoints: pending.Savepoints | None = None
@@ -204,6 +211,17 @@ class TrackedState(Tracker):
                 self._warn("a command has raised an exception, and its earlier changes remain", "undoes them")
             self.commit()
 
+    def undo(self, length: int = 0) -> None:
+        """Undo all writes but the first `length`, and forget what was computed from them."""
+        super().undo(length)
+        self._clear_cached_properties()
+
+    def _clear_cached_properties(self) -> None:
+        state_machine = self.root.owner()
+        if self._caches and state_machine.clock.octopii_environment.cluster_version >= UNCHANGED_VALUES_VERSION:
+            for name in self._caches:
+                vars(state_machine).pop(name, None)
+
     def _run_nested(self, function: Callable[[Any], Any], argument: Any) -> Any:
         """Run a command that another one has called. If that one catches its exception, only this one is undone."""
         length, count = len(self.journal), len(self._pending)
@@ -274,6 +292,7 @@ class TrackedState(Tracker):
                 commit.check()
             except Exception:  # noqa: BLE001
                 return self.undo()
+            self._clear_cached_properties()
             return commit.apply()
         return self.undo()
 
@@ -322,6 +341,7 @@ class TrackedState(Tracker):
     def restore(self, values: dict[str, Any]) -> None:
         """Replace all fields with values that have been decoded, or with `CheckedParts`."""
         self.close()
+        self._clear_cached_properties()
         emptied = {name: value.empty for name, value in values.items() if type(value) is CheckedParts}
         vars(self.root.owner()).update(emptied)  # frees the old containers first
         for name, value in values.items():

@@ -1,0 +1,324 @@
+"""Compares a value with its decoded copy, field by field. The `==` of a record plays no part: it may ignore fields.
+
+These are changes:
+
+    a record or a member of an enum becomes one of another class, such as its base class
+    a dict that stands for a record has a key that is no field
+    code of the user that runs while a record is decoded, such as `__post_init__`, gives a field another value
+
+A conversion to the declared type is none: 0 to 0.0, a time to UTC, a tuple to a list, a dict to a record.
+
+All values of one field are compared together, so a long list of records needs no more calls than a short one.
+"""
+
+import contextlib
+import functools
+import inspect
+from collections import abc, deque
+from collections.abc import Iterable
+from enum import Enum, EnumType
+from itertools import chain, repeat
+from operator import attrgetter
+from typing import Any, Final, NamedTuple
+
+import msgspec
+from msgspec import inspect as declared
+
+from octopii.typed.encoding.codec import Codec
+from octopii.typed.encoding.hints import split_hint, type_nodes, union_members
+from octopii.typed.encoding.layouts import MAX_CACHED_LAYOUTS, find_layout, is_cached_property, is_computed
+from octopii.typed.encoding.pydantic_models import field_hints, is_model
+from octopii.typed.encoding.sorted_sets import SCALARS, encode_item
+
+_MISSING: Final[Any] = object()
+_SEQUENCES: Final = (list, tuple, deque)
+_class_of: Final = attrgetter("__class__")  # a set that was just stored has another `type`
+
+
+class _Class(NamedTuple):
+    """The fields of a record class, and the name of the user's code that runs when it is decoded, if any."""
+
+    names: tuple[str, ...]
+    code: str
+
+
+class _Column(NamedTuple):
+    """Values and their copies. `place` names their field, and `code` what may have set it."""
+
+    values: list[Any]
+    copies: list[Any]
+    place: str
+    code: str
+
+
+class _Changed(Exception):
+    """Ends a comparison."""
+
+
+@functools.lru_cache(MAX_CACHED_LAYOUTS)
+def _describe(cls: Any) -> _Class | None:
+    """Return None for a class whose instances have no named attributes as fields."""
+    layout = find_layout(cls)
+    if layout is not None and issubclass(cls, tuple) and hasattr(cls, "_fields"):
+        return _Class(cls._fields, "" if "_fields" in vars(cls) else f"{cls.__name__}.__new__")
+    if (names := getattr(layout, "names", None)) is None:
+        return None
+    if is_model(cls):
+        return _Class((*names, *cls.__private_attributes__), "")
+    code = [name for name in ("__post_init__", "__attrs_post_init__") if hasattr(cls, name)]
+    code += [f"{name}.setter" for name in names if is_computed(inspect.getattr_static(cls, name, None))]
+    return _Class(names, f"{cls.__name__}.{code[0]}" if code else "")
+
+
+def safe_classes(codec: Codec) -> frozenset[type] | None:
+    """Return classes whose instances need no comparison as values of this type; None if no value needs one."""
+    nodes = [node for node in codec.types if _needs_comparison(node)]
+    if not nodes:
+        return None
+    members = {split_hint(one).origin for one in union_members((codec.hint,))}
+    unsafe = {split_hint(node.cls).origin for node in nodes if not _is_flat(node)}
+    return frozenset(cls for cls in members - unsafe if cls in SCALARS or _describe(cls) or isinstance(cls, EnumType))
+
+
+def _needs_comparison(node: Any) -> bool:
+    return isinstance(node, declared.EnumType) or hasattr(node, "fields") or is_model(getattr(node, "cls", None))
+
+
+def _is_flat(node: Any) -> bool:
+    """Whether it is an enum, or a record without code of the user and without records or enums in it."""
+    if (described := _describe(cls := split_hint(node.cls).origin)) is None:
+        return True
+    if is_model(cls):  # a codec does not describe its fields
+        hints = field_hints(cls)
+        return hints is not None and all(split_hint(hint).origin in SCALARS for hint in hints.values())
+    return not described.code and not any(map(_needs_comparison, type_nodes(node.fields)))
+
+
+def find_change(value: Any, copy: Any, *, in_state: bool = False) -> str:
+    """Return how the copy differs, and the remedy; empty if it does not. The text contains no values.
+
+    For a value `in_state`, only declared fields count, because the state has its own rule for other attributes.
+    """
+    return _search(_Column([value], [copy], "", ""), in_state)
+
+
+def _search(first: _Column, in_state: bool) -> str:
+    columns = [first]
+    try:
+        while columns:
+            column = columns.pop()
+            kinds = list(zip(map(_class_of, column.values), map(_class_of, column.copies)))
+            if len(set(kinds)) > 1:
+                columns += _split(column, kinds)
+            elif kinds and (column.code or kinds[0][1] not in SCALARS):
+                columns += _compare(column, *kinds[0], in_state)
+    except _Changed as change:
+        return str(change)
+    return ""
+
+
+def is_replaced(old: Any, new: Any) -> bool:
+    """Whether a snapshot tells two values of an attribute apart, although `==` may not: 1.5 and 1.50, for example."""
+    if type(new) in SCALARS:
+        return repr(old) != repr(new)
+    return bool(_search(_Column([old], [new], "", "__post_init__"), in_state=True))
+
+
+def _split(column: _Column, kinds: list[tuple[type, type]]) -> Iterable[_Column]:
+    parts = {kind: column._replace(values=[], copies=[]) for kind in dict.fromkeys(kinds)}
+    for kind, value, copy in zip(kinds, column.values, column.copies):
+        parts[kind].values.append(value)
+        parts[kind].copies.append(copy)
+    return parts.values()
+
+
+def _compare(column: _Column, old: Any, new: Any, in_state: bool) -> Iterable[_Column]:
+    """Compare values of the class `old` with copies of the class `new`. Returns what they contain."""
+    values, copies, place, code = column
+    if old is object:  # it is missing, so the field gets its default
+        return ()
+    if described := _describe(new):
+        if old is new or (_describe(old) and _is_namesake(old, new)):
+            return _fields(column, new, described, in_state)
+        if _describe(old):
+            raise _other_class(column, old, new)
+        if issubclass(old, dict | tuple | list):
+            return _given_fields(column, new, described)
+    elif issubclass(new, Enum) and issubclass(old, Enum) and old is not new:
+        if not _is_namesake(old, new) or any(value.name != copy.name for value, copy in zip(values, copies)):
+            raise _other_class(column, old, new)
+        return ()
+    elif issubclass(new, dict) and issubclass(old, dict):
+        return _items(column)
+    elif issubclass(new, _SEQUENCES) and issubclass(old, _SEQUENCES):
+        if list(map(len, values)) != list(map(len, copies)):
+            raise _other_value(column)
+        return [_Column([*chain.from_iterable(values)], [*chain.from_iterable(copies)], place, code)]
+    elif issubclass(new, (abc.Set, *_SEQUENCES)) and issubclass(old, (abc.Set, *_SEQUENCES)):
+        return _members(column)
+    elif issubclass(new, (dict, *_SEQUENCES)) and _describe(old):
+        return ()  # the declared type takes the fields of any record
+    if code and not (old is new and _are_equal(column, new)) and not all(map(_is_converted, values, copies)):
+        raise _other_value(column)
+    return ()
+
+
+def _is_namesake(old: type, new: type) -> bool:
+    """A module may be loaded twice, and pydantic makes a class `Page[int]` for a generic `Page`."""
+    return old.__name__.partition("[")[0] == new.__name__.partition("[")[0]
+
+
+def _fields(column: _Column, cls: Any, described: _Class, in_state: bool) -> Iterable[_Column]:
+    values, copies, _, code = column
+    code = described.code or code
+    parts = [
+        _Column(
+            list(map(getattr, values, repeat(name), repeat(_MISSING))),
+            list(map(getattr, copies, repeat(name), repeat(_MISSING))),
+            f"{cls.__name__}.{name}",
+            code,
+        )
+        for name in reversed(described.names)
+    ]
+    if described.code and not in_state and cls.__dictoffset__:
+        parts += [
+            _Column([getattr(value, name, _MISSING)], [attribute], f"{cls.__name__}.{name}", code)
+            for value, copy in zip(values, copies)
+            for name, attribute in vars(copy).items()
+            if name not in described.names and _is_data(cls, name, attribute)
+        ]
+    return parts
+
+
+def _is_data(cls: type, name: str, attribute: Any) -> bool:
+    """Whether an attribute that is no field counts. Others are caches, locks and the like, and may form cycles."""
+    if name.startswith("_") or is_cached_property(cls, name):
+        return False
+    if isinstance(attribute, dict):
+        attribute = list(attribute.values())
+    items = attribute if isinstance(attribute, (set, *_SEQUENCES)) else [attribute]
+    return all(type(item) in SCALARS or isinstance(item, Enum) for item in items)
+
+
+def _given_fields(column: _Column, cls: Any, described: _Class) -> Iterable[_Column]:
+    """Compare dicts or arrays with the records that were made of them. For these, the user's code runs only once."""
+    names = dict(zip(getattr(cls, "__struct_encode_fields__", described.names), described.names))
+    tag_field = getattr(getattr(cls, "__struct_config__", None), "tag_field", None)
+    keys = [*names] if tag_field is None else [tag_field, *names]
+    for value, copy in zip(column.values, column.copies):
+        if not isinstance(value, dict) and len(value) > len(keys):
+            raise _Changed(f"{cls.__name__} has fewer fields, so values would be lost; use a {cls.__name__}")
+        for key, item in value.items() if isinstance(value, dict) else zip(keys, value):
+            if key not in keys:
+                raise _lost_key(cls.__name__, key)
+            if key in names and not described.code:
+                yield _Column([item], [getattr(copy, names[key])], f"{cls.__name__}.{names[key]}", column.code)
+
+
+def _items(column: _Column) -> Iterable[_Column]:
+    keys, items = column._replace(values=[], copies=[]), column._replace(values=[], copies=[])
+    for value, copy in zip(column.values, column.copies):
+        if SCALARS.issuperset(map(type, copy)) and value.keys() == copy.keys():
+            own = copied = list(value)
+        elif len(value) == len(copy):
+            own, copied = _pair(list(value), list(copy))
+            keys.values.extend(own)
+            keys.copies.extend(copied)
+        elif column.code:
+            raise _other_value(column)
+        elif copy.keys() < value.keys():
+            raise _lost_key(column.place or "the declared type", next(key for key in value if key not in copy))
+        else:
+            continue  # some keys are equal in their declared type
+        items.values.extend(map(value.__getitem__, own))
+        items.copies.extend(map(copy.__getitem__, copied))
+    return keys, items
+
+
+def _members(column: _Column) -> Iterable[_Column]:
+    """Compare collections of which one is a set."""
+    members = column._replace(values=[], copies=[])
+    for value, copy in zip(column.values, column.copies):
+        if SCALARS.issuperset(map(type, copy)) and (not column.code or value == copy):
+            continue
+        own, copied = _pair(sorted(value, key=_encoded), sorted(copy, key=_encoded))
+        if column.code and isinstance(value, abc.Set) and len(value) != len(copy):
+            raise _other_value(column)
+        members.values.extend(own)
+        members.copies.extend(copied)
+    return [members]
+
+
+def _pair(values: list[Any], copies: list[Any]) -> tuple[list[Any], list[Any]]:
+    """Return keys and their copies in the same order: first those that are encoded alike, then equal ones."""
+    own, copied = [], []
+    for key in (_encoded, _hashable):
+        waiting: dict[Any, list[Any]] = {}
+        for copy in reversed(copies):
+            waiting.setdefault(key(copy), []).append(copy)
+        rest = []
+        for value in values:
+            if alike := waiting.get(key(value)):
+                own.append(value)
+                copied.append(alike.pop())
+            else:
+                rest.append(value)
+        values, copies = rest, [*chain.from_iterable(waiting.values())][::-1]
+    count = min(len(values), len(copies))
+    return own + values[:count], copied + copies[:count]
+
+
+def _encoded(value: Any) -> bytes:
+    try:
+        return encode_item(value)
+    except (TypeError, ValueError, OverflowError):  # an attribute that is no field may hold anything
+        return b""
+
+
+def _hashable(value: Any) -> Any:
+    try:
+        hash(value)
+    except TypeError:
+        return _MISSING
+    return value
+
+
+def _are_equal(column: _Column, cls: Any) -> bool:
+    with contextlib.suppress(ArithmeticError):  # a signalling NaN
+        return (cls in SCALARS or issubclass(cls, Enum)) and column.values == column.copies
+    return False
+
+
+def _is_converted(value: Any, copy: Any) -> bool:
+    """Whether the copy is what the value becomes as one of that class."""
+    if value.__class__ is copy.__class__ and type(copy) not in SCALARS and not isinstance(copy, Enum | bytearray):
+        return True  # such as a URL in a model, which has no user code
+    if (encoded := _encoded(value)) == _encoded(copy):
+        return True
+    try:
+        return bool(msgspec.msgpack.decode(encoded, type=type(copy)) == copy)
+    except (TypeError, ArithmeticError, msgspec.DecodeError):
+        return False
+
+
+def _other_class(column: _Column, old: type, new: type) -> _Changed:
+    where = f"in {column.place}, " if column.place else ""
+    if issubclass(new, Enum):
+        return _Changed(
+            f"{where}a member of {old.__name__} would become one of {new.__name__}; use a member of {new.__name__}"
+        )
+    return _Changed(
+        f"{where}a {old.__name__} would become a {new.__name__}; use a {new.__name__}, or declare a union of "
+        "tagged structs or of pydantic models"
+    )
+
+
+def _other_value(column: _Column) -> _Changed:
+    return _Changed(
+        f"{column.place} would be changed by {column.code}, which runs again for each copy of the record; declare it "
+        "as a field and set it only where the record is created, or make it a property"
+    )
+
+
+def _lost_key(owner: str, key: Any) -> _Changed:
+    return _Changed(f"{owner} has no field {key!r:.100}, so its value would be lost; declare it, or leave it out")

@@ -1,0 +1,417 @@
+"""A value arrives and stays as it was, or the call fails. Earlier entries replay as they ran."""
+
+import contextlib
+import dataclasses
+import enum
+import functools
+import itertools
+import math
+import sys
+from collections import deque
+from datetime import UTC, date, datetime, timedelta, timezone
+from decimal import Decimal
+from typing import Generic, NamedTuple, TypedDict, TypeVar
+from uuid import UUID
+
+import msgspec
+import pydantic
+import pytest
+
+from octopii import ApplyFailed, CommandError, TypedStateMachine, command, query, task
+from octopii.state_machine import ClockDriver, SnapshotChunks
+from tests.typed.record_classes import Colour, Part, Size
+
+T = TypeVar("T")
+COUNTER = itertools.count()
+EAST = datetime(2027, 4, 1, 0, 30, tzinfo=timezone(timedelta(hours=2)))
+
+
+@dataclasses.dataclass
+class Ticket:
+    number: int
+    rides: int = dataclasses.field(init=False, compare=False)
+
+    def __post_init__(self):
+        self.rides = 10
+
+
+@dataclasses.dataclass
+class Meter:
+    name: str
+
+    def __post_init__(self):
+        self.reading, self.notes, self.owners, self._created = 0, [], [self], next(COUNTER)
+
+
+@dataclasses.dataclass
+class Price:
+    amount: Decimal
+
+    def __post_init__(self):
+        self.amount = self.amount.quantize(Decimal("0.01"))
+
+
+@dataclasses.dataclass
+class Doubled:
+    count: int
+
+    @property
+    def count(self):
+        return self._count
+
+    @count.setter
+    def count(self, value):
+        self._count = 2 * value
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class Checked:
+    ratio: float = 0.0
+    at: datetime | None = None
+    ids: frozenset[UUID] = frozenset()
+    name: str = ""
+    prices: dict[Decimal, Part] | None = None
+
+    def __post_init__(self):
+        assert not self.ratio < 0
+
+
+@dataclasses.dataclass(frozen=True)
+class SparePart(Part):
+    def __eq__(self, other):
+        return self.name == other.name
+
+    __hash__ = Part.__hash__
+
+
+class Point(NamedTuple):
+    x: float
+    y: float
+
+
+class Span(NamedTuple):
+    x: float
+    y: float
+
+
+class Options(TypedDict, total=False):
+    colour: Colour
+
+
+class Event(msgspec.Struct, tag=True, rename="camel"):
+    seat_count: int = 0
+
+
+class Page(pydantic.BaseModel, Generic[T]):
+    items: list[T]
+
+
+def changed(record, **fields):
+    vars(record).update(fields)
+    return record
+
+
+def machine(hint, action=None, *, transactional=True, version=3):
+    """Return a state machine that follows a log, and its warnings."""
+
+    class Refused(CommandError):
+        def __init__(self, value: hint, note=None):
+            super().__init__("refused")
+
+    class Box(TypedStateMachine, transactional=transactional):
+        errors = (Refused,)
+        count: int = 0
+
+        @command
+        def take(self, value: hint) -> None:
+            self.count += 1
+
+        @command
+        def give(self) -> hint:
+            self.count += 1
+            return action(self)
+
+        @query
+        def show(self) -> hint:
+            return action(self)
+
+    made, warnings = Box(), []
+    if version is not None:
+        ClockDriver(made, on_warning=warnings.append).set_cluster_version(version, None)
+    return made, warnings
+
+
+def run(made, method, *args):
+    method = getattr(type(made), method)
+    return method.decode((made.query if method.is_query else made.apply)(method.encode(*args)))
+
+
+CHANGED = [
+    (Ticket, changed(Ticket(1), rides=3), r"Ticket\.rides would be changed by Ticket\.__post_init__.*property"),
+    (Meter, changed(Meter("a"), reading=3), r"Meter\.reading would be changed"),
+    (Meter, changed(Meter("a"), notes=[Part("a")]), r"Meter\.notes would be changed"),
+    (Doubled, Doubled(1), r"Doubled\.count would be changed by Doubled\.count\.setter"),
+    (Part, SparePart("a"), "a SparePart would become a Part; use a Part"),
+    (set[Part], {Part("a"), SparePart("b")}, "a SparePart would become a Part"),
+    (dict[Part, int], {SparePart("a"): 1}, "a SparePart would become a Part"),
+    (deque[Point], deque([Span(1, 2)]), "a Span would become a Point"),
+    (Colour, Size.LARGE, "a member of Size would become one of Colour"),
+    (Options, {"colour": Size.LARGE}, "a member of Size would become one of Colour"),
+    (Page[Colour], Page[Colour].model_construct(items=[Size.LARGE]), r"in Page\[Colour\]\.items, a member of Size"),
+    (Options, {"color": 1}, "has no field 'color'"),
+    (Part, {"name": "a", "usd": 1}, "Part has no field 'usd'"),
+    (Event, {"type": "Event", "seat_count": 1}, "Event has no field 'seat_count'"),
+]
+
+
+@pytest.mark.parametrize(("hint", "value", "text"), CHANGED)
+def test_a_transactional_class_refuses_a_value_that_would_change(hint, value, text):
+    """The error names the parameter and the field, and the call has no effect: on a node and in a unit test."""
+    for version, send in (3, run), (None, lambda made, name, *args: getattr(made, name)(*args)):
+        made, _ = machine(hint, lambda _: value, version=version)
+        with pytest.raises(TypeError, match=rf"Box\.take\(\): value: .*{text}"):
+            send(made, "take", value)
+        for name in "give", "show":
+            with pytest.raises(TypeError, match=rf"the result of Box\.{name}\(\): .*{text}"):
+                send(made, name)
+        assert made.count == 0
+
+
+@pytest.mark.parametrize(
+    ("hint", "value"),
+    [
+        (Ticket, Ticket(1)),
+        (Meter, Meter("a")),
+        (Checked, Checked(1, EAST, [str(UUID(int=1)), UUID(int=1)], Colour.RED.name)),
+        (Checked, Checked(math.nan, prices={10.1: Part("a"), 9.1: Part("b")})),
+        (frozenset[Checked], [Checked(2), Checked(1.5), Checked(1.5, name="a")]),
+        (list[Part], (Part("a"), {"name": "b"})),
+        (Price, {"amount": "1.5"}),
+        (Event, {"type": "Event", "seatCount": 1}),
+        (set[Point], {(1, 2), Point(3, 4)}),
+        (tuple[tuple[int, int], int, Colour], (Point(1, 2), Size.LARGE, 2)),
+        (Colour, enum.Enum("Colour", "RED GREEN").RED),
+        (Page[int], Page[int](items=[1])),
+        (Page, Page[int](items=[1])),
+    ],
+)
+def test_a_conversion_to_the_declared_type_is_no_change(hint, value):
+    """Neither is what `__post_init__` sets to the same value, nor a class whose module was loaded twice."""
+    made, warnings = machine(hint, lambda _: value)
+    run(made, "take", value)
+    run(made, "give")
+    assert (made.count, warnings) == (2, [])
+
+
+def test_other_classes_send_such_an_argument_and_warn_once(caplog):
+    """Their programs keep working."""
+    made, _ = machine(Colour, transactional=False)
+    for _ in range(2):
+        run(made, "take", Size.LARGE)
+    assert caplog.text.count("Box.take(): value: a member of Size would become one of Colour") == 1
+
+
+@pytest.mark.parametrize(("transactional", "version"), [(False, 3), (True, 2)])
+def test_other_classes_and_earlier_entries_keep_their_results_and_warn(transactional, version):
+    """A member of release 1.1 returns the same."""
+    made, warnings = machine(Colour, lambda _: Size.LARGE, transactional=transactional, version=version)
+    assert run(made, "give") is run(made, "show") is Colour.GREEN
+    assert ["a member of Size" in text for text in warnings] == [True, True]
+
+
+@pytest.mark.parametrize(
+    ("version", "arguments", "is_refused"),
+    [(3, [Size.LARGE], True), (None, [Size.LARGE], True), (2, [Size.LARGE], False), (3, [1, Decimal(1)], False)],
+)
+def test_a_declared_error_is_checked_like_a_result(version, arguments, is_refused):
+    """A parameter without an annotation only causes a warning, because many callers just catch the class."""
+
+    def fail(own):
+        raise own.errors[0](*arguments)
+
+    made, warnings = machine(Colour, fail, version=version)
+    with pytest.raises(TypeError if is_refused else CommandError, match=r"Refused\(\): value" if is_refused else None):
+        made.give() if version is None else run(made, "give")
+    assert len(warnings) == (not is_refused)
+
+
+def test_a_long_list_is_compared_with_no_more_calls_than_a_short_one():
+    """All values of one field are compared together."""
+
+    def count_calls(size):
+        made, calls, before = machine(list[Point], lambda _: [Point(1.0, 2.0)] * size)[0], [], sys.getprofile()
+        run(made, "show")
+        sys.setprofile(lambda frame, event, _: calls.append(event))
+        try:
+            run(made, "show")
+        finally:
+            sys.setprofile(before)
+        return calls.count("call")
+
+    assert count_calls(100) <= count_calls(1) + 2  # a collection may run a finalizer
+
+
+# --- the state --------------------------------------------------------------------------------------------------
+
+
+@task
+def punch(ticket: Ticket) -> None:
+    """Is never run."""
+
+
+class Depot(TypedStateMachine, transactional=True):
+    ticket: Ticket = Ticket(1)
+    price: Price = Price(Decimal(1))
+    parts: list[Part]
+    colour: Colour = Colour.RED
+    days: list[date]
+
+    @functools.cached_property
+    def day_count(self):
+        return len(self.days)
+
+    @command
+    def run(self, code: str) -> None:
+        exec(code, {**globals(), "self": self, "suppress": contextlib.suppress})
+
+    @command
+    def book(self, at: datetime, *, seats: set[int] = frozenset(), fee: float = 0) -> str:
+        self.days.append(at.date())
+        return f"{at.date()} {list(seats)} {fee}"
+
+    @query
+    def hour(self, at: datetime) -> int:
+        return at.hour
+
+    @query
+    def hour_in_the_east(self) -> int:
+        return self.hour(EAST)
+
+
+def depot(version, cls=Depot):
+    made, warnings = cls(), []
+    ClockDriver(made, on_warning=warnings.append).set_cluster_version(version, None)
+    return made, warnings
+
+
+def saved(made):
+    return b"".join(SnapshotChunks(made.snapshot()))
+
+
+WRITES = {
+    "self.ticket.rides -= 1": r"Depot\.ticket: Ticket\.rides would be changed by Ticket\.__post_init__",
+    "self.parts.append(SparePart('a'))": r"Depot\.parts: a SparePart would become a Part",
+    "self.colour = Size.LARGE": r"Depot\.colour: a member of Size would become one of Colour",
+    "punch.enqueue(changed(Ticket(1), rides=3))": r"Ticket\.rides would be changed",
+}
+
+
+@pytest.mark.parametrize("code", WRITES)
+def test_a_write_that_would_not_stay_fails_from_version_3(code):
+    """`==` sees no difference in these cases. Under version 2, the command succeeds with a warning."""
+    made, _ = depot(3)
+    before = saved(made)
+    with pytest.raises(TypeError, match=WRITES[code]):
+        run(made, "run", code)
+    assert saved(made) == before
+    made, warnings = depot(2)
+    run(made, "run", code)
+    assert warnings
+    assert made.ticket.rides == 10
+
+
+def test_a_node_refuses_such_a_write_and_such_a_job(octopii_cluster):
+    """Its commands run with another outbox than those of a unit test."""
+    client = octopii_cluster(Depot, nodes=1).client
+    for code, text in WRITES.items():
+        with pytest.raises(ApplyFailed, match=text):
+            client.call(Depot.run, code)
+
+
+@pytest.mark.parametrize(("version", "amount"), [(2, "1.5"), (3, "1.50")])
+def test_an_equal_value_from_post_init_is_stored_as_a_restore_would(version, amount):
+    """Otherwise a restored replica has other digits than a live one."""
+    made, _ = depot(version)
+    run(made, "run", "self.price.amount = Decimal('1.5')")
+    assert str(made.price.amount) == amount
+
+
+def test_an_undeclared_record_is_compared_field_by_field():
+    """`__post_init__` would put the first one back."""
+
+    @dataclasses.dataclass
+    class Gauge:
+        name: str
+
+        def __post_init__(self):
+            self.first = Part("a")
+
+    made = type(Depot)("Plant", (Depot,), {"__annotations__": {"gauge": Gauge}, "gauge": Gauge("a")})()
+    with pytest.raises(TypeError, match=r"would lose Gauge\.first"):
+        made.run("self.gauge.first = Part('a', 3)")
+
+
+def test_an_initial_state_is_that_of_release_1_1(caplog):
+    """Earlier entries begin with it. So `__init__` is only warned, and its calls get their arguments as they are."""
+
+    class Seeded(Depot):
+        def __init__(self):
+            self.colour = Size.LARGE
+            self.book(EAST)
+
+    made = Seeded()
+    assert (made.colour.name, made.days) == ("GREEN", [date(2027, 4, 1)])
+    assert "Seeded.colour: a member of Size" in caplog.text
+
+
+# --- direct calls and caches ------------------------------------------------------------------------------------
+
+
+def test_a_direct_call_gets_its_arguments_as_a_node_does():
+    """Times are in UTC, sets are sorted, and defaults have their declared types."""
+    on_node = Depot.book.decode(Depot().apply(Depot.book.encode(EAST, seats={8, 1})))
+    assert Depot().book(EAST, seats={8, 1}) == on_node == "2027-03-31 [1, 8] 0.0"
+    assert Depot().hour(EAST) == EAST.astimezone(UTC).hour
+    with pytest.raises(TypeError, match=r"Depot\.hour\(\)"):
+        Depot().hour(5)
+
+
+def test_other_calls_get_their_arguments_as_they_are():
+    """These are the calls of one method by another, and those of a class that is not transactional."""
+    made = Depot()
+    made.run("self.book(EAST)")
+    assert (made.days, made.hour_in_the_east()) == ([date(2027, 4, 1)], 0)
+    assert type(Depot)("Plain", (Depot,), {}, transactional=False)().hour(EAST) == 0
+
+
+FAILS = "self.book(EAST); self.day_count; "
+
+
+@pytest.mark.parametrize(("version", "count"), [(2, 1), (3, 0)])
+@pytest.mark.parametrize(
+    "code",
+    [FAILS + "{}[0]", FAILS + "self.ticket.number = ''", f"with suppress(KeyError): self.run({FAILS + '{}[0]'!r})"],
+)
+def test_a_failure_clears_the_cached_properties_of_the_class(code, version, count):
+    """The command may raise, store an invalid value, or be a nested one."""
+    made, _ = depot(version)
+    with contextlib.suppress(KeyError, TypeError):
+        run(made, "run", code)
+    assert (made.days, made.day_count) == ([], count)
+
+
+def test_a_restore_clears_them_too():
+    """A follower that gets a snapshot has the values of a new process."""
+    made, other = Depot(), Depot()
+    other.book(EAST)
+    assert made.day_count == 0
+    made.restore(memoryview(saved(other)))
+    assert made.day_count == 1
+
+
+def test_a_class_with_its_own_snapshots_keeps_them():
+    """They may hold its state."""
+    made = type(Depot)("Own", (Depot,), {"snapshot": lambda _: b""})()
+    with pytest.raises(KeyError):
+        made.run(FAILS + "{}[0]")
+    assert made.day_count == 1
