@@ -151,10 +151,10 @@ CHANGED = [
     (Meter, changed(Meter("a"), reading=3), r"Meter\.reading would be changed"),
     (Meter, changed(Meter("a"), notes=[Part("a")]), r"Meter\.notes would be changed"),
     (Doubled, Doubled(1), r"Doubled\.count would be changed by Doubled\.count\.setter"),
-    (Part, SparePart("a"), "a SparePart would become a Part; use a Part"),
-    (set[Part], {Part("a"), SparePart("b")}, "a SparePart would become a Part"),
-    (dict[Part, int], {SparePart("a"): 1}, "a SparePart would become a Part"),
-    (deque[Point], deque([Span(1, 2)]), "a Span would become a Point"),
+    (Part, SparePart("a"), "an instance of SparePart would become one of Part; use Part itself"),
+    (set[Part], {Part("a"), SparePart("b")}, "an instance of SparePart would become one of Part"),
+    (dict[Part, int], {SparePart("a"): 1}, "an instance of SparePart would become one of Part"),
+    (deque[Point], deque([Span(1, 2)]), "an instance of Span would become one of Point"),
     (Colour, Size.LARGE, "a member of Size would become one of Colour"),
     (Options, {"colour": Size.LARGE}, "a member of Size would become one of Colour"),
     (Page[Colour], Page[Colour].model_construct(items=[Size.LARGE]), r"in Page\[Colour\]\.items, a member of Size"),
@@ -300,7 +300,7 @@ def saved(made):
 
 WRITES = {
     "self.ticket.rides -= 1": r"Depot\.ticket: Ticket\.rides would be changed by Ticket\.__post_init__",
-    "self.parts.append(SparePart('a'))": r"Depot\.parts: a SparePart would become a Part",
+    "self.parts.append(SparePart('a'))": r"Depot\.parts: an instance of SparePart would become one of Part",
     "self.colour = Size.LARGE": r"Depot\.colour: a member of Size would become one of Colour",
     "punch.enqueue(changed(Ticket(1), rides=3))": r"Ticket\.rides would be changed",
 }

@@ -207,7 +207,7 @@ def _given_fields(column: _Column, cls: Any, described: _Class) -> Iterable[_Col
     keys = [*names] if tag_field is None else [tag_field, *names]
     for value, copy in zip(column.values, column.copies):
         if not isinstance(value, dict) and len(value) > len(keys):
-            raise _Changed(f"{cls.__name__} has fewer fields, so values would be lost; use a {cls.__name__}")
+            raise _Changed(f"{cls.__name__} has fewer fields, so values would be lost; leave them out")
         for key, item in value.items() if isinstance(value, dict) else zip(keys, value):
             if key not in keys:
                 raise _lost_key(cls.__name__, key)
@@ -308,8 +308,8 @@ def _other_class(column: _Column, old: type, new: type) -> _Changed:
             f"{where}a member of {old.__name__} would become one of {new.__name__}; use a member of {new.__name__}"
         )
     return _Changed(
-        f"{where}a {old.__name__} would become a {new.__name__}; use a {new.__name__}, or declare a union of "
-        "tagged structs or of pydantic models"
+        f"{where}an instance of {old.__name__} would become one of {new.__name__}; use {new.__name__} itself, or "
+        "declare a union of tagged structs or of pydantic models"
     )
 
 
