@@ -105,6 +105,7 @@ if TYPE_CHECKING:
     from octopii.store.messages import Change, Item
     from octopii.typed import ConsistencyName, Method, TypedStateMachine, command, migrates, query
     from octopii.typed.method import Fence
+    from octopii.typed.tracking.nodes import StateIsReadOnly
     from octopii.version import __version__
     from octopii.wire.requests import MemberChange, MemberOperation, SnapshotPart
     from octopii.worker import BlockingWorker, Worker
@@ -205,6 +206,7 @@ __all__ = [
     "ShuttingDown",
     "SnapshotPart",
     "StartingMirror",
+    "StateIsReadOnly",
     "StateMachine",
     "StoreFull",
     "SyncEach",
@@ -273,6 +275,7 @@ _MODULES = {
     "octopii.state_machine": ("Clock", "CommandContext", "StateMachine"),
     "octopii.typed": ("ConsistencyName", "Method", "TypedStateMachine", "command", "migrates", "query"),
     "octopii.typed.method": ("Fence",),
+    "octopii.typed.tracking.nodes": ("StateIsReadOnly",),
     "octopii.client.api.jobs": (
         "BlockingJob",
         "BlockingJobs",

@@ -34,6 +34,12 @@ RECORDED_DEFAULTS_VERSION = 3
 UNCHANGED_VALUES_VERSION = 3
 """The cluster version from which a command fails if a record or enum would change, and a failure clears caches."""
 
+NONE_DEFAULTS_VERSION = 3
+"""The cluster version from which `owner: str = None` takes None."""
+
+NAMED_ARGUMENTS_VERSION = 3
+"""The cluster version from which the rejection of a call names the argument that does not match."""
+
 DEPLOYS_VERSION = 3
 """The cluster version from which the log can name the program that runs the commands."""
 

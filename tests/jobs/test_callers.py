@@ -12,6 +12,7 @@ from tests.node.certificates import Certificates
 from tests.node.cluster import TIMEOUT, running
 
 TYPED_PROGRAM = """
+import asyncio
 from typing import assert_type
 from octopii import BlockingClient, Client, task
 
@@ -26,6 +27,8 @@ async def main(client: Client, blocking: BlockingClient) -> None:
     assert_type(await (await client.enqueue(waiting.options(delay=1), order=7)).result(), list[int])
     assert_type(blocking.enqueue(waiting, 7).result(), list[int])
     assert_type(blocking.jobs.get(1, plain).result(), str)
+    assert_type(plain(7), str)
+    assert_type(await asyncio.create_task(waiting(7)), list[int])
     blocking.enqueue(plain, "7")  # type: ignore[arg-type]
     waiting.enqueue()  # type: ignore[call-arg]
     task(retry=1)  # type: ignore[call-overload]

@@ -244,7 +244,7 @@ def test_mistakes_in_a_declaration_are_found_early() -> None:
 
     with pytest.raises(TypeError, match="return annotation"):
 
-        @command
+        @query
         def no_result(self: Inventory, item: str):  # type: ignore[no-untyped-def]
             return None
 

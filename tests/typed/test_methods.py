@@ -250,8 +250,8 @@ class Queue(TypedStateMachine):
     [
         ((), {}, "Queue.submit(): missing a required argument: 'payload'"),
         (("a", "b"), {}, "Queue.submit(): too many positional arguments"),
-        ((1,), {}, "Queue.submit(): Expected `str`, got `int` - at `$[0]`"),
-        ((1 << 64,), {}, "Queue.submit(): an integer does not fit in 64 bits"),
+        ((1,), {}, "Queue.submit(): payload: Expected `str`, got `int`"),
+        ((1 << 64,), {}, "Queue.submit(): payload: an integer does not fit in 64 bits"),
         (("a",), {"colour": 1}, "Queue.submit(): got an unexpected keyword argument 'colour'"),
         (
             ("a",),

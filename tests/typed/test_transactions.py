@@ -117,7 +117,7 @@ FAILING = {
     "result = 5": "not its return type",
     "ann.balance = 'much'": r"Account\.balance with 'much'",
     "self.accounts['twin'] = ann": "one Account is stored in two places.*by a key",
-    "self.accounts['new'] = dataclasses.replace(ann)": "one list is stored in two places",
+    "self.accounts['new'] = dataclasses.replace(ann)": r"one list \(Account\.\w+\) is stored in two places",
     "ann.nickname = 'a'": r"would lose Account\.nickname",
     "del ann.balance": "missing required field",
     "self.basket.prices += [2, 3]": "too full.*__post_init__",

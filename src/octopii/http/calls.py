@@ -24,6 +24,7 @@ from octopii.http.messages import Request, Response, json_response
 from octopii.http.origins import check_origin
 from octopii.http.problems import Problem, problem_from_error
 from octopii.http.routes import url_options
+from octopii.typed.encoding.none_defaults import or_none
 from octopii.typed.json.exact_json import canonical, parse_json
 from octopii.typed.json.json_types import JsonType
 from octopii.typed.method import check_idempotency_key, with_request
@@ -62,11 +63,14 @@ class JsonMethod:
         self.with_options: Final = functools.lru_cache(MAX_REMEMBERED_OPTIONS)(method.options)
         self.options: Final = QueryOptions if method.is_query else CallOptions
         parameters = list(inspect.signature(method.function).parameters.values())[1:]
+        types = method.parameters | {
+            one.name: or_none(method.parameters[one.name]) for one in parameters if one.default is None
+        }
         # A parameter that is left out gets its default where the call is encoded.
         fields: list[Any] = [
-            (one.name, method.parameters[one.name])
+            (one.name, types[one.name])
             if one.default is inspect.Parameter.empty
-            else (one.name, method.parameters[one.name] | msgspec.UnsetType, msgspec.UNSET)
+            else (one.name, types[one.name] | msgspec.UnsetType, msgspec.UNSET)
             for one in parameters
         ]
         self.arguments: Final = msgspec.defstruct(

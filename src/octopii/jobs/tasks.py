@@ -11,7 +11,7 @@ import inspect
 import math
 import os
 import sys
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, Protocol, TypedDict, TypeVar, Unpack, overload
 
 import msgspec
@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 R = TypeVar("R", covariant=True)
 T = TypeVar("T")
+C = TypeVar("C", covariant=True)
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode_arguments: Final = msgspec.msgpack.Decoder(dict[str, msgspec.Raw]).decode
@@ -262,19 +263,34 @@ class Task(Generic[P, R]):
         return data
 
 
+class _Task(Task[P, R], Generic[P, R, C]):
+    """Tells type checkers that a direct call returns `C`: for an async function, that is not the job's result."""
+
+    if TYPE_CHECKING:
+
+        def __call__(self, *args: P.args, **kwargs: P.kwargs) -> C: ...
+
+
+_Coroutine = Coroutine[Any, Any, T]
+
+
 class TaskDecorator(Protocol):
     """What `task(...)` returns."""
 
     @overload
-    def __call__(self, function: Callable[P, Awaitable[T]], /) -> Task[P, T]: ...
+    def __call__(self, function: Callable[P, _Coroutine[T]], /) -> _Task[P, T, _Coroutine[T]]: ...
     @overload
-    def __call__(self, function: Callable[P, T], /) -> Task[P, T]: ...
+    def __call__(self, function: Callable[P, Awaitable[T]], /) -> Task[P, T]: ...  # type: ignore[overload-overlap]
+    @overload
+    def __call__(self, function: Callable[P, T], /) -> _Task[P, T, T]: ...
 
 
 @overload
-def task(function: Callable[P, Awaitable[T]], /, **options: Unpack[TaskOptions]) -> Task[P, T]: ...
+def task(function: Callable[P, _Coroutine[T]], /, **options: Unpack[TaskOptions]) -> _Task[P, T, _Coroutine[T]]: ...
 @overload
-def task(function: Callable[P, T], /, **options: Unpack[TaskOptions]) -> Task[P, T]: ...
+def task(function: Callable[P, Awaitable[T]], /, **options: Unpack[TaskOptions]) -> Task[P, T]: ...  # type: ignore[overload-overlap]
+@overload
+def task(function: Callable[P, T], /, **options: Unpack[TaskOptions]) -> _Task[P, T, T]: ...
 @overload
 def task(**options: Unpack[TaskOptions]) -> TaskDecorator: ...
 def task(function: Callable[..., Any] | None = None, /, **options: Unpack[TaskOptions]) -> Any:

@@ -29,6 +29,7 @@ from octopii.typed.commands import (
     unknown,
 )
 from octopii.typed.encoding.layouts import MAX_CACHED_LAYOUTS, is_cached_property
+from octopii.typed.encoding.none_defaults import REFUSES_NONE, run_refusing_none
 from octopii.typed.encoding.records import Constant
 from octopii.typed.evolution.defaults import RecordedDefaults, record_defaults
 from octopii.typed.fields.declarations import StateField, state_fields
@@ -52,7 +53,7 @@ from octopii.typed.tracking.nodes import encode, find_node
 from octopii.typed.tracking.state import TrackedState
 from octopii.typed.transactional import declare, is_declared
 from octopii.typed.version1.state import Version1State
-from octopii.version import RECORDED_DEFAULTS_VERSION
+from octopii.version import NONE_DEFAULTS_VERSION, RECORDED_DEFAULTS_VERSION
 
 SETTINGS = frozenset({"errors", "removed_commands", "snapshot_version", "command_version"})
 """Class attributes that configure the class, and are not part of the state."""
@@ -178,6 +179,8 @@ class TypedStateMachine(StateMachine, metaclass=_Checked):
         clock, outbox = self.clock, ACTIVE.outbox
         if self._tracker.is_version_1 is not (clock.octopii_environment.cluster_version == 1):
             follow_cluster_version(self)
+        if clock.octopii_environment.cluster_version < NONE_DEFAULTS_VERSION and not REFUSES_NONE.get():
+            return run_refusing_none(self._as_command, function, argument)
         if outbox is None:  # no replica runs this
             own = clock.octopii_environment
             return run_with_outbox(own.jobs, self._tracker.run, clock, function, argument, environment=own)

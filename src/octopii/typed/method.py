@@ -12,6 +12,7 @@ from octopii.errors import MAX_IDEMPOTENCY_KEY_CHARACTERS as MAX_IDEMPOTENCY_KEY
 from octopii.errors import CommandError
 from octopii.typed.transactional import is_declared
 from octopii.units import Duration, to_seconds
+from octopii.version import NAMED_ARGUMENTS_VERSION
 
 if TYPE_CHECKING:
     from octopii.typed.calls.arguments import ErrorCodec
@@ -75,7 +76,7 @@ class Method(Generic[P, R]):
     def __init__(self, function: Callable[..., R], *, is_query: bool, name: str | None = None, since: int = 1) -> None:
         """Raises `TypeError` for an invalid name or version, or a signature that cannot be encoded."""
         # Imported here, because a client without typed methods needs no codec.
-        from octopii.typed.calls.arguments import ArgumentsCodec, ResultCodec, resolve_signature
+        from octopii.typed.calls.arguments import ArgumentsCodec, ResultCodec
 
         self.function = function
         self.name: str = function.__name__ if name is None else name
@@ -98,9 +99,9 @@ class Method(Generic[P, R]):
             raise TypeError(f"{label}(): a state machine's methods cannot be async")
         qualified = function.__qualname__.rpartition("<locals>.")[2]
         self._arguments = ArgumentsCodec(function, name=qualified)
-        if resolve_signature(function).return_annotation is inspect.Signature.empty:
-            raise TypeError(f"{label}(): needs a return annotation (None if it returns nothing)")
         self._result = ResultCodec(function, name=qualified)
+        if is_query and not self._result.is_annotated:
+            raise TypeError(f"{qualified}(): a query needs a return annotation")
 
     def __repr__(self) -> str:
         return f"<{'query' if self.is_query else 'command'} {self.signature}>"
@@ -278,7 +279,9 @@ class Method(Generic[P, R]):
                 else:
                     values = astuple(decode_version_1(arguments))
             except msgspec.DecodeError as error:
-                raise CommandError(refusal) from error
+                is_named = state_machine.clock.octopii_environment.cluster_version >= NAMED_ARGUMENTS_VERSION
+                name = self._arguments.find_mismatch(arguments) if is_named else ""
+                raise CommandError(f"{refusal}: {name} has another type" if name else refusal) from error
             if has_keywords:
                 args, kwargs = with_keywords(values)
                 result = function(state_machine, *args, **kwargs)
@@ -305,7 +308,7 @@ def command(function: Callable[Concatenate[M, P], R], /) -> Method[P, R]: ...
 @overload
 def command(*, name: str | None = None, since: int = 1) -> Callable[[Callable[Concatenate[M, P], R]], Method[P, R]]: ...
 def command(function: Callable[..., Any] | None = None, /, *, name: str | None = None, since: int = 1) -> Any:
-    """Make a method a replicated command. Its parameters and result need type annotations that msgspec supports.
+    """Make a method a replicated command. Its parameters need type annotations, and so does a result other than None.
 
     `name` is the name in the log, by default the name of the method. Set it to the old name when you rename the method.
     `since` is the first `command_version` with this command. The command is refused until every member has that
@@ -321,7 +324,7 @@ def query(function: Callable[Concatenate[M, P], R], /) -> Method[P, R]: ...
 @overload
 def query(*, name: str | None = None) -> Callable[[Callable[Concatenate[M, P], R]], Method[P, R]]: ...
 def query(function: Callable[..., Any] | None = None, /, *, name: str | None = None) -> Any:
-    """Make a method a query, which must not change the state. Annotations and `name` are as for `command`."""
+    """Make a method a query, which must not change the state. It needs a return annotation; see also `command`."""
     if function is not None:
         return Method(function, is_query=True)
     return lambda function: Method(function, is_query=True, name=name)

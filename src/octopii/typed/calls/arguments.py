@@ -35,6 +35,7 @@ from octopii.typed.calls.losses import untyped_check
 from octopii.typed.calls.ordering import OrderedCodec, encode_sorted
 from octopii.typed.encoding.changes import find_change, safe_classes
 from octopii.typed.encoding.codec import Codec, Decode
+from octopii.typed.encoding.none_defaults import or_none
 from octopii.typed.leniency import report_change
 from octopii.typed.transactional import is_active
 from octopii.version import UNCHANGED_VALUES_VERSION
@@ -78,6 +79,7 @@ _EXACT_TYPES = (int, float, str, bytes, bool, type(None))
 NEEDS_VERSION_2 = "cluster version 2, which begins when all members run Octopii 1.1 or newer; upgrade the others"
 
 _untyped = OrderedCodec(list[Any], "the arguments of an error")
+_decode_array = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
 
 class ErrorCodec:
@@ -188,7 +190,8 @@ class ArgumentsCodec:
         parameters = list(resolve_signature(function).parameters.values())[1:]
         for parameter in parameters:
             if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
-                raise TypeError(f"{name}(): *{parameter.name} is not supported; use a list or a dict as a parameter")
+                written = parameter.replace(annotation=parameter.empty)
+                raise TypeError(f"{name}(): {written} is not supported; use a list or a dict as a parameter")
             if annotated and parameter.annotation is parameter.empty:
                 raise TypeError(f"{name}(): parameter {parameter.name} needs a type annotation")
         self.signature: Final = inspect.Signature(parameters)
@@ -239,14 +242,9 @@ class ArgumentsCodec:
             values = struct(*self._bind(args, kwargs))
         try:
             payload = codec.encode_ordered(values, is_transactional)
-        except TypeError as error:
-            raise TypeError(f"{self._name}(): {error}") from None
-        except OverflowError:
-            raise TypeError(f"{self._name}(): an integer does not fit in 64 bits") from None
-        try:
             copies = codec.decode_unsorted(payload)
-        except msgspec.DecodeError as error:
-            raise TypeError(f"{self._name}(): {error}") from None
+        except (TypeError, OverflowError, msgspec.DecodeError) as error:
+            raise TypeError(f"{self._name}(): {self._explain(values, is_transactional) or error}") from None
         for name, default, check_untyped, safe in self._checks:
             if (value := getattr(values, name)) is default or (name in self._warned and not is_transactional):
                 continue
@@ -267,6 +265,36 @@ class ArgumentsCodec:
         else:
             self._warned.add(change.name)
             logger.warning("%s(): %s: %s", self._name, change.name, change.text)
+
+    @cached_property
+    def _single_codecs(self) -> dict[str, OrderedCodec]:
+        """The encoding of each parameter by itself, to find the one that an error is about."""
+        parameters = self.signature.parameters
+        return {
+            name: OrderedCodec(or_none(hint) if parameters[name].default is None else hint, name)
+            for name, hint in self.types.items()
+        }
+
+    def _explain(self, values: msgspec.Struct, keeps_order: bool) -> str:
+        """Return the name of the first argument that does not match, with the reason; "" if each one does."""
+        for name, codec in self._single_codecs.items():
+            try:
+                codec.decode_unsorted(codec.encode_ordered(getattr(values, name), keeps_order))
+            except OverflowError:
+                return f"{name}: an integer does not fit in 64 bits"
+            except (TypeError, msgspec.DecodeError) as error:
+                return f"{name}: {_with_root(error, name)}"
+        return ""
+
+    def find_mismatch(self, payload: msgspec.Raw) -> str:
+        """Return the name of the first encoded argument that does not match; "" if the array itself is at fault."""
+        name = ""
+        try:
+            for (name, codec), value in zip(self._single_codecs.items(), _decode_array(payload)):  # noqa: B007
+                codec.decode_unsorted(value)
+        except msgspec.DecodeError:
+            return name
+        return ""
 
     @cached_property
     def _checks(self) -> list[tuple[str, Any, Callable[[Any], None] | None, frozenset[type] | None]]:
@@ -340,12 +368,14 @@ class ResultCodec:
     def __init__(self, function: Callable[..., Any], *, name: str) -> None:
         self._function = function
         self._name = name
+        self.is_annotated: Final = resolve_signature(function).return_annotation is not inspect.Signature.empty
+        """Without an annotation, the result has to be None."""
 
     @cached_property
     def codec(self) -> OrderedCodec:
         """The encoding of the return type."""
         label = f"{self._function.__name__}()"
-        hint = resolve_annotations(self._function, label)["return"]
+        hint = resolve_annotations(self._function, label).get("return", type(None))
         return OrderedCodec(hint, f"{label}: the return type cannot be encoded")
 
     @cached_property
@@ -401,6 +431,10 @@ class ResultCodec:
     def encode(self, result: Any, state_machine: StateMachine | None) -> bytes:
         """Encode a result as the declared type: for a float, 0 becomes 0.0 on every replica. Raises `TypeError`."""
         codec = self.codec
+        if not self.is_annotated and result is not None:
+            raise TypeError(
+                f"{self._name}() returned {shown(result)}, but has no return annotation; add its type with `->`"
+            )
         if self.check_untyped is not None and state_machine is not None:
             self._report_change(result, state_machine)
         try:
@@ -417,7 +451,10 @@ class ResultCodec:
             if payload is None:
                 payload = codec.encode_ordered(copy := codec.decode(codec.encode_ordered(result, False)), False)
         except msgspec.DecodeError as error:
-            raise TypeError(f"{self._name}() returned {shown(result)}, which is not its return type: {error}") from None
+            reason = _with_root(error, "result")
+            raise TypeError(
+                f"{self._name}() returned {shown(result)}, which is not its return type: {reason}"
+            ) from None
         if self._safe_classes is not None and type(result) not in self._safe_classes:
             self._compare(result, copy, state_machine)
         return payload
@@ -428,6 +465,11 @@ class ResultCodec:
         except TypeError:
             self.encode(result, None)  # raises if the version is not the cause
             raise TypeError(f"{self._name}() returned {shown(result)}, which needs {NEEDS_VERSION_2}") from None
+
+
+def _with_root(error: Exception, name: str) -> str:
+    """Return the text of an error, with a name in place of the `$` with which msgspec begins a path."""
+    return str(error).replace("`$", f"`{name}")
 
 
 def _default(value: Any) -> Any:

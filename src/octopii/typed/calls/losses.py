@@ -100,7 +100,10 @@ def _require_plain(value: Any, is_key: bool = False) -> None:
         for item in value:
             _require_plain(item, is_key)
     else:
-        raise TypeError(f"a {type(value).__name__} in it would arrive changed; give it a type annotation")
+        kind = (
+            "set" if isinstance(value, set) else "frozenset" if isinstance(value, frozenset) else type(value).__name__
+        )
+        raise TypeError(f"a {kind} in it would arrive changed; give it a type annotation")
 
 
 def untyped_check(codec: Codec) -> Callable[[Any], None] | None:

@@ -8,7 +8,8 @@ import msgspec
 from msgspec.inspect import CustomType
 
 from octopii.typed.encoding.factories import default_factory
-from octopii.typed.encoding.hints import type_nodes
+from octopii.typed.encoding.hints import field_with, type_nodes
+from octopii.typed.encoding.none_defaults import REFUSES_NONE
 from octopii.typed.encoding.pydantic_models import is_model
 from octopii.typed.encoding.stored_types import COLLECTIONS, StoredType, Translator, encode
 
@@ -31,10 +32,11 @@ class Codec:
             raise TypeError(f"{complaint}: {error}") from None
         except RecursionError:
             raise TypeError(f"{complaint}: a type alias contains itself; use a dataclass that does") from None
-        for node in type_nodes(info):
+        for node in (nodes := type_nodes(info)):
             if isinstance(node, CustomType):
+                place = f" in {field}" if (field := field_with(nodes, node)) else ""
                 raise TypeError(
-                    f"{complaint}: {node.cls.__name__} is not supported by MessagePack; "
+                    f"{complaint}: {node.cls.__name__}{place} is not supported by MessagePack; "
                     "use a dataclass, or built-in types"
                 )
         self.stored: Final = stored
@@ -44,7 +46,8 @@ class Codec:
         dump = stored.dump
         self.encode: Final[Callable[[Any], bytes]] = encode if dump is None else lambda value: encode(dump(value))
         """Encodes a value, with dicts in their order. It may raise `TypeError`, but only `decode` checks the type."""
-        self.decode: Final = _decoder(stored)
+        self._has_none_defaults = translator.has_none_defaults
+        self.decode: Final = self._taking_none(_decoder(stored), sorts_sets=True)
         """Returns a value of the declared type, with sorted sets. It raises `msgspec.DecodeError`."""
 
     @cached_property
@@ -52,7 +55,23 @@ class Codec:
         """Like `decode`, but with built-in sets, as under cluster version 1."""
         if self.stored.load is None:
             return self.decode
-        return _decoder(Translator(sorts_sets=False).translate(self.hint))
+        return self._taking_none(_decoder(Translator(sorts_sets=False).translate(self.hint)), sorts_sets=False)
+
+    def _taking_none(self, as_written: Decode, *, sorts_sets: bool) -> Decode:
+        """Return a decoder that also takes None where it is the default."""
+        if not self._has_none_defaults:
+            return as_written
+        widened = _decoder(Translator(sorts_sets=sorts_sets, takes_none=True).translate(self.hint))
+
+        def decode(data: bytes | msgspec.Raw) -> Any:
+            try:
+                return as_written(data)
+            except msgspec.ValidationError:
+                if REFUSES_NONE.get():
+                    raise
+            return widened(data)
+
+        return decode
 
 
 def _declared_nodes(info: Any, stand_ins: dict[Any, Any]) -> list[Any]:

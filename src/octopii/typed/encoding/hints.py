@@ -60,6 +60,17 @@ def without_requirement(hint: Any) -> Any:
     return arguments[0] if origin in (Required, NotRequired) else hint
 
 
+def without_read_only(hint: Any) -> Any:
+    """Remove `ReadOnly` from the hint of a TypedDict's key. Before Python 3.13, it is that of `typing_extensions`."""
+    origin: Any = typing.get_origin(hint)
+    arguments = typing.get_args(hint)
+    if origin is Annotated:
+        return annotate(without_read_only(arguments[0]), arguments[1:])
+    if origin in (Required, NotRequired):
+        return origin[without_read_only(arguments[0])]
+    return without_read_only(arguments[0]) if str(origin).endswith(".ReadOnly") else hint
+
+
 def union_members(arguments: tuple[Any, ...]) -> list[Any]:
     """Return the members of a union, with those of the unions in it."""
     members = []
@@ -118,3 +129,12 @@ def type_nodes(root: Any, *, skip: Callable[[Any], bool] = lambda node: False) -
             if not skip(node):
                 nodes.extend(msgspec.structs.astuple(node))
     return [node for node in found.values() if isinstance(node, msgspec.inspect.Type)]
+
+
+def field_with(nodes: list[Any], wanted: Any) -> str:
+    """Return "Class.field" for the innermost field among `nodes` whose type has the node `wanted`, or ""."""
+    for record in nodes:
+        for field in getattr(record, "fields", ()):
+            if any(node is wanted for node in type_nodes(field.type, skip=lambda node: hasattr(node, "fields"))):
+                return f"{record.cls.__name__}.{field.name}"
+    return ""

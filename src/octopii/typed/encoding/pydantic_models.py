@@ -99,6 +99,9 @@ class Model(Record):
         fields = (self._fields | self._private).items()
         return {name: _FieldDefault((self.cls, name, field)) for name, field in fields if _has_default(field)}
 
+    def _default_to_none(self) -> list[str]:
+        return [name for name, field in (self._fields | self._private).items() if field.default is None]
+
     def read(self, value: Any) -> dict[str, Any] | None:
         kind = type(value)
         if kind is not self.cls and not (

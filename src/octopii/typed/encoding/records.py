@@ -16,7 +16,8 @@ from typing import Any, NotRequired, Required
 import msgspec
 from msgspec import UNSET
 
-from octopii.typed.encoding.hints import class_hints
+from octopii.typed.encoding.hints import class_hints, without_read_only
+from octopii.typed.encoding.none_defaults import includes_none
 
 # ruff: noqa: D102
 
@@ -33,6 +34,9 @@ class Constant(msgspec.Struct, frozen=True):
 class Record(ABC):
     """How the instances of one class are taken apart and put together. `hints` has the types of its fields."""
 
+    needs_stand_in = False
+    """Whether msgspec cannot read the annotations of the class."""
+
     def __init__(self, cls: Any, hints: dict[str, Any]) -> None:
         self.cls = cls
         self.hints = hints
@@ -44,6 +48,14 @@ class Record(ABC):
     def default_factories(self) -> dict[str, Callable[[], Any]]:
         """Return what gives the default, for each field that has one."""
         return {}
+
+    def none_defaults(self) -> set[str]:
+        """Return the fields whose default is None, although their type does not include it."""
+        return {name for name in self._default_to_none() if not includes_none(self.hints[name])}
+
+    def _default_to_none(self) -> list[str]:
+        factories = self.default_factories().items()
+        return [name for name, factory in factories if type(factory) is Constant and factory.value is None]
 
     def read(self, value: Any) -> dict[str, Any] | None:
         """Return the fields of an instance, or None for a value of another class."""
@@ -134,6 +146,10 @@ class _NamedTuple(Record):
 
 
 class _TypedDict(Record):
+    def __init__(self, cls: Any, hints: dict[str, Any]) -> None:
+        super().__init__(cls, {name: without_read_only(hint) for name, hint in hints.items()})
+        self.needs_stand_in = self.hints != hints
+
     def define_stand_in(self) -> Any:
         fields = {name: Any if self._is_required(name) else NotRequired[Any] for name in self.hints}
         return typing.TypedDict(self.cls.__name__, fields)  # type: ignore[operator]

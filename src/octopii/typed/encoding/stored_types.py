@@ -18,6 +18,7 @@ import msgspec
 
 from octopii.typed.encoding.factories import default_factory, require_factory
 from octopii.typed.encoding.hints import Conversion, Hint, annotate, hint_name, split_hint, union_members
+from octopii.typed.encoding.none_defaults import or_none
 from octopii.typed.encoding.pydantic_models import Model, is_model, is_pydantic_dataclass, resolve_field_defaults
 from octopii.typed.encoding.records import Dataclass, Record, default_filler, record_from_class
 from octopii.typed.encoding.sorted_sets import SortedFrozenSet, SortedSet
@@ -99,11 +100,16 @@ def _chain(first: Convert | None, second: Convert | None) -> Convert | None:
 
 
 class Translator:
-    """Translates one declared type. `stand_ins` maps the classes that it has defined to the declared ones."""
+    """Translates one declared type. `stand_ins` maps the classes that it has defined to the declared ones.
+
+    If it `takes_none`, so do the fields that have this default. `has_none_defaults` tells whether it has met any.
+    """
 
     _model = Model
 
-    def __init__(self, *, sorts_sets: bool) -> None:
+    def __init__(self, *, sorts_sets: bool, takes_none: bool = False) -> None:
+        self._takes_none = takes_none
+        self.has_none_defaults = False
         self._sets: dict[Any, Any] = {set: SortedSet, frozenset: SortedFrozenSet} if sorts_sets else {}
         self._describe = functools.cache(self._new_record)
         self._tagged = functools.cache(functools.partial(self._model, is_tagged=True))
@@ -118,7 +124,7 @@ class Translator:
         return record
 
     def classes(self, hint: Any) -> list[Any]:
-        """Return the classes that a hint names at any depth, and `Conversion` if it has one."""
+        """Return the classes that a hint names at any depth, `Conversion` if it has one, `Record` for a stand-in."""
         hints, found, seen = [hint], dict[Any, None](), set()
         while hints:
             hint = hints.pop()
@@ -127,9 +133,17 @@ class Translator:
             if origin is not Literal and not is_model(origin) and (key := (origin, repr(arguments))) not in seen:
                 seen.add(key)
                 record = self._find_record(origin, arguments)
+                if record is not None and (self._widened(record) or record.needs_stand_in):
+                    found[Record] = None
                 inner = arguments if record is None else record.hints.values()
                 hints.extend(one for one in inner if not isinstance(one, list))  # those of a Callable
         return list(found)
+
+    def _widened(self, record: Record) -> set[str]:
+        """Return the fields that get None as a further value."""
+        names = record.none_defaults()
+        self.has_none_defaults |= bool(names)
+        return names if self._takes_none else set()
 
     def _find_record(self, origin: Any, arguments: tuple[Any, ...]) -> Record | None:
         return self._describe(origin, arguments if getattr(origin, "__parameters__", ()) else ())
@@ -142,7 +156,7 @@ class Translator:
         """Return how values of a type are stored. Raises `TypeError` for some of the unsupported types."""
         classes = self.classes(hint)
         dumps = any(map(self._needs_dump, classes))
-        if not dumps and not any(cls in self._sets or is_pydantic_dataclass(cls) for cls in classes):
+        if not dumps and not any(cls in self._sets or cls is Record or is_pydantic_dataclass(cls) for cls in classes):
             return StoredType(hint, load=default_filler(classes) if self._sets else None)
         stored = self._translate(split_hint(hint))
         return stored if dumps else stored._replace(dump=None)
@@ -289,7 +303,12 @@ class Translator:
 
         self.stand_ins[stand_in] = record.cls
         self._records[record] = StoredType(stand_in, dump, load)  # before its fields, which may refer to it
-        parts = {name: self.translate(hint) for name, hint in record.hints.items()}
+        parts, widened = dict[str, StoredType](), self._widened(record)
+        for name, hint in record.hints.items():
+            try:
+                parts[name] = self.translate(or_none(hint) if name in widened else hint)
+            except TypeError as error:
+                raise TypeError(f"{record.cls.__name__}.{name}: {error}") from None
         stand_in.__annotations__ = {name: part.hint for name, part in parts.items()}
         dumps.update({name: part.dump for name, part in parts.items() if part.dump})
         loads.update({name: part.load for name, part in parts.items() if part.load})

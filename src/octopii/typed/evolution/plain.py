@@ -317,6 +317,8 @@ def _stored_record(value: dict[Any, Any], shape: Shape, node: ShapeNode) -> Any:
             lacking = lacking or field.name
         elif lacking and node.is_array:
             raise ValueError(f"{node.name}.{lacking} is missing, and only the last fields of this class may be")
+        elif value[field.name] is None and not field.is_required:  # it may be the default; the restore checks that
+            stored[field.key] = None
         else:
             stored[field.key] = stored_from_plain(value[field.name], shape, f"{node.name}.{field.name}", field.node)
     return tuple(stored.values()) if node.is_array else stored

@@ -11,6 +11,7 @@ import msgspec
 
 from octopii.compat.init_state import init_annotations
 from octopii.typed.calls.arguments import own_annotations, resolve_annotations
+from octopii.typed.encoding.none_defaults import or_none
 from octopii.typed.fields.values import DeclaredType
 
 
@@ -23,7 +24,8 @@ class StateField(msgspec.Struct, frozen=True):
     @property
     def has_default(self) -> bool:
         """Whether it has a value before `__init__` sets one."""
-        return self.default is not msgspec.UNSET or self.declared_type.container is not None
+        is_container = self.declared_type.item is not None  # also behind an alias
+        return self.default is not msgspec.UNSET or (is_container and 0 in (self.declared_type.lengths or (0,)))
 
     def initial(self) -> Any:
         """Return its value in a new instance."""
@@ -42,12 +44,13 @@ def state_fields(cls: type, bases: list[type], *, settings: frozenset[str]) -> d
     ClassVars are excluded. So are the names in `settings`, if the class gives them a value.
     """
     hints = resolve_annotations(cls, cls.__name__)
-    fields = {
-        name: StateField(DeclaredType(hints[name], f"{cls.__name__}.{name}"), getattr(cls, name, msgspec.UNSET))
-        for base in bases
-        for name in own_annotations(base)
-        if not (_is_class_variable(hints[name]) or (name in settings and name in vars(base)))
-    }
+    fields = {}
+    for base in bases:
+        for name in own_annotations(base):
+            if not (_is_class_variable(hints[name]) or (name in settings and name in vars(base))):
+                default = getattr(cls, name, msgspec.UNSET)
+                hint = or_none(hints[name]) if default is None else hints[name]
+                fields[name] = StateField(DeclaredType(hint, f"{cls.__name__}.{name}"), default)
     for name, hint in init_annotations(cls, bases, declared=fields).items():
         fields[name] = StateField(DeclaredType(hint, f"{cls.__name__}.{name}"), msgspec.UNSET)
     return fields

@@ -20,10 +20,11 @@ from msgspec import inspect as declared
 from octopii.typed.calls.arguments import shown
 from octopii.typed.encoding.changes import find_change, safe_classes
 from octopii.typed.encoding.codec import Codec, default_factory
-from octopii.typed.encoding.hints import Hint, class_hints, hint_name, split_hint, type_nodes
+from octopii.typed.encoding.hints import Hint, class_hints, field_with, hint_name, split_hint, type_nodes
 from octopii.typed.encoding.layouts import Layout, ObjectLayout, find_layout, record_hints
-from octopii.typed.encoding.pydantic_models import is_model
-from octopii.typed.encoding.records import Record
+from octopii.typed.encoding.none_defaults import REFUSES_NONE
+from octopii.typed.encoding.pydantic_models import Model, is_model
+from octopii.typed.encoding.records import Record, record_from_class
 from octopii.typed.evolution.shapes import encode_shape, shape_with_records
 from octopii.typed.leniency import report_change
 
@@ -62,9 +63,12 @@ class DeclaredType:
     rules that a change of its parts can break, such as a maximum length.
     """
 
-    def __init__(self, hint: Any, where: str, label: str = "", outer: "tuple[DeclaredType, ...]" = ()) -> None:
+    def __init__(
+        self, hint: Any, where: str, label: str = "", outer: "tuple[DeclaredType, ...]" = (), takes_none: bool = False
+    ) -> None:
         """Raises `TypeError` for a type whose values a snapshot would not restore unchanged."""
         self.hint, self.where, self.label, self._outer = hint, where, label, outer
+        self._takes_none = takes_none  # for the field of a record whose default is None
         self.cls: Any = None
         self.container: type | None = None
         self.key: Any = None
@@ -114,8 +118,10 @@ class DeclaredType:
             raise TypeError(f"{self.where}: a {origin.__name__} needs item types, for example {_EXAMPLES[origin]}")
         self.codec = Codec(self.hint, f"{self.where} cannot be part of a snapshot")
         nodes = [node for node in self.codec.types if not isinstance(node, declared.Metadata)]
-        if any(isinstance(node, declared.AnyType) for node in nodes):
-            raise TypeError(f"{self.where} is declared as Any, which snapshots cannot restore; declare the type")
+        for node in nodes:
+            if isinstance(node, declared.AnyType):
+                what = f"{self.where}: {field}" if (field := field_with(nodes, node)) else self.where
+                raise TypeError(f"{what} is declared as Any, which snapshots cannot restore; declare the type")
         self._safe_classes = safe_classes(self.codec)
         self.is_mutable = not all(map(is_immutable, nodes))
         with_sets = declared.SetType | declared.FrozenSetType | declared.CustomType
@@ -155,8 +161,9 @@ class DeclaredType:
         self.has_post_init = hasattr(self.cls, "__post_init__")
         self.is_variadic = ... in hint.arguments
         if (hints := record_hints(hint)) is not None:
+            with_none = _none_defaults(hint)
             self.fields = {
-                key: self._inner(each, f"{name}.{key}" if isinstance(key, str) else f"{name}[{key}]")
+                key: self._inner(each, f"{name}.{key}" if isinstance(key, str) else f"{name}[{key}]", key in with_none)
                 for key, each in hints.items()
             }
             self.attributes = layout.bookkeeping.union(hints)
@@ -166,14 +173,14 @@ class DeclaredType:
             if type(layout) is ObjectLayout and len(hints) > 1 and not self.has_children and not self.has_post_init:
                 self.get_values = attrgetter(*hints)
 
-    def _inner(self, hint: Any, label: str = "") -> "DeclaredType":
+    def _inner(self, hint: Any, label: str = "", takes_none: bool = False) -> "DeclaredType":
         outer = (*self._outer, self)
         for each in outer:
-            if each.cls is not None and each._outer and each.hint == hint:
+            if each.cls is not None and each._outer and each.hint == hint and each._takes_none == takes_none:
                 for enclosing in outer:
                     enclosing.is_recursive = True
                 return each
-        return DeclaredType(hint, self.where, label or self.label, outer)
+        return DeclaredType(hint, self.where, label or self.label, outer, takes_none)
 
     @property
     def child(self) -> "DeclaredType | None":
@@ -226,6 +233,8 @@ class DeclaredType:
         """Convert with the codec of snapshots. The result is an equal copy, or the value is rejected."""
         if value is msgspec.UNSET and self.label and msgspec.UnsetType in typing.get_args(self.hint):
             return value
+        if value is None and self._takes_none and not REFUSES_NONE.get():
+            return None
         try:
             found = self.codec.decode(self.codec.encode(value))
             is_equal = found == value or _is_same(found, value)
@@ -249,6 +258,15 @@ class DeclaredType:
         return TypeError(
             f"{self.where} cannot hold {what}: {reason}. Store a value of its declared type, {hint_name(self.hint)}"
         )
+
+
+def _none_defaults(hint: Hint) -> set[str | int]:
+    """Return the fields of a record that take None only as their default, by name and by position."""
+    record = Model(hint.origin) if is_model(hint.origin) else record_from_class(hint.origin, hint.arguments)
+    if record is None:
+        return set()
+    names = record.none_defaults()
+    return {*names, *(at for at, name in enumerate(record.hints) if name in names)}
 
 
 def is_immutable(node: declared.Type) -> bool:

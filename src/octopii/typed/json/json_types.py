@@ -34,7 +34,7 @@ def _validate(cls: type[_Validated], data: Any) -> _Validated:
 
 class _JsonTranslator(Translator):
     def __init__(self, *, is_input: bool) -> None:
-        super().__init__(sorts_sets=False)
+        super().__init__(sorts_sets=False, takes_none=True)
         self._is_input = is_input
         self.validated: list[type[_Validated]] = []
 

@@ -148,8 +148,9 @@ class Commit(Converter):
         layout = find_layout(plain_class(value))
         if not self._has_shared and (layout is None or not layout.is_frozen):
             self._has_shared = True  # what it contains is shared too, but needs no further warning
+            what = plain_class(value).__name__ + (f" ({declared_type.label})" if declared_type.label else "")
             self.complain(
-                f"{declared_type.where}: one {plain_class(value).__name__} is stored in two places, but a snapshot "
+                f"{declared_type.where}: one {what} is stored in two places, but a snapshot "
                 "would make two of it: store it once and refer to it by a key, or store a copy.deepcopy() of it"
             )
 
