@@ -1,6 +1,8 @@
 """Runs in child processes with a chosen hash seed, wall clock and seed of random numbers."""
 
+import copyreg
 import datetime
+import functools
 import importlib
 import itertools
 import os
@@ -8,6 +10,7 @@ import random
 import subprocess
 import sys
 import time
+import types
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -53,7 +56,6 @@ class RunRequest(msgspec.Struct, array_like=True):
 
     module: str
     name: str
-    path: list[str]
     environment: ProcessEnvironment
     commands: list[bytes]
     queries: list[bytes]
@@ -72,6 +74,16 @@ def importable_name(factory: Factory) -> tuple[str, str]:
     return str(module), str(name)
 
 
+def import_factory(module: str, name: str) -> Any:
+    """Return the factory for a result of `importable_name`."""
+    return functools.reduce(getattr, name.split("."), importlib.import_module(module))
+
+
+def python_path() -> str:
+    """Return the `PYTHONPATH` with which a child process imports what this one does."""
+    return os.pathsep.join(entry or os.getcwd() for entry in sys.path)
+
+
 def run_in_child(
     factory: Factory,
     commands: Sequence[bytes],
@@ -81,12 +93,11 @@ def run_in_child(
     snapshot_every: int,
 ) -> RunResult:
     """Run all commands in a child process. Raises `RuntimeError`, with the child's output, if it fails."""
-    path = [entry or os.getcwd() for entry in sys.path]
-    request = RunRequest(*importable_name(factory), path, environment, [*commands], [*queries], snapshot_every)
+    request = RunRequest(*importable_name(factory), environment, [*commands], [*queries], snapshot_every)
     done = subprocess.run(
         [sys.executable, "-c", _CHILD_PROGRAM],
         input=msgspec.msgpack.encode(request),
-        env={**os.environ, "PYTHONHASHSEED": str(environment.hash_seed), "PYTHONPATH": os.pathsep.join(path)},
+        env={**os.environ, "PYTHONHASHSEED": str(environment.hash_seed), "PYTHONPATH": python_path()},
         capture_output=True,
         timeout=CHILD_TIMEOUT,
         check=False,
@@ -107,9 +118,7 @@ def run_for_parent() -> None:
     # This must come before the import of the user's module, which may use `from time import time`.
     _set_wall_clock(request.environment.clock_shift)
     _set_random_numbers(request.environment.random_seed)
-    factory: Any = importlib.import_module(request.module)
-    for part in request.name.split("."):
-        factory = getattr(factory, part)
+    factory = import_factory(request.module, request.name)
     result = run_commands(factory, request.commands, request.queries, snapshot_every=request.snapshot_every)
     sys.stdout.flush()
     sys.stdout.buffer.write(_output_marker(request) + msgspec.msgpack.encode(result))
@@ -126,7 +135,9 @@ def _set_wall_clock(shift: float) -> None:
         setattr(time, f"{name}_ns", lambda: next(readings))
     for name in ("gmtime", "localtime", "ctime"):
         setattr(time, name, _default_to_now(getattr(time, name)))
-    datetime.datetime = _shifted_datetime()  # type: ignore[misc]
+    # msgspec and Octopii are imported already, and keep the real module.
+    sys.modules["datetime"] = shifted = types.ModuleType("datetime")
+    vars(shifted).update(vars(datetime), datetime=_shifted_datetime())
     # `date.today` calls `time.time`, which has been replaced.
 
 
@@ -134,8 +145,26 @@ def _default_to_now(convert: Callable[[float], Any]) -> Callable[..., Any]:
     return lambda at=None: convert(time.time() if at is None else at)
 
 
+class _StandsForDatetime(type):
+    """Makes a class another name of `datetime`: it creates real ones, and in annotations it counts as a `NewType`."""
+
+    __supertype__ = datetime.datetime
+
+    def __call__(cls, *args: Any, **kwargs: Any) -> Any:
+        return datetime.datetime(*args, **kwargs) if cls._is_original() else super().__call__(*args, **kwargs)
+
+    def __instancecheck__(cls, value: Any) -> bool:
+        return cls.__subclasscheck__(type(value))
+
+    def __subclasscheck__(cls, other: type) -> bool:
+        return issubclass(other, datetime.datetime) if cls._is_original() else super().__subclasscheck__(other)
+
+    def _is_original(cls) -> bool:
+        return cls.__base__ is datetime.datetime  # not so for a subclass that the user's code defines
+
+
 def _shifted_datetime() -> type[datetime.datetime]:
-    class ShiftedDatetime(datetime.datetime):
+    class ShiftedDatetime(datetime.datetime, metaclass=_StandsForDatetime):
         @classmethod
         def now(cls, tz: datetime.tzinfo | None = None) -> Any:
             return cls.fromtimestamp(time.time(), tz)
@@ -148,6 +177,13 @@ def _shifted_datetime() -> type[datetime.datetime]:
         def today(cls) -> Any:
             return cls.fromtimestamp(time.time())
 
+    # `pickle` finds a class by its name, which now leads to this one.
+    ShiftedDatetime.__module__ = ShiftedDatetime.__name__ = ShiftedDatetime.__qualname__ = "datetime"
+
+    def reduce(value: Any) -> Any:
+        return ShiftedDatetime, value.__reduce_ex__(4)[1]  # the protocol that keeps `fold`
+
+    copyreg.pickle(datetime.datetime, reduce)
     return ShiftedDatetime
 
 

@@ -1,7 +1,8 @@
 """`check_determinism`, which runs the same commands under conditions that must not matter.
 
     repeat            a second instance in the same process
-    other processes   other hash seeds, other random numbers, and a wall clock that is years ahead
+    other processes   other hash seeds, other random numbers, and a wall clock that is years ahead; further hash seeds
+                      if the module of the class creates sets
     queries           queries in between, which must not change anything
     views             frozen views that are read while later commands are applied
     restore           after each command, snapshot the state and restore it into a new instance
@@ -19,6 +20,7 @@ from contextlib import contextmanager
 from octopii.errors import reduce_exception
 from octopii.state_machine import as_bytes
 from octopii.testing.child_process import ProcessEnvironment, importable_name, run_in_child
+from octopii.testing.created_sets import creates_sets
 from octopii.testing.runs import (
     Cause,
     DifferenceFound,
@@ -41,11 +43,15 @@ OTHER_PROCESSES = (
 )
 """Processes that differ in all conditions, to find any difference."""
 
+FURTHER_HASH_SEEDS = tuple(ProcessEnvironment(hash_seed=seed) for seed in range(3, 11))
+"""For code that creates sets. Each seed has only an even chance to give a set of two items another order."""
+
 ONE_AT_A_TIME = (
     (Cause.WALL_CLOCK, ProcessEnvironment(clock_shift=7 * YEAR_SECONDS + 12_345.678)),
     (Cause.RANDOM, ProcessEnvironment(random_seed=1)),
     (Cause.HASH_ORDER, ProcessEnvironment(hash_seed=1)),
     (Cause.HASH_ORDER, ProcessEnvironment(hash_seed=2)),
+    *((Cause.HASH_ORDER, environment) for environment in FURTHER_HASH_SEEDS),
 )
 """Each differs from `ProcessEnvironment()` in one condition, to find the cause of a difference."""
 
@@ -181,11 +187,15 @@ class _Comparison:
                 difference = self._difference(
                     Cause.RANDOM, self._first_result, self._run_commands, self._run_commands, "second instance"
                 ) or difference  # fmt: skip
+            else:
+                difference.add_note(
+                    "uuid4 and the wall clock look the same here; other_processes=True tells them apart"
+                )
         raise difference
 
     def check_other_processes(self) -> None:
         """Compare with processes in which all conditions differ."""
-        for environment in OTHER_PROCESSES:
+        for environment in OTHER_PROCESSES + (FURTHER_HASH_SEEDS if creates_sets(self._factory()) else ()):
             run = self._run_in(environment)
             difference = self._difference(Cause.PROCESS, self._first_result, self._run_commands, run, str(environment))
             if difference is not None:
