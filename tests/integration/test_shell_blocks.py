@@ -38,7 +38,7 @@ BEFORE = {
     "octopii worker": "octopii serve --initial-leader",
     "octopii lock": "octopii serve --initial-leader --bind 10.0.0.1:7001",
     "octopii certs issue client-web": "octopii certs init",
-    "octopii serve --node-id 1 --bind 127.0.0.1:7201": "cp ../theatre.py .",
+    "octopii check theatre": "cp ../theatre.py .",
     "curl -N": "octopii kv put config/colour green",
 }
 """What a page takes for granted before the command that begins with these words."""

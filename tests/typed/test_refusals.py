@@ -13,8 +13,15 @@ class Box:
     labels: set[str]
 class Size(BaseModel):
     code: str = Field(pattern="^a")
+class Note(BaseModel):
+    extra: dict[str, Any]
 class App(TypedStateMachine, transactional=True):
     boxes: dict[str, Box]
+    notes: list[Note]
+    @command
+    def copy(self, note: Note) -> None:
+        self.notes += [note, note.model_copy()]
+    note = staticmethod(lambda: Note(extra={}))
     @command
     def pack(self, name: str, counts: list[int], size: Size | None = None) -> list[int]:
         return [name]
@@ -58,6 +65,7 @@ def test_a_node_names_the_argument_from_cluster_version_3_on(cluster_version, en
     ("call", "text"),
     [
         (App.pack.encode("a", []), r"at `result\[0\]`"),
+        (App.copy.encode(App.note()), r"one dict \(Note\.extra\) is stored"),
         (App.echo.encode({"a"}), "a set in it"),
         (App.share.encode({"a"}), r"App\.boxes: one set \(Box\.labels\) is stored in two places"),
     ],

@@ -24,6 +24,7 @@ from octopii.version import __version__
 
 _COMMANDS = {
     "demo": ("demo", "demo"),
+    "check": ("check", "check"),
     "serve": ("serve", "serve"),
     "status": ("status", "status"),
     "call": ("cluster", "call"),

@@ -46,7 +46,8 @@ MEANINGS: Final = {
     0: "success; also a node or worker that was stopped by SIGTERM or Ctrl-C",
     EXIT_FAILED: "`status`: the cluster has no leader, or its members differ and no majority has settled it. "
     "`wal`: data is corrupt or lost. `kv`: there is no such key. "
-    "`job`: a job does not exist, or its state does not allow the change. Otherwise an error without a code of its own",
+    "`job`: a job does not exist, or its state does not allow the change. `check`: the class has a problem. "
+    "Otherwise an error without a code of its own",
     EXIT_USAGE: "the command line or a setting is wrong; nothing was done",
     EXIT_NOT_APPLIED: "the call was not applied and never will be; it is safe to retry. `lock`: the lock is held",
     EXIT_UNKNOWN: "the call may or may not have been applied",

@@ -22,6 +22,7 @@ from octopii.typed.local_errors import is_local_error
 from octopii.typed.tracking.nodes import StateIsReadOnly
 
 Factory = Callable[[], StateMachine]
+OnError = Callable[[Exception], None]
 
 CLUSTER_ID = b"check_determinism"
 COMPACT_EVERY = 16
@@ -106,7 +107,11 @@ class StateMachineRunner:
         self._compacted_at = 0.0
 
     def apply(self, command: bytes) -> tuple[str, bytes]:
-        """Apply the next command, if necessary after a new entry and a compaction. Returns its outcome."""
+        """Apply the next command. Returns its outcome."""
+        return self.apply_here(command, self.advance())
+
+    def advance(self) -> list[Any]:
+        """Go to the next position, if necessary after a new entry and a compaction. Returns the jobs of that."""
         jobs: list[Any] = []
         if self._remaining == 0:
             self._start_entry()
@@ -117,8 +122,12 @@ class StateMachineRunner:
                 run_with_outbox(jobs, self.state_machine.compact)
                 self._start_entry()
         self._remaining -= 1
+        return jobs
+
+    def apply_here(self, command: bytes, jobs: list[Any], on_error: OnError | None = None) -> tuple[str, bytes]:
+        """Apply a command at the present position. Its outcome includes `jobs`, and those that it adds to them."""
         self.driver.enter_command(self._remaining)
-        kind, found = outcome(partial(run_with_outbox, jobs, self.state_machine.apply), command)
+        kind, found = outcome(partial(run_with_outbox, jobs, self.state_machine.apply), command, on_error)
         self.wakeups.append(self.state_machine.next_wakeup())
         for job in jobs:
             options = job.delay, job.priority, job.idempotency_key
@@ -316,8 +325,11 @@ def run_with_views(factory: Factory, commands: Sequence[bytes], *, snapshot_ever
 # --- outcomes ---------------------------------------------------------------------------------------------------
 
 
-def outcome(call: Callable[[bytes], bytes], command: bytes) -> tuple[str, bytes]:
-    """Return the replicated outcome of a call: a result, the text of an error, or the type of any other exception."""
+def outcome(call: Callable[[bytes], bytes], command: bytes, on_error: OnError | None = None) -> tuple[str, bytes]:
+    """Return the replicated outcome of a call: a result, the text of an error, or the type of any other exception.
+
+    `on_error` gets such another exception.
+    """
     try:
         return "result", bytes(call(command))
     except CommandError as error:
@@ -325,6 +337,8 @@ def outcome(call: Callable[[bytes], bytes], command: bytes) -> tuple[str, bytes]
     except Exception as error:  # user code may raise anything, and only the type is compared
         if is_local_error(error):
             raise
+        if on_error is not None:
+            on_error(error)
         return "ApplyFailed", type(error).__name__.encode()
 
 

@@ -16,7 +16,7 @@ parameters of the same name.
 """
 
 import inspect
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
@@ -25,8 +25,9 @@ from octopii.state_machine import StateMachine
 from octopii.typed import Method, TypedStateMachine
 from octopii.typed.calls.arguments import resolve_signature
 from octopii.typed.encoding.codec import Codec
-from octopii.typed.encoding.hints import Conversion, annotate
+from octopii.typed.encoding.hints import Conversion, annotate, type_nodes
 from octopii.typed.encoding.pydantic_models import Model, by_field_name
+from octopii.typed.encoding.records import Record
 from octopii.typed.encoding.stored_types import StoredType, Translator
 
 if TYPE_CHECKING:
@@ -39,7 +40,7 @@ MAX_QUERIES = 32
 MAX_VALUES = 2
 """Number of values that are tried for each parameter of a typed query."""
 
-_decode_call = msgspec.msgpack.Decoder(tuple[str, list[msgspec.Raw]]).decode
+split_call = msgspec.msgpack.Decoder(tuple[str, list[msgspec.Raw]]).decode
 
 
 def typed_methods(state_machine: type[TypedStateMachine], *, queries: bool) -> list[Method[..., Any]]:
@@ -79,7 +80,7 @@ def _values_by_parameter(state_machine: type[TypedStateMachine], commands: Seque
     codecs = {name: [Codec(hint, name) for hint in method.parameters.values()] for name, method in methods.items()}
     for command in commands:
         try:
-            name, encoded = _decode_call(command)
+            name, encoded = split_call(command)
             arguments = [codec.decode(raw) for codec, raw in zip(codecs.get(name, ()), encoded)]
         except msgspec.DecodeError:
             continue
@@ -102,6 +103,9 @@ MAX_ITEMS = 4
 SMALL_NUMBER = 10
 """Most random integers are at most this far from 0, if the type allows it."""
 
+Preference = Callable[[msgspec.inspect.Type], "SearchStrategy[Any] | None"]
+"""Returns the strategy for a type, at any depth, or None for the usual one."""
+
 
 def command_sequences(
     state_machine: type[TypedStateMachine],
@@ -120,7 +124,7 @@ def command_sequences(
     if not commands:
         raise TypeError(f"{state_machine.__name__} has no commands")
     values = dict(values or {})
-    calls = [_calls(method, values) for method in commands]
+    calls = [_calls(method, values, lambda _: None) for method in commands]
     known = {name for method in commands for name in method.parameters}
     unknown = values.keys() - known - {f"{method.name}.{name}" for method in commands for name in method.parameters}
     if unknown:
@@ -128,14 +132,39 @@ def command_sequences(
     return st.lists(st.one_of(calls), max_size=max_commands)
 
 
-def _calls(method: Method[..., Any], values: "Mapping[str, SearchStrategy[Any]]") -> "SearchStrategy[bytes]":
+def generate_calls(method: Method[..., Any], prefer: Preference, *, count: int, seed: int) -> list[bytes]:
+    """Return up to `count` encoded calls, outside of a test. Raises `TypeError` for a parameter without a strategy."""
+    import hypothesis
+
+    calls: list[bytes] = []
+    settings = hypothesis.settings(
+        max_examples=count,
+        phases=[hypothesis.Phase.generate],
+        database=None,
+        deadline=None,
+        suppress_health_check=list(hypothesis.HealthCheck),
+    )
+
+    @hypothesis.seed(seed)
+    @settings
+    @hypothesis.given(_calls(method, {}, prefer))
+    def collect(call: bytes) -> None:
+        calls.append(call)
+
+    collect()
+    return calls
+
+
+def _calls(
+    method: Method[..., Any], values: "Mapping[str, SearchStrategy[Any]]", prefer: Preference
+) -> "SearchStrategy[bytes]":
     from hypothesis import strategies as st
 
     arguments = {}
     for name, hint in method.parameters.items():
         given = values.get(f"{method.name}.{name}", values.get(name))
         try:
-            arguments[name] = _arguments(hint) if given is None else given
+            arguments[name] = _arguments(hint, prefer) if given is None else given
         except TypeError as error:
             raise TypeError(f"{method.name}(): no strategy for {name}, pass one in `values`: {error}") from None
     return st.fixed_dictionaries(arguments).map(lambda chosen: method.encode(**chosen))
@@ -166,13 +195,14 @@ class _ExampleTranslator(Translator):
         return super()._deque(array, constraints)._replace(hint=annotate(array.hint, constraints))
 
 
-def _arguments(hint: Any) -> "SearchStrategy[Any]":
+def _arguments(hint: Any, prefer: Preference) -> "SearchStrategy[Any]":
     """Return a strategy for a parameter. Raises `TypeError` if it finds no value that the validators accept."""
     import hypothesis
 
-    stored = _ExampleTranslator(sorts_sets=False).translate(hint)
-    if stored.dump is None:
-        return _values_of(msgspec.inspect.type_info(hint))
+    translator = _ExampleTranslator(sorts_sets=False)
+    stored = translator.translate(hint)
+    if stored.dump is None and Record not in translator.classes(hint):
+        return _values_of(msgspec.inspect.type_info(hint), prefer)
     codec = Codec(hint, "the type cannot be encoded")
 
     def load(example: Any) -> Any:
@@ -181,7 +211,11 @@ def _arguments(hint: Any) -> "SearchStrategy[Any]":
         except msgspec.DecodeError:
             return msgspec.UNSET
 
-    values = _values_of(msgspec.inspect.type_info(stored.hint)).map(load).filter(lambda one: one is not msgspec.UNSET)
+    values = (
+        _values_of(msgspec.inspect.type_info(stored.hint), prefer)
+        .map(load)
+        .filter(lambda one: one is not msgspec.UNSET)
+    )
     if not hypothesis.currently_in_test_context():  # without a value, the command would silently never be generated
         once = hypothesis.settings(phases=[hypothesis.Phase.generate], database=None, derandomize=True, deadline=None)
         try:
@@ -191,11 +225,13 @@ def _arguments(hint: Any) -> "SearchStrategy[Any]":
     return values
 
 
-def _values_of(info: msgspec.inspect.Type) -> "SearchStrategy[Any]":
+def _values_of(info: msgspec.inspect.Type, prefer: Preference) -> "SearchStrategy[Any]":
     """Return a strategy for one type, with its constraints. Raises `TypeError` for an unsupported type."""
     from hypothesis import strategies as st
 
     kind = msgspec.inspect
+    if (preferred := prefer(info)) is not None:
+        return preferred
     if isinstance(info, kind.IntType | kind.FloatType):
         return _numbers(info)
     if isinstance(info, kind.StrType):
@@ -207,7 +243,7 @@ def _values_of(info: msgspec.inspect.Type) -> "SearchStrategy[Any]":
         return st.binary(min_size=info.min_length or 0, max_size=_maximum(info.min_length, info.max_length))
     if isinstance(info, kind.ListType | kind.SetType | kind.VarTupleType | kind.FrozenSetType):
         item, minimum, maximum = (
-            _values_of(info.item_type),
+            _values_of(info.item_type, prefer),
             info.min_length or 0,
             _maximum(info.min_length, info.max_length),
         )
@@ -220,12 +256,12 @@ def _values_of(info: msgspec.inspect.Type) -> "SearchStrategy[Any]":
     if isinstance(info, kind.DictType):
         minimum, maximum = info.min_length or 0, _maximum(info.min_length, info.max_length)
         return st.dictionaries(
-            _values_of(info.key_type), _values_of(info.value_type), min_size=minimum, max_size=maximum
+            _values_of(info.key_type, prefer), _values_of(info.value_type, prefer), min_size=minimum, max_size=maximum
         )
-    return _others(info)
+    return _others(info, prefer)
 
 
-def _others(info: msgspec.inspect.Type) -> "SearchStrategy[Any]":
+def _others(info: msgspec.inspect.Type, prefer: Preference) -> "SearchStrategy[Any]":
     from hypothesis import strategies as st
 
     kind = msgspec.inspect
@@ -242,19 +278,39 @@ def _others(info: msgspec.inspect.Type) -> "SearchStrategy[Any]":
     if type(info) in plain:
         return plain[type(info)]
     if isinstance(info, kind.Metadata):
-        return _values_of(info.type)
+        return _values_of(info.type, prefer)
     if isinstance(info, kind.TupleType):
-        return st.tuples(*map(_values_of, info.item_types))
+        return st.tuples(*(_values_of(each, prefer) for each in info.item_types))
     if isinstance(info, kind.UnionType):
-        return st.one_of([_values_of(each) for each in info.types])
+        return st.one_of([_values_of(each, prefer) for each in info.types])
     if isinstance(info, kind.LiteralType):
         return st.sampled_from(list(info.values))
     if isinstance(info, kind.EnumType):
         return st.sampled_from(list(info.cls))
-    if isinstance(info, kind.StructType | kind.DataclassType):
-        fields = {field.name: _values_of(field.type) for field in info.fields}
-        return st.fixed_dictionaries(fields).map(lambda chosen: info.cls(**chosen))
+    if isinstance(info, kind.StructType | kind.DataclassType | kind.NamedTupleType | kind.TypedDictType):
+        return record_strategy(info, prefer)
     raise TypeError(f"there are no random values for {type(info).__name__}")
+
+
+def record_strategy(info: Any, prefer: Preference) -> "SearchStrategy[Any]":
+    """Return a strategy for a record. A field that contains the record's own type keeps its default."""
+    import hypothesis
+    from hypothesis import strategies as st
+
+    fields = {}
+    for field in info.fields:
+        if not any(node is info for node in type_nodes(field.type)):
+            fields[field.name] = _values_of(field.type, prefer)
+        elif field.required:
+            raise TypeError(f"there are no random values for {info.cls.__name__}, which contains itself")
+
+    def create(chosen: dict[str, Any]) -> Any:
+        try:
+            return info.cls(**chosen)
+        except ValueError:  # from its `__post_init__`
+            hypothesis.reject()
+
+    return st.fixed_dictionaries(fields).map(create)
 
 
 def _numbers(info: "msgspec.inspect.IntType | msgspec.inspect.FloatType") -> "SearchStrategy[Any]":

@@ -38,6 +38,7 @@ from octopii.typed.leniency import IS_CREATING
 from octopii.typed.method import Method
 from octopii.typed.migrations import find_migrations, migrate_snapshot, readable_blocks, with_equal_defaults
 from octopii.typed.parts import routed_parts
+from octopii.typed.problems import declaration
 from octopii.typed.snapshot import (
     FORMAT_NAME,
     SHAPES_VERSION,
@@ -85,10 +86,9 @@ class _Checked(ABCMeta):
             IS_CREATING.reset(token)
         kind = type(state_machine)
         missing = sorted(_fields_of(kind).keys() - vars(state_machine).keys()) if _is_saved(kind) else []
-        if missing:
-            raise TypeError(
-                f"{kind.__name__}.{missing[0]} has no value: give it a default in the class body, or set it in __init__"
-            )
+        for name in missing:
+            with declaration(where := f"{kind.__name__}.{name}"):
+                raise TypeError(f"{where} has no value: give it a default in the class body, or set it in __init__")
         return state_machine
 
 
@@ -116,14 +116,17 @@ class TypedStateMachine(StateMachine, metaclass=_Checked):
         declare(cls, transactional)
         cls._methods = _methods_of(cls)
         cls.command_version = _command_version(cls)
-        _require_removed(cls)
-        cls._error_codecs = error_codecs(cls.__name__, cls.errors)
+        with declaration(f"{cls.__name__}.removed_commands"):
+            _require_removed(cls)
+        with declaration(f"{cls.__name__}.errors"):
+            cls._error_codecs = error_codecs(cls.__name__, cls.errors)
         for name in ("compact", "restore"):
             if name in vars(cls):
                 setattr(cls, name, _changing(vars(cls)[name]))
         if "snapshot" in vars(cls):
             cls.snapshot = _unshared(vars(cls)["snapshot"])  # type: ignore[method-assign]
-        _require_migrations(cls)
+        with declaration(f"{cls.__name__}.snapshot_version"):
+            _require_migrations(cls)
         if cls.migrate is not TypedStateMachine.migrate and not hasattr(cls.migrate, _ON_BYTES):
             cls.migrate = _on_bytes(inspect.getattr_static(cls, "migrate"))  # type: ignore[method-assign]
         cls._fields = None  # set by the first instance, as annotations may name later types
@@ -136,7 +139,8 @@ class TypedStateMachine(StateMachine, metaclass=_Checked):
         state_machine._init_arguments = (args, kwargs)
         for name, field in _fields_of(cls).items():
             if field.has_default:
-                setattr(state_machine, name, field.initial())
+                with declaration(field.declared_type.where):
+                    setattr(state_machine, name, field.initial())
         return state_machine
 
     def __setattr__(self, name: str, value: Any) -> None:
@@ -154,10 +158,11 @@ class TypedStateMachine(StateMachine, metaclass=_Checked):
                 )
             super().__setattr__(name, value)
         else:
-            raise TypeError(
-                f"{cls.__name__} does not declare {name}, so snapshots would lose it: "
-                f"write `{name}: <type>` in the class body, or use a local variable"
-            )
+            with declaration(f"{cls.__name__}.{name}"):
+                raise TypeError(
+                    f"{cls.__name__} does not declare {name}, so snapshots would lose it: "
+                    f"write `{name}: <type>` in the class body, or use a local variable"
+                )
 
     def __delattr__(self, name: str) -> None:
         """Raises `TypeError` for a field of the state, because snapshots contain all of them."""
@@ -512,9 +517,8 @@ def _methods_of(cls: type[TypedStateMachine]) -> dict[str, Method[..., Any]]:
     for attribute, method in by_attribute.items():
         for name in {attribute, method.name} & _reserved_names():
             kind = "query" if method.is_query else "command"
-            raise TypeError(
-                f"{cls.__name__}.{attribute}: {name!r} is a name of StateMachine; choose another one for the {kind}"
-            )
+            with declaration(where := f"{cls.__name__}.{attribute}"):
+                raise TypeError(f"{where}: {name!r} is a name of StateMachine; choose another one for the {kind}")
         if methods.setdefault(method.name, method) is not method:
             raise TypeError(f"{cls.__name__} has two methods named {method.name!r}; the log needs unique names")
     return methods
@@ -554,7 +558,8 @@ def _fields_of(cls: type[TypedStateMachine]) -> dict[str, StateField]:
         if is_declared(cls):
             for each in (field.declared_type for field in fields.values()):
                 if each.untracked:
-                    raise TypeError(f"{each.where} cannot be part of a transaction: {each.untracked}")
+                    with declaration(each.where):
+                        raise TypeError(f"{each.where} cannot be part of a transaction: {each.untracked}")
             constants.guard_constants(cls, found)
         setattr(cls, _WATCHED, constants.copy_constants(found) if _is_saved(cls) and not is_declared(cls) else {})
         cls._fields = fields

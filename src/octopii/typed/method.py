@@ -10,6 +10,7 @@ import xxhash
 
 from octopii.errors import MAX_IDEMPOTENCY_KEY_CHARACTERS as MAX_IDEMPOTENCY_KEY_CHARACTERS
 from octopii.errors import CommandError
+from octopii.typed.problems import declaration
 from octopii.typed.transactional import is_declared
 from octopii.units import Duration, to_seconds
 from octopii.version import NAMED_ARGUMENTS_VERSION
@@ -95,13 +96,15 @@ class Method(Generic[P, R]):
             raise TypeError(f"{label}(): name must be a string of 1 to {MAX_NAME_CHARACTERS} characters, not {name!r}")
         if type(since) is not int or since < 1:
             raise TypeError(f"{label}(): since must be an integer of at least 1, not {since!r}")
-        if inspect.iscoroutinefunction(function):
-            raise TypeError(f"{label}(): a state machine's methods cannot be async")
         qualified = function.__qualname__.rpartition("<locals>.")[2]
+        with declaration(f"{qualified}()"):
+            if inspect.iscoroutinefunction(function):
+                raise TypeError(f"{label}(): a state machine's methods cannot be async")
         self._arguments = ArgumentsCodec(function, name=qualified)
         self._result = ResultCodec(function, name=qualified)
-        if is_query and not self._result.is_annotated:
-            raise TypeError(f"{qualified}(): a query needs a return annotation")
+        with declaration(f"{qualified}(): return"):
+            if is_query and not self._result.is_annotated:
+                raise TypeError(f"{qualified}(): a query needs a return annotation")
 
     def __repr__(self) -> str:
         return f"<{'query' if self.is_query else 'command'} {self.signature}>"
@@ -290,6 +293,13 @@ class Method(Generic[P, R]):
             return _encode(result) if type(result) is exact_type else encode(result, state_machine)
 
         return run
+
+
+def check_types(method: Method[..., Any]) -> None:
+    """Check what otherwise only a call checks: the types of parameters and result, and the defaults."""
+    method._arguments.check_types()
+    with declaration(f"{method.function.__qualname__}(): return"):
+        _ = method.result_type
 
 
 def with_request(method: Method[P, R], arguments: object, *, principal: str = "") -> Method[P, R]:

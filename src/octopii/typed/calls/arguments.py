@@ -37,6 +37,7 @@ from octopii.typed.encoding.changes import find_change, safe_classes
 from octopii.typed.encoding.codec import Codec, Decode
 from octopii.typed.encoding.none_defaults import or_none
 from octopii.typed.leniency import report_change
+from octopii.typed.problems import declaration
 from octopii.typed.transactional import is_active
 from octopii.version import UNCHANGED_VALUES_VERSION
 
@@ -189,11 +190,12 @@ class ArgumentsCodec:
         self._warned: set[str] = set()
         parameters = list(resolve_signature(function).parameters.values())[1:]
         for parameter in parameters:
-            if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
-                written = parameter.replace(annotation=parameter.empty)
-                raise TypeError(f"{name}(): {written} is not supported; use a list or a dict as a parameter")
-            if annotated and parameter.annotation is parameter.empty:
-                raise TypeError(f"{name}(): parameter {parameter.name} needs a type annotation")
+            with declaration(f"{name}(): {parameter.name}"):
+                if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
+                    written = parameter.replace(annotation=parameter.empty)
+                    raise TypeError(f"{name}(): {written} is not supported; use a list or a dict as a parameter")
+                if annotated and parameter.annotation is parameter.empty:
+                    raise TypeError(f"{name}(): parameter {parameter.name} needs a type annotation")
         self.signature: Final = inspect.Signature(parameters)
         self._keyword_only = [parameter.name for parameter in parameters if parameter.kind is parameter.KEYWORD_ONLY]
         self._min_positional = sum(parameter.kind is parameter.POSITIONAL_ONLY for parameter in parameters)
@@ -207,6 +209,17 @@ class ArgumentsCodec:
         for name, hint in types.items():
             Codec(hint, f"{self._name}(): {name} cannot be encoded")
         return types
+
+    def check_types(self) -> None:
+        """Check the type and the default of each parameter as a declaration of its own."""
+        with declaration(f"{self._name}(): return"):  # the result would report the same unknown name
+            hints = resolve_annotations(self._function, self._name)
+            for name, parameter in self.signature.parameters.items():
+                with declaration(subject := f"{self._name}(): {name}"):
+                    codec = OrderedCodec(hints.get(name, Any), f"{subject} cannot be encoded")
+                    has_default = parameter.default is not None and parameter.default is not parameter.empty
+                    if has_default and (reason := _mismatch(codec, name, parameter.default, True)):
+                        raise TypeError(f"{subject} has a default of another type: {reason}")
 
     @cached_property
     def encoded_defaults(self) -> dict[int, bytes]:
@@ -278,12 +291,8 @@ class ArgumentsCodec:
     def _explain(self, values: msgspec.Struct, keeps_order: bool) -> str:
         """Return the name of the first argument that does not match, with the reason; "" if each one does."""
         for name, codec in self._single_codecs.items():
-            try:
-                codec.decode_unsorted(codec.encode_ordered(getattr(values, name), keeps_order))
-            except OverflowError:
-                return f"{name}: an integer does not fit in 64 bits"
-            except (TypeError, msgspec.DecodeError) as error:
-                return f"{name}: {_with_root(error, name)}"
+            if reason := _mismatch(codec, name, getattr(values, name), keeps_order):
+                return f"{name}: {reason}"
         return ""
 
     def find_mismatch(self, payload: msgspec.Raw) -> str:
@@ -465,6 +474,17 @@ class ResultCodec:
         except TypeError:
             self.encode(result, None)  # raises if the version is not the cause
             raise TypeError(f"{self._name}() returned {shown(result)}, which needs {NEEDS_VERSION_2}") from None
+
+
+def _mismatch(codec: OrderedCodec, name: str, value: Any, keeps_order: bool) -> str:
+    """Return why a parameter does not take a value, or ""."""
+    try:
+        codec.decode_unsorted(codec.encode_ordered(value, keeps_order))
+    except OverflowError:
+        return "an integer does not fit in 64 bits"
+    except (TypeError, msgspec.DecodeError) as error:
+        return _with_root(error, name)
+    return ""
 
 
 def _with_root(error: Exception, name: str) -> str:

@@ -13,6 +13,7 @@ from octopii.compat.init_state import init_annotations
 from octopii.typed.calls.arguments import own_annotations, resolve_annotations
 from octopii.typed.encoding.none_defaults import or_none
 from octopii.typed.fields.values import DeclaredType
+from octopii.typed.problems import declaration
 
 
 class StateField(msgspec.Struct, frozen=True):
@@ -50,7 +51,8 @@ def state_fields(cls: type, bases: list[type], *, settings: frozenset[str]) -> d
             if not (_is_class_variable(hints[name]) or (name in settings and name in vars(base))):
                 default = getattr(cls, name, msgspec.UNSET)
                 hint = or_none(hints[name]) if default is None else hints[name]
-                fields[name] = StateField(DeclaredType(hint, f"{cls.__name__}.{name}"), default)
+                with declaration(where := f"{cls.__name__}.{name}"):
+                    fields[name] = StateField(DeclaredType(hint, where), default)
     for name, hint in init_annotations(cls, bases, declared=fields).items():
         fields[name] = StateField(DeclaredType(hint, f"{cls.__name__}.{name}"), msgspec.UNSET)
     return fields

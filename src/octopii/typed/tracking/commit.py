@@ -123,14 +123,15 @@ class Commit(Converter):
         layout = find_layout(plain_class(value))
         for name, item in pending.slots(value):
             if type(item) not in SCALARS and is_mutable(item) and not (layout and layout.is_undeclared(name)):
-                self._take(item, declared_type)
+                is_field = layout is not None and isinstance(name, str)
+                self._take(item, declared_type, f"{type(value).__name__}.{name}" if is_field else "")
                 self._inspect(item, declared_type)
 
-    def _take(self, value: Any, declared_type: DeclaredType) -> Any:
+    def _take(self, value: Any, declared_type: DeclaredType, label: str = "") -> Any:
         """Note that a mutable value is stored. Returns its node if it has one that is free to move."""
         key = id(value.target if type(value) is PendingSet else value)
         if key in self._seen:
-            return self._shared(value, declared_type)
+            return self._shared(value, declared_type, label or declared_type.label)
         self._seen.add(key)
         node = top = find_node(value)
         if node is None or node._tracker is not self._tracker:
@@ -139,16 +140,16 @@ class Commit(Converter):
         while id(top) not in self._removed:
             top = top._parent
             if top is None or id(top) in self._moved:
-                return self._shared(value, declared_type)
+                return self._shared(value, declared_type, label or declared_type.label)
             above.append(id(top))
         self._incomplete.update(above)
         return node
 
-    def _shared(self, value: Any, declared_type: DeclaredType) -> None:
+    def _shared(self, value: Any, declared_type: DeclaredType, label: str) -> None:
         layout = find_layout(plain_class(value))
         if not self._has_shared and (layout is None or not layout.is_frozen):
             self._has_shared = True  # what it contains is shared too, but needs no further warning
-            what = plain_class(value).__name__ + (f" ({declared_type.label})" if declared_type.label else "")
+            what = plain_class(value).__name__ + (f" ({label})" if label else "")
             self.complain(
                 f"{declared_type.where}: one {what} is stored in two places, but a snapshot "
                 "would make two of it: store it once and refer to it by a key, or store a copy.deepcopy() of it"

@@ -1,0 +1,82 @@
+"""`octopii check`: reports the mistakes of a state machine, without a cluster."""
+
+import contextlib
+import importlib.util
+import sys
+from typing import Annotated
+
+import typer
+
+from octopii.cli.common import JsonOption, duration_option, fail, load_class, print_json
+from octopii.cli.exit_codes import EXIT_FAILED, EXIT_USAGE
+from octopii.cli.terminal import one_line, print_text
+from octopii.errors import ConfigError
+from octopii.state_machine import StateMachine, check_state_machine
+from octopii.testing.trial import Finding, run_trial
+from octopii.typed import TypedStateMachine, typed_methods
+from octopii.typed.method import check_types
+from octopii.typed.problems import collect_problems
+
+TRIAL_TIMEOUT = 120.0
+"""Seconds for `--run`: enough for a large class on a busy host."""
+
+
+def check(
+    name: Annotated[str, typer.Argument(metavar="MODULE:CLASS", help="The state machine.")],
+    run: Annotated[bool, typer.Option("--run", help="Also run generated calls. Needs hypothesis.")] = False,
+    timeout: Annotated[float, duration_option("How long --run may take.")] = TRIAL_TIMEOUT,
+    as_json: JsonOption = False,
+) -> None:
+    """Report all unsupported types and missing annotations of a class, without a cluster.
+
+    If there are none, --run calls its methods in child processes. It reports values that do not fit their types, and
+    commands that are not deterministic. The exit code is 1 if there is a problem; warnings do not count.
+
+    \b
+    Example:
+      octopii check inventory:Inventory --run
+    """
+    if run and importlib.util.find_spec("hypothesis") is None:
+        fail("--run generates calls with hypothesis: pip install hypothesis", EXIT_USAGE)
+    with contextlib.redirect_stdout(sys.stderr):  # the class may print
+        state_machine, problems = _load(name)
+    found = [Finding("problem", text) for text in problems]
+    if run and state_machine is not None and not problems:
+        if not typed_methods(state_machine):
+            fail(f"--run needs typed methods; test {name} with octopii.testing.check_determinism", EXIT_USAGE)
+        found = run_trial(type(state_machine), timeout=timeout)
+    count = sum(each.kind == "problem" for each in found)
+    if as_json:
+        print_json({f"{kind}s": [each.text for each in found if each.kind == kind] for kind in ("problem", "warning")})
+    else:
+        for each in found:
+            print_text(f"{each.kind}: {one_line(each.text)}")
+        print_text(f"{name}: {count or 'no'} problem{'' if count == 1 else 's'} found")
+    if count:
+        raise typer.Exit(EXIT_FAILED)
+
+
+def _load(name: str) -> tuple[StateMachine | None, list[str]]:
+    """Return an instance if there can be one, and the problems. Raises `ConfigError` if there is no such class."""
+    state_machine = None
+    with collect_problems() as problems:
+        try:
+            cls = load_class(name, option="octopii check", base=StateMachine)
+        except ConfigError as error:
+            if not problems and not isinstance(error.__cause__, TypeError):
+                raise
+            return None, [*problems.values(), str(error)]
+        earlier = len(problems)
+        try:
+            state_machine = cls()
+            check_state_machine(state_machine)
+        except Exception as error:  # noqa: BLE001  (user code)
+            if len(problems) == earlier:  # otherwise it may only miss a field that was refused
+                problems[name] = f"{cls.__name__}() raised {type(error).__name__}: {error}"
+        if state_machine is not None:
+            methods = typed_methods(state_machine)
+        else:
+            methods = cls._methods if issubclass(cls, TypedStateMachine) else {}
+        for method in methods.values():
+            check_types(method)
+    return state_machine, list(problems.values())

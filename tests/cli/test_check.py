@@ -1,0 +1,177 @@
+"""`octopii check` reports the mistakes of a class without a cluster."""
+
+import sys
+
+import pytest
+
+from octopii import TypedStateMachine, command
+from tests.cli.processes import invoke, one_line
+
+HEAD = """
+import os, uuid
+from collections import Counter
+from dataclasses import dataclass, field
+from decimal import Decimal
+from typing import Any, NamedTuple
+from octopii import TypedStateMachine, command, query
+print("imported")
+"""
+
+BROKEN = """
+class App(TypedStateMachine, transactional=True):
+    errors = (ValueError,)
+    counts: Counter
+    extra: Any = None
+    limit: int
+    size: int = "large"
+    raw: bytearray = bytearray()
+
+    def __init__(self):
+        self.cache = {}
+        self.counts = Counter()
+
+    @command
+    def add(self, name, *more, z: complex, n: int = "1", fine: str = None) -> object: ...
+    @command
+    def move(self, to: "Unknown"): ...
+    @query
+    async def look(self): ...
+"""
+
+PROBLEMS = [
+    "App.errors",
+    "App.counts: a Counter needs item types",
+    "App.extra is declared as Any",
+    "App.limit has no value",
+    "App.size cannot hold 'large'",
+    "App.raw cannot be part of a transaction",
+    "App does not declare cache",
+    "parameter name needs a type annotation",
+    "*more is not supported",
+    "z cannot be encoded",
+    "n has a default of another type",
+    "the return type cannot be encoded",
+    "name 'Unknown' is not defined",
+    "cannot be async",
+    "a query needs a return annotation",
+]
+
+SHOP = """
+class Place(NamedTuple):
+    row: int
+
+@dataclass
+class Item:
+    place: Place
+    parts: list["Item"] = field(default_factory=list)
+
+class App(TypedStateMachine, transactional=True):
+    items: dict[str, Item]
+    sold: list[Item]
+
+    @command
+    def add(self, name: str, item: Item, count: int):
+        print("added")
+        for number in range(count):
+            self.items[f"{name}-{number}"] = Item(item.place)
+
+    @command
+    def sell(self, key: str):
+        item = self.items[key]
+        self.sold.append(Item(item.place))
+
+    @query
+    def report(self) -> dict:
+        return {"sold": len(self.sold)}
+"""
+
+
+@pytest.fixture
+def check(tmp_path, monkeypatch):
+    """Return what checks the class `App` of a source text, and returns the exit code and the lines."""
+
+    def run(source, *options):
+        (tmp_path / "checked_app.py").write_text(HEAD + source)
+        monkeypatch.syspath_prepend(tmp_path)
+        ran = invoke("check", "checked_app:App", *options, cwd=tmp_path)
+        assert not (tmp_path / ".hypothesis").exists()
+        return ran.returncode, ran.stdout.decode().splitlines()
+
+    yield run
+    sys.modules.pop("checked_app", None)
+
+
+def test_all_problems_are_reported_at_once(check):
+    """Each has one line, also those that would end the import or show only in a call. Other classes still raise."""
+    code, (*lines, last) = check(BROKEN, "--run")
+    assert [sum(text in line for line in lines) for text in PROBLEMS] == [1] * len(PROBLEMS), lines
+    assert (code, last) == (1, f"checked_app:App: {len(PROBLEMS)} problems found")
+    with pytest.raises(TypeError, match="needs a type annotation"):
+
+        class Other(TypedStateMachine):
+            @command
+            def add(self, name): ...
+
+
+def test_a_correct_class_has_no_problems(check):
+    """What its module prints is not part of the report."""
+    assert check(SHOP) == (0, ["checked_app:App: no problems found"])
+    assert check(SHOP, "--json") == (0, ['{"problems": [], "warnings": []}'])
+
+
+def test_text_of_the_class_cannot_control_the_terminal(check):
+    """An exception of `__init__` is a problem, in one line."""
+    code, lines = check("class App(TypedStateMachine):\n    def __init__(self): raise ValueError('a\\x1b[2J\\nb')")
+    assert (code, len(lines)) == (1, 2)
+    assert lines[0].startswith("problem: App() raised ValueError: a")
+    assert lines[0].isprintable()
+
+
+@pytest.mark.parametrize(
+    ("arguments", "text"),
+    [(["no_such_module:App"], "cannot import"), (["octopii.machines:KvStateMachine", "--run"], "needs typed methods")],
+)
+def test_what_cannot_be_checked_is_a_usage_error(arguments, text):
+    """It is not mistaken for a problem of the class."""
+    ran = invoke("check", *arguments)
+    assert (ran.returncode, text in one_line(ran)) == (2, True)
+
+
+@pytest.mark.integration
+def test_generated_calls_pass_with_a_correct_class(check):
+    """No warning says that a method was left out, although `sell` needs a key that `add` has made up."""
+    assert check(SHOP, "--run") == (0, ["checked_app:App: no problems found"])
+
+
+@pytest.mark.integration
+def test_generated_calls_find_what_no_annotation_shows(check):
+    """One run reports a shared object, a result that would change, a random number, and what it could not reach."""
+    source = SHOP.replace("append(Item(item.place))", "append(item)").replace("len(self.sold)", "Decimal(1)")
+    source += "    @command\n    def ticket(self) -> str: return str(uuid.uuid4())\n"
+    source += "    @command\n    def never(self): raise KeyError\n"
+    code, lines = check(source, "--run")
+    assert (code, lines[-1]) == (1, "checked_app:App: 3 problems found")
+    for start, text in [
+        ("problem: sell(key='", "stored in two places"),
+        ("problem: report()", "a Decimal in it"),
+        ("problem: ticket() is not deterministic", "random numbers"),
+        ("warning: never()", "no generated call succeeded"),
+    ]:
+        assert any(line.startswith(start) and text in line for line in lines), lines
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("body", "timeout", "text"),
+    [
+        ("import time; time.sleep(600)", "2s", ": stopped after 2 s"),
+        ("os._exit(3)", "2m", "problem: go(): the process ended with exit code 3"),
+        ("pass\n    def compact(self): {}['a']", "2m", "problem: compact() raised KeyError: 'a'"),
+    ],
+)
+def test_a_trial_that_cannot_finish_names_the_cause(check, body, timeout, text):
+    """The command itself survives an endless call, and one that ends its process."""
+    source = f"class App(TypedStateMachine):\n    @command\n    def go(self): {body}\n"
+    source += "    @command\n    def other(self): pass\n"
+    code, lines = check(source, "--run", "--timeout", timeout)
+    assert (code, text in lines[0], len(lines)) == (1, True, 2), lines
