@@ -255,6 +255,7 @@ def test_mistakes_in_a_declaration_are_found_early() -> None:
             return None
 
 
+@pytest.mark.integration
 def test_a_typed_machine_is_deterministic() -> None:
     """Results and snapshots are the same in every process, also with sets."""
     commands = [Inventory.add.encode(f"{n * 7 % 30} item", n) for n in range(60)]
