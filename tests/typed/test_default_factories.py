@@ -33,6 +33,7 @@ def with_field(source, hint, factory):
         ("datetime", "lambda: datetime.now(UTC).replace(microsecond=0)"),
         ("int", "lambda: int(clock.time())"),
         ("str", "lambda: date.today().isoformat()"),
+        ("dict[str, list[date]]", "lambda: {'at': [date.today()]}"),
         ("Stamp", "Stamp"),
     ],
 )

@@ -54,6 +54,8 @@ def _is_plainly_constant(factory: Any) -> bool:
 
 def _may_be_now(value: object) -> bool:
     """A clock with coarse steps gives the same value in all calls."""
+    if isinstance(value, dict | list | tuple | set | frozenset):
+        return any(map(_may_be_now, value.items() if isinstance(value, dict) else value))
     if isinstance(value, date):
         return value.year in _PRESENT_YEARS
     if isinstance(value, str):
@@ -130,4 +132,4 @@ class FactoryFields:
         # The decoder refuses a value that does not match.
         with contextlib.suppress(ValueError, TypeError, LookupError, AttributeError, RecursionError):
             map_stored(decode_untyped(data), self._shape, node_at_depth(self._shape, depth), visit)
-        return f"has no value for {found[0]}, whose default factory would give each node another one" if found else ""
+        return f"has no value for {found[0]}, whose default factory may give each node another one" if found else ""
