@@ -5,7 +5,8 @@ from concurrent.futures import Future
 
 from octopii import Config
 from octopii.client.api.batcher import ThreadSink
-from octopii.node.local_client import LocalClient
+from octopii.client.core.subscriptions import PendingObservation
+from octopii.node.local_client import LocalClient, SubmittedOperation
 from octopii.wire.requests import (
     Consistency,
     Failure,
@@ -15,6 +16,7 @@ from octopii.wire.requests import (
     ProposeReply,
     Reply,
     Request,
+    SubscriptionEnded,
 )
 
 
@@ -33,6 +35,19 @@ def test_a_refused_call_is_repeated_although_its_timer_fires_early() -> None:
     assert not client.advance(due - 1e-6)
     assert client.next_wake() == due
     assert client.advance(due)
+
+
+def test_a_refused_subscription_waits_although_the_refusal_names_the_leader() -> None:
+    """The replica refuses within the same turn, which would otherwise never end."""
+    sent: list[Request] = []
+    client, observed = LocalClient(Config(), rng=random.Random(1), request=sent.append), PendingObservation(query=b"q")
+    client.submit(SubmittedOperation(lambda protocol, _: protocol.next_result(observed, deadline=10.0), [].append))
+    client.begin(0.0)
+    client.advance(0.0)
+    refusal = Failure(request_id=0, kind=FailureKind.SHUTTING_DOWN, text="", leader=2, leader_address="127.0.0.1:2")
+    client.receive(SubscriptionEnded(sent[0].request_id, refusal), 0.0)
+    assert not client.advance(0.0)
+    assert client.advance(1.0)
 
 
 class Caller:

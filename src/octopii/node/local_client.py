@@ -20,7 +20,7 @@ from octopii.client.core.protocol import ClientLimits, ClientProtocol, FailedCal
 from octopii.config import Config
 from octopii.errors import NotApplied, OctopiiError
 from octopii.log_text import get_logger
-from octopii.wire.requests import Failure, Reply, Request
+from octopii.wire.requests import Failure, Reply, Request, SubscriptionEnded
 
 logger: Final = get_logger("octopii.client")
 
@@ -136,9 +136,14 @@ class LocalClient:
         return self._wake_at
 
     def receive(self, reply: Reply, now: float) -> None:
-        """Handle a reply of the replica. Leader addresses are removed, because the replica forwards calls itself."""
+        """Handle a reply of the replica. Leader addresses are removed, because the replica forwards calls itself.
+
+        With one, the protocol would ask again at once, and a refusal that lasts would never let the turn end.
+        """
         if isinstance(reply, Failure) and reply.leader_address:
             reply = msgspec.structs.replace(reply, leader_address="")
+        elif type(reply) is SubscriptionEnded:
+            reply = SubscriptionEnded(reply.request_id, msgspec.structs.replace(reply.failure, leader_address=""))
         self._protocol.receive(LOCAL, reply, now)
         self.has_progress = True
 
