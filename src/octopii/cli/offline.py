@@ -65,7 +65,7 @@ class OfflineLoader:
         info = describe_program(applier.state_machine)
         with open_history(directory) as history:
             history.check_class(info)
-            warning = "" if accept_replay else history.check_replay(info.code, self.create_applier, until)
+            warning = "" if accept_replay else history.check_replay(info, self.create_applier, until)
             if until is not None:
                 history.load(applier, until)
             gap = load_directory(str(directory), applier, info, vfs=RealFileSystem()) if until is None else Gap()

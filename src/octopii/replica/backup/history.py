@@ -20,7 +20,7 @@ from octopii.replica.apply.work import SnapshotManifest
 from octopii.replica.backup import export
 from octopii.replica.disk.checkpoint import decode_checkpoint
 from octopii.replica.disk.compatibility import check_compatible
-from octopii.replica.disk.data_directory import TOPIC_PREFIX, code_in_name
+from octopii.replica.disk.data_directory import TOPIC_PREFIX, code_in_name, derived_name
 from octopii.replica.disk.snapshots import decode_manifest
 from octopii.state_machine import StateMachine
 from octopii.store.built_in import BuiltInState
@@ -117,12 +117,12 @@ class History:
         """Raise `ConfigError` if the directory belongs to another state machine."""
         check_compatible(program, self._identity, directory=self._directory, log=())
 
-    def check_replay(self, code: str, create_applier: Callable[[], Applier], until: int | None) -> str:
-        """Raise `ConfigError` if code with this hash may not lead to the state that the node had at `until`.
+    def check_replay(self, program: Program, create_applier: Callable[[], Applier], until: int | None) -> str:
+        """Raise `ConfigError` if this program may not lead to the state that the node had at `until`.
 
         None stands for the end of the log. Returns a warning if the code is not known to be the same.
         """
-        start = self._start_for(until)
+        start, code = self._start_for(until), program.code
         programs = self._programs_with_commands(start, until)
         if not programs:
             return ""
@@ -133,13 +133,18 @@ class History:
         later = next((each for each in self._starts if each is not None and each.index > _index(start)), None)
         checkpoint = export.last_record(self._log, "checkpoint", decode_checkpoint)
         applied_by = later.code if later is not None else checkpoint.code if checkpoint is not None else None
-        if later is not None:
+        is_named = all(map(code_in_name, programs))  # the log then knows best: a standby stores what others applied
+        if later is not None and not (is_named and self._programs_with_commands(start, later.index) != programs):
             replayed, saved = create_applier(), create_applier()
             deque(self._replay(replayed, start, later.index), maxlen=0)
             export.restore_file(saved, later, self._path(later), self._vfs)
             if _fingerprint(replayed) != _fingerprint(saved):
                 text = f"this code does not lead to the state and results that the node had at entry {later.index}"
                 raise ConfigError(f"{text}; {_REMEDY}", field="state_machine")
+        if is_named:
+            others = sorted(programs - {own := derived_name(program)})
+            text = f"program {', '.join(others)} has applied {entries}, but this is {own}"
+            return f"{text}, which may lead to another state" if others else ""
         if not (code and applied_by):
             return f"it is not known whether this code has applied {entries}; other code may have led to another state"
         if code == applied_by:

@@ -226,7 +226,7 @@ class DataDirectory:
         """A node without other members checks a replay against its checkpoint, because nobody else has answered."""
         config, program = self.config, self.program
         is_exact = bool(config.rolling_deploys and program.code and not config.program)
-        name = "-".join((program.code, *program.runtime)) if is_exact else config.program or ANY_PROGRAM
+        name = derived_name(program) if is_exact else config.program or ANY_PROGRAM
         replays_until = math.inf if config.accept_replay else self.store.last_index() * self.is_only_member
         return LocalProgram(name, config.node_id, is_exact, replays_until)
 
@@ -317,6 +317,11 @@ class DataDirectory:
     def sync(self) -> None:
         """Sync and wait. Only for the few steps that nothing may overtake: opening, and creating a cluster."""
         sync_log(self.log)
+
+
+def derived_name(program: Program) -> str:
+    """Return the name of a program that the user has not named."""
+    return "-".join((program.code, *program.runtime))
 
 
 def code_in_name(program: str) -> str:
