@@ -5,6 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from octopii.version import CLUSTER_VERSION
 from tests.cli.processes import octopii
 from tests.integration.test_upgrade import add, releases, servers, start, statuses  # noqa: F401  (a fixture)
 from tests.releases.stored import wait_until
@@ -31,7 +32,7 @@ def test_a_key_is_refused_beside_1_0_and_then_outlives_kills_and_a_restore(tmp_p
             code, text = call(cluster.addresses[leader])
             assert (code, reason in text) == (3, True), text
         start(cluster, 1, new)
-        wait_until(lambda: [each.get("cluster_version") for each in statuses(cluster)] == [2] * 3)
+        wait_until(lambda: [each.get("cluster_version") for each in statuses(cluster)] == [CLUSTER_VERSION] * 3)
         assert list(pool.map(call, cluster.addresses.values())) == [(0, "2")] * 3
         for killed in ([2], [1, 2, 3]):
             for node_id in killed:

@@ -5,6 +5,7 @@ from contextlib import closing
 import pytest
 
 from octopii import BlockingClient, sql
+from octopii.version import CLUSTER_VERSION
 from tests.cli.processes import Servers
 from tests.integration.test_upgrade import assert_agreement, python, releases, start  # noqa: F401  (a fixture)
 
@@ -44,9 +45,9 @@ def test_both_modes_work_during_an_upgrade(tmp_path, releases):  # noqa: F811
             with pytest.raises(sql.OperationalError, match="upgrade all members"), db:
                 db.execute("INSERT INTO t VALUES (?)", (bytes(2 << 20),))
         start(cluster, 3, releases["present"])
-        assert_agreement(cluster, client, version=2)
+        assert_agreement(cluster, client, version=CLUSTER_VERSION)
         write(27)
         with locking:
             locking.execute("INSERT INTO t VALUES (last_insert_rowid() + 0 * length(?))", (bytes(2 << 20),))
         assert locking.execute("SELECT n FROM t WHERE rowid = 28").fetchall() == [(22,)]
-        assert_agreement(cluster, client, version=2)
+        assert_agreement(cluster, client, version=CLUSTER_VERSION)

@@ -14,13 +14,14 @@ import pytest
 from msgspec.msgpack import decode, encode
 
 from octopii import BlockingClient, __version__
+from octopii.version import CLUSTER_VERSION
 from tests.cli.processes import Servers, octopii
 from tests.releases.stored import wait_until
 
 pytestmark = pytest.mark.integration
 
 ROOT = Path(__file__).resolve().parents[2]
-COMMITS = {"0.1": "79d0913", "1.0": "739aa14"}
+COMMITS = {"0.1": "79d0913", "1.0": "739aa14", "1.1": "a854e58"}
 
 PROGRAM = """
 from octopii import TypedStateMachine, command
@@ -117,7 +118,8 @@ def test_a_cluster_is_upgraded_node_by_node_and_can_go_back_half_way(tmp_path, r
         counting, added = pool.submit(count, client, stop), []
         try:
             with client.lock("upgrade"):
-                for release, node_ids, version in [(new, (1, 2), 1), (old, (2, 1), 1), (new, (3, 2, 1), 2)]:
+                steps = [(new, (1, 2), 1), (old, (2, 1), 1), (new, (3, 2, 1), CLUSTER_VERSION)]
+                for release, node_ids, version in steps:
                     for node_id in node_ids:
                         start(cluster, node_id, release)
                         wait_until(lambda node_id=node_id: client.is_learner_caught_up(node_id))
@@ -131,11 +133,11 @@ def test_a_cluster_is_upgraded_node_by_node_and_can_go_back_half_way(tmp_path, r
         assert added == list(range(1, 13))
         assert [each["state_machine"]["transactional"] for each in statuses(cluster)] == [{"Tally": True}] * 3
         start(cluster, 3, old)
-        cluster.servers[3].wait_for_log("uses version 2 of Octopii's formats")
+        cluster.servers[3].wait_for_log(f"uses version {CLUSTER_VERSION} of Octopii's formats")
         cluster.servers[3].close()
         cluster.servers[3].process = None
         start(cluster, 3, new)
-        assert_agreement(cluster, client, version=2)
+        assert_agreement(cluster, client, version=CLUSTER_VERSION)
 
 
 @pytest.mark.parametrize("founders", [("present", "present", "1.0"), ("1.0", "present", "present")])
@@ -153,9 +155,9 @@ def test_founders_of_both_releases_use_version_1_and_both_restore_their_backup(t
         )
         assert octopii("snapshot", "save", backup, "--cluster", cluster.cluster).returncode == 0
     with servers(tmp_path / "restored", 1, "--restore", backup) as cluster:
-        for version, name in enumerate(("1.0", "present"), 1):
+        for count, name, version in ((2, "1.0", 1), (3, "present", CLUSTER_VERSION)):
             start(cluster, 1, releases[name])
-            assert add(releases[name], cluster.cluster) == 1 + version
+            assert add(releases[name], cluster.cluster) == count
             assert statuses(cluster)[0]["cluster_version"] == version
 
 
