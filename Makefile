@@ -78,7 +78,7 @@ $(VENV)/.ready: pyproject.toml constraints.txt
 	$(BIN)/python -m compileall -q -j 0 src
 	@touch $@
 
-# A browser driver, a fuzzer, and the oldest and the newest SQLAlchemy 2.0, for `make integration`.
+# A browser driver, a fuzzer, the oldest and the newest SQLAlchemy 2.0, and an older SQLite, for `make integration`.
 $(VENV)/.ready-integration: $(VENV)/.ready
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --only-binary :all: -c constraints.txt \
 		--no-build-isolation -e '.[dev,http,sql,integration]'
@@ -86,6 +86,8 @@ $(VENV)/.ready-integration: $(VENV)/.ready
 		$(BIN)/python -m pip install --quiet --disable-pip-version-check --only-binary :all: --no-deps --upgrade \
 			--target $(VENV)/sqlalchemy/$$version sqlalchemy==$$version; \
 	done
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check --only-binary :all: --no-deps --upgrade \
+		--target $(VENV)/apsw/3.51 apsw==3.51.3.0
 	@touch $@
 
 # The peers that the benchmarks measure beside us. PySyncObj is the one package without a wheel: plain Python.

@@ -1,0 +1,160 @@
+"""Real processes change their program by a rolling restart, and contradict no answer."""
+
+import contextlib
+import json
+import os
+import select
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from octopii import BlockingClient, sql
+from tests.cli.processes import TIMEOUT_SECONDS, octopii
+from tests.integration.rollouts import MIGRATION, Customer, Rollout, assert_all_have, marks, receipts, release, wait_for
+from tests.node.cluster import free_addresses
+
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
+
+OLD_APSW = Path(sys.prefix) / "apsw" / "3.51"
+SQL = "octopii.sql:SqliteStateMachine"
+
+
+def test_a_bug_fix_is_rolled_forwards_and_back_and_then_a_migration(tmp_path):
+    """With default timeouts no call fails or is applied twice, a lock is kept, and each job exists once."""
+    first, fixed = release(tmp_path), release(tmp_path, "b", step=2)
+    with Rollout(tmp_path) as cluster, BlockingClient(cluster.cluster) as client:
+        cluster.create(first)
+        with client.lock("deploy") as lock, Customer(client) as customer:
+            customer.wait_for_orders()
+            for environment in (fixed, first, release(tmp_path, "c", suffix=MIGRATION)):
+                cluster.roll(environment)
+                customer.wait_for_orders()
+                client.kv.put("fenced", "write", fence=lock)
+        assert (marks(customer.accepted), marks(customer.rejected)) == ("abac", "b")
+        assert_all_have(cluster, [each if each[0] == "c" else each.upper() for each in customer.accepted])
+        assert receipts(client) == customer.accepted
+        assert cluster.states() == ["active"] * 3
+
+
+EMBEDDED = """
+import json, sys
+from octopii import BlockingNode, Config
+from shop import Shop
+
+node_id, directory, peers = int(sys.argv[1]), sys.argv[2], dict(enumerate(sys.argv[3:], 1))
+config = Config(
+    node_id=node_id, bind_addr=peers.pop(node_id), peers=peers, data_dir=directory, is_initial_leader=node_id == 1,
+    rolling_deploys=True,
+)
+with BlockingNode(config, Shop()) as node:
+    for line in sys.stdin:
+        print(json.dumps(eval(line)), flush=True)
+"""
+
+
+class Application:
+    """A process with an embedded node. Calling it evaluates an expression there."""
+
+    def __init__(self, directory, node_id, addresses, environment):
+        command = [sys.executable, "-c", EMBEDDED, str(node_id), directory / f"node-{node_id}", *addresses]
+        self._process = subprocess.Popen(
+            command, env=os.environ | environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+        )
+
+    def __call__(self, expression):
+        print(expression, file=self._process.stdin, flush=True)
+        assert select.select([self._process.stdout], [], [], TIMEOUT_SECONDS)[0], expression
+        return json.loads(self._process.stdout.readline())
+
+    def stop(self):
+        self._process.communicate(timeout=TIMEOUT_SECONDS)
+        assert self._process.returncode == 0
+
+    def close(self):
+        with self._process:
+            self._process.kill()
+
+
+def test_embedded_nodes_roll_and_their_own_calls_work_while_they_stand_by(tmp_path):
+    """The last old node keeps its lock and its watch when the switch makes it a standby."""
+    addresses, nodes, orders = free_addresses(3), {}, []
+    old, new = release(tmp_path), release(tmp_path, "b")
+
+    def start(node_id, environment):
+        nodes[node_id] = stack.enter_context(contextlib.closing(Application(tmp_path, node_id, addresses, environment)))
+
+    def replace(node_id):
+        nodes[node_id].stop()
+        start(node_id, new)
+        wait_for(lambda: nodes[node_id]("node.status['not_ready']"), [])
+
+    def check(mark, states):
+        wait_for(lambda: [each("node.status['deploy']['state']") for each in nodes.values()], states)
+        for each in nodes.values():
+            orders.append(f"{mark}{len(orders)}")
+            assert each(f"node.call(Shop.order, {len(orders) - 1})") == orders[-1]
+            assert each("node.call(Shop.listed)") == orders
+
+    with contextlib.ExitStack() as stack:
+        for node_id in (1, 2, 3):
+            start(node_id, old)
+        check("a", ["active"] * 3)
+        nodes[1]("(lock := node.lock('deploy')).acquire()")
+        nodes[1]("node.kv.put('key', 'before') and None")
+        assert nodes[1]("next(watch := node.kv.watch('key')).value.decode()") == "before"
+        replace(3)
+        check("a", ["active", "active", "standby"])
+        replace(2)
+        check("b", ["standby", "active", "active"])
+        nodes[1]("node.kv.put('key', 'after', fence=lock) and lock.release()")
+        assert nodes[1]("next(watch).value.decode()") == "after"
+        replace(1)
+        check("b", ["active"] * 3)
+
+
+@pytest.fixture
+def old_sqlite():
+    """The environment with an SQLite that writes a float as text with 15 digits; from 3.53 on there are 17."""
+    if not OLD_APSW.exists():
+        pytest.skip("needs a second version of apsw: run make integration")
+    return {"PYTHONPATH": str(OLD_APSW)}
+
+
+def test_a_new_version_of_sqlite_is_a_deploy_and_loses_no_commit(tmp_path, old_sqlite):
+    """At each step, a transaction stores what it has read from the leader, and that depends on the version.
+
+    An export warns if it applies the log with another version.
+    """
+    with Rollout(tmp_path, SQL) as cluster, BlockingClient(cluster.cluster, timeout=TIMEOUT_SECONDS) as client:
+        cluster.create(old_sqlite)
+        db, committed = sql.connect(client, transactions="locking"), []
+        db.execute("CREATE TABLE lines (read TEXT, converted TEXT)")
+        for node_id in (None, 3, 2, 1):
+            if node_id:
+                cluster.restart(node_id, {})
+            with db:
+                db.execute("BEGIN")
+                (line,) = db.execute("SELECT '' || (100 / 3.0)").fetchone()
+                db.execute("INSERT INTO lines VALUES (?, 100 / 3.0)", (line,))
+            committed.append((line, line))
+            if node_id == 3:
+                export = ("snapshot", "export", tmp_path / "node-1", tmp_path / "backup", "--state-machine", SQL)
+                assert b"sqlite3.51.3 has applied" in octopii(*export).stderr
+        assert committed[0] == committed[1] != committed[2] == committed[3]
+        for node_id in cluster.servers:
+            with cluster.pinned(node_id) as pinned:
+                assert sql.connect(pinned, autocommit=True).execute("SELECT * FROM lines").fetchall() == committed
+
+
+def test_founders_with_different_versions_of_sqlite_say_so(tmp_path, old_sqlite):
+    """The log names no program until they have the same one."""
+    with Rollout(tmp_path, SQL) as cluster:
+        cluster.create(old_sqlite, {}, {}, is_named=False)
+        wait_for(lambda: "program" in cluster.status(2)["warnings"], True)
+        warning = cluster.status(2)["warnings"]["program"]
+        assert "sqlite3.51" in warning
+        assert f"sqlite{sql.sqlite_version}" in warning
+        cluster.restart(1, {})
+        wait_for(cluster.states, ["active"] * 3)
