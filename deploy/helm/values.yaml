@@ -12,6 +12,8 @@ imagePullSecrets: []
 
 # MODULE:CLASS. Empty: the built-in key-value store.
 stateMachine: ""
+# The name of this release's program, such as the tag of its image; see docs/deploy.md. Empty: a hash of the code.
+program: ""
 
 # Three nodes survive the loss of one, five the loss of two. Change it with `helm upgrade`, not with `kubectl scale`.
 replicaCount: 3
@@ -61,7 +63,7 @@ extraVolumeMounts: []
 
 # Passes once the node has loaded its state, with or without a leader. That may take an hour.
 startupProbe: {periodSeconds: 1, timeoutSeconds: 5, failureThreshold: 3600}
-# Passes while the node has caught up and accepts calls. A rolling update waits for it.
+# Passes while the node has caught up and accepts calls. A rolling update waits for it, and so for the switch to new code.
 readinessProbe: {periodSeconds: 2, timeoutSeconds: 5, failureThreshold: 3}
 # Fails only if the process hangs. Decoding a large snapshot can silence it for a while, so it has two minutes.
 livenessProbe: {periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 12}

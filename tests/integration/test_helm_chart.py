@@ -44,6 +44,7 @@ EVERYTHING: dict[str, Any] = {
     **_EXTRA,
     "image": {"repository": "example.com/shop", "digest": "sha256:" + "0" * 64},
     "imagePullSecrets": [{"name": "registry"}],
+    "program": "example.com/shop:1.4",
     "replicaCount": 1,
     "config": 'session_ttl = "2h"\n',
     "tls": {"secretName": "nodes", "clients": {"*.example.com": "read"}},
@@ -143,6 +144,8 @@ def test_the_commands_of_the_page_work(plane: ControlPlane, monkeypatch: pytest.
         ({"config": 'stop_timeout = "1m30s"'}, "write stop_timeout in config as whole seconds"),
         ({"replicas": 5}, "replicas"),
         ({"stateMachine": "shop.Shop"}, "stateMachine"),
+        ({"program": "shop 2"}, "program"),
+        ({"config": 'session_ttl = "2h"\nprogram = "shop"'}, "set the value program instead"),
     ],
 )
 def test_wrong_values_are_refused(tmp_path: Path, values: dict[str, Any], message: str) -> None:

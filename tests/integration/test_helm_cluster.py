@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from octopii.cli.exit_codes import EXIT_USAGE
 from tests.integration.kubernetes.cert_manager import Issuer
 from tests.integration.kubernetes.cluster import Cluster, running_cluster
 from tests.integration.kubernetes.control_plane import ApiError, wait_for
@@ -71,6 +72,16 @@ def settle(cluster: Cluster, size: int) -> dict[int, int]:
     return ids
 
 
+def assert_runs(cluster: Cluster, program: str) -> None:
+    """Wait for the rollout, and check that three nodes answer with a program."""
+    settle(cluster, 3)
+
+    def deploys() -> list[tuple[str, str]]:
+        return [(node["deploy"]["program"], node["deploy"]["state"]) for node in cluster.status()["nodes"]]
+
+    wait_for(lambda: deploys() == [(program, "active")] * 3, f"the program {program}")
+
+
 def back_up(cluster: Cluster) -> list[str]:
     """Do what `kubectl create job --from=cronjob/octopii-backup` does; returns the files on the volume."""
     template = cluster.plane.request("GET", "cronjobs/octopii-backup")["spec"]["jobTemplate"]
@@ -118,9 +129,10 @@ def test_no_write_is_lost_in_the_life_of_a_release(cluster: Cluster) -> None:
     first = settle(cluster, 3)
     wait_for(lambda: "hello from a task" in cluster.kubelet.pod("octopii-worker").log, "a task")
 
-    slow = values | {"extraEnv": [{"name": "LEDGER_SLOW_HOST", "value": "octopii-2"}]}
+    slow = values | {"program": "second", "extraEnv": [{"name": "LEDGER_SLOW_HOST", "value": "octopii-2"}]}
     update_with_a_slow_node(cluster, slow)
     assert settle(cluster, 3) == first
+    assert_runs(cluster, "second")
 
     lose_volume(cluster, 0)
     replaced = settle(cluster, 3)
@@ -137,6 +149,26 @@ def test_no_write_is_lost_in_the_life_of_a_release(cluster: Cluster) -> None:
     assert len(back_up(cluster)) == 2
     assert_have_writes(cluster, 5, acknowledged(cluster))
     assert [node["warnings"] for node in cluster.status()["nodes"] if node["warnings"]] == []
+
+
+def test_a_rollback_ends_a_rollout_that_has_stopped(cluster: Cluster) -> None:
+    """A program that cannot load the state stops at the first pod, and a failed switch at the second. No call fails."""
+    values = VALUES | {"tls": {"enabled": False}, "program": "first"}
+
+    cluster.upgrade(values)
+    start_writer(cluster, None)
+    assert_runs(cluster, "first")
+    oldest = cluster.node(0)
+    cluster.expected_faults.add(f"octopii-2 has exited with {EXIT_USAGE}")
+    for bug, stuck, text in (("fails", 2, "a bug in the migration"), ("differs", 1, "values in 'restored_by'")):
+        cluster.upgrade(values | {"program": bug, "extraEnv": [{"name": "LEDGER_BUG", "value": bug}]})
+        wait_for(lambda text=text: any(text in pod.log for pod in cluster.kubelet.pods) or cluster.faults, text)
+        wait_for_writes(cluster, 30)
+        assert [cluster.node(ordinal).is_ready for ordinal in range(3)] == [ordinal != stuck for ordinal in range(3)]
+        cluster.plane.helm("rollback", "--timeout=2m", "octopii", values={})
+        assert_runs(cluster, "first")
+    assert cluster.node(0) is oldest
+    assert_have_writes(cluster, 3, acknowledged(cluster))
 
 
 def test_a_backup_becomes_a_new_release(cluster: Cluster) -> None:

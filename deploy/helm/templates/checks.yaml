@@ -16,6 +16,10 @@
 {{- if and (not $tls.enabled) (or $tls.issuerRef $tls.secretName $tls.clients) }}
 {{- fail "tls.issuerRef, tls.secretName and tls.clients have no effect with tls.enabled=false: remove them, or enable TLS" }}
 {{- end }}
+{{- /* All pods read one ConfigMap, so an old container that restarts would run its code under the new name. */}}
+{{- if regexMatch `(?m)^[ \t]*["']?program["']?[ \t]*=` .Values.config }}
+{{- fail "remove program from config, and set the value program instead: the name has to change together with the image" }}
+{{- end }}
 {{- if and .Values.workers.enabled (not .Values.workers.modules) }}
 {{- fail "set workers.modules to the modules with your tasks" }}
 {{- end }}

@@ -10,6 +10,7 @@ spec:
   serviceName: {{ include "octopii.fullname" . }}-headless
   replicas: {{ int .Values.replicaCount }}
   # No node is ready without the others, so they cannot start one after another. Updates still go one by one.
+  # It also lets a rollback replace a pod that is not ready, such as one that cannot load the state.
   podManagementPolicy: Parallel
   updateStrategy: {type: RollingUpdate}
   selector:
@@ -53,6 +54,9 @@ spec:
             - --log-format={{ .Values.logFormat }}
             {{- with .Values.stateMachine }}
             - --state-machine={{ . }}
+            {{- end }}
+            {{- with .Values.program }}
+            - {{ printf "--program=%s" . | quote }}
             {{- end }}
             {{- if .Values.tls.enabled }}
             - --tls-ca=/etc/octopii/tls/ca.crt

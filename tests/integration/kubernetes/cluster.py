@@ -29,6 +29,7 @@ class Cluster:
     def __init__(self, plane: ControlPlane, kubelet: Kubelet) -> None:
         self.plane = plane
         self.kubelet = kubelet
+        self.expected_faults: set[str] = set()
 
     def upgrade(self, values: dict[str, Any]) -> None:
         """Install or upgrade the release. It returns after the hooks, before the pods have changed."""
@@ -48,8 +49,8 @@ class Cluster:
 
     @property
     def faults(self) -> list[str]:
-        """All crashes, failed probes and overdue stops so far."""
-        return [fault for pod in self.kubelet.pods for fault in pod.faults]
+        """All crashes, failed probes and overdue stops so far, apart from the expected ones."""
+        return [fault for pod in self.kubelet.pods for fault in pod.faults if fault not in self.expected_faults]
 
     def node(self, ordinal: int) -> Pod:
         """Return the newest pod of a node."""

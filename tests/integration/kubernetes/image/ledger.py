@@ -19,6 +19,7 @@ class Ledger(TypedStateMachine):
     """A list of numbers, in which a lost or a repeated write shows."""
 
     numbers: list[int]
+    restored_by: str = ""
 
     @command
     def append(self, number: int) -> None:
@@ -31,12 +32,19 @@ class Ledger(TypedStateMachine):
         return os.environ["HOSTNAME"], list(self.numbers)
 
     def restore(self, data: memoryview) -> None:
-        """Restore a snapshot. On the host LEDGER_SLOW_HOST, this takes until the file `restored` exists."""
+        """Restore a snapshot. On the host LEDGER_SLOW_HOST, this takes until the file `restored` exists.
+
+        With LEDGER_BUG, it `fails`, or gives each host a state that `differs`.
+        """
         if os.environ.get("LEDGER_SLOW_HOST") == os.environ["HOSTNAME"]:
             print("restoring", flush=True)
             while not Path("restored").exists():
                 time.sleep(PAUSE_SECONDS)
+        if os.environ.get("LEDGER_BUG") == "fails":
+            raise ValueError("a bug in the migration")
         super().restore(data)
+        if os.environ.get("LEDGER_BUG") == "differs":
+            self.restored_by = os.environ["HOSTNAME"]
 
 
 @task(every=1)
