@@ -46,6 +46,7 @@ ROWS = (
     "cluster_attacks",
     "cluster_memory",
     "large_state",
+    "deploy",
     "observed_queries",
 )
 
