@@ -129,13 +129,18 @@ def test_sql_goes_through_a_standby(tmp_path):
         assert cluster.states() == ["active", "active", "standby"]
 
 
-def test_the_directory_of_a_standby_gives_the_acknowledged_state_or_an_error(tmp_path):
+@pytest.mark.parametrize("has_names", [False, pytest.param(True, marks=pytest.mark.heavy)])
+def test_the_directory_of_a_standby_gives_the_acknowledged_state_or_an_error(tmp_path, has_names):
     """So does that of a node after the switch. No export applies the commands of one program with the other."""
     old, new = release(tmp_path), release(tmp_path, "b")
 
     def order(number):
         client.call(Shop.order, number)
         cluster.agree()
+
+    def name(node_id, program):
+        if has_names:
+            cluster.servers[node_id].add("--program", program)
 
     def history(node_id):
         lines = map(json.loads, invoke("history", tmp_path / f"node-{node_id}", "--json").stdout.splitlines())
@@ -150,18 +155,21 @@ def test_the_directory_of_a_standby_gives_the_acknowledged_state_or_an_error(tmp
         return json.loads(invoke("state", backup, "--state-machine", "tests.integration.shop:Shop").stdout)["orders"]
 
     with Rollout(tmp_path) as cluster, BlockingClient(cluster.cluster, timeout=TIMEOUT_SECONDS) as client:
+        for node_id in cluster.servers:
+            name(node_id, "old")
         cluster.create(old)
-        refusal = "the log has commands of program "
+        name(2, "new")
+        name(3, "new")
         order(1)
         cluster.restart(3, new)
         order(2)
         assert list(history(3)) == [1, 2]
         assert export(3, old) == ["a1", "a2"]
-        assert refusal + cluster.status(1)["deploy"]["program"] in export(3, new)
+        assert "--accept-replay" in export(3, new)
 
         cluster.restart(2, new)
         order(3)
-        refusal += cluster.status(2)["deploy"]["program"]
+        refusal = f"the log has commands of program {cluster.status(2)['deploy']['program']}"
         for node_id, number in ((1, signal.SIGTERM), (2, signal.SIGKILL), (3, signal.SIGTERM)):
             cluster.servers[node_id].end(number)
     for node_id in (1, 2, 3):

@@ -145,6 +145,12 @@ class History:
             others = sorted(programs - {own := derived_name(program)})
             text = f"program {', '.join(others)} has applied {entries}, but this is {own}"
             return f"{text}, which may lead to another state" if others else ""
+        if later is None and checkpoint is not None:  # its code has applied only the commands of its own program
+            others = sorted(each for each in programs - {"", checkpoint.program} if not code_in_name(each))
+            if others and checkpoint.program and code == applied_by:
+                text = f"the log has commands of program {others[0]}, but this is the code of {checkpoint.program}"
+                raise ConfigError(f"{text}, which may lead to another state; {_REMEDY}", field="state_machine")
+            applied_by = None if set(others) == programs else applied_by
         if not (code and applied_by):
             return f"it is not known whether this code has applied {entries}; other code may have led to another state"
         if code == applied_by:
