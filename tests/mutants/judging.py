@@ -10,7 +10,7 @@ from types import FrameType
 import msgspec
 
 from octopii.sim.nemesis.profiles import PROFILES
-from tests.mutants import joining, raft, replica, slow_networks, subscriptions, walrus
+from tests.mutants import deploys, joining, raft, replica, slow_networks, subscriptions, walrus
 from tests.mutants.planting import Mutant, catchers, planted
 
 CLASSES = {
@@ -40,6 +40,7 @@ CLASSES = {
     24: "a watch or an observed query that misses, repeats or goes back",
     25: "a lease that ends too early; a lock that is granted twice, out of turn or never",
     26: "a job that is lost, stranded or finished twice; a tick with two jobs; a worker that is not woken",
+    27: "an answer of a program that is not active, or one that a switch cancels; a rollout that goes on too early",
 }
 """The classes of known bugs, in plain words."""
 
@@ -113,6 +114,7 @@ def _first(caught: dict[str, str | None]) -> str | None:
 
 
 SUITES: dict[str, tuple[list[Mutant], Callable[[Mutant], str | None]]] = {
+    "deploys": (deploys.MUTANTS, lambda mutant: _first(catchers(mutant, deploys.families(mutant)))),
     "joining": (joining.MUTANTS, lambda mutant: _first(catchers(mutant, joining.families()))),
     "raft": (raft.MUTANTS, raft_test),
     "replica": (replica.MUTANTS, replica_test),

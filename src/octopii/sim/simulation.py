@@ -288,8 +288,9 @@ class SimulationRun:
             cluster.clients.append(client)
             client_rng = random.Random(rng.random())
             workload_client = WorkloadClient(
-                world, number, client, workload=self.workload, pause=plan.pause, rng=client_rng, timeouts=self._timeouts
-            )
+                world, number, client, workload=self.workload, pause=plan.pause, rng=client_rng,
+                timeouts=self._timeouts, stale_share=plan.profile.stale_share,
+            )  # fmt: skip
             self.workload_clients.append(workload_client)
         self._set_network_conditions(faulty=True)
         cluster.start()
@@ -379,7 +380,7 @@ class SimulationRun:
 
     def _run_faults(self, number: int, seconds: float) -> None:
         world = self.world
-        end = world.now + seconds
+        end, self.cluster.has_faults = world.now + seconds, True
         ends: dict[int, Callable[[], None]] = {}
         for fault in self.plan.faults:
             if fault.round == number:

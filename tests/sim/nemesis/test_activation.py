@@ -1,19 +1,25 @@
-"""Rolling upgrades in the simulator activate cluster version 2 and `transactional=True`, under faults."""
+"""Rolling upgrades in the simulator activate the newest cluster version and `transactional=True`, under faults."""
 
 import pytest
 
 from octopii.machines import KvStateMachine
 from octopii.sim import Simulation
+from octopii.sim.nemesis.cluster import first_cluster_version
+from octopii.sim.nemesis.plan import create_plan
 from octopii.typed.transactional import is_active
+from octopii.version import CLUSTER_VERSION
 from tests.sim.specimens import NextStock, Restocking, Stock
 
 
 @pytest.mark.integration
-def test_the_upgrade_of_the_default_state_machine_raises_the_cluster_version(caplog):
-    """Its nodes begin as the previous release, so the activation follows their restarts."""
+@pytest.mark.parametrize("first", range(1, CLUSTER_VERSION))
+def test_the_upgrade_of_the_default_state_machine_raises_the_cluster_version(first, caplog):
+    """Its nodes begin as any earlier release, so the activation follows their restarts."""
     caplog.set_level("INFO", "octopii.node")
-    assert Simulation(KvStateMachine, seed=1, profile="upgrade").run().verdict == "linearizable"
-    before, found, _ = caplog.text.partition("is activating cluster version 2")
+    plans = (create_plan(seed, "upgrade", members=3) for seed in range(100))
+    seed = next(plan.seed for plan in plans if first_cluster_version(plan) == first)
+    assert Simulation(KvStateMachine, seed=seed, profile="upgrade", members=3).run().verdict == "linearizable"
+    before, found, _ = caplog.text.partition(f"is activating cluster version {CLUSTER_VERSION}")
     assert found
     assert "has replayed its log" in before
 

@@ -28,7 +28,7 @@ def broken_rule(simulation):
 def test_a_node_that_confirms_any_replay_is_caught(monkeypatch):
     """The same run passes with the check."""
     with monkeypatch.context() as patch:
-        patch.setattr(ReplayCheck, "_start", lambda self: self._publish())
+        patch.setattr(ReplayCheck, "_start", lambda self: self.publish())
         caught = next(filter(broken_rule, harmful_deploys()), None)
         assert caught is not None
         assert broken_rule(caught) == "acknowledged state"

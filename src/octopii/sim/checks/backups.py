@@ -18,7 +18,7 @@ def request_backup(node: SimulatedNode, origin: object) -> None:
         if not isinstance(reply, Done):
             return
         newest = node.replica.directory.snapshots.newest
-        index = min(reply.index, newest.index if newest is not None else 0)
+        index = reply.index if reply == node.passed_on else min(reply.index, newest.index if newest is not None else 0)
         if index < committed:
             detail = f"the backup of node {node.id} ends at entry {index}, but {committed} was committed before it"
             raise Violation("complete backups", detail, node=node.id)

@@ -59,7 +59,7 @@ class ClockCheck:
         if abs(_ahead(node.wall, now)) > RIGHT_SECONDS:
             self._wrong_until[node.id] = now + FORGET_SECONDS
         replica = node.replica
-        if not replica.leadership.is_leader or node.applier.state.term != replica.raft.term:
+        if not replica.leadership.is_leader or node.is_disconnected or node.applier.state.term != replica.raft.term:
             self._counts.pop(node.id, None)  # a new leader first applies what earlier ones have written
             return
         time = replica.core.replicated_clock.read()

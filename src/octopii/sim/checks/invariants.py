@@ -9,6 +9,8 @@ state-machine safety. In addition:
 - A snapshot is a prefix of the committed history.
 - A backup has all entries that were committed when it was asked for; `backups` checks that.
 - A node whose code has applied a command with another effect than was acknowledged serves nobody.
+- Only a node with the active program and the state of the reference answers, or takes a snapshot.
+- A switch of the program cancels no command that any node may have shown.
 - Each call of a session is executed once.
 - There is one membership for each log index.
 - An id that the cluster has assigned belongs to one disk.
@@ -19,9 +21,11 @@ it. If every entry of every log agrees with the table, two logs that share an en
 
 A *reference* applies the log as well: a single applier with a new state machine that never takes a snapshot and never
 restarts, except to switch to a newer version of the commands. At the same index, each replica must have the state of
-the reference.
+the reference. Once the log names a program, the reference goes only as far as a node has *shown* its state: by being
+ready to answer, by an answer, or by a snapshot. So it can still leave out the commands that a switch cancels.
 """
 
+from collections import deque
 from collections.abc import Callable
 from typing import Final, Protocol
 
@@ -46,15 +50,17 @@ from octopii.replica.apply.work import (
 )
 from octopii.replica.calls.proposals import MAX_UNAPPLIED_BYTES
 from octopii.sim.checks.clock_check import ClockCheck, WrongTime
+from octopii.sim.checks.program_log import ProgramLog
 from octopii.sim.world.client import ClientCall
-from octopii.sim.world.node import Observer, SimulatedNode, StateMachineFactory
+from octopii.sim.world.node import Observer, SimulatedNode, StateMachineFactory, is_same_behavior
 from octopii.state_machine import CommandContext, SnapshotChunks, StateMachine
 from octopii.store.built_in import BuiltInState
 from octopii.typed.commands import is_guarded
 from octopii.typed.local_errors import is_local_error
 from octopii.wire.entries import CommandBatch, decode_entry
 from octopii.wire.peers import NodeMessage
-from octopii.wire.requests import Consistency, Query, Request
+from octopii.wire.requests import Consistency, ProposeReply, Query, QueryReply, Reply, Request
+from octopii.wire.subscriptions import Event
 
 FULL_CHECK_STEPS = 1000
 """Number of steps between two full checks."""
@@ -96,6 +102,7 @@ class NodeView(msgspec.Struct):
     committed: int = 0
     compared: int = 0  # committed entries up to here have been compared
     applied: int = 0
+    results_digest: int = 0  # at that entry
     time: tuple[float, float] = (0.0, 0.0)
     """Both clocks of the last command: `now()` and `monotonic()`."""
     acknowledged_term: int = 0
@@ -186,6 +193,8 @@ class Checker(Observer):
         view.conf = raft.conf_state
         if node.has_other_effect and replica.availability.refusal is None:
             self._fail(node, "acknowledged state", "it serves, but its code has applied the log with another effect")
+        if replica.availability.refusal is None and not node.is_disconnected:
+            self._check_shown(node, "it serves")
         try:
             self.clocks.on_step(node)
         except WrongTime as error:
@@ -194,6 +203,31 @@ class Checker(Observer):
             for each in node.world.nodes.values():
                 if each.up:
                     self.check_fully(each)
+
+    def on_reply(self, node: SimulatedNode, reply: Reply) -> None:
+        """Check the state behind a result, whether the node thinks that it serves or not."""
+        if isinstance(reply, ProposeReply | QueryReply | Event):
+            self._check_shown(node, f"it sends a {type(reply).__name__}")
+
+    def _check_shown(self, node: SimulatedNode, how: str) -> None:
+        """Check a state that may get out. From now on, no switch may cancel its commands."""
+        view, reference = self.views[node.id], self.reference
+        if not reference.programs.named or not view.applied:
+            return
+        self._advance_reference(view.applied)
+        own, active = node.replica.directory.local_program.name, reference.programs.program_at(view.applied)
+        if own != active and view.applied >= reference.programs.named[0][0]:
+            self._fail(node, "active program", f"{how} with {own} at entry {view.applied}, where {active} is active")
+        if view.results_digest != reference.digests[view.applied] and not node.skip_entries:
+            detail = f"{how} at entry {view.applied}, but has applied other commands than the reference"
+            self._fail(node, "state-machine safety", f"{detail}, or with other results")
+
+    def _advance_reference(self, index: int) -> None:
+        if index > self.reference.index:
+            self.reference.advance(index)
+            self.on_store_applied(self.reference.applier.state.built_in)
+        if self._deferred_violation is not None:
+            raise self._deferred_violation
 
     def on_request(self, node: SimulatedNode, origin: object, request: Request) -> None:
         """Record the minimum index for a linearizable query: all entries that are committed when it arrives."""
@@ -230,24 +264,27 @@ class Checker(Observer):
                 if output.term >= view.acknowledged_term:
                     view.acknowledged_term, view.acknowledged_vote = output.term, vote
 
+    def on_job(self, node: SimulatedNode, job: Work) -> None:
+        """Read committed entries before the first node applies them."""
+        if isinstance(job, ApplyWork):
+            self.reference.follow(job)
+
     def on_job_done(self, node: SimulatedNode, job: Work, result: WorkResult) -> None:
         """Check the results of apply, query, restore and snapshot work items."""
         view = self.views[node.id]
         if isinstance(job, ApplyWork):
             assert isinstance(result, ApplyResult)
-            self.reference.follow(job)
-            self.on_store_applied(self.reference.applier.state.built_in)
-            if self._deferred_violation is not None:
-                raise self._deferred_violation
+            self._advance_reference(0 if self.reference.programs.named else job.entries[-1].index)
             if result.index < view.applied:
                 self._fail(node, "applied index", f"went back from {view.applied} to {result.index}")
             view.applied = result.index
+            view.results_digest = node.applier.state.results_digest
             self._check_membership(node, result.index, result.conf_state)
-            if result.index == self.reference.index:
+            if result.index == self.reference.index and not self.reference.programs.switches:
                 self.compare_with_reference(node)
         elif isinstance(result, QueryResult):
             assert isinstance(job, QueryWork)
-            if result.failure is None:  # otherwise there is no reply
+            if result.failure is None and node.replica.availability.standby is None:  # otherwise there is no reply
                 self._check_freshness(node, job)
         elif isinstance(job, RestoreWork):
             assert isinstance(result, RestoreResult)
@@ -256,9 +293,10 @@ class Checker(Observer):
                 self._fail(node, "applied index", f"a snapshot at {job.manifest.index} replaced {view.applied}")
             if result.failure is None:
                 node.has_other_effect = False
-                view.applied = job.manifest.index
+                view.applied, view.results_digest = job.manifest.index, job.manifest.results_digest
                 view.time = (0.0, 0.0)
         elif isinstance(result, CapturedSnapshot):
+            self._check_shown(node, "it takes a snapshot")
             self._check_snapshot(node, result.manifest.index, result.manifest.term)
             self._check_membership(node, result.manifest.index, result.manifest.conf_state)
 
@@ -435,13 +473,17 @@ class Checker(Observer):
             view.time = time
 
         watched = watch_apply(state_machine, before, lambda *applied: self._applied(node.id, *applied))
-        differs_until = node.release.differs_until
+        release, programs = node.release, self.reference.programs
 
         def edited(command: bytes) -> bytes:
-            node.has_other_effect |= state_machine.clock.index <= differs_until
+            index = state_machine.clock.index
+            is_foreign = not is_same_behavior(programs.program_at(index) or release.code, release.code)
+            if index > self.reference.index and node.replica.directory.is_only_member:
+                is_foreign = False  # nobody has seen its effect, so the next program may decide it
+            node.has_other_effect |= is_foreign or index <= release.differs_until
             return b"another effect" if node.has_other_effect else watched(command)
 
-        return edited if differs_until else watched
+        return edited if release.differs_until or node.config.rolling_deploys else watched
 
     def _applied(self, node_id: int, context: CommandContext, command: bytes, outcome: object) -> None:
         """Check that all replicas apply the same commands at the same positions, with the same outcomes."""
@@ -564,7 +606,7 @@ class Checker(Observer):
 
 
 class Reference:
-    """An applier that follows the log as far as any replica has applied it.
+    """An applier that follows the log as far as any replica has applied it, or shown it once it names a program.
 
     It starts with the oldest version of the state machine. When the log needs a newer one, it starts again with that
     version and applies all entries from the beginning. The results must be the same.
@@ -574,6 +616,9 @@ class Reference:
         self._next_factories = list(factories)
         self._after = after
         self._log: list[Entry] = []
+        self._pending: deque[Entry] = deque()  # read, but not applied yet
+        self.programs: Final = ProgramLog()
+        self.digests: dict[int, int] = {}  # of all results up to each entry
         self._changes: dict[int, AppliedMembershipChange] = {}
         self._executed: list[int] = []  # positions in the current entry
         self.calls: dict[tuple[int, int], bytes] = {}  # (session, number) -> command
@@ -583,7 +628,9 @@ class Reference:
         state_machine = self._next_factories.pop(0)()
         self.calls.clear()
         apply = watch_apply(state_machine, lambda context: self._executed.append(context.position), self._after)
-        return Applier(state_machine, timer=lambda: 0.0, apply=apply)
+        applier = Applier(state_machine, timer=lambda: 0.0, apply=apply)
+        applier.state.gate.cancel(self.programs.cancelled)
+        return applier
 
     @property
     def index(self) -> int:
@@ -595,18 +642,31 @@ class Reference:
         restored = self.applier.run(work)
         assert isinstance(restored, RestoreResult)
         assert restored.failure is None
+        self.digests[self.index] = self.applier.state.results_digest
 
     def executed(self) -> set[tuple[int, int, bytes]]:
         """Return session, number and command of each executed call."""
         return {(session, number, command) for (session, number), command in self.calls.items()}
 
     def follow(self, work: ApplyWork) -> None:
-        """Apply new entries, and check that each call of a session is executed once."""
+        """Read new entries, and check that a switch among them cancels no command that was applied here."""
         for entry in work.entries:
-            if entry.index != self.index + 1:
+            if entry.index != self.index + len(self._pending) + 1:
                 continue
-            self._log.append(entry)
+            self._pending.append(entry)
             self._changes |= work.changes
+            self.programs.follow(entry)
+            if switch := self.programs.switches.get(entry.index):
+                if (shown := self.applier.last_command_index) > switch.base:
+                    detail = f"the switch in entry {entry.index} cancels the commands after {switch.base}"
+                    raise Violation("acknowledged state", f"{detail}, but a node has shown those of entry {shown}")
+                self.applier.state.gate.cancel(self.programs.cancelled)
+
+    def advance(self, index: int) -> None:
+        """Apply the entries up to here, and check that each call of a session is executed once."""
+        while self._pending and self._pending[0].index <= index:
+            entry = self._pending.popleft()
+            self._log.append(entry)
             failure = self._apply(entry)
             while failure is not None and failure.cause is FailureCause.VERSION and self._next_factories:
                 self.applier = self._next_version()
@@ -617,6 +677,7 @@ class Reference:
         self._executed.clear()
         result = self.applier.run(ApplyWork([entry], self._changes))
         assert isinstance(result, ApplyResult)
+        self.digests[entry.index] = self.applier.state.results_digest
         if self._executed:
             self._check_once(entry)
         return result.failure

@@ -6,6 +6,7 @@ id. Work of several steps is an `OperatorTask`: a generator that yields requests
 outcomes, or yields seconds to wait.
 """
 
+import random
 from collections.abc import Callable, Generator
 
 from octopii.config import Config
@@ -63,14 +64,20 @@ def node_config(node_id: int, members: int, **changes: object) -> Config:
     return Config(**{**settings, **changes})  # type: ignore[arg-type]
 
 
+def first_cluster_version(plan: Plan) -> int:
+    """Return the cluster version that a run upgrades from: any earlier one, if its plan has an upgrade."""
+    has_upgrade = any(fault.kind == "rolling upgrade" for fault in plan.faults)
+    return random.Random(f"release {plan.seed}").randrange(1, CLUSTER_VERSION) if has_upgrade else CLUSTER_VERSION
+
+
 class Cluster:
     """The nodes of one run. `factories` create each version of the state machine, the oldest first."""
 
     def __init__(
         self, world: World, plan: Plan, factories: tuple[StateMachineFactory, ...], *, upgrades_release: bool = False
     ) -> None:
-        """With `upgrades_release`, nodes support only the previous cluster version until a rolling upgrade."""
-        self._upgrades_release = upgrades_release and any(fault.kind == "rolling upgrade" for fault in plan.faults)
+        """With `upgrades_release`, nodes support only an earlier cluster version until a rolling upgrade."""
+        self._first_version = first_cluster_version(plan) if upgrades_release else CLUSTER_VERSION
         self.world = world
         self.plan = plan
         self.state_machine_factories = factories
@@ -84,8 +91,10 @@ class Cluster:
         self.running_tasks: int = 0
         self.request_count: int = 0
         self.restarts_at_once: bool = False
+        self.has_faults: bool = False  # outside the quiet phases
         self.rolling: bool = False
         self.release: Release = Release("0")  # that new nodes get
+        self.previous_release: Release = self.release
         self.is_deploying: bool = False
         self.removed_running: set[int] = set()  # nodes that were removed but still run
         self.held_back: SimulatedNode | None = None  # a node that must not be started yet
@@ -104,8 +113,8 @@ class Cluster:
             self.world, config, state_machine=lambda: self.state_machine_factories[self.versions[node_id]]()
         )
         node.release = self.release
-        if self._upgrades_release and not self.versions[node_id]:
-            node.cluster_version = CLUSTER_VERSION - 1
+        if not self.versions[node_id]:
+            node.cluster_version = self._first_version
         if self.plan.seed % 4 == 3 and self.plan.slow is None:
             node.max_query_bytes = 0  # every result counts as large, so queries wait for their clients to read
         return node
@@ -215,10 +224,14 @@ class Cluster:
         elif replica.availability.failure is not None:
             cause = replica.availability.failure.cause
             is_unchecked = cause is FailureCause.REPLAY and replica.availability.unconfirmed is not None
+            if replica.availability.standby is not None and not replica.integrity.replay.is_alone:
+                is_unchecked = False  # it runs no commands of other programs
             if node.has_other_effect or is_unchecked:
                 return  # the deploy goes back, or a new member gets a snapshot
             if cause in (FailureCause.DIVERGENCE, FailureCause.REPLAY):
                 raise Violation("healthy replicas agree", replica.availability.failure.reason, node=node.id)
+            if "rollout" in self.plan.profile.rates and "out of memory" not in self.plan.profile.rates:
+                raise Violation("no needless halt", replica.availability.failure.reason, node=node.id)
             node.kill()
         elif node.id in self.at_risk and node.bit_flip_rng is None and self._is_repaired(node):
             self.at_risk.discard(node.id)
@@ -230,7 +243,7 @@ class Cluster:
 
     def end_faults(self) -> None:
         """End all faults: correct the clocks, repair and empty the disks, and start nodes that are down at once."""
-        self.restarts_at_once = True
+        self.restarts_at_once, self.has_faults = True, False
         for node in list(self.nodes.values()):
             faults = node.vfs.faults
             faults.capacity = faults.before = faults.before_read = None
@@ -301,11 +314,11 @@ class Cluster:
             self.on_stop(node)
         return node
 
-    def add_member(self, node: SimulatedNode) -> OperatorTask:
+    def add_member(self, node: SimulatedNode, *, promotes: bool = True) -> OperatorTask:
         """Add a new node to the cluster, first as a learner, then as a voter once it has caught up."""
         add = MemberChange(operation=MemberOperation.ADD_LEARNER, node_id=node.id, address=node.address)
         joined = yield from self.change(add, done=lambda: node.id in self.members())
-        if joined:
+        if joined and promotes:
             promote = MemberChange(operation=MemberOperation.PROMOTE, node_id=node.id)
             yield from self.change(promote, done=lambda: node.id in self.voters())
 

@@ -6,6 +6,7 @@ running node.
 """
 
 from collections.abc import Callable
+from functools import partial
 
 from octopii.sim.checks.backups import request_backup
 from octopii.sim.checks.invariants import read_entries
@@ -24,6 +25,7 @@ from octopii.sim.nemesis.network_faults import (
 )
 from octopii.sim.nemesis.plan import KIB, Fault
 from octopii.sim.nemesis.rebuilding import complete_nodes, create_backup, lose_other_disks, rebuild
+from octopii.sim.nemesis.rollouts import replace_all, rollback, rollout
 from octopii.sim.nemesis.scaling import SCALING_KINDS
 from octopii.sim.world.disk import arm_fault, flip_random_bit, used_bytes
 from octopii.sim.world.node import SimulatedNode
@@ -31,6 +33,9 @@ from octopii.wire import requests
 
 ISOLATED_SECONDS = 2.0
 """Seconds that a slow leader is isolated: several election timeouts of the others."""
+
+SWITCH_WAIT_SECONDS = 4.0
+"""Seconds that a fault waits for a hold: about as long as a rollout takes."""
 
 MAX_DRIFT = 0.9
 """Maximum clock drift. A clock runs at least at a tenth of its speed, or its node would hardly make progress."""
@@ -452,11 +457,11 @@ def may_remove(cluster: Cluster, member: int) -> bool:
 # --- operator actions -------------------------------------------------------------------------------------------
 
 
-def add_member(cluster: Cluster, fault: Fault) -> EndFault:
-    """Add a node to the cluster."""
+def add_member(cluster: Cluster, fault: Fault, *, promotes: bool = True) -> EndFault:
+    """Add a node to the cluster, as a voter or as a learner."""
     if len(cluster.nodes) >= MAX_NODES or len(cluster.voters()) >= MAX_VOTERS or not cluster.voters():
         return SKIPPED
-    cluster.run_task(cluster.add_member(cluster.add_node()))
+    cluster.run_task(cluster.add_member(cluster.add_node(), promotes=promotes))
     return no_end
 
 
@@ -567,6 +572,26 @@ def rolling_upgrade(cluster: Cluster, fault: Fault) -> EndFault:
     return no_end
 
 
+def fault_in_switch(cluster: Cluster, fault: Fault) -> EndFault:
+    """Another fault follows the next hold or switch, which is too short for faults at random times."""
+    world, rng = cluster.world, fault_rng(cluster, fault)
+    other = rng.choice((crash, crash_leader, crash_all, kill, restart, transfer, links.isolate_leader, rollback))
+    deadline = world.now + SWITCH_WAIT_SECONDS
+
+    def strike() -> None:
+        if cluster.has_faults and (end := other(cluster, fault)) is not SKIPPED:
+            world.at(fault.lasts, end)
+
+    def look() -> None:
+        if any(node.replica.deploy.standby.standing.active.held_at for node in cluster.running):
+            world.at(0.2 * fault.amount**4, strike)
+        elif world.now < deadline:
+            world.at(0.002, look)
+
+    look()
+    return no_end
+
+
 KINDS: dict[str, Callable[[Cluster, Fault], EndFault]] = {
     "cut link": links.cut_link,
     "one-way cut": links.cut_one_way,
@@ -610,6 +635,7 @@ KINDS: dict[str, Callable[[Cluster, Fault], EndFault]] = {
     "cluster recreated": recreate_cluster,
     "two disks lost": lose_two_disks,
     "member added": add_member,
+    "learner added": partial(add_member, promotes=False),
     "member removed": remove_member,
     "member left running": remove_running_member,
     "member replaced": replace_member,
@@ -623,6 +649,10 @@ KINDS: dict[str, Callable[[Cluster, Fault], EndFault]] = {
     "rolling upgrade": rolling_upgrade,
     "harmless deploy": harmless_deploy,
     "harmful deploy": harmful_deploy,
+    "rollout": rollout,
+    "rollback": rollback,
+    "fault in a switch": fault_in_switch,
+    "all replaced": replace_all,
     **SCALING_KINDS,
 }
 """The functions by the names that profiles use."""

@@ -91,7 +91,7 @@ def create_plan(
     name = resolve_profile(profile_name, seed)
     profile = PROFILES[name]
     rng = random.Random(f"plan {seed} {SEED_NAMES.get(name, name)}")
-    drawn_members = rng.choice((1, 3, 3, 3, 3, 3, 5, 5, 7))
+    drawn_members = rng.choice(profile.sizes)
     rounds = tuple(rng.uniform(*ROUND_SECONDS) for _ in range(rng.choice((1, 1, 1, 2))))
     plan = Plan(
         seed=seed,
@@ -105,7 +105,7 @@ def create_plan(
         reorder=rng.choice((0.0, 0.3, 1.0)) * profile.reorder,
         breaks=rng.choice((0.0, 0.3, 1.0)) * profile.breaks,
         delay=0.0005 + rng.choice((0.1, 0.3, 1.0)) * profile.delay,
-        settings=_settings(rng) | profile.settings,
+        settings=_settings(rng) | {"rolling_deploys": seed % 3 == 2} | profile.settings,
         faults=_faults(rng, profile, rounds),
         slow=draw_conditions(random.Random(f"slow {seed} {name}"), profile),
     )

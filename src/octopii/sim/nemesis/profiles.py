@@ -58,6 +58,8 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
 
     summary: str
     rates: dict[str, float] = {}
+    sizes: tuple[int, ...] = (1, 3, 3, 3, 3, 3, 5, 5, 7)
+    """The numbers of first members that a run chooses from."""
     loss: float = 0.0
     """Maximum share of Raft messages that are lost."""
     duplicate: float = 0.0
@@ -80,6 +82,8 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
     """Whether no fault of this profile is a reason for an election."""
     local_clients: bool = False
     """Whether each node has an additional client that knows only this node, like a program on the same host."""
+    stale_share: float = 0.0
+    """Share of the queries that are stale reads."""
     has_member_list: bool = False
     """Whether all nodes are started with one member list, and get their ids from the cluster."""
     has_bursts: bool = False
@@ -212,6 +216,23 @@ PROFILES: dict[str, Profile] = {
         | {"crash at an operation": 6.0, "cut link": 4.0, "slow apply": 6.0, "member added": 3.0, "snapshot": 3.0},
         loss=0.02,
         restart_delay=(0.05, 1.0),
+        settings={"rolling_deploys": False},
+    ),
+    "rollouts": Profile(
+        summary="rolling deploys without a pause, aborted or taken back, while nodes, links and members change",
+        rates={"rollout": 16.0, "rollback": 8.0, "all replaced": 8.0, "crash": 4.0, "kill": 4.0, "crash of all": 2.0}
+        | {"crash at an operation": 6.0, "crash at a message": 4.0, "restart": 3.0, "pause": 2.0}
+        | {"fault in a switch": 15.0}
+        | {"cut link": 4.0, "isolated node": 4.0, "isolated leader": 4.0, "split": 2.0, "slow link": 3.0}
+        | {"slow apply": 4.0, "slow disk": 4.0, "snapshot": 3.0, "snapshot sent": 2.0, "leader transfer": 4.0}
+        | {"learner added": 4.0, "member added": 2.0, "member removed": 3.0, "member left running": 1.0},
+        sizes=(1, 2, 3, 3, 3, 4, 5),
+        loss=0.03,
+        breaks=0.001,
+        restart_delay=(0.02, 0.8),
+        local_clients=True,
+        stale_share=0.4,
+        settings={"rolling_deploys": True},
     ),
     "high latency": Profile(
         summary="round-trip times of up to one second between nodes, and leaders that crash",

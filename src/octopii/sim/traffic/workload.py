@@ -74,6 +74,7 @@ class WorkloadClient:
         pause: float,
         rng: random.Random,
         timeouts: Sequence[float] = TIMEOUTS,
+        stale_share: float = 0.0,
     ) -> None:
         self.number = number
         self.client = client
@@ -83,6 +84,7 @@ class WorkloadClient:
         self._workload = workload
         self._pause = pause
         self._timeouts = timeouts
+        self._stale_share = stale_share
         self._rng = rng
         self._query_share = rng.choice((workload.query_share, workload.query_share, 0.95))  # some clients mostly query
         self._open = 0
@@ -127,6 +129,8 @@ class WorkloadClient:
             if query is not None:
                 query = self._encode("query", query)
                 consistency = Consistency.LEASE if rng.random() < 0.4 else Consistency.LINEARIZABLE
+                if self._stale_share and rng.random() < self._stale_share:
+                    consistency = Consistency.STALE
                 self.query(query, consistency, timeout=timeout)
                 return
         self.propose(timeout=timeout)
@@ -187,6 +191,8 @@ class WorkloadClient:
 
     def _on_end(self, call: ClientCall) -> None:
         self._open -= 1
+        if call.consistency is Consistency.STALE:
+            return  # it has no place in a linearizable history; `Checker` has compared the state that it shows
         is_query = call.consistency is not None
         requests = [Query(command) if is_query else command for command in call.commands]
         if call.error is None:

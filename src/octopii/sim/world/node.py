@@ -37,6 +37,7 @@ from octopii.store.built_in import BuiltInState
 from octopii.version import CLUSTER_VERSION
 from octopii.walrus.sync_ticket import SyncTicket
 from octopii.wire.handshake import ConnectionKind, Hello
+from octopii.wire.peer_messages import RelayedReply
 from octopii.wire.peers import NodeMessage
 from octopii.wire.requests import LeaderHint, Reply, Request, decode_reply, decode_request, encode_reply, encode_request
 
@@ -79,6 +80,7 @@ class ApplyThread:
             self._busy = False
             self._next()
             return
+        node.world.observer.on_job(node, work)
         result: WorkResult = node.applier.run(work)
         node.world.observer.on_job_done(node, work, result)
         if isinstance(result, CapturedSnapshot) and result.source.is_frozen:
@@ -163,7 +165,17 @@ class ObservedReplica(Replica):
         world.trace.note(world.now, node.id, "step", node.vfs.operations.to_bytes(8, "little"), quiet=True)
         if not actions.more:  # before that, the log lags behind the state of the Raft core
             world.observer.on_step(node)
+        relayed = [each.reply for sent in actions.messages.values() for each in sent if type(each) is RelayedReply]
+        for reply in (*relayed, *(reply for _, reply in actions.replies)):
+            if reply is not node.passed_on and not node.is_disconnected:
+                world.observer.on_reply(node, reply)
         return actions
+
+    def receive(self, peer: int, message: NodeMessage) -> None:
+        """Do what a replica does, and remember a reply that another node has made."""
+        if isinstance(message, RelayedReply):
+            self.simulated.passed_on = message.reply
+        super().receive(peer, message)
 
 
 @types.coroutine
@@ -188,12 +200,18 @@ SEGMENT_BLOCKS = 64
 class Release(msgspec.Struct, frozen=True):
     """The user's code on a node. `code` stands for its hash, so that no run depends on the text of a module.
 
-    It applies the commands up to entry `differs_until` with another effect than the code that acknowledged them.
+    It applies the commands up to entry `differs_until` with another effect than the code that acknowledged them. The
+    same goes for the commands that the log assigns to another program, unless `is_same_behavior`.
     """
 
     code: str = ""
     differs_until: int = 0
     runtime: tuple[str, ...] = ()
+
+
+def is_same_behavior(code: str, other: str) -> bool:
+    """Whether commands have the same effect in two releases: their codes differ only after an "f"."""
+    return code.partition("f")[0] == other.partition("f")[0]
 
 
 class SimulatedNode:
@@ -221,6 +239,7 @@ class SimulatedNode:
         self.fails_apply = False  # the next command raises MemoryError
         self.bit_flip_rng: random.Random | None = None  # chooses the bit that flips after a graceful shutdown
         self.stopped: bool = False  # by a graceful shutdown
+        self.is_disconnected: bool = False  # during a graceful shutdown
         self.survives: Survives | None = None  # what a crash keeps; None means a random choice
         self.broken: BaseException | None = None  # the error that ended the process
         self.start_error: Exception | None = None  # the error of the last failed start
@@ -242,6 +261,7 @@ class SimulatedNode:
         self.cluster_version: int = CLUSTER_VERSION  # the newest that its release supports, from its next start on
         self.release: Release = Release()  # from its next start on
         self.has_other_effect: bool = False  # whether its code has applied a command in another way than the cluster
+        self.passed_on: Reply | None = None  # the last reply that it has got for a client as a standby
         world.nodes[self.id] = self
 
     @property
@@ -281,7 +301,7 @@ class SimulatedNode:
         assert not self.up
         world = self.world
         self._forget()
-        self.stopped = self.has_other_effect = False
+        self.stopped = self.has_other_effect = self.is_disconnected = False
         self.broken = self.start_error = None
         state_machine = self.state_machine_factory()
         self.applier = Applier(
@@ -370,7 +390,16 @@ class SimulatedNode:
         assert self.up
         self.world.trace.note(self.world.now, self.id, "begins a graceful shutdown")
         self._stop_deadline = self.world.now + STOP_TIMEOUT * self.config.election_timeout
-        self._continue_stop(self.driver.stop(until=self._until, disconnect=_at_once, finish_work=_at_once))
+        self._continue_stop(self.driver.stop(until=self._until, disconnect=self._disconnect, finish_work=_at_once))
+
+    async def _disconnect(self) -> None:
+        """End ticks, messages and calls: with `rolling_deploys`, the last checkpoint promises that no answer follows.
+
+        Other nodes go on until their last sync, which tests more of a stop.
+        """
+        self.is_disconnected = bool(self.config.rolling_deploys)
+        if self.is_disconnected:
+            self._close_clients()
 
     async def _until(self, condition: Callable[[], bool]) -> None:
         self.enter(_nothing)
@@ -462,6 +491,8 @@ class SimulatedNode:
             self._tick()
 
     def _tick(self) -> None:
+        if self.is_disconnected:
+            return
         self._tick_later()
         self.enter(lambda: self.replica.tick(self.now, self.wall))
         self.keep_connections()
@@ -490,7 +521,8 @@ class SimulatedNode:
 
     def receive(self, peer: int, message: NodeMessage) -> None:
         """Handle a message from another node."""
-        self.enter(lambda: self.replica.receive(peer, message))
+        if not self.is_disconnected:
+            self.enter(lambda: self.replica.receive(peer, message))
 
     def enter(self, action: Callable[[], None]) -> None:
         """Run `action`, which gives the replica some input, and then a turn."""
@@ -556,6 +588,8 @@ class SimulatedNode:
             self.later(0.0, lambda: self.enter(lambda: self.replica.on_client_disconnected(origin)))
 
     def _send(self, peer: int, messages: list[NodeMessage]) -> None:
+        if self.is_disconnected:
+            return
         self.world.observer.on_send(self, peer, messages)
         left = self.crash_after_messages
         self.crash_after_messages = max(0, left - len(messages))
@@ -602,6 +636,8 @@ class SimulatedNode:
 
     def take_request(self, origin: object, request: Request) -> None:
         """Handle a request from a client."""
+        if self.is_disconnected:
+            return
         data = encode_request(request)
         self.world.trace.note(self.world.now, self.id, "request", data)
         decoded = decode_request(data)
@@ -641,6 +677,12 @@ class Observer:
 
     def on_send(self, node: SimulatedNode, peer: int, outputs: list[NodeMessage]) -> None:
         """Called when a node sends messages, which may get lost."""
+
+    def on_reply(self, node: SimulatedNode, reply: Reply) -> None:
+        """Called when a node replies to a client itself, directly or through a standby."""
+
+    def on_job(self, node: SimulatedNode, job: Work) -> None:
+        """Called before the apply thread runs the work item `job`."""
 
     def on_job_done(self, node: SimulatedNode, job: Work, result: WorkResult) -> None:
         """Called when the apply thread has finished the work item `job`, before the replica gets the result."""

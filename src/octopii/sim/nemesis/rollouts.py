@@ -1,0 +1,128 @@
+"""Deploys with `rolling_deploys`: no pause, whatever the edit does.
+
+A fault only chooses the program that all nodes shall run. One operator works towards the latest choice, so a second
+fault aborts a rollout, or brings in a third program. The operator restarts one node at a time and waits until it is
+ready, but sometimes kills it or does not wait. When the cluster says that it waits, the operator does what it says.
+"""
+
+import random
+
+import msgspec
+
+from octopii.sim.checks.invariants import Checker
+from octopii.sim.nemesis.cluster import Cluster, OperatorTask
+from octopii.sim.nemesis.network_faults import SKIPPED, EndFault, fault_rng, no_end
+from octopii.sim.nemesis.plan import Fault
+from octopii.sim.world.node import Release, SimulatedNode, is_same_behavior
+
+POLL_SECONDS = 0.05
+PATIENCE_SECONDS = (0.0, 0.5, 4.0, 4.0, 4.0)
+"""How long the operator waits for a node to become ready. With a third program, or two voters, it may never be."""
+
+KILL_SHARE = 0.25
+HARMLESS_SHARE = 0.2
+"""Share of the runs in which no edit changes what commands do. Only in these may the operator accept a replay."""
+
+STOP_SPREAD_SECONDS = 0.3
+"""Time within which all nodes are stopped. The last ones still get commands, which nobody answers."""
+
+
+def rollout(cluster: Cluster, fault: Fault) -> EndFault:
+    """Deploy a new program."""
+    return _aim_at(cluster, fault, _new_release(cluster, fault))
+
+
+def rollback(cluster: Cluster, fault: Fault) -> EndFault:
+    """Deploy the previous program, which aborts a rollout in progress."""
+    return _aim_at(cluster, fault, cluster.previous_release)
+
+
+def replace_all(cluster: Cluster, fault: Fault) -> EndFault:
+    """Stop all nodes cleanly at about the same time, and start them with a new program."""
+    release, rng = _new_release(cluster, fault), fault_rng(cluster, fault)
+    if _aim_at(cluster, fault, release) is SKIPPED:
+        return SKIPPED
+    for node in cluster.nodes.values():
+        node.release = release
+        delay = STOP_SPREAD_SECONDS * (fault.amount if node is cluster.leader else rng.random() ** 2)
+        node.later(delay, lambda node=node: node.stop() if node in cluster.running else None)  # type: ignore[misc]
+    return no_end
+
+
+def _new_release(cluster: Cluster, fault: Fault) -> Release:
+    is_harmless = random.Random(f"edits {cluster.plan.seed}").random() < HARMLESS_SHARE
+    return Release(f"0f{fault.number}" if is_harmless else f"{fault.number + 1}")
+
+
+def _programs(cluster: Cluster) -> list[str]:
+    """Return the programs that have been active, the present one last."""
+    checker = cluster.world.observer
+    assert isinstance(checker, Checker)
+    return [name for _, name in checker.reference.programs.named]
+
+
+def _aim_at(cluster: Cluster, fault: Fault, release: Release) -> EndFault:
+    if not _programs(cluster) or release == cluster.release:
+        return SKIPPED
+    cluster.previous_release, cluster.release = cluster.release, release
+    if not cluster.is_deploying:
+        cluster.is_deploying = True
+        cluster.run_task(_operate(cluster, fault_rng(cluster, fault)))
+    return no_end
+
+
+def _operate(cluster: Cluster, rng: random.Random) -> OperatorTask:
+    while not is_deployed(cluster):
+        yield POLL_SECONDS
+        outdated = [node for node in cluster.nodes.values() if node.release != cluster.release]
+        if waiting := next((node for node in cluster.running if _asks_for_help(node)), None):
+            yield from _help(cluster, waiting, rng)
+        elif outdated:
+            kills, patience = rng.random() < KILL_SHARE, rng.choice(PATIENCE_SECONDS)
+            yield from _restart(cluster, rng.choice(outdated), cluster.release, kills=kills, patience=patience)
+    cluster.is_deploying = False
+
+
+def is_deployed(cluster: Cluster) -> bool:
+    """Whether the chosen program is active, and all members answer with it."""
+    code, members = cluster.release.code, cluster.member_nodes()
+    if not members or _programs(cluster)[-1] != code or any(n.release.code != code for n in cluster.nodes.values()):
+        return False
+    return all(_is_ready(node) and node.replica.directory.program.code == code for node in members) and not any(
+        node.replica.availability.refusal or node.replica.deploy.standby.standing.active.held_at for node in members
+    )
+
+
+def _is_ready(node: SimulatedNode) -> bool:
+    return node.up and not node.replica.status.readiness.missing()
+
+
+def _asks_for_help(node: SimulatedNode) -> bool:
+    """Whether the node has halted after a replay, or says that no voter has the state."""
+    availability = node.replica.availability
+    return (availability.standby is not None and bool(node.replica.deploy.switch.problem)) or (
+        availability.failure is not None and availability.unconfirmed is not None
+    )
+
+
+def _help(cluster: Cluster, waiting: SimulatedNode, rng: random.Random) -> OperatorTask:
+    """Start the node that has halted, or else any voter, with the active program, or let it vouch for a replay."""
+    programs, node = _programs(cluster), waiting
+    if waiting.replica.availability.failure is None:
+        voters = waiting.replica.raft.conf_state.voters
+        node = rng.choice([each for each in cluster.nodes.values() if each.id in voters])
+    accepts = rng.random() < 0.5 and all(is_same_behavior(each, cluster.release.code) for each in programs)
+    node.config = msgspec.structs.replace(node.config, accept_replay=accepts)
+    release = cluster.release if accepts else Release(programs[-1])
+    yield from _restart(cluster, node, release, kills=False, patience=max(PATIENCE_SECONDS))
+    node.config = msgspec.structs.replace(node.config, accept_replay=False)
+
+
+def _restart(cluster: Cluster, node: SimulatedNode, release: Release, *, kills: bool, patience: float) -> OperatorTask:
+    node.release, incarnation, deadline = release, node.incarnation, cluster.world.now + patience
+    if node.up and (kills or node.paused):
+        node.kill()
+    elif node.up and not node.replica.availability.is_stopping:
+        node.stop()
+    while cluster.world.now < deadline and not (node.incarnation != incarnation and _is_ready(node)):
+        yield POLL_SECONDS

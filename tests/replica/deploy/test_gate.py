@@ -1,0 +1,54 @@
+"""Which commands run, and which state crosses a switch."""
+
+import pytest
+
+from octopii.replica.apply.gate import ActiveProgram, LocalProgram, ProgramGate
+from octopii.wire.entries import SetHold, SwitchProgram
+
+HELD = ActiveProgram("a", 5, 30, "b")
+HASHES = {"orders": 1}
+
+
+def restored(program, active):
+    """Return the gate of a node that has loaded a snapshot at entry 10."""
+    gate = ProgramGate(lambda: HASHES)
+    gate.local = LocalProgram(program, 1)
+    gate.on_restored(active, 10, has_commands=False)
+    return gate
+
+
+def test_no_command_runs_during_a_hold():
+    """Not even those of the active program, until the hold ends."""
+    gate = restored("a", HELD)
+    assert not gate.is_open
+    assert not gate.admits(31)
+    gate.apply(SetHold(5, 30, ""), 32, 7)
+    assert gate.is_open
+
+
+@pytest.mark.parametrize(
+    "item",
+    [
+        SetHold(5, 0, "c"),
+        SetHold(4, 30, ""),
+        SwitchProgram(5, 20, 7, "b", 20),
+        SwitchProgram(4, 30, 7, "b", 30),
+        SwitchProgram(5, 30, 6, "b", 30),
+    ],
+)
+def test_an_item_from_another_situation_has_no_effect(item):
+    """The program, the hold or the term has changed since the item was decided."""
+    gate = restored("a", HELD)
+    gate.apply(item, 40, 7)
+    assert (gate.standing.active, gate.standing.has_state) == (HELD, True)
+
+
+@pytest.mark.parametrize(
+    ("missed", "hashes", "crosses"), [(21, HASHES, True), (20, HASHES, False), (21, {"orders": 2}, False)]
+)
+def test_only_the_agreed_state_at_the_base_crosses_a_switch(missed, hashes, crosses):
+    """It has missed no command up to the base, and has the hashes of the majority."""
+    gate = restored("b", ActiveProgram("a", 5))
+    assert not gate.admits(missed)
+    gate.apply(SwitchProgram(5, 0, 7, "b", 20, hashes), 40, 7)
+    assert (gate.standing.active.name, gate.standing.has_state) == ("b", crosses)
