@@ -280,7 +280,7 @@ class Checker(Observer):
             view.applied = result.index
             view.results_digest = node.applier.state.results_digest
             self._check_membership(node, result.index, result.conf_state)
-            if result.index == self.reference.index and not self.reference.programs.switches:
+            if result.index == self.reference.index and result.standing.has_state and result.failure is None:
                 self.compare_with_reference(node)
         elif isinstance(result, QueryResult):
             assert isinstance(job, QueryWork)

@@ -220,7 +220,7 @@ PROFILES: dict[str, Profile] = {
     ),
     "rollouts": Profile(
         summary="rolling deploys without a pause, aborted or taken back, while nodes, links and members change",
-        rates={"rollout": 16.0, "rollback": 8.0, "all replaced": 8.0, "crash": 4.0, "kill": 4.0, "crash of all": 2.0}
+        rates={"rollout": 16.0, "rollback": 8.0, "all replaced": 6.0, "crash": 4.0, "kill": 4.0, "crash of all": 2.0}
         | {"crash at an operation": 6.0, "crash at a message": 4.0, "restart": 3.0, "pause": 2.0}
         | {"fault in a switch": 15.0}
         | {"cut link": 4.0, "isolated node": 4.0, "isolated leader": 4.0, "split": 2.0, "slow link": 3.0}

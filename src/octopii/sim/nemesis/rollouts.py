@@ -6,6 +6,7 @@ ready, but sometimes kills it or does not wait. When the cluster says that it wa
 """
 
 import random
+from functools import partial
 
 import msgspec
 
@@ -40,13 +41,18 @@ def rollback(cluster: Cluster, fault: Fault) -> EndFault:
 def replace_all(cluster: Cluster, fault: Fault) -> EndFault:
     """Stop all nodes cleanly at about the same time, and start them with a new program."""
     release, rng = _new_release(cluster, fault), fault_rng(cluster, fault)
-    if _aim_at(cluster, fault, release) is SKIPPED:
+    if _aim_at(cluster, fault, release, delay=STOP_SPREAD_SECONDS) is SKIPPED:
         return SKIPPED
     for node in cluster.nodes.values():
         node.release = release
         delay = STOP_SPREAD_SECONDS * (fault.amount if node is cluster.leader else rng.random() ** 2)
-        node.later(delay, lambda node=node: node.stop() if node in cluster.running else None)  # type: ignore[misc]
+        node.later(delay, partial(_stop, node))
     return no_end
+
+
+def _stop(node: SimulatedNode) -> None:
+    if node.up and not node.replica.availability.is_stopping:
+        node.stop()
 
 
 def _new_release(cluster: Cluster, fault: Fault) -> Release:
@@ -61,20 +67,21 @@ def _programs(cluster: Cluster) -> list[str]:
     return [name for _, name in checker.reference.programs.named]
 
 
-def _aim_at(cluster: Cluster, fault: Fault, release: Release) -> EndFault:
+def _aim_at(cluster: Cluster, fault: Fault, release: Release, *, delay: float = 0.0) -> EndFault:
     if not _programs(cluster) or release == cluster.release:
         return SKIPPED
     cluster.previous_release, cluster.release = cluster.release, release
     if not cluster.is_deploying:
         cluster.is_deploying = True
-        cluster.run_task(_operate(cluster, fault_rng(cluster, fault)))
+        cluster.run_task(_operate(cluster, fault_rng(cluster, fault), delay))
     return no_end
 
 
-def _operate(cluster: Cluster, rng: random.Random) -> OperatorTask:
+def _operate(cluster: Cluster, rng: random.Random, delay: float) -> OperatorTask:
+    yield delay
     while not is_deployed(cluster):
         yield POLL_SECONDS
-        outdated = [node for node in cluster.nodes.values() if node.release != cluster.release]
+        outdated = [node for node in cluster.nodes.values() if _is_outdated(node, cluster.release)]
         if waiting := next((node for node in cluster.running if _asks_for_help(node)), None):
             yield from _help(cluster, waiting, rng)
         elif outdated:
@@ -85,12 +92,18 @@ def _operate(cluster: Cluster, rng: random.Random) -> OperatorTask:
 
 def is_deployed(cluster: Cluster) -> bool:
     """Whether the chosen program is active, and all members answer with it."""
-    code, members = cluster.release.code, cluster.member_nodes()
-    if not members or _programs(cluster)[-1] != code or any(n.release.code != code for n in cluster.nodes.values()):
+    release, members = cluster.release, cluster.member_nodes()
+    if _programs(cluster)[-1] != release.code or any(_is_outdated(node, release) for node in cluster.nodes.values()):
         return False
-    return all(_is_ready(node) and node.replica.directory.program.code == code for node in members) and not any(
-        node.replica.availability.refusal or node.replica.deploy.standby.standing.active.held_at for node in members
-    )
+    return bool(members) and all(_is_ready(node) and _takes_commands(node) for node in members)
+
+
+def _is_outdated(node: SimulatedNode, release: Release) -> bool:
+    return node.release != release or (node.up and node.replica.directory.program.code != release.code)
+
+
+def _takes_commands(node: SimulatedNode) -> bool:
+    return node.replica.availability.refusal is None and not node.replica.calls.proposals.held_for
 
 
 def _is_ready(node: SimulatedNode) -> bool:
@@ -122,7 +135,6 @@ def _restart(cluster: Cluster, node: SimulatedNode, release: Release, *, kills: 
     node.release, incarnation, deadline = release, node.incarnation, cluster.world.now + patience
     if node.up and (kills or node.paused):
         node.kill()
-    elif node.up and not node.replica.availability.is_stopping:
-        node.stop()
+    _stop(node)
     while cluster.world.now < deadline and not (node.incarnation != incarnation and _is_ready(node)):
         yield POLL_SECONDS
