@@ -31,7 +31,9 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     may_release: bool = True
     """False while the state that the active program has inherited is in no snapshot."""
     is_late: bool = False
-    """Whether the leader has waited long enough for absent members, or for standbys to load the state."""
+    """Whether the standbys have had enough time to load the state."""
+    awaits_absent: bool = True
+    """False once the leader has waited long enough for absent members."""
 
 
 class HandOver(msgspec.Struct, frozen=True):
@@ -77,12 +79,7 @@ def _decide_as_active(facts: Facts) -> Decision:
         program = ""
     if program != active.held_for:
         return SetHold(active.since, active.held_at, program) if facts.may_release else None
-    if not program:
-        return None
-    decision = _switch(facts, program, base=active.held_at)
-    if decision is None and facts.is_late:
-        return GiveUp(program, "its members have not loaded the state in time")
-    return decision
+    return _switch(facts, program, base=active.held_at) if program else None
 
 
 def _decide_as_standby(facts: Facts) -> Decision:
@@ -100,7 +97,7 @@ def _decide_as_standby(facts: Facts) -> Decision:
         return _switch(facts, program, base=base)  # the others fetch the leader's snapshot
     if sources:
         return HandOver(frozenset(sources))
-    if not facts.is_late and not facts.reports.keys() >= facts.members:
+    if facts.awaits_absent and not facts.reports.keys() >= facts.members:
         return None
     if own.vouches:
         return SwitchProgram(active.since, active.held_at, facts.term, own.program, facts.applied, source=facts.leader)
@@ -132,7 +129,7 @@ def _switch(facts: Facts, program: str, *, base: int) -> SwitchProgram | GiveUp 
         if 2 * sum(other.hashes == each.hashes for other in prepared) > len(facts.voters):
             return SwitchProgram(facts.active.since, facts.active.held_at, facts.term, program, base, each.hashes)
     if len(prepared) < sum(each.program == program for member, each in facts.reports.items() if member in facts.voters):
-        return None
+        return GiveUp(program, "its members have not loaded the state in time") if facts.is_late else None
     fields = ", ".join(map(repr, _differing_fields(each.hashes for each in prepared)[:MAX_NAMED_FIELDS]))
     return GiveUp(
         program,

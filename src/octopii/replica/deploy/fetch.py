@@ -24,8 +24,8 @@ class SnapshotFetcher:
         self._was_stopped = saved is not None and saved.is_final
         self._is_recent = False  # whether a snapshot from the leader was loaded
         self._needed = 0  # the lowest index of a snapshot that has to be loaded; 0 if none has
-        self._lowest = 0  # too many entries follow any snapshot before this index
-        self._wanted = 0  # the same for one that has to be received
+        self._lowest = 0  # any snapshot before this index has been loaded, or too many entries follow it
+        self._wanted = 0  # the lowest index of one that has to be received; 0 if none has
         self._next_request = self._loading_since = core.node.clock.now
         self.has_loaded: bool = False
         """Whether this program has loaded a recent snapshot, and the node has caught up with the log."""
@@ -43,7 +43,7 @@ class SnapshotFetcher:
     def on_restored(self, manifest: SnapshotManifest) -> None:
         """A snapshot has replaced the state."""
         self._is_recent = self._is_recent or manifest is not self._own
-        self._needed = 0
+        self._needed, self._lowest = 0, manifest.index + 1
         if self._loading_since:
             self.load_seconds = max(self.load_seconds, self._node.clock.now - self._loading_since)
             self._loading_since = 0.0

@@ -71,8 +71,7 @@ class SwitchCoordinator:
     def _facts(self, reports: Mapping[int, DeployStatus]) -> Facts:
         node, standby, directory = self._node, self._standby, self._node.directory
         patience = HOLD_SECONDS + HOLD_LOADS * max(each.load_ms for each in reports.values()) / 1e3
-        if standby.is_on:
-            patience = PATIENCE_ELECTIONS * node.config.election_timeout
+        waited = node.clock.running_since(self._waits_since)
         newest, membership = directory.snapshots.newest, directory.membership.newest
         is_saved = not self._vouched_at or (newest is not None and newest.index > self._vouched_at)
         if not is_saved and self._snapshots.snapshotter.can_begin and not self._snapshots.snapshotter.failure_reason:
@@ -89,7 +88,8 @@ class SwitchCoordinator:
             members_changed_at=membership.index if membership is not None else 0,
             may_hold=not self._failed,
             may_release=is_saved or bool(self._snapshots.snapshotter.failure_reason),
-            is_late=node.clock.running_since(self._waits_since) > patience,
+            is_late=waited > patience,
+            awaits_absent=waited <= PATIENCE_ELECTIONS * node.config.election_timeout,
         )
 
     def _carry_out(self, decision: Decision, reports: Mapping[int, DeployStatus]) -> None:

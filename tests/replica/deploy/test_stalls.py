@@ -1,0 +1,45 @@
+"""A deploy goes on where it can, and says so where it cannot."""
+
+from octopii.machines import IncrementalStateMachine, KvStateMachine
+from octopii.replica.deploy.switch import HOLD_SECONDS
+from octopii.version import CLUSTER_VERSION
+from tests.replica.deploy.rollouts import active, order, start, started
+from tests.replica.deploys import outcome, result, running, take_snapshots, warnings
+
+
+def incremental():
+    return IncrementalStateMachine(KvStateMachine)
+
+
+def test_a_standby_does_not_load_the_same_snapshot_again():
+    """Its own has commands in place of their effect, so only that of the other standby helps."""
+    cluster = running(incremental, incremental, cluster_version=CLUSTER_VERSION, code="a", rolling_deploys=True)
+    cluster.world.run(2.0)
+    for command in (b"SET a x", b"SET a y"):
+        result(cluster, command)
+        take_snapshots(cluster)
+    result(cluster, b"SET a z")
+    cluster.nodes[2].stop_without_snapshot()
+    cluster.nodes[1].stop()
+    for node_id in cluster.nodes:
+        start(cluster, node_id, "b", incremental)
+    cluster.world.run(3.0)
+    assert (active(cluster), outcome(cluster, b"GET a", at=2).result) == ("b", [b"z"])
+
+
+def test_a_standby_that_leads_warns_if_the_others_do_not_get_its_state():
+    """No voter is active, so nothing else tells the operator what to do."""
+    cluster = started(2)
+    cluster.nodes[2].stop_without_snapshot()
+    cluster.nodes[1].stop()
+    for node_id in cluster.nodes:
+        start(cluster, node_id, "b")
+    fetcher = cluster.nodes[2].replica.deploy.fetcher
+    fetcher.step = lambda leader: None
+    cluster.world.run(HOLD_SECONDS / 2)
+    assert not warnings(cluster, "deploy")
+    cluster.world.run(HOLD_SECONDS / 2)
+    assert "in time" in warnings(cluster, "deploy")[0]
+    del fetcher.step
+    assert order(cluster, 1) == "b1"
+    assert not warnings(cluster, "deploy")
