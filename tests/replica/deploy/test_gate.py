@@ -52,3 +52,14 @@ def test_only_the_agreed_state_at_the_base_crosses_a_switch(missed, hashes, cros
     assert not gate.admits(missed)
     gate.apply(SwitchProgram(5, 0, 7, "b", 20, hashes), 40, 7)
     assert (gate.standing.active.name, gate.standing.has_state) == ("b", crosses)
+
+
+def test_a_reader_of_the_log_leaves_out_what_an_effective_switch_cancels():
+    """The base lies before the hold if the last active member stopped in between. A stale switch cancels nothing."""
+    gate = restored("a", ActiveProgram("a", 5))
+    items = [
+        (SetHold(5, 0, "b"), 30, 6),
+        (SwitchProgram(5, 0, 6, "b", 10), 31, 6),
+        (SwitchProgram(5, 30, 7, "b", 20), 40, 7),
+    ]
+    assert gate.find_cancelled(items) == [range(21, 40)]

@@ -7,7 +7,7 @@ again. A state that has missed nothing can cross a `SwitchProgram` entry, but on
 `octopii.replica.deploy` describes the whole procedure.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 import msgspec
@@ -86,6 +86,17 @@ class ProgramGate:
         """Outside a node: leave out the commands in these entries, which a later switch cancels."""
         self._cancelled = entries
         self._update(self.standing)
+
+    def find_cancelled(self, items: Iterable[tuple[object, int, int]]) -> list[range]:
+        """Return the entries that the next items cancel. Each item comes with the index and the term of its entry."""
+        ahead, cancelled = ProgramGate(dict), []
+        ahead.standing = self.standing
+        for item, index, term in items:
+            if isinstance(item, NameProgram | SetHold | SwitchProgram):
+                ahead.apply(item, index, term)
+                if isinstance(item, SwitchProgram) and ahead.standing.active.since == index:
+                    cancelled.append(range(item.base + 1, index))
+        return cancelled
 
     def _is_own(self, name: str) -> bool:
         return self.local is None or name in ("", self.local.name)

@@ -43,7 +43,6 @@ from octopii.replica.disk.storage import decode_entry_record
 from octopii.walrus.filesystem import FileSystem
 from octopii.walrus.inspect import ReadOnlyLog, TopicStats
 from octopii.walrus.salvage import read_intact
-from octopii.wire.entries import SwitchProgram
 
 T = TypeVar("T")
 
@@ -116,12 +115,8 @@ def load_directory(directory: str, applier: Applier, program: Program, *, vfs: F
 
 def leave_out_cancelled(applier: Applier, log: ReadOnlyLog, start: SnapshotManifest | None) -> None:
     """Tell an applier ahead which commands after a snapshot have no effect, because a switch has cancelled them."""
-    applier.state.gate.cancel([
-        range(item.base + 1, entry.index)
-        for entry in _decoded(entries_after(log, start))
-        for item in items_of(entry)
-        if type(item) is SwitchProgram and item.term == entry.term and not item.held_at
-    ])  # fmt: skip
+    gate, entries = applier.state.gate, _decoded(entries_after(log, start))
+    gate.cancel(gate.find_cancelled((item, each.index, each.term) for each in entries for item in items_of(each)))
 
 
 def newest_manifest(log: ReadOnlyLog) -> SnapshotManifest | None:
