@@ -3,7 +3,7 @@
 from octopii.machines import IncrementalStateMachine, KvStateMachine
 from octopii.replica.deploy.switch import HOLD_SECONDS
 from octopii.version import CLUSTER_VERSION
-from tests.replica.deploy.rollouts import active, order, start, started
+from tests.replica.deploy.rollouts import Shop, active, order, restart, start, started
 from tests.replica.deploys import outcome, result, running, take_snapshots, warnings
 
 
@@ -43,3 +43,14 @@ def test_a_standby_that_leads_warns_if_the_others_do_not_get_its_state():
     del fetcher.step
     assert order(cluster, 1) == "b1"
     assert not warnings(cluster, "deploy")
+
+
+def test_a_leader_ignores_a_comparison_from_before_the_program_was_named():
+    """Its snapshot contains that comparison if none has followed."""
+    cluster = running(Shop, cluster_version=CLUSTER_VERSION, code="a")
+    order(cluster, 50)
+    cluster.world.run(1.0)
+    assert restart(cluster, 1, "a", rolling_deploys=True, digest_interval=60.0)
+    assert active(cluster) == "a"
+    assert restart(cluster, 1, "a")
+    assert order(cluster, 1) == "a1"

@@ -96,6 +96,8 @@ class DivergenceDetector:
 
     def on_compared(self, comparison: Comparison) -> None:
         """This node has applied a comparison, or restored a snapshot that contains its last one."""
+        if comparison.index < self._first_index:
+            return
         for index, reports in self._digests.items():
             if index > comparison.index:  # of a state that a resync has replaced
                 reports.pop(self._node.config.node_id, None)
