@@ -232,7 +232,7 @@ PROFILES: dict[str, Profile] = {
         restart_delay=(0.02, 0.8),
         local_clients=True,
         stale_share=0.4,
-        settings={"rolling_deploys": True},
+        settings={"rolling_deploys": True, "digest_interval": 0.5},
     ),
     "high latency": Profile(
         summary="round-trip times of up to one second between nodes, and leaders that crash",
