@@ -41,10 +41,10 @@ def apply_stale(kind: type) -> Build:
     """An item counts although the program or the hold has changed since it was decided."""
 
     def build(right: Function) -> Function:
-        def wrong(gate: Any, item: Any, index: int, term: int) -> None:
+        def wrong(gate: Any, item: Any, *arguments: int) -> None:
             active = gate.standing.active
             is_hit = isinstance(item, kind)
-            right(gate, replace(item, since=active.since, held_at=active.held_at) if is_hit else item, index, term)
+            right(gate, replace(item, since=active.since, held_at=active.held_at) if is_hit else item, *arguments)
 
         return wrong
 
@@ -53,7 +53,7 @@ def apply_stale(kind: type) -> Build:
 
 def apply_in_any_term(right: Function) -> Function:
     """The switch of a former leader counts."""
-    return lambda gate, item, index, term: right(gate, item, index, getattr(item, "term", term))
+    return lambda gate, item, index, term, *rest: right(gate, item, index, getattr(item, "term", term), *rest)
 
 
 def serve_as_standby(right: Function) -> Function:
@@ -148,6 +148,10 @@ _TABLE: list[tuple[str, str, Build, str]] = [
     ("a stale hold counts", f"{_GATE}.apply", apply_stale(SetHold), "an_item_from_another"),
     ("a stale switch counts", f"{_GATE}.apply", apply_stale(SwitchProgram), "an_item_from_another"),
     ("a switch counts in any term", f"{_GATE}.apply", apply_in_any_term, "an_item_from_another"),
+    (
+        "a replay of cancelled commands counts", f"{_GATE}.apply",
+        lambda right: lambda gate, item, index, term, last_command=0: right(gate, item, index, term), "a_replay_that",
+    ),
     ("a standby answers", "octopii.replica.replica:Replica.request", serve_as_standby, "a_former_standby"),
     (
         "a query is answered after the switch", "octopii.replica.calls.reads:QueryQueue.on_result", reply_as_standby,

@@ -63,3 +63,13 @@ def test_a_reader_of_the_log_leaves_out_what_an_effective_switch_cancels():
         (SwitchProgram(5, 30, 7, "b", 20), 40, 7),
     ]
     assert gate.find_cancelled(items) == [range(21, 40)]
+
+
+@pytest.mark.parametrize(("last_command", "counts"), [(20, True), (21, False)])
+def test_a_replay_that_has_run_a_cancelled_command_does_not_count(last_command, counts):
+    """Its caller may have repeated it since, and got another result."""
+    gate = restored("c", ActiveProgram("a", 5))
+    gate.local = LocalProgram("c", 1, replays_until=100)
+    assert gate.admits(last_command)
+    gate.apply(SwitchProgram(5, 0, 7, "b", 20), 40, 7, last_command=last_command)
+    assert gate.standing.has_replayed == counts

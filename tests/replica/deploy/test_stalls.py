@@ -3,7 +3,9 @@
 from octopii.machines import IncrementalStateMachine, KvStateMachine
 from octopii.replica.deploy.switch import HOLD_SECONDS
 from octopii.version import CLUSTER_VERSION
-from tests.replica.deploy.rollouts import Shop, active, order, restart, start, started
+from octopii.wire.requests import ChangeMembership, Done, MemberChange, MemberOperation
+from tests.replica.deploy.rollouts import Shop, active, listed, order, restart, start, started
+from tests.replica.deploy.test_no_active_voter import kill_all, start_all, stopped_with_an_unanswered_order
 from tests.replica.deploys import outcome, result, running, take_snapshots, warnings
 
 
@@ -54,3 +56,19 @@ def test_a_leader_ignores_a_comparison_from_before_the_program_was_named():
     assert active(cluster) == "a"
     assert restart(cluster, 1, "a")
     assert order(cluster, 1) == "a1"
+
+
+def test_a_replay_does_not_meet_the_commands_that_a_switch_has_cancelled():
+    """The last member would run them, halt at its checkpoint, and never start again."""
+    cluster = started(2)
+    _, call = stopped_with_an_unanswered_order(cluster)
+    start_all(cluster, "b")
+    cluster.wait(call)
+    (other,) = cluster.followers
+    remove = MemberChange(operation=MemberOperation.REMOVE, node_id=other.id)
+    leader, since = cluster.leader, other.replica.deploy.report.since
+    assert isinstance(cluster.reply(leader, ChangeMembership(1, [remove])), Done)
+    kill_all(cluster)
+    assert restart(cluster, leader.id, "b")
+    assert listed(cluster, leader.id) == ["a50", "b5"]
+    assert leader.replica.deploy.report.since == since

@@ -177,7 +177,7 @@ class EntryRunner:
             state.paused_at = (state.paused_at or entry.index) if item.is_paused else 0
             report.has_pause_entry = True
         elif isinstance(item, codec.NameProgram | codec.SetHold | codec.SwitchProgram):
-            state.gate.apply(item, entry.index, entry.term)
+            state.gate.apply(item, entry.index, entry.term, self._commands.last_command_index)
             if isinstance(item, codec.SwitchProgram):
                 state.writes.compared = None  # the two programs may have recorded it differently
         elif isinstance(item, codec.Migrated):

@@ -46,8 +46,9 @@ class Standing(msgspec.Struct, frozen=True):
 
     - `has_state` says that the replica runs that program and has missed nothing. Otherwise it must not answer.
     - `first_missed` and `last_missed` are the entries from which it lacks the true state, and up to which; 0 if none.
-    - `has_replayed` says that it has run the missed commands with its own program, and left out none.
+    - `has_replayed` says that it has run the missed commands with its own program: all, and no cancelled one.
     - `is_inherited` says that the state contains no command that this process has run before a program was named.
+    - `follows_missed` says that it has crossed the last switch after commands that were cancelled, or vouched for.
     - `hashes` are those of the typed fields after this program has loaded the snapshot of another.
     """
 
@@ -57,6 +58,7 @@ class Standing(msgspec.Struct, frozen=True):
     last_missed: int = 0
     has_replayed: bool = False
     is_inherited: bool = False
+    follows_missed: bool = False
     hashes: dict[str, int] = {}
 
 
@@ -124,8 +126,11 @@ class ProgramGate:
         standing = self.standing
         return standing.has_state or standing.has_replayed or (not standing.first_missed and self._replays(index))
 
-    def apply(self, item: NameProgram | SetHold | SwitchProgram, index: int, term: int) -> None:
-        """Apply an item. One that was decided in another situation, such as a repeated one, has no effect."""
+    def apply(self, item: NameProgram | SetHold | SwitchProgram, index: int, term: int, last_command: int = 0) -> None:
+        """Apply an item. One that was decided in another situation, such as a repeated one, has no effect.
+
+        `last_command` is the last entry for which the user's code has run.
+        """
         active = self.standing.active
         if isinstance(item, NameProgram):
             if not active.name:
@@ -138,8 +143,10 @@ class ProgramGate:
         elif item.term == term:
             keeps_state = self._may_cross(item)
             if keeps_state:
-                self.standing = Standing(is_inherited=True)
+                self.standing = Standing(is_inherited=True, follows_missed=bool(self.standing.first_missed))
             self._activate(ActiveProgram(item.program, index, index, item.program), keeps_state=keeps_state)
+            if last_command > item.base:
+                self._update(replace(self.standing, has_replayed=False))
 
     def _may_cross(self, item: SwitchProgram) -> bool:
         standing, local = self.standing, self.local

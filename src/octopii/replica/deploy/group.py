@@ -78,6 +78,8 @@ class DeployGroup:
         self._calls.proposals.held_for = active.held_for
         if active.since != before.since and active.name:
             self._integrity.on_program_named(active.since, is_first=not before.name and not standing.is_inherited)
+            if standing.has_state and standing.follows_missed:  # a replay cannot tell ahead which commands count
+                self._snapshots.snapshotter.request("the program has changed")
         self.is_idle = False
 
     def on_peer_disconnected(self, peer: int) -> None:

@@ -36,7 +36,7 @@ class SwitchCoordinator:
         self._situation: object = None  # the term and the active program at the last step
         self._waits_since = self._repeat_at = 0.0
         self._failed: set[tuple[int, bytes]] = set()  # the processes that have taken part in a failed switch
-        self._vouched_at = 0  # the base of a switch to a state that only this process has
+        self._has_vouched = False  # for a state that only this process has
         self.problem: str = ""
         """Why the deploy cannot go on, and what to do; empty if it can."""
 
@@ -73,9 +73,8 @@ class SwitchCoordinator:
         patience = HOLD_SECONDS + HOLD_LOADS * max(each.load_ms for each in reports.values()) / 1e3
         waited = node.clock.running_since(self._waits_since)
         newest, membership = directory.snapshots.newest, directory.membership.newest
-        is_saved = not self._vouched_at or (newest is not None and newest.index > self._vouched_at)
-        if not is_saved and self._snapshots.snapshotter.can_begin and not self._snapshots.snapshotter.failure_reason:
-            self._snapshots.snapshotter.request("the program has changed")
+        is_only_here = self._has_vouched and standby.standing.follows_missed
+        is_saved = not is_only_here or (newest is not None and newest.index >= standby.standing.active.since)
         return Facts(
             leader=node.config.node_id,
             term=node.raft.term,
@@ -111,8 +110,8 @@ class SwitchCoordinator:
         elif isinstance(decision, NameProgram | SetHold | SwitchProgram):
             self._log(decision)
             self._repeat_at = self._node.clock.now + self._node.config.election_timeout
-            if isinstance(decision, SwitchProgram) and decision.source:
-                self._vouched_at = decision.base
+            if isinstance(decision, SwitchProgram):
+                self._has_vouched = bool(decision.source)
             self._propose(decision)
 
     def _log(self, item: NameProgram | SetHold | SwitchProgram) -> None:
