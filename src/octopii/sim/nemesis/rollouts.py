@@ -51,7 +51,7 @@ def replace_all(cluster: Cluster, fault: Fault) -> EndFault:
 
 
 def _stop(node: SimulatedNode) -> None:
-    if node.up and not node.replica.availability.is_stopping:
+    if node.up and not (node.paused or node.replica.availability.is_stopping):
         node.stop()
 
 
