@@ -451,7 +451,7 @@ class Replica:
             deploy.follow(result.standing)
         deploy.standby.index, deploy.standby.term = result.index, result.term
         self.core.replicated_clock.continue_from(result.time)
-        if (result.awaited is not None or result.judgements) and result.standing.has_state:
+        if result.awaited is not None or result.judgements:
             self.integrity.verdicts.on_applied(result)
         self.calls.proposals.on_applied(result)
         if result.active_version > self.calls.upgrades.active_version:

@@ -261,12 +261,15 @@ def test_a_pause_outlasts_the_switch():
 
 
 def test_members_with_the_same_name_count_as_one_program():
-    """Other code under the same name answers at once, and the same code under another name stands by."""
+    """Other code under the same name answers at once, and another name gets a switch."""
     cluster = started(program="shop")
     assert restart(cluster, 3, "b", Shop, program="shop")
     assert (states(cluster), active(cluster)) == (["active"] * 3, "shop")
     assert restart(cluster, 3, "b", Shop, program="shop-2")
     assert states(cluster) == ["active", "active", "standby"]
+    assert order(cluster, 20) == "a20"
+    assert not roll(cluster, "b", program="shop-2", kills=True)
+    assert (order(cluster, 1), listed(cluster, 1), active(cluster)) == ("b1", ["a50", "a20", "b1"], "shop-2")
 
 
 def test_a_cluster_can_take_up_rolling_deploys_and_give_them_up():

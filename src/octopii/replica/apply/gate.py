@@ -32,13 +32,15 @@ class LocalProgram(msgspec.Struct, frozen=True):
     """The program of this node.
 
     `is_exact` says that members with this name run the same code. Up to entry `replays_until`, the node also runs the
-    commands of other programs. The result counts only if the node vouches for it in a switch.
+    commands of other programs. The result counts only if the node vouches for it in a switch. It inherits no
+    snapshot up to entry `diverged_until`, because that may be of a state that the others have outvoted.
     """
 
     name: str
     node_id: int
     is_exact: bool = False
     replays_until: float = 0
+    diverged_until: int = 0
 
 
 class Standing(msgspec.Struct, frozen=True):
@@ -170,6 +172,7 @@ class ProgramGate:
         """A snapshot has replaced the state. `has_commands` says that it contains commands in place of their effect."""
         is_own = self._is_own(active.name)
         self._update(Standing(active, is_inherited=bool(active.name), hashes={} if is_own else self._field_hashes()))
-        if has_commands and not is_own:
+        may_have_diverged = self.local is not None and index <= self.local.diverged_until
+        if (has_commands or may_have_diverged) and not is_own:
             self._miss(1, is_replayed=self._replays(index))
             self._miss(index + 1, is_replayed=self._replays(index))

@@ -236,7 +236,7 @@ class LocalFailure(msgspec.Struct, frozen=True):
             return (
                 "its data is untouched; start it with the code that the serving members run now, and if it stops "
                 "again, once with --accept-replay --on-divergence=resync, which replaces its state with theirs; see "
-                "docs/deploy.md"
+                "docs/deploy-with-a-pause.md"
             )
         return self.cause.value.format(index=self.index)
 

@@ -167,10 +167,10 @@ class LeadershipTransfer:
             self._node.raft.transfer_leader(successor)
 
     def _can_lead(self, peer: int) -> bool:
-        health = self._health
+        health, has_halted = self._health, self._node.availability.failure is not None
         return (
             not health.halted_at(peer)
-            and not health.is_unconfirmed(peer)
-            and (health.has_disk_space(peer) or self._node.availability.failure is not None)
+            and (not health.is_unconfirmed(peer) or (has_halted and health.is_standby(peer)))  # it can go on deploying
+            and (health.has_disk_space(peer) or has_halted)
             and peer not in self._diverged
         )

@@ -156,8 +156,8 @@ class Availability:
         if self.failure is not None and is_halted != was_halted:
             self._refuse_halted(self.failure, whole_cluster=is_halted)
 
-    def set_unconfirmed(self, error: ShuttingDown | None) -> None:
-        """Refuse calls with `error` until the state is confirmed; None once it is."""
+    def set_unchecked_code(self, error: ShuttingDown | None) -> None:
+        """Refuse calls with `error` until the replay with this code is confirmed; None once it is."""
         self.unchecked_code = error
         if error is None:
             self.waits_for_confirmation = ""

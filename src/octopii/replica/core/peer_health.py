@@ -81,6 +81,11 @@ class PeerHealthTable:
         health = self._peers.get(peer)
         return health is not None and health.is_unconfirmed
 
+    def is_standby(self, peer: int) -> bool:
+        """Whether a peer stood by at its last status."""
+        health = self._peers.get(peer)
+        return health is not None and health.is_standby
+
     def has_disk_space(self, peer: int) -> bool:
         """Whether a peer's disk had space at its last status."""
         health = self._peers.get(peer)

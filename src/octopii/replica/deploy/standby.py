@@ -57,9 +57,8 @@ class Standby:
         saved = self._checkpoints.newest
         has_changed = saved is not None and saved.program not in ("", self._local.name)
         has_joined = self._is_new and not before.active.name and not self._catch_up.is_done
-        if (not standing.has_state and (self._is_leaving or not self.is_on)) or (
-            (has_changed or has_joined) and not self.is_on
-        ):
+        has_lost_state = not standing.has_state and (self._is_leaving or not self.is_on)
+        if has_lost_state or ((has_changed or has_joined) and not self.is_on):
             self._begin(is_new=has_joined)
         elif self.is_on and standing.active.name != before.active.name:
             self._refuse_calls()
@@ -68,7 +67,9 @@ class Standby:
         node, active = self._node, self.standing.active.name
         self._is_leaving = False
         self._on_begin(self._refuse_calls())
-        self._checkpoints.update(is_standby=True, **{"program": self._local.name} if is_new else {})
+        self._checkpoints.update(is_standby=True)
+        if is_new:  # it has answered nothing for another program
+            self._checkpoints.update(program=self._local.name)
         self._awaited_sync = self._writer.require_sync()
         if active != self._local.name:
             node.logger.info("stands by with program %s, while %s is active", self._local.name, active)

@@ -19,7 +19,7 @@ class Checkpoint(msgspec.Struct, array_like=True, frozen=True):
     At `agreed_index` it has last agreed with a majority. `earlier_since` was `since` under the code before this one.
     `is_disputed` says that it has disagreed with members that ran other code, so any start needs a confirmation.
     `program` is the program that last served while the log named one. `is_standby` says that the node has promised to
-    answer nothing; see `octopii.replica.deploy.standby`.
+    answer nothing; see `octopii.replica.deploy.standby`. Its snapshots up to `diverged_until` may be of a diverged state.
     """
 
     code: str | None
@@ -31,6 +31,7 @@ class Checkpoint(msgspec.Struct, array_like=True, frozen=True):
     is_disputed: bool = False
     program: str = ""
     is_standby: bool = False
+    diverged_until: int = 0
 
 
 _decoder = msgspec.msgpack.Decoder(Checkpoint)

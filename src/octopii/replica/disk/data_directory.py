@@ -227,8 +227,9 @@ class DataDirectory:
         config, program = self.config, self.program
         is_exact = bool(config.rolling_deploys and program.code and not config.program)
         name = derived_name(program) if is_exact else config.program or ANY_PROGRAM
-        replays_until = math.inf if config.accept_replay else self.store.last_index() * self.is_only_member
-        return LocalProgram(name, config.node_id, is_exact, replays_until)
+        replays_until = math.inf if config.accept_replay else self.store.last_index() if self.is_only_member else 0
+        saved = self.checkpoints.newest
+        return LocalProgram(name, config.node_id, is_exact, replays_until, saved.diverged_until if saved else 0)
 
     def _runs_only_own_commands(self) -> bool:
         """Whether the log tells which commands are this program's, so that those of others need not fit it."""

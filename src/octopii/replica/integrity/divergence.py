@@ -280,7 +280,7 @@ class DivergenceDetector:
         if index < max(self.agreed_index, self._undecided_index):
             return
         programs = self._describe_programs(self._confirmed_reports(index), after=self.agreed_index)
-        advice = programs and f"{programs}; no state is discarded, see docs/deploy.md"
+        advice = programs and f"{programs}; no state is discarded, see docs/deploy-with-a-pause.md"
         if columns:
             advice = advice or _REPLICATED_SOURCES
             found = f"nodes {_listed(disputing)} {self._describe(NO_MAJORITY, index, columns)}; {advice}"

@@ -188,6 +188,9 @@ class ReplayCheck:
         saved = self._store.newest
         if saved is not None:
             saved = saved if self._is_unconfirmed else _without_digests(saved)
+            newest = self._node.directory.snapshots.newest
+            if newest is not None and failure.cause is FailureCause.DIVERGENCE:
+                saved = msgspec.structs.replace(saved, diverged_until=newest.index)
             self._store.save(msgspec.structs.replace(saved, is_disputed=failure.is_between_programs))
             self._writer.require_sync()
 
@@ -245,14 +248,14 @@ class ReplayCheck:
     def _begin_confirmation(self) -> None:
         self.is_active = self._was_unconfirmed = True
         text = f"node {self._node.config.node_id} is checking that its state is the acknowledged one with this code"
-        self._node.availability.set_unconfirmed(ShuttingDown(text))
+        self._node.availability.set_unchecked_code(ShuttingDown(text))
         self.publish()
 
     def _continue_confirmation(self) -> None:
         node = self._node
         if self._awaited_sync:
             if self._writer.has_synced(self._awaited_sync):
-                node.availability.set_unconfirmed(None)
+                node.availability.set_unchecked_code(None)
                 self.publish()
                 node.logger.info("has confirmed its state, and serves with code %s", self._code or "unknown")
             else:
@@ -326,6 +329,8 @@ class ReplayCheck:
 
     def inherit(self, *, since: int) -> None:
         """Record the code of a standby that is about to serve. Its program has had the state since this entry."""
+        if not (self._node.directory.local_program.is_exact or self.is_alone):
+            return  # other code with the same name may have acknowledged the later commands, so it needs a confirmation
         saved = self._store.newest or Checkpoint(self._code)
         if (saved.code, saved.program) == (self._code, self._node.directory.local_program.name):
             digests = StateDigests() if self._node.config.accept_replay else saved.digests
@@ -333,7 +338,7 @@ class ReplayCheck:
         else:
             self._record_code(since, saved.since if saved.since != since else saved.earlier_since, StateDigests())
         self._was_unconfirmed = self.is_active = True
-        self._node.availability.set_unconfirmed(None)
+        self._node.availability.set_unchecked_code(None)
 
     def _record_code(self, since: int, earlier_since: int, digests: StateDigests) -> None:
         self._store.update(
@@ -361,7 +366,7 @@ class ReplayCheck:
                 "confirmed it; start one member with the earlier code, or one with --accept-replay (accept_replay=True "
                 "when embedded) to go on with what this code makes of the log"
             )
-            availability.set_unconfirmed(ShuttingDown(text))
+            availability.set_unchecked_code(ShuttingDown(text))
 
 
 def _without_digests(checkpoint: Checkpoint) -> Checkpoint:

@@ -54,7 +54,7 @@ class Verdicts:
         """Entries have been applied that await a verdict, or have one. No caller has their results yet."""
         self._awaited, self._applied_term = result.awaited, result.term
         self._detector.awaits_verdict = result.awaited is not None
-        for each in result.judgements:
+        for each in result.judgements if result.standing.has_state else ():
             self._detector.on_verdict(each)
             self._has_asked = False
             if self.overruled is None and each.is_contradicted:
