@@ -19,7 +19,8 @@ class Checkpoint(msgspec.Struct, array_like=True, frozen=True):
     At `agreed_index` it has last agreed with a majority. `earlier_since` was `since` under the code before this one.
     `is_disputed` says that it has disagreed with members that ran other code, so any start needs a confirmation.
     `program` is the program that last served while the log named one. `is_standby` says that the node has promised to
-    answer nothing; see `octopii.replica.deploy.standby`. Its snapshots up to `diverged_until` may be of a diverged state.
+    answer nothing; see `octopii.replica.deploy.standby`. Its snapshots up to `diverged_until` may be of a diverged
+    state.
     """
 
     code: str | None
