@@ -144,6 +144,15 @@ def test_a_new_leader_continues_from_what_it_heard_or_applied() -> None:
     assert parts.replicated_clock.read() == ReplicatedTime(7 * SECOND, 2 * SECOND)
 
 
+def test_a_node_without_a_leader_hears_the_time_from_any_member() -> None:
+    """After a restart it may lead before it has heard a leader. The next leader would then jump ahead."""
+    parts = Parts()
+    for peer, time in ((2, ReplicatedTime(7 * SECOND, SECOND)), (99, ReplicatedTime(HOUR, HOUR))):
+        status = peer_messages.MemberStatus(wall=parts.clock.utc, disk_low=False, time=time)
+        parts.replicated_clock.on_member_status(peer, status)
+    assert parts.replicated_clock.read() == ReplicatedTime(7 * SECOND, SECOND)
+
+
 # --- clusters ---------------------------------------------------------------------------------------------------
 
 

@@ -62,6 +62,25 @@ def test_going_back_is_a_deploy(members):
     assert [listed(cluster, each) for each in cluster.nodes] == [["a50", "b1", "a50"]] * members
 
 
+@pytest.mark.parametrize("is_used", [False, True])
+def test_going_back_past_a_new_field_loses_nothing(is_used):
+    """The field is dropped if it has only its default. Otherwise the rollout stops at the first node."""
+
+    class Shop(PROGRAMS["b"]):
+        visits: int = 7
+
+        @command
+        def visit(self) -> None:
+            self.visits += is_used
+
+    cluster = started()
+    assert not roll(cluster, "b", Shop)
+    result(cluster, Shop.visit.encode())
+    assert roll(cluster, "a") == (3 if is_used else 0)
+    assert order(cluster, 1) == ("b1" if is_used else "a1")
+    assert ("visits" in halted(cluster).get(3, "")) == is_used
+
+
 def test_a_rollout_that_is_aborted_before_the_switch_changes_nothing():
     """A standby stores nothing that its migration has made."""
     cluster = started()

@@ -11,8 +11,8 @@ A state machine has two clocks. Both show the time of the entry that is being ap
                 at half speed until they have caught up.
 
 All members send each other their wall clock a few times per election timeout, and the newest replicated time that they
-know. A new leader continues from what it last heard from the leader before it, or has applied. No clock decides who
-leads, or whether commands are accepted.
+know. A new leader continues from what it last heard from the leader before it, or from any member since, or has
+applied. No clock decides who leads, or whether commands are accepted.
 """
 
 from collections.abc import Collection
@@ -86,10 +86,11 @@ class ReplicatedClock:
     # --- wall clocks --------------------------------------------------------------------------------------------------
 
     def on_member_status(self, peer: int, status: MemberStatus) -> None:
-        """Note a member's wall clock, and the leader's replicated time."""
+        """Note a member's wall clock, and the replicated time of the leader, or of any member while there is none."""
         now = self._node.clock.now
         self._peers[peer] = PeerClock(status.wall - int(now * 1e9), now)
-        if peer == self._node.leadership.leader:
+        leader = self._node.leadership.leader
+        if peer == leader or (not leader and peer in self._node.directory.membership.members.by_id):
             self.continue_from(status.time)
 
     def forget(self, peer: int) -> None:
