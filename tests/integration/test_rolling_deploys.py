@@ -148,13 +148,13 @@ def test_a_new_version_of_sqlite_is_a_deploy_and_loses_no_commit(tmp_path, old_s
                 assert sql.connect(pinned, autocommit=True).execute("SELECT * FROM lines").fetchall() == committed
 
 
-def test_founders_with_different_versions_of_sqlite_say_so(tmp_path, old_sqlite):
-    """The log names no program until they have the same one."""
+def test_founders_with_different_versions_of_sqlite_begin_with_that_of_the_majority(tmp_path, old_sqlite):
+    """The other one stands by."""
     with Rollout(tmp_path, SQL) as cluster:
         cluster.create(old_sqlite, {}, {}, is_named=False)
-        wait_for(lambda: "program" in cluster.status(2)["warnings"], True)
-        warning = cluster.status(2)["warnings"]["program"]
-        assert "sqlite3.51" in warning
-        assert f"sqlite{sql.sqlite_version}" in warning
+        wait_for(cluster.states, ["standby", "active", "active"])
+        deploy = cluster.status(1)["deploy"]
+        assert "sqlite3.51" in deploy["program"]
+        assert f"sqlite{sql.sqlite_version}" in deploy["active_program"]
         cluster.restart(1, {})
         wait_for(cluster.states, ["active"] * 3)

@@ -41,8 +41,8 @@ def run(directory, state_machine, **settings):
 
 
 @pytest.mark.parametrize("programs", [[OLD, Shop, Shop], [Shop]])
-def test_the_flag_lets_an_older_program_replay_from_a_snapshot_that_it_can_read(tmp_path, programs):
-    """Or from entry 1. The next start needs no flag."""
+def test_the_flag_lets_an_older_program_replay_from_a_snapshot_that_it_can_read(tmp_path, programs, caplog):
+    """Or from entry 1. It says so, and the next start needs no flag."""
     for program in programs:
         with run(tmp_path, program()) as node:
             node.call(program.sell)
@@ -50,6 +50,7 @@ def test_the_flag_lets_an_older_program_replay_from_a_snapshot_that_it_can_read(
         pass
     with run(tmp_path, OLD(), accept_replay=True) as node:
         assert node.call(OLD.sell) == len(programs) + 1
+    assert "cannot read its newest snapshot" in caplog.text
     with run(tmp_path, OLD()) as node:
         assert node.call(OLD.sell) == len(programs) + 2
 

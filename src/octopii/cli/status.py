@@ -143,8 +143,8 @@ def quorum_warning(nodes: list[Node]) -> list[str]:
     start = "follow the warning and restart" if halted else "start"
     return [
         f"{len(working)} of {len(voters)} voters are working, and {margin}: before another "
-        f"one fails, {start} node {missing}, or replace it: octopii member replace ID --with ID HOST:PORT; "
-        "with --members, start it with an empty data directory instead"
+        f"one fails, {start} node {missing}; if it exits, its log says why. If its disk is lost, replace it: octopii "
+        "member replace ID --with ID HOST:PORT; with --members, start it with an empty data directory instead"
     ]
 
 

@@ -131,10 +131,7 @@ class NodeDriver:
         else:
             self._scratch.continue_with(directory)
         if config.accept_replay:
-            with contextlib.ExitStack() as on_error:
-                on_error.callback(directory.log.close)
-                choose_readable_snapshot(directory, new_applier)
-                on_error.pop_all()
+            _go_back_if_needed(directory, new_applier)
             applier = new_applier()
         applier.state.gate.local = directory.local_program
         self.replica: Replica = Replica(config, directory, self._connections(), rng=rng, now=now, wall=time.time_ns())
@@ -216,7 +213,8 @@ class NodeDriver:
             raise ConfigError(
                 f"the state machine of node {self.config.node_id} cannot restore the snapshot at entry {failure.index} "
                 f"in {self.config.effective_data_dir}: {failure.reason}. The data is unchanged, and the "
-                "program that wrote it can still start. To go back to this one, see docs/deploy.md."
+                "program that wrote it can still start. Start that program, or correct this one and its migrations; "
+                "if you are going back to earlier code, see docs/deploy.md."
             )
 
     async def stop(self) -> None:
@@ -528,6 +526,21 @@ class NodeDriver:
     def _report_work(self) -> None:
         while self._work_results and self.failure is None:
             self.replica.on_work_done(self._work_results.popleft())
+
+
+def _go_back_if_needed(directory: DataDirectory, new_applier: Callable[[], Applier]) -> None:
+    """Start from an earlier snapshot if the state machine cannot read the newest. Closes the log if that fails."""
+    newest = directory.snapshots.newest
+    with contextlib.ExitStack() as on_error:
+        on_error.callback(directory.log.close)
+        choose_readable_snapshot(directory, new_applier)
+        on_error.pop_all()
+    if (chosen := directory.snapshots.newest) is not newest:
+        NodeLogger(directory.config.node_id, boot_time).warning(
+            "cannot read its newest snapshot, so accept_replay applies all commands after entry %d again with this "
+            "code: they may have another effect than was acknowledged, and what only the later code has stored is lost",
+            chosen.index if chosen is not None else 0,
+        )
 
 
 def _log_start(config: Config) -> None:

@@ -307,7 +307,7 @@ class SetPause(msgspec.Struct, array_like=True, tag=14, frozen=True, gc=False):
 
 
 class NameProgram(msgspec.Struct, array_like=True, tag=18, frozen=True, gc=False):
-    """The later commands belong to the program that all members run. It needs cluster version 3, as do the next two."""
+    """Name the first program: the later commands belong to it. It needs cluster version 3, as do the next two."""
 
     program: ProgramName
 

@@ -5,6 +5,7 @@ import pytest
 from octopii.machines import KvStateMachine
 from octopii.raft import Entry, EntryKind
 from octopii.replica.apply.applier import Applier
+from octopii.replica.apply.members import Member
 from octopii.replica.apply.work import ApplyWork
 from octopii.sim.filesystem import survive_none
 from octopii.sim.world.node import START_WALL
@@ -147,6 +148,7 @@ def test_a_new_leader_continues_from_what_it_heard_or_applied() -> None:
 def test_a_node_without_a_leader_hears_the_time_from_any_member() -> None:
     """After a restart it may lead before it has heard a leader. The next leader would then jump ahead."""
     parts = Parts()
+    parts.directory.membership.members.by_id[2] = Member("b:1")
     for peer, time in ((2, ReplicatedTime(7 * SECOND, SECOND)), (99, ReplicatedTime(HOUR, HOUR))):
         status = peer_messages.MemberStatus(wall=parts.clock.utc, disk_low=False, time=time)
         parts.replicated_clock.on_member_status(peer, status)

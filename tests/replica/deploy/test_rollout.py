@@ -9,6 +9,7 @@ from octopii.machines import IncrementalStateMachine, KvStateMachine
 from octopii.replica.deploy.switch import HOLD_SECONDS
 from octopii.version import CLUSTER_VERSION
 from octopii.wire.requests import ChangeMembership, Done, MemberChange, MemberOperation, PauseRequest
+from tests.replica.clusters import Cluster
 from tests.replica.deploy.rollouts import (
     PROGRAMS,
     Shop,
@@ -18,6 +19,7 @@ from tests.replica.deploy.rollouts import (
     order,
     restart,
     roll,
+    start,
     started,
     states,
 )
@@ -304,6 +306,25 @@ def test_a_cluster_can_take_up_rolling_deploys_and_give_them_up():
     assert not roll(cluster, "b", kills=True)
     assert not roll(cluster, "b", rolling_deploys=False)
     assert (listed(cluster, 1), order(cluster, 1)) == (["a50"], "b1")
+
+
+def test_a_new_cluster_with_mixed_code_begins_with_the_program_of_the_majority():
+    """As after a restore in the middle of a rollout. The founder that leads has the other one."""
+    cluster = Cluster(1, start=False, rolling_deploys=True)
+    for node_id, code in zip(cluster.nodes, "abb", strict=True):
+        start(cluster, node_id, code)
+    assert order(cluster, 1) == "b1"
+    assert states(cluster) == ["standby", "active", "active"]
+
+
+def test_a_cluster_with_commands_names_no_program_while_its_code_differs():
+    """A member of the minority may have acknowledged what the majority computes differently."""
+    cluster = running(Shop, Shop, Shop, cluster_version=CLUSTER_VERSION, code="a")
+    order(cluster, 50)
+    for node_id, code in zip(cluster.nodes, "abb", strict=True):
+        assert restart(cluster, node_id, code, Shop, rolling_deploys=True)
+    cluster.world.run(2.0)
+    assert states(cluster) == ["unnamed"] * 3
 
 
 def test_no_program_is_named_before_all_members_have_cluster_version_3():

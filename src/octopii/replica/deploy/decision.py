@@ -22,6 +22,8 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     reports: Mapping[int, DeployStatus]
     """Of the leader, and of the connected members that apply the log; from this term, and about this active program."""
     applied: int
+    is_new: bool = False
+    """Whether no command of the user has run since the cluster was created or restored."""
     is_at_end: bool = True
     """Whether the leader has applied its whole log."""
     members_changed_at: int = 0
@@ -64,11 +66,17 @@ def majority_program(reports: Mapping[int, DeployStatus], voters: frozenset[int]
 
 def decide(facts: Facts) -> Decision:
     """Return the next step; None if there is nothing to do but wait for reports."""
-    own = facts.reports[facts.leader]
     if not facts.active.name:
-        agree = all(each.program == own.program and each.wants_name for each in facts.reports.values())
-        return NameProgram(own.program) if agree and facts.reports.keys() >= facts.members else None
-    return _decide_as_standby(facts) if own.is_standby else _decide_as_active(facts)
+        return _name(facts)
+    return _decide_as_standby(facts) if facts.reports[facts.leader].is_standby else _decide_as_active(facts)
+
+
+def _name(facts: Facts) -> NameProgram | None:
+    """A majority will do before the first command. After that, a minority may have acknowledged another effect."""
+    reports, program = facts.reports.values(), majority_program(facts.reports, facts.voters)
+    if not (program and facts.reports.keys() >= facts.members and all(each.wants_name for each in reports)):
+        return None
+    return NameProgram(program) if facts.is_new or all(each.program == program for each in reports) else None
 
 
 def _decide_as_active(facts: Facts) -> Decision:

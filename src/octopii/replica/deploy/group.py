@@ -109,7 +109,7 @@ class DeployGroup:
         reports, active = self.reports, standby.standing.active
         self.relay.use({peer for peer, each in reports.items() if self._answers(peer, each)} if standby.is_on else ())
         if works and node.leadership.is_leader and not self._pipeline.is_restoring and self._may_decide:
-            self.switch.step(self._current_reports())
+            self.switch.step(self._current_reports(), has_run_commands=self._integrity.replay.has_run_commands)
         news = node.raft.term, msgspec.structs.replace(self.report, covered=min(self.report.covered, active.held_at))
         if news != self._announced and active.name:
             self._announced = news

@@ -355,7 +355,8 @@ class ReplayCheck:
             why = "the members have run different code"
         return (
             f"{why}, and it cannot check that "
-            f"the commands in entries {self._trusted_index + 1} to {self._read_index} have the acknowledged effect"
+            f"the commands in entries {self._trusted_index + 1} to {self._read_index} have the acknowledged effect "
+            "(no snapshot has them, and they came just before a kill, or the fields of the state have changed since)"
         )
 
     def _warn_of_waiting(self) -> None:
