@@ -47,6 +47,7 @@ def check(factory: Callable[[], StateMachine], **settings: Any) -> None:
     check_determinism(factory, COMMANDS, queries=[b"3", b"13"], **settings)
 
 
+@pytest.mark.integration
 def test_a_correct_state_machine_passes() -> None:
     """Replicated time, `rng`, both kinds of errors, compaction and queries are allowed."""
     check(Good)
@@ -89,6 +90,7 @@ def test_the_cause_of_each_fault_is_named(state_machine: type[StateMachine]) -> 
     assert f"likely cause: {cause}: {cause.advice}" in str(caught.value)
 
 
+@pytest.mark.integration
 def test_a_state_machine_may_keep_the_bytes_of_its_snapshot() -> None:
     """The bytes that `restore` gets do not change as long as something refers to them."""
     check(KeepsView)
@@ -209,6 +211,7 @@ def test_a_state_that_no_result_shows_is_compared_after_each_command() -> None:
     assert caught.value.position < 5
 
 
+@pytest.mark.integration
 def test_snapshots_without_a_fixed_order_can_be_allowed() -> None:
     """With `compare_snapshots=False`, only results are compared."""
     with pytest.raises(NotDeterministic):
@@ -216,6 +219,7 @@ def test_snapshots_without_a_fixed_order_can_be_allowed() -> None:
     check(ForgetfulInSnapshotOnly, compare_snapshots=False)
 
 
+@pytest.mark.integration
 def test_snapshots_can_be_rarer() -> None:
     """With fewer snapshots, the same errors are found later."""
     check(Good, snapshot_every=9)

@@ -8,15 +8,21 @@ from datetime import UTC, datetime
 import pytest
 
 from octopii.testing import Cause, NotDeterministic, check_determinism
-from octopii.testing.created_sets import creates_sets
-from tests.faulty_machines import Good, HashOrder
-from tests.typed_machines import Greeter, Visits
+from tests.typed_machines import Visits
 
 
 @pytest.mark.integration
 def test_a_class_that_stores_times_passes():
     """`datetime` works as state, argument and result, although the other processes have another clock."""
-    check_determinism(Visits, [Visits.note.encode(datetime(1999, 1, 1, tzinfo=UTC))] * 2)
+    at = datetime(1999, 1, 1, tzinfo=UTC)
+    check_determinism(Visits, [Visits.note.encode(at), Visits.show.encode(at)] * 2)
+
+
+@pytest.mark.integration
+def test_a_stored_present_time_is_found():
+    """The class also has times that are correct."""
+    with pytest.raises(NotDeterministic, match=r"datetime\.now\(\)"):
+        check_determinism(Visits, [Visits.note_now.encode()])
 
 
 @pytest.mark.integration
@@ -39,19 +45,22 @@ def run_with_hash_seed(seed, program):
 
 
 @pytest.mark.integration
-def test_a_loop_over_a_set_of_two_items_is_found():
+@pytest.mark.parametrize(("agreeing", "option"), [(2, ""), (4, "hash_seeds=6")])
+def test_a_loop_over_a_set_of_two_items_is_found(agreeing, option):
     """These two have the same order under the first hash seeds, and under that of the test's own process."""
-    orders = "print(*[''.join({'a', other}) for other in 'bcdefghijklmnopqrstuvwxyz'])"
-    same = set.intersection(*(set(run_with_hash_seed(seed, orders).stdout.split()) for seed in range(3)))
-    names = sorted(min(same))
+    program = "print(*[f'a,{n}' for n in range(999) if [*dict.fromkeys(['a', str(n)]).keys() - {}.keys()][0] == 'a'])"
+    *first, last = (set(run_with_hash_seed(seed, program).stdout.split()) for seed in range(agreeing + 2))
+    everything = set.union(*first, last)
+    names = min((set.intersection(*first) - last) | (everything - set.union(*first))).split(",")
     ran = run_with_hash_seed(
         0,
         "from octopii.testing import check_determinism; from tests.typed_machines import Greeter; "
-        f"check_determinism(Greeter, [Greeter.greet.encode({names})])",
+        f"check_determinism(Greeter, [Greeter.greet.encode({names})], {option})",
     )
     assert "likely cause: hash order" in ran.stderr
 
 
-def test_only_code_that_creates_sets_needs_further_processes():
-    """Other state machines of the module do not count, nor does a set that is sorted at once."""
-    assert [creates_sets(cls()) for cls in (Greeter, HashOrder, Visits, Good)] == [True, True, False, False]
+def test_the_number_of_hash_seeds_is_checked():
+    """Without any, no other process would be compared."""
+    with pytest.raises(ValueError, match="hash_seeds must be at least 1"):
+        check_determinism(Visits, [], hash_seeds=0)

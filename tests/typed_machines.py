@@ -8,6 +8,8 @@ from uuid import UUID, uuid4
 
 from octopii import TypedStateMachine, command
 
+FORMATS = {datetime: datetime.isoformat}
+
 
 @dataclass
 class Visit:
@@ -16,7 +18,7 @@ class Visit:
 
 
 class Visits(TypedStateMachine, transactional=True):
-    """`note` is correct, and `note_with_any_id` is not."""
+    """`note` and `show` are correct, and the other commands are not."""
 
     visits: list[Visit]
     first: module.datetime = datetime(2000, 1, 1, tzinfo=UTC)
@@ -33,13 +35,21 @@ class Visits(TypedStateMachine, transactional=True):
     def note_with_any_id(self) -> None:
         self.visits.append(Visit(datetime.fromtimestamp(self.clock.now(), UTC)))
 
+    @command
+    def note_now(self) -> None:
+        self.visits.append(Visit(datetime.now(UTC), UUID(int=1)))
+
+    @command
+    def show(self, at: datetime) -> str:
+        return FORMATS.get(type(at), repr)(at)
+
 
 class Greeter(TypedStateMachine, transactional=True):
-    """Loops over a set comprehension."""
+    """Loops over a set that its source does not name."""
 
     greeted: list[str]
 
     @command
     def greet(self, names: list[str]) -> None:
-        for name in {name.lower() for name in names}:
+        for name in dict.fromkeys(names).keys() - {"nobody": 1}.keys():
             self.greeted.append(name)

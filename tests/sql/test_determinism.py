@@ -51,6 +51,7 @@ def execute(sql: str) -> bytes:
     return encode(Execute([Statement(sql)], foreign_keys=True))
 
 
+@pytest.mark.integration
 def test_hosts_agree() -> None:
     """Over 200 statements give equal results with other clocks, time zones, hash seeds, and after a restore."""
     assert len(ACCEPTED) > 200

@@ -1,6 +1,5 @@
 """Runs in child processes with a chosen hash seed, wall clock and seed of random numbers."""
 
-import copyreg
 import datetime
 import functools
 import importlib
@@ -10,7 +9,6 @@ import random
 import subprocess
 import sys
 import time
-import types
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -45,6 +43,8 @@ class ProcessEnvironment(msgspec.Struct, frozen=True, array_like=True):
     hash_seed: int = 0
     clock_shift: float = 0.0
     random_seed: int = 0
+    replaces_datetime: bool = False
+    """Whether `datetime.now` follows the wall clock too. That takes a subclass, which can break correct code."""
 
     def __str__(self) -> str:
         years = round(self.clock_shift / (365.25 * 86_400))
@@ -117,6 +117,8 @@ def run_for_parent() -> None:
     request = msgspec.msgpack.decode(sys.stdin.buffer.read(), type=RunRequest)
     # This must come before the import of the user's module, which may use `from time import time`.
     _set_wall_clock(request.environment.clock_shift)
+    if request.environment.replaces_datetime:
+        datetime.datetime = _shifted_datetime()  # type: ignore[misc]
     _set_random_numbers(request.environment.random_seed)
     factory = import_factory(request.module, request.name)
     result = run_commands(factory, request.commands, request.queries, snapshot_every=request.snapshot_every)
@@ -135,9 +137,6 @@ def _set_wall_clock(shift: float) -> None:
         setattr(time, f"{name}_ns", lambda: next(readings))
     for name in ("gmtime", "localtime", "ctime"):
         setattr(time, name, _default_to_now(getattr(time, name)))
-    # msgspec and Octopii are imported already, and keep the real module.
-    sys.modules["datetime"] = shifted = types.ModuleType("datetime")
-    vars(shifted).update(vars(datetime), datetime=_shifted_datetime())
     # `date.today` calls `time.time`, which has been replaced.
 
 
@@ -145,26 +144,8 @@ def _default_to_now(convert: Callable[[float], Any]) -> Callable[..., Any]:
     return lambda at=None: convert(time.time() if at is None else at)
 
 
-class _StandsForDatetime(type):
-    """Makes a class another name of `datetime`: it creates real ones, and in annotations it counts as a `NewType`."""
-
-    __supertype__ = datetime.datetime
-
-    def __call__(cls, *args: Any, **kwargs: Any) -> Any:
-        return datetime.datetime(*args, **kwargs) if cls._is_original() else super().__call__(*args, **kwargs)
-
-    def __instancecheck__(cls, value: Any) -> bool:
-        return cls.__subclasscheck__(type(value))
-
-    def __subclasscheck__(cls, other: type) -> bool:
-        return issubclass(other, datetime.datetime) if cls._is_original() else super().__subclasscheck__(other)
-
-    def _is_original(cls) -> bool:
-        return cls.__base__ is datetime.datetime  # not so for a subclass that the user's code defines
-
-
 def _shifted_datetime() -> type[datetime.datetime]:
-    class ShiftedDatetime(datetime.datetime, metaclass=_StandsForDatetime):
+    class ShiftedDatetime(datetime.datetime):
         @classmethod
         def now(cls, tz: datetime.tzinfo | None = None) -> Any:
             return cls.fromtimestamp(time.time(), tz)
@@ -177,13 +158,6 @@ def _shifted_datetime() -> type[datetime.datetime]:
         def today(cls) -> Any:
             return cls.fromtimestamp(time.time())
 
-    # `pickle` finds a class by its name, which now leads to this one.
-    ShiftedDatetime.__module__ = ShiftedDatetime.__name__ = ShiftedDatetime.__qualname__ = "datetime"
-
-    def reduce(value: Any) -> Any:
-        return ShiftedDatetime, value.__reduce_ex__(4)[1]  # the protocol that keeps `fold`
-
-    copyreg.pickle(datetime.datetime, reduce)
     return ShiftedDatetime
 
 

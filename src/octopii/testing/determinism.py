@@ -1,8 +1,7 @@
 """`check_determinism`, which runs the same commands under conditions that must not matter.
 
     repeat            a second instance in the same process
-    other processes   other hash seeds, other random numbers, and a wall clock that is years ahead; further hash seeds
-                      if the module of the class creates sets
+    other processes   other hash seeds, other random numbers, and a wall clock that is years ahead
     queries           queries in between, which must not change anything
     views             frozen views that are read while later commands are applied
     restore           after each command, snapshot the state and restore it into a new instance
@@ -11,16 +10,16 @@ The error reports the first difference and its likely cause. If runs in differen
 by changing one condition at a time.
 """
 
+import itertools
 import random
 import sys
 import warnings
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 from octopii.errors import reduce_exception
 from octopii.state_machine import as_bytes
 from octopii.testing.child_process import ProcessEnvironment, importable_name, run_in_child
-from octopii.testing.created_sets import creates_sets
 from octopii.testing.runs import (
     Cause,
     DifferenceFound,
@@ -37,23 +36,11 @@ from octopii.testing.strategies import generate_queries
 
 YEAR_SECONDS = 365.25 * 86_400
 
-OTHER_PROCESSES = (
-    ProcessEnvironment(1, 7 * YEAR_SECONDS + 12_345.678, 1),
-    ProcessEnvironment(2, 14 * YEAR_SECONDS + 54_321.987, 2),
-)
-"""Processes that differ in all conditions, to find any difference."""
+CLOCK_SHIFTS = (7 * YEAR_SECONDS + 12_345.678, 14 * YEAR_SECONDS + 54_321.987)
+"""How far the wall clocks of other processes are ahead, in seconds."""
 
-FURTHER_HASH_SEEDS = tuple(ProcessEnvironment(hash_seed=seed) for seed in range(3, 11))
-"""For code that creates sets. Each seed has only an even chance to give a set of two items another order."""
-
-ONE_AT_A_TIME = (
-    (Cause.WALL_CLOCK, ProcessEnvironment(clock_shift=7 * YEAR_SECONDS + 12_345.678)),
-    (Cause.RANDOM, ProcessEnvironment(random_seed=1)),
-    (Cause.HASH_ORDER, ProcessEnvironment(hash_seed=1)),
-    (Cause.HASH_ORDER, ProcessEnvironment(hash_seed=2)),
-    *((Cause.HASH_ORDER, environment) for environment in FURTHER_HASH_SEEDS),
-)
-"""Each differs from `ProcessEnvironment()` in one condition, to find the cause of a difference."""
+HASH_SEEDS = 4
+"""Each takes a process, and has an even chance to give a set of two items another order."""
 
 RunFunction = Callable[[Sequence[bytes]], RunResult]
 
@@ -99,6 +86,7 @@ def check_determinism(
     snapshot_every: int = 1,
     compare_snapshots: bool = True,
     other_processes: bool = True,
+    hash_seeds: int = HASH_SEEDS,
 ) -> None:
     """Run `commands`, then `queries`, on state machines from `factory`. Raises `NotDeterministic` if runs differ.
 
@@ -112,12 +100,16 @@ def check_determinism(
       fixed. Then only results are compared.
     - `other_processes`: False skips the runs in child processes, which need a `factory` that can be imported by name (a
       class or a function at module level). Then hash order is not checked, and the reported cause is less exact.
+    - `hash_seeds`: number of hash seeds to try, each in a child process. Each halves the risk to miss a loop over a set
+      of two items.
 
     Raises `ValueError` for a factory that cannot be imported, `TypeError` for an invalid command, `RuntimeError` if a
     child process fails, and what the state machine raises in `snapshot`, `restore` or `compact`.
     """
     if snapshot_every < 1:
         raise ValueError(f"snapshot_every must be at least 1, not {snapshot_every!r}")
+    if hash_seeds < 1:
+        raise ValueError(f"hash_seeds must be at least 1, not {hash_seeds!r}")
     if other_processes:
         importable_name(factory)
     if isinstance(commands, str | bytes):
@@ -127,7 +119,12 @@ def check_determinism(
         generate_queries(factory(), encoded_commands) if queries is None else [as_bytes(query) for query in queries]
     )
     comparison = _Comparison(
-        factory, encoded_commands, encoded_queries, snapshot_every=snapshot_every, compare_snapshots=compare_snapshots
+        factory,
+        encoded_commands,
+        encoded_queries,
+        snapshot_every=snapshot_every,
+        compare_snapshots=compare_snapshots,
+        hash_seeds=hash_seeds,
     )
     if (rejection := comparison.rejection_summary()) and not _in_hypothesis_test():
         warnings.warn(f"there was little to check: {rejection}", stacklevel=2)
@@ -150,12 +147,14 @@ class _Comparison:
         *,
         snapshot_every: int,
         compare_snapshots: bool,
+        hash_seeds: int,
     ) -> None:
         self._factory = factory
         self._commands = commands
         self._queries = queries
         self._snapshot_every = snapshot_every
         self._compare_snapshots = compare_snapshots
+        self._seeds = range(1, hash_seeds + 1)
         self._first_result = self._run_commands(commands)
 
     def rejection_summary(self) -> str:
@@ -195,12 +194,32 @@ class _Comparison:
 
     def check_other_processes(self) -> None:
         """Compare with processes in which all conditions differ."""
-        for environment in OTHER_PROCESSES + (FURTHER_HASH_SEEDS if creates_sets(self._factory()) else ()):
+        for seed, shift in zip(self._seeds, itertools.cycle(CLOCK_SHIFTS)):
+            environment = ProcessEnvironment(seed, shift, seed)
             run = self._run_in(environment)
             difference = self._difference(Cause.PROCESS, self._first_result, self._run_commands, run, str(environment))
             if difference is not None:
                 self._find_cause()
                 raise difference
+        self._check_datetime()
+
+    def _check_datetime(self) -> None:
+        """Look for `datetime.now()`, which follows the clock of a child only if that replaces the class.
+
+        The replacement itself can change a result, or end the child. So a difference counts only between children
+        that both have it, and only if they agree under the same clock.
+        """
+        plain = self._run_in(ProcessEnvironment(replaces_datetime=True))
+        for shift in CLOCK_SHIFTS:
+            environment = ProcessEnvironment(clock_shift=shift, replaces_datetime=True)
+            run = self._run_in(environment)
+            with suppress(RuntimeError):
+                shifted = run(self._commands)
+                if self._agree(shifted, self._first_result) or self._agree(shifted, base := plain(self._commands)):
+                    continue
+                difference = self._difference(Cause.WALL_CLOCK, base, plain, run, str(environment))
+                if difference is not None and self._agree(base, plain(self._commands)):
+                    raise difference
 
     def _run_in(self, environment: ProcessEnvironment) -> RunFunction:
         return lambda commands: run_in_child(
@@ -209,9 +228,15 @@ class _Comparison:
 
     def _find_cause(self) -> None:
         """Change one condition at a time, and raise the first difference that results."""
+        self._check_datetime()
         plain = self._run_in(ProcessEnvironment())
         base = plain(self._commands)
-        cases = [(Cause.PROCESS, ProcessEnvironment()), *ONE_AT_A_TIME]
+        cases = [
+            (Cause.PROCESS, ProcessEnvironment()),
+            (Cause.WALL_CLOCK, ProcessEnvironment(clock_shift=CLOCK_SHIFTS[0])),
+            (Cause.RANDOM, ProcessEnvironment(random_seed=1)),
+            *((Cause.HASH_ORDER, ProcessEnvironment(hash_seed=seed)) for seed in self._seeds),
+        ]
         for cause, environment in cases:
             difference = self._difference(cause, base, plain, self._run_in(environment), str(environment))
             if difference is not None:
@@ -254,6 +279,12 @@ class _Comparison:
             raise difference
 
     # --- comparing ----------------------------------------------------------------------------------------------
+
+    def _agree(self, one: RunResult, other: RunResult) -> bool:
+        return (
+            self._first_difference(one, other) is None
+            and self._difference_at_the_end(Cause.PROCESS, one, other, "") is None
+        )
 
     def _first_difference(self, one: RunResult, other: RunResult) -> int | None:
         """Return the index of the first command after which results or states differ."""

@@ -54,7 +54,10 @@ _ADVICE = {
     Cause.WALL_CLOCK: "it reads time.time(), datetime.now() or the like. Use self.clock",
     Cause.RANDOM: "it draws from random, secrets, uuid4 or os.urandom. Use self.rng, and read it again in each command",
     Cause.HASH_ORDER: "it iterates over a set or uses hash(), which differ between processes. Sort, or use a dict",
-    Cause.PROCESS: "it uses id(), the process id, the environment or files, which differ between processes",
+    Cause.PROCESS: (
+        "it uses id(), the process id, the environment or files, which differ between processes, "
+        "or it stores datetime.now()"
+    ),
     Cause.SHARED_STATE: "state is in a class attribute, a global or outside of the process, not in the instance",
     Cause.SNAPSHOT: "snapshot() omits a part of the state, or restore() does not restore all of it",
     Cause.FROZEN_VIEW: "the function that snapshot() returned reads data that later commands change. Copy it first",

@@ -52,6 +52,9 @@ MAX_KEYS = 12
 MAX_NUMBER = 1000
 """Larger keys are not used as arguments, because a command may count up to one."""
 
+HASH_SEEDS = 12
+"""More than a unit test has time for."""
+
 _HOOKS: Final = ("compact", "next_wakeup", "snapshot", "restore")
 
 _SMALL_VALUES: Final[dict[type, list[Any]]] = {
@@ -150,7 +153,9 @@ class _Trial:
                 if name not in self._succeeded:
                     self._once(name, "warning", f"{name}(): no generated call succeeded, so little of it was checked")
             self._begin("comparing runs in several processes")
-            check_determinism(self._factory, self._commands, queries=list(self._queries.values()))
+            check_determinism(
+                self._factory, self._commands, queries=list(self._queries.values()), hash_seeds=HASH_SEEDS
+            )
         except NotDeterministic as error:
             what = "the state" if error.command is None else self._describe(error.command)
             text = f"{what} is not deterministic; likely cause: {error.cause}: {error.cause.advice}"

@@ -42,7 +42,7 @@ def split_hint(hint: Any) -> Hint:
         origin, arguments = typing.get_origin(hint) or hint, typing.get_args(hint)
         if origin in (Annotated, Final, Required, NotRequired) and arguments:
             hint, metadata = arguments[0], (*arguments[1:], *metadata)
-        elif hasattr(hint, "__supertype__"):  # a `NewType`, as msgspec recognises it
+        elif isinstance(hint, typing.NewType):
             hint = hint.__supertype__
         elif isinstance(hint, TypeVar):
             hint = hint.__bound__ or Any
