@@ -120,6 +120,36 @@ def test_a_default_of_none_passes_through_migrations_and_json(monkeypatch):
     assert JsonType(desk, is_input=True).convert({"owner": None}) == desk()
 
 
+@pytest.mark.parametrize("record", RECORDS[:2])
+@pytest.mark.parametrize("hint", ["Final[str]", "Annotated[Final[str], 1]", "Final[Annotated[str, 1]]"])
+def test_a_final_field_may_default_to_none(record, hint):
+    """A union cannot contain `Final`."""
+    app = load(f"""
+from typing import ClassVar, Final
+{record}
+    owner: {hint} = None
+    shared: ClassVar[str] = None
+class App(TypedStateMachine, transactional=True):
+    @command
+    def echo(self, desk: Desk) -> Desk: return desk
+""")()
+    desk = type(app).echo.result_type
+    assert [call(app, "echo", desk(owner)).owner for owner in ("ann", None)] == ["ann", None]
+
+
+def test_init_finds_no_value_in_a_wrapped_container():
+    """It starts empty only if `__init__` has not set it."""
+    app = load("""
+class App(TypedStateMachine, transactional=True):
+    settings: Annotated[dict[str, int], "doc"]
+    names: Annotated[list[str], "doc"]
+    def __init__(self):
+        if not hasattr(self, "settings"):
+            self.settings = {"a": 1}
+""")()
+    assert (app.settings, app.names) == (restored(app).settings, restored(app).names) == ({"a": 1}, [])
+
+
 @pytest.mark.skipif(sys.version_info < (3, 12), reason="needs the statement `type`")
 def test_a_container_behind_an_alias_starts_empty():
     """It needs no default, like any other container."""

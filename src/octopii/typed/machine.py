@@ -81,6 +81,7 @@ class _Checked(ABCMeta):
         token = IS_CREATING.set(True)
         try:
             state_machine: TypedStateMachine = super().__call__(*args, **kwargs)
+            _set_remaining_defaults(state_machine)
             state_machine._tracker.commit()
         finally:
             IS_CREATING.reset(token)
@@ -138,7 +139,7 @@ class TypedStateMachine(StateMachine, metaclass=_Checked):
         state_machine._tracker = _new_state(state_machine)
         state_machine._init_arguments = (args, kwargs)
         for name, field in _fields_of(cls).items():
-            if field.has_default:
+            if field.is_set_before_init:
                 with declaration(field.declared_type.where):
                     setattr(state_machine, name, field.initial())
         return state_machine
@@ -323,6 +324,15 @@ def _recorded_defaults(cls: type[TypedStateMachine]) -> dict[str, RecordedDefaul
         )
         for name, field in _fields_of(cls).items()
     }
+
+
+def _set_remaining_defaults(state_machine: TypedStateMachine) -> None:
+    """Give an empty container to each field that snapshots need, and that `__init__` has left without a value."""
+    if _is_saved(cls := type(state_machine)):
+        for name, field in _fields_of(cls).items():
+            if field.has_default and not field.is_set_before_init and name not in vars(state_machine):
+                with declaration(field.declared_type.where):
+                    setattr(state_machine, name, field.initial())
 
 
 def _new_state(state_machine: TypedStateMachine) -> TrackedState:

@@ -6,7 +6,7 @@ cluster versions still do.
 
 from collections.abc import Callable
 from contextvars import ContextVar
-from typing import Any, Final, Literal, Union
+from typing import Any, Final, Literal, Union, get_args, get_origin
 
 from octopii.typed.encoding.hints import split_hint
 
@@ -33,4 +33,8 @@ def includes_none(hint: Any) -> bool:
 
 def or_none(hint: Any) -> Any:
     """Return the type with None among its values."""
-    return hint if includes_none(hint) else Union[hint, None]  # noqa: UP007
+    if includes_none(hint):
+        return hint
+    if get_origin(hint) is Final:  # a union cannot contain it
+        [hint] = get_args(hint)
+    return Union[hint, None]  # noqa: UP007

@@ -23,8 +23,13 @@ class StateField(msgspec.Struct, frozen=True):
     default: Any
 
     @property
+    def is_set_before_init(self) -> bool:
+        """Whether `__init__` finds a value. It finds none in a container behind `Annotated` or an alias."""
+        return self.default is not msgspec.UNSET or self.declared_type.container is not None
+
+    @property
     def has_default(self) -> bool:
-        """Whether it has a value before `__init__` sets one."""
+        """Whether it has a value if `__init__` sets none."""
         is_container = self.declared_type.item is not None  # also behind an alias
         return self.default is not msgspec.UNSET or (is_container and 0 in (self.declared_type.lengths or (0,)))
 

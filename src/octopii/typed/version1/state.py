@@ -122,7 +122,7 @@ class Version1State(ChangeTracker):
         new = object.__new__(type(state_machine))
         new._tracker = Version1State(new, self._fields)
         for name, field in self._fields.items():
-            if field.has_default:
+            if field.is_set_before_init:
                 setattr(new, name, field.initial())
         args, kwargs = state_machine._init_arguments
         new.__init__(*args, **kwargs)
