@@ -112,3 +112,34 @@ with contextlib.suppress(KeyError):
     waiting.fail()
 assert waiting.numbers == [2, 3], waiting.numbers
 """)
+
+
+@pytest.mark.integration
+def test_a_function_that_is_patched_in_stays_itself_in_its_module():
+    """Through `heapq`, its writes to the state are tracked all the same, because the patch may never end."""
+    run("""
+import contextlib, heapq
+from unittest import mock
+from octopii import TypedStateMachine, command
+
+class Waiting(TypedStateMachine, transactional=True):
+    numbers: list[int] = [2, 3]
+
+    @command
+    def fail(self) -> None:
+        heapq.heappush(self.numbers, 1)
+        raise KeyError
+
+def traced(function):
+    return lambda heap, item: function(heap, item)
+
+push = traced(heapq.heappush)
+before = [push]
+for patch in (mock.patch("heapq.heappush", push), contextlib.nullcontext()):
+    with patch:
+        waiting = Waiting()
+        with contextlib.suppress(KeyError):
+            waiting.fail()
+    assert waiting.numbers == [2, 3], waiting.numbers
+    assert push is before[0]
+""")

@@ -106,31 +106,38 @@ _unwrapped: Final[set[str]] = set()
 
 @functools.cache
 def install() -> None:
-    """Wrap the functions of `heapq`, also where a module has imported them by name."""
+    """Wrap the functions of `heapq`, also where a module has imported them by name.
+
+    A function that the program has put there may call the original, so it is wrapped too. A mock stays in its place.
+    """
     _unwrapped.update(name for name in list(vars(heapq)) if _base_name(name) in ("heapify", *_MOVES))
-    wrap_remaining()
+    _wrap(lambda function: type(function).__module__ != "unittest.mock")
 
 
 def wrap_remaining() -> None:
     """Wrap the functions that a test had patched during `install`: the end of a patch brings back the original."""
-    if not _unwrapped:
-        return
+    if _unwrapped:
+        _wrap(_is_builtin)
+
+
+def _is_builtin(function: object) -> bool:
+    return type(function) is types.BuiltinFunctionType
+
+
+def _wrap(is_wanted: Callable[[object], bool]) -> None:
     functions = {name: getattr(heapq, name) for name in sorted(_unwrapped)}
-    wrappers = {
-        id(function): _Wrapper(name, function)
-        for name, function in functions.items()
-        if type(function) is not _Wrapper and not hasattr(function, "assert_called")  # a mock stays in its place
-    }
-    if wrappers:
+    if wrappers := {id(each): _Wrapper(name, each) for name, each in functions.items() if is_wanted(each)}:
         _replace_everywhere(wrappers)
-    _unwrapped.difference_update(name for name, each in functions.items() if type(each) is types.BuiltinFunctionType)
+    _unwrapped.difference_update(name for name, each in functions.items() if _is_builtin(each))
 
 
 def _replace_everywhere(wrappers: dict[int, _Wrapper]) -> None:
+    """Replace the functions, but none in the module of the program that defines it."""
     for name, module in list(sys.modules.items()):
         package = name.partition(".")[0]
         sees_state = package != "octopii" and package not in sys.stdlib_module_names
         if type(module) is types.ModuleType and (module is heapq or sees_state):
             names = list(vars(module).values())
             if any(value is heapq or id(value) in wrappers for value in names):
-                replace_functions(module, wrappers)
+                imported = {key: each for key, each in wrappers.items() if module is heapq or each.__module__ != name}
+                replace_functions(module, imported)
