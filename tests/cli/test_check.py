@@ -113,6 +113,32 @@ def test_all_problems_are_reported_at_once(check):
             def add(self, name): ...
 
 
+def test_each_bad_field_of_a_record_is_reported(check):
+    """This holds for the state, for parameters and for results. Only the state cannot hold `Any`."""
+    code, (*lines, _) = check("""
+from pathlib import Path
+@dataclass
+class R:
+    p: Path
+    q: complex
+    r: Path
+    s: Any
+class App(TypedStateMachine):
+    rows: list[R]
+    @command
+    def echo(self, row: R) -> R: ...
+""")
+    assert (code, [sum(f"R.{name} " in line for line in lines) for name in "pqrs"]) == (1, [3, 3, 3, 1]), lines
+    assert len(lines) == 10
+
+
+def test_each_container_of_a_record_without_item_types_is_reported(check):
+    """These are found earlier than unsupported classes."""
+    source = "@dataclass\nclass R:\n    p: Counter\n    q: Counter\nclass App(TypedStateMachine):\n    rows: list[R]"
+    _, lines = check(source)
+    assert [sum(f"R.{name}: Counter needs" in line for line in lines) for name in "pq"] == [1, 1], lines
+
+
 def test_a_correct_class_has_no_problems(check):
     """What its module prints is not part of the report."""
     assert check(SHOP) == (0, ["checked_app:App: no problems found"])

@@ -12,6 +12,7 @@ from octopii.typed.encoding.hints import field_with, type_nodes
 from octopii.typed.encoding.none_defaults import REFUSES_NONE
 from octopii.typed.encoding.pydantic_models import is_model
 from octopii.typed.encoding.stored_types import COLLECTIONS, StoredType, Translator, encode
+from octopii.typed.problems import problems_of, type_error
 
 __all__ = ["Codec", "Decode", "default_factory"]
 
@@ -21,21 +22,27 @@ Decode = Callable[[bytes | msgspec.Raw], Any]
 class Codec:
     """The encoding of one type. Where msgspec needs no help, `encode` and `decode` are its own functions."""
 
-    def __init__(self, hint: Any, complaint: str) -> None:
-        """Raises `TypeError`, which begins with `complaint`, for a type that cannot be encoded."""
+    def __init__(
+        self, hint: Any, complaint: str, find_problems: Callable[[list[Any]], list[str]] = lambda types: []
+    ) -> None:
+        """Raises `TypeError`, which begins with `complaint`, for a type that cannot be encoded.
+
+        `find_problems` gets `types`, and returns further reasons to refuse the type.
+        """
         self.hint: Final = hint
         translator = Translator(sorts_sets=True)
         try:
             stored = translator.translate(hint)
             info = msgspec.inspect.type_info(stored.hint)
         except TypeError as error:
-            raise TypeError(f"{complaint}: {error}") from None
+            raise type_error(problems_of(error, complaint)) from None
         except RecursionError:
             raise TypeError(f"{complaint}: a type alias contains itself; use a dataclass that does") from None
-        for node in (nodes := type_nodes(info)):
+        nodes, problems = type_nodes(info), []
+        for node in nodes:
             if isinstance(node, CustomType):
                 place = f" in {field}" if (field := field_with(nodes, node)) else ""
-                raise TypeError(
+                problems.append(
                     f"{complaint}: {node.cls.__name__}{place} is not supported by MessagePack; "
                     "use a dataclass, or built-in types"
                 )
@@ -43,6 +50,8 @@ class Codec:
         self.types: Final[list[Any]] = _declared_nodes(info, translator.stand_ins)
         """msgspec's descriptions of the type and of all within it. What msgspec does not know is a `CustomType`."""
         self.types.extend(CustomType(cls) for cls in translator.classes(hint) if cls in COLLECTIONS)
+        if problems := problems + find_problems(self.types):
+            raise type_error(problems)
         dump = stored.dump
         self.encode: Final[Callable[[Any], bytes]] = encode if dump is None else lambda value: encode(dump(value))
         """Encodes a value, with dicts in their order. It may raise `TypeError`, but only `decode` checks the type."""

@@ -22,6 +22,7 @@ from octopii.typed.encoding.none_defaults import or_none
 from octopii.typed.encoding.pydantic_models import Model, is_model, is_pydantic_dataclass, resolve_field_defaults
 from octopii.typed.encoding.records import Dataclass, Record, default_filler, record_from_class
 from octopii.typed.encoding.sorted_sets import SortedFrozenSet, SortedSet
+from octopii.typed.problems import problems_of, type_error
 
 T = TypeVar("T")
 Convert = Callable[[Any], Any]
@@ -304,11 +305,14 @@ class Translator:
         self.stand_ins[stand_in] = record.cls
         self._records[record] = StoredType(stand_in, dump, load)  # before its fields, which may refer to it
         parts, widened = dict[str, StoredType](), self._widened(record)
+        problems: list[str] = []
         for name, hint in record.hints.items():
             try:
                 parts[name] = self.translate(or_none(hint) if name in widened else hint)
             except TypeError as error:
-                raise TypeError(f"{record.cls.__name__}.{name}: {error}") from None
+                problems += problems_of(error, f"{record.cls.__name__}.{name}")
+        if problems:
+            raise type_error(problems)
         stand_in.__annotations__ = {name: part.hint for name, part in parts.items()}
         dumps.update({name: part.dump for name, part in parts.items() if part.dump})
         loads.update({name: part.load for name, part in parts.items() if part.load})

@@ -116,12 +116,8 @@ class DeclaredType:
         constraints = [each for each in metadata if isinstance(each, msgspec.Meta)]
         if origin in _EXAMPLES and not arguments:
             raise TypeError(f"{self.where}: a {origin.__name__} needs item types, for example {_EXAMPLES[origin]}")
-        self.codec = Codec(self.hint, f"{self.where} cannot be part of a snapshot")
+        self.codec = Codec(self.hint, f"{self.where} cannot be part of a snapshot", self._find_any)
         nodes = [node for node in self.codec.types if not isinstance(node, declared.Metadata)]
-        for node in nodes:
-            if isinstance(node, declared.AnyType):
-                what = f"{self.where}: {field}" if (field := field_with(nodes, node)) else self.where
-                raise TypeError(f"{what} is declared as Any, which snapshots cannot restore; declare the type")
         self._safe_classes = safe_classes(self.codec)
         self.is_mutable = not all(map(is_immutable, nodes))
         with_sets = declared.SetType | declared.FrozenSetType | declared.CustomType
@@ -141,6 +137,11 @@ class DeclaredType:
             self._analyse_record(layout, hint)
         else:
             self.is_mutable = False
+
+    def _find_any(self, nodes: list[Any]) -> list[str]:
+        fields = [field_with(nodes, node) for node in nodes if isinstance(node, declared.AnyType)]
+        places = [f"{self.where}: {field}" if field else self.where for field in fields]
+        return [f"{place} is declared as Any, which snapshots cannot restore; declare the type" for place in places]
 
     def _analyse_container(self, cls: type, arguments: tuple[Any, ...]) -> None:
         self.cls = cls
