@@ -2,7 +2,7 @@
 
 import pytest
 
-from octopii.typed.call_marks import checked_head, split_checked
+from octopii.typed.call_marks import checked_head, split_checked, split_description
 from octopii.typed.evolution.numbering import Numbering
 from tests.typed import test_shapes as types
 from tests.typed.accounts import OLD
@@ -62,13 +62,14 @@ def test_a_call_carries_only_what_can_be_misread():
     """That is nothing for records with named fields, and for members whose values spell their names."""
     spelled = edited(types.TEXT_ENUM, "'o'", "'open'", "'f'", "'FROZEN'")
     assert [checked_head(numbering(each).encoded) for each in (types.TREE, types.MODELS, spelled)] == [b""] * 3
-    assert len(checked_head(Numbering(OLD.put).encoded)) < 32
+    assert len(checked_head(Numbering(OLD.put).encoded)) < 34
 
 
 def test_a_corrupt_numbering_conflicts():
     """No byte of it makes the comparison raise."""
     own = Numbering(OLD.put)
-    assert split_checked(checked_head(own.encoded) + b"call") == (own.encoded, b"call")
+    description, call = split_checked(checked_head(own.encoded, b"fields") + b"call")
+    assert (*split_description(description), call) == (own.encoded, b"fields", b"call")
     assert "corrupt" in own.conflicts(own.encoded[:-1])[0]
     for at in range(len(own.encoded)):
         for byte in range(256):

@@ -1,5 +1,6 @@
 """Refuses the calls of callers whose types this program would misread, or that would misread its results."""
 
+import contextlib
 import functools
 from collections.abc import Callable, Mapping
 from typing import Final
@@ -9,21 +10,22 @@ import msgspec
 from octopii.errors import CommandError
 from octopii.state_machine import StateMachine
 from octopii.typed import typed_methods
-from octopii.typed.call_marks import CHECKED, REFUSED, plain_calls, split_checked
+from octopii.typed.call_marks import CHECKED, REFUSED, plain_calls, split_checked, split_description
 from octopii.typed.commands import called_name, decode_call, split_prefix
+from octopii.typed.evolution.call_fields import FieldChecks
 from octopii.typed.evolution.defaults import FactoryFields
 from octopii.typed.evolution.numbering import Numbering
 from octopii.typed.evolution.shape_changes import changes_text
 from octopii.version import CALLER_CHECKS_VERSION
 
-MAX_REMEMBERED_NUMBERINGS = 1024
-"""Numberings of callers that are not compared again: one for each method in each version of a caller."""
+MAX_REMEMBERED_DESCRIPTIONS = 1024
+"""Descriptions of callers that are not compared again: one for each method in each version of a caller."""
 
 _REMEDY: Final = "Give the caller the types of the program that the cluster runs"
 
 
 class CallerChecks:
-    """Compares the numbering in a call with that of the method. It calls nothing of the state machine."""
+    """Compares the description in a call with the method. It calls nothing of the state machine."""
 
     def __init__(self, state_machine: StateMachine, factory_fields: Mapping[str, FactoryFields]) -> None:
         """`factory_fields` has, by command, the fields that `guard` requires unless their default is constant."""
@@ -34,7 +36,7 @@ class CallerChecks:
             CHECKED,
             *(one.prefix.encode() + msgspec.msgpack.encode((one.name, None))[:-1] for one in methods),
         )
-        self._conflict: Final = functools.lru_cache(MAX_REMEMBERED_NUMBERINGS)(self._find_conflict)
+        self._compare: Final = functools.lru_cache(MAX_REMEMBERED_DESCRIPTIONS)(self._find_differences)
 
     def guard(self, commands: list[bytes], cluster_version: Callable[[], int]) -> list[bytes]:
         """Return the commands as a leader logs them: each is a plain call, or a refused one."""
@@ -66,20 +68,30 @@ class CallerChecks:
             raise CommandError(f"{prefix}{name} was not run, because the call {lacking}. {_REMEDY}")
 
     def open_call(self, command: bytes) -> bytes:
-        """Return a call without its numbering. Raises `CommandError` if that conflicts with the method's."""
-        numbering, plain = split_checked(command)
-        if numbering:
+        """Return a call without its description. Raises `CommandError` if a value of it would be misread."""
+        description, plain = split_checked(command)
+        if description:
             prefix, call = split_prefix(plain)
             name = prefix + (called_name(call) or "")
-            if name in self._methods and (conflict := self._conflict(name, numbering)):
-                raise CommandError(conflict)
+            if name in self._methods:
+                conflicts, checks = self._compare(name, description)
+                if checks is not None:
+                    with contextlib.suppress(msgspec.DecodeError):  # only leaders write guarded calls
+                        conflicts = checks.find_misread(decode_call(call)[1])
+                if conflicts:
+                    raise CommandError(
+                        f"{name} was not run, because the caller's types differ from the cluster's, and values would "
+                        f"be misread: {changes_text(conflicts)}. {_REMEDY}"
+                    )
         return plain
 
-    def _find_conflict(self, name: str, numbering: bytes) -> str:
-        conflicts = Numbering(self._methods[name]).conflicts(numbering)
-        if not conflicts:
-            return ""
-        return (
-            f"{name} was not run, because the caller's types differ from the cluster's, and values would be misread: "
-            f"{changes_text(conflicts)}. {_REMEDY}"
-        )
+    def _find_differences(self, name: str, description: bytes) -> tuple[list[str], FieldChecks | None]:
+        """Return what forbids all calls with this description, or else what each of them has to be checked for."""
+        method, (numbering, fields) = self._methods[name], split_description(description)
+        conflicts = Numbering(method).conflicts(numbering) if numbering else []
+        if conflicts or not fields:
+            return conflicts, None
+        try:
+            return [], FieldChecks(method, fields) or None
+        except ValueError as error:
+            return [str(error)], None

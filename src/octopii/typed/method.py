@@ -302,6 +302,12 @@ def check_types(method: Method[..., Any]) -> None:
         _ = method.result_type
 
 
+def parameter_defaults(method: Method[..., Any]) -> dict[str, Any]:
+    """Return the default of each parameter that has one."""
+    parameters = method._arguments.signature.parameters.values()
+    return {each.name: each.default for each in parameters if each.default is not each.empty}
+
+
 def with_request(method: Method[P, R], arguments: object, *, principal: str = "") -> Method[P, R]:
     """Return a method whose idempotency key belongs to `principal`, and stands for `arguments` as they were sent.
 

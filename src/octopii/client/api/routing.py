@@ -1,7 +1,7 @@
 """Sends each typed call to the class that it names. `typed/classes.py` has the rules.
 
 A node knows its own classes. A client reads them from the node's status, at the first typed call on a connection.
-The prefix of a call also has the numbering of the caller's types, if there is one; see `typed/call_marks.py`.
+The prefix of a call also has the description of the caller's types, if it needs one; see `typed/call_marks.py`.
 """
 
 import json
@@ -51,9 +51,11 @@ class Router:
         key = method.owner, method.name, method.prefix
         if classes is not None and key not in prefixes:
             from octopii.typed.classes import find_prefix  # only programs with typed calls load these
+            from octopii.typed.evolution.call_fields import describe_fields
             from octopii.typed.evolution.numbering import Numbering
 
-            head = checked_head(Numbering(method).encoded) if classes and method.owner is not None else b""
+            is_checked = classes and method.owner is not None
+            head = checked_head(Numbering(method).encoded, describe_fields(method)) if is_checked else b""
             prefixes[key] = head + find_prefix(method, classes).encode()
         return prefixes.get(key)
 

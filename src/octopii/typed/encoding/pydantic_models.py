@@ -180,6 +180,12 @@ class _FieldDefault(Constant, frozen=True):
         return _default(*self.value)
 
 
+def declared_factory(factory: Callable[[], Any]) -> Callable[[], Any]:
+    """Return what gives a default to a new instance, given one of `default_factories`, which refuse some."""
+    declared = factory.value[2].default_factory if isinstance(factory, _FieldDefault) else None
+    return declared or factory
+
+
 def resolve_field_defaults(record: Dataclass) -> None:
     """Correct the defaults of a pydantic dataclass: to `dataclasses`, a `Field(...)` is itself the default."""
     from pydantic.fields import FieldInfo

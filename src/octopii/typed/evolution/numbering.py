@@ -67,7 +67,7 @@ def _nodes(shape: Shape) -> list[_Node]:
     """Return the root and the enums and records that have pairs or lead to some; nothing if none has."""
     places = [0, *(at for at, node in enumerate(shape) if node.kind in ("enum", "flag", "record"))]
     pairs = {at: _pairs(shape[at]) for at in places}
-    ways = {at: dict(_ways(shape, at, "")) for at in places}
+    ways = {at: dict(inner_ways(shape, at, "")) for at in places}
     kept = {at for at in places if pairs[at]}
     while more := {at for at in places if at not in kept and not kept.isdisjoint(ways[at].values())}:
         kept |= more
@@ -90,19 +90,28 @@ def _hash(text: str) -> bytes:
     return xxh32_digest(text.encode(errors="surrogatepass"))[:_HASH_BYTES]
 
 
-def _ways(shape: Shape, at: int, way: str) -> Iterator[tuple[int, int]]:
+def inner_ways(shape: Shape, at: int, way: str) -> Iterator[tuple[int, int]]:
     """Yield the next enums and records within a node, each after a hash of where its values are in the encoding."""
-    node = shape[at]
-    steps = [(str(place) if node.is_array else field.key, field.node) for place, field in enumerate(node.fields)]
-    steps += [(str(place) if node.kind in ("tuple", "dict") else "", item) for place, item in enumerate(node.items)]
-    for step, inner in steps:
-        here, found = way if node.kind == "union" else f"{way}/{step}", shape[inner]
+    for here, inner in steps(shape[at], way):
+        found = shape[inner]
         if found.kind == "record":
-            yield xxh32_intdigest(f"{here} {'array' if found.is_array else 'map'} {found.tag}".encode()), inner
+            yield record_way(here, found), inner
         elif found.members:
             yield xxh32_intdigest(f"{here} {'text' if _is_text(found) else 'number'}".encode()), inner
         else:
-            yield from _ways(shape, inner, here)
+            yield from inner_ways(shape, inner, here)
+
+
+def steps(node: ShapeNode, way: str) -> list[tuple[str, int]]:
+    """Return the way to each field or item of a node, and its node, given the way to that node."""
+    found = [(str(place) if node.is_array else field.key, field.node) for place, field in enumerate(node.fields)]
+    found += [(str(place) if node.kind in ("tuple", "dict") else "", item) for place, item in enumerate(node.items)]
+    return [(way if node.kind == "union" else f"{way}/{step}", inner) for step, inner in found]
+
+
+def record_way(way: str, record: ShapeNode) -> int:
+    """Return the hash of a way that ends at a record."""
+    return xxh32_intdigest(f"{way} {'array' if record.is_array else 'map'} {record.tag}".encode())
 
 
 def _is_text(node: ShapeNode) -> bool:

@@ -1,0 +1,189 @@
+"""Finds the values in a call that this program would drop, or would take for another parameter.
+
+A caller describes the parameters of a method and the records within them: the names, and a hash of each default. That
+is the same for all its calls. A node compares it with its own method once, and looks into the arguments only if the
+caller has a parameter or field that it lacks or has elsewhere. Such a one has to be at the caller's default.
+"""
+
+import contextlib
+from collections.abc import Callable, Iterator
+from types import GenericAlias
+from typing import Any, Final, NamedTuple, TypeAlias
+
+import msgspec
+from xxhash import xxh32_intdigest
+
+from octopii.typed.calls.ordering import OrderedCodec
+from octopii.typed.encoding.pydantic_models import declared_factory
+from octopii.typed.encoding.records import Constant
+from octopii.typed.evolution.defaults import is_varying
+from octopii.typed.evolution.numbering import inner_ways, record_way, steps
+from octopii.typed.evolution.plain import decode_untyped
+from octopii.typed.evolution.shapes import UNSET_KEY, Shape, ShapeField, ShapeNode, shape_with_records
+from octopii.typed.evolution.stored_values import has_slot, map_stored
+from octopii.typed.method import Method, parameter_defaults
+
+_Defaults: TypeAlias = dict[str, int | None]
+"""The hash of each default by name, in the order of the fields. None stands for no constant default."""
+
+_encode = msgspec.msgpack.encode
+_decode = msgspec.msgpack.Decoder(list[tuple[_Defaults, dict[int, int]]]).decode
+
+
+class _Check(NamedTuple):
+    """A key or an index that may only hold the value with the hash `allowed`. `text` says what happens to others."""
+
+    slot: int | str
+    allowed: int | None
+    text: str
+
+
+def describe_fields(method: Method[..., Any]) -> bytes:
+    """Return a caller's description of a method; nothing if no parameter or field is optional.
+
+    This calls the default factories of the fields.
+    """
+    try:
+        shape, defaults = _shape_with_defaults(method)
+    except TypeError:  # a call of the method reports it
+        return b""
+    numbers = {at: number for number, at in enumerate(defaults)}
+    fields = {at: [field for field in shape[at].fields if field.key != UNSET_KEY] for at in numbers}
+    if all(field.is_required for each in fields.values() for field in each):
+        return b""
+    return _encode(
+        [
+            (
+                {field.key: _default_hash(defaults[at].get(field.name)) for field in fields[at]},
+                {way: numbers[inner] for way, inner in inner_ways(shape, at, "") if inner in numbers},
+            )
+            for at in numbers
+        ]
+    )
+
+
+class FieldChecks:
+    """What the calls of one caller have to be checked for. It is false if nothing, and calls no default factory."""
+
+    def __init__(self, method: Method[..., Any], described: bytes) -> None:
+        """Compare a method with a caller's `describe_fields`. Raises `ValueError` if that is corrupt."""
+        self._shape: Final[Shape] = []  # the method's, with a node for each place in the caller's types
+        self._places: Final[dict[tuple[int, int, str], int]] = {}
+        self._checks: Final[dict[int, list[_Check]]] = {}
+        try:
+            self._own, defaults = _shape_with_defaults(method)
+        except TypeError:  # a call of the method reports it
+            return
+        root = next(iter(defaults))
+        own = {name: _default_hash(defaults[root].get(name)) for name in method.parameters}
+        try:
+            self._theirs = _decode(described)
+            self._add(root, 0, "")
+            if checks := [*_parameter_checks(own, self._theirs[0][0])]:
+                self._checks[0] = checks
+        except (msgspec.DecodeError, IndexError, RecursionError) as error:
+            raise ValueError("the description of the caller's types is corrupt") from error
+
+    def __bool__(self) -> bool:
+        return bool(self._checks)
+
+    def _add(self, at: int, record: int, way: str) -> int:
+        """Add the own node `at`, which is at the end of a way from a record of the caller. Returns its position."""
+        node = self._own[at]
+        if node.kind == "record" and self._shape:
+            inner = self._theirs[record][1].get(record_way(way, node))
+            if inner is None:  # the caller has another type here
+                self._shape.append(msgspec.structs.replace(node, fields=()))
+                return len(self._shape) - 1
+            record, way = inner, ""
+        if (at, record, way) in self._places:
+            return self._places[at, record, way]
+        place = self._places[at, record, way] = len(self._shape)
+        self._shape.append(node)  # before its fields, which may refer to it
+        added = [self._add(inner, record, here) for here, inner in steps(node, way)]
+        if node.kind == "record":
+            fields = tuple(msgspec.structs.replace(field, node=to) for field, to in zip(node.fields, added))
+            self._shape[place] = msgspec.structs.replace(node, fields=fields)
+            if place and (checks := [*_field_checks(node, self._theirs[record][0])]):
+                self._checks[place] = checks
+        else:
+            self._shape[place] = msgspec.structs.replace(node, items=tuple(added))
+        return place
+
+    def find_misread(self, arguments: msgspec.Raw) -> list[str]:
+        """Return what would happen to the values in encoded arguments that do not reach their place, as sentences."""
+        found: dict[str, None] = {}
+
+        def visit(at: int, value: Any) -> Any:
+            for slot, allowed, text in self._checks.get(at, ()):
+                if has_slot(value, slot) and _value_hash(value[slot]) != allowed:
+                    found[text] = None
+            return value
+
+        # The decoder refuses a value that does not match.
+        with contextlib.suppress(ValueError, TypeError, LookupError, AttributeError, RecursionError):
+            map_stored(decode_untyped(arguments), self._shape, 0, visit)
+        return list(found)
+
+
+def _parameter_checks(own: _Defaults, theirs: _Defaults) -> Iterator[_Check]:
+    names = list(own)
+    for place, (name, default) in enumerate(theirs.items()):
+        if place >= len(names):
+            cause = f"has the parameter {name} at another position" if name in own else f"has no parameter {name}"
+            yield _Check(place, default, f"the cluster {cause}, so its value would be dropped")
+        elif (other := names[place]) != name and (name in own or other in theirs):  # otherwise it was only renamed
+            allowed = default if default == own[other] else None
+            yield _Check(place, allowed, f"the value for the parameter {name} would arrive as {other}")
+
+
+def _field_checks(record: ShapeNode, theirs: _Defaults) -> Iterator[_Check]:
+    """The numbering finds the fields of an array that have moved."""
+    keys = {field.key for field in record.fields}
+    for place, (key, default) in enumerate(theirs.items()):
+        if place >= len(record.fields) if record.is_array else key not in keys:
+            text = f"the cluster has no field {record.name}.{key}, so its value would be dropped"
+            yield _Check(place + (record.tag is not None) if record.is_array else key, default, text)
+
+
+_Default: TypeAlias = tuple[Any, Callable[[], Any]]
+"""A type, and the factory of its default."""
+
+
+def _shape_with_defaults(method: Method[..., Any]) -> tuple[Shape, dict[int, dict[str, _Default]]]:
+    """Return the shape of the arguments, and the defaults of its records. The first of these has the parameters."""
+    types, optional = method.parameters, parameter_defaults(method)
+    shape, records = shape_with_records(GenericAlias(tuple, tuple(types.values())))
+    fields = tuple(ShapeField(name, name, at, name not in optional) for name, at in zip(types, shape[0].items))
+    defaults: dict[int, dict[str, _Default]] = {
+        len(shape): {name: (types[name], Constant(value)) for name, value in optional.items()}
+    }
+    for at, record in records.items():
+        factories = record.default_factories().items()
+        defaults[at] = {name: (record.hints[name], declared_factory(factory)) for name, factory in factories}
+    return [*shape, ShapeNode("record", fields=fields, is_array=True)], defaults
+
+
+def _default_hash(default: _Default | None) -> int | None:
+    if default is None or is_varying(default[1]):
+        return None
+    hint, factory = default
+    try:
+        if (value := factory()) is not None:
+            value = decode_untyped(OrderedCodec(hint, "").encode_ordered(value, False))
+        return _value_hash(value)
+    except Exception:  # noqa: BLE001  (user code: an invalid default that is never used must not prevent calls)
+        return None
+
+
+def _value_hash(value: Any) -> int:
+    return xxh32_intdigest(_encode(_canonical(value)))
+
+
+def _canonical(value: Any) -> Any:
+    """Return one form for equal values: 1 and 1.0, maps in any order, and models whatever they were given."""
+    if isinstance(value, dict):
+        return {"": sorted(_encode(_canonical(item)) for item in value.items() if item[0] != UNSET_KEY)}
+    if isinstance(value, list | tuple):
+        return [*map(_canonical, value)]
+    return int(value) if isinstance(value, float) and value.is_integer() and abs(value) < 1 << 63 else value

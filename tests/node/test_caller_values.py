@@ -1,0 +1,36 @@
+"""A call is refused if one of its values would be dropped, or would arrive as another parameter."""
+
+import pytest
+
+from octopii import BlockingClient, CommandError
+from tests.node.test_caller_types import in_a_composite, serving
+from tests.typed.orders import INSERTED, NEW, OLD, order_class
+
+
+def test_a_value_that_the_cluster_has_no_place_for_is_refused(tmp_path):
+    """Nothing has run, and no key is used up. The same caller works with the defaults, and may repeat a call."""
+    order = order_class(NEW)
+    with serving(tmp_path, in_a_composite(OLD)) as node, BlockingClient([node.address]) as client:
+        for at in (client, node):
+            for call, method, arguments, name in (
+                (at.call, NEW.order, (1, 0, 5), "parameter tip"),
+                (at.call, NEW.order.options(idempotency_key="k"), (1, 0, 5), "parameter tip"),
+                (at.call, NEW.put, (order(1, "fragile"),), "field Order.note"),
+                (at.call, NEW.listed, (1,), "parameter skip"),
+                (lambda *given, at=at: next(at.observe(*given)), NEW.listed, (1,), "parameter skip"),
+            ):
+                with pytest.raises(CommandError, match=f"{method.name} was not run.* no {name}.* Give the caller"):
+                    call(method, *arguments)
+        client.call(NEW.put, order(1))
+        for at in (client, node):
+            at.call(NEW.order.options(idempotency_key="k"), 2, off=5)
+        assert client.call(NEW.listed) == [1, -3]
+
+
+def test_a_value_does_not_arrive_as_an_inserted_parameter(tmp_path):
+    """An old caller works only while the parameter that has moved is at its default."""
+    with serving(tmp_path, INSERTED()) as node:
+        with pytest.raises(CommandError, match="parameter off would arrive as fee"):
+            node.call(OLD.order, 1, off=5)
+        node.call(OLD.order, 1)
+        assert node.call(OLD.listed) == [1]
