@@ -39,6 +39,9 @@ def misread(own, caller, *args, **kwargs):
         ("", "*, b: int = None", {}, ""),
         ("", "*, b: int = None", {"b": 0}, "no parameter b"),
         ("a: int", "a: int, b: int, c: int = 0", {"a": 1, "b": 0}, "no parameter b"),
+        ("a: int", "a: int, b: int", {"a": 1, "b": 0}, "no parameter b"),
+        ("a: int, b: int", "b: int, a: int", {"a": 1, "b": 2}, "b would arrive as a"),
+        ("a: int", "renamed: int", {"renamed": 1}, ""),
         ("a: int = 0", "renamed: int = 1", {"renamed": 5}, ""),
         ("a: int = 0, b: int = 0", "b: int = 0", {}, ""),
         ("a: int = 3, b: int = 0", "b: int = 0", {}, "b would arrive as a"),
@@ -102,8 +105,8 @@ def test_a_varying_default_counts_as_a_value():
 
 
 def test_common_calls_cost_nothing():
-    """Without defaults nothing is sent, and the arguments of a caller that has nothing more are not looked into."""
-    assert describe_fields(method("a: int, r: R")) == describe_fields(method("r: R", "class R(BaseModel)")) == b""
+    """Without parameters nothing is sent, and the arguments of a caller that has nothing more are not looked into."""
+    assert describe_fields(method("")) == b""
     own = method("r: R, a: int = 0", field="note: str = ''")
     assert not FieldChecks(own, describe_fields(own))
     assert not FieldChecks(own, describe_fields(method("r: R | None = None")))

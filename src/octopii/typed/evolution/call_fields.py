@@ -39,7 +39,7 @@ class _Check(NamedTuple):
 
 
 def describe_fields(method: Method[..., Any]) -> bytes:
-    """Return a caller's description of a method; nothing if no parameter or field is optional.
+    """Return a caller's description of a method; nothing if it has no parameters.
 
     This calls the default factories of the fields.
     """
@@ -47,10 +47,10 @@ def describe_fields(method: Method[..., Any]) -> bytes:
         shape, defaults = _shape_with_defaults(method)
     except TypeError:  # a call of the method reports it
         return b""
+    if not method.parameters:
+        return b""
     numbers = {at: number for number, at in enumerate(defaults)}
     fields = {at: [field for field in shape[at].fields if field.key != UNSET_KEY] for at in numbers}
-    if all(field.is_required for each in fields.values() for field in each):
-        return b""
     return _encode(
         [
             (
