@@ -27,8 +27,10 @@ import math
 import random
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from functools import cached_property
-from typing import Final
+from typing import Final, TypeVar
 
 import msgspec
 import xxhash
@@ -373,6 +375,29 @@ def pass_clock(clock: Clock, name: str, part: StateMachine) -> None:
     start = len(parts)
     part.use_clock(clock)
     parts[start:] = [(f"{name}:{place}", inner) for place, inner in parts[start:]]
+
+
+INITIAL_CHANGES: Final[ContextVar[list[str] | None]] = ContextVar("octopii.initial_changes", default=None)
+"""While an initial state is built: the warnings about values that it has not kept. Otherwise None."""
+
+_Made = TypeVar("_Made")
+
+
+@contextmanager
+def building_initial_state() -> Iterator[list[str]]:
+    """Let the rules of release 1.1 hold, because its logs begin with the initial state. Yields `INITIAL_CHANGES`."""
+    outer = INITIAL_CHANGES.get()
+    token = INITIAL_CHANGES.set(changes := [] if outer is None else outer)
+    try:
+        yield changes
+    finally:
+        INITIAL_CHANGES.reset(token)
+
+
+def create_state_machine(factory: Callable[[], _Made]) -> _Made:
+    """Call a class or factory of the user. It may fill the state with direct calls."""
+    with building_initial_state():
+        return factory()
 
 
 def check_state_machine(state_machine: object) -> None:

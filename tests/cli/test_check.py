@@ -145,6 +145,25 @@ def test_a_correct_class_has_no_problems(check):
     assert check(SHOP, "--json") == (0, ['{"problems": [], "warnings": []}'])
 
 
+def test_an_initial_value_that_is_reset_is_a_problem(check):
+    """A node only warns of it."""
+    code, lines = check("""
+@dataclass
+class Account:
+    left: int = field(init=False, compare=False)
+    def __post_init__(self): self.left = 100
+
+class App(TypedStateMachine):
+    account: Account
+    def __init__(self):
+        account = Account()
+        account.left = 40
+        self.account = account
+""")
+    assert (code, len(lines)) == (1, 2)
+    assert "the initial state: App.account: Account.left would be changed" in lines[0]
+
+
 def test_text_of_the_class_cannot_control_the_terminal(check):
     """An exception of `__init__` is a problem, in one line."""
     code, lines = check("class App(TypedStateMachine):\n    def __init__(self): raise ValueError('a\\x1b[2J\\nb')")

@@ -7,6 +7,7 @@ import functools
 import itertools
 import math
 import sys
+import threading
 from collections import deque
 from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal
@@ -18,7 +19,9 @@ import pydantic
 import pytest
 
 from octopii import ApplyFailed, CommandError, TypedStateMachine, command, query, task
+from octopii.machines.composite import CompositeStateMachine
 from octopii.state_machine import ClockDriver, SnapshotChunks
+from octopii.testing.scratch import TemporaryDirectories
 from tests.typed.record_classes import Colour, Part, Size
 
 T = TypeVar("T")
@@ -415,3 +418,156 @@ def test_a_class_with_its_own_snapshots_keeps_them():
     with pytest.raises(KeyError):
         made.run(FAILS + "{}[0]")
     assert made.day_count == 1
+
+
+# --- derived fields, other attributes and initial states --------------------------------------------------------
+
+
+@dataclasses.dataclass
+class User:
+    name: str
+    xs: list[int] = dataclasses.field(default_factory=list)
+    by: dict[str, int] = dataclasses.field(default_factory=dict)
+    key: str = dataclasses.field(init=False, compare=False)
+    total: int = dataclasses.field(init=False, compare=False)
+    letters: list[str] = dataclasses.field(init=False, compare=False)
+    credit: int = dataclasses.field(default=0, compare=False)
+
+    def __post_init__(self):
+        self.key, self.total, self.letters = self.name.lower(), sum([*self.xs, *self.by.values()]), list(self.name)
+        if self.name == "closed" or len(self.xs) > 2:
+            self.credit = 0
+
+
+@dataclasses.dataclass
+class Team:
+    users: list[User]
+    size: int = dataclasses.field(init=False, compare=False)
+
+    def __post_init__(self):
+        self.size = len(self.users)
+
+
+class Club(Depot):
+    user: User = User("A", [1], {"a": 0})
+    team: Team = Team([User("A")])
+
+
+@pytest.mark.parametrize(
+    ("code", "check"),
+    [
+        ("self.user.name = 'Bob'", "(self.user.key, self.user.letters) == ('bob', ['B', 'o', 'b'])"),
+        ("self.user.xs.insert(0, 4); self.user.by['a'] += 2", "self.user.total == 7"),
+        ("self.user.xs = [2]; self.user.credit = 5", "(self.user.total, self.user.credit) == (2, 5)"),
+        ("self.team.users[0].name = 'B'; self.team.users.insert(0, User('C'))", "self.team.users[1].key == 'b'"),
+    ],
+)
+def test_a_derived_field_follows_its_source(code, check):
+    """No command has written it, so nothing is lost."""
+    made, warnings = depot(3, Club)
+    run(made, "run", code)
+    run(made, "run", f"assert {check}")
+    assert not warnings
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "self.user.name = 'B'; self.user.key = 'own'",
+        "self.user.name = 'B'; self.user.letters.append('x')",
+        "self.user.name = 'closed'",
+        "self.user.xs.extend([1, 2])",
+        "self.team.users[0].key = 'own'; self.team.users.append(User('C'))",
+    ],
+)
+def test_post_init_replaces_no_value_that_a_command_wrote(code):
+    """That may be this command, or an earlier one."""
+    made, _ = depot(3, Club)
+    run(made, "run", "self.user.credit = 40")
+    before = saved(made)
+    with pytest.raises(TypeError, match=r"would be changed by User\.__post_init__"):
+        run(made, "run", code)
+    assert saved(made) == before
+
+
+@dataclasses.dataclass
+class Money:
+    cents: int = 0
+
+
+@dataclasses.dataclass
+class Basket:
+    name: str = ""
+
+    def __post_init__(self):
+        self._total, self._count, self._items, self.tip = 0, 0, [], Money()
+        self._lock, self._cache, self._length, self._is_stale = threading.Lock(), {}, None, True
+
+    total = property(lambda self: self._total)
+    items = property(lambda self: self._items)
+
+
+@pytest.mark.parametrize("fields", [{"_total": 70}, {"_count": 1}, {"_items": [1]}, {"tip": Money(70)}])
+def test_private_attributes_and_records_count_but_caches_do_not(fields):
+    """They are no fields, so they are not sent."""
+    made, _ = machine(Basket)
+    run(made, "take", changed(Basket(), _cache={"a": 1}, _length=0, _is_stale=False))
+    with pytest.raises(TypeError, match=r"would be changed by Basket\.__post_init__"):
+        run(made, "take", changed(Basket(), **fields))
+
+
+@pytest.mark.parametrize("bases", [(Money,), ()])
+def test_a_class_of_the_same_name_with_more_fields_is_another_one(bases):
+    """Its further fields would be lost."""
+    other = dataclasses.make_dataclass("Money", [("cents", int, 0), ("discount", int, 0)], bases=bases)
+    with pytest.raises(TypeError, match="would become one of Money"):
+        run(machine(Money)[0], "take", other(1, 50))
+
+
+def test_a_factory_gives_the_initial_state_of_release_1_1(octopii_cluster):
+    """Its direct calls are not converted, also if a wrapper calls it."""
+    made = []
+
+    def make():
+        made.append(Depot())
+        made[-1].book(EAST)
+        return made[-1]
+
+    octopii_cluster(make, nodes=1)
+    TemporaryDirectories().provide(make)()
+    CompositeStateMachine({"depot": make})
+    assert [each.days for each in made] == [[date(2027, 4, 1)]] * 3
+
+
+@pytest.mark.parametrize(("at", "count"), [(EAST, 1), (EAST.astimezone(UTC), 0)])
+def test_a_replica_warns_of_an_instance_that_got_converted_arguments(at, count):
+    """Under release 1.1, the same calls gave another initial state."""
+    made = Depot()
+    made.book(at, seats={1}, fee=0.0)
+    warnings = depot(3, lambda: made)[1]
+    assert ["Depot.book() got a converted value for at" in text for text in warnings] == [True] * count
+
+
+def test_a_reset_of_the_initial_state_is_logged_once(caplog):
+    """The value is checked when it is stored, and again at the end."""
+
+    class Seeded(Depot):
+        def __init__(self):
+            self.ticket = changed(Ticket(1), rides=3)
+
+    assert Seeded().ticket.rides == 10
+    assert caplog.text.count("Ticket.rides would be changed") == 1
+
+
+def test_a_direct_call_refuses_what_a_node_does():
+    """A large integer does not fit, and a result needs an annotation in any class."""
+
+    class Loose(TypedStateMachine):
+        @command
+        def give(self):
+            return 1
+
+    with pytest.raises(TypeError, match="64 bits"):
+        machine(int, version=None)[0].take(1 << 70)
+    with pytest.raises(TypeError, match="no return annotation"):
+        Loose().give()

@@ -85,10 +85,12 @@ def compare(seed):
         cls.action = action
         return call(holder, method)
 
-    def change(action, is_right):
+    def change(action, is_right, *, is_derived=False):
         """Run an action on the state, and on the model unless the state refuses it."""
         changed = copy.deepcopy(model)
         action(changed)
+        if is_derived:
+            unwrap(changed[0]).__post_init__()
 
         def look():
             run(cls.act, lambda own: action(own.kept))
@@ -116,7 +118,8 @@ def compare(seed):
 
     def try_write(name, new):
         is_right = family.post_init in POST_INITS[:2] and type(new) is not Size
-        change(lambda kept: write(unwrap(kept[0]), name, new), is_right)
+        is_derived = family.post_init in ("starts", "derives") and name != "left"
+        change(lambda kept: write(unwrap(kept[0]), name, new), is_right, is_derived=is_derived)
 
     for _ in range(4):
         try_value(*family.make(rng))

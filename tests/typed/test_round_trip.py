@@ -383,12 +383,12 @@ def compare_replicas(data: st.DataObject) -> None:
     assert seen(replayed) == seen(live) == seen(restored(live))
 
 
-def _kept_as_it_is(_: Any, value: Any) -> Any:
+def _kept_as_it_is(_: Any, value: Any, may_recompute=None) -> Any:
     return value
 
 
 FAULTS: dict[str, tuple[Any, str, Any]] = {
-    "what is stored does not go through its declared type": (values.DeclaredType, "_by_codec", _kept_as_it_is),
+    "what is stored does not go through its declared type": (values.DeclaredType, "by_codec", _kept_as_it_is),
 }
 
 

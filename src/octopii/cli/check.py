@@ -11,7 +11,7 @@ from octopii.cli.common import JsonOption, duration_option, fail, load_class, pr
 from octopii.cli.exit_codes import EXIT_FAILED, EXIT_USAGE
 from octopii.cli.terminal import one_line, print_text
 from octopii.errors import ConfigError
-from octopii.state_machine import StateMachine, check_state_machine
+from octopii.state_machine import StateMachine, building_initial_state, check_state_machine
 from octopii.testing.trial import Finding, run_trial
 from octopii.typed import TypedStateMachine, typed_methods
 from octopii.typed.method import check_types
@@ -68,7 +68,9 @@ def _load(name: str) -> tuple[StateMachine | None, list[str]]:
             return None, [*problems.values(), str(error)]
         earlier = len(problems)
         try:
-            state_machine = cls()
+            with building_initial_state() as changes:
+                state_machine = cls()
+            problems.update({text: f"the initial state: {text}" for text in changes})
             check_state_machine(state_machine)
         except Exception as error:  # noqa: BLE001  (user code)
             if len(problems) == earlier:  # otherwise it may only miss a field that was refused

@@ -37,7 +37,7 @@ from octopii.errors import (
     WrongCluster,
 )
 from octopii.paths import resolve_path
-from octopii.state_machine import StateMachine, check_state_machine
+from octopii.state_machine import StateMachine, check_state_machine, create_state_machine
 from octopii.units import parse_duration
 
 if TYPE_CHECKING:
@@ -300,7 +300,7 @@ def load_machine(name: str) -> StateMachine:
     """Import "package.module:Class" and create an instance; raises `ConfigError`."""
     found = load_class(name, option="--state-machine", base=StateMachine)
     try:
-        made = found()
+        made = create_state_machine(found)
     except Exception as error:
         raise ConfigError(f"{name}() raised {type(error).__name__}: {error}", field="state_machine") from error
     try:

@@ -42,6 +42,7 @@ from octopii.state_machine import (
     SnapshotChunks,
     StateMachine,
     cluster_version_of,
+    create_state_machine,
     pass_clock,
     restore_snapshot,
 )
@@ -172,7 +173,7 @@ class CompositeStateMachine(StateMachine):
         return self._parts[name]
 
     def _new_parts(self) -> dict[str, StateMachine]:
-        parts = {name: factory() for name, factory in self._factories.items()}
+        parts = {name: create_state_machine(factory) for name, factory in self._factories.items()}
         for part in parts.values():
             part.use_clock(self.clock)
         return parts
@@ -288,7 +289,7 @@ class ShardedStateMachine(StateMachine):
         self.command_version: int = self._shards[0].command_version
 
     def _new_shards(self) -> list[StateMachine]:
-        shards = [self._factory() for _ in range(self._count)]
+        shards = [create_state_machine(self._factory) for _ in range(self._count)]
         for shard in shards:
             shard.use_clock(self.clock)
         return shards

@@ -28,6 +28,7 @@ from octopii.state_machine import (
     SnapshotChunks,
     StateMachine,
     cluster_version_of,
+    create_state_machine,
     environment_of,
     restore_snapshot,
 )
@@ -79,7 +80,7 @@ class IncrementalStateMachine(StateMachine):
         self._factory = factory
         self._max_replay_commands = max_replay_commands
         self._max_replay_bytes = max_replay_bytes
-        self._inner = factory()
+        self._inner = create_state_machine(factory)
         self._inner.use_clock(self.clock)
         self.command_version: int = self._inner.command_version
         self._base: list[bytes] | None = None
@@ -178,7 +179,7 @@ class IncrementalStateMachine(StateMachine):
         if parts.keys() not in ({"base", "commands"}, {"base", "deltas"}):
             raise ValueError(f"not an incremental snapshot: it has the parts {sorted(parts)!a}")
         version, base = parts["base"]
-        inner = self._factory()
+        inner = create_state_machine(self._factory)
         own, replayed = self.clock.octopii_environment, inner.clock.octopii_environment
         replayed.create_scratch_dir = own.create_scratch_dir
         replayed.cluster_version, replayed.transactional = own.cluster_version, own.transactional

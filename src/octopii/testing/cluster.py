@@ -19,7 +19,7 @@ from octopii.client.core.limits import ClientLimits
 from octopii.config import Config
 from octopii.errors import OctopiiError
 from octopii.node.node import BlockingNode
-from octopii.state_machine import StateMachine
+from octopii.state_machine import StateMachine, create_state_machine
 
 TIMEOUT = 20.0
 """Maximum time for the cluster to become ready or to elect a leader, in seconds."""
@@ -186,7 +186,9 @@ class LocalCluster:
             self.resume(node_id)
             if node_id in self.nodes:
                 self.nodes.pop(node_id).shutdown()
-            node = BlockingNode(self._config(node_id), self._state_machine() if self._state_machine else None)
+            node = BlockingNode(
+                self._config(node_id), create_state_machine(self._state_machine) if self._state_machine else None
+            )
             node.start()
             self.nodes[node_id] = node
 

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 
 from octopii.errors import reduce_exception
-from octopii.state_machine import as_bytes
+from octopii.state_machine import as_bytes, create_state_machine
 from octopii.testing.child_process import ProcessEnvironment, importable_name, run_in_child
 from octopii.testing.runs import (
     Cause,
@@ -116,7 +116,9 @@ def check_determinism(
         raise TypeError(f"commands must be a list of commands, not a single one: {format_short(commands)}")
     encoded_commands = [as_bytes(command) for command in commands]
     encoded_queries = (
-        generate_queries(factory(), encoded_commands) if queries is None else [as_bytes(query) for query in queries]
+        generate_queries(create_state_machine(factory), encoded_commands)
+        if queries is None
+        else [as_bytes(query) for query in queries]
     )
     comparison = _Comparison(
         factory,

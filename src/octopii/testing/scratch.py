@@ -5,7 +5,7 @@ import tempfile
 import weakref
 from collections.abc import Callable
 
-from octopii.state_machine import StateMachine
+from octopii.state_machine import StateMachine, create_state_machine
 
 
 class TemporaryDirectories:
@@ -24,7 +24,7 @@ class TemporaryDirectories:
         """Return a factory of the same state machines, with a `scratch_dir` after `__init__`."""
 
         def create() -> StateMachine:
-            state_machine = factory()
+            state_machine = create_state_machine(factory)
             state_machine.clock.octopii_environment.create_scratch_dir = self.create
             return state_machine
 

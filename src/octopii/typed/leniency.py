@@ -4,30 +4,34 @@ They hold for entries of earlier cluster versions, and while a state machine is 
 with its initial state.
 """
 
-from contextvars import ContextVar
 from typing import Final
 
 from octopii.log_text import get_logger
 from octopii.outbox import ACTIVE
+from octopii.state_machine import INITIAL_CHANGES
 from octopii.version import UNCHANGED_VALUES_VERSION
 
 logger: Final = get_logger("octopii.node")
 
-IS_CREATING: Final = ContextVar("octopii.is_creating", default=False)
-"""Whether a typed state machine is being created."""
+
+def is_creating() -> bool:
+    """Whether an initial state is being built."""
+    return INITIAL_CHANGES.get() is not None
 
 
 def is_lenient() -> bool:
     """Whether a changed value only causes a warning. Types and tasks belong to no cluster, so the command decides."""
     outbox = ACTIVE.outbox
-    return IS_CREATING.get() or (outbox is not None and outbox.environment.cluster_version < UNCHANGED_VALUES_VERSION)
+    return is_creating() or (outbox is not None and outbox.environment.cluster_version < UNCHANGED_VALUES_VERSION)
 
 
 def report_change(text: str) -> None:
     """Raise `TypeError` for a value that would change, or warn of it under the earlier rules."""
     if not is_lenient():
         raise TypeError(text) from None
-    if ACTIVE.outbox is None:
+    outbox, changes = ACTIVE.outbox, INITIAL_CHANGES.get()
+    if outbox is not None and (changes is None or outbox.environment.is_replicated):
+        outbox.environment.warn(text)
+    elif changes is not None and text not in changes:
+        changes.append(text)
         logger.warning("%s", text)
-    else:
-        ACTIVE.outbox.environment.warn(text)

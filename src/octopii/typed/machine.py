@@ -18,7 +18,15 @@ from octopii.environment import RESULT_MARK
 from octopii.errors import CommandError
 from octopii.outbox import ACTIVE, run_with_outbox
 from octopii.snapshot_format import write_blocks
-from octopii.state_machine import Buffer, Clock, SnapshotChunks, StateMachine, cluster_version_of, find_parts
+from octopii.state_machine import (
+    Buffer,
+    Clock,
+    SnapshotChunks,
+    StateMachine,
+    building_initial_state,
+    cluster_version_of,
+    find_parts,
+)
 from octopii.typed.calls.arguments import ErrorCodec, error_codecs
 from octopii.typed.commands import (
     CommandTable,
@@ -34,7 +42,7 @@ from octopii.typed.encoding.records import Constant
 from octopii.typed.evolution.defaults import RecordedDefaults, record_defaults
 from octopii.typed.fields.declarations import StateField, state_fields
 from octopii.typed.fields.values import DeclaredType, fingerprint
-from octopii.typed.leniency import IS_CREATING
+from octopii.typed.leniency import is_creating
 from octopii.typed.method import Method
 from octopii.typed.migrations import find_migrations, migrate_snapshot, readable_blocks, with_equal_defaults
 from octopii.typed.parts import routed_parts
@@ -78,13 +86,10 @@ class _Checked(ABCMeta):
         super().__setattr__(name, value)
 
     def __call__(cls, *args: Any, **kwargs: Any) -> Any:
-        token = IS_CREATING.set(True)
-        try:
+        with building_initial_state():
             state_machine: TypedStateMachine = super().__call__(*args, **kwargs)
             _set_remaining_defaults(state_machine)
             state_machine._tracker.commit()
-        finally:
-            IS_CREATING.reset(token)
         kind = type(state_machine)
         missing = sorted(_fields_of(kind).keys() - vars(state_machine).keys()) if _is_saved(kind) else []
         for name in missing:
@@ -108,7 +113,8 @@ class TypedStateMachine(StateMachine, metaclass=_Checked):
     _error_codecs: ClassVar[dict[str, ErrorCodec]] = {}
     _fields: ClassVar[dict[str, StateField] | None] = None
     _init_arguments: tuple[tuple[Any, ...], dict[str, Any]]
-    __slots__ = ("_tracker",)
+    __slots__ = ("_octopii_conversion", "_tracker")
+    _octopii_conversion: str  # the first argument of a direct command that its conversion has changed
     _tracker: TrackedState | Version1State
 
     def __init_subclass__(cls, *, transactional: bool | None = None, **kwargs: Any) -> None:
@@ -138,6 +144,7 @@ class TypedStateMachine(StateMachine, metaclass=_Checked):
         state_machine = super().__new__(cls)
         state_machine._tracker = _new_state(state_machine)
         state_machine._init_arguments = (args, kwargs)
+        state_machine._octopii_conversion = ""
         for name, field in _fields_of(cls).items():
             if field.is_set_before_init:
                 with declaration(field.declared_type.where):
@@ -210,20 +217,25 @@ class TypedStateMachine(StateMachine, metaclass=_Checked):
             )
         checks_result = is_declared(type(self)) and not is_running
         # No node converts what a query, another state machine's command or `__init__` passes.
-        is_outermost = checks_result and self._tracker.is_writable and ACTIVE.outbox is None and not IS_CREATING.get()
-        if is_outermost:
-            args, kwargs = method._arguments.convert(args, kwargs)
+        is_outermost = not is_running and self._tracker.is_writable and ACTIVE.outbox is None and not is_creating()
+        converts = checks_result and is_outermost
+        if converts:
+            args, kwargs, changed = method._arguments.convert(args, kwargs)
+            if changed and not method.is_query and not self._octopii_conversion:
+                self._octopii_conversion = f"{method.function.__qualname__}() got a converted value for {changed}"
 
         def run(own: TypedStateMachine) -> Any:
             try:
                 result = method.function(own, *args, **kwargs)
             except CommandError as error:
-                if is_outermost:
+                if converts:
                     _declare(own, error)
                 raise
+            if is_outermost:
+                method._result.require_annotation(result)
             if checks_result and not method.is_query:
                 method.check_result(result)
-            elif is_outermost:
+            elif converts:
                 method._result.require_unchanged(result)
             return result
 
@@ -237,7 +249,14 @@ class TypedStateMachine(StateMachine, metaclass=_Checked):
         environment.writes.fields.update(each.digest_key for each in types if not each.untracked)
         environment.writes.result_keys.update(_result_keys(type(self)))
         if environment.is_replicated and not self._tracker.is_running:
-            self._tracker.commit()
+            with building_initial_state():
+                self._tracker.commit()
+            if conversion := self._octopii_conversion:
+                self._octopii_conversion = ""
+                environment.warn(
+                    f"{conversion} in a direct call, so the initial state may differ from the one that a log of "
+                    "release 1.1 begins with: make such calls in __init__, where arguments stay as they are"
+                )
         self._tracker.is_writable = self._tracker.is_running or not environment.is_replicated
 
     def apply(self, command: bytes) -> bytes:

@@ -12,7 +12,7 @@ from octopii.errors import CommandError
 from octopii.sim.checks.history import Operation, Query
 from octopii.sim.checks.models import IMPOSSIBLE, REJECTED, Model
 from octopii.sim.checks.search_hints import SearchHints
-from octopii.state_machine import SnapshotChunks, StateMachine, restore_snapshot
+from octopii.state_machine import SnapshotChunks, StateMachine, create_state_machine, restore_snapshot
 
 MAX_CACHED_STEPS = 10_000
 """Maximum number of commands whose effect on a state is cached."""
@@ -122,7 +122,7 @@ class StateMachineModel(Model):
     ) -> None:
         self._factory = factory
         self._partition_key = partition_key
-        self._initial = _snapshot(factory())
+        self._initial = _snapshot(create_state_machine(factory))
         # The search reaches the same states many times. `typed`, because a `Query` equals the same plain bytes.
         self._apply = functools.lru_cache(MAX_CACHED_STEPS, typed=True)(self._run)
 
@@ -136,7 +136,7 @@ class StateMachineModel(Model):
         return self._apply(state, request)
 
     def _run(self, state: bytes, request: bytes) -> tuple[Hashable, Any]:
-        state_machine = self._factory()
+        state_machine = create_state_machine(self._factory)
         restore_snapshot(state_machine, version=state_machine.snapshot_version, data=memoryview(state))
         try:
             if isinstance(request, Query):

@@ -7,7 +7,7 @@ from typing import Any
 from octopii.machines import CounterStateMachine, KvStateMachine, RegistryStateMachine
 from octopii.sim.checks.models import CounterModel, KvModel, RegistryModel
 from octopii.sim.traffic.workload import Workload
-from octopii.state_machine import StateMachine
+from octopii.state_machine import StateMachine, create_state_machine
 
 
 class KvWorkload(Workload):
@@ -129,5 +129,5 @@ WORKLOADS: tuple[tuple[type[StateMachine], Callable[[], Workload]], ...] = (
 
 def default_workload(state_machine: Callable[[], StateMachine]) -> Callable[[], Workload] | None:
     """Return the default workload of a state machine of the package, or of a subclass, or None."""
-    made = state_machine()
+    made = create_state_machine(state_machine)
     return next((workload for kind, workload in WORKLOADS if isinstance(made, kind)), None)

@@ -32,7 +32,7 @@ from octopii.sim.filesystem import MemoryFileSystem, PowerLoss, Survives, surviv
 from octopii.sim.world.disk import evict_randomly, has_power
 from octopii.sim.world.network import CLOSE_DELAY, Network
 from octopii.sim.world.timeline import Timeline
-from octopii.state_machine import StateMachine
+from octopii.state_machine import StateMachine, create_state_machine
 from octopii.store.built_in import BuiltInState
 from octopii.version import CLUSTER_VERSION
 from octopii.walrus.sync_ticket import SyncTicket
@@ -303,7 +303,7 @@ class SimulatedNode:
         self._forget()
         self.stopped = self.has_other_effect = self.is_disconnected = False
         self.broken = self.start_error = None
-        state_machine = self.state_machine_factory()
+        state_machine = create_state_machine(self.state_machine_factory)
         self.applier = Applier(
             state_machine,
             timer=lambda: world.now,

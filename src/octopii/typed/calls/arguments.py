@@ -33,7 +33,7 @@ from octopii.log_text import get_logger
 from octopii.state_machine import StateMachine
 from octopii.typed.calls.losses import untyped_check
 from octopii.typed.calls.ordering import OrderedCodec, encode_sorted
-from octopii.typed.encoding.changes import find_change, safe_classes
+from octopii.typed.encoding.changes import find_change, is_alike, safe_classes
 from octopii.typed.encoding.codec import Codec, Decode
 from octopii.typed.encoding.none_defaults import or_none
 from octopii.typed.leniency import report_change
@@ -329,11 +329,14 @@ class ArgumentsCodec:
         """Return positional and keyword arguments. Raises `msgspec.DecodeError` for an array that does not match."""
         return self.with_keywords(msgspec.structs.astuple(self.codec.decode_unsorted(payload)))
 
-    def convert(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        """Return arguments as a method of a transactional class gets them on a node. Raises `TypeError`."""
-        if not kwargs and [*map(type, args)] == self.exact_types:
-            return args, kwargs
-        return self.with_keywords(msgspec.structs.astuple(self.codec.decode(self.encode(args, kwargs, True))))
+    def convert(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any], str]:
+        """Return arguments as a method of a transactional class gets them on a node. Raises `TypeError`.
+
+        The third item names the first parameter whose value the conversion has changed, if any.
+        """
+        copies = msgspec.structs.astuple(self.codec.decode(self.encode(args, kwargs, True)))
+        pairs = zip(self.types, self._bind(args, kwargs), copies)
+        return *self.with_keywords(copies), next((name for name, old, new in pairs if not is_alike(old, new)), "")
 
     @property
     def has_keywords(self) -> bool:
@@ -414,6 +417,13 @@ class ResultCodec:
             else:
                 _refuse_or_warn(text, state_machine)
 
+    def require_annotation(self, result: Any) -> None:
+        """Raise `TypeError` for a result other than None if there is no return annotation."""
+        if not self.is_annotated and result is not None:
+            raise TypeError(
+                f"{self._name}() returned {shown(result)}, but has no return annotation; add its type with `->`"
+            )
+
     def require_unchanged(self, result: Any) -> None:
         """Raise `TypeError` if a record or enum in a result would arrive changed. One of a wrong type passes."""
         try:
@@ -440,10 +450,8 @@ class ResultCodec:
     def encode(self, result: Any, state_machine: StateMachine | None) -> bytes:
         """Encode a result as the declared type: for a float, 0 becomes 0.0 on every replica. Raises `TypeError`."""
         codec = self.codec
-        if not self.is_annotated and result is not None:
-            raise TypeError(
-                f"{self._name}() returned {shown(result)}, but has no return annotation; add its type with `->`"
-            )
+        if not self.is_annotated:
+            self.require_annotation(result)
         if self.check_untyped is not None and state_machine is not None:
             self._report_change(result, state_machine)
         try:

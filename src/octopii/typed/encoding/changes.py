@@ -15,10 +15,11 @@ import contextlib
 import functools
 import inspect
 from collections import abc, deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from enum import Enum, EnumType
 from itertools import chain, repeat
 from operator import attrgetter
+from types import NoneType
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -30,9 +31,16 @@ from octopii.typed.encoding.layouts import MAX_CACHED_LAYOUTS, find_layout, is_c
 from octopii.typed.encoding.pydantic_models import field_hints, is_model
 from octopii.typed.encoding.sorted_sets import SCALARS, encode_item
 
+MAX_ATTRIBUTE_DEPTH = 20
+"""Levels of an attribute that is no field, beyond which it is not compared."""
+
 _MISSING: Final[Any] = object()
 _SEQUENCES: Final = (list, tuple, deque)
 _class_of: Final = attrgetter("__class__")  # a set that was just stored has another `type`
+
+
+MayRecompute = Callable[[Any, str, Any], bool]
+"""Takes a record, the name of a field and another value for it. Returns whether that value loses nothing."""
 
 
 class _Class(NamedTuple):
@@ -49,6 +57,7 @@ class _Column(NamedTuple):
     copies: list[Any]
     place: str
     code: str
+    may_recompute: MayRecompute | None = None
 
 
 class _Changed(Exception):
@@ -94,12 +103,16 @@ def _is_flat(node: Any) -> bool:
     return not described.code and not any(map(_needs_comparison, type_nodes(node.fields)))
 
 
-def find_change(value: Any, copy: Any, *, in_state: bool = False) -> str:
-    """Return how the copy differs, and the remedy; empty if it does not. The text contains no values.
+def find_change(value: Any, copy: Any) -> str:
+    """Return how the copy differs, and the remedy; empty if it does not. The text contains no values."""
+    return _search(_Column([value], [copy], "", ""), in_state=False)
 
-    For a value `in_state`, only declared fields count, because the state has its own rule for other attributes.
-    """
-    return _search(_Column([value], [copy], "", ""), in_state)
+
+def find_change_in_state(value: Any, copy: Any, may_recompute: MayRecompute | None) -> str:
+    """Do the same for declared fields only, because the state has its own rule for other attributes."""
+    column = _Column([value], [copy], "", "")
+    change = _search(column, in_state=True)
+    return _search(column._replace(may_recompute=may_recompute), in_state=True) if change and may_recompute else change
 
 
 def _search(first: _Column, in_state: bool) -> str:
@@ -124,6 +137,19 @@ def is_replaced(old: Any, new: Any) -> bool:
     return bool(_search(_Column([old], [new], "", "__post_init__"), in_state=True))
 
 
+def is_alike(value: Any, copy: Any) -> bool:
+    """Whether a method cannot tell an argument from its copy, not even by a conversion or by the order of a set."""
+    if not isinstance(copy, value.__class__) and not (isinstance(value, abc.Set) and isinstance(copy, abc.Set)):
+        return False
+    if described := _describe(copy.__class__):
+        return all(is_alike(getattr(value, name, None), getattr(copy, name, None)) for name in described.names)
+    if isinstance(copy, dict):
+        return is_alike(list(value.items()), list(copy.items()))
+    if isinstance(copy, (abc.Set, *_SEQUENCES)):
+        return len(value) == len(copy) and all(map(is_alike, value, copy))
+    return repr(value) == repr(copy)
+
+
 def _split(column: _Column, kinds: list[tuple[type, type]]) -> Iterable[_Column]:
     parts = {kind: column._replace(values=[], copies=[]) for kind in dict.fromkeys(kinds)}
     for kind, value, copy in zip(kinds, column.values, column.copies):
@@ -134,7 +160,7 @@ def _split(column: _Column, kinds: list[tuple[type, type]]) -> Iterable[_Column]
 
 def _compare(column: _Column, old: Any, new: Any, in_state: bool) -> Iterable[_Column]:
     """Compare values of the class `old` with copies of the class `new`. Returns what they contain."""
-    values, copies, place, code = column
+    values, copies, _, code, _ = column
     if old is object:  # it is missing, so the field gets its default
         return ()
     if described := _describe(new):
@@ -153,7 +179,7 @@ def _compare(column: _Column, old: Any, new: Any, in_state: bool) -> Iterable[_C
     elif issubclass(new, _SEQUENCES) and issubclass(old, _SEQUENCES):
         if list(map(len, values)) != list(map(len, copies)):
             raise _other_value(column)
-        return [_Column([*chain.from_iterable(values)], [*chain.from_iterable(copies)], place, code)]
+        return [column._replace(values=[*chain.from_iterable(values)], copies=[*chain.from_iterable(copies)])]
     elif issubclass(new, (abc.Set, *_SEQUENCES)) and issubclass(old, (abc.Set, *_SEQUENCES)):
         return _members(column)
     elif issubclass(new, (dict, *_SEQUENCES)) and _describe(old):
@@ -165,11 +191,14 @@ def _compare(column: _Column, old: Any, new: Any, in_state: bool) -> Iterable[_C
 
 def _is_namesake(old: type, new: type) -> bool:
     """A module may be loaded twice, and pydantic makes a class `Page[int]` for a generic `Page`."""
-    return old.__name__.partition("[")[0] == new.__name__.partition("[")[0]
+    if issubclass(old, new) and "[" not in old.__name__:
+        return False
+    names = [set(getattr(_describe(cls), "names", ())) for cls in (old, new)]
+    return names[0] <= names[1] and old.__name__.partition("[")[0] == new.__name__.partition("[")[0]
 
 
 def _fields(column: _Column, cls: Any, described: _Class, in_state: bool) -> Iterable[_Column]:
-    values, copies, _, code = column
+    values, copies, _, code, may_recompute = column
     code = described.code or code
     parts = [
         _Column(
@@ -177,27 +206,75 @@ def _fields(column: _Column, cls: Any, described: _Class, in_state: bool) -> Ite
             list(map(getattr, copies, repeat(name), repeat(_MISSING))),
             f"{cls.__name__}.{name}",
             code,
+            may_recompute,
         )
         for name in reversed(described.names)
     ]
+    if may_recompute and described.code:
+        for name, part in zip(reversed(described.names), parts):
+            for at, (record, old, new) in enumerate(zip(values, part.values, part.copies)):
+                if is_replaced(old, new) and may_recompute(record, name, new):
+                    part.values[at] = _MISSING
     if described.code and not in_state and cls.__dictoffset__:
-        parts += [
+        parts[:0] = [
             _Column([getattr(value, name, _MISSING)], [attribute], f"{cls.__name__}.{name}", code)
             for value, copy in zip(values, copies)
-            for name, attribute in vars(copy).items()
-            if name not in described.names and _is_data(cls, name, attribute)
+            for name, attribute in list(vars(copy).items())
+            if name not in described.names and _is_data(value, copy, name)
         ]
     return parts
 
 
-def _is_data(cls: type, name: str, attribute: Any) -> bool:
-    """Whether an attribute that is no field counts. Others are caches, locks and the like, and may form cycles."""
-    if name.startswith("_") or is_cached_property(cls, name):
+def _is_data(value: Any, copy: Any, name: str) -> bool:
+    """Whether an attribute that is no field counts. Others are caches, locks and the like, and may form cycles.
+
+    A private one counts if a property shows the difference. Unless a property has its name, so does a record, number
+    or text that `__post_init__` always sets alike. A cache rather begins as None, a flag or an empty container.
+    """
+    cls, attribute = type(copy), vars(copy)[name]
+    if is_cached_property(cls, name) or not _is_plain(attribute):
         return False
-    if isinstance(attribute, dict):
-        attribute = list(attribute.values())
-    items = attribute if isinstance(attribute, (set, *_SEQUENCES)) else [attribute]
-    return all(type(item) in SCALARS or isinstance(item, Enum) for item in items)
+    if not name.startswith("_"):
+        return True
+    if not is_replaced(getattr(value, name, _MISSING), attribute):
+        return False
+    properties = [each for each in dir(cls) if each[0] != "_" and isinstance(getattr(cls, each, None), property)]
+    if any(_shows_difference(value, copy, each) for each in properties):
+        return True
+    if name.lstrip("_") in properties or isinstance(attribute, (NoneType, bool, dict, set, *_SEQUENCES)):
+        return False
+    with contextlib.suppress(Exception):  # user code
+        (twin := _twin(copy)).__post_init__()
+        return not is_replaced(attribute, vars(twin)[name])
+    return False
+
+
+def _shows_difference(value: Any, copy: Any, name: str) -> bool:
+    """Whether a property tells a record from its copy. One that follows a clock, for example, does not."""
+    with contextlib.suppress(Exception):  # user code
+        first, own, second = (getattr(_twin(each), name) for each in (copy, value, copy))
+        return _is_plain(first) and not is_replaced(first, second) and is_replaced(own, first)
+    return False
+
+
+def _twin(record: Any) -> Any:
+    layout: Any = find_layout(record.__class__)
+    return layout.create(record, layout.read(record))
+
+
+def _is_plain(value: Any, outer: tuple[int, ...] = ()) -> bool:
+    """Whether it consists only of scalars, members of enums, containers and records, without a cycle."""
+    if type(value) in SCALARS or isinstance(value, Enum):
+        return True
+    if id(value) in outer or len(outer) > MAX_ATTRIBUTE_DEPTH:
+        return False
+    if isinstance(value, (dict, set, frozenset, *_SEQUENCES)):
+        items = value.values() if isinstance(value, dict) else value
+    elif described := _describe(value.__class__):
+        items = [getattr(value, name, None) for name in {*described.names, *getattr(value, "__dict__", ())}]
+    else:
+        return False
+    return all(_is_plain(item, (*outer, id(value))) for item in items)
 
 
 def _given_fields(column: _Column, cls: Any, described: _Class) -> Iterable[_Column]:

@@ -18,7 +18,7 @@ import xxhash
 from msgspec import inspect as declared
 
 from octopii.typed.calls.arguments import shown
-from octopii.typed.encoding.changes import find_change, safe_classes
+from octopii.typed.encoding.changes import MayRecompute, find_change_in_state, safe_classes
 from octopii.typed.encoding.codec import Codec, default_factory
 from octopii.typed.encoding.hints import Hint, class_hints, field_with, hint_name, split_hint, type_nodes
 from octopii.typed.encoding.layouts import Layout, ObjectLayout, find_layout, record_hints
@@ -96,7 +96,7 @@ class DeclaredType:
         self._family.append(self)
         self._safe_classes: frozenset[type] | None = None
         self.regular = self  # the opposite of `whole`
-        self.convert: Callable[[Any], Any] = _quick_conversion(hint, self._by_codec)
+        self.convert: Callable[[Any], Any] = _quick_conversion(hint, self.by_codec)
         if hint is not _Unchecked:
             self._analyse()
             if not outer:
@@ -230,7 +230,7 @@ class DeclaredType:
             return deque(maxlen=maxlen)
         return defaultdict(self.factory) if self.cls is defaultdict else self.cls()
 
-    def _by_codec(self, value: Any) -> Any:
+    def by_codec(self, value: Any, may_recompute: MayRecompute | None = None) -> Any:
         """Convert with the codec of snapshots. The result is an equal copy, or the value is rejected."""
         if value is msgspec.UNSET and self.label and msgspec.UnsetType in typing.get_args(self.hint):
             return value
@@ -244,7 +244,11 @@ class DeclaredType:
         if not is_equal:
             raise self.refusal(value, f"a snapshot would return it as {shown(found)}")
         safe = self._safe_classes
-        if safe is not None and type(value) not in safe and (change := find_change(value, found, in_state=True)):
+        if (
+            safe is not None
+            and type(value) not in safe
+            and (change := find_change_in_state(value, found, may_recompute))
+        ):
             report_change(f"{self.where}: {change}")
         return found
 

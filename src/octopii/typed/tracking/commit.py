@@ -11,6 +11,7 @@ from octopii.typed.leniency import is_lenient
 from octopii.typed.tracking import pending
 from octopii.typed.tracking.adoption import Adoption, is_mutable
 from octopii.typed.tracking.conversion import Converter, check_length
+from octopii.typed.tracking.derived import DerivedFields
 from octopii.typed.tracking.nodes import Node, Tracker, children, detach, find_node
 from octopii.typed.tracking.sets import PendingSet
 
@@ -21,6 +22,7 @@ class Commit(Converter):
     __slots__ = (
         "_checked",
         "_complain",
+        "_derived",
         "_has_shared",
         "_incomplete",
         "_moved",
@@ -37,6 +39,7 @@ class Commit(Converter):
         self._incomplete: set[int] = set()  # nodes that have lost a descendant to a new place
         self._seen: set[int] = set()  # values that have been stored
         self._has_shared = False
+        self._derived: DerivedFields | None = None
         self._checked: list[Any] = []  # changed nodes that stay in the state
 
     def complain(self, text: str) -> None:
@@ -101,6 +104,10 @@ class Commit(Converter):
             return True
         finally:
             tracker.is_writable = was_writable
+
+    def _may_recompute(self, record: Any, name: str, new: Any) -> bool:
+        self._derived = self._derived or DerivedFields(self._tracker)
+        return self._derived.may_recompute(record, name, new)
 
     def _keeps(self, value: Any, declared_type: DeclaredType, depth: int) -> bool:
         node = self._take(value, declared_type)

@@ -23,6 +23,10 @@ class Converter:
     def complain(self, text: str) -> None:
         """Report something that would not behave as in plain Python."""
 
+    def _may_recompute(self, record: Any, name: str, new: Any) -> bool:
+        """Whether `__post_init__` may give a field of a record a new value."""
+        return False
+
     def _keeps(self, value: Any, declared_type: DeclaredType, depth: int) -> bool:
         """Whether `value` is a part of the state that needs no copy."""
         node = find_node(value)
@@ -90,7 +94,7 @@ class Converter:
 
     def convert_whole(self, record: Any, declared_type: DeclaredType) -> Any:
         """Copy a record as a snapshot does, which runs its `__post_init__`."""
-        found, layout = declared_type.convert(record), declared_type.layout
+        found, layout = declared_type.by_codec(record, self._may_recompute), declared_type.layout
         assert layout is not None
         restored = layout.read(found)
         for name, value in layout.read(record).items():

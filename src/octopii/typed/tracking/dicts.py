@@ -9,7 +9,16 @@ from typing import Any, NamedTuple, Self
 from xxhash import xxh3_64_intdigest
 
 from octopii.typed.fields import views
-from octopii.typed.tracking.nodes import MISSING, NODE_SLOTS, Container, Slots, encode, stored_key, sum_hashes_in_steps
+from octopii.typed.tracking.nodes import (
+    MISSING,
+    NODE_SLOTS,
+    Container,
+    Slots,
+    Step,
+    encode,
+    stored_key,
+    sum_hashes_in_steps,
+)
 
 MIN_ORDER_KEYS = 16
 """Length up to which the list of inserted keys is never compacted."""
@@ -47,6 +56,16 @@ class DictNode(Container, dict[Any, Any]):
 
     def _copy(self) -> Any:
         return self.copy()
+
+    def _copy_before(self, steps: list[Step]) -> Any:
+        """A key that was removed or moved comes last."""
+        contents = self._copy()
+        for _, key, old, _ in (step for step in steps if step[0] == self._undo):
+            if old is MISSING:
+                del contents[key]
+            else:
+                contents[key] = old
+        return contents
 
     def _rebuild(self, contents: Any, function: Callable[[Any], Any]) -> Any:
         rebuilt = contents.copy()

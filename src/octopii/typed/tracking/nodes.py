@@ -104,6 +104,10 @@ DETACHED: Final = Tracker()
 DETACHED.journal = deque(maxlen=0)
 
 
+Step = tuple[Any, ...]
+"""A function and its arguments. In the journal, it undoes a write."""
+
+
 class Change(msgspec.Struct):
     """What the running command has done to a node, or to nodes below it."""
 
@@ -214,6 +218,10 @@ class Node:
 
     def _copy(self) -> Any:
         """Return a shallow copy of the contents."""
+        raise NotImplementedError
+
+    def _copy_before(self, steps: list[Step]) -> Any:
+        """Return what `_copy` gave before the node's own steps of the journal, which come in reverse order."""
         raise NotImplementedError
 
     def _rebuild(self, contents: Any, function: Callable[[Any], Any]) -> Any:

@@ -10,7 +10,7 @@ from octopii.interpreter import attribute_reference_count, referents
 from octopii.typed.encoding.layouts import find_layout
 from octopii.typed.encoding.sorted_sets import SCALARS, SortedFrozenSet, SortedSet
 from octopii.typed.fields.values import plain_class
-from octopii.typed.tracking.nodes import find_node
+from octopii.typed.tracking.nodes import Step, find_node
 from octopii.typed.tracking.sets import PendingSet
 
 MAX_SAVED_OBJECTS = 1000
@@ -18,9 +18,6 @@ MAX_SAVED_OBJECTS = 1000
 
 Each such call looks at all of them, so the cost of a loop grows with the square of this number.
 """
-
-Step = tuple[Any, ...]
-"""A function and its arguments."""
 
 
 def slots(value: Any) -> Iterable[tuple[Any, Any]]:

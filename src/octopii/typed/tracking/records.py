@@ -25,6 +25,7 @@ from octopii.typed.tracking.nodes import (
     RECORDS,
     Node,
     Slots,
+    Step,
     encode,
     find_record,
     sum_hashes,
@@ -98,6 +99,12 @@ class RecordNode(Node):
 
     def _copy(self) -> Any:
         return self._layout.read(self._value)
+
+    def _copy_before(self, steps: list[Step]) -> Any:
+        before = None if self._change is None else self._change.before
+        values = self._copy() if before is None else dict(before)
+        values.update((name, old) for _, name, _, old in steps)
+        return {name: value for name, value in values.items() if not self._layout.is_undeclared(name)}
 
     def _rebuild(self, contents: Any, function: Callable[[Any], Any]) -> Any:
         return self._layout.create(self._value, dict(zip(contents, map(function, contents.values()))))

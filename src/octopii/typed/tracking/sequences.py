@@ -12,7 +12,7 @@ from typing import Any, Self, SupportsIndex
 
 from xxhash import xxh3_64_intdigest
 
-from octopii.typed.tracking.nodes import NODE_SLOTS, Container, Slots, encode, sum_hashes, sum_hashes_in_steps
+from octopii.typed.tracking.nodes import NODE_SLOTS, Container, Slots, Step, encode, sum_hashes, sum_hashes_in_steps
 
 _START = b"start"
 """The left neighbour of the first item."""
@@ -29,6 +29,17 @@ class SequenceNode(Container):
 
     def _copy(self: Any) -> Any:
         return self.copy()
+
+    def _copy_before(self: Any, steps: list[Step]) -> Any:
+        items = list(self)
+        for function, *arguments in steps:
+            if function == self._splice:
+                start, stop, old_items = arguments
+                items[start:stop] = old_items
+            else:
+                for index, old in zip(*arguments):
+                    items[index] = old
+        return items
 
     def _slots(self: Any) -> Iterable[tuple[Any, Any]]:
         return enumerate(self)

@@ -13,7 +13,7 @@ from octopii.interpreter import caller_frame, is_at_augmented_assignment
 from octopii.typed.encoding.sorted_sets import SortedFrozenSet, SortedSet, sort_key
 from octopii.typed.fields import views
 from octopii.typed.fields.values import PLAIN_CLASSES
-from octopii.typed.tracking.nodes import NODE_SLOTS, Container, encode, stored_key, sum_hashes_in_steps
+from octopii.typed.tracking.nodes import NODE_SLOTS, Container, Step, encode, stored_key, sum_hashes_in_steps
 
 MIN_INDEXED_ITEMS = 32
 """Size from which a set keeps its items sorted, once their order was needed. Smaller sets are sorted each time."""
@@ -84,6 +84,12 @@ class TrackedSet(Container, SortedSet):  # type: ignore[misc]
 
     def _copy(self) -> Any:
         return SortedSet(self)
+
+    def _copy_before(self, steps: list[Step]) -> Any:
+        contents = self._copy()
+        for _, item, is_added in steps:
+            (contents.add if is_added else contents.remove)(item)
+        return contents
 
     def _rebuild(self, contents: Any, function: Callable[[Any], Any]) -> Any:
         return contents

@@ -23,7 +23,18 @@ from octopii.typed.tracking.adoption import Adoption
 from octopii.typed.tracking.commit import Commit
 from octopii.typed.tracking.conversion import Converter, wrong_class
 from octopii.typed.tracking.frozen import FrozenTree
-from octopii.typed.tracking.nodes import MISSING, RECORDS, Node, Slots, Tracker, children, detach, encode, find_node
+from octopii.typed.tracking.nodes import (
+    MISSING,
+    RECORDS,
+    Node,
+    Slots,
+    Step,
+    Tracker,
+    children,
+    detach,
+    encode,
+    find_node,
+)
 from octopii.typed.transactional import is_active, is_declared
 from octopii.version import UNCHANGED_VALUES_VERSION
 
@@ -225,7 +236,7 @@ class TrackedState(Tracker):
     def _run_nested(self, function: Callable[[Any], Any], argument: Any) -> Any:
         """Run a command that another one has called. If that one catches its exception, only this one is undone."""
         length, count = len(self.journal), len(self._pending)
-        steps: list[pending.Step] | None = []
+        steps: list[Step] | None = []
         if count and _may_be_caught():
             self._savepoints = self._savepoints or pending.Savepoints()
             steps = self._savepoints.save(self._pending)
