@@ -1,5 +1,6 @@
 """`check_determinism` finds every way in which a state machine can depend on more than its commands."""
 
+import dataclasses
 import os
 import random
 from collections.abc import Callable
@@ -342,6 +343,25 @@ def test_values_can_be_narrowed_down(commands: list[bytes]) -> None:
     assert state_machine.seen.keys() <= {"bolt"}
     assert all(order == [1] for order in state_machine.shelves.values())
     check_determinism(Warehouse, commands[:20], other_processes=False)
+
+
+def test_random_records_leave_out_the_fields_that_they_derive() -> None:
+    """`__init__` does not take them."""
+
+    @dataclasses.dataclass
+    class Ticket:
+        title: str
+        size: int = dataclasses.field(init=False)
+
+        def __post_init__(self) -> None:
+            self.size = len(self.title)
+
+    class Desk(TypedStateMachine):
+        @command
+        def open(self, ticket: Ticket) -> int:
+            return ticket.size
+
+    assert find(command_sequences(Desk), bool, settings=settings(phases=[Phase.generate]))
 
 
 def test_random_commands_meet() -> None:

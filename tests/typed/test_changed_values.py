@@ -571,3 +571,25 @@ def test_a_direct_call_refuses_what_a_node_does():
         machine(int, version=None)[0].take(1 << 70)
     with pytest.raises(TypeError, match="no return annotation"):
         Loose().give()
+
+
+def test_the_error_names_the_field_that_a_long_record_would_lose():
+    """Both values are cut off before that field."""
+
+    @dataclasses.dataclass
+    class Ticket:
+        title: str
+        slug: str = ""
+
+        def __post_init__(self):
+            self.slug = self.title[-1]
+
+    class Desk(TypedStateMachine, transactional=True):
+        ticket: Ticket = Ticket("a")
+
+        @command
+        def rename(self, title: str) -> None:
+            self.ticket.title = title
+
+    with pytest.raises(TypeError, match=r"Ticket\.slug"):
+        Desk().rename("long " * 100 + "b")

@@ -51,7 +51,8 @@ def check(
     else:
         for each in found:
             print_text(f"{each.kind}: {one_line(each.text)}")
-        print_text(f"{name}: {count or 'no'} problem{'' if count == 1 else 's'} found")
+        caveat = "; mind the warnings" if len(found) > count else ""
+        print_text(f"{name}: {count or 'no'} problem{'' if count == 1 else 's'} found{caveat}")
     if count:
         raise typer.Exit(EXIT_FAILED)
 
@@ -61,7 +62,7 @@ def _load(name: str) -> tuple[StateMachine | None, list[str]]:
     state_machine = None
     with collect_problems() as problems:
         try:
-            cls = load_class(name, option="octopii check", base=StateMachine)
+            cls = load_class(name, option="the argument", base=StateMachine)
         except ConfigError as error:
             if not problems and not isinstance(error.__cause__, TypeError):
                 raise

@@ -15,6 +15,7 @@ passes them to `apply`. For a typed state machine, they are all of its queries, 
 parameters of the same name.
 """
 
+import dataclasses
 import inspect
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Annotated, Any
@@ -297,8 +298,10 @@ def record_strategy(info: Any, prefer: Preference) -> "SearchStrategy[Any]":
     import hypothesis
     from hypothesis import strategies as st
 
+    declared = dataclasses.fields(info.cls) if dataclasses.is_dataclass(info.cls) else ()
+    derived = {field.name for field in declared if not field.init}
     fields = {}
-    for field in info.fields:
+    for field in (each for each in info.fields if each.name not in derived):
         if not any(node is info for node in type_nodes(field.type)):
             fields[field.name] = _values_of(field.type, prefer)
         elif field.required:

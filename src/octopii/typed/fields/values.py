@@ -26,7 +26,7 @@ from octopii.typed.encoding.none_defaults import REFUSES_NONE
 from octopii.typed.encoding.pydantic_models import Model, is_model
 from octopii.typed.encoding.records import Record, record_from_class
 from octopii.typed.evolution.shapes import encode_shape, shape_with_records
-from octopii.typed.leniency import report_change
+from octopii.typed.leniency import is_lenient, report_change
 
 _EXAMPLES: Final[dict[Any, str]] = {
     dict: "dict[str, int]", defaultdict: "defaultdict[str, int]", OrderedDict: "OrderedDict[str, int]",
@@ -242,7 +242,8 @@ class DeclaredType:
         except (TypeError, ValueError, OverflowError, msgspec.MsgspecError) as error:
             raise self.refusal(value, str(error)) from None
         if not is_equal:
-            raise self.refusal(value, f"a snapshot would return it as {shown(found)}")
+            change = "" if is_lenient() else find_change_in_state(value, found, None)  # commands may store the text
+            raise self.refusal(value, f"a snapshot would return it as {shown(found)}" + (change and f" ({change})"))
         safe = self._safe_classes
         if (
             safe is not None
