@@ -2,7 +2,7 @@
 
 import pytest
 
-from octopii import BlockingClient, CommandError
+from octopii import BlockingClient, CommandError, Config, TooLarge, TypedStateMachine, command
 from tests.node.test_caller_types import in_a_composite, serving
 from tests.typed.orders import INSERTED, NEW, OLD, order_class
 
@@ -34,3 +34,19 @@ def test_a_value_does_not_arrive_as_an_inserted_parameter(tmp_path):
             node.call(OLD.order, 1, off=5)
         node.call(OLD.order, 1)
         assert node.call(OLD.listed) == [1]
+
+
+def test_the_description_does_not_count_for_the_limit_of_a_command(tmp_path):
+    """A call of exactly `max_command_bytes` runs, and one byte more is refused."""
+
+    class Blobs(TypedStateMachine, transactional=True):
+        @command
+        def size(self, data: bytes) -> int:
+            return len(data)
+
+    room = Config().max_command_bytes - len(Blobs.size.encode(bytes(1 << 17))) + (1 << 17)
+    with serving(tmp_path, Blobs()) as node, BlockingClient([node.address]) as client:
+        for at in (client, node):
+            assert at.call(Blobs.size, bytes(room)) == room
+            with pytest.raises(TooLarge):
+                at.call(Blobs.size, bytes(room + 1))

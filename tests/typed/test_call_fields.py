@@ -64,7 +64,7 @@ def test_parameters(own, caller, given, text):
         ("class R(Struct, array_like=True, tag=True)", "tags: list[str] = []"),
         ("class R(Struct, rename='upper')", "tags: list[str] | UnsetType = UNSET"),
         ("class R(TypedDict)", "tags: NotRequired[list[str]]"),
-        ("class R(BaseModel)", "tags: list[str] = Field(default_factory=lambda: ['a'])"),
+        ("class R(BaseModel)", "tags: list[str] = Field(default_factory=list)"),
     ],
 )
 def test_a_field_that_is_set_anywhere(record, field):
@@ -102,6 +102,13 @@ def test_a_varying_default_counts_as_a_value():
     """Nothing tells it from a value that the caller has chosen."""
     caller = method("r: R", field="id: UUID = field(default_factory=__import__('uuid').uuid4)")
     assert "R.id" in misread(method("r: R"), caller, caller.R(1))
+
+
+def test_describing_a_call_uses_up_no_default():
+    """The ids of the caller's records would have gaps."""
+    caller = method("r: R", field="id: int = field(default_factory=__import__('itertools').count(1).__next__)")
+    describe_fields(caller)
+    assert caller.R(0).id == 1
 
 
 def test_common_calls_cost_nothing():

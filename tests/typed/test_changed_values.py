@@ -516,6 +516,41 @@ def test_private_attributes_and_records_count_but_caches_do_not(fields):
         run(made, "take", changed(Basket(), **fields))
 
 
+@dataclasses.dataclass
+class Stamped:
+    now = 0
+
+    def __post_init__(self):
+        self._loaded = self.now
+
+
+@task
+def archive(stamped: Stamped) -> None:
+    """Do nothing."""
+
+
+def test_private_attributes_never_fail_a_command(monkeypatch):
+    """They depend on when a member has loaded the record, so the members would differ."""
+
+    class Shelf(TypedStateMachine, transactional=True):
+        items: list[Stamped]
+
+        @command
+        def add(self) -> None:
+            self.items.append(Stamped())
+
+        @command
+        def take(self) -> Stamped:
+            archive.enqueue(self.items[-1])
+            return self.items.pop()
+
+    shelf = Shelf()
+    shelf.apply(Shelf.add.encode())
+    monkeypatch.setattr(Stamped, "now", 1)
+    shelf.apply(Shelf.take.encode())
+    assert not shelf.items
+
+
 @pytest.mark.parametrize("bases", [(Money,), ()])
 def test_a_class_of_the_same_name_with_more_fields_is_another_one(bases):
     """Its further fields would be lost."""

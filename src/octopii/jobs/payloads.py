@@ -4,6 +4,7 @@ from typing import Any, Final
 
 import msgspec
 
+from octopii.outbox import ACTIVE
 from octopii.typed.calls.losses import LossCheck
 from octopii.typed.calls.ordering import OrderedCodec
 from octopii.typed.encoding.changes import find_change, safe_classes
@@ -30,7 +31,8 @@ class PayloadCodec:
         if self._has_post_init and self._encode(self.decode(encoded)) != encoded:
             raise TypeError("a __post_init__ in it changes a field, and would do so again on arrival")
         safe = self._safe_classes
-        if safe is not None and type(value) not in safe and (change := find_change(value, copy)):
+        is_safe = safe is None or type(value) in safe
+        if not is_safe and (change := find_change(value, copy, is_replicated=ACTIVE.outbox is not None)):
             report_change(change)
         return encoded
 

@@ -15,7 +15,7 @@ from octopii.program.description import Program, describe_program
 from octopii.program.errors import is_failed_check
 from octopii.program.running import BOOKKEEPING_FUNCTIONS, RunningProgram
 from octopii.program.shapes import ProgramRecord
-from octopii.typed.call_marks import CHECKED, MARK_BYTES, REFUSED, plain_calls
+from octopii.typed.call_marks import CHECKED, MARK_BYTES, REFUSED, plain_calls, plain_size
 from octopii.typed.classes import describe_classes
 from octopii.typed.local_errors import is_local_error, is_own_os_error
 from octopii.typed.tracking.state import count_items
@@ -37,4 +37,5 @@ __all__ = [
     "is_own_os_error",
     "peek_name",
     "plain_calls",
+    "plain_size",
 ]

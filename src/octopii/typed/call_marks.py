@@ -47,6 +47,11 @@ def split_checked(command: bytes) -> tuple[bytes, bytes]:
     return (command[_HEAD_BYTES:end], command[end:]) if length <= MAX_DESCRIPTION_BYTES else (b"", command)
 
 
+def plain_size(command: bytes) -> int:
+    """Return the bytes of a call that count for `max_command_bytes`. The description is not the user's."""
+    return len(split_checked(command)[1])
+
+
 def plain_calls(commands: list[bytes]) -> list[bytes]:
     """Return commands or queries without their descriptions, for a node of 1.0 or 1.1."""
     return [split_checked(each)[1] if each[:MARK_BYTES] == CHECKED else each for each in commands]

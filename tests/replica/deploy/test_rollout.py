@@ -317,6 +317,20 @@ def test_a_new_cluster_with_mixed_code_begins_with_the_program_of_the_majority()
     assert states(cluster) == ["standby", "active", "active"]
 
 
+def test_the_first_commands_of_such_a_cluster_wait_for_the_name():
+    """A slow leader would otherwise run them with its own program, and halt the majority."""
+    cluster = Cluster(1, start=False, rolling_deploys=True)
+    for node_id, code in zip(cluster.nodes, "abb", strict=True):
+        start(cluster, node_id, code)
+    switch = cluster.nodes[1].replica.deploy.switch
+    switch.step = lambda *_, **__: None
+    calls = [cluster.client(at=each).propose(Shop.order.encode(1), timeout=30.0) for each in cluster.nodes]
+    cluster.world.run(3.0)
+    del switch.step
+    cluster.wait(*calls)
+    assert [Shop.order.decode(each.result[0]) for each in calls] == ["b1"] * 3
+
+
 def test_a_cluster_with_commands_names_no_program_while_its_code_differs():
     """A member of the minority may have acknowledged what the majority computes differently."""
     cluster = running(Shop, Shop, Shop, cluster_version=CLUSTER_VERSION, code="a")

@@ -21,6 +21,7 @@ import msgspec
 from octopii.client.api.calls import CallKind, Conditional, MinVersion, StoreRead, Unrouted
 from octopii.client.core.protocol import ClientProtocol
 from octopii.errors import CallTimeout, OctopiiError, TooLarge
+from octopii.typed.call_marks import plain_size
 from octopii.wire.requests import Consistency
 
 T = TypeVar("T")
@@ -253,10 +254,8 @@ def _copy_exception(error: BaseException) -> BaseException:
 
 def check_command_size(command: bytes, limit: int) -> None:
     """Raise `TooLarge` for a command that no node accepts, before it is batched with others."""
-    if len(command) > limit:
-        raise TooLarge(
-            f"a command of {len(command)} bytes is over max_command_bytes = {limit}", size=len(command), limit=limit
-        )
+    if len(command) > limit and (size := plain_size(command)) > limit:
+        raise TooLarge(f"a command of {size} bytes is over max_command_bytes = {limit}", size=size, limit=limit)
 
 
 def set_results(futures: Sequence[Any], results: Sequence[object]) -> None:

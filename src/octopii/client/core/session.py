@@ -17,6 +17,7 @@ from typing import Protocol
 
 import msgspec
 
+from octopii.typed.call_marks import plain_size
 from octopii.version import CONDITIONS_VERSION
 from octopii.wire.conditions import Conditions
 from octopii.wire.entries import CommandBatch, CommandResult, StoreBatch
@@ -300,7 +301,7 @@ def too_large(pending: PendingSend, settings: SharedSettings) -> Failure | None:
     count = len(commands)
     if not count:
         return None
-    largest = max(map(len, commands)) if size > settings.max_command_bytes else 0
+    largest = max(map(plain_size, commands)) if size > settings.max_command_bytes else 0
     room = settings.max_frame_bytes - REQUEST_BYTES - size
     if largest > settings.max_command_bytes:
         count, size, name = 1, largest, "max_command_bytes"

@@ -21,7 +21,7 @@ import msgspec
 
 from octopii.config import Config
 from octopii.errors import NotApplied, OctopiiError, Overloaded, TooLarge
-from octopii.program import plain_calls
+from octopii.program import plain_calls, plain_size
 from octopii.raft import ProposalDropped
 from octopii.replica.apply.sessions import BatchVerdict
 from octopii.replica.apply.work import ApplyResult, BatchResult, OpenedSession
@@ -44,6 +44,7 @@ from octopii.wire.entries import (
     EntryItem,
     EntryPayload,
     LeaderVerdict,
+    NameProgram,
     OpenSession,
     ReplicatedTime,
     StoreBatch,
@@ -245,7 +246,11 @@ class ProposalQueue:
     def propose_system(self, item: EntryItem) -> None:
         """Queue an item of Octopii's own. Only a leader does this."""
         self._enqueue(item, ITEM_OVERHEAD_BYTES)
-        if type(item) in (Compact, ActivateClusterVersion):  # they have to take effect before the queued commands
+        if type(item) in (
+            Compact,
+            ActivateClusterVersion,
+            NameProgram,
+        ):  # they apply to the queued commands
             self.queue.insert(0, self.queue.pop())
 
     def _check_batch(self, batch: CommandBatch, size: int) -> OctopiiError | None:
@@ -641,7 +646,7 @@ def _check_batch_size(config: Config | SharedSettings, batch: CommandBatch, size
     if size <= config.max_command_bytes and size <= config.max_batch_bytes:
         return None
     commands = batch.commands
-    largest = max(map(len, commands), default=0) if size > config.max_command_bytes else 0
+    largest = max(map(plain_size, commands), default=0) if size > config.max_command_bytes else 0
     if largest > config.max_command_bytes:
         return TooLarge(
             f"a command has {largest} bytes, more than max_command_bytes = {config.max_command_bytes}",

@@ -37,6 +37,7 @@ import msgspec
 
 from octopii.background import BackgroundQuery
 from octopii.errors import CallTimeout, NoLeader, OctopiiError, Overloaded, TooLarge
+from octopii.program import plain_size
 from octopii.replica.apply.work import LocalFailure, QueryResult, QueryWork
 from octopii.replica.calls.background import BackgroundQueue, PendingBackgroundQuery
 from octopii.replica.core.actions import Origin
@@ -194,7 +195,7 @@ class QueryQueue:
         if self._node.availability.refusal is not None:
             return self._node.availability.refusal
         limit = self._node.config.max_command_bytes
-        if total > limit and (size := max(map(len, commands))) > limit:
+        if total > limit and (size := max(map(plain_size, commands))) > limit:
             return TooLarge(f"a query has {size} bytes, more than max_command_bytes = {limit}", size=size, limit=limit)
         if self._postponed and origin not in self._postponed:
             self._make_room(total)

@@ -19,6 +19,7 @@ from typing import Any, Final
 import msgspec
 
 from octopii.errors import OctopiiError, Overloaded, TooLarge
+from octopii.program import plain_size
 from octopii.replica.apply.work import ApplyResult, HistoryRead, ObserveResult, QueryWork, RestoreResult, WatchResult
 from octopii.replica.calls.observed_queries import Observation, ObservedQueries
 from octopii.replica.calls.reads import QueryOverdue
@@ -163,7 +164,7 @@ class Subscriptions:
             return node.availability.refusal
         if node.leadership.has_no_cluster:
             return node.leadership.no_leader()
-        if size > limit:
+        if isinstance(new, Observation) and size > limit and plain_size(new.query) > limit:
             return TooLarge(f"a query has {size} bytes, more than max_command_bytes = {limit}", size=size, limit=limit)
         if size > SMALL_QUERY_BYTES and self._query_bytes + size > node.config.max_pending_bytes:
             text = f"clients observe {self._query_bytes} bytes of queries on node {node.config.node_id}"

@@ -64,6 +64,12 @@ def majority_program(reports: Mapping[int, DeployStatus], voters: frozenset[int]
     return next((program for program, count in counts.items() if 2 * count > len(voters)), "")
 
 
+def program_to_name(reports: Mapping[int, DeployStatus], voters: frozenset[int], members: frozenset[int]) -> str:
+    """Return the program of the majority if all members ask for a name; otherwise empty."""
+    all_ask = reports.keys() >= members and all(each.wants_name for each in reports.values())
+    return majority_program(reports, voters) if all_ask else ""
+
+
 def decide(facts: Facts) -> Decision:
     """Return the next step; None if there is nothing to do but wait for reports."""
     if not facts.active.name:
@@ -73,10 +79,9 @@ def decide(facts: Facts) -> Decision:
 
 def _name(facts: Facts) -> NameProgram | None:
     """A majority will do before the first command. After that, a minority may have acknowledged another effect."""
-    reports, program = facts.reports.values(), majority_program(facts.reports, facts.voters)
-    if not (program and facts.reports.keys() >= facts.members and all(each.wants_name for each in reports)):
-        return None
-    return NameProgram(program) if facts.is_new or all(each.program == program for each in reports) else None
+    program = program_to_name(facts.reports, facts.voters, facts.members)
+    agree = all(each.program == program for each in facts.reports.values())
+    return NameProgram(program) if program and (agree or (facts.is_new and facts.is_at_end)) else None
 
 
 def _decide_as_active(facts: Facts) -> Decision:

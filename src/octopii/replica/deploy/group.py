@@ -10,6 +10,7 @@ from octopii.replica.apply.work import RestoreResult
 from octopii.replica.calls.group import CallGroup
 from octopii.replica.cluster.group import ClusterGroup
 from octopii.replica.core.group import Core
+from octopii.replica.deploy.decision import program_to_name
 from octopii.replica.deploy.fetch import SnapshotFetcher
 from octopii.replica.deploy.progress import DeployProgress
 from octopii.replica.deploy.relay import CallRelay
@@ -109,7 +110,9 @@ class DeployGroup:
         reports, active = self.reports, standby.standing.active
         self.relay.use({peer for peer, each in reports.items() if self._answers(peer, each)} if standby.is_on else ())
         if works and node.leadership.is_leader and not self._pipeline.is_restoring and self._may_decide:
-            self.switch.step(self._current_reports(), has_run_commands=self._integrity.replay.has_run_commands)
+            self.switch.step(self._current_reports(), is_new=self._is_new and self._calls.proposer.packed is None)
+        if not active.name:
+            self._calls.proposals.held_for = self._awaited_name(reports)
         news = node.raft.term, msgspec.structs.replace(self.report, covered=min(self.report.covered, active.held_at))
         if news != self._announced and active.name:
             self._announced = news
@@ -121,6 +124,21 @@ class DeployGroup:
             and bool(active.name or not node.config.rolling_deploys)
             and all(each == self.report for each in reports.values())
         )
+
+    @property
+    def _is_new(self) -> bool:
+        """Whether no command of the user has run since the cluster was created, or restored from a backup."""
+        newest = self._node.directory.snapshots.newest
+        return (newest is None or bool(newest.members.pending_voters)) and not self._integrity.replay.has_run_commands
+
+    def _awaited_name(self, reports: dict[int, DeployStatus]) -> str:
+        """The program that a new cluster with mixed code is about to name. Its first commands have to wait for that."""
+        node = self._node
+        if not self._is_new or all(each.program == self.report.program for each in reports.values()):
+            return ""
+        members = node.directory.membership.members
+        voters = frozenset((*node.raft.conf_state.voters, *members.pending_voters))
+        return program_to_name(reports, voters, frozenset(members.by_id))
 
     def _answers(self, peer: int, report: DeployStatus) -> bool:
         status = self.statuses.get(peer)

@@ -44,7 +44,7 @@ class SwitchCoordinator:
         """The next leader tries for itself."""
         self._failed, self.problem = set(), ""
 
-    def step(self, reports: Mapping[int, DeployStatus], *, has_run_commands: bool) -> None:
+    def step(self, reports: Mapping[int, DeployStatus], *, is_new: bool) -> None:
         """As leader, decide and act. `reports` are those that `Facts` asks for."""
         node, standby, now = self._node, self._standby, self._node.clock.now
         if standby.term != node.raft.term or node.raft.conf_state.voters_outgoing:
@@ -57,7 +57,7 @@ class SwitchCoordinator:
         if self._failed and not self._failed >= self._standby_processes(reports):
             self._failed = set()
         if now >= self._repeat_at:
-            self._carry_out(decide(self._facts(reports, has_run_commands=has_run_commands)), reports)
+            self._carry_out(decide(self._facts(reports, is_new=is_new)), reports)
 
     def _is_sending_state(self) -> bool:
         sender, recently = self._snapshots.sender, self._node.clock.now - self._node.config.election_timeout
@@ -68,7 +68,7 @@ class SwitchCoordinator:
         processes = {peer: hello.incarnation for peer, hello in self._cluster.peers.hellos.items()}
         return {(member, processes.get(member, b"")) for member, each in reports.items() if each.is_standby}
 
-    def _facts(self, reports: Mapping[int, DeployStatus], *, has_run_commands: bool) -> Facts:
+    def _facts(self, reports: Mapping[int, DeployStatus], *, is_new: bool) -> Facts:
         node, standby, directory = self._node, self._standby, self._node.directory
         patience = HOLD_SECONDS + HOLD_LOADS * max(each.load_ms for each in reports.values()) / 1e3
         waited = node.clock.running_since(self._waits_since)
@@ -83,7 +83,7 @@ class SwitchCoordinator:
             members=frozenset(directory.membership.members.by_id),
             reports=reports,
             applied=standby.index,
-            is_new=(newest is None or bool(newest.members.pending_voters)) and not has_run_commands,
+            is_new=is_new,
             is_at_end=standby.index == node.raft.last_index,
             members_changed_at=membership.index if membership is not None else 0,
             may_hold=not self._failed,

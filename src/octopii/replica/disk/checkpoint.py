@@ -46,7 +46,9 @@ def decode_checkpoint(record: bytes) -> Checkpoint:
 class CheckpointStore:
     """The topic `checkpoint` of one node."""
 
-    def __init__(self, log: Log, *, prefix: str) -> None:
+    def __init__(self, log: Log, *, prefix: str, code: str) -> None:
+        """`code` is that of this node. A directory without a checkpoint is accepted as its own."""
+        self._first = Checkpoint(code)
         self._log = log
         self._topic = f"{prefix}/checkpoint"
         self.newest: Checkpoint | None = last_record(log, self._topic, decode_checkpoint)
@@ -56,7 +58,7 @@ class CheckpointStore:
 
     def update(self, **changes: Any) -> None:
         """Save the checkpoint with other values for some fields."""
-        self.save(msgspec.structs.replace(self.newest or Checkpoint(""), **changes))
+        self.save(msgspec.structs.replace(self.newest or self._first, **changes))
 
     def save(self, checkpoint: Checkpoint) -> None:
         """Replace the checkpoint; durable with the next sync."""

@@ -178,7 +178,7 @@ class DataDirectory:
             self.snapshots: Final = SnapshotStore(
                 log, prefix=TOPIC_PREFIX, vfs=vfs, directory=self.path, sync_bytes=config.snapshot_sync_bytes
             )
-            self.checkpoints: Final = CheckpointStore(log, prefix=TOPIC_PREFIX)
+            self.checkpoints: Final = CheckpointStore(log, prefix=TOPIC_PREFIX, code=program.code)
             self.store: Final = self._open_store(config)
             self.has_cut_entries: bool = log.has_topic(cut_topic(TOPIC_PREFIX))
             self.membership: Final = MembershipStore(log, self.store, prefix=TOPIC_PREFIX)

@@ -411,9 +411,12 @@ class ResultCodec:
 
     def _compare(self, result: Any, copy: Any, state_machine: StateMachine | None) -> None:
         if change := find_change(result, copy):
-            text = f"the result of {self._name}(): {change}"
+            refusal = change if state_machine is None else find_change(result, copy, is_replicated=True)
+            text = f"the result of {self._name}(): {refusal or change}"
             if state_machine is None:
                 report_change(text)
+            elif not refusal:
+                state_machine.clock.octopii_environment.warn(text)
             else:
                 _refuse_or_warn(text, state_machine)
 

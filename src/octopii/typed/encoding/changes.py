@@ -60,6 +60,14 @@ class _Column(NamedTuple):
     may_recompute: MayRecompute | None = None
 
 
+class _Attributes(Enum):
+    """Which of the attributes that are no fields are compared."""
+
+    NONE = 0
+    PUBLIC = 1
+    ALL = 2
+
+
 class _Changed(Exception):
     """Ends a comparison."""
 
@@ -103,19 +111,24 @@ def _is_flat(node: Any) -> bool:
     return not described.code and not any(map(_needs_comparison, type_nodes(node.fields)))
 
 
-def find_change(value: Any, copy: Any) -> str:
-    """Return how the copy differs, and the remedy; empty if it does not. The text contains no values."""
-    return _search(_Column([value], [copy], "", ""), in_state=False)
+def find_change(value: Any, copy: Any, *, is_replicated: bool = False) -> str:
+    """Return how the copy differs, and the remedy; empty if it does not. The text contains no values.
+
+    If the outcome `is_replicated`, private attributes do not count: they may differ between the members.
+    """
+    return _search(_Column([value], [copy], "", ""), _Attributes.PUBLIC if is_replicated else _Attributes.ALL)
 
 
 def find_change_in_state(value: Any, copy: Any, may_recompute: MayRecompute | None) -> str:
     """Do the same for declared fields only, because the state has its own rule for other attributes."""
     column = _Column([value], [copy], "", "")
-    change = _search(column, in_state=True)
-    return _search(column._replace(may_recompute=may_recompute), in_state=True) if change and may_recompute else change
+    change = _search(column, _Attributes.NONE)
+    return (
+        _search(column._replace(may_recompute=may_recompute), _Attributes.NONE) if change and may_recompute else change
+    )
 
 
-def _search(first: _Column, in_state: bool) -> str:
+def _search(first: _Column, attributes: _Attributes) -> str:
     columns = [first]
     try:
         while columns:
@@ -124,7 +137,7 @@ def _search(first: _Column, in_state: bool) -> str:
             if len(set(kinds)) > 1:
                 columns += _split(column, kinds)
             elif kinds and (column.code or kinds[0][1] not in SCALARS):
-                columns += _compare(column, *kinds[0], in_state)
+                columns += _compare(column, *kinds[0], attributes)
     except _Changed as change:
         return str(change)
     return ""
@@ -134,7 +147,7 @@ def is_replaced(old: Any, new: Any) -> bool:
     """Whether a snapshot tells two values of an attribute apart, although `==` may not: 1.5 and 1.50, for example."""
     if type(new) in SCALARS:
         return repr(old) != repr(new)
-    return bool(_search(_Column([old], [new], "", "__post_init__"), in_state=True))
+    return bool(_search(_Column([old], [new], "", "__post_init__"), _Attributes.NONE))
 
 
 def is_alike(value: Any, copy: Any) -> bool:
@@ -158,14 +171,14 @@ def _split(column: _Column, kinds: list[tuple[type, type]]) -> Iterable[_Column]
     return parts.values()
 
 
-def _compare(column: _Column, old: Any, new: Any, in_state: bool) -> Iterable[_Column]:
+def _compare(column: _Column, old: Any, new: Any, attributes: _Attributes) -> Iterable[_Column]:
     """Compare values of the class `old` with copies of the class `new`. Returns what they contain."""
     values, copies, _, code, _ = column
     if old is object:  # it is missing, so the field gets its default
         return ()
     if described := _describe(new):
         if old is new or (_describe(old) and _is_namesake(old, new)):
-            return _fields(column, new, described, in_state)
+            return _fields(column, new, described, attributes)
         if _describe(old):
             raise _other_class(column, old, new)
         if issubclass(old, dict | tuple | list):
@@ -197,7 +210,7 @@ def _is_namesake(old: type, new: type) -> bool:
     return names[0] <= names[1] and old.__name__.partition("[")[0] == new.__name__.partition("[")[0]
 
 
-def _fields(column: _Column, cls: Any, described: _Class, in_state: bool) -> Iterable[_Column]:
+def _fields(column: _Column, cls: Any, described: _Class, attributes: _Attributes) -> Iterable[_Column]:
     values, copies, _, code, may_recompute = column
     code = described.code or code
     parts = [
@@ -215,12 +228,13 @@ def _fields(column: _Column, cls: Any, described: _Class, in_state: bool) -> Ite
             for at, (record, old, new) in enumerate(zip(values, part.values, part.copies)):
                 if is_replaced(old, new) and may_recompute(record, name, new):
                     part.values[at] = _MISSING
-    if described.code and not in_state and cls.__dictoffset__:
+    if described.code and attributes is not _Attributes.NONE and cls.__dictoffset__:
         parts[:0] = [
             _Column([getattr(value, name, _MISSING)], [attribute], f"{cls.__name__}.{name}", code)
             for value, copy in zip(values, copies)
             for name, attribute in list(vars(copy).items())
-            if name not in described.names and _is_data(value, copy, name)
+            if name not in described.names and (attributes is _Attributes.ALL or not name.startswith("_"))
+            if _is_data(value, copy, name)
         ]
     return parts
 

@@ -16,7 +16,7 @@ from xxhash import xxh32_intdigest
 from octopii.typed.calls.ordering import OrderedCodec
 from octopii.typed.encoding.pydantic_models import declared_factory
 from octopii.typed.encoding.records import Constant
-from octopii.typed.evolution.defaults import is_varying
+from octopii.typed.evolution.defaults import is_plainly_constant
 from octopii.typed.evolution.numbering import inner_ways, record_way, steps
 from octopii.typed.evolution.plain import decode_untyped
 from octopii.typed.evolution.shapes import UNSET_KEY, Shape, ShapeField, ShapeNode, shape_with_records
@@ -24,7 +24,7 @@ from octopii.typed.evolution.stored_values import has_slot, map_stored
 from octopii.typed.method import Method, parameter_defaults
 
 _Defaults: TypeAlias = dict[str, int | None]
-"""The hash of each default by name, in the order of the fields. None stands for no constant default."""
+"""The hash of each default by name, in the order of the fields. None stands for none, or a factory of the user."""
 
 _encode = msgspec.msgpack.encode
 _decode = msgspec.msgpack.Decoder(list[tuple[_Defaults, dict[int, int]]]).decode
@@ -39,10 +39,7 @@ class _Check(NamedTuple):
 
 
 def describe_fields(method: Method[..., Any]) -> bytes:
-    """Return a caller's description of a method; nothing if it has no parameters.
-
-    This calls the default factories of the fields.
-    """
+    """Return a caller's description of a method; nothing if it has no parameters."""
     try:
         shape, defaults = _shape_with_defaults(method)
     except TypeError:  # a call of the method reports it
@@ -165,7 +162,7 @@ def _shape_with_defaults(method: Method[..., Any]) -> tuple[Shape, dict[int, dic
 
 
 def _default_hash(default: _Default | None) -> int | None:
-    if default is None or is_varying(default[1]):
+    if default is None or not is_plainly_constant(default[1]):  # a call could use up a value, such as an id
         return None
     hint, factory = default
     try:

@@ -35,7 +35,7 @@ _DATE: Final = re.compile(r"(\d{4})-\d\d-\d\d")
 
 def is_varying(factory: Callable[[], Any]) -> bool:
     """Whether a default factory gives different values, or what may be the present time. This calls it."""
-    if _is_plainly_constant(factory):
+    if is_plainly_constant(factory):
         return False
     try:
         if (record := record_from_class(factory)) and any(map(is_varying, record.default_factories().values())):
@@ -48,7 +48,8 @@ def is_varying(factory: Callable[[], Any]) -> bool:
         return False
 
 
-def _is_plainly_constant(factory: Any) -> bool:
+def is_plainly_constant(factory: Any) -> bool:
+    """Whether a default is known to be constant without a call of the user's code."""
     return isinstance(factory, Constant) or getattr(factory, "__origin__", factory) in CONSTANT_FACTORIES
 
 
@@ -107,7 +108,7 @@ class FactoryFields:
         for at, record in records.items():
             factories = record.default_factories()
             for slot, field in zip(slots(shape[at]), shape[at].fields, strict=True):
-                if field.name in factories and not _is_plainly_constant(factory := factories[field.name]):
+                if field.name in factories and not is_plainly_constant(factory := factories[field.name]):
                     self._fields.setdefault(at, []).append((slot, f"{shape[at].name}.{field.name}", factory))
 
     def __bool__(self) -> bool:
