@@ -75,6 +75,8 @@ class Environment:
     on_slow_query: Callable[[float, float, str], None] | None = None
     """Is called by the node's thread while a query is slow; see `octopii.background.watch_query`."""
 
+    conversion: str = ""
+    """Which argument of a direct command its conversion has changed, until a replica has warned of it."""
     may_change_code: bool = False
     """Whether other code may restore the snapshot that is being taken, as after a deploy."""
     skips_stored_commands: bool = False

@@ -46,7 +46,7 @@ def config(tmp_path):
 def buy_without_a_snapshot(config, monkeypatch):
     with monkeypatch.context() as patch, BlockingNode(config, Shop()) as node:
         patch.setattr(node._thread.driver.replica.snapshots.snapshotter, "begin_at_stop", lambda: False)
-        node.call(Shop.buy, 10)
+        node.propose(Shop.buy.encode(10))  # without a description of its types, as from 1.0
 
 
 def test_a_new_name_that_cannot_restore_the_snapshot(config):

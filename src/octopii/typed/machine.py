@@ -25,6 +25,7 @@ from octopii.state_machine import (
     StateMachine,
     building_initial_state,
     cluster_version_of,
+    environment_of,
     find_parts,
 )
 from octopii.typed.calls.arguments import ErrorCodec, error_codecs
@@ -113,8 +114,7 @@ class TypedStateMachine(StateMachine, metaclass=_Checked):
     _error_codecs: ClassVar[dict[str, ErrorCodec]] = {}
     _fields: ClassVar[dict[str, StateField] | None] = None
     _init_arguments: tuple[tuple[Any, ...], dict[str, Any]]
-    __slots__ = ("_octopii_conversion", "_tracker")
-    _octopii_conversion: str  # the first argument of a direct command that its conversion has changed
+    __slots__ = ("_tracker",)
     _tracker: TrackedState | Version1State
 
     def __init_subclass__(cls, *, transactional: bool | None = None, **kwargs: Any) -> None:
@@ -144,7 +144,6 @@ class TypedStateMachine(StateMachine, metaclass=_Checked):
         state_machine = super().__new__(cls)
         state_machine._tracker = _new_state(state_machine)
         state_machine._init_arguments = (args, kwargs)
-        state_machine._octopii_conversion = ""
         for name, field in _fields_of(cls).items():
             if field.is_set_before_init:
                 with declaration(field.declared_type.where):
@@ -221,8 +220,8 @@ class TypedStateMachine(StateMachine, metaclass=_Checked):
         converts = checks_result and is_outermost
         if converts:
             args, kwargs, changed = method._arguments.convert(args, kwargs)
-            if changed and not method.is_query and not self._octopii_conversion:
-                self._octopii_conversion = f"{method.function.__qualname__}() got a converted value for {changed}"
+            if changed and not method.is_query and not (environment := environment_of(self.clock)).conversion:
+                environment.conversion = f"{method.function.__qualname__}() got a converted value for {changed}"
 
         def run(own: TypedStateMachine) -> Any:
             try:
@@ -243,16 +242,19 @@ class TypedStateMachine(StateMachine, metaclass=_Checked):
 
     def use_clock(self, clock: Clock) -> None:
         """Use `clock`. Once a replica drives it, only commands can change the state."""
+        earlier = environment_of(self.clock)
         super().use_clock(clock)
         types = [field.declared_type for field in _fields_of(type(self)).values()]
         environment = clock.octopii_environment
+        if earlier is not environment and earlier.conversion:
+            environment.conversion, earlier.conversion = earlier.conversion, ""
         environment.writes.fields.update(each.digest_key for each in types if not each.untracked)
         environment.writes.result_keys.update(_result_keys(type(self)))
         if environment.is_replicated and not self._tracker.is_running:
             with building_initial_state():
                 self._tracker.commit()
-            if conversion := self._octopii_conversion:
-                self._octopii_conversion = ""
+            if conversion := environment.conversion:
+                environment.conversion = ""
                 environment.warn(
                     f"{conversion} in a direct call, so the initial state may differ from the one that a log of "
                     "release 1.1 begins with: make such calls in __init__, where arguments stay as they are"
