@@ -23,7 +23,7 @@ class RowChanges:
 
     def __init__(self) -> None:
         if not hasattr(apsw, "PreUpdate"):
-            raise OSError("this build of apsw cannot report changed rows (preupdate_hook): install apsw from PyPI")
+            raise OSError("this apsw cannot report changed rows (preupdate_hook): install 3.50.3 or newer from PyPI")
         self.total: int = 0
 
     def install(self, connection: apsw.Connection) -> None:
