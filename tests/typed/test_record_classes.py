@@ -137,7 +137,7 @@ def test_a_record_stays_as_it_is_or_is_refused(seeds):
 @pytest.mark.integration
 @pytest.mark.parametrize(
     ("module", "name"),
-    [(arguments, "find_change"), (values, "find_change"), (payloads, "find_change"), (commit, "is_replaced")],
+    [(arguments, "find_change"), (values, "find_change_in_state"), (payloads, "find_change"), (commit, "is_replaced")],
 )
 def test_the_comparison_needs_each_check(module, name, monkeypatch):
     """Without it, some value is changed silently."""
