@@ -51,7 +51,7 @@ def check(
     else:
         for each in found:
             print_text(f"{each.kind}: {one_line(each.text)}")
-        caveat = "; mind the warnings" if len(found) > count else ""
+        caveat = "; mind the warnings" if found and not count else ""
         print_text(f"{name}: {count or 'no'} problem{'' if count == 1 else 's'} found{caveat}")
     if count:
         raise typer.Exit(EXIT_FAILED)
