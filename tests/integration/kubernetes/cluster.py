@@ -102,3 +102,6 @@ def running_cluster(directory: Path) -> Iterator[Cluster]:
         finally:
             for pod in kubelet.pods:
                 print(f"--- {pod.name} at {pod.address}", *pod.log.splitlines()[-30:], sep="\n")
+            for found in plane.items("pods"):
+                if "nodeName" not in found["spec"]:
+                    print(f"--- {found['metadata']['name']} has no host", found["status"], sep="\n")

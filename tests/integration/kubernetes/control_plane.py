@@ -226,7 +226,8 @@ def control_plane(directory: Path, *, with_controllers: bool) -> Iterator[Contro
         plane = stack.enter_context(contextlib.closing(ControlPlane(directory, address, token)))
         if with_controllers:
             common = (f"--kubeconfig={directory}/kubeconfig", "--leader-elect=false", "--secure-port=0")
-            stack.enter_context(_running(directory, "kube-scheduler", *common))
+            retry = "--pod-max-in-unschedulable-pods-duration=5s"  # else a pod that it has put aside may wait 5 minutes
+            stack.enter_context(_running(directory, "kube-scheduler", *common, retry))
             options = (f"--controllers={CONTROLLERS}", "--pvclaimbinder-sync-period=1s")  # else a claim may wait 15 s
             stack.enter_context(_running(directory, "kube-controller-manager", *common, *options))
         _prepare(plane)
