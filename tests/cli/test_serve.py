@@ -58,6 +58,7 @@ def test_the_log_is_one_json_object_a_line(server: Server) -> None:
     """With `--log-format json`, every line has time, level, logger, message and node. Start and stop are logged."""
     server.start()
     server.wait_for_log("has caught up")
+    server.wait_for_log("as the active program")
     server.end()
     records = [json.loads(line) for line in server.log.splitlines()]
     assert all(record.keys() == {"time", "level", "logger", "message", "node"} for record in records)
