@@ -5,7 +5,6 @@ is the same for all its calls. A node compares it with its own method once, and 
 caller has a parameter or field that it lacks or has elsewhere. Such a one has to be at the caller's default.
 """
 
-import contextlib
 from collections.abc import Callable, Iterator
 from types import GenericAlias
 from typing import Any, Final, NamedTuple, TypeAlias
@@ -20,7 +19,7 @@ from octopii.typed.evolution.defaults import is_plainly_constant
 from octopii.typed.evolution.numbering import inner_ways, record_way, steps
 from octopii.typed.evolution.plain import decode_untyped
 from octopii.typed.evolution.shapes import UNSET_KEY, Shape, ShapeField, ShapeNode, shape_with_records
-from octopii.typed.evolution.stored_values import has_slot, map_stored
+from octopii.typed.evolution.stored_values import has_slot, visit_encoded
 from octopii.typed.method import Method, parameter_defaults
 
 _Defaults: TypeAlias = dict[str, int | None]
@@ -117,9 +116,7 @@ class FieldChecks:
                     found[text] = None
             return value
 
-        # The decoder refuses a value that does not match.
-        with contextlib.suppress(ValueError, TypeError, LookupError, AttributeError, RecursionError):
-            map_stored(decode_untyped(arguments), self._shape, 0, visit)
+        visit_encoded(arguments, self._shape, 0, visit)
         return list(found)
 
 

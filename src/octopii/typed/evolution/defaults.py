@@ -3,7 +3,6 @@
 Older data gets them for the fields that it lacks. Snapshots record them, so an older class can tell what it would lose.
 """
 
-import contextlib
 import re
 from collections.abc import Callable, Mapping
 from datetime import date, time
@@ -16,9 +15,8 @@ from octopii.typed.encoding.pydantic_models import CONSTANT_FACTORIES
 from octopii.typed.encoding.records import Constant, Record, record_from_class
 from octopii.typed.encoding.sorted_sets import with_sorted_sets
 from octopii.typed.encoding.stored_types import encode
-from octopii.typed.evolution.plain import decode_untyped
 from octopii.typed.evolution.shapes import Shape
-from octopii.typed.evolution.stored_values import has_slot, map_stored, node_at_depth, slots
+from octopii.typed.evolution.stored_values import has_slot, slots, visit_encoded
 
 FACTORY_SAMPLES = 16
 """Calls in which a factory has to give the same value. One that tosses a coin passes once in 32,768 times."""
@@ -130,7 +128,5 @@ class FactoryFields:
                         found.append(label)
             return value
 
-        # The decoder refuses a value that does not match.
-        with contextlib.suppress(ValueError, TypeError, LookupError, AttributeError, RecursionError):
-            map_stored(decode_untyped(data), self._shape, node_at_depth(self._shape, depth), visit)
+        visit_encoded(data, self._shape, depth, visit)
         return f"has no value for {found[0]}, whose default factory may give each node another one" if found else ""

@@ -1,9 +1,12 @@
 """Visits the records and the members of enums in a stored value, without their classes."""
 
+import contextlib
 from collections.abc import Callable
 from typing import Any
 
-from octopii.typed.evolution.plain import PlainRecord, is_stored_as
+import msgspec
+
+from octopii.typed.evolution.plain import PlainRecord, decode_untyped, is_stored_as
 from octopii.typed.evolution.shapes import Shape, ShapeNode
 
 Visit = Callable[[int, Any], Any]
@@ -33,6 +36,12 @@ def map_stored(value: Any, shape: Shape, at: int, visit: Visit) -> Any:
     if node.kind == "deque" and isinstance(value, dict):
         return value | {"items": map_stored(value["items"], shape, at, visit)}
     return tuple([map_stored(item, shape, node.items[0], visit) for item in value]) if node.items else value
+
+
+def visit_encoded(data: bytes | msgspec.Raw, shape: Shape, depth: int, visit: Visit) -> None:
+    """Visit an encoded part of the container at this depth, up to a value that does not match: decoders refuse that."""
+    with contextlib.suppress(ValueError, TypeError, LookupError, AttributeError, RecursionError):
+        map_stored(decode_untyped(data), shape, node_at_depth(shape, depth), visit)
 
 
 def _map_record(value: Any, shape: Shape, node: ShapeNode, visit: Visit) -> Any:
