@@ -27,6 +27,7 @@ TESTED_BY = {
         "client.election": "test_the_readme_s_three_processes_serve_its_client",
         "from inventory import": "test_the_readme_s_three_processes_serve_its_client",
     },
+    "docs/workers.md": {"def lifespan": "test_the_parts_of_the_page_on_jobs_work"},
     "docs/coordination.md": {"def lifespan": "test_the_parts_of_web_applications_work"},
     "docs/http.md": {
         "new EventSource": "test_a_page_follows_keys_through_restarts_and_gaps",
@@ -34,9 +35,7 @@ TESTED_BY = {
         "scrape_configs": "test_prometheus_reads_what_the_page_on_http_shows",
         "histogram_quantile": "test_prometheus_reads_what_the_page_on_http_shows",
     },
-    "docs/jobs.md": dict.fromkeys(
-        ("BlockingClient()", "shop.buy(7)", "def lifespan"), "test_the_parts_of_the_page_on_jobs_work"
-    ),
+    "docs/jobs.md": dict.fromkeys(("BlockingClient()", "shop.buy(7)"), "test_the_parts_of_the_page_on_jobs_work"),
     "docs/kubernetes.md": dict.fromkeys(("issuerRef", "modules:"), "test_the_commands_of_the_page_work"),
     "docs/operations.md": {
         "certs init --dir": "test_three_nodes_are_deployed_with_tls",

@@ -84,7 +84,7 @@ networkPolicy:
   enabled: false
   from: []
 
-# `octopii worker`, in the same image; see docs/jobs.md.
+# `octopii worker`, in the same image; see docs/workers.md.
 workers:
   enabled: false
   # Modules with tasks, such as [shop.tasks].
