@@ -6,8 +6,6 @@ needs to know, and stays empty while everything works.
 
 import contextlib
 import errno
-import json
-import logging
 import os
 import secrets
 import signal
@@ -34,10 +32,10 @@ from octopii.cli.exit_codes import (
 )
 from octopii.cli.hash_seed import HashSeed, hold_signals, release_signals
 from octopii.cli.http import HttpOption, http_server
+from octopii.cli.log_output import LogFormatOption, set_up_logging
 from octopii.cli.systemd import ServiceNotifier
 from octopii.config import Config, split_addresses
 from octopii.errors import ConfigError, CorruptLogError, ShuttingDown
-from octopii.log_text import log_text
 from octopii.node import BlockingNode
 from octopii.node.certificate import server_context
 from octopii.node.collector import limit_gc_pauses
@@ -68,51 +66,6 @@ _UNUSABLE_ADDRESSES = {
     errno.EADDRNOTAVAIL: "it is not an address of this host",
     errno.EACCES: "this user is not permitted to listen there",
 }
-
-
-class JsonLines(logging.Formatter):
-    """Formats log records as JSON, one object per line."""
-
-    def format(self, record: logging.LogRecord) -> str:
-        """Format one record."""
-        fields: dict[str, Any] = {
-            "time": time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(record.created)) + f".{int(record.msecs):03d}Z",
-            "level": record.levelname.lower(),
-            "logger": record.name,
-            "message": record.getMessage(),
-        }
-        if (node_id := getattr(record, "node_id", None)) is not None:
-            fields["node"] = node_id
-        if record.exc_info:
-            fields["exception"] = self.formatException(record.exc_info)
-        return json.dumps(fields)
-
-
-class TextLines(logging.Formatter):
-    """Formats log records for people. Errors may quote any text, so control characters are escaped."""
-
-    def format(self, record: logging.LogRecord) -> str:
-        """Format one record."""
-        return log_text(super().format(record))
-
-
-LogFormatOption = Annotated[
-    Literal["text", "json"], typer.Option(metavar="FORMAT", help="Format of the log output: text or json.")
-]
-
-
-def set_up_logging(log_format: str) -> logging.Handler:
-    """Send the package's log output to standard error; returns the handler."""
-    handler = logging.StreamHandler(sys.stderr)
-    if log_format == "json":
-        handler.setFormatter(JsonLines())
-    else:
-        handler.setFormatter(TextLines("%(asctime)s %(levelname)s %(message)s"))
-    root = logging.getLogger("octopii")
-    root.handlers[:] = [handler]
-    root.setLevel(logging.INFO)
-    root.propagate = False
-    return handler
 
 
 def parse_peers(peers: list[str]) -> dict[int, str]:

@@ -18,7 +18,7 @@ import typer
 
 from octopii.cli.common import Cluster, cluster_command, duration_option, fail, load_module
 from octopii.cli.exit_codes import EXIT_FAILED, EXIT_SLOW_STOP, EXIT_USAGE
-from octopii.cli.serve import LogFormatOption, set_up_logging
+from octopii.cli.log_output import LogFormatOption, set_up_logging
 from octopii.client.api.leases import MAX_BLOCKED_TTLS
 from octopii.client.api.locks import DEFAULT_TTL
 from octopii.errors import ConfigError, TtlTooShort
