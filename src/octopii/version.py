@@ -48,3 +48,6 @@ VERDICTS_VERSION = 3
 
 CHANGED_ROWS_VERSION = 3
 """The cluster version from which the digest of results covers the rows that SQL changes."""
+
+JOB_CONTROLS_VERSION = 3
+"""The cluster version from which jobs can be limited, unique, dated, postponed and paused, and can expire."""

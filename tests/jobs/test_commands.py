@@ -189,6 +189,9 @@ def test_the_simulator_runs_commands_that_enqueue():
     [
         ({"retry": 1}, "no option retry"),
         ({"retries": True}, "whole number"),
+        ({"retries": 1, "retry_on": (OSError(),)}, "class of exceptions"),
+        ({"retries": 1, "retry_on": ()}, "class of exceptions"),
+        ({"retry_on": OSError}, "set retries"),
         ({"timeout": 0}, "above 0"),
         ({"backoff": "2"}, "number of seconds"),
         ({"result_ttl": float("inf")}, "10 years"),

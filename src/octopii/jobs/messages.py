@@ -1,5 +1,8 @@
 """Commands, queries and results for jobs, as MessagePack arrays. The commands need cluster version 2.
 
+Cluster version 3 has added fields at the end of some arrays. Release 1.1 ignores those, and so does the table under
+version 2.
+
 Durations are seconds of the replicated monotonic time. Dates are UTC seconds.
 """
 
@@ -27,6 +30,9 @@ MAX_SECONDS = 10 * 365 * 86_400
 
 MAX_PRIORITY = 1_000_000
 """Priorities go from minus this number to this number."""
+
+MAX_CRASHES = 3
+"""Crashes of its own process after which a job has failed."""
 
 MAX_LISTED_JOBS = 1000
 """Maximum jobs in one page of a list."""
@@ -119,7 +125,18 @@ class AddWorker(Struct, array_like=True, tag=21, frozen=True):
 
 
 class Outcome(Struct, array_like=True, frozen=True, gc=False):
-    """How an attempt has ended. After `seconds`, a delayed job is due, and a finished one is deleted."""
+    """How an attempt has ended. After `seconds`, a delayed job is due, and a finished one is deleted.
+
+    The last three fields count from cluster version 3 on; see `ClaimedJob.has_controls`. An older cluster goes by
+    `state` and `seconds` alone, and so counts a failure for a job that was postponed or has crashed.
+
+    - `error_type` is the name of the exception's class, as a traceback shows it.
+    - `is_postponed`, with the state "delayed": the job runs again after `seconds`. This run is neither a failure nor an
+      attempt that users see, and the job keeps the error that it had.
+    - `is_crash`, with the state "delayed" or "failed": the job has killed a process that ran nothing else. That uses up
+      no retry and blames no other job. Whatever the state and the seconds, the job is queued again at once, and has
+      failed with this error after `MAX_CRASHES`.
+    """
 
     job: Id
     attempt: Id
@@ -128,6 +145,9 @@ class Outcome(Struct, array_like=True, frozen=True, gc=False):
     result: Payload = b""
     error: Annotated[str, Meta(max_length=MAX_ERROR_CHARACTERS)] = ""
     traceback: Annotated[str, Meta(max_length=MAX_TRACEBACK_CHARACTERS)] = ""
+    error_type: Name = ""
+    is_postponed: bool = False
+    is_crash: bool = False
 
 
 class Claim(Struct, array_like=True, tag=22, frozen=True):
@@ -135,6 +155,10 @@ class Claim(Struct, array_like=True, tag=22, frozen=True):
 
     `running` has all jobs that the worker still runs. It gets none of these again, and gives all others back. So a lost
     reply strands no job. `sequence` increases with each claim of a worker; one that was overtaken is ignored.
+
+    A job whose code goes on after its timeout or its cancellation stays in `running` until the code has ended, and then
+    the worker has to claim again. From cluster version 3 on, such a job holds back the next tick of its schedule, and
+    counts for `max_running`.
     """
 
     worker: Id
@@ -145,7 +169,11 @@ class Claim(Struct, array_like=True, tag=22, frozen=True):
 
 
 class ClaimedJob(Struct, array_like=True, frozen=True, gc=False):
-    """What a worker needs to run a job."""
+    """What a worker needs to run a job. Under cluster version 2, the array ends with `scheduled_at`.
+
+    `attempt` is different each time, and belongs in the `Outcome`. Users see `visible_attempt`. `has_controls` says
+    that cluster version 3 is active, so that all fields of an outcome count.
+    """
 
     id: int
     task: str
@@ -154,6 +182,14 @@ class ClaimedJob(Struct, array_like=True, frozen=True, gc=False):
     failures: int
     enqueued_at: float
     scheduled_at: float
+    has_controls: bool = False
+    postponements: int = 0
+    crashes: int = 0
+
+    @property
+    def visible_attempt(self) -> int:
+        """The number of this attempt, without the runs that were postponed."""
+        return self.attempt - self.postponements
 
 
 class Claimed(Struct, array_like=True, frozen=True):

@@ -11,7 +11,7 @@ import heapq
 import math
 from collections.abc import Callable, Collection, Iterable, Iterator
 from itertools import islice
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -27,7 +27,6 @@ from octopii.jobs.messages import (
     CancelJob,
     Claim,
     Claimed,
-    ClaimedJob,
     DeclaredTask,
     Enqueue,
     JobCommand,
@@ -343,12 +342,12 @@ class JobTable:
             self._move(self.index.jobs[job], "queued")
         revoked = sorted(running - own)
         self._displace()
-        jobs, size = list[ClaimedJob](), 0
+        jobs, size = list[Any](), 0
         for job in self._next_jobs(worker, running, claim.wanted):
             record = self.index.jobs[job]
             record = self._move(record, "running", worker=worker.lease, attempts=record.attempts + 1)
-            jobs.append(
-                ClaimedJob(
+            jobs.append(  # a `ClaimedJob` of cluster version 2
+                (
                     job, record.task, record.arguments, record.attempts, record.failures, record.enqueued_at,
                     record.scheduled_at,
                 )

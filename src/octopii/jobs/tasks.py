@@ -17,7 +17,14 @@ from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, Protocol, Type
 import msgspec
 
 from octopii.errors import JobCancelled, TooLarge
-from octopii.jobs.messages import MAX_NAME_CHARACTERS, MAX_PAYLOAD_BYTES, MAX_PRIORITY, MAX_SECONDS, Enqueue
+from octopii.jobs.messages import (
+    MAX_NAME_CHARACTERS,
+    MAX_PAYLOAD_BYTES,
+    MAX_PRIORITY,
+    MAX_SECONDS,
+    DeclaredTask,
+    Enqueue,
+)
 from octopii.outbox import ACTIVE
 from octopii.typed.method import check_idempotency_key
 from octopii.units import Duration, to_seconds
@@ -44,6 +51,8 @@ class TaskOptions(TypedDict, total=False):
     """A group of tasks, which workers can select and metrics show; by default "default"."""
     retries: int
     """How often a job that has failed is tried again; by default never."""
+    retry_on: type[BaseException] | tuple[type[BaseException], ...]
+    """The exceptions after which it is tried again; by default all. A timeout counts as a `TimeoutError`."""
     backoff: Duration
     """The longest delay before the first retry, by default 2 s. It doubles with each; the shortest is half of it."""
     max_backoff: Duration
@@ -110,6 +119,8 @@ class Task(Generic[P, R]):
         self.name: str = _check_name("name", options.get("name", _default_name(function)))
         self.queue: str = _check_name("queue", options.get("queue", "default"))
         self.retries: int = _check_integer("retries", options.get("retries", 0), 0, 1_000_000)
+        self.retry_on: tuple[type[BaseException], ...] = _check_retry_on(options)
+        """An attempt that raises another exception fails the job at once; use it with `isinstance`."""
         self.backoff: float = _seconds("backoff", options.get("backoff", 2.0))
         self.max_backoff: float = _seconds("max_backoff", options.get("max_backoff", max(600.0, self.backoff)))
         timeout = options.get("timeout")
@@ -184,6 +195,10 @@ class Task(Generic[P, R]):
                 f"client.enqueue({name}, ...), with await for asyncio"
             )
         outbox.add(TaskCall(self, self._message(args, kwargs)))
+
+    def _declaration(self) -> DeclaredTask:
+        """Return what a worker tells the cluster about the task."""
+        return DeclaredTask(self.name, self.queue, "" if self._ticks is None else self._ticks.definition)
 
     # --- encoding -----------------------------------------------------------------------------------------------------
 
@@ -381,6 +396,16 @@ def _check_integer(option: str, value: object, lowest: int, highest: int) -> int
     if isinstance(value, bool) or not isinstance(value, int) or not lowest <= value <= highest:
         raise ValueError(f"{option} has to be a whole number from {lowest:,} to {highest:,}, not {value!r:.100}")
     return int(value)
+
+
+def _check_retry_on(options: TaskOptions) -> tuple[type[BaseException], ...]:
+    given = options.get("retry_on", BaseException)
+    classes = tuple(given) if isinstance(given, tuple | list) else (given,)
+    if not classes or not all(isinstance(each, type) and issubclass(each, BaseException) for each in classes):
+        raise TypeError(f"retry_on has to be a class of exceptions, or a tuple of such classes, not {given!r:.100}")
+    if "retry_on" in options and "retries" not in options:
+        raise ValueError("retry_on has no effect without retries: set retries too")
+    return classes
 
 
 def _seconds(option: str, value: Duration, *, above_zero: bool = False) -> float:

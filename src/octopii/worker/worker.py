@@ -40,7 +40,6 @@ from octopii.jobs.messages import (
     MAX_NAME_CHARACTERS,
     AddWorker,
     Claimed,
-    DeclaredTask,
     GetWork,
     Outcome,
     Work,
@@ -230,10 +229,7 @@ class Worker:
 
     async def _join(self) -> LeaseHandle:
         """Register under a new lease."""
-        tasks = [
-            DeclaredTask(task.name, task.queue, "" if task._ticks is None else task._ticks.definition)
-            for task in self.tasks
-        ]
+        tasks = [task._declaration() for task in self.tasks]
         while True:
             lease = LeaseHandle(self._calls._calls, self._ttl, None, max_blocked=self._max_blocked)
             lease._subject = "the lease of the worker"
