@@ -45,7 +45,6 @@ TESTED_BY = {
         "INFO node 1": "test_the_log_output_on_the_page_has_the_words_of_the_code",
         "sed -i": "test_planned_work_goes_by_the_recipes",
         "certs renew": "test_planned_work_goes_by_the_recipes",
-        "snapshot create": "test_planned_work_goes_by_the_recipes",
         "member replace": "test_a_node_is_replaced",
         "member add": "test_a_node_is_added_and_another_one_leaves",
         "member leave": "test_a_node_is_added_and_another_one_leaves",

@@ -206,7 +206,7 @@ def test_planned_work_goes_by_the_recipes(deployment: Deployment) -> None:
     """Nodes are restarted, moved and get new certificates, and the cluster has all data and accepts writes."""
     deployment.follow("Restart and upgrade")
     deployment.follow("Renew a certificate")
-    deployment.follow("Full disk")
+    deployment.run("snapshot", "create", "--every-node")
     deployment.follow("Move a host")
     deadline = time.monotonic() + TIMEOUT_SECONDS  # node 3 listens, but it may not have reached a leader yet
     while json.loads(deployment.run("member", "list", "--json"))[2]["address"] != deployment.addresses[4]:

@@ -64,7 +64,7 @@ def test_with_every_disk_full_writes_are_refused_and_reads_go_on() -> None:
     query = client.query()
     cluster.wait(query)
     assert query.result == [b"3"]
-    for node in cluster.nodes.values():  # the remedy of docs/operations.md
+    for node in cluster.nodes.values():  # the remedy of docs/capacity.md
         assert isinstance(cluster.reply(node, ForceSnapshot(1)), Done)
     for node in cluster.nodes.values():
         node.vfs.faults.capacity = None
