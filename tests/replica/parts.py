@@ -8,6 +8,7 @@ from octopii.raft import ConfState, RawNode
 from octopii.replica.apply.members import Member, Members
 from octopii.replica.apply.work import CapturedSnapshot, SnapshotManifest, SnapshotWritten
 from octopii.replica.calls.proposals import ProposalQueue
+from octopii.replica.cluster.histories import HistoryCheck
 from octopii.replica.cluster.peers import Peers
 from octopii.replica.core.actions import ActionQueue
 from octopii.replica.core.apply_pipeline import ApplyPipeline
@@ -58,7 +59,7 @@ class Parts:
             logger=NodeLogger(1, lambda: self.node.clock.now),
         )
         self.clock, self.outbox, self.availability = self.node.clock, self.node.outbox, self.node.availability
-        self.peers = Peers(self.node, incarnation=b"i" * 8)
+        self.peers = Peers(self.node, HistoryCheck(self.node), incarnation=b"i" * 8)
         self.health = PeerHealthTable(self.node)
         self.replicated_clock = ReplicatedClock(self.node)
         self.writer = ReadyWriter(self.node, on_snapshot_durable=lambda _manifest: None)

@@ -377,7 +377,9 @@ def _watch(node: BlockingNode, stop: _StopSignal) -> None:
             status = node.status
         except (ShuttingDown, TimeoutError):  # look again later; if it never replies, the watchdog ends the process
             continue
-        if status["refused"] is not None and not (config.members and status["was_removed"]):  # it may be taken back
+        # A removed node may be taken back. One with another history has to be seen, and not restarted.
+        stays = (config.members and status["was_removed"]) or status["has_other_history"]
+        if status["refused"] is not None and not stays:
             _shut_down(node, config)
             fail(f"node {config.node_id} cannot join the cluster: {status['refused']}", EXIT_REFUSED)
         notifier.report(status)

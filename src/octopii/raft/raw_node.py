@@ -7,6 +7,7 @@ import msgspec
 
 from octopii.errors import NotApplied
 from octopii.raft.candidate import campaign, may_campaign, record_vote
+from octopii.raft.follower import term_or_zero
 from octopii.raft.leader import (
     broadcast_append,
     force_snapshot,
@@ -186,6 +187,15 @@ class RawNode:
     def last_index(self) -> int:
         """Index of the last entry in the log, on disk or not."""
         return self._state.log.last_index
+
+    def term_at(self, index: int) -> int:
+        """Return the term of an entry, on disk or not; 0 if the log does not have it."""
+        return term_or_zero(self._state.log, index)
+
+    def entry_at(self, index: int) -> Entry | None:
+        """Return an entry, on disk or not; None if the log does not have it."""
+        log = self._state.log
+        return next(iter(log.entries(index, 0)), None) if log.first_index() <= index <= log.last_index else None
 
     def accepts_leader(self, node_id: int) -> bool:
         """Whether this node would follow another one: a member, or any node if there is no leader to hear."""

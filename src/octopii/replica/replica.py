@@ -226,8 +226,8 @@ class Replica:
             self.directory.check_place()
         self.clock.tick(now, wall)
         availability = self.availability
-        if availability.exclusion is None or availability.was_removed:
-            self.raft.tick(now, campaigns=not availability.was_removed)
+        if availability.exclusion is None or availability.was_removed or availability.has_other_history:
+            self.raft.tick(now, campaigns=availability.exclusion is None)
         if self.core.writer.is_disk_full:
             self.core.writer.write_pending()
         self.cluster.tick_members()
@@ -272,6 +272,8 @@ class Replica:
         Raises `MalformedMessage` for a message that no correct node sends. The sender has to be disconnected.
         """
         self.cluster.peers.processes.heard(peer, self.clock.now)
+        if peer in self.cluster.histories.apart and not isinstance(message, peer_messages.MemberStatus):
+            return
         if isinstance(message, Message):
             self.cluster.raft_messages.handle(peer, message)
         elif isinstance(message, peer_messages.MemberStatus):
@@ -320,6 +322,12 @@ class Replica:
     def _on_member_status(self, peer: int, status: peer_messages.MemberStatus) -> None:
         if peer not in self.cluster.peers.hellos:
             return  # this peer was forgotten because there were too many unknown ones
+        histories = self.cluster.histories
+        if status.conflict or status.committed != histories.point:
+            histories.on_member_status(peer, status)
+        if peer in histories.apart:  # its indexes and digests are those of another log
+            self.core.health.forget(peer)
+            return
         self.core.health.update(peer, status)
         self.status.on_member_status(peer, status)
         if status.program.since or status.program != self.node.programs[self.config.node_id]:
@@ -508,6 +516,7 @@ class Replica:
     def _on_snapshot_durable(self, manifest: SnapshotManifest) -> None:
         """A snapshot's manifest is on disk: trim the log and the snapshots before it, except for the history."""
         self.raft.send_deferred(self.raft.deferred_appends)  # or a spare member may need the snapshot
+        self.cluster.histories.refresh()
         snapshotter = self.snapshots.snapshotter
         self.snapshots.retention.on_durable(
             manifest, is_own=manifest is snapshotter.written, is_routine=snapshotter.is_routine
@@ -574,7 +583,10 @@ class Replica:
             self.statistics.snapshots.installed += 1
             self.cluster.catch_up.restart()
             self._on_members_change(index)
-        for message in ready.messages:
+        histories = self.cluster.histories
+        if ready.entries and self.clock.now >= histories.next_save:
+            histories.save()
+        for message in histories.withhold(ready.messages) if histories.apart else ready.messages:
             if message.snapshot is None:
                 self.outbox.send(message.to, message)
             elif self.integrity.divergence.has_diverged:

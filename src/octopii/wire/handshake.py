@@ -139,6 +139,18 @@ class Admission(msgspec.Struct, array_like=True, frozen=True, kw_only=True, gc=F
     restores: bool = False
 
 
+class CommitPoint(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The newest entry that a node knows to be committed; index 0 if it does not tell.
+
+    `start` is the first entry of that term, and `checksum` that of the second. Each is 0 if unknown.
+    """
+
+    index: Number = 0
+    term: Number = 0
+    start: Number = 0
+    checksum: Number = 0
+
+
 def hash_names(names: Iterable[str]) -> bytes:
     """Return a member list as `Hello.members` has it. The names themselves might not fit a frame of the handshake."""
     return b"".join(xxh3_64_digest(name.encode()) for name in names)
@@ -156,6 +168,7 @@ class Hello(msgspec.Struct, array_like=True, frozen=True, kw_only=True, gc=False
     - `members` has a hash of each name in a node's member list; empty if it was started without one.
     - `member_ids` are the members that a node knows; empty if not stated.
     - `class_names` has, in a `JOIN`, a hash of the name of the node's state machine, and of its previous name if any.
+    - `committed` reveals a member with another history.
     """
 
     kind: ConnectionKind
@@ -175,6 +188,7 @@ class Hello(msgspec.Struct, array_like=True, frozen=True, kw_only=True, gc=False
     admission: Admission | None = None
     member_ids: Annotated[tuple[Number, ...], Meta(max_length=MAX_MEMBERS)] = ()
     class_names: Annotated[bytes, Meta(max_length=2 * NAME_HASH_BYTES)] = b""
+    committed: CommitPoint = CommitPoint()
 
     @property
     def is_node(self) -> bool:

@@ -1,5 +1,6 @@
 """The messages between nodes, except Raft's."""
 
+import enum
 from typing import Annotated
 
 import msgspec
@@ -20,6 +21,7 @@ from octopii.wire.entries import (
     Text,
     checked_decode,
 )
+from octopii.wire.handshake import CommitPoint
 from octopii.wire.requests import MAX_CHANGES, Failure, Reply, Request
 
 
@@ -136,6 +138,16 @@ class DeployStatus(msgspec.Struct, array_like=True, frozen=True, kw_only=True, g
     load_ms: Number = 0
 
 
+class Conflict(enum.IntEnum):
+    """What a node says about the committed entries of the receiver; see `octopii.replica.cluster.histories`."""
+
+    NONE = 0
+    FOUND = 1
+    """They contradict those of the sender."""
+    VERDICT = 2
+    """They contradict those of the sender, which leads a quorum. The receiver has to stop."""
+
+
 class MemberStatus(msgspec.Struct, array_like=True, tag=10, frozen=True, gc=False):
     """The status of a node, sent a few times per election timeout.
 
@@ -157,6 +169,7 @@ class MemberStatus(msgspec.Struct, array_like=True, tag=10, frozen=True, gc=Fals
     - `hashes` are those of its typed fields at entry `digest_index`.
     - `deploy` is its part in a deploy.
     - `hash_seed` is a fingerprint of Python's hash seed in its process; 0 if unknown.
+    - `committed` is the newest entry that it knows to be committed, and `conflict` its finding about the receiver.
     """
 
     wall: Number
@@ -184,6 +197,8 @@ class MemberStatus(msgspec.Struct, array_like=True, tag=10, frozen=True, gc=Fals
     hashes: FieldHashes = {}
     deploy: DeployStatus = DeployStatus()
     hash_seed: Number = 0
+    committed: CommitPoint = CommitPoint()
+    conflict: Conflict = Conflict.NONE
 
 
 class LostEntriesNotice(msgspec.Struct, array_like=True, tag=11, frozen=True, kw_only=True, gc=False):

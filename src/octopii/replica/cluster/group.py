@@ -10,6 +10,7 @@ from octopii.replica.cluster.admin import Admin, LeaderRequests
 from octopii.replica.cluster.admission import AdmissionControl
 from octopii.replica.cluster.bootstrap import ClusterBootstrap
 from octopii.replica.cluster.catch_up import CatchUp
+from octopii.replica.cluster.histories import HistoryCheck
 from octopii.replica.cluster.joining import Joining
 from octopii.replica.cluster.leadership import ElectionLogger, LeadershipTransfer
 from octopii.replica.cluster.leases import LeaseTimers
@@ -39,7 +40,8 @@ class ClusterGroup:
     ) -> None:
         node, writer, clock, propose = core.node, core.writer, core.replicated_clock, calls.proposals.propose_system
         self._core, self._node = core, node
-        self.peers: Final = Peers(node, incarnation=incarnation)
+        self.histories: Final = HistoryCheck(node)
+        self.peers: Final = Peers(node, self.histories, incarnation=incarnation)
         self.measurements: Final = PeerMeasurementTable(node)
         self.elections: Final = ElectionLogger(node.config.node_id, node.logger)
         self.transfer: Final = LeadershipTransfer(node, core.health, writer, node.diverged)
@@ -103,6 +105,7 @@ class ClusterGroup:
 
     def on_leadership_change(self) -> None:
         """Another node leads, or none, or the term is a new one."""
+        self.histories.on_leadership_change()
         self.catch_up.on_leadership_change()
         self.admin.on_leadership_change()
         self.transfer.on_leadership_change()

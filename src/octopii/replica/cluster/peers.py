@@ -22,6 +22,7 @@ import msgspec
 
 from octopii.config import Config, is_wildcard
 from octopii.replica.apply.members import member_address
+from octopii.replica.cluster.histories import HistoryCheck
 from octopii.replica.core.local_node import LocalNode
 from octopii.wire.entries import MAX_MEMBERS
 from octopii.wire.handshake import ConnectionKind, Hello, LocalIdentity, SharedSettings, hash_names
@@ -85,8 +86,9 @@ def shared_settings(config: Config, cluster_version: int) -> SharedSettings:
 class Peers:
     """The other nodes, members or not."""
 
-    def __init__(self, node: LocalNode, incarnation: bytes) -> None:
+    def __init__(self, node: LocalNode, histories: HistoryCheck, incarnation: bytes) -> None:
         self._node = node
+        self._histories = histories
         self._incarnation = incarnation
         self.processes: Final = ConnectedProcesses(silence=node.config.election_timeout)
         self.hellos: dict[int, Hello] = {}
@@ -125,6 +127,7 @@ class Peers:
             settings=self._settings,
             members=self._listed,
             member_ids=tuple(sorted(members)) if len(members) <= MAX_MEMBERS else (),
+            committed=self._histories.point,
         )
 
     def set_has_id(self, has_id: bool) -> None:
@@ -155,6 +158,7 @@ class Peers:
             self.admission_changed = True  # so its connections have to be closed
         self.hellos.pop(peer, None)
         self.hellos[peer] = hello
+        self._histories.on_hello(hello)
         return self._forget_unknown()
 
     def _forget_unknown(self) -> int:
@@ -172,6 +176,7 @@ class Peers:
             return 0  # the newest one stays
         oldest = next((peer for peer in unknown[:-1] if peer not in self._node.connected), unknown[0])
         del self.hellos[oldest]
+        self._histories.forget(oldest)
         self._disconnected.pop(oldest, None)
         self._refusals.pop(oldest, None)
         self._sources.pop(oldest, None)

@@ -64,9 +64,9 @@ class Availability:
     `refusal` counts for all calls, `write_refusal` for commands; None accepts them. The first of these facts decides:
 
     1. The node is shutting down.
-    2. It takes no part in its cluster (`exclusion`): it was removed, or its peers refuse it. It does not campaign or
-       vote. A removed node still votes: a candidate that does not know of the removal yet may need that vote for a
-       quorum (thesis, section 4.2.2).
+    2. It takes no part in its cluster (`exclusion`): it was removed, its peers refuse it, or it has another history
+       than the leader. It does not campaign or vote. A removed node still votes: a candidate that does not know of the
+       removal yet may need that vote for a quorum (thesis, section 4.2.2).
     3. It has stopped applying (`failure`). It keeps its log and its vote. Clients try another node, unless the cluster
        has halted: this node and all voters that it is connected to have stopped, and together they are a majority. The
        halt ends when a voter that applies is connected again, usually after a restart.
@@ -86,6 +86,8 @@ class Availability:
         self.is_stopping: bool = False
         """Whether an orderly stop has begun. Calls are still served while leadership is transferred."""
         self.exclusion: OctopiiError | None = None
+        self.has_other_history: bool = False
+        """Whether the reason for the `exclusion` is that its committed entries contradict the leader's."""
         self.failure: LocalFailure | None = None
         self.halt_text: str = ""
         """Why this node has stopped applying, and what to do; empty if it applies."""
@@ -122,6 +124,12 @@ class Availability:
         if self.exclusion is None:
             self.exclusion = error
             self._update()
+
+    def exclude_for_history(self, text: str) -> None:
+        """Stop taking part because the leader has another history. Clients try another node."""
+        if self.exclusion is None:
+            self.has_other_history = True
+            self.exclude(ShuttingDown(text))
 
     @property
     def was_removed(self) -> bool:

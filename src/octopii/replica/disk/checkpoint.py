@@ -1,5 +1,6 @@
 """Which code has served from a data directory, and digests of what it had applied. A replay is checked against them."""
 
+from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -9,6 +10,29 @@ from octopii.replica.apply.write_digests import StateDigests
 from octopii.replica.disk.storage import last_record, replace_record
 from octopii.walrus import Log
 from octopii.wire.entries import checked_decode
+from octopii.wire.handshake import CommitPoint
+
+
+class TermRange(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The entries from `first` to `last` are committed, and have this term. For the other fields, see `CommitPoint`."""
+
+    term: int
+    first: int
+    last: int
+    start: int = 0
+    checksum: int = 0
+
+
+class CommittedHistory(msgspec.Struct, array_like=True, frozen=True):
+    """What a node knows to be committed; see `octopii.replica.cluster.histories`."""
+
+    terms: tuple[TermRange, ...] = ()
+
+    @property
+    def point(self) -> CommitPoint:
+        """The last of these entries."""
+        newest = self.terms[-1] if self.terms else TermRange(0, 0, 0)
+        return CommitPoint(newest.last, newest.term, newest.start, newest.checksum)
 
 
 class Checkpoint(msgspec.Struct, array_like=True, frozen=True):
@@ -20,7 +44,7 @@ class Checkpoint(msgspec.Struct, array_like=True, frozen=True):
     `is_disputed` says that it has disagreed with members that ran other code, so any start needs a confirmation.
     `program` is the program that last served while the log named one. `is_standby` says that the node has promised to
     answer nothing; see `octopii.replica.deploy.standby`. Its snapshots up to `diverged_until` may be of a diverged
-    state.
+    state. `history` is what it knew to be committed when the checkpoint was written.
     """
 
     code: str | None
@@ -33,6 +57,7 @@ class Checkpoint(msgspec.Struct, array_like=True, frozen=True):
     program: str = ""
     is_standby: bool = False
     diverged_until: int = 0
+    history: CommittedHistory = CommittedHistory()
 
 
 _decoder = msgspec.msgpack.Decoder(Checkpoint)
@@ -55,6 +80,8 @@ class CheckpointStore:
         """None in a directory of release 1.0."""
         self.is_written: bool = True
         """False while the disk has no room for `newest`; save it again later."""
+        self.history: CommittedHistory = (self.newest or self._first).history
+        """Becomes part of the next checkpoint that is written."""
 
     def update(self, **changes: Any) -> None:
         """Save the checkpoint with other values for some fields."""
@@ -64,10 +91,18 @@ class CheckpointStore:
         """Replace the checkpoint; durable with the next sync."""
         if checkpoint == self.newest and self.is_written:
             return
-        self.newest = checkpoint
+        self.newest = checkpoint = msgspec.structs.replace(checkpoint, history=self.history)
         try:
             replace_record(self._log, self._topic, msgspec.msgpack.encode(checkpoint))
         except LogFull:
             self.is_written = False
         else:
             self.is_written = True
+
+    def save_history(self) -> None:
+        """Write the checkpoint again if `history` has changed, and the disk has room; durable with the next sync."""
+        if self.newest is not None and self.is_written and self.newest.history != self.history:
+            checkpoint = msgspec.structs.replace(self.newest, history=self.history)
+            with suppress(LogFull):
+                replace_record(self._log, self._topic, msgspec.msgpack.encode(checkpoint))
+                self.newest = checkpoint

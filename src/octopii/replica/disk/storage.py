@@ -178,6 +178,12 @@ class LogStore:
             yield from run
             low += len(run)
 
+    def term_ranges(self, high: int) -> list[tuple[int, int, int]]:
+        """Term, first and last index of each run of entries with one term, up to and including entry `high`."""
+        ends = [*self._run_starts[1:], self._next]
+        runs = zip(self._run_terms, self._run_starts, ends, strict=False)  # an empty log may have no run
+        return [(term, first, min(end - 1, high)) for term, first, end in runs if 0 < first <= high]
+
     def membership_changes(self, after: int) -> list[int]:
         """Indexes of the membership entries after `after`."""
         return [entry.index for entry in self.memberships if entry.index > after and entry.kind is MEMBERSHIP]

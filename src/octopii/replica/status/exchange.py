@@ -32,10 +32,13 @@ class StatusExchange(msgspec.Struct):
         """Send this node's status to all connected peers."""
         self.cluster.quarantine.check_own_log()
         self.cluster.measurements.read_queues()
+        histories = self.cluster.histories
+        histories.refresh()
         self.next_message = self.node.clock.now + self.node.config.election_timeout / STATUSES_PER_ELECTION
         status = self.member_status()
         for peer in sorted(self.node.connected):
-            self.node.outbox.send(peer, self.cluster.measurements.address_status(peer, status))
+            addressed = histories.address_status(peer, status) if peer in histories.apart else status
+            self.node.outbox.send(peer, self.cluster.measurements.address_status(peer, addressed))
 
     def on_member_status(self, peer: int, status: MemberStatus) -> None:
         """Note where the log of a member ends, for nodes that do not lead. It is 0 if a crash may lose entries."""
@@ -73,4 +76,5 @@ class StatusExchange(msgspec.Struct):
             program=self.node.programs[self.node.config.node_id],
             deploy=self.deploy.report,
             hash_seed=self.node.hash_seeds.get(self.node.config.node_id, 0),
+            committed=self.cluster.histories.point,
         )

@@ -110,6 +110,7 @@ class StatusReporter(msgspec.Struct):
             "cluster_halted": self.node.availability.cluster_halt or None,
             "refused": str(exclusion) if exclusion is not None else None,
             "was_removed": self.node.availability.was_removed,
+            "has_other_history": availability.has_other_history,
             "not_ready": not_ready,
             "warnings": self.warnings.find(),
             "statistics": self.node.statistics.report(),

@@ -121,6 +121,7 @@ class Warnings(msgspec.Struct):
             ("refused-by", self.cluster.peers.refusals),
             ("divergence", self.integrity.divergence.diverged),
             ("quarantine", self.cluster.quarantine.reasons),
+            ("history", self.cluster.histories.warnings),
             ("version", self.calls.upgrades.outdated),
             ("cluster-version", self.calls.cluster_upgrades.outdated),
             ("settings", self.cluster.peers.different_settings()),

@@ -14,6 +14,7 @@ state-machine safety. In addition:
 - Each call of a session is executed once.
 - There is one membership for each log index.
 - An id that the cluster has assigned belongs to one disk.
+- No node finds that a member has another history, unless a disk was put back.
 - Queues are bounded.
 
 Log matching is checked by induction. A table maps each (index, term) to its entry and to the term of the entry before
@@ -132,6 +133,7 @@ class Checker(Observer):
         self.cluster: Operator | None = None
         self.on_store_applied: Callable[[BuiltInState], None] = lambda _state: None  # gets that of the reference
         self.may_have_lost_data: set[int] = set()  # nodes whose disks may have lost acknowledged data
+        self.other_histories: set[int] = set()  # nodes with committed entries that the cluster has lost
         self.views: dict[int, NodeView] = {}
         self.leaders: dict[int, int] = {}
         self.entries: dict[tuple[int, int], KnownEntry] = {}
@@ -191,6 +193,8 @@ class Checker(Observer):
         if raft.committed != view.committed or view.compared < view.committed:
             self._follow_commit(node, view, raft.committed)
         view.conf = raft.conf_state
+        if replica.cluster.histories.apart or replica.availability.has_other_history:
+            self._check_histories(node)
         if node.has_other_effect and replica.availability.refusal is None:
             self._fail(node, "acknowledged state", "it serves, but its code has applied the log with another effect")
         if replica.availability.refusal is None and not node.is_disconnected:
@@ -201,8 +205,18 @@ class Checker(Observer):
             self._fail(node, "clock", str(error))
         if self.steps % FULL_CHECK_STEPS == 0:
             for each in node.world.nodes.values():
-                if each.up:
+                if each.up and each.own_observer is None:
                     self.check_fully(each)
+
+    def _check_histories(self, node: SimulatedNode) -> None:
+        """Check a node that has stopped for its history, or has found a conflict."""
+        if self.may_have_lost_data:
+            return
+        if node.replica.availability.has_other_history:
+            self._fail(node, "one history", str(node.replica.availability.exclusion))
+        for peer, text in node.replica.cluster.histories.warnings.items():
+            if peer not in self.other_histories:
+                self._fail(node, "one history", text)
 
     def on_reply(self, node: SimulatedNode, reply: Reply) -> None:
         """Check the state behind a result, whether the node thinks that it serves or not."""

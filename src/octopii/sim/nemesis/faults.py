@@ -23,6 +23,7 @@ from octopii.sim.nemesis.network_faults import (
     no_end,
     separate,
 )
+from octopii.sim.nemesis.old_volumes import put_back_volumes
 from octopii.sim.nemesis.plan import KIB, Fault
 from octopii.sim.nemesis.rebuilding import complete_nodes, create_backup, lose_other_disks, rebuild
 from octopii.sim.nemesis.rollouts import replace_all, rollback, rollout
@@ -429,6 +430,17 @@ def lose_two_disks(cluster: Cluster, fault: Fault) -> EndFault:
     return no_end
 
 
+def old_volumes(cluster: Cluster, fault: Fault) -> EndFault:
+    """The volumes of all members but one are put back from disk snapshots, and that one returns last."""
+    node = choose_node(cluster.running, fault)
+    if node is None or not may_lose_disk(cluster) or sorted(cluster.nodes) != cluster.voters():
+        return SKIPPED
+    if any(each.own_observer for each in cluster.nodes.values()):  # the last one is about to be replaced
+        return SKIPPED
+    cluster.run_task(put_back_volumes(cluster, node, fault_rng(cluster, fault)))
+    return no_end
+
+
 def may_lose_disk(cluster: Cluster) -> bool:
     """Whether another disk may be lost: there are at least three voters, and all of them run and have their disks.
 
@@ -634,6 +646,7 @@ KINDS: dict[str, Callable[[Cluster, Fault], EndFault]] = {
     "cluster restored": restore_cluster,
     "cluster recreated": recreate_cluster,
     "two disks lost": lose_two_disks,
+    "volumes put back": old_volumes,
     "member added": add_member,
     "learner added": partial(add_member, promotes=False),
     "member removed": remove_member,

@@ -142,6 +142,15 @@ PROFILES: dict[str, Profile] = {
         rates={"two disks lost": 20.0, "crash": 4.0, "slow link": 4.0},
         loss=0.02,
     ),
+    "old volumes": Profile(
+        summary="volumes are put back from disk snapshots, and then a member returns with the writes that they lack",
+        rates={"volumes put back": 30.0, "cut link": 6.0, "slow link": 6.0, "isolated leader": 4.0, "pause": 4.0}
+        | {"leader transfer": 4.0, "snapshot": 5.0},
+        sizes=(3, 3, 3, 5),
+        loss=0.03,
+        reorder=0.1,
+        restart_delay=(0.05, 0.5),
+    ),
     "removals": Profile(
         summary="members are removed, but keep running",
         rates={"member added": 20.0, "member left running": 12.0, "crash": 4.0, "cut link": 6.0},

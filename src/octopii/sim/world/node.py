@@ -80,9 +80,9 @@ class ApplyThread:
             self._busy = False
             self._next()
             return
-        node.world.observer.on_job(node, work)
+        node.observer.on_job(node, work)
         result: WorkResult = node.applier.run(work)
-        node.world.observer.on_job_done(node, work, result)
+        node.observer.on_job_done(node, work, result)
         if isinstance(result, CapturedSnapshot) and result.source.is_frozen:
             view = result
             node.later(node.world.between(VIEW_TIME), lambda: self._write(view))
@@ -164,11 +164,11 @@ class ObservedReplica(Replica):
         node.on_polled()
         world.trace.note(world.now, node.id, "step", node.vfs.operations.to_bytes(8, "little"), quiet=True)
         if not actions.more:  # before that, the log lags behind the state of the Raft core
-            world.observer.on_step(node)
+            node.observer.on_step(node)
         relayed = [each.reply for sent in actions.messages.values() for each in sent if type(each) is RelayedReply]
         for reply in (*relayed, *(reply for _, reply in actions.replies)):
             if reply is not node.passed_on and not node.is_disconnected:
-                world.observer.on_reply(node, reply)
+                node.observer.on_reply(node, reply)
         return actions
 
     def receive(self, peer: int, message: NodeMessage) -> None:
@@ -262,7 +262,13 @@ class SimulatedNode:
         self.release: Release = Release()  # from its next start on
         self.has_other_effect: bool = False  # whether its code has applied a command in another way than the cluster
         self.passed_on: Reply | None = None  # the last reply that it has got for a client as a standby
+        self.own_observer: Observer | None = None  # for a node that the invariants of the cluster do not apply to
         world.nodes[self.id] = self
+
+    @property
+    def observer(self) -> "Observer":
+        """Who is notified about this node."""
+        return self.own_observer or self.world.observer
 
     @property
     def stopping(self) -> bool:
@@ -308,7 +314,7 @@ class SimulatedNode:
             state_machine,
             timer=lambda: world.now,
             skip_entries=self.skip_entries,
-            apply=world.observer.on_apply(self, state_machine),
+            apply=self.observer.on_apply(self, state_machine),
             create_built_in=partial(_create_built_in, self.cluster_version),
         )
         self.applier.queries.max_bytes = self.max_query_bytes
@@ -357,7 +363,7 @@ class SimulatedNode:
             close_where=self._close_where,
         )
         self.on_opened()
-        world.observer.on_start(self)
+        self.observer.on_start(self)
         self.enter(_nothing)
         self.keep_connections()
         self._tick_later()
@@ -467,7 +473,7 @@ class SimulatedNode:
         self._close_clients()
         self._forget()
         self.up = False
-        self.world.observer.on_stop(self)
+        self.observer.on_stop(self)
         self.world.network.on_process_end(self, silent=silent)
 
     def _forget(self) -> None:
@@ -590,7 +596,7 @@ class SimulatedNode:
     def _send(self, peer: int, messages: list[NodeMessage]) -> None:
         if self.is_disconnected:
             return
-        self.world.observer.on_send(self, peer, messages)
+        self.observer.on_send(self, peer, messages)
         left = self.crash_after_messages
         self.crash_after_messages = max(0, left - len(messages))
         if 0 < left <= len(messages):
@@ -636,12 +642,12 @@ class SimulatedNode:
 
     def take_request(self, origin: object, request: Request) -> None:
         """Handle a request from a client."""
-        if self.is_disconnected:
+        if self.is_disconnected or not self.observer.admits(origin):
             return
         data = encode_request(request)
         self.world.trace.note(self.world.now, self.id, "request", data)
         decoded = decode_request(data)
-        self.world.observer.on_request(self, origin, decoded)
+        self.observer.on_request(self, origin, decoded)
         self.enter(lambda: self.replica.request(origin, decoded))
 
 
@@ -665,6 +671,10 @@ class Observer:
     def on_apply(self, node: SimulatedNode, state_machine: StateMachine) -> Callable[[bytes], bytes]:
         """Called before a node starts. Returns the function that the node calls to apply a command."""
         return state_machine.apply
+
+    def admits(self, origin: object) -> bool:
+        """Whether the requests of a client reach the node."""
+        return True
 
     def on_request(self, node: SimulatedNode, origin: object, request: Request) -> None:
         """Called when a client's request arrives at a node."""
