@@ -71,7 +71,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A job in the queue {{ $labels.queue }} has waited for {{ $value | humanizeDuration }}."
-          action: Start more workers. `octopii job list --state running` shows what keeps them busy.
+          action: Run `octopii job status`. Resume a paused queue, raise the limits of its tasks, or start more workers.
       - alert: OctopiiJobsFail
         expr: >-
           max by (job, queue) (increase(octopii_jobs_failed_total[15m]) and on (job, instance) octopii_is_leader == 1) > 0

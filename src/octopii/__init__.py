@@ -97,7 +97,8 @@ if TYPE_CHECKING:
     from octopii.config import Config
     from octopii.durability import FsyncSchedule, Milliseconds, NoFsync, SyncEach
     from octopii.jobs.messages import JobState
-    from octopii.jobs.tasks import RunningJob, Task, TaskCall, TaskDecorator, TaskOptions, current_job, task
+    from octopii.jobs.options import TaskOptions
+    from octopii.jobs.tasks import RunningJob, Task, TaskCall, TaskDecorator, current_job, task
     from octopii.node.collector import limit_gc_pauses
     from octopii.node.node import BlockingNode, OctopiiNode, OctopiiRuntime
     from octopii.raft import ConfState
@@ -287,7 +288,8 @@ _MODULES = {
         "ScheduleInfo",
     ),
     "octopii.jobs.messages": ("JobState",),
-    "octopii.jobs.tasks": ("RunningJob", "Task", "TaskCall", "TaskDecorator", "TaskOptions", "current_job", "task"),
+    "octopii.jobs.options": ("TaskOptions",),
+    "octopii.jobs.tasks": ("RunningJob", "Task", "TaskCall", "TaskDecorator", "current_job", "task"),
     "octopii.worker": ("BlockingWorker", "Worker"),
     "octopii.version": ("__version__",),
     "octopii.wire.requests": ("MemberChange", "MemberOperation", "SnapshotPart"),

@@ -9,7 +9,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from octopii import BlockingWorker, CallTimeout, JobFailed, TypedStateMachine, query, task
 from octopii.http import HttpServer, job_reader, status_reader
-from octopii.jobs.table import JobLimits, JobUsage
+from octopii.jobs.limits import JobLimits, JobUsage
 from octopii.replica.calls.upgrades import UpgradeCoordinator
 from octopii.replica.status import warnings
 from octopii.store.built_in import BuiltInState

@@ -3,8 +3,9 @@
 import msgspec
 
 from octopii.errors import CommandError
+from octopii.jobs.limits import JobLimits
 from octopii.jobs.messages import AddWorker, Claim, Claimed, DeclaredTask, Enqueue, FoundJob, GetJob
-from octopii.jobs.table import NO_ARGUMENTS, JobLimits
+from octopii.jobs.table import NO_ARGUMENTS
 from octopii.state_machine import ClockDriver, SnapshotChunks
 from octopii.store.built_in import BuiltInState
 from octopii.store.messages import FIRST_CLIENT_LEASE, EndLeases, decode_error, encode
@@ -14,14 +15,16 @@ START = 1_798_000_000.0
 
 
 class Table:
-    """`seconds` is the time since the start. `limits` are those of jobs."""
+    """`seconds` is the time since the start. `limits` are those of jobs, and `version` is the cluster's."""
 
-    def __init__(self, store_limits: dict[str, int] | None = None, **limits: int) -> None:
+    def __init__(self, store_limits: dict[str, int] | None = None, *, version: int = 2, **limits: int) -> None:
         self.limits = StoreLimits(**(store_limits or {})), JobLimits(**limits)
         self.seconds = 0.0
+        self.outage = 0.0
+        """Seconds by which the date has advanced, but not the monotonic time."""
         self._leases = self._sequence = 0
         self.load(b"")
-        self.built_in.version = 2
+        self.built_in.version = version
 
     def load(self, snapshot: bytes, cluster_id: bytes = b"one") -> None:
         """Go on with another store, from a snapshot."""
@@ -35,7 +38,7 @@ class Table:
 
     def apply(self, command, kind=object):
         """Apply a command, and return its result. Raises what a client would."""
-        self._driver.enter_entry(1, 1, START + self.seconds, self.seconds)
+        self._driver.enter_entry(1, 1, START + self.seconds + self.outage, self.seconds)
         try:
             return msgspec.msgpack.decode(self.built_in.apply(encode(command)), type=kind)
         except CommandError as error:
@@ -54,10 +57,10 @@ class Table:
         """Add a job."""
         return self.apply(Enqueue(task, "default", arguments, **options))
 
-    def join(self, *tasks: str, schedule: str = "", **options) -> int:
+    def join(self, *tasks: str, schedule: str = "", queue: str = "default", limits=None, **options) -> int:
         """Add a worker, and return its lease."""
         self._leases += 1
-        declared = [DeclaredTask(name, "default", schedule) for name in tasks or ["task"]]
+        declared = [DeclaredTask(name, queue, schedule, limits) for name in tasks or ["task"]]
         self.apply(AddWorker(FIRST_CLIENT_LEASE + self._leases, 15.0, "worker", declared, **options))
         return FIRST_CLIENT_LEASE + self._leases
 

@@ -5,7 +5,7 @@ import random
 import pytest
 
 from octopii import CommandError, StateMachine, TypedStateMachine, command, task
-from octopii.jobs.table import JobLimits
+from octopii.jobs.limits import JobLimits
 from octopii.machines import CompositeStateMachine, IncrementalStateMachine
 from octopii.raft.messages import NORMAL, Entry
 from octopii.replica.apply.applier import Applier

@@ -170,7 +170,7 @@ def test_an_old_worker_that_joins_again_stays_old():
     """It has only lost its lease."""
     one = Table()
     old = one.join(schedule="old")
-    rank = one.built_in.jobs.workers[old].rank
+    rank = one.built_in.jobs.workers.records[old].rank
     one.join(schedule="new")
     one.join(schedule="old", previous=old, rank=rank)
     assert schedule(one).definition == "new"

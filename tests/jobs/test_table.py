@@ -5,10 +5,11 @@ import sys
 
 import msgspec
 import pytest
+import xxhash
 
 from octopii.environment import Environment
 from octopii.errors import CommandError, LeaseEnded, StoreFull
-from octopii.jobs import index, messages, queries, table
+from octopii.jobs import attempts, index, messages, queries, states, task_jobs
 from octopii.jobs.messages import (
     MAX_PAYLOAD_BYTES,
     AddWorker,
@@ -16,6 +17,8 @@ from octopii.jobs.messages import (
     Claim,
     DeclaredTask,
     Enqueue,
+    EnqueueMany,
+    EnqueueOptions,
     GetJob,
     GetJobStatus,
     GetOutcome,
@@ -24,8 +27,10 @@ from octopii.jobs.messages import (
     JobPage,
     ListJobs,
     Outcome,
+    PauseQueue,
     RetryJob,
     StatusRecord,
+    TaskLimits,
     Tick,
 )
 from octopii.jobs.tasks import TaskCall
@@ -44,7 +49,8 @@ from octopii.store.messages import (
 )
 from tests.jobs.tables import START, Table
 
-SMALL = {"jobs": 12, "size_bytes": 300, "displaceable_jobs": 3, "tasks": 3, "workers": 3}
+SMALL = {"jobs": 12, "size_bytes": 300, "displaceable_jobs": 3, "tasks": 3, "workers": 3, "traceback_bytes": 20}
+LIMITS = (None, TaskLimits(), TaskLimits(1), TaskLimits(0, 2, 3.0), TaskLimits(1, 2, 3.0, per_key=True))
 LEASES = [FIRST_CLIENT_LEASE + number for number in range(4)]
 
 
@@ -59,23 +65,53 @@ def random_command(rng, one):
     job, kind = rng.choice([1, *jobs.index.jobs]), rng.random()
     if kind < 0.25:
         delay, key = rng.choice((0, 0, 1.5)), rng.choice(("", "", "", "k", "l"))
-        return Enqueue(name, rng.choice("qr"), bytes(rng.choice((1, 1, 60))), delay, rng.randint(-1, 1), key)
+        at, expires = rng.choice((0, 0, START + one.seconds + 1)), rng.choice((0, 0, 2))
+        options = rng.choice((None, EnqueueOptions(rng.choice(("", "x", "y")), rng.random() < 0.5, at, expires)))
+        if one.built_in.version > 2 and rng.random() < 0.1:
+            return EnqueueMany(name, "q", [b"", b"", b"1"], delay, 0, options)
+        return Enqueue(name, rng.choice("qr"), bytes(rng.choice((1, 1, 60))), delay, rng.randint(-1, 1), key, options)
+    if kind < 0.28 and one.built_in.version > 2:
+        return PauseQueue(rng.choice("qr"), rng.random() < 0.3)
     if kind < 0.37:
-        tasks = [DeclaredTask(each, rng.choice("qr"), rng.choice(("", "x", "x", "y"))) for each in (name, "a")]
+        tasks = [
+            DeclaredTask(each, rng.choice("qr"), rng.choice(("", "x", "x", "y")), rng.choice(LIMITS))
+            for each in (name, "a")
+        ]
         return AddWorker(lease, 15.0, "worker", tasks, rng.choice((0, 0, *LEASES)), rng.choice((0, 0, 5)))
     if kind < 0.67:
         running = [each for each in jobs.index.jobs.values() if each.state == "running" and rng.random() < 0.8]
-        states = ("succeeded", "delayed", "failed")
+        ends = ("succeeded", "delayed", "failed")
         outcomes = [
-            Outcome(each.id, each.attempts - (rng.random() < 0.2), rng.choice(states), rng.choice((0, 9)), bytes(40))
+            Outcome(
+                each.id,
+                each.attempts - (rng.random() < 0.2),
+                rng.choice(ends),
+                rng.choice((0, 9)),
+                bytes(40),
+                "error",
+                "traceback",
+                "type",
+                rng.random() < 0.2,
+                rng.random() < 0.2,
+            )
             for each in running
             if rng.random() < 0.3
         ]
-        sequence = (jobs.workers[lease].sequence if lease in jobs.workers else 0) + (rng.random() < 0.9)
+        sequence = (jobs.workers.records[lease].sequence if lease in jobs.workers.records else 0) + (rng.random() < 0.9)
         return Claim(lease, sequence, outcomes, [each.id for each in running], rng.randrange(4))
     if kind < 0.75 and (schedule := jobs.schedules.records.get(name)):
         now = START + one.seconds
-        return Tick(name, schedule.definition, schedule.next_at, now + 1, schedule.next_at, rng.random() < 0.5)
+        return Tick(
+            name,
+            schedule.definition,
+            schedule.next_at,
+            now + 1,
+            schedule.next_at,
+            rng.random() < 0.5,
+            False,
+            1,
+            rng.choice((0, 2)),
+        )
     return rng.choice((CancelJob(job), RetryJob(job), EndLeases([lease]), EndLeases([lease]), EndLeases([])))
 
 
@@ -93,12 +129,15 @@ def results_of(one, asked):
     return {query: one.built_in.query(query) for query in asked}
 
 
-@pytest.mark.parametrize("seed", range(4))
-def test_a_restored_table_behaves_as_the_original(seed):
+@pytest.mark.parametrize(("seed", "upgrade_at"), [(0, 400), (1, 150), (2, 0), (3, 0)])
+def test_a_restored_table_behaves_as_the_original(seed, upgrade_at):
     """At any point, byte for byte. A rejected command changes nothing, and no observed query changes unnoticed."""
     rng, one, other = random.Random(seed), Table(**SMALL), Table(**SMALL)
     effect(one, Enqueue("a", "q", b""))
-    for _ in range(400):
+    for step in range(400):
+        if step == upgrade_at:
+            one.built_in.version = 3
+            one.built_in.change_jobs()
         one.seconds = other.seconds = one.seconds + rng.choice((0, 0.1, 0.7) * 20 + (15 * 86_400,))
         command, before = random_command(rng, one), one.snapshot()
         observed = [*map(GetWork, LEASES), *map(GetSchedule, "abcd"), *map(GetOutcome, one.built_in.jobs.index.jobs)]
@@ -117,9 +156,27 @@ def test_a_restored_table_behaves_as_the_original(seed):
                 assert old is None or new == [False, *old[1:]]
 
 
+def version_2_history(seed, steps):
+    """Yield the time, a random command with all fields of version 3, and its result under version 2."""
+    rng, one = random.Random(seed), Table(**SMALL)
+    for _ in range(steps):
+        one.seconds += rng.choice((0, 0.1, 0.7) * 20 + (15 * 86_400,))
+        command = random_command(rng, one)
+        try:
+            yield one.seconds, encode(command), encode(one.apply(command))
+        except CommandError:
+            yield one.seconds, encode(command), b"rejected"
+
+
+def test_cluster_version_2_applies_as_release_1_1():
+    """Members compare results. The digest is that of the results which release 1.1.0 gives for these commands."""
+    results = b"".join(result for _, _, result in version_2_history(0, 3000))
+    assert xxhash.xxh3_64_hexdigest(results) == "58e25180db8be749"
+
+
 def test_malformed_commands_are_rejected_whole():
     """Any field may have any value. What is accepted can be saved, restored and listed."""
-    rng, one = random.Random(1), Table(**SMALL)
+    rng, one = random.Random(1), Table(version=3, **SMALL)
     odd = (None, -1, 0, 2**63 - 1, 2**64 - 1, 1e308, float("nan"), float("inf"), "", "x" * 256, b"", [], [[]], [0, 0])
     one.enqueue()
     for _ in range(1500):
@@ -173,7 +230,7 @@ def test_a_job_that_kills_its_workers_fails_alone():
     one = Table()
     killer, *others = (one.enqueue() for _ in range(3))
     taken = []
-    for _ in range(table.MAX_LOSSES):
+    for _ in range(task_jobs.MAX_LOSSES):
         worker = one.join()
         taken.append([job.id for job in one.claim(worker, 8).jobs])
         one.leave(worker)
@@ -244,7 +301,7 @@ def test_failed_jobs_cannot_fill_the_queue_for_good():
     one = Table(jobs=1)
     job, worker = one.enqueue(), one.join()
     one.claim(worker)
-    one.claim(worker, 0, Outcome(job, 1, "failed", table.KEEP_FAILED_SECONDS))
+    one.claim(worker, 0, Outcome(job, 1, "failed", messages.KEEP_FAILED_SECONDS))
     with pytest.raises(StoreFull, match="1 have failed"):
         one.enqueue()
     assert one.apply(CancelJob(job))
@@ -264,7 +321,7 @@ def test_a_full_queue_records_outcomes_without_their_large_parts():
 
 def test_one_command_does_bounded_work(monkeypatch):
     """Timers, claimed bytes, and the jobs and priorities that a query looks at. The rest follows."""
-    monkeypatch.setattr(table, "MAX_TIMERS_PER_ENTRY", 4)
+    monkeypatch.setattr(states, "MAX_TIMERS_PER_ENTRY", 4)
     monkeypatch.setattr(queries, "MAX_SCANNED_JOBS", 4)
     monkeypatch.setattr(index, "MAX_SCANNED_PRIORITIES", 1)
     one = Table()
@@ -276,14 +333,14 @@ def test_one_command_does_bounded_work(monkeypatch):
     assert one.query(ListJobs(task="other"), JobPage) == JobPage([], jobs[3])
     assert one.query(GetJobStatus(), StatusRecord).tasks[0].oldest_at == START + 2
     claimed = one.claim(one.join(), 6)
-    assert (len(claimed.jobs), claimed.more) == (table.MAX_CLAIMED_BYTES // MAX_PAYLOAD_BYTES, True)
+    assert (len(claimed.jobs), claimed.more) == (attempts.MAX_CLAIMED_BYTES // MAX_PAYLOAD_BYTES, True)
 
 
 def test_finished_jobs_expire():
     """Then nothing is left of their task."""
     one = Table()
     one.apply(CancelJob(job := one.enqueue()))
-    one.wait(table.KEEP_CANCELLED_SECONDS - 1)
+    one.wait(states.KEEP_CANCELLED_SECONDS - 1)
     assert one.job(job)
     one.wait(1)
     assert (one.job(job), one.query(GetJobStatus(), StatusRecord).tasks) == (None, [])
@@ -380,7 +437,8 @@ def test_the_stored_formats_are_as_documented():
     one.apply([22, lease, 2, [[job, 1, "failed", 9.0, b"", "error", "trace"]], [], 0])
     assert one.apply([23, "task", "daily", 0.0, START + 5, 0.0, False, False]) == START
     assert (one.apply([25, job]), one.apply([24, job])) == (True, True)
-    task, worker = ["task", "mail", 2, False, 0, 1, 1], [lease, "host", 7, [["task", "mail", "daily"]], 2, 0]
+    task = ["task", "mail", 2, False, 0, 1, 1, [0, 0, 1.0, False]]
+    worker = [lease, "host", 7, [["task", "mail", "daily", None]], 2, 0, []]
     schedule = ["task", "daily", START, START + 5, 0.0, 0, 0, 0.0]
     record = [
         job,
@@ -400,6 +458,7 @@ def test_the_stored_formats_are_as_documented():
         b"",
         "error",
         "trace",
+        *(None, 0.0, "", "", 0, 0),
     ]
-    assert encode([5, job, [task], [worker], [schedule]]) in one.snapshot()
+    assert encode([5, job, [task], [worker], [schedule], []]) in one.snapshot()
     assert encode([6, [record]]) in one.snapshot()

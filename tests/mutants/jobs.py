@@ -21,12 +21,12 @@ def with_jobs(**options: Any) -> Simulation:
 def record_late_outcomes(right: Function) -> Function:
     """An outcome counts whichever attempt it is from."""
 
-    def wrong(table: Any, outcome: Any) -> Any:
-        job = table.index.jobs.get(outcome.job)
+    def wrong(attempts: Any, outcome: Any) -> Any:
+        job = attempts._index.jobs.get(outcome.job)
         if job is not None and job.state in ("running", "succeeded"):
-            table._move(job, "running", worker=job.worker or next(iter(table.workers)))
+            attempts._states.move(job, "running", worker=job.worker or next(iter(attempts._workers.records)))
             outcome = replace(outcome, attempt=job.attempts)
-        return right(table, outcome)
+        return right(attempts, outcome)
 
     return wrong
 
@@ -34,33 +34,32 @@ def record_late_outcomes(right: Function) -> Function:
 def drop_jobs_of_dead_workers(right: Function) -> Function:
     """The jobs of a worker end with it."""
 
-    def wrong(table: Any, lease: int) -> None:
-        for job in sorted(table._running.get(lease, ())):
-            table._running[lease].remove(job)
-            table._delete(table.index.jobs[job])
-        right(table, lease)
+    def wrong(workers: Any, lease: int) -> None:
+        for job in sorted(workers._index.by_worker[lease]):
+            workers._states.delete(workers._index.jobs[job])
+        right(workers, lease)
 
     return wrong
 
 
 def strand_jobs(right: Function) -> Function:
     """A job whose reply was lost stays with its worker."""
-    return lambda table, claim: right(
-        table, replace(claim, running=[*claim.running, *sorted(table._running.get(claim.worker, ()))])
+    return lambda attempts, claim: right(
+        attempts, replace(claim, running=[*claim.running, *sorted(attempts._index.by_worker.get(claim.worker, ()))])
     )
 
 
 def give_running_jobs(right: Function) -> Function:
     """A worker gets a job whose thread it still has."""
-    return lambda table, worker, _running, wanted: right(table, worker, set(), wanted)
+    return lambda attempts, worker, wanted, _revoked: right(attempts, worker, wanted, [])
 
 
 def wake_only_for_the_first(right: Function) -> Function:
     """A job wakes nobody if another one is queued, even one that the workers cannot take."""
 
-    def wrong(table: Any, job: Any) -> None:
-        table.index.tasks[job.task].record.is_drained = False
-        right(table, job)
+    def wrong(states: Any, job: Any) -> None:
+        states.index.tasks[job.task].record.is_drained = False
+        right(states, job)
 
     return wrong
 
@@ -102,14 +101,14 @@ def _mutant(name: str, target: str, build: Build, profile: str = "network") -> M
     return Mutant(name, 26, f"octopii.{target}", build, profile=profile, simulation=with_jobs)
 
 
-TABLE = "jobs.table:JobTable."
+ATTEMPTS = "jobs.attempts:Attempts."
 
 JOB_MUTANTS = [
-    _mutant("jobs: late outcome recorded", TABLE + "_record", record_late_outcomes),
-    _mutant("jobs: lost with their worker", TABLE + "remove_worker", drop_jobs_of_dead_workers),
-    _mutant("jobs: stranded by a lost reply", TABLE + "_claim", strand_jobs),
-    _mutant("jobs: second attempt beside the first", TABLE + "_next_jobs", give_running_jobs),
-    _mutant("jobs: arrival wakes nobody", TABLE + "_add", wake_only_for_the_first),
+    _mutant("jobs: late outcome recorded", ATTEMPTS + "_record", record_late_outcomes),
+    _mutant("jobs: lost with their worker", "jobs.workers:Workers.remove", drop_jobs_of_dead_workers),
+    _mutant("jobs: stranded by a lost reply", ATTEMPTS + "claim", strand_jobs),
+    _mutant("jobs: second attempt beside the first", ATTEMPTS + "_take", give_running_jobs),
+    _mutant("jobs: arrival wakes nobody", "jobs.states:JobStates.add", wake_only_for_the_first),
     _mutant("jobs: news forgotten at a reply", "worker.claims:Claims.on_reply", forget_news),
     _mutant("jobs: never due", "replica.cluster.maintenance:LeaderMaintenance.wake_jobs", lambda _: lambda *_: None),
     _mutant("jobs: tick counted twice", "jobs.schedules:Schedules.tick", take_every_tick),

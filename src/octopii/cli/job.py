@@ -1,4 +1,4 @@
-"""`octopii job`: shows jobs, queues and schedules, and retries and cancels jobs."""
+"""`octopii job`: shows jobs, queues and schedules, retries and cancels jobs, and pauses queues."""
 
 import asyncio
 import datetime
@@ -15,7 +15,7 @@ from octopii.cli.json_values import json_from_value
 from octopii.cli.terminal import one_line, print_error, print_text
 from octopii.client.api.jobs import JobInfo, Jobs, QueueInfo, ScheduleInfo
 from octopii.errors import JobNotFound
-from octopii.jobs.messages import MAX_LISTED_JOBS, STATES, JobState
+from octopii.jobs.messages import MAX_LISTED_JOBS, MAX_NAME_CHARACTERS, STATES, JobState
 
 MAX_ID = (1 << 63) - 1
 
@@ -33,13 +33,16 @@ _DEFAULT_STATES: Final[dict[Action, tuple[JobState, ...]]] = {
 _PARTICIPLES: Final = {"retry": "retried", "cancel": "cancelled"}
 
 job: Final = typer.Typer(
-    help="Show, retry and cancel background jobs.", no_args_is_help=True, add_completion=False, rich_markup_mode=None
+    help="Show, retry and cancel background jobs, and pause their queues.",
+    no_args_is_help=True,
+    add_completion=False,
+    rich_markup_mode=None,
 )
 
 
 def _parse_name(text: str) -> str:
     """Refuse what is no name. An empty one, as from a variable that is not set, would select all jobs."""
-    if not text or not text.isprintable():
+    if not 0 < len(text) <= MAX_NAME_CHARACTERS or not text.isprintable():
         raise typer.BadParameter(f"{text!r} is not a name")
     return text
 
@@ -57,6 +60,7 @@ QueueOption = Annotated[str | None, typer.Option(metavar="NAME", parser=_parse_n
 TaskOption = Annotated[
     str | None, typer.Option(metavar="NAME", parser=_parse_name, help="Only jobs of this task, such as shop.send_mail.")
 ]
+QueueArgument = Annotated[str, typer.Argument(metavar="QUEUE", parser=_parse_name, help="The name of a queue.")]
 IDS: Final = typer.Argument(metavar="ID", parser=_parse_id, help="Ids of jobs.")
 IdsArgument = Annotated[list[int] | None, IDS]
 AllOption = Annotated[bool, typer.Option("--all", help="The jobs of all queues.")]
@@ -108,13 +112,16 @@ def status(cluster: Cluster, as_json: JsonOption = False) -> None:
         print(end="\n" if found.queues else "")
         columns = Columns("task", "schedule", "next run", "last run", "last job", "skipped", numbers=(4, 5))
         columns.print(list(map(_schedule_row, found.schedules)))
+    for name in (one_line(queue.name) for queue in found.queues if queue.is_paused):
+        print(f"warning: the queue {name} is paused, so none of its jobs starts; end that with octopii job resume")
     for task in (task for queue in found.queues for task in queue.unknown_tasks):
         print(f"warning: jobs of {one_line(task)} wait, but no worker has this task; start one with octopii worker")
 
 
 def _queue_row(queue: QueueInfo) -> list[str]:
     oldest = str(datetime.timedelta(seconds=int(queue.oldest_age))) if queue.counts["queued"] else "-"
-    return [queue.name, *(f"{queue.counts[state]:,}" for state in STATES), oldest, f"{queue.workers:,}"]
+    name = f"{queue.name} (paused)" if queue.is_paused else queue.name
+    return [name, *(f"{queue.counts[state]:,}" for state in STATES), oldest, f"{queue.workers:,}"]
 
 
 def _schedule_row(schedule: ScheduleInfo) -> list[str]:
@@ -195,14 +202,17 @@ def _describe(info: JobInfo) -> str:
     fields = {
         "id": info.id,
         "task": info.task,
-        "queue": info.queue,
+        "queue": f"{info.queue} (paused)" if info.is_paused else info.queue,
         "state": f"{info.state} since {_date(info.changed_at)}" + ("; no worker has its task" if is_stranded else ""),
         "due": info.due_at and _date(info.due_at),
+        "expires": info.expires_at and _date(info.expires_at),
+        "started": info.started_at and _date(info.started_at),
         "worker": info.worker,
         "enqueued": _date(info.enqueued_at),
         "scheduled": info.scheduled_at and _date(info.scheduled_at),
         "priority": info.priority or None,
         "idempotency key": info.idempotency_key,
+        "key": info.key,
         "attempts": info.attempts,
         "arguments": json_from_value(info.arguments),
         "result": json_from_value(info.result) if info.state == "succeeded" else None,
@@ -265,6 +275,31 @@ def cancel(
     """
     _check_selection("cancel", ids, Filter(state, queue, task), everything=everything)
     _change(cluster, "cancel", ids or Filter(state, queue, task), as_json=as_json)
+
+
+@job.command()
+@cluster_command()
+def pause(cluster: Cluster, queue: QueueArgument, as_json: JsonOption = False) -> None:
+    """Let no job of a queue start until it is resumed. Running jobs go on, and new ones are accepted."""
+    with cluster.connect() as client:
+        is_changed = client.jobs.pause(queue)
+        text = f"paused the queue {queue}" if is_changed else f"the queue {queue} is paused already"
+        print_change(text, {"queue": queue, "is_paused": True, "changed": is_changed}, as_json=as_json)
+        used = [each.name for each in client.jobs.status().queues if each.workers or any(each.counts.values())]
+    if queue not in used:
+        print_error(f"warning: the queue {queue} has no jobs and no workers; check its name with octopii job status")
+
+
+@job.command()
+@cluster_command()
+def resume(cluster: Cluster, queue: QueueArgument, as_json: JsonOption = False) -> None:
+    """Let the jobs of a paused queue start again."""
+    with cluster.connect() as client:
+        is_changed = client.jobs.resume(queue)
+        if not is_changed and queue not in [each.name for each in client.jobs.status().queues]:
+            fail(f"there is no queue {queue}; octopii job status shows which are paused", EXIT_FAILED)
+    text = f"resumed the queue {queue}" if is_changed else f"the queue {queue} is not paused"
+    print_change(text, {"queue": queue, "is_paused": False, "changed": is_changed}, as_json=as_json)
 
 
 def _check_selection(action: Action, ids: list[int] | None, chosen: Filter, *, everything: bool) -> None:

@@ -54,6 +54,7 @@ def _sum(queues: list[QueueInfo]) -> QueueInfo:
         workers=max(queue.workers for queue in queues),  # one worker may serve several
         totals={name: sum(queue.totals[name] for queue in queues) for name in queues[0].totals},
         unknown_tasks=[task for queue in queues for task in queue.unknown_tasks],
+        is_paused=any(queue.is_paused for queue in queues),
     )
 
 

@@ -1,111 +1,135 @@
 """The jobs of the table, and the orders in which it needs them. A change costs the same however many there are."""
 
 import math
-from collections import Counter
 from collections.abc import Iterable
 from typing import Final
 
-import msgspec
 from sortedcontainers import SortedList
 
-from octopii.jobs.messages import STATES, DeclaredTask, JobRecord, JobState
-
-SUSPECT_LOSSES = 2
-"""Dead workers after which a job is suspected of killing them. No worker runs two such jobs at a time."""
+from octopii.jobs.messages import FINISHED, STATES, JobOptions, JobRecord, JobState
+from octopii.jobs.rates import RateWindow
+from octopii.jobs.task_jobs import QueueEntry, RateTimer, TaskJobs, TaskRecord
 
 MAX_SCANNED_PRIORITIES = 1000
 """Maximum priorities of a task among which the oldest job is looked for."""
-
-QueueEntry = tuple[int, float, int]
-"""The place of a queued job: its negated priority, since when it waits, and its id."""
-
-
-class TaskRecord(msgspec.Struct, array_like=True):
-    """What is stored of a task. `is_drained` says that a claim has found too few jobs since the last arrival."""
-
-    name: str
-    queue: str
-    arrivals: int = 0
-    is_drained: bool = True
-    succeeded: int = 0
-    failed: int = 0
-    failed_attempts: int = 0
-
-
-class TaskJobs:
-    """A task that has jobs or workers."""
-
-    def __init__(self, record: TaskRecord) -> None:
-        self.record: Final = record
-        self.queued: Final[SortedList[QueueEntry]] = SortedList()
-        self.suspects: Final[SortedList[QueueEntry]] = SortedList()
-        """The queued jobs with `SUSPECT_LOSSES`."""
-        self.counts: Final[Counter[JobState]] = Counter()
-        self.keys: Final[dict[str, int]] = {}
-        """The jobs by idempotency key."""
-        self.workers: Final[dict[int, DeclaredTask]] = {}
-        """What each worker that runs the task has declared, by its lease."""
 
 
 class JobIndex:
     """All jobs. Their tasks have to be in `tasks`."""
 
-    def __init__(self, tasks: Iterable[TaskRecord] = (), jobs: Iterable[JobRecord] = ()) -> None:
-        self.tasks: Final = {record.name: TaskJobs(record) for record in tasks}
+    def __init__(
+        self, tasks: Iterable[TaskRecord] = (), jobs: Iterable[JobRecord] = (), windows: Iterable[RateWindow] = ()
+    ) -> None:
+        self.rate_timers: Final[SortedList[RateTimer]] = SortedList()
+        self.tasks: Final = {record.name: TaskJobs(record, self.rate_timers) for record in tasks}
         self.jobs: Final[dict[int, JobRecord]] = {}
         self.by_state: Final[dict[JobState, SortedList[int]]] = {state: SortedList() for state in STATES}
+        self.by_worker: Final[dict[int, set[int]]] = {}
+        """The running jobs by the lease of their worker."""
         self.timers: Final[SortedList[tuple[float, int]]] = SortedList()
-        """The `at` and id of each job that is delayed or finished."""
+        """The `at` and id of each job that is finished, or delayed by a duration."""
+        self.dates: Final[SortedList[tuple[float, int]]] = SortedList()
+        """The date and id of each job that is due at a date, or else expires at one."""
         self.displaceable: Final[SortedList[tuple[float, int]]] = SortedList()
         """The date and id of each job that may be deleted early: it has succeeded or was cancelled, and has no key."""
+        self.tracebacks: Final[SortedList[tuple[float, int]]] = SortedList()
+        """The date and id of each other job that has a traceback."""
         self.size_bytes: int = 0
         self.displaceable_bytes: int = 0
+        self.traceback_bytes: int = 0
+        for window in windows:
+            self.tasks[window.task].put_window(window)
         for job in jobs:
             self.add(job)
 
     @property
     def next_timer(self) -> float:
-        """The earliest time in `timers`, or infinity."""
-        return self.timers[0][0] if self.timers else math.inf
+        """The earliest monotonic time at which something is due, or infinity."""
+        return min(
+            self.timers[0][0] if self.timers else math.inf, self.rate_timers[0][0] if self.rate_timers else math.inf
+        )
+
+    @property
+    def next_date(self) -> float:
+        """The earliest date in `dates`, or infinity."""
+        return self.dates[0][0] if self.dates else math.inf
 
     def add(self, job: JobRecord) -> None:
         """Add a job."""
         self.jobs[job.id] = job
-        task = self.tasks[job.task]
+        task, size = self.tasks[job.task], job_size(job)
         task.counts[job.state] += 1
         if job.key:
             task.keys[job.key] = job.id
-        self.size_bytes += job_size(job)
+        self.size_bytes += size
         self.by_state[job.state].add(job.id)
+        options = job.options and _pending_options(job)
+        if options is not None:
+            if options.is_unique:
+                task.unique[job.arguments] = job.id
+            if date := options.due_at or options.expires_at:
+                self.dates.add((date, job.id))
         if job.state == "queued":
-            (task.queued if job.losses < SUSPECT_LOSSES else task.suspects).add((-job.priority, job.at, job.id))
-        elif job.state != "running":
+            task.push(job)
+        elif job.state == "running":
+            self.by_worker.setdefault(job.worker, set()).add(job.id)
+            task.count_running(job.limit_key, 1)
+        elif options is None or not options.due_at:
             self.timers.add((job.at, job.id))
-            if not job.key and job.state in ("succeeded", "cancelled"):
-                self.displaceable.add((job.changed_at, job.id))
-                self.displaceable_bytes += job_size(job)
+        if not job.key and job.state in ("succeeded", "cancelled"):
+            self.displaceable.add((job.changed_at, job.id))
+            self.displaceable_bytes += size
+        elif job.traceback:
+            self.tracebacks.add((job.changed_at, job.id))
+            self.traceback_bytes += len(job.traceback)
 
     def remove(self, job: JobRecord) -> None:
         """Remove a job."""
         del self.jobs[job.id]
-        task = self.tasks[job.task]
+        task, size = self.tasks[job.task], job_size(job)
         task.counts[job.state] -= 1
         if job.key:
             del task.keys[job.key]
-        self.size_bytes -= job_size(job)
+        self.size_bytes -= size
         self.by_state[job.state].remove(job.id)
+        options = job.options and _pending_options(job)
+        if options is not None:
+            if options.is_unique:
+                del task.unique[job.arguments]
+            if date := options.due_at or options.expires_at:
+                self.dates.remove((date, job.id))
         if job.state == "queued":
-            (task.queued if job.losses < SUSPECT_LOSSES else task.suspects).remove((-job.priority, job.at, job.id))
-        elif job.state != "running":
+            task.pull(job)
+        elif job.state == "running":
+            self.by_worker[job.worker].remove(job.id)
+            task.count_running(job.limit_key, -1)
+        elif options is None or not options.due_at:
             self.timers.remove((job.at, job.id))
-            if not job.key and job.state in ("succeeded", "cancelled"):
-                self.displaceable.remove((job.changed_at, job.id))
-                self.displaceable_bytes -= job_size(job)
+        if not job.key and job.state in ("succeeded", "cancelled"):
+            self.displaceable.remove((job.changed_at, job.id))
+            self.displaceable_bytes -= size
+        elif job.traceback:
+            self.tracebacks.remove((job.changed_at, job.id))
+            self.traceback_bytes -= len(job.traceback)
+
+    def first_with_room(self, task: TaskJobs, entries: Iterable[QueueEntry]) -> QueueEntry | None:
+        """Return the first of some queued jobs of a task that its limits allow to start."""
+        if not task.record.limits.per_key and not task.has_room(""):
+            return None
+        return next((entry for entry in entries if task.has_room(self.jobs[entry[2]].limit_key)), None)
+
+    def can_start(self, task: TaskJobs) -> bool:
+        """Whether a task has a job that a worker may take."""
+        if task.is_paused or not task.counts["queued"]:
+            return False
+        return bool(
+            task.first() or self.first_with_room(task, task.suspects) or self.first_with_room(task, task.isolated)
+        )
 
     def oldest_queued(self, task: TaskJobs) -> float:
-        """Return the date since which the oldest queued job of a task waits, or 0."""
+        """Return the date since which the oldest queued job of a task waits, or 0. Of a key, its first job counts."""
         dates: list[float] = []
-        for queue in (task.queued, task.suspects):
+        for queue in (task.queued, task.open_heads, task.blocked_heads, task.suspects, task.isolated):
             position = 0
             while position < len(queue) and len(dates) < MAX_SCANNED_PRIORITIES:
                 priority, _, job = queue[position]
@@ -114,6 +138,12 @@ class JobIndex:
         return min(dates, default=0.0)
 
 
+def _pending_options(job: JobRecord) -> JobOptions | None:
+    """Return the options of a job that waits for its first attempt. After that, only their key matters."""
+    return None if job.attempts or job.state in FINISHED else job.options
+
+
 def job_size(job: JobRecord) -> int:
     """Return the bytes that a job counts."""
-    return len(job.arguments) + len(job.key) + len(job.result) + len(job.error) + len(job.traceback)
+    size = len(job.arguments) + len(job.key) + len(job.result) + len(job.error) + len(job.traceback)
+    return size if job.options is None else size + len(job.options.key)

@@ -11,6 +11,7 @@ from typing import Annotated, Final, Literal, TypeAlias, get_args
 from msgspec import Meta, Struct
 
 from octopii.errors import CommandError
+from octopii.version import JOB_CONTROLS_VERSION, JOBS_VERSION
 
 MAX_NAME_CHARACTERS = 255
 """Maximum characters of the name of a task, queue or worker, of a schedule's definition, and of an idempotency key."""
@@ -34,6 +35,24 @@ MAX_PRIORITY = 1_000_000
 MAX_CRASHES = 3
 """Crashes of its own process after which a job has failed."""
 
+KEEP_FAILED_SECONDS = 14 * 86_400
+"""Seconds for which a job is kept that has failed, so that someone can look at it and retry it."""
+
+MAX_LIMIT = 1_000_000_000
+"""Maximum `max_running` of a task, and maximum starts in the period of its rate."""
+
+MIN_PERIOD_SECONDS = 1.0
+"""The shortest period of a rate. The leader looks at timers once in each tick, which would slow a shorter one down."""
+
+LAST_DUE_DATE = 221_845_392_000
+"""Jobs are due before the year 9000, so that their expiry is a `datetime` too."""
+
+MAX_ENQUEUED_JOBS = 1000
+"""Maximum jobs in one `EnqueueMany`, which bounds the time to apply it."""
+
+EXPIRED: Final = "Expired"
+"""The `error_type` of a job that was cancelled because it has expired."""
+
 MAX_LISTED_JOBS = 1000
 """Maximum jobs in one page of a list."""
 
@@ -56,6 +75,17 @@ Payload: TypeAlias = Annotated[bytes, Meta(max_length=MAX_PAYLOAD_BYTES)]
 Seconds: TypeAlias = Annotated[float, Meta(ge=0, le=MAX_SECONDS)]
 Date: TypeAlias = Annotated[float, Meta(ge=0, lt=253_402_300_800)]
 Id: TypeAlias = Annotated[int, Meta(ge=0, le=2**63 - 1)]
+Priority: TypeAlias = Annotated[int, Meta(ge=-MAX_PRIORITY, le=MAX_PRIORITY)]
+Limit: TypeAlias = Annotated[int, Meta(ge=0, le=MAX_LIMIT)]
+
+
+class JobOptions(Struct, array_like=True, frozen=True, gc=False):
+    """What few jobs have; see `EnqueueOptions`. A date is 0 if there is none, and `due_at` also once it has come."""
+
+    key: str = ""
+    is_unique: bool = False
+    due_at: float = 0.0
+    expires_at: float = 0.0
 
 
 class JobRecord(Struct, array_like=True, frozen=True, gc=False):
@@ -64,6 +94,9 @@ class JobRecord(Struct, array_like=True, frozen=True, gc=False):
     `at` is a monotonic time: when a delayed job is due, since when a queued one waits, and when a finished one is
     deleted. `attempts` counts how often a worker has taken it, `failures` how often it has failed since it was enqueued
     or retried, and `losses` how often its worker has died since. `worker` is the lease of the one that runs it.
+
+    The fields from `options` on are set from cluster version 3 on. `started_at` and `started_by` are the date and the
+    worker's name of the last attempt. `postponements` and `crashes` count such outcomes.
     """
 
     id: int
@@ -83,9 +116,34 @@ class JobRecord(Struct, array_like=True, frozen=True, gc=False):
     result: bytes = b""
     error: str = ""
     traceback: str = ""
+    options: JobOptions | None = None
+    started_at: float = 0.0
+    started_by: str = ""
+    error_type: str = ""
+    postponements: int = 0
+    crashes: int = 0
+
+    @property
+    def limit_key(self) -> str:
+        """The key for which the limits of its task count, or empty."""
+        return "" if self.options is None else self.options.key
 
 
 # --- commands ---------------------------------------------------------------------------------------------------------
+
+
+class EnqueueOptions(Struct, array_like=True, frozen=True, gc=False):
+    """The options of a job that need cluster version 3.
+
+    `key` is the one for which limits count. A job that `is_unique` is merged into another such job with the same task
+    and arguments that waits for its first attempt. `at` is the date at which it is due, or 0. Unless `expires` is 0,
+    the job is cancelled if it has not started this long after it was due, by the cluster's date.
+    """
+
+    key: Name = ""
+    is_unique: bool = False
+    at: Annotated[float, Meta(ge=0, lt=LAST_DUE_DATE)] = 0.0
+    expires: Seconds = 0.0
 
 
 class Enqueue(Struct, array_like=True, tag=20, frozen=True, gc=False):
@@ -98,16 +156,57 @@ class Enqueue(Struct, array_like=True, tag=20, frozen=True, gc=False):
     queue: Name
     arguments: Payload
     delay: Seconds = 0.0
-    priority: Annotated[int, Meta(ge=-MAX_PRIORITY, le=MAX_PRIORITY)] = 0
+    priority: Priority = 0
     key: Name = ""
+    options: EnqueueOptions | None = None
+
+    @property
+    def is_unique(self) -> bool:
+        """Whether it may be merged into a waiting job. That job could not keep its idempotency key."""
+        return self.options is not None and self.options.is_unique and not self.key
+
+    @property
+    def size_bytes(self) -> int:
+        """The bytes that its job counts."""
+        return len(self.arguments) + len(self.key) + (0 if self.options is None else len(self.options.key))
+
+
+class EnqueueMany(Struct, array_like=True, tag=26, frozen=True):
+    """Add a job for each of the `arguments`, all or none. The result has their ids. It needs cluster version 3."""
+
+    task: Name
+    queue: Name
+    arguments: Annotated[list[Payload], Meta(max_length=MAX_ENQUEUED_JOBS)]
+    delay: Seconds = 0.0
+    priority: Priority = 0
+    options: EnqueueOptions | None = None
+
+
+class TaskLimits(Struct, array_like=True, frozen=True, gc=False):
+    """At most `max_running` jobs run at a time, and at most `rate` start in any `period`; 0 is no limit.
+
+    They count for the whole task, or with `per_key` for each key. Jobs without a key then share the empty one.
+    """
+
+    max_running: Limit = 0
+    rate: Limit = 0
+    period: Annotated[float, Meta(ge=MIN_PERIOD_SECONDS, le=MAX_SECONDS)] = MIN_PERIOD_SECONDS
+    per_key: bool = False
+
+
+NO_LIMITS: Final = TaskLimits()
 
 
 class DeclaredTask(Struct, array_like=True, frozen=True, gc=False):
-    """A task that a worker runs. `schedule` is the text of its definition, or empty."""
+    """A task that a worker runs. `schedule` is the text of its definition, or empty.
+
+    `limits` is None for a worker of 1.1, which leaves the task's limits as they are.
+    """
 
     name: Name
     queue: Name
     schedule: Name = ""
+    limits: TaskLimits | None = None
 
 
 class AddWorker(Struct, array_like=True, tag=21, frozen=True):
@@ -208,7 +307,8 @@ class Tick(Struct, array_like=True, tag=23, frozen=True, gc=False):
     """If a schedule has this definition and `expected` as its next tick, move on to `next_at`.
 
     With `scheduled_at`, that waits until the cluster's clock has reached this date, and makes a job unless the tick
-    `is_missed`. The result is the cluster's date.
+    `is_missed`. The result is the cluster's date. `priority` and `expires` are those of the job, from cluster version 3
+    on.
     """
 
     task: Name
@@ -218,6 +318,8 @@ class Tick(Struct, array_like=True, tag=23, frozen=True, gc=False):
     scheduled_at: Date = 0.0
     overlap: bool = False
     is_missed: bool = False
+    priority: Priority = 0
+    expires: Seconds = 0.0
 
 
 class CancelJob(Struct, array_like=True, tag=24, frozen=True, gc=False):
@@ -232,7 +334,27 @@ class RetryJob(Struct, array_like=True, tag=25, frozen=True, gc=False):
     job: Id
 
 
-JobCommand: TypeAlias = Enqueue | AddWorker | Claim | Tick | CancelJob | RetryJob
+class PauseQueue(Struct, array_like=True, tag=27, frozen=True, gc=False):
+    """Pause or resume a queue. The result says whether this has changed it. It needs cluster version 3."""
+
+    queue: Name
+    is_paused: bool
+
+
+JobCommand: TypeAlias = Enqueue | AddWorker | Claim | Tick | CancelJob | RetryJob | EnqueueMany | PauseQueue
+
+
+def needed_version(command: JobCommand) -> int:
+    """Return the cluster version without which a command would be rejected, or a part of it ignored."""
+    if isinstance(command, Enqueue):
+        is_new = command.options is not None
+    elif isinstance(command, AddWorker):
+        is_new = any(each.limits not in (None, NO_LIMITS) for each in command.tasks)
+    elif isinstance(command, Tick):
+        is_new = bool(command.priority or command.expires)
+    else:
+        is_new = isinstance(command, EnqueueMany | PauseQueue)
+    return JOB_CONTROLS_VERSION if is_new else JOBS_VERSION
 
 
 # --- queries ----------------------------------------------------------------------------------------------------------
@@ -258,6 +380,7 @@ class FoundJob(Struct, array_like=True, frozen=True, gc=False):
     worker: str
     due_at: float
     workers: int
+    is_paused: bool = False
 
 
 class ListJobs(Struct, array_like=True, tag=22, frozen=True, gc=False):
@@ -336,12 +459,23 @@ class TaskStatus(Struct, array_like=True, frozen=True):
     failed_attempts: int
 
 
+class QueueRecord(Struct, array_like=True, frozen=True, gc=False):
+    """Whether a queue is paused, and the totals of the tasks that it no longer has."""
+
+    name: str
+    is_paused: bool = False
+    succeeded: int = 0
+    failed: int = 0
+    failed_attempts: int = 0
+
+
 class StatusRecord(Struct, array_like=True, frozen=True):
-    """All tasks that have jobs or workers, and all schedules."""
+    """All tasks that have jobs or workers, all schedules, and what is stored of queues."""
 
     tasks: list[TaskStatus]
     schedules: list[ScheduleRecord]
     workers_by_queue: dict[str, int]
+    queues: list[QueueRecord] = []
 
 
 JobQuery: TypeAlias = GetJob | GetOutcome | ListJobs | GetWork | GetSchedule | GetJobStatus

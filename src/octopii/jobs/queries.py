@@ -6,7 +6,6 @@ from itertools import islice
 
 from msgspec.structs import replace
 
-from octopii.jobs.index import TaskJobs
 from octopii.jobs.messages import (
     FINISHED,
     STATES,
@@ -24,6 +23,7 @@ from octopii.jobs.messages import (
     Work,
 )
 from octopii.jobs.table import JobTable
+from octopii.jobs.task_jobs import TaskJobs
 
 MAX_SCANNED_JOBS = 20_000
 """Maximum jobs that one page of a list looks at. It bounds the time for which the query delays commands."""
@@ -45,19 +45,19 @@ def run_query(table: JobTable, query: JobQuery) -> object:
 
 
 def _work(table: JobTable, lease: int) -> Work | None:
-    worker = table.workers.get(lease)
+    worker = table.workers.records.get(lease)
     if worker is None:
         return None
     tasks = [table.index.tasks[declared.name] for declared in worker.tasks]
-    has_jobs = any(task.counts["queued"] for task in tasks)
+    has_jobs = any(map(table.index.can_start, tasks))
     return Work(has_jobs, sum(task.record.arrivals for task in tasks), worker.revocations)
 
 
 def _found(table: JobTable, job: JobRecord) -> FoundJob:
     task = table.index.tasks[job.task]
-    worker = table.workers[job.worker].name if job.worker else ""
-    due_at = table.date + job.at - table.monotonic if job.state == "delayed" else 0.0
-    return FoundJob(job, task.record.queue, worker, due_at, len(task.workers))
+    worker = table.workers.records[job.worker].name if job.worker else job.started_by
+    due_at = table.due_at(job) if job.state == "delayed" else 0.0
+    return FoundJob(job, task.record.queue, worker, due_at, len(task.workers), task.is_paused)
 
 
 def _list(table: JobTable, query: ListJobs) -> JobPage:
@@ -75,11 +75,16 @@ def _list(table: JobTable, query: ListJobs) -> JobPage:
 def _status(table: JobTable) -> StatusRecord:
     tasks = table.index.tasks
     workers = Counter(
-        queue for worker in table.workers.values() for queue in {tasks[each.name].record.queue for each in worker.tasks}
+        queue
+        for worker in table.workers.records.values()
+        for queue in {tasks[each.name].record.queue for each in worker.tasks}
     )
     schedules = [table.schedules.records[task] for task in sorted(table.schedules.records)]
     return StatusRecord(
-        [_task_status(table, tasks[name]) for name in sorted(tasks)], schedules, dict(sorted(workers.items()))
+        [_task_status(table, tasks[name]) for name in sorted(tasks)],
+        schedules,
+        dict(sorted(workers.items())),
+        list(table.states.queues.records.values()),
     )
 
 

@@ -8,30 +8,39 @@ import contextvars
 import datetime
 import functools
 import inspect
-import math
 import os
 import sys
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
-from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, Protocol, TypedDict, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, Protocol, TypeVar, Unpack, overload
 
 import msgspec
+from msgspec.structs import replace
 
 from octopii.errors import JobCancelled, TooLarge
 from octopii.jobs.messages import (
-    MAX_NAME_CHARACTERS,
     MAX_PAYLOAD_BYTES,
     MAX_PRIORITY,
-    MAX_SECONDS,
     DeclaredTask,
     Enqueue,
+    EnqueueOptions,
+)
+from octopii.jobs.options import (
+    TaskOptions,
+    check_date,
+    check_flag,
+    check_integer,
+    check_limits,
+    check_name,
+    check_retry_on,
+    check_seconds,
+    create_ticks,
 )
 from octopii.outbox import ACTIVE
 from octopii.typed.method import check_idempotency_key
-from octopii.units import Duration, to_seconds
+from octopii.units import Duration
 
 if TYPE_CHECKING:
     from octopii.jobs.payloads import PayloadCodec
-    from octopii.jobs.ticks import Ticks
 
 P = ParamSpec("P")
 R = TypeVar("R", covariant=True)
@@ -40,37 +49,7 @@ C = TypeVar("C", covariant=True)
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode_arguments: Final = msgspec.msgpack.Decoder(dict[str, msgspec.Raw]).decode
-
-
-class TaskOptions(TypedDict, total=False):
-    """The arguments of `@task`. Durations are seconds, a `timedelta`, or like "15s"."""
-
-    name: str
-    """The name in the cluster; by default "module.function". Set it to the old name when you move or rename a task."""
-    queue: str
-    """A group of tasks, which workers can select and metrics show; by default "default"."""
-    retries: int
-    """How often a job that has failed is tried again; by default never."""
-    retry_on: type[BaseException] | tuple[type[BaseException], ...]
-    """The exceptions after which it is tried again; by default all. A timeout counts as a `TimeoutError`."""
-    backoff: Duration
-    """The longest delay before the first retry, by default 2 s. It doubles with each; the shortest is half of it."""
-    max_backoff: Duration
-    """Where the doubling ends; by default 10 minutes."""
-    timeout: Duration | None
-    """After this time an attempt has failed. A coroutine is cancelled; a thread can only be told."""
-    result_ttl: Duration
-    """How long a job that has succeeded is kept, with its result and its idempotency key; by default one day."""
-    cron: str
-    """A schedule, as in a crontab."""
-    timezone: str | datetime.tzinfo
-    """That of `cron`, such as "Europe/Berlin"; by default UTC."""
-    every: Duration
-    """A schedule with ticks at the multiples of this duration since 1970."""
-    catch_up: bool
-    """Whether the last tick that was missed, for lack of a worker or cluster, makes a job later; by default True."""
-    overlap: bool
-    """Whether a tick makes a job although that of the last tick has not finished; by default False."""
+_JOB_OPTIONS: Final = ("delay", "at", "expires", "priority", "idempotency_key", "unique", "key")
 
 
 class TaskCall(msgspec.Struct, frozen=True):
@@ -102,6 +81,30 @@ class TaskCall(msgspec.Struct, frozen=True):
         """The idempotency key."""
         return self.message.key or None
 
+    @property
+    def at(self) -> datetime.datetime | None:
+        """The date at which it is due, in UTC."""
+        return datetime.datetime.fromtimestamp(self._options.at, datetime.UTC) if self._options.at else None
+
+    @property
+    def expires(self) -> float | None:
+        """The seconds after which it expires."""
+        return self._options.expires or None
+
+    @property
+    def unique(self) -> bool:
+        """Whether it is merged with an equal job that waits."""
+        return self._options.is_unique
+
+    @property
+    def key(self) -> str | None:
+        """The key for which the limits of its task count."""
+        return self._options.key or None
+
+    @property
+    def _options(self) -> EnqueueOptions:
+        return self.message.options or EnqueueOptions()
+
 
 class Task(Generic[P, R]):
     """A function with `@task`. Calling it runs the function here and now; `client.enqueue` makes a job of it."""
@@ -113,25 +116,34 @@ class Task(Generic[P, R]):
         if not inspect.isfunction(inspect.unwrap(function)) or not callable(function):
             raise TypeError(f"@task takes a function, and its options by name, not {function!r:.100}")
         if unknown := options.keys() - TaskOptions.__annotations__.keys():
+            if (name := min(unknown)) in _JOB_OPTIONS:
+                raise TypeError(f"@task has no option {name}, which belongs to a job: use task.options({name}=...)")
             raise TypeError(f"@task has no option {min(unknown)}; it has {', '.join(TaskOptions.__annotations__)}")
         functools.update_wrapper(self, function)
         self.function: Callable[P, Any] = function
-        self.name: str = _check_name("name", options.get("name", _default_name(function)))
-        self.queue: str = _check_name("queue", options.get("queue", "default"))
-        self.retries: int = _check_integer("retries", options.get("retries", 0), 0, 1_000_000)
-        self.retry_on: tuple[type[BaseException], ...] = _check_retry_on(options)
+        self.name: str = check_name("name", options.get("name", _default_name(function)))
+        self.queue: str = check_name("queue", options.get("queue", "default"))
+        self.retries: int = check_integer("retries", options.get("retries", 0), 0, 1_000_000)
+        self.retry_on: tuple[type[BaseException], ...] = check_retry_on(options)
         """An attempt that raises another exception fails the job at once; use it with `isinstance`."""
-        self.backoff: float = _seconds("backoff", options.get("backoff", 2.0))
-        self.max_backoff: float = _seconds("max_backoff", options.get("max_backoff", max(600.0, self.backoff)))
+        self.backoff: float = check_seconds("backoff", options.get("backoff", 2.0))
+        self.max_backoff: float = check_seconds("max_backoff", options.get("max_backoff", max(600.0, self.backoff)))
         timeout = options.get("timeout")
-        self.timeout: float | None = None if timeout is None else _seconds("timeout", timeout, above_zero=True)
-        self.result_ttl: float = _seconds("result_ttl", options.get("result_ttl", 86_400.0))
-        self.catch_up: bool = _check_flag("catch_up", options.get("catch_up", True))
-        self.overlap: bool = _check_flag("overlap", options.get("overlap", False))
+        self.timeout: float | None = None if timeout is None else check_seconds("timeout", timeout, above_zero=True)
+        self.result_ttl: float = check_seconds("result_ttl", options.get("result_ttl", 86_400.0))
+        self.catch_up: bool = check_flag("catch_up", options.get("catch_up", True))
+        self.overlap: bool = check_flag("overlap", options.get("overlap", False))
         self._signature = resolve_signature(function)
-        self._ticks = _create_ticks(options)
+        self._ticks = create_ticks(options)
+        self._tick_priority = check_integer("priority", options.get("priority", 0), -MAX_PRIORITY, MAX_PRIORITY)
+        self._tick_expires = (
+            check_seconds("expires", options["expires"], above_zero=True) if "expires" in options else 0.0
+        )
+        self._limits = check_limits(options)
+        self._has_keys = options.get("per_key", False)
         self._codecs: dict[str, PayloadCodec] = {}  # by parameter, and "return"; annotations may name later types
         self._delay, self._priority, self._key = 0.0, 0, ""
+        self._options: EnqueueOptions | None = None
         self._check_function()
 
     def _check_function(self) -> None:
@@ -165,21 +177,49 @@ class Task(Generic[P, R]):
         return self.function(*args, **kwargs)
 
     def options(
-        self, *, delay: Duration | None = None, priority: int | None = None, idempotency_key: str | None = None
+        self,
+        *,
+        delay: Duration | None = None,
+        priority: int | None = None,
+        idempotency_key: str | None = None,
+        at: datetime.datetime | None = None,
+        expires: Duration | None = None,
+        unique: bool | None = None,
+        key: str | None = None,
     ) -> "Task[P, R]":
         """Return the same task with options for the jobs that are made of it.
 
         `delay` is a duration. Jobs with a higher `priority` run first; the default is 0. With
         `idempotency_key`, there is no second job for as long as the first one is kept; other arguments are an error.
+
+        The other options need cluster version 3. `at` is a date with a time zone, in place of a delay. A job that has
+        not started `expires` after it was due is cancelled. With `unique`, a job with the same arguments that waits for
+        its first attempt stands for this one too. The limits of a task with `per_key` count for each `key`.
         """
         chosen = object.__new__(type(self))
         vars(chosen).update(vars(self))
         if delay is not None:
-            chosen._delay = _seconds("delay", delay)
+            chosen._delay = check_seconds("delay", delay)
         if priority is not None:
-            chosen._priority = _check_integer("priority", priority, -MAX_PRIORITY, MAX_PRIORITY)
+            chosen._priority = check_integer("priority", priority, -MAX_PRIORITY, MAX_PRIORITY)
         if idempotency_key is not None:
             chosen._key = check_idempotency_key(idempotency_key)
+        new = self._options or EnqueueOptions()
+        if at is not None:
+            new = replace(new, at=check_date("at", at))
+        if expires is not None:
+            new = replace(new, expires=check_seconds("expires", expires, above_zero=True))
+        if unique is not None:
+            new = replace(new, is_unique=check_flag("unique", unique))
+        if key is not None:
+            if not self._has_keys:
+                raise ValueError(f"key has no effect on {self.name}: give its @task a limit and per_key=True")
+            new = replace(new, key=check_name("key", key))
+        if new.at and chosen._delay:
+            raise ValueError("a job is due after a delay or at a date: set delay or at")
+        if new.is_unique and chosen._key:
+            raise ValueError("a job is merged by its arguments or by a key: set unique or idempotency_key")
+        chosen._options = None if new == EnqueueOptions() else new
         return chosen
 
     def enqueue(self, *args: P.args, **kwargs: P.kwargs) -> None:
@@ -198,7 +238,7 @@ class Task(Generic[P, R]):
 
     def _declaration(self) -> DeclaredTask:
         """Return what a worker tells the cluster about the task."""
-        return DeclaredTask(self.name, self.queue, "" if self._ticks is None else self._ticks.definition)
+        return DeclaredTask(self.name, self.queue, "" if self._ticks is None else self._ticks.definition, self._limits)
 
     # --- encoding -----------------------------------------------------------------------------------------------------
 
@@ -209,14 +249,20 @@ class Task(Generic[P, R]):
                 self._signature.bind(*args, **kwargs).arguments if args or kwargs or self._signature.parameters else {}
             )
         except TypeError as error:
-            misplaced = [name for name in ("delay", "priority", "idempotency_key") if name in kwargs]
+            misplaced = [name for name in _JOB_OPTIONS if name in kwargs and name not in self._signature.parameters]
             hint = (
                 f"; for {misplaced[0]}, use {self.function.__name__}.options({misplaced[0]}=...)" if misplaced else ""
             )
             raise TypeError(f"{self.function.__name__}(): {error}{hint}") from None
         arguments = _encode({name: msgspec.Raw(self._encode(name, given[name])) for name in sorted(given)})
         return Enqueue(
-            self.name, self.queue, self._check_size(arguments, "arguments"), self._delay, self._priority, self._key
+            self.name,
+            self.queue,
+            self._check_size(arguments, "arguments"),
+            self._delay,
+            self._priority,
+            self._key,
+            self._options,
         )
 
     def _decode_arguments(self, arguments: bytes) -> dict[str, Any]:
@@ -365,7 +411,7 @@ def current_job() -> RunningJob:
     return job
 
 
-# --- options ----------------------------------------------------------------------------------------------------------
+# --- names ------------------------------------------------------------------------------------------------------------
 
 
 def _default_name(function: Callable[..., Any]) -> str:
@@ -376,62 +422,3 @@ def _default_name(function: Callable[..., Any]) -> str:
         file = os.path.basename(getattr(main, "__file__", module))
         module = getattr(getattr(main, "__spec__", None), "name", None) or file.removesuffix(".py")
     return f"{module}.{function.__qualname__.rpartition('<locals>.')[2]}"
-
-
-def _check_name(option: str, name: object) -> str:
-    if not isinstance(name, str) or not 0 < len(name) <= MAX_NAME_CHARACTERS or not name.isprintable():
-        raise ValueError(
-            f"{option} has to be a text of 1 to {MAX_NAME_CHARACTERS} printable characters, not {name!r:.100}"
-        )
-    return str.__str__(name)
-
-
-def _check_flag(option: str, value: object) -> bool:
-    if not isinstance(value, bool):
-        raise TypeError(f"{option} has to be True or False, not {value!r:.100}")
-    return value
-
-
-def _check_integer(option: str, value: object, lowest: int, highest: int) -> int:
-    if isinstance(value, bool) or not isinstance(value, int) or not lowest <= value <= highest:
-        raise ValueError(f"{option} has to be a whole number from {lowest:,} to {highest:,}, not {value!r:.100}")
-    return int(value)
-
-
-def _check_retry_on(options: TaskOptions) -> tuple[type[BaseException], ...]:
-    given = options.get("retry_on", BaseException)
-    classes = tuple(given) if isinstance(given, tuple | list) else (given,)
-    if not classes or not all(isinstance(each, type) and issubclass(each, BaseException) for each in classes):
-        raise TypeError(f"retry_on has to be a class of exceptions, or a tuple of such classes, not {given!r:.100}")
-    if "retry_on" in options and "retries" not in options:
-        raise ValueError("retry_on has no effect without retries: set retries too")
-    return classes
-
-
-def _seconds(option: str, value: Duration, *, above_zero: bool = False) -> float:
-    seconds = to_seconds(value)
-    if isinstance(seconds, bool) or not isinstance(seconds, int | float) or math.isnan(seconds):
-        raise TypeError(f'{option} has to be a number of seconds or a timedelta, or like "15s", not {value!r:.100}')
-    if option == "delay":
-        seconds = max(seconds, 0.0)  # the difference to a date that has just passed
-    if not 0 <= seconds <= MAX_SECONDS or (above_zero and not seconds):
-        raise ValueError(
-            f"{option} has to be {'above' if above_zero else 'at least'} 0 and at most 10 years, not {value!r}"
-        )
-    return float(seconds)
-
-
-def _create_ticks(options: TaskOptions) -> "Ticks | None":
-    if "cron" in options and "every" in options:
-        raise ValueError("a task has one schedule: cron or every")
-    if "cron" not in options and "timezone" in options:
-        raise ValueError("timezone belongs to a schedule with cron")
-    if "cron" not in options and "every" not in options:
-        if given := options.keys() & {"catch_up", "overlap"}:
-            raise ValueError(f"{min(given)} belongs to a schedule: set cron or every")
-        return None
-    from octopii.jobs.ticks import CronTicks, IntervalTicks
-
-    if "cron" in options:
-        return CronTicks(options["cron"], options.get("timezone", "UTC"))
-    return IntervalTicks(_seconds("every", options["every"], above_zero=True))

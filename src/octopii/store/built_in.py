@@ -5,16 +5,17 @@ from functools import partial
 from typing import Final
 
 from octopii.errors import CommandError
+from octopii.jobs.limits import JobLimits
 from octopii.jobs.messages import AddWorker, JobCommand, JobQuery
 from octopii.jobs.queries import run_query
-from octopii.jobs.table import JobLimits, JobTable
+from octopii.jobs.table import JobTable
 from octopii.snapshot_format import copy_references
 from octopii.state_machine import Clock, StateMachine, environment_of
 from octopii.store.idempotency import IdempotencyTable
 from octopii.store.messages import EndLeases, NewLease, Write, Written, decode_command, decode_query, encode, rejection
 from octopii.store.snapshot import SavedState, decode_snapshot, encode_snapshot, verify_snapshot
 from octopii.store.store import Store, StoreLimits, check_lease
-from octopii.version import CLUSTER_VERSION, JOBS_VERSION
+from octopii.version import CLUSTER_VERSION, JOB_CONTROLS_VERSION, JOBS_VERSION
 
 
 class BuiltInState(StateMachine):
@@ -34,7 +35,10 @@ class BuiltInState(StateMachine):
 
     def _load(self, saved: SavedState) -> None:
         self.store: Store = Store(self._limits, saved.store, self.changed_subjects)
-        self.jobs: JobTable = JobTable(self._job_limits, self.changed_subjects.setdefault, saved.job_table, saved.jobs)
+        self.jobs: JobTable = JobTable(
+            self._job_limits, self.changed_subjects.setdefault, saved.job_table, saved.jobs, saved.rate_windows
+        )
+        self.jobs.states.has_controls = saved.version >= JOB_CONTROLS_VERSION
         self.idempotency: IdempotencyTable = IdempotencyTable(saved.key_records)
         """The idempotency keys of the user's commands and the store's. Empty under cluster version 1."""
         self.version: int = saved.version
@@ -108,9 +112,10 @@ class BuiltInState(StateMachine):
         return self._timed_jobs()
 
     def _timed_jobs(self) -> JobTable:
-        context, jobs = self.clock.context, self.jobs
-        jobs.date, jobs.monotonic = context.time, context.monotonic
-        return jobs
+        context, states = self.clock.context, self.jobs.states
+        states.date, states.monotonic = context.time, context.monotonic
+        states.has_controls = self.version >= JOB_CONTROLS_VERSION
+        return self.jobs
 
     # --- leases and locks ---------------------------------------------------------------------------------------------
 
@@ -121,13 +126,14 @@ class BuiltInState(StateMachine):
         time has come.
         """
         self.enter_cluster()
-        if not leases and self.jobs.index.timers:
-            self.change_jobs().advance()
+        index = self.jobs.index
+        if not leases and (index.timers or index.dates or index.rate_timers):
+            self.change_jobs().states.advance()
         return self.store.end_leases(leases, self._on_lease_end)
 
     def _on_lease_end(self, lease: int) -> None:
-        if lease in self.jobs.workers:
-            self.change_jobs().remove_worker(lease)
+        if lease in self.jobs.workers.records:
+            self.change_jobs().workers.remove(lease)
 
     def holder(self, kind: str, name: str) -> str:
         """Return what the holder of a lock calls itself; empty if the lock is free."""
@@ -155,6 +161,7 @@ class BuiltInState(StateMachine):
             key_records=self.idempotency.capture(),
             job_table=self.jobs.capture(),
             jobs=copy_references(self.jobs.index.jobs.values()),
+            rate_windows=[each for task in self.jobs.index.tasks.values() for each in task.windows.values()],
         )
         return partial(encode_snapshot, saved)
 

@@ -6,6 +6,7 @@ import msgspec
 
 from octopii.jobs.index import job_size
 from octopii.jobs.messages import JobRecord
+from octopii.jobs.rates import RateWindow
 from octopii.jobs.table import SavedJobs
 from octopii.snapshot_format import read_blocks, split_ranges, write_blocks
 from octopii.store.idempotency import KeyRecord
@@ -46,7 +47,11 @@ class _Jobs(msgspec.Struct, array_like=True, tag=6):
     jobs: list[JobRecord]
 
 
-_Block = _Head | _Items | _Leases | _History | _KeyRecords | SavedJobs | _Jobs
+class _RateWindows(msgspec.Struct, array_like=True, tag=7):
+    windows: list[RateWindow]
+
+
+_Block = _Head | _Items | _Leases | _History | _KeyRecords | SavedJobs | _Jobs | _RateWindows
 _block_decoder: msgspec.msgpack.Decoder[_Block] = msgspec.msgpack.Decoder(_Block)
 
 
@@ -59,6 +64,7 @@ class SavedState(msgspec.Struct, frozen=True, kw_only=True):
     key_records: list[KeyRecord] = []
     job_table: SavedJobs | None = None
     jobs: list[JobRecord] = []
+    rate_windows: list[RateWindow] = []
 
 
 def encode_snapshot(saved: SavedState) -> Iterator[bytes]:
@@ -67,7 +73,7 @@ def encode_snapshot(saved: SavedState) -> Iterator[bytes]:
 
 
 def _blocks(saved: SavedState) -> Iterator[_Block]:
-    store, records, jobs = saved.store, saved.key_records, saved.jobs
+    store, records, jobs, windows = saved.store, saved.key_records, saved.jobs, saved.rate_windows
     keys, items, leases, history = store.keys, store.items, store.leases, store.history
 
     def item_bytes(start: int, end: int) -> int:
@@ -81,6 +87,9 @@ def _blocks(saved: SavedState) -> Iterator[_Block]:
 
     def job_bytes(start: int, end: int) -> int:
         return sum(100 + job_size(job) for job in jobs[start:end])
+
+    def window_bytes(start: int, end: int) -> int:
+        return sum(30 + len(each.task) + len(each.key) + 15 * len(each.starts) for each in windows[start:end])
 
     yield _Head(
         store.cluster_id, store.revision, store.compacted, store.digest, saved.version, store.restored, saved.attachment
@@ -97,6 +106,8 @@ def _blocks(saved: SavedState) -> Iterator[_Block]:
         yield saved.job_table
     for start, end in split_ranges(len(jobs), job_bytes):
         yield _Jobs(jobs[start:end])
+    for start, end in split_ranges(len(windows), window_bytes):
+        yield _RateWindows(windows[start:end])
 
 
 def decode_snapshot(data: memoryview) -> SavedState:
@@ -105,6 +116,7 @@ def decode_snapshot(data: memoryview) -> SavedState:
         return SavedState()
     heads, keys, items, leases = list[_Head](), list[str](), list[Item](), list[NewLease]()
     history, records, jobs, job_table = list[Transaction](), list[KeyRecord](), list[JobRecord](), None
+    windows = list[RateWindow]()
     for block in read_blocks(_FORMAT_NAME, data, _block_decoder):
         if isinstance(block, _Head):
             heads.append(block)
@@ -117,6 +129,8 @@ def decode_snapshot(data: memoryview) -> SavedState:
             records += block.records
         elif isinstance(block, _Jobs):
             jobs += block.jobs
+        elif isinstance(block, _RateWindows):
+            windows += block.windows
         elif isinstance(block, SavedJobs):
             job_table = block
         else:
@@ -144,6 +158,7 @@ def decode_snapshot(data: memoryview) -> SavedState:
         key_records=records,
         job_table=job_table,
         jobs=jobs,
+        rate_windows=windows,
     )
 
 

@@ -15,12 +15,14 @@ from octopii.state_machine import StateMachine
 def enqueued_jobs(state_machine: StateMachine) -> list[TaskCall]:
     """Return the jobs of the commands that have succeeded on a plain object, in order.
 
-    An idempotency key counts once. Each has `task`, `arguments` by name, `delay`, `priority` and `idempotency_key`.
+    An idempotency key counts once, and so does a unique job. Each has `task`, `arguments` by name, and an attribute for
+    each argument of `Task.options`.
     """
     calls: list[TaskCall] = state_machine.clock.octopii_environment.jobs
     first: dict[object, TaskCall] = {}
     for at, call in enumerate(calls):
-        first.setdefault((call.task.name, call.message.key) if call.message.key else at, call)
+        identity = call.message.arguments if call.unique else call.idempotency_key or at
+        first.setdefault((call.task.name, identity), call)
     return list(first.values())
 
 

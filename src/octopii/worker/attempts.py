@@ -18,8 +18,13 @@ from contextlib import suppress
 from typing import Any, Final
 
 from octopii.interpreter import coroutine_frames, module_name, stack, thread_frame, traceback_after
-from octopii.jobs.messages import MAX_ERROR_CHARACTERS, MAX_TRACEBACK_CHARACTERS, ClaimedJob, Outcome
-from octopii.jobs.table import KEEP_FAILED_SECONDS
+from octopii.jobs.messages import (
+    KEEP_FAILED_SECONDS,
+    MAX_ERROR_CHARACTERS,
+    MAX_TRACEBACK_CHARACTERS,
+    ClaimedJob,
+    Outcome,
+)
 from octopii.jobs.tasks import CURRENT_JOB, RunningJob, Task
 from octopii.log_text import get_logger
 

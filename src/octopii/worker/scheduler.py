@@ -38,7 +38,17 @@ def next_tick(task: Task[..., Any], ticks: Ticks, record: ScheduleRecord, now: f
         return Tick(task.name, ticks.definition, 0.0, ticks.after(record.after))
     due = ticks.last_due(record.next_at, now)
     is_missed = not task.catch_up and now - due > MISSED_SECONDS
-    return Tick(task.name, ticks.definition, record.next_at, ticks.after(due), due, task.overlap, is_missed)
+    return Tick(
+        task.name,
+        ticks.definition,
+        record.next_at,
+        ticks.after(due),
+        due,
+        task.overlap,
+        is_missed,
+        task._tick_priority,
+        task._tick_expires,
+    )
 
 
 class Scheduler:

@@ -10,8 +10,9 @@ import datetime
 import functools
 import math
 import time
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
-from typing import Any, Final, Generic, TypeVar, cast, overload
+from typing import Any, Final, Generic, TypeAlias, TypeVar, cast, overload
 
 import msgspec
 
@@ -30,24 +31,46 @@ from octopii.errors import (
     NoLeader,
     OctopiiError,
     OutcomeUnknown,
+    TooLarge,
     VersionNotActive,
 )
 from octopii.jobs import messages
-from octopii.jobs.messages import KEY_REUSED, MAX_LISTED_JOBS, STATES, FoundJob, JobRecord, JobState
+from octopii.jobs.messages import (
+    EXPIRED,
+    KEY_REUSED,
+    MAX_ENQUEUED_JOBS,
+    MAX_LISTED_JOBS,
+    MAX_PAYLOAD_BYTES,
+    STATES,
+    FoundJob,
+    JobRecord,
+    JobState,
+)
+from octopii.jobs.options import check_name
 from octopii.jobs.tasks import CURRENT_JOB, Task
 from octopii.log_text import get_logger
 from octopii.net.clock import boot_time
 from octopii.store.messages import decode_error, encode
 from octopii.typed import ConsistencyName
 from octopii.units import Duration
-from octopii.version import JOBS_VERSION
+from octopii.version import JOB_CONTROLS_VERSION, JOBS_VERSION
 
 logger: Final = get_logger("octopii.worker")
 
 R = TypeVar("R", covariant=True)
 T = TypeVar("T")
 
-_COMMAND_KIND: Final = MinVersion(JOBS_VERSION, for_store=True)
+Arguments: TypeAlias = tuple[Any, ...] | Mapping[str, Any]
+"""The arguments of one job for `enqueue_many`: by position, or by name."""
+
+_COMMAND_KINDS: Final = {each: MinVersion(each, for_store=True) for each in (JOBS_VERSION, JOB_CONTROLS_VERSION)}
+_NEW_FEATURES: Final[dict[type, str]] = {
+    messages.Enqueue: "a job with at, expires, key or unique",
+    messages.EnqueueMany: "enqueue_many",
+    messages.AddWorker: "a worker for a task with max_running or rate",
+    messages.Tick: "a schedule with priority or expires",
+    messages.PauseQueue: "pausing a queue",
+}
 _decode: Final = msgspec.msgpack.decode
 _decode_outcome: Final = msgspec.msgpack.Decoder(JobRecord | bool | None).decode
 
@@ -56,8 +79,9 @@ class JobInfo(msgspec.Struct, frozen=True, kw_only=True):
     """A job as the cluster has it. Dates are in UTC.
 
     `arguments` and `result` are plain values, without the types of the task. In a list, these and `traceback` are None.
-    `error` is that of the last attempt that has failed. `due_at` is set while the job is delayed, and `worker` while it
-    runs. `workers` is the number of those that have its task.
+    `error` and `error_type` are those of the last attempt that has failed. `due_at` is set while the job is delayed.
+    `started_at` and `worker` are those of the last attempt; before cluster version 3, there is only the worker of a
+    running job. `workers` is the number of those that have its task. `is_paused` is about its queue.
     """
 
     id: int
@@ -77,13 +101,18 @@ class JobInfo(msgspec.Struct, frozen=True, kw_only=True):
     result: Any
     error: str | None
     traceback: str | None
+    started_at: datetime.datetime | None = None
+    error_type: str | None = None
+    expires_at: datetime.datetime | None = None
+    key: str | None = None
+    is_paused: bool = False
 
 
 class QueueInfo(msgspec.Struct, frozen=True, kw_only=True):
     """The jobs of a queue by state, and the seconds for which its oldest queued one has waited.
 
-    `totals` counts what has "succeeded", "failed" for good, and all "failed_attempts", for as long as their tasks have
-    jobs or workers. `unknown_tasks` have unfinished jobs, but no worker.
+    `totals` counts what has "succeeded", "failed" for good, and all "failed_attempts"; from cluster version 3 on, they
+    never fall. `unknown_tasks` have unfinished jobs, but no worker.
     """
 
     name: str
@@ -92,6 +121,7 @@ class QueueInfo(msgspec.Struct, frozen=True, kw_only=True):
     workers: int
     totals: dict[str, int]
     unknown_tasks: list[str]
+    is_paused: bool = False
 
 
 class ScheduleInfo(msgspec.Struct, frozen=True, kw_only=True):
@@ -116,8 +146,14 @@ class JobCalls(StoreCalls):
     """Sends the commands and queries of jobs."""
 
     async def _command(self, command: messages.JobCommand, timeout: Duration | None) -> bytes:
+        version = messages.needed_version(command)
         try:
-            return result_bytes(await self._calls._begin_one(_COMMAND_KIND, encode(command), timeout))
+            return result_bytes(await self._calls._begin_one(_COMMAND_KINDS[version], encode(command), timeout))
+        except VersionNotActive as error:
+            if version == JOBS_VERSION:
+                raise
+            text = f"{_NEW_FEATURES[type(command)]} needs cluster version {version}, so upgrade all nodes: {error}"
+            raise VersionNotActive(text, needed=version, active=error.active) from None
         except CommandError as error:
             decoded = decode_error(error)
             is_untyped = error.encoded_error is None  # a node of 1.1 sends only the text of this error
@@ -154,8 +190,8 @@ class JobHandle(JobCalls, Generic[R]):
     async def _result(self, timeout: Duration | None = None) -> R:
         """Wait until the job has finished, and return its result. Without a `timeout`, that may take for ever.
 
-        Raises `JobFailed` once its retries are used up, `JobCancelled`, `JobNotFinished` after the timeout, and
-        `JobNotFound` if it is no longer kept.
+        Raises `JobFailed` once its retries are used up, `JobCancelled` also if it has expired, `JobNotFinished` after
+        the timeout, and `JobNotFound` if it is no longer kept.
         """
         job = await self._wait(timeout)
         if job.state == "failed":
@@ -165,7 +201,12 @@ class JobHandle(JobCalls, Generic[R]):
                 failure.add_note(f"On the worker:\n{job.traceback.rstrip()}")
             raise failure
         if job.state == "cancelled":
-            raise JobCancelled(f"job {job.id} of {job.task} was cancelled", job_id=job.id)
+            what = (
+                "has expired before it could start"
+                if job.error_type == EXPIRED and not job.attempts
+                else "was cancelled"
+            )
+            raise JobCancelled(f"job {job.id} of {job.task} {what}", job_id=job.id)
         if not job.result:
             raise OctopiiError(f"job {job.id} has succeeded, but the job queue was too full to keep its result")
         try:
@@ -206,6 +247,8 @@ class JobHandle(JobCalls, Generic[R]):
             job = await self._info(timeout=TRY_SECONDS)
         except OctopiiError as error:
             return f", or the cluster is unavailable: {error}"
+        if job.is_paused and job.state == "queued":
+            return f": the queue {job.queue} is paused"
         if not job.workers:
             return f": no worker has the task {job.task}; start one with octopii worker"
         return f": it is {job.state}" + (f" after {job.error}" if job.error else "")
@@ -265,6 +308,35 @@ class JobLists(JobCalls):
             raise TypeError(f"enqueue takes a function with @task and then its arguments, not {task!r:.100}")
         return int(_decode(await self._command(task._message(args, kwargs), None)))
 
+    async def _enqueue_many(self, task: Task[..., Any], calls: Iterable[Arguments]) -> list[int]:
+        if not isinstance(task, Task):
+            raise TypeError(f"enqueue_many takes a function with @task and then a list of tuples, not {task!r:.100}")
+        if task._key:
+            raise ValueError("an idempotency key stands for one job: use unique=True, or enqueue each job with its key")
+        encoded, ids = [_encode_call(task, call, at) for at, call in enumerate(calls)], list[int]()
+        for part in _split(encoded):
+            command = messages.EnqueueMany(task.name, task.queue, part, task._delay, task._priority, task._options)
+            try:
+                ids += _decode(await self._command(command, None))
+            except OctopiiError as error:
+                unknown = f", and perhaps the next {len(part):,}" if isinstance(error, OutcomeUnknown) else ""
+                error.add_note(f"enqueue_many has made the first {len(ids):,} of {len(encoded):,} jobs{unknown}")
+                raise
+        return ids
+
+    async def _pause(self, queue: str, *, timeout: Duration | None = None) -> bool:
+        """Let no job of a queue start until `resume`; returns False if it is paused already.
+
+        Running jobs go on, and new ones are accepted. The queue need not exist yet.
+        """
+        command = messages.PauseQueue(check_name("queue", queue), is_paused=True)
+        return bool(_decode(await self._command(command, timeout)))
+
+    async def _resume(self, queue: str, *, timeout: Duration | None = None) -> bool:
+        """Let the jobs of a queue start again; returns False if it was not paused."""
+        command = messages.PauseQueue(check_name("queue", queue), is_paused=False)
+        return bool(_decode(await self._command(command, timeout)))
+
     async def _list(
         self,
         *,
@@ -297,10 +369,16 @@ class JobLists(JobCalls):
         status: messages.StatusRecord = await self._read(
             messages.GetJobStatus(), messages.StatusRecord, timeout, consistency
         )
-        by_queue: dict[str, list[messages.TaskStatus]] = {}
+        stored = {each.name: each for each in status.queues}
+        by_queue: dict[str, list[messages.TaskStatus]] = {each.name: [] for each in status.queues if each.is_paused}
         for each in status.tasks:
             by_queue.setdefault(each.queue, []).append(each)
-        queues = [_queue_info(name, by_queue[name], status.workers_by_queue.get(name, 0)) for name in sorted(by_queue)]
+        queues = [
+            _queue_info(
+                stored.get(name) or messages.QueueRecord(name), by_queue[name], status.workers_by_queue.get(name, 0)
+            )
+            for name in sorted(by_queue)
+        ]
         return JobStatus(queues, list(map(_schedule_info, status.schedules)))
 
 
@@ -317,6 +395,8 @@ class Jobs(JobLists):
 
     list: Final = JobLists._list
     status: Final = JobLists._status
+    pause: Final = JobLists._pause
+    resume: Final = JobLists._resume
 
 
 class BlockingJobs(JobLists):
@@ -332,6 +412,33 @@ class BlockingJobs(JobLists):
 
     list: Final = blocking(JobLists._list)
     status: Final = blocking(JobLists._status)
+    pause: Final = blocking(JobLists._pause)
+    resume: Final = blocking(JobLists._resume)
+
+
+def _encode_call(task: Task[..., Any], call: object, position: int) -> bytes:
+    try:
+        if isinstance(call, tuple):
+            return task._message(call, {}).arguments
+        if isinstance(call, Mapping):
+            return task._message((), call).arguments
+        raise TypeError(f"the arguments of each job are a tuple or a dict, such as ({call!r:.50},), not {call!r:.50}")
+    except (TypeError, TooLarge) as error:
+        error.add_note(f"That is item {position:,} of enqueue_many, which has made no job")
+        raise
+
+
+def _split(arguments: list[bytes]) -> Iterator[list[bytes]]:
+    """Yield the arguments of as many jobs at a time as one command may have."""
+    part, size = list[bytes](), 0
+    for each in arguments:
+        if len(part) == MAX_ENQUEUED_JOBS or size + len(each) > MAX_PAYLOAD_BYTES:
+            yield part
+            part, size = [], 0
+        part.append(each)
+        size += len(each)
+    if part:
+        yield part
 
 
 def _check_wait(timeout: Duration | None) -> None:
@@ -368,7 +475,7 @@ def _job_info(found: FoundJob) -> JobInfo:
         queue=found.queue,
         state=job.state,
         priority=job.priority,
-        attempts=job.attempts,
+        attempts=job.attempts - job.postponements,
         idempotency_key=job.key or None,
         enqueued_at=_date(job.enqueued_at),
         changed_at=_date(job.changed_at),
@@ -380,22 +487,29 @@ def _job_info(found: FoundJob) -> JobInfo:
         result=_decode(job.result) if job.result else None,
         error=job.error or None,
         traceback=job.traceback or None,
+        started_at=_date(job.started_at) if job.started_at else None,
+        error_type=job.error_type or job.error.partition(":")[0] or None,  # release 1.1 records only the text
+        expires_at=_date(job.options.expires_at) if job.options and job.options.expires_at else None,
+        key=job.limit_key or None,
+        is_paused=found.is_paused,
     )
 
 
-def _queue_info(name: str, tasks: list[messages.TaskStatus], workers: int) -> QueueInfo:
+def _queue_info(queue: messages.QueueRecord, tasks: list[messages.TaskStatus], workers: int) -> QueueInfo:
     oldest = min((each.oldest_at for each in tasks if each.oldest_at), default=math.inf)
     return QueueInfo(
-        name=name,
+        name=queue.name,
         counts={state: sum(each.counts[state] for each in tasks) for state in STATES},
         oldest_age=max(0.0, time.time() - oldest),
         workers=workers,
         totals={
-            total: sum(getattr(each, total) for each in tasks) for total in ("succeeded", "failed", "failed_attempts")
+            total: sum(getattr(each, total) for each in (queue, *tasks))
+            for total in ("succeeded", "failed", "failed_attempts")
         },
         unknown_tasks=[
             each.name for each in tasks if not each.workers and each.counts["queued"] + each.counts["delayed"]
         ],
+        is_paused=queue.is_paused,
     )
 
 

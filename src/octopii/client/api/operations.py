@@ -8,7 +8,7 @@ call on a `ClientProtocol` and converts the reply to the method's result. `Block
 import functools
 import json
 import math
-from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterable, Sequence
 from typing import Any, Final, ParamSpec, TypeVar, cast, overload
 
 import msgspec
@@ -27,7 +27,7 @@ from octopii.client.api.calls import (
 )
 from octopii.client.api.elections import BlockingElection, Election
 from octopii.client.api.grants import Grant, grant_from_fence
-from octopii.client.api.jobs import BlockingJob, BlockingJobs, Job, Jobs
+from octopii.client.api.jobs import Arguments, BlockingJob, BlockingJobs, Job, Jobs
 from octopii.client.api.kv import BlockingKeyValueStore, KeyValueStore
 from octopii.client.api.leases import BlockingLease, Lease, LeaseHandle
 from octopii.client.api.lock_list import LockInfo, read_locks
@@ -382,6 +382,15 @@ class AsyncOperations:
         """
         return Job(self, await Jobs(self)._enqueue(task, args, kwargs), task)
 
+    async def enqueue_many(self, task: Task[..., T], calls: Iterable[Arguments], /) -> list[Job[T]]:
+        """Make a job of a `@task` for each item of `calls`: a tuple of arguments, or a dict of them by name.
+
+        Returns the jobs in that order. It checks all arguments first, and then sends up to 1,000 jobs or 256 KiB at a
+        time, which are made together or not at all. It raises what `enqueue` raises, with a note that says how many
+        jobs were made before.
+        """
+        return [Job(self, job, task) for job in await Jobs(self)._enqueue_many(task, calls)]
+
     @property
     def jobs(self) -> Jobs:
         """The jobs of the cluster: find one by its id, list them, or read the status of queues and schedules."""
@@ -540,6 +549,15 @@ class BlockingOperations:
         `TooLarge`, `StoreFull`, and what `propose` raises.
         """
         return BlockingJob(self, blocking(Jobs._enqueue)(Jobs(self), task, args, kwargs), task)
+
+    def enqueue_many(self, task: Task[..., T], calls: Iterable[Arguments], /) -> list[BlockingJob[T]]:
+        """Make a job of a `@task` for each item of `calls`: a tuple of arguments, or a dict of them by name.
+
+        Returns the jobs in that order. It checks all arguments first, and then sends up to 1,000 jobs or 256 KiB at a
+        time, which are made together or not at all. It raises what `enqueue` raises, with a note that says how many
+        jobs were made before.
+        """
+        return [BlockingJob(self, job, task) for job in blocking(Jobs._enqueue_many)(Jobs(self), task, calls)]
 
     @property
     def jobs(self) -> BlockingJobs:

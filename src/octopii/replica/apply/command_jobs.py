@@ -37,7 +37,7 @@ class CommandJobs(Outbox):
             return
         jobs.check(new, position, self._sizes[-1], self._tasks)
         self.calls.append(call)
-        self._sizes.append(self._sizes[-1] + len(new.arguments) + len(new.key))
+        self._sizes.append(self._sizes[-1] + new.size_bytes)
         if new.key:
             self._keys[new.task, new.key] = position
         if new.task not in jobs.index.tasks:
@@ -46,7 +46,11 @@ class CommandJobs(Outbox):
     def commit(self) -> bytes:
         """Make the jobs. Returns what replicas have to agree on; a task's queue is only a label."""
         jobs, messages = self._change_jobs(), [call.message for call in self.calls]
-        made = [(jobs.enqueue(each), each.task, each.arguments, each.delay, each.priority) for each in messages]
+        made: list[object] = []
+        for each in messages:
+            made.append((jobs.enqueue(each), each.task, each.arguments, each.delay, each.priority))
+            if each.options is not None:
+                made.append(each.options)
         self.discard()
         return encode(made)
 

@@ -12,7 +12,7 @@ from typing import TypeAlias
 import msgspec
 
 from octopii.background import BackgroundQuery
-from octopii.jobs.table import JobUsage
+from octopii.jobs.limits import JobUsage
 from octopii.raft import ConfState, Entry
 from octopii.replica.apply.gate import UNNAMED, Standing
 from octopii.replica.apply.members import Members

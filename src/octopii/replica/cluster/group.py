@@ -85,8 +85,9 @@ class ClusterGroup:
                 self.maintenance.tick()
             if self._node.config.members:
                 self.admission.tick()
-            if (wakeup := self._core.pipeline.job_usage.wakeup) < math.inf:
-                self.maintenance.wake_jobs(wakeup)
+            jobs = self._core.pipeline.job_usage
+            if jobs.wakeup < math.inf or jobs.wakeup_date < math.inf:
+                self.maintenance.wake_jobs(jobs)
 
     def on_member_status(self, peer: int, status: peer_messages.MemberStatus) -> None:
         """Note where a member is, which cluster it belongs to, and what its log has."""

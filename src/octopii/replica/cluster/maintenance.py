@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 
+from octopii.jobs.limits import JobUsage
 from octopii.replica.apply.work import ApplyResult, SnapshotManifest, WakeupResult, WakeupWork
 from octopii.replica.core.local_node import LocalNode
 from octopii.replica.core.replicated_clock import ReplicatedClock
@@ -94,11 +95,11 @@ class LeaderMaintenance:
             for peer in self._node.raft.peers():
                 self._maybe_send_snapshot(peer, self._node.directory.snapshots.newest)
 
-    def wake_jobs(self, wakeup: float) -> None:
+    def wake_jobs(self, jobs: JobUsage) -> None:
         """Write an entry if the time of a job has come, unless the last one is on its way."""
-        node = self._node
-        is_due = wakeup <= self._clock.read().monotonic / 1e9 and node.availability.write_refusal is None
-        if is_due and node.clock.now >= self._next_job_entry:
+        node, time = self._node, self._clock.read()
+        is_due = jobs.wakeup <= time.monotonic / 1e9 or jobs.wakeup_date <= time.utc / 1e9
+        if is_due and node.availability.write_refusal is None and node.clock.now >= self._next_job_entry:
             self._next_job_entry = node.clock.now + node.config.election_timeout
             self._propose(ExpireLeases(node.raft.term, []))
 

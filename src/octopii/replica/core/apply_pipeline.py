@@ -13,7 +13,7 @@ from collections import deque
 import msgspec
 
 from octopii.config import Config
-from octopii.jobs.table import JobUsage
+from octopii.jobs.limits import JobUsage
 from octopii.raft import ConfState, Entry, MembershipChange, apply_change
 from octopii.raft.messages import MEMBERSHIP
 from octopii.replica.apply.work import (

@@ -126,7 +126,7 @@ class JobLedger:
         if self.built_in is None or seen is None or run_query(self.built_in.jobs, messages.GetWork(lease)) != seen:
             return
         table = self.built_in.jobs
-        for declared in table.workers[lease].tasks:
+        for declared in table.workers.records[lease].tasks:
             for _, _, job in table.index.tasks[declared.name].queued:
                 if job not in running:
                     raise Violation("wake-ups", f"job {job} is queued, and nothing wakes a worker that has room")

@@ -1,0 +1,171 @@
+"""`Attempts`: applies the claims of workers, which record outcomes and take jobs.
+
+Each claim of a job is an attempt with a new number, and only the outcome of the newest attempt counts, once.
+"""
+
+import heapq
+from collections.abc import Iterator
+from typing import Any
+
+from msgspec.structs import astuple
+
+from octopii.errors import CommandError, LeaseEnded
+from octopii.jobs.limits import MAX_TIMERS_PER_ENTRY
+from octopii.jobs.messages import (
+    KEEP_FAILED_SECONDS,
+    MAX_CRASHES,
+    MAX_PAYLOAD_BYTES,
+    Claim,
+    Claimed,
+    ClaimedJob,
+    JobRecord,
+    JobState,
+    Outcome,
+)
+from octopii.jobs.states import JobStates
+from octopii.jobs.task_jobs import MAX_LOSSES, SUSPECT_LOSSES, QueueEntry, TaskJobs
+from octopii.jobs.workers import WorkerRecord, Workers
+
+MAX_CLAIMED_BYTES = 4 * MAX_PAYLOAD_BYTES
+"""Bytes of arguments after which a claim takes no further job."""
+
+VERSION_2_FIELDS = 7
+"""Fields of a `ClaimedJob` under cluster version 2. Members compare results, also with those of release 1.1."""
+
+
+class Attempts:
+    """See the module's docstring. It has no state of its own."""
+
+    def __init__(self, states: JobStates, workers: Workers) -> None:
+        self._states = states
+        self._index = states.index
+        self._workers = workers
+
+    def claim(self, claim: Claim) -> Claimed:
+        """Apply a claim. Raises `CommandError`, and then has changed nothing."""
+        states, index = self._states, self._index
+        worker = self._workers.records.get(claim.worker)
+        if worker is None:
+            raise LeaseEnded("the lease of the worker has ended", lease=claim.worker)
+        if claim.sequence <= worker.sequence:
+            raise CommandError("a later claim of this worker was applied already")
+        worker.sequence = claim.sequence
+        refused = [outcome.job for outcome in claim.outcomes if not self._record(outcome)]
+        own, running = index.by_worker[worker.lease], set(claim.running)
+        for job in sorted(own - running):
+            states.move(index.jobs[job], "queued")
+        revoked = sorted(running - own)
+        if states.has_controls and (revoked or worker.stopped):
+            self._workers.note_stopped(worker, revoked)
+        states.displace()
+        jobs, more = self._take(worker, claim.wanted, revoked) if claim.wanted else ([], True)
+        states.wake_workers()
+        if not more:
+            for declared in worker.tasks:
+                index.tasks[declared.name].record.is_drained = True
+        return Claimed(jobs, more, refused, revoked)
+
+    # --- taking jobs --------------------------------------------------------------------------------------------------
+
+    def _take(self, worker: WorkerRecord, wanted: int, revoked: list[int]) -> tuple[list[Any], bool]:
+        """Start jobs, but none whose code the worker still runs. Also returns whether there may be more."""
+        index = self._index
+        hidden = [job for job in map(index.jobs.get, revoked) if job is not None and job.state == "queued"]
+        for job in hidden:
+            index.tasks[job.task].pull(job)
+        jobs, size, expired, more = list[Any](), 0, 0, False
+        for job in self._next_jobs(worker):
+            if job.options is not None and self._states.maybe_expire(job):
+                expired += 1
+            else:
+                jobs.append(self._start(job, worker))
+                size += len(job.arguments)
+            if more := len(jobs) == wanted or size >= MAX_CLAIMED_BYTES or expired >= MAX_TIMERS_PER_ENTRY:
+                break
+        for job in hidden:
+            index.tasks[job.task].push(job)
+        return jobs, more
+
+    def _next_jobs(self, worker: WorkerRecord) -> Iterator[JobRecord]:
+        """Yield the jobs that may start, in order. The caller takes each from the queue before it asks for the next."""
+        index, own = self._index, self._index.by_worker[worker.lease]
+        if len(own) == 1 and index.jobs[next(iter(own))].losses >= MAX_LOSSES:
+            return
+        tasks = [index.tasks[declared.name] for declared in worker.tasks]
+        tasks = [task for task in tasks if task.counts["queued"] and not task.is_paused]
+        for task in tasks:
+            if task.isolated and (entry := index.first_with_room(task, task.isolated)):
+                if not own:
+                    yield index.jobs[entry[2]]
+                    return
+                if worker.lease == min(task.workers):  # this one worker lets its jobs end, and the others go on
+                    return
+        heap = [entry for task in tasks if (entry := task.first())]
+        if suspect := self._first_suspect(tasks, own):
+            heap.append(suspect)
+        heapq.heapify(heap)
+        while heap:
+            entry = heapq.heappop(heap)
+            job = index.jobs[entry[2]]
+            task = index.tasks[job.task]
+            if not task.is_limited or task.has_room(job.limit_key):  # a suspect and another job may want the same room
+                yield job
+            if entry is not suspect and (entry := task.first()):
+                heapq.heappush(heap, entry)
+
+    def _first_suspect(self, tasks: list[TaskJobs], own: set[int]) -> QueueEntry | None:
+        index = self._index
+        found = [entry for task in tasks if task.suspects and (entry := index.first_with_room(task, task.suspects))]
+        return min(found) if found and all(index.jobs[job].losses < SUSPECT_LOSSES for job in own) else None
+
+    def _start(self, job: JobRecord, worker: WorkerRecord) -> ClaimedJob | tuple[Any, ...]:
+        states, attempt = self._states, job.attempts + 1
+        claimed = ClaimedJob(
+            job.id, job.task, job.arguments, attempt, job.failures, job.enqueued_at, job.scheduled_at,
+            states.has_controls, job.postponements, job.crashes,
+        )  # fmt: skip
+        if not states.has_controls:
+            states.move(job, "running", worker=worker.lease, attempts=attempt)
+            return astuple(claimed)[:VERSION_2_FIELDS]
+        states.move(
+            job, "running", worker=worker.lease, attempts=attempt, started_at=states.date, started_by=worker.name
+        )
+        task = self._index.tasks[job.task]
+        if task.record.limits.rate:
+            task.count_start(job.limit_key, states.monotonic)
+        return claimed
+
+    # --- outcomes -----------------------------------------------------------------------------------------------------
+
+    def _record(self, outcome: Outcome) -> bool:
+        """Record the outcome of an attempt; returns False if the job has moved on."""
+        states = self._states
+        job = self._index.jobs.get(outcome.job)
+        if job is None or job.state != "running" or job.attempts != outcome.attempt:
+            return False
+        has_room = states.used_bytes <= states.limits.size_bytes
+        state: JobState = "queued" if outcome.state == "delayed" and not outcome.seconds else outcome.state
+        if state == "succeeded":
+            self._index.tasks[job.task].record.succeeded += 1
+            result = outcome.result if has_room or len(outcome.result) <= len(job.arguments) else b""
+            states.move(job, state, outcome.seconds, result=result, error="", traceback="", error_type="")
+        elif not states.has_controls:
+            traceback = outcome.traceback if has_room else ""
+            self._fail(job, state, outcome.seconds, failures=job.failures + 1, error=outcome.error, traceback=traceback)
+        elif outcome.is_postponed and state != "failed":
+            states.move(job, state, outcome.seconds, postponements=job.postponements + 1)
+        else:
+            error = {"error": outcome.error, "traceback": outcome.traceback, "error_type": outcome.error_type}
+            if not outcome.is_crash:
+                self._fail(job, state, outcome.seconds, failures=job.failures + 1, **error)
+            elif job.crashes + 1 < MAX_CRASHES:
+                self._fail(job, "queued", 0.0, crashes=job.crashes + 1, **error)
+            else:
+                self._fail(job, "failed", KEEP_FAILED_SECONDS, crashes=job.crashes + 1, **error)
+        return True
+
+    def _fail(self, job: JobRecord, state: JobState, seconds: float, **changes: object) -> None:
+        totals = self._index.tasks[job.task].record
+        totals.failed_attempts += 1
+        totals.failed += state == "failed"
+        self._states.move(job, state, seconds, **changes)

@@ -1,0 +1,169 @@
+"""The options of tasks and jobs, and their checks. Each raises `TypeError` or `ValueError` with the option's name."""
+
+import datetime
+import math
+import re
+from typing import TYPE_CHECKING, Final, TypedDict
+
+from octopii.jobs.messages import (
+    LAST_DUE_DATE,
+    MAX_LIMIT,
+    MAX_NAME_CHARACTERS,
+    MAX_SECONDS,
+    MIN_PERIOD_SECONDS,
+    TaskLimits,
+)
+from octopii.units import Duration, to_seconds
+
+if TYPE_CHECKING:
+    from octopii.jobs.ticks import Ticks
+
+_RATE: Final = re.compile(r"([0-9]{1,10}) ?/ ?([0-9]?)(.+)")
+
+
+class TaskOptions(TypedDict, total=False):
+    """The arguments of `@task`. Durations are seconds, a `timedelta`, or like "15s"."""
+
+    name: str
+    """The name in the cluster; by default "module.function". Set it to the old name when you move or rename a task."""
+    queue: str
+    """A group of tasks, which workers can select and metrics show; by default "default"."""
+    retries: int
+    """How often a job that has failed is tried again; by default never."""
+    retry_on: type[BaseException] | tuple[type[BaseException], ...]
+    """The exceptions after which it is tried again; by default all. A timeout counts as a `TimeoutError`."""
+    backoff: Duration
+    """The longest delay before the first retry, by default 2 s. It doubles with each; the shortest is half of it."""
+    max_backoff: Duration
+    """Where the doubling ends; by default 10 minutes."""
+    timeout: Duration | None
+    """After this time an attempt has failed. A coroutine is cancelled; a thread can only be told."""
+    result_ttl: Duration
+    """How long a job that has succeeded is kept, with its result and its idempotency key; by default one day."""
+    max_running: int | None
+    """The most jobs that run at a time, on all workers together."""
+    rate: str | None
+    """The most jobs that start in any period, on all workers together, such as "10/s", "100/m" or "5/30s"."""
+    per_key: bool
+    """Whether `max_running` and `rate` count for each `options(key=...)`, and not for the whole task."""
+    cron: str
+    """A schedule, as in a crontab."""
+    timezone: str | datetime.tzinfo
+    """That of `cron`, such as "Europe/Berlin"; by default UTC."""
+    every: Duration
+    """A schedule with ticks at the multiples of this duration since 1970."""
+    catch_up: bool
+    """Whether the last tick that was missed, for lack of a worker or cluster, makes a job later; by default True."""
+    overlap: bool
+    """Whether a tick makes a job although that of the last tick has not finished; by default False."""
+    priority: int
+    """That of the jobs of the schedule. Other jobs get theirs from `Task.options`."""
+    expires: Duration
+    """A job of the schedule does not run if it has not started this long after its tick."""
+
+
+def check_name(option: str, name: object) -> str:
+    """Return a name as a plain `str`."""
+    if not isinstance(name, str) or not 0 < len(name) <= MAX_NAME_CHARACTERS or not name.isprintable():
+        raise ValueError(
+            f"{option} has to be a text of 1 to {MAX_NAME_CHARACTERS} printable characters, not {name!r:.100}"
+        )
+    return str.__str__(name)
+
+
+def check_flag(option: str, value: object) -> bool:
+    """Return True or False."""
+    if not isinstance(value, bool):
+        raise TypeError(f"{option} has to be True or False, not {value!r:.100}")
+    return value
+
+
+def check_integer(option: str, value: object, lowest: int, highest: int) -> int:
+    """Return a whole number in a range."""
+    if isinstance(value, bool) or not isinstance(value, int) or not lowest <= value <= highest:
+        raise ValueError(f"{option} has to be a whole number from {lowest:,} to {highest:,}, not {value!r:.100}")
+    return int(value)
+
+
+def check_retry_on(options: TaskOptions) -> tuple[type[BaseException], ...]:
+    """Return the classes of the exceptions after which a job is tried again."""
+    given = options.get("retry_on", BaseException)
+    classes = tuple(given) if isinstance(given, tuple | list) else (given,)
+    if not classes or not all(isinstance(each, type) and issubclass(each, BaseException) for each in classes):
+        raise TypeError(f"retry_on has to be a class of exceptions, or a tuple of such classes, not {given!r:.100}")
+    if "retry_on" in options and "retries" not in options:
+        raise ValueError("retry_on has no effect without retries: set retries too")
+    return classes
+
+
+def check_seconds(option: str, value: Duration, *, above_zero: bool = False) -> float:
+    """Return a duration in seconds."""
+    seconds = to_seconds(value)
+    if isinstance(seconds, bool) or not isinstance(seconds, int | float) or math.isnan(seconds):
+        raise TypeError(f'{option} has to be a number of seconds or a timedelta, or like "15s", not {value!r:.100}')
+    if option == "delay":
+        seconds = max(seconds, 0.0)  # the difference to a date that has just passed
+    if not 0 <= seconds <= MAX_SECONDS or (above_zero and not seconds):
+        raise ValueError(
+            f"{option} has to be {'above' if above_zero else 'at least'} 0 and at most 10 years, not {value!r}"
+        )
+    return float(seconds)
+
+
+def check_date(option: str, value: object) -> float:
+    """Return a `datetime` with a time zone as UTC seconds above 0."""
+    if not isinstance(value, datetime.datetime):
+        raise TypeError(f"{option} has to be a datetime, not {value!r:.100}; for a duration, use delay")
+    if value.utcoffset() is None:
+        raise ValueError(
+            f"{option} has to have a time zone, because hosts may differ in theirs, but {value} has none; "
+            'pass tzinfo=datetime.UTC or ZoneInfo("Europe/Berlin"), or call astimezone() for that of this host'
+        )
+    if value.timestamp() >= LAST_DUE_DATE:
+        raise ValueError(f"{option} has to be before the year 9000, not {value}")
+    return max(value.timestamp(), 1.0)
+
+
+def check_limits(options: TaskOptions) -> TaskLimits:
+    """Return the limits of a task."""
+    max_running, rate = options.get("max_running"), options.get("rate")
+    per_key = check_flag("per_key", options.get("per_key", False))
+    if per_key and not options.keys() & {"max_running", "rate"}:
+        raise ValueError("per_key says how a limit counts: set max_running or rate too")
+    running = 0 if max_running is None else check_integer("max_running", max_running, 1, MAX_LIMIT)
+    starts, period = (0, MIN_PERIOD_SECONDS) if rate is None else _parse_rate(rate)
+    return TaskLimits(running, starts, period, per_key and bool(running or starts))
+
+
+def _parse_rate(rate: object) -> tuple[int, float]:
+    found = _RATE.fullmatch(rate) if isinstance(rate, str) else None
+    period: object = found and to_seconds((found[2] or "1") + found[3])
+    is_valid = isinstance(period, float) and MIN_PERIOD_SECONDS <= period <= MAX_SECONDS
+    if not (found and is_valid and (found[2] or found[3].isalpha()) and 0 < int(found[1]) <= MAX_LIMIT):
+        raise ValueError(
+            'rate has to be a whole number of jobs and a period of at least a second, like "10/s", "100/m", "5/h", '
+            f'"1000/d" or "1/30s", not {rate!r:.100}'
+        )
+    assert isinstance(period, float)
+    return int(found[1]), period
+
+
+def create_ticks(options: TaskOptions) -> "Ticks | None":
+    """Return the schedule of a task, if it has one."""
+    if "cron" in options and "every" in options:
+        raise ValueError("a task has one schedule: cron or every")
+    if "cron" not in options and "timezone" in options:
+        raise ValueError("timezone belongs to a schedule with cron")
+    if "cron" not in options and "every" not in options:
+        if given := options.keys() & {"catch_up", "overlap"}:
+            raise ValueError(f"{min(given)} belongs to a schedule: set cron or every")
+        if given := options.keys() & {"priority", "expires"}:
+            raise ValueError(
+                f"in @task, {min(given)} belongs to a schedule; for other jobs, use task.options({min(given)}=...)"
+            )
+        return None
+    from octopii.jobs.ticks import CronTicks, IntervalTicks
+
+    if "cron" in options:
+        return CronTicks(options["cron"], options.get("timezone", "UTC"))
+    return IntervalTicks(check_seconds("every", options["every"], above_zero=True))
