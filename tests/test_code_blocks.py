@@ -27,7 +27,11 @@ TESTED_BY = {
         "client.election": "test_the_readme_s_three_processes_serve_its_client",
         "from inventory import": "test_the_readme_s_three_processes_serve_its_client",
     },
-    "docs/workers.md": {"def lifespan": "test_the_parts_of_the_page_on_jobs_work"},
+    "docs/workers.md": {
+        "def lifespan": "test_the_parts_of_the_page_on_jobs_work",
+        "raise Retry": "test_the_task_of_the_manual_decides_about_its_retries",
+        "isolation_scope": "test_sentry_gets_the_exception_and_only_the_data_of_its_job",
+    },
     "docs/coordination.md": {"def lifespan": "test_the_parts_of_web_applications_work"},
     "docs/http.md": {
         "new EventSource": "test_a_page_follows_keys_through_restarts_and_gaps",

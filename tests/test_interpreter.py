@@ -23,7 +23,7 @@ from octopii.client.api.threads import executor_work
 from octopii.compat.deprecation import warn_program
 from octopii.jobs.messages import ClaimedJob
 from octopii.typed.tracking.pending import Savepoints
-from octopii.worker.attempts import Attempt, Threads
+from octopii.worker.pools import ThreadPool
 
 TIMEOUT = 10
 
@@ -675,11 +675,12 @@ def test_the_traceback_of_a_job_has_only_frames_of_the_user(function, timeout):
 
     async def main():
         outcome, job = asyncio.Future(), ClaimedJob(1, "job", b"\x80", 1, 0, 0.0, 0.0)
-        Attempt(job, task(name="job", timeout=timeout)(function), outcome.set_result, lambda _: None).start(threads, 0)
+        pool = ThreadPool()
+        pool.start(job, task(name="job", timeout=timeout)(function), outcome.set_result, lambda _: None)
+        await pool.close()
         return await outcome
 
-    with contextlib.closing(Threads()) as threads:
-        trace = asyncio.run(main()).traceback
+    trace = asyncio.run(main()).traceback
     assert re.findall(r'File "(.*)", line \d+, in (.*)', trace) == [(__file__, function.__name__)]
 
 

@@ -1,13 +1,15 @@
 """Users' text stays text in the log."""
 
+import json
 import logging
+import math
 import re
 import subprocess
 import sys
 from pathlib import Path
 
 import octopii
-from octopii.cli.log_output import TextLines
+from octopii.cli.log_output import JsonLines, TextLines
 from octopii.log_text import get_logger, log_text
 
 FORGED = "x\x1b[2J\r\n2030-01-01 00:00:00,000 CRITICAL node 1: has failed"
@@ -41,3 +43,13 @@ def test_a_worker_protects_what_its_tasks_log() -> None:
     """Their loggers are not those of the package."""
     text = TextLines().format(logging.makeLogRecord({"msg": FORGED}))
     assert text.startswith("x\\x1b[2J\\r\n  | 2030")
+
+
+def test_json_keeps_extra_fields() -> None:
+    """A value that JSON cannot hold becomes text, and no field replaces one of the record's own."""
+    extra = {"order": 7, "tags": [Path("a")], "ratio": math.nan, "pairs": {(1, 2): 3}, "level": "high", "node_id": 2}
+    record = logging.getLogger("shop").makeRecord("shop", logging.INFO, "", 0, "sold", (), None, extra=extra)
+    fields = json.loads(JsonLines().format(record))
+    del fields["time"]
+    own = {"level": "info", "logger": "shop", "message": "sold", "node": 2}
+    assert fields == own | {"order": 7, "tags": ["a"], "ratio": "nan", "pairs": "{(1, 2): 3}"}

@@ -96,8 +96,10 @@ if TYPE_CHECKING:
     from octopii.client.core.limits import ClientLimits, ConnectionSettings
     from octopii.config import Config
     from octopii.durability import FsyncSchedule, Milliseconds, NoFsync, SyncEach
+    from octopii.jobs.hooks import around_job
     from octopii.jobs.messages import JobState
     from octopii.jobs.options import TaskOptions
+    from octopii.jobs.retries import Fail, Retry
     from octopii.jobs.tasks import RunningJob, Task, TaskCall, TaskDecorator, current_job, task
     from octopii.node.collector import limit_gc_pauses
     from octopii.node.node import BlockingNode, OctopiiNode, OctopiiRuntime
@@ -144,6 +146,7 @@ __all__ = [
     "DiskFull",
     "Election",
     "EntryTooLarge",
+    "Fail",
     "Fence",
     "FsyncSchedule",
     "FutureRevision",
@@ -200,6 +203,7 @@ __all__ = [
     "Rejected",
     "RemovedNode",
     "ResultNotKept",
+    "Retry",
     "RevisionCompacted",
     "RunningJob",
     "ScheduleInfo",
@@ -227,6 +231,7 @@ __all__ = [
     "WrongCluster",
     "__version__",
     "add_learner",
+    "around_job",
     "command",
     "current_job",
     "limit_gc_pauses",
@@ -287,6 +292,8 @@ _MODULES = {
         "QueueInfo",
         "ScheduleInfo",
     ),
+    "octopii.jobs.hooks": ("around_job",),
+    "octopii.jobs.retries": ("Fail", "Retry"),
     "octopii.jobs.messages": ("JobState",),
     "octopii.jobs.options": ("TaskOptions",),
     "octopii.jobs.tasks": ("RunningJob", "Task", "TaskCall", "TaskDecorator", "current_job", "task"),

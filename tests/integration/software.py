@@ -24,6 +24,7 @@ PACKAGES = {
     "pgrep": "procps",
     "bwrap": "bubblewrap",
     "ip": "iproute2",
+    "initdb": "postgresql",
 }
 """Debian package of each program."""
 
@@ -44,7 +45,10 @@ CONDA_PREFIX = Path(sys.prefix) / "conda"
 
 def find(program: str) -> str | None:
     """Return the path of a program, or None if it is missing."""
-    return shutil.which(program, path=CONDA_PREFIX / "bin") or shutil.which(program)
+    servers = os.pathsep.join(map(str, Path("/usr/lib/postgresql").glob("*/bin")))  # Debian keeps these off the PATH
+    return (
+        shutil.which(program, path=CONDA_PREFIX / "bin") or shutil.which(program) or shutil.which(program, path=servers)
+    )
 
 
 def require(program: str) -> str:
@@ -72,7 +76,7 @@ def install_missing_from_conda() -> None:
 
 def install_missing() -> None:
     """Install the missing packages as root on Debian; otherwise say what is missing."""
-    missing = sorted({package for program, package in PACKAGES.items() if shutil.which(program) is None})
+    missing = sorted({package for program, package in PACKAGES.items() if find(program) is None})
     if not missing:
         return
     if os.geteuid() != 0 or shutil.which("apt-get") is None:

@@ -1,6 +1,7 @@
 """Workers whose jobs, modules, hosts or clusters misbehave."""
 
 import asyncio
+import ctypes
 import gc
 import os
 import signal
@@ -13,9 +14,10 @@ import weakref
 import pytest
 
 from octopii import BlockingWorker, JobFailed, Worker, current_job, task
-from octopii.jobs.messages import MAX_PAYLOAD_BYTES, Claimed, Outcome
+from octopii.jobs.messages import MAX_PAYLOAD_BYTES, Claimed, ClaimedJob, Outcome
 from octopii.worker import worker as worker_module
 from octopii.worker.claims import Claims
+from octopii.worker.stalls import StallWatcher
 from tests.node.cluster import until
 from tests.node.test_lock_mistakes import wait_until
 
@@ -75,7 +77,8 @@ def test_a_worker_that_stops_uses_its_grace_time_to_record_outcomes(octopii_clus
 
 
 def test_a_worker_ends_when_too_many_threads_are_stuck(octopii_cluster, monkeypatch):
-    """Each timeout would otherwise cost one more thread."""
+    """Each timeout would otherwise cost one more thread. The caller of `run` sees the error."""
+    monkeypatch.setattr(worker_module, "STUCK_SECONDS", 0.05)
     monkeypatch.setattr(worker_module, "MIN_STUCK_JOBS", 2)
     client, may_end = octopii_cluster(None, nodes=1).client, threading.Event()
     hang = task(name="hang", timeout=0.02)(lambda: may_end.wait(20))
@@ -84,6 +87,58 @@ def test_a_worker_ends_when_too_many_threads_are_stuck(octopii_cluster, monkeypa
         BlockingWorker(client, hang, concurrency=1).run()
     may_end.set()
     assert [job.info().state for job in jobs] == ["failed", "failed", "failed", "queued"]
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_worker_in_an_application_waits_for_stuck_threads(octopii_cluster, monkeypatch, caplog, is_async):
+    """Nobody would notice if it ended. It takes no jobs while they are too many, and goes on afterwards."""
+    monkeypatch.setattr(worker_module, "STUCK_SECONDS", 0.0)
+    monkeypatch.setattr(worker_module, "MIN_STUCK_JOBS", 2)
+    cluster, may_end = octopii_cluster(None, nodes=1), threading.Event()
+    hang, ping = task(name="hang", timeout=0.02)(lambda: may_end.wait(60)), task(name="ping")(lambda: "pong")
+    jobs = [cluster.client.enqueue(each) for each in (hang, hang, hang, ping)]
+
+    def application():
+        wait_until(lambda: jobs[2].info().state == "failed")
+        assert "the worker takes no jobs for now: 3 jobs go on" in caplog.text
+        assert jobs[3].info().state == "queued"
+        may_end.set()
+        assert jobs[3].result(20) == "pong"
+
+    async def main():
+        async with cluster.async_client() as client, Worker(client, hang, ping, concurrency=1):
+            await asyncio.to_thread(application)
+
+    if is_async:
+        asyncio.run(main())
+    else:
+        with BlockingWorker(cluster.client, hang, ping, concurrency=1):
+            application()
+
+
+def test_a_thread_that_outlives_its_timeout_is_reported_until_it_ends(octopii_cluster, monkeypatch):
+    """Its place is free meanwhile. The cluster needs the report to hold back the next tick of a schedule."""
+    client, may_end, claims, begin = octopii_cluster(None, nodes=1).client, threading.Event(), [], Claims.begin
+    monkeypatch.setattr(Claims, "begin", lambda *arguments: claims.append(begin(*arguments)) or claims[-1])
+    hang, ping = task(name="hang", timeout=0.02)(lambda: may_end.wait(60)), task(name="ping")(lambda: "pong")
+    with BlockingWorker(client, hang, ping, concurrency=1):
+        job = client.enqueue(hang)
+        assert client.enqueue(ping).result(20) == "pong"
+        since_timeout = claims[next(at for at, claim in enumerate(claims) if claim.outcomes) :]
+        assert [job.id in claim.running for claim in since_timeout] == [True] * len(since_timeout)
+        may_end.set()
+        wait_until(lambda: claims[-1].running == [])
+
+
+def test_a_call_that_holds_the_gil_is_named(caplog):
+    """The warning has the task and the remedy, although the job has ended by the time that any thread can run."""
+    watcher, job = StallWatcher(), ClaimedJob(1, "solve", b"", 1, 0, 0.0, 0.0)
+    watcher.watch(0.1)
+    watcher.on_start(job)
+    ctypes.PyDLL(None).usleep(150_000)
+    watcher.on_end(job)
+    wait_until(lambda: "held the GIL, probably in solve. Run such tasks with octopii worker --processes" in caplog.text)
+    watcher.close()
 
 
 def test_a_worker_keeps_nothing_of_finished_jobs(octopii_cluster):

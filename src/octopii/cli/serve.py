@@ -36,6 +36,7 @@ from octopii.cli.log_output import LogFormatOption, set_up_logging
 from octopii.cli.systemd import ServiceNotifier
 from octopii.config import Config, split_addresses
 from octopii.errors import ConfigError, CorruptLogError, ShuttingDown
+from octopii.log_text import enable_loggers
 from octopii.node import BlockingNode
 from octopii.node.certificate import server_context
 from octopii.node.collector import limit_gc_pauses
@@ -229,6 +230,7 @@ def _serve(
         stop.install(config)
         release_signals()
     loaded = load_machine(state_machine)
+    enable_loggers()  # its module may have set up logging
     if restore is not None:
         _prepare_restore(restore, config, seed)
     is_quiet = seed.has_listened  # it has said all that before its restart

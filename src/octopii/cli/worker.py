@@ -3,28 +3,28 @@
 The worker has a thread of its own. So the main thread sees signals, and can end the process, whatever the jobs do.
 """
 
-import io
-import logging
 import os
 import queue
 import signal
 import sys
 import threading
-from pathlib import Path
-from types import ModuleType
 from typing import Annotated, Final
 
 import typer
 
-from octopii.cli.common import Cluster, cluster_command, duration_option, fail, load_module
+from octopii.cli.common import Cluster, cluster_command, duration_option, fail
 from octopii.cli.exit_codes import EXIT_FAILED, EXIT_SLOW_STOP, EXIT_USAGE
-from octopii.cli.log_output import LogFormatOption, set_up_logging
+from octopii.cli.log_output import LogFormatOption
+from octopii.cli.task_modules import load_task_module, set_up_output
+from octopii.cli.worker_child import ChildLauncher
 from octopii.client.api.leases import MAX_BLOCKED_TTLS
 from octopii.client.api.locks import DEFAULT_TTL
-from octopii.errors import ConfigError, TtlTooShort
+from octopii.errors import TtlTooShort
 from octopii.fork import call_after_fork
 from octopii.log_text import get_logger
 from octopii.node.descriptors import raise_descriptor_limit
+from octopii.units import parse_size
+from octopii.worker.processes import MAX_PROCESSES, ProcessPool
 from octopii.worker.worker import DEFAULT_CONCURRENCY, DEFAULT_GRACE_SECONDS, BlockingWorker
 
 logger: Final = get_logger("octopii.worker")
@@ -33,13 +33,35 @@ STOP_SECONDS = 10.0
 """Seconds after the grace time for returning the unfinished jobs; then the process exits without that."""
 
 
+def _parse_size(text: str) -> int:
+    try:
+        return parse_size(text)
+    except ValueError as error:
+        raise typer.BadParameter(str(error)) from None
+
+
 @cluster_command()
 def worker(
     cluster: Cluster,
     modules: Annotated[
         list[str], typer.Argument(metavar="MODULE", help="Modules with tasks, such as shop.tasks or shop/tasks.py.")
     ],
-    concurrency: Annotated[int, typer.Option(metavar="N", help="Jobs that run at a time.")] = DEFAULT_CONCURRENCY,
+    concurrency: Annotated[
+        int | None, typer.Option(metavar="N", help=f"Jobs that run at a time; default: {DEFAULT_CONCURRENCY}.")
+    ] = None,
+    processes: Annotated[
+        int | None,
+        typer.Option(metavar="N", help="Run jobs in this many child processes, one at a time in each, not on threads."),
+    ] = None,
+    max_jobs: Annotated[
+        int | None, typer.Option(metavar="N", help="Replace a child process after this many jobs.")
+    ] = None,
+    max_memory: Annotated[
+        int | None,
+        typer.Option(
+            metavar="SIZE", parser=_parse_size, help="Replace a child process that has more memory after a job."
+        ),
+    ] = None,
     queues: Annotated[
         list[str] | None,
         typer.Option("--queue", metavar="NAME", help="Run only the tasks of this queue; repeat for each."),
@@ -63,10 +85,15 @@ def worker(
     finish, and the rest return to their queues. A second signal ends the grace time.
 
     \b
-    Example:
+    Examples:
       octopii worker shop --concurrency 16 --queue mail
+      octopii worker shop --processes 4 --max-jobs 1000 --max-memory 1GiB
     """
-    loaded = [_load(module) for module in modules]
+    _check_pool_options(concurrency, processes, {"--max-jobs": max_jobs, "--max-memory": max_memory})
+    launcher = None if processes is None else ChildLauncher(modules, log_format)
+    if concurrency is None:
+        concurrency = processes or DEFAULT_CONCURRENCY
+    loaded = [load_task_module(module) for module in modules]
     with cluster.connect() as client:
         try:
             made = BlockingWorker(
@@ -74,7 +101,10 @@ def worker(
             )
         except ValueError as error:
             fail(str(error), EXIT_USAGE)
-        _set_up_output(log_format, loaded)
+        if launcher is not None:
+            names = [task.name for task in made.tasks]
+            made._worker._pool = ProcessPool(launcher, concurrency, names, max_jobs=max_jobs, max_memory=max_memory)
+        set_up_output(log_format, loaded)
         raise_descriptor_limit()
         try:
             _run(made, grace)
@@ -84,39 +114,21 @@ def worker(
             fail(str(error), EXIT_FAILED)
 
 
-def _load(text: str) -> ModuleType:
-    """Import a module by its name or its path; raises `ConfigError`."""
-    if ":" in text:
-        raise ConfigError(
-            f"name only the module, {text.partition(':')[0]}: a worker runs all its tasks", field="module"
-        )
-    if not text.endswith(".py") and os.sep not in text:
-        return load_module(text, label=text, field="module")
-    path = Path(os.path.abspath(text))
-    if not path.exists():
-        raise ConfigError(f"there is no file {path}", field="module")
-    # Tasks are named after their module, so it needs the name by which the application imports it.
-    roots = [root for root in {Path(os.path.abspath(entry)) for entry in ("", *sys.path)} if root in path.parents]
-    if not roots:
-        text = f"{text} is neither installed nor in the current directory; start the worker where it can be imported"
-        raise ConfigError(text, field="module")
-    name = ".".join(path.relative_to(max(roots)).with_suffix("").parts).removesuffix(".__init__")
-    module = load_module(name, label=name, field="module")
-    if path.is_file() and not path.samefile(getattr(module, "__file__", None) or os.devnull):
-        raise ConfigError(f"{text} has the name of another module, {module!r}; rename it", field="module")
-    return module
-
-
-def _set_up_output(log_format: str, modules: list[ModuleType]) -> None:
-    """Show what tasks log, unless their modules have set up logging, and what they print without a delay."""
-    handler = set_up_logging(log_format)
-    if not logging.root.handlers:
-        logging.root.addHandler(handler)
-        for module in modules:
-            own = logging.getLogger(module.__name__.partition(".")[0])
-            own.setLevel(own.level or logging.INFO)
-    if isinstance(sys.stdout, io.TextIOWrapper):
-        sys.stdout.reconfigure(line_buffering=True)
+def _check_pool_options(concurrency: int | None, processes: int | None, limits: dict[str, int | None]) -> None:
+    """End with an error unless the options for threads or processes fit together."""
+    for option, limit in limits.items():
+        if limit is not None and processes is None:
+            fail(f"{option} replaces a child process, so it needs --processes", EXIT_USAGE)
+        if limit is not None and limit < 1:
+            fail(f"{option} has to be at least 1, not {limit}", EXIT_USAGE)
+    if processes is None:
+        return
+    if sys.platform == "win32":
+        fail("--processes does not work on Windows; start several workers, or run this one in WSL", EXIT_USAGE)
+    if not 1 <= processes <= MAX_PROCESSES:
+        fail(f"--processes has to be a whole number from 1 to {MAX_PROCESSES:,}, not {processes}", EXIT_USAGE)
+    if concurrency not in (None, processes):
+        fail("each process runs one job at a time, so leave --concurrency out with --processes", EXIT_USAGE)
 
 
 def _run(made: BlockingWorker, grace: float) -> None:
@@ -129,7 +141,7 @@ def _run(made: BlockingWorker, grace: float) -> None:
         schedule = "" if task._ticks is None else f", with the schedule {task._ticks.definition}"
         logger.info("the worker has the task %s in the queue %s%s", task.name, task.queue, schedule)
     made._ended.add_done_callback(lambda _: events.put(0))
-    with made:
+    with made._in_foreground():
         while received := events.get():
             _exit_after(grace + STOP_SECONDS)
             made.stop()

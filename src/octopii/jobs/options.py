@@ -101,7 +101,7 @@ def check_seconds(option: str, value: Duration, *, above_zero: bool = False) -> 
     seconds = to_seconds(value)
     if isinstance(seconds, bool) or not isinstance(seconds, int | float) or math.isnan(seconds):
         raise TypeError(f'{option} has to be a number of seconds or a timedelta, or like "15s", not {value!r:.100}')
-    if option == "delay":
+    if option in ("delay", "after"):
         seconds = max(seconds, 0.0)  # the difference to a date that has just passed
     if not 0 <= seconds <= MAX_SECONDS or (above_zero and not seconds):
         raise ValueError(

@@ -2,6 +2,7 @@
 
 import asyncio
 import ctypes
+import mmap
 import sys
 from collections import Counter
 from collections.abc import Callable
@@ -43,6 +44,17 @@ def limit_retained_memory() -> None:
     if _IS_GLIBC:
         _LIBC.mallopt(_M_TRIM_THRESHOLD, RELEASE_BYTES)
         _LIBC.mallopt(_M_MMAP_THRESHOLD, RELEASE_BYTES // 2)
+
+
+def resident_bytes() -> int:
+    """Return the resident memory of this process. Without `/proc`, as on macOS, it is the most that it has had."""
+    try:
+        with open("/proc/self/statm", "rb") as file:
+            return int(file.read().split()[1]) * mmap.PAGESIZE
+    except OSError:
+        import resource  # Windows lacks it
+
+        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
 
 
 class BufferLimit:

@@ -10,6 +10,7 @@ from typing import Any
 from octopii.jobs.tasks import CURRENT_JOB, RunningJob, TaskCall
 from octopii.outbox import run_with_outbox
 from octopii.state_machine import StateMachine
+from octopii.worker.hooked_call import HookedCall
 
 
 def enqueued_jobs(state_machine: StateMachine) -> list[TaskCall]:
@@ -34,17 +35,34 @@ def apply_with_jobs(state_machine: StateMachine, command: bytes) -> bytes:
 def run_jobs(state_machine: StateMachine) -> list[Any]:
     """Run the `enqueued_jobs` once each, in order and without delays; remove them, and return their results.
 
-    Arguments and results are encoded as for a worker. The error of a job is raised, and the later jobs stay.
+    Arguments and results are encoded as for a worker, and the hooks of `@around_job` run. The error of a job is raised,
+    also a `Retry`, and the later jobs stay.
     """
     results, calls = list[Any](), state_machine.clock.octopii_environment.jobs
     while pending := enqueued_jobs(state_machine):
         call = pending[0]
         calls[:] = pending[1:]
-        context = contextvars.copy_context()
-        context.run(CURRENT_JOB.set, RunningJob(len(results) + 1, call.task.name, 1, time.time(), 0.0))
-        result = context.run(call.task._call, call.message.arguments)
-        if inspect.iscoroutine(result):
-            with ThreadPoolExecutor(1) as thread:  # the test may have a running loop
-                result = thread.submit(context.run, asyncio.run, result).result()
+        result = _run(call, RunningJob(len(results) + 1, call.task.name, 1, time.time(), 0.0))
         results.append(call.task._decode_result(call.task._encode_result(result)))
     return results
+
+
+def _run(call: TaskCall, job: RunningJob) -> Any:
+    """Run a task inside the hooks, in a context of its own."""
+    context, hooked = contextvars.copy_context(), HookedCall(call.task, call.message.arguments, job)
+    context.run(CURRENT_JOB.set, job)
+    result = None
+    if not inspect.iscoroutinefunction(call.task.function):
+        result = context.run(hooked.run)
+        if not inspect.iscoroutine(result):
+            return result
+
+    async def finish() -> Any:
+        return await (result or hooked.run())
+
+    def run_loop() -> Any:
+        with asyncio.Runner() as runner:
+            return runner.run(finish(), context=context)
+
+    with ThreadPoolExecutor(1) as thread:  # the test may have a running loop
+        return thread.submit(run_loop).result()

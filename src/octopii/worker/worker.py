@@ -6,14 +6,11 @@ async with Worker(client, shop, concurrency=8):        # in the background, unti
 
 import asyncio
 import concurrent.futures
-import inspect
 import math
-import sys
 import threading
-from collections.abc import Callable, Iterable
-from contextlib import aclosing, suppress
-from types import ModuleType
-from typing import Any, Final, Self, cast
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import aclosing, contextmanager, suppress
+from typing import Any, Final, Self
 
 import msgspec
 
@@ -49,8 +46,10 @@ from octopii.log_text import get_logger
 from octopii.net.clock import boot_time
 from octopii.node.node import BlockingNode, OctopiiNode
 from octopii.units import Duration, to_seconds
-from octopii.worker.attempts import Attempt, Threads
+from octopii.worker.attempts import Attempt
 from octopii.worker.claims import Claims
+from octopii.worker.discovery import TaskSource, find_tasks, select_queues
+from octopii.worker.pools import Pool, ThreadPool
 from octopii.worker.scheduler import RETRY_SECONDS, Scheduler
 
 logger: Final = get_logger("octopii.worker")
@@ -66,15 +65,13 @@ GATHER_SECONDS = 0.001
 """Maximum seconds for which the jobs of one claim wait for each other, so that short ones share the next claim."""
 
 MIN_STUCK_JOBS = 8
-"""Jobs that were told to stop and go on. With more of them than this and than `concurrency`, the worker ends."""
+"""Jobs that were told to stop and go on. With more than this and than `concurrency`, the worker takes no jobs."""
 
-MAX_DECORATORS = 20
-"""Decorators around a function through which a worker looks for a task. An object may wrap itself."""
+STUCK_SECONDS = 60.0
+"""Seconds of that after which `run` ends with an error, so that a supervisor can restart the program."""
 
 _decode_claimed: Final = msgspec.msgpack.Decoder(Claimed).decode
 _decode_work: Final = msgspec.msgpack.Decoder(Work | None).decode
-
-TaskSource = ModuleType | Task[..., Any]
 
 
 class Worker:
@@ -104,7 +101,7 @@ class Worker:
         grace = to_seconds(grace)
         if isinstance(grace, bool) or not isinstance(grace, int | float) or not grace >= 0:
             raise ValueError(f'grace has to be a number of seconds, or like "15s", not {grace!r}')
-        self._tasks = _select(_find_tasks(tasks), queues)
+        self._tasks = select_queues(find_tasks(tasks), queues)
         self._concurrency = concurrency
         self._grace = grace
         self._max_blocked = check_max_blocked(max_blocked)
@@ -112,7 +109,10 @@ class Worker:
         self._calls = JobCalls(client)
         self._attempts: dict[int, Attempt] = {}  # by job, until their code has ended
         self._claims = Claims()
-        self._threads = Threads()
+        self._pool: Pool = ThreadPool()
+        self._stuck_timer: asyncio.TimerHandle | None = None  # while it takes no jobs, because too many are stuck
+        self._may_give_up = True  # not in the background, where nobody would notice that it has ended
+        self._error: Exception | None = None  # why it has given up
         self._lease: LeaseHandle | None = None
         self._ttl = DEFAULT_TTL if ttl is None else check_ttl(ttl)
         self._rank = 0
@@ -136,11 +136,13 @@ class Worker:
         """Run jobs until `stop` is called, or this is cancelled; both let the running jobs finish.
 
         It waits for a cluster that is unavailable. It raises what no retry would change, such as `WrongCluster`,
-        `PermissionDenied` and `TtlTooShort`; and `ShuttingDown` if its client is closed.
+        `PermissionDenied` and `TtlTooShort`; `ShuttingDown` if its client is closed; and `RuntimeError` if threads that
+        were told to stop have kept it from taking jobs for a minute.
         """
         if self._has_run:
             raise RuntimeError("a worker can run once: create another one")
         self._has_run = True
+        self._pool.open(self._changed.set, self._give_up)
         serving, stopping = asyncio.create_task(self._serve()), asyncio.create_task(self._stopping.wait())
         try:
             await asyncio.wait((serving, stopping), return_when=asyncio.FIRST_COMPLETED)
@@ -154,7 +156,15 @@ class Worker:
         self._is_impatient = self._stopping.is_set()
         self._stopping.set()
 
+    def _give_up(self, error: Exception) -> None:
+        """Stop as after `stop`, and then raise an error."""
+        if not self._stopping.is_set():
+            logger.error("the worker ends: %s", error)
+            self._error = error
+            self._stopping.set()
+
     async def __aenter__(self) -> Self:
+        self._may_give_up = False
         self._background = asyncio.create_task(self.run())
         await asyncio.sleep(0)
         return self
@@ -177,13 +187,17 @@ class Worker:
                 logger.warning("the worker stops, and gives %d running jobs back", self._active)
             self._stop_attempts("its worker stops")
             serving.cancel()
-            self._threads.close()
-            await asyncio.wait([serving])
-            await self._wait_until(
-                lambda: not any(each.is_coroutine for each in self._attempts.values()), LEAVE_SECONDS
-            )
-            await self._leave()
-        if not serving.cancelled() and (error := serving.exception()) is not None:
+            if self._stuck_timer is not None:
+                self._stuck_timer.cancel()
+            try:
+                await asyncio.wait([serving])
+                await self._wait_until(
+                    lambda: not any(each.can_be_ended for each in self._attempts.values()), LEAVE_SECONDS
+                )
+                await self._leave()
+            finally:
+                await self._pool.close()
+        if (error := (None if serving.cancelled() else serving.exception()) or self._error) is not None:
             raise error
 
     async def _wait_until(self, condition: Callable[[], bool], seconds: float) -> None:
@@ -249,6 +263,7 @@ class Worker:
             logger.info("the worker runs up to %d jobs of %d tasks", self._concurrency, len(tasks))
             self._lease, self._rank = lease, rank
             self._claims.on_lease(lease.id)
+            self._pool.on_lease(lease.ttl)
             return lease
 
     async def _work(self, lease: LeaseHandle) -> None:
@@ -296,11 +311,7 @@ class Worker:
     async def _claim_jobs(self, lease: LeaseHandle) -> None:
         while True:
             self._changed.clear()
-            if len(self._attempts) - self._active > max(self._concurrency, MIN_STUCK_JOBS):
-                raise RuntimeError(
-                    f"{len(self._attempts) - self._active} jobs go on although they were told to stop; "
-                    "call current_job().check() in long functions, and give their calls timeouts"
-                )
+            self._check_stuck_jobs()
             if not self._claims.is_due(self._room):
                 await self._changed.wait()
                 continue
@@ -315,6 +326,27 @@ class Worker:
             self._start(claimed)
             if len(claimed.jobs) > 1:
                 await self._gather(claimed)
+
+    def _check_stuck_jobs(self) -> None:
+        """Take no jobs while too many go on that were told to stop: each has a thread, and whatever that holds."""
+        stuck = len(self._attempts) - self._active
+        is_stuck = stuck > max(self._concurrency, MIN_STUCK_JOBS)
+        if is_stuck and self._stuck_timer is None:
+            text = (
+                f"{stuck} jobs go on although they were told to stop; call current_job().check() in long functions "
+                "and give their calls timeouts, or use octopii worker --processes"
+            )
+            logger.error("the worker takes no jobs for now: %s", text)
+            self._stuck_timer = asyncio.get_running_loop().call_later(STUCK_SECONDS, self._on_stuck_too_long, text)
+        elif not is_stuck and self._stuck_timer is not None:
+            logger.info("the worker takes jobs again")
+            self._stuck_timer.cancel()
+            self._stuck_timer = None
+
+    def _on_stuck_too_long(self, text: str) -> None:
+        self._check_stuck_jobs()
+        if self._may_give_up and self._stuck_timer is not None:
+            self._give_up(RuntimeError(text))
 
     async def _gather(self, claimed: Claimed) -> None:
         """Wait briefly for all jobs of a claim. Otherwise the first one to end would get a write of its own."""
@@ -335,13 +367,13 @@ class Worker:
         for job in claimed.revoked:
             if job in self._attempts:
                 self._attempts[job].stop("it was cancelled, or given to another worker")
-        if self._stopping.is_set():
-            self._claims.has_news |= bool(claimed.jobs)  # gives them back
-            return
         for each in claimed.jobs:
-            attempt = Attempt(each, self._tasks[each.task], self._on_outcome, self._on_end)
-            attempt.start(self._threads, len(self._attempts))
-            self._attempts[each.id] = attempt
+            task, is_stopping = self._tasks[each.task], self._stopping.is_set()
+            attempt = None if is_stopping else self._pool.start(each, task, self._on_outcome, self._on_end)
+            if attempt is None:
+                self._claims.has_news = True  # gives it back
+            else:
+                self._attempts[each.id] = attempt
 
     @property
     def _active(self) -> int:
@@ -350,7 +382,9 @@ class Worker:
 
     @property
     def _room(self) -> int:
-        return 0 if self._stopping.is_set() else self._concurrency - self._active
+        if self._stopping.is_set() or self._stuck_timer is not None:
+            return 0
+        return self._pool.room(self._concurrency - self._active)
 
     def _on_outcome(self, outcome: Outcome) -> None:
         self._claims.outcomes.append(outcome)
@@ -410,8 +444,17 @@ class BlockingWorker:
 
     def run(self) -> None:
         """Run jobs until `stop` is called, or Ctrl-C is pressed; both let the running jobs finish."""
-        with self:
+        with self._in_foreground():
             concurrent.futures.wait([self._ended])
+
+    @contextmanager
+    def _in_foreground(self) -> Iterator[None]:
+        """Run it for a caller that waits for its end, and so notices if it gives up."""
+        self._start()
+        try:
+            yield
+        finally:
+            self.__exit__()
 
     def stop(self) -> None:
         """Take no more jobs, and end when those that run have finished. Any thread may call it."""
@@ -422,11 +465,15 @@ class BlockingWorker:
             self._loop.call_soon_threadsafe(self._worker.stop)
 
     def __enter__(self) -> Self:
+        self._worker._may_give_up = False
+        self._start()
+        return self
+
+    def _start(self) -> None:
         if self._loop is not None:
             raise RuntimeError("a worker can run once: create another one")
         self._loop = loop = new_event_loop()
         threading.Thread(target=self._run_thread, args=(loop,), name="octopii-worker", daemon=True).start()
-        return self
 
     def _run_thread(self, loop: asyncio.AbstractEventLoop) -> None:
         async def main() -> None:
@@ -449,59 +496,3 @@ class BlockingWorker:
         with suppress(RuntimeError):  # it has ended
             self._loop.call_soon_threadsafe(self._worker._stopping.set)
         self._ended.result()
-
-
-def _find_tasks(sources: Iterable[TaskSource]) -> dict[str, Task[..., Any]]:
-    """Return tasks by name. Raises `TypeError` or `ValueError`."""
-    tasks: dict[str, Task[..., Any]] = {}
-    for source in sources:
-        if isinstance(source, ModuleType):
-            found = _tasks_in_module(source)
-        elif isinstance(source, Task):
-            found = [source]
-        else:
-            raise TypeError(f"a worker takes modules, or functions with @task, not {source!r:.100}")
-        for task in found:
-            if tasks.setdefault(task.name, task) != task:
-                raise ValueError(f"two tasks have the name {task.name}: give one of them @task(name=...)")
-    if not tasks:
-        raise TypeError("a worker needs tasks: pass their module after the client")
-    return tasks
-
-
-def _tasks_in_module(source: ModuleType) -> list[Task[..., Any]]:
-    """Return the tasks among the globals of a module, of its imported modules, and in their classes."""
-    inner = [each for name, each in list(sys.modules.items()) if name.startswith(f"{source.__name__}.")]
-    modules = {module.__name__: module for module in (source, *inner) if issubclass(type(module), ModuleType)}
-    values = [each for module in modules.values() for each in vars(module).values()]
-    for cls in [each for each in values if issubclass(type(each), type) and each.__module__ in modules]:
-        values += [each.__func__ if type(each) is staticmethod else each for each in vars(cls).values()]
-    found = [each for each in values if issubclass(type(each), Task)]  # `isinstance` would evaluate a proxy
-    for hidden in filter(None, map(_wrapped_task, values)):
-        if hidden not in found and hidden.function.__module__ in modules:
-            raise ValueError(f"the task {hidden.name} is inside another decorator; put @task above the others")
-    if not found:
-        name = source.__name__
-        hint = f"; name its modules, such as {name}.tasks, or import them in it" if "__path__" in vars(source) else ""
-        raise ValueError(f"the module {name} has no function with @task{hint}")
-    return found
-
-
-def _wrapped_task(value: object) -> Task[..., Any] | None:
-    """Return the task that a value is, or that it wraps as `functools.wraps` records it."""
-    for _ in range(MAX_DECORATORS):
-        if issubclass(type(value), Task):
-            return cast(Task[..., Any], value)
-        if not callable(value):
-            break
-        value = inspect.getattr_static(value, "__wrapped__", None)
-    return None
-
-
-def _select(tasks: dict[str, Task[..., Any]], queues: str | Iterable[str] | None) -> dict[str, Task[..., Any]]:
-    known = {task.queue for task in tasks.values()}
-    chosen = known if queues is None else {queues} if isinstance(queues, str) else set(queues)
-    if not chosen or not chosen <= known:
-        missing = min(chosen - known, default="")
-        raise ValueError(f"no task is in the queue {missing!r}; the queues are {', '.join(sorted(known))}")
-    return {name: task for name, task in tasks.items() if task.queue in chosen}
