@@ -40,6 +40,7 @@ ROWS = (
     "cluster_store",
     "cluster_locks",
     "cluster_jobs",
+    "job_processes",
     "cluster_failover",
     "cluster_idle",
     "cluster_slow_links",
