@@ -36,6 +36,7 @@ ROWS = (
     "cluster_clients",
     "cluster_callers",
     "cluster_tls",
+    "cluster_archive",
     "cluster_query",
     "cluster_store",
     "cluster_locks",

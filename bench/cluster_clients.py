@@ -86,3 +86,14 @@ def run_together(command: list[str], processes: int) -> list[dict[str, Any]]:
         for client in clients:
             client.kill()
             client.communicate()
+
+
+def octopii_rate(cluster: octopii_cluster.Cluster, count: int, *certificates: str) -> measure.Contestant:
+    """Return what measures the rate of a cluster, with `count` calls of each client."""
+    command = [sys.executable, "-m", "bench.octopii_clients", *certificates, ",".join(cluster.addresses)]
+
+    def rate() -> float:
+        results = run_clients(command, in_flight=IN_FLIGHT, count=count, processes=PROCESSES)
+        return sum(float(result["rate"]) for result in results)
+
+    return rate

@@ -1,13 +1,12 @@
 """What TLS costs: the calls of `cluster_clients`, with and without TLS between all nodes and clients."""
 
 import datetime
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 from bench import measure, octopii_cluster
-from bench.cluster_clients import IN_FLIGHT, PROCESSES, run_clients
-from bench.measure import Contestant, Effort, Row
+from bench.cluster_clients import IN_FLIGHT, octopii_rate
+from bench.measure import Effort, Row
 from octopii.net.certificates import create_authority, issue_certificate
 from octopii.wire.access import ClientRole
 
@@ -16,20 +15,14 @@ _FULL = 20_000
 
 def rows(effort: Effort) -> Iterator[Row]:
     """One row."""
-
-    def clients(cluster: octopii_cluster.Cluster, *certificates: str) -> Contestant:
-        command = [sys.executable, "-m", "bench.octopii_clients", *certificates, ",".join(cluster.addresses)]
-
-        def rate() -> float:
-            results = run_clients(command, in_flight=IN_FLIGHT, count=effort.count(_FULL), processes=PROCESSES)
-            return sum(float(result["rate"]) for result in results)
-
-        return rate
-
     with measure.scratch_directory() as directory:
         _write_certificates(Path(directory))
         with octopii_cluster.running() as plain, octopii_cluster.running(certificates=directory) as secure:
-            contestants = {"with TLS": clients(secure, directory), "without TLS": clients(plain)}
+            count = effort.count(_FULL)
+            contestants = {
+                "with TLS": octopii_rate(secure, count, directory),
+                "without TLS": octopii_rate(plain, count),
+            }
             figures = measure.take_turns(contestants, rounds=2 * effort.rounds - 1)  # the difference is small
     yield Row(
         title=f"TLS, clients in other processes, {IN_FLIGHT} in flight",

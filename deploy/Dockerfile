@@ -17,7 +17,7 @@
 FROM python:3.13-slim AS build
 COPY . /source
 RUN python -m venv /opt/octopii \
-    && /opt/octopii/bin/pip install --no-cache-dir -c /source/constraints.txt '/source[http,sql]'
+    && /opt/octopii/bin/pip install --no-cache-dir -c /source/constraints.txt '/source[archive,http,sql]'
 
 FROM python:3.13-slim
 COPY --from=build /opt/octopii /opt/octopii

@@ -38,6 +38,20 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} reports a problem: {{ $labels.warning }}."
           action: Run `octopii status`; the warning has the remedy.
+      - alert: OctopiiArchiveBehind
+        expr: max by (job) (octopii_archive_age_seconds) > 60
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The continuous backup is {{ $value | humanizeDuration }} behind.
+          action: Run `octopii status`; the leader's warning has the cause. See docs/backups.md.
+      - alert: OctopiiLeaderHasNoArchive
+        expr: (octopii_is_leader == 1 unless octopii_archive_age_seconds) and on (job) octopii_archive_age_seconds
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} leads without the archive that other nodes have, so nothing is backed up."
+          action: Give all nodes the same --archive.
       - alert: OctopiiPeerLags
         expr: octopii_peer_lag_entries > 50000
         for: 10m

@@ -66,5 +66,5 @@ def can_run(command: str) -> bool:
 
 
 def runs_in_a_shell(block: Block) -> bool:
-    """Whether `tests/integration/test_shell_blocks.py` runs it. The recipes for several hosts have their own tests."""
-    return block.page != "docs/operations.md" and any(map(can_run, block.commands))
+    """Whether `tests/integration/test_shell_blocks.py` runs it. Recipes for hosts or S3 have their own tests."""
+    return block.page not in ("docs/operations.md", "docs/backups.md") and any(map(can_run, block.commands))

@@ -32,6 +32,9 @@ TESTED_BY = {
         "raise Retry": "test_the_task_of_the_manual_decides_about_its_retries",
         "isolation_scope": "test_sentry_gets_the_exception_and_only_the_data_of_its_job",
     },
+    "docs/backups.md": dict.fromkeys(
+        ("kv put", "--restore", "--until"), "test_the_commands_of_the_page_on_backups_work"
+    ),
     "docs/coordination.md": {"def lifespan": "test_the_parts_of_web_applications_work"},
     "docs/http.md": {
         "new EventSource": "test_a_page_follows_keys_through_restarts_and_gaps",

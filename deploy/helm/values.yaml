@@ -54,6 +54,8 @@ topologySpreadConstraints: []
 nodeSelector: {}
 tolerations: []
 priorityClassName: ""
+# An existing service account for the nodes, such as one with the rights for `archive.url`.
+serviceAccountName: ""
 podAnnotations: {}
 podLabels: {}
 extraEnv: []
@@ -109,6 +111,13 @@ workers:
   extraVolumes: []
   extraVolumeMounts: []
 
+# Continuous backup; see docs/backups.md. Its other settings go into `config`.
+archive:
+  # Such as s3://bucket/shop. Empty: none.
+  url: ""
+  # A secret whose keys become variables of the nodes, such as AWS_ACCESS_KEY_ID and AWS_ENDPOINT_URL.
+  secretName: ""
+
 # `octopii snapshot save` on a schedule.
 backup:
   enabled: false
@@ -140,6 +149,8 @@ scaleHook:
 restore:
   claimName: ""
   file: ""
+  # Or the URL of an archive, for its newest state. It uses the keys in `archive.secretName`.
+  archive: ""
 
 # For all pods. They meet the Pod Security Standard `restricted`, and do not use the Kubernetes API.
 podSecurityContext:

@@ -196,6 +196,22 @@ class Config(msgspec.Struct, metaclass=AcceptsOldFields, frozen=True, kw_only=Tr
     writes.
     """
 
+    # --- continuous backup ---
+
+    archive: str | os.PathLike[str] | None = None
+    """Where the leader continuously saves the state: "s3://bucket/prefix", or a directory that all members share. Give
+    all members the same; see docs/backups.md."""
+
+    archive_interval: Annotated[float, _seconds(0.01, 3600)] = 1.0
+    """Minimum seconds between two uploads of entries. An idle cluster uploads nothing."""
+
+    archive_retention: Annotated[float, _seconds(1, 3_153_600_000)] = 604_800.0
+    """Seconds for which every state can be restored from the archive. The newest state is kept for ever."""
+
+    archive_backlog_bytes: Annotated[int, _bytes(0, 1 << 50)] = GIB
+    """Maximum bytes of log that the leader keeps for a late archive, if its disk can spare them. Beyond that, the
+    archive gets a gap."""
+
     # --- transport security ---
 
     tls_ca_file: str | os.PathLike[str] | None = None
@@ -621,6 +637,7 @@ def _describe_fields() -> dict[str, tuple[tuple[type, ...], str, Meta | None]]:
     special: dict[str, tuple[tuple[type, ...], str]] = {
         "advertise_addr": ((str, type(None)), "a string"),
         "program": ((str, type(None)), "a string"),
+        "archive": (path[0], "a URL or a path"),
         "rolling_deploys": ((bool, type(None)), "True or False"),
         "members": ((list, tuple, str), 'a list of "host:port"'),
         "tls_node_names": ((list, tuple, str), "a list of names"),

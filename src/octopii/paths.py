@@ -58,6 +58,11 @@ def _warn_of_literal(literal: str, expanded: str) -> None:
     logger.warning("using %s, which has data, instead of %s; move it there while nothing uses it", literal, expanded)
 
 
+def is_url(location: str | os.PathLike[str]) -> bool:
+    """Whether a location is a URL, not a path."""
+    return isinstance(location, str) and "://" in location
+
+
 def is_empty_directory(names: Iterable[str]) -> bool:
     """Whether a directory with these entries counts as empty. A new volume has `lost+found`."""
     return all(name == "lost+found" for name in names)

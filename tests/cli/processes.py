@@ -42,8 +42,12 @@ def invoke(
 ) -> "subprocess.CompletedProcess[bytes]":
     """Run a command in this process, which saves the start of Python. Not for `serve`, which sets up its process."""
     words = [str(word) for word in arguments]
+    logger = logging.getLogger("octopii")
+    before = logger.handlers[:], logger.level, logger.propagate
     with contextlib.chdir(cwd or "."):
         ran = CliRunner().invoke(app, words, input=data, env=environment, catch_exceptions=False)
+    logger.handlers[:], level, logger.propagate = before  # a handler of the command writes to a closed stream
+    logger.setLevel(level)
     logging.disable(logging.NOTSET)  # `octopii sim` silences its process
     return subprocess.CompletedProcess(words, ran.exit_code, ran.stdout_bytes, ran.stderr_bytes)
 

@@ -66,6 +66,8 @@ EVERYTHING: dict[str, Any] = {
         "affinity": {"nodeAffinity": _AFFINITY},
     },
     "backup": {**_POD, "enabled": True, "claimName": "backups", "tlsSecretName": "backup", "deadlineSeconds": 10**7},
+    "archive": {"url": "s3://bucket/shop", "secretName": "bucket"},
+    "serviceAccountName": "default",
     "restore": {"claimName": "backups", "file": "monday: 1.snapshot"},
 }
 
@@ -140,6 +142,8 @@ def test_the_commands_of_the_page_work(plane: ControlPlane, monkeypatch: pytest.
         ({"backup": {"keep": None}}, "keep"),
         ({"restore": {"file": "monday"}}, "set both restore.claimName and restore.file"),
         ({"restore": {"file": "monday", "claimName": "backups"}}, "restore with replicaCount=1"),
+        ({"restore": {"archive": "s3://bucket/shop"}}, "restore with replicaCount=1"),
+        ({"restore": {"archive": "s3://bucket/shop", "file": "monday", "claimName": "backups"}}, "not both"),
         ({"replicaCount": 0}, "replicaCount"),
         ({"config": 'stop_timeout = "1m30s"'}, "write stop_timeout in config as whole seconds"),
         ({"replicas": 5}, "replicas"),
@@ -169,3 +173,18 @@ def test_a_pod_has_the_time_to_stop(tmp_path: Path, config: str) -> None:
     values = MINIMAL | {"config": config, "preStopSeconds": 7}
     ran = run_helm(tmp_path, "template", "--kube-version=1.30.0", CHART, values=values)
     assert f"terminationGracePeriodSeconds: {7 + grace_seconds(Config.from_toml(config)):g}\n" in ran.stdout, ran.stderr
+
+
+def test_the_nodes_get_the_archive_and_its_keys(tmp_path: Path) -> None:
+    """The secret is added to those that the user has named."""
+    values = {
+        "archive": {"url": "s3://bucket/new", "secretName": "bucket"},
+        "restore": {"archive": "s3://bucket/old"},
+        "replicaCount": 1,
+        "extraEnvFrom": _EXTRA["extraEnvFrom"],
+    }
+    ran = run_helm(tmp_path, "template", "--kube-version=1.30.0", CHART, values=MINIMAL | values)
+    (nodes,) = (each for each in yaml.safe_load_all(ran.stdout) if each and each["kind"] == "StatefulSet")
+    (container,) = nodes["spec"]["template"]["spec"]["containers"]
+    assert {"--archive=s3://bucket/new", "--restore=s3://bucket/old"} <= set(container["args"])
+    assert [each["secretRef"]["name"] for each in container["envFrom"]] == ["passwords", "bucket"]

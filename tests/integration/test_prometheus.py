@@ -202,6 +202,25 @@ def test_a_critical_alert_fires_while_no_node_reports(tmp_path: Path) -> None:
     check_rules(tmp_path, [*cases, case("1x40", "1x10 stale _ 1x27", {"3m": 0, "4m": 0, "9m": 0})])
 
 
+def test_an_alert_fires_while_nothing_is_archived(tmp_path: Path) -> None:
+    """The archive may be late, or the leader may lack the option. A cluster without any archive raises none."""
+
+    def case(ages: dict[str, str], firing: int) -> dict[str, object]:
+        series = {f'octopii_archive_age_seconds{{job="octopii",instance="{name}"}}': ages[name] for name in ages}
+        series['octopii_is_leader{job="octopii",instance="a"}'] = "1x20"
+        alerts = 'count(ALERTS{alertname=~".*Archive.*",alertstate="firing"}) or vector(0)'
+        return {
+            "interval": "1m",
+            "input_series": [{"series": name, "values": values} for name, values in series.items()],
+            "promql_expr_test": [
+                {"expr": alerts, "eval_time": "15m", "exp_samples": [{"labels": "{}", "value": firing}]}
+            ],
+        }
+
+    late, current = case({"a": "0+60x20", "b": "0x20"}, 1), case({"a": "1x20", "b": "0x20"}, 0)
+    check_rules(tmp_path, [late, current, case({"b": "0x20"}, 1), case({}, 0)])
+
+
 def check_rules(directory: Path, cases: list[dict[str, object]]) -> None:
     """Run unit tests of the alerts with promtool."""
     path = directory / "cases.yml"

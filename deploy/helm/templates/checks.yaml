@@ -29,6 +29,9 @@
 {{- if ne (empty .Values.restore.claimName) (empty .Values.restore.file) }}
 {{- fail "set both restore.claimName and restore.file, or neither" }}
 {{- end }}
-{{- if and .Values.restore.file (ne (int .Values.replicaCount) 1) }}
+{{- if and .Values.restore.file .Values.restore.archive }}
+{{- fail "set restore.file or restore.archive, not both" }}
+{{- end }}
+{{- if and (or .Values.restore.file .Values.restore.archive) (ne (int .Values.replicaCount) 1) }}
 {{- fail "restore with replicaCount=1; then remove the values of restore, and raise replicaCount" }}
 {{- end }}

@@ -1,4 +1,8 @@
 {{- $selector := include "octopii.selectorLabels" (list . "node") | fromYaml }}
+{{- $node := deepCopy .Values }}
+{{- with .Values.archive.secretName }}
+{{- $_ := set $node "extraEnvFrom" (append $node.extraEnvFrom (dict "secretRef" (dict "name" .))) }}
+{{- end }}
 {{- $scheme := .Values.tls.enabled | ternary "HTTPS" "HTTP" -}}
 apiVersion: apps/v1
 kind: StatefulSet
@@ -44,7 +48,7 @@ spec:
         {{- end }}
       containers:
         - name: node
-          {{- include "octopii.container" (list . .Values) | nindent 10 }}
+          {{- include "octopii.container" (list . $node) | nindent 10 }}
           command: [octopii, serve]
           args:
             - --bind=0.0.0.0:5001
@@ -77,6 +81,12 @@ spec:
             {{- end }}
             {{- with .Values.restore.file }}
             - {{ printf "--restore=/backup/%s" . | quote }}
+            {{- end }}
+            {{- with .Values.restore.archive }}
+            - {{ printf "--restore=%s" . | quote }}
+            {{- end }}
+            {{- with .Values.archive.url }}
+            - {{ printf "--archive=%s" . | quote }}
             {{- end }}
             {{- range .Values.extraArgs }}
             - {{ quote . }}

@@ -18,6 +18,7 @@ from typing import Final, NoReturn
 
 from octopii.errors import LogInUse, OctopiiError
 from octopii.log_text import get_logger
+from octopii.node.archive import known_hash_seed
 from octopii.replica.backup.export import read_identity
 from octopii.walrus.filesystem import RealFileSystem
 from octopii.wire.frames import WireError
@@ -59,6 +60,14 @@ class HashSeed:
             wanted = self.id_prefix or secrets.token_bytes(SEED_BYTES)
         if len(wanted) == SEED_BYTES and wanted != self.id_prefix:
             self._restart(wanted, _AT_START, ())
+
+    def take(self, seed: int | None) -> None:
+        """Return if the process has this seed, or if it is None. Otherwise restart it, or else warn."""
+        if seed is None or seed == known_hash_seed(self.id_prefix):
+            return
+        if _is_octopii_command() and not _obstacle(None):
+            self._restart(seed.to_bytes(SEED_BYTES), _AT_START, ())
+        print(f"warning: the cluster had another hash seed than this process; set {_SEED}={seed}", file=sys.stderr)
 
     def restart_to_join(self, cluster_id: bytes, more_arguments: Sequence[str]) -> NoReturn:
         """Restart with the seed of a cluster. Call `hold_signals` first."""

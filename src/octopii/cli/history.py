@@ -1,45 +1,85 @@
-"""`octopii history`: lists the commands that a stopped node has retained."""
+"""`octopii history`: lists the commands in an archive, or those that a stopped node has retained."""
 
 import contextlib
 import sys
-from datetime import UTC, datetime
-from pathlib import Path
+from collections.abc import Iterator
 from typing import Annotated
 
 import msgspec
 import typer
 
-from octopii.cli.common import JsonOption, one_line_errors, parse_path
+from octopii.archive.catalog import Catalog
+from octopii.cli.common import JsonOption, one_line_errors
 from octopii.cli.json_values import json_from_value
-from octopii.cli.offline import open_history
-from octopii.errors import CommandError
+from octopii.cli.offline import Source, SourceArgument, download_history, open_history, open_source, parse_time
+from octopii.errors import CommandError, CorruptLogError
 from octopii.replica.backup.history import LoggedCommand
+from octopii.replica.backup.times import format_time, to_milliseconds
 from octopii.store.messages import Write, decode_command
 from octopii.typed.call_marks import REFUSED
 from octopii.typed.commands import called_name, split_prefix
 
 
 def history(
-    directory: Annotated[
-        Path, typer.Argument(metavar="DIRECTORY", parser=parse_path, help="Data directory of a stopped node.")
-    ],
+    source: SourceArgument,
+    since: Annotated[
+        str | None, typer.Option(metavar="TIME", help="Leave out earlier commands, such as 2027-03-01T14:00:00Z.")
+    ] = None,
     as_json: JsonOption = False,
 ) -> None:
     """List the retained commands, with index, time, name and arguments.
 
     Rejected commands are listed too, and a retried one is listed once. The last ones may not have been acknowledged.
     """
-    with one_line_errors(), open_history(directory) as retained:
+    with one_line_errors():
+        earliest = 0 if since is None else to_milliseconds(parse_time(since, "--since"))
+        for each in _commands(open_source(source), earliest):
+            if each.time >= earliest:
+                _print(each, as_json=as_json)
+
+
+def _commands(source: Source, since: int) -> Iterator[LoggedCommand]:
+    if isinstance(source, Catalog):
+        yield from _archived_commands(source, since)
+        return
+    with open_history(source) as retained:
         if retained.first_index:
             print(f"the history begins after entry {retained.first_index}", file=sys.stderr)
-        for each in retained.commands():
-            when = datetime.fromtimestamp(each.time / 1e9, UTC).isoformat(timespec="milliseconds")
-            name, arguments = _describe(each)
-            if as_json:
-                print(json_from_value({"index": each.index, "time": when, "name": name, "arguments": arguments}))
-            else:
-                line = f"{each.index} {when} {repr(name)[1:-1] or '-'} {arguments!r}"
-                print(line.encode(sys.stdout.encoding, "backslashreplace").decode(sys.stdout.encoding))
+        yield from retained.commands()
+
+
+def _archived_commands(archive: Catalog, since: int) -> Iterator[LoggedCommand]:
+    """Yield the commands of one generation after the other, and report the gaps between them."""
+    listed = 0
+    for span in archive.spans:
+        start, when = span.generation.index, format_time(span.generation.time)
+        if span.time < since:
+            listed = span.last
+            continue
+        if not listed:
+            print(f"the history begins after entry {start} of {when}", file=sys.stderr)
+        elif listed < start:
+            print(
+                f"warning: the archive has a gap: it lacks entries {listed + 1} to {start} of {when}", file=sys.stderr
+            )
+        listed = max(listed, start)
+        try:
+            with download_history(archive, span) as retained:
+                before, listed = listed, max(listed, retained.last_index)
+                yield from (each for each in retained.commands() if each.index > before)
+        except CorruptLogError as error:
+            if span is archive.spans[-1]:
+                raise
+            print(f"warning: {error}", file=sys.stderr)
+
+
+def _print(logged: LoggedCommand, *, as_json: bool) -> None:
+    when, (name, arguments) = format_time(logged.time), _describe(logged)
+    if as_json:
+        print(json_from_value({"index": logged.index, "time": when, "name": name, "arguments": arguments}))
+    else:
+        line = f"{logged.index} {when} {repr(name)[1:-1] or '-'} {arguments!r}"
+        print(line.encode(sys.stdout.encoding, "backslashreplace").decode(sys.stdout.encoding))
 
 
 def _describe(logged: LoggedCommand) -> tuple[str, object]:

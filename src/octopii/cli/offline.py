@@ -5,15 +5,23 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator
+from datetime import datetime
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, TypeAlias
 
 import typer
 
-from octopii.cli.common import load_machine
+from octopii.archive.catalog import Catalog, Span, is_archive, reading
+from octopii.archive.history import ArchivedHistory
+from octopii.archive.stores import open_store
+from octopii.cli.common import load_machine, parse_path
+from octopii.cli.hash_seed import HashSeed
+from octopii.cli.terminal import progress_bar
 from octopii.errors import ConfigError, CorruptLogError, LogInUse, OffsetTrimmedError
+from octopii.paths import is_url
 from octopii.program import describe_program
 from octopii.replica.apply.applier import Applier
+from octopii.replica.backup.directory_history import DirectoryHistory
 from octopii.replica.backup.export import Gap, load_directory, newest_manifest
 from octopii.replica.backup.history import History
 from octopii.walrus.filesystem import RealFileSystem
@@ -25,24 +33,85 @@ SkipEntryOption = Annotated[
 AcceptReplayOption = Annotated[
     bool, typer.Option("--accept-replay", help="Apply the log with code that may lead to another state.")
 ]
+SourceArgument = Annotated[
+    str, typer.Argument(metavar="SOURCE", help="An archive, or the data directory of a stopped node.")
+]
+
+Source: TypeAlias = Path | Catalog
+"""A data directory, or an archive."""
+
+Until: TypeAlias = int | datetime | None
+"""The index of an entry, or a time; None for the end."""
+
+
+def parse_time(text: str, option: str) -> datetime:
+    """Read a time with its zone. Raises `ConfigError`."""
+    try:
+        date = datetime.fromisoformat(text.strip().upper().replace(" UTC", "Z"))
+    except ValueError:
+        raise ConfigError(f"{option} needs a time like 2027-03-01T14:05:00Z, not {text!r:.100}") from None
+    if date.tzinfo is None:
+        raise ConfigError(f"{option} needs the zone of the time, as in {date.isoformat()}Z or {date.isoformat()}+01:00")
+    return date
+
+
+def parse_until(text: str | None) -> Until:
+    """Read the value of --until. Raises `ConfigError`."""
+    try:
+        return None if text is None else int(text)
+    except ValueError:
+        return parse_time(str(text), "--until, unless it is an index,")
+
+
+def open_source(text: str) -> Source:
+    """Return the archive at a location, or else its path. Raises `OctopiiError`."""
+    if is_url(text):
+        return Catalog(open_store(text))
+    path = parse_path(text)
+    store = open_store(path)
+    with reading(store):
+        is_found = path.is_dir() and is_archive(store)
+    return Catalog(store) if is_found else path
+
+
+def match_hash_seed(source: Source, until: Until) -> None:
+    """Restart the process, unless it has the hash seed with which the cluster has applied the entries."""
+    if isinstance(source, Catalog):
+        HashSeed().take(source.hash_seed(source.find(until)))
+    else:
+        HashSeed().match(source)
+
+
+def require_directory(path: Path) -> None:
+    """Raise `ConfigError` unless this is a directory."""
+    if not path.is_dir():
+        raise ConfigError(
+            f"{path} is not a directory; name an archive or the data directory of a node", field="directory"
+        )
 
 
 @contextlib.contextmanager
 def open_history(directory: Path) -> Iterator[History]:
     """Open the data directory of a node for reading. Raises `LogInUse` if a running node deletes what is read."""
-    if not directory.is_dir():
-        raise ConfigError(f"{directory} is not a directory; name the data directory of a node", field="directory")
+    require_directory(directory)
     files = RealFileSystem()
     with contextlib.closing(ReadOnlyLog(str(directory), vfs=files)) as log:
         newest = newest_manifest(log)
         try:
-            yield History(log, str(directory), vfs=files)
+            yield DirectoryHistory(log, str(directory), vfs=files)
         except (CorruptLogError, OffsetTrimmedError, FileNotFoundError) as error:
             log.refresh()
             if newest_manifest(log) == newest:
                 raise
             text = f"a running node has taken a snapshot while {directory} was read; try again"
             raise LogInUse(f"{text}, or stop the process that uses it", path=str(directory)) from error
+
+
+@contextlib.contextmanager
+def download_history(archive: Catalog, span: Span, scratch: str | None = None) -> Iterator[ArchivedHistory]:
+    """Download one generation of an archive into a temporary directory below `scratch`."""
+    with tempfile.TemporaryDirectory(dir=scratch, prefix="octopii-") as directory:
+        yield ArchivedHistory(archive.store, span, Path(directory), progress_bar)
 
 
 class OfflineLoader:
@@ -57,18 +126,26 @@ class OfflineLoader:
         machine.clock.octopii_environment.create_scratch_dir = lambda: tempfile.mkdtemp(dir=self._scratch)
         return Applier(machine, timer=time.perf_counter, skip_entries=self._skip_entries)
 
-    def load(self, applier: Applier, directory: Path, *, until: int | None, accept_replay: bool) -> Gap:
-        """Give a new applier the state of a stopped node as of an entry, or of its last one.
+    def load(self, applier: Applier, source: Source, *, until: Until, accept_replay: bool) -> Gap:
+        """Give a new applier a state of a stopped node or of an archive.
 
-        Raises `ConfigError` if the code may lead to another state than the node had, and prints lesser doubts.
+        Raises `ConfigError` if the code may lead to another state than the cluster had, and prints lesser doubts.
         """
-        info = describe_program(applier.state_machine)
-        with open_history(directory) as history:
+        info, gap = describe_program(applier.state_machine), Gap()
+        is_archived = isinstance(source, Catalog)
+        with (
+            download_history(source, source.find(until), self._scratch)
+            if isinstance(source, Catalog)
+            else open_history(source) as history
+        ):
             history.check_class(info)
-            warning = "" if accept_replay else history.check_replay(info, self.create_applier, until)
-            if until is not None:
-                history.load(applier, until)
-            gap = load_directory(str(directory), applier, info, vfs=RealFileSystem()) if until is None else Gap()
+            index = history.index_at(until) if isinstance(until, datetime) else until
+            warning = "" if accept_replay else history.check_replay(info, self.create_applier, index)
+            if is_archived or index is not None:
+                with progress_bar("entries") as show:
+                    history.load(applier, index, show)
+            else:
+                gap = load_directory(str(source), applier, info, vfs=RealFileSystem())
         if warning:
             print(f"warning: {warning}", file=sys.stderr)
         return gap

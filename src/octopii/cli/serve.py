@@ -7,13 +7,12 @@ needs to know, and stays empty while everything works.
 import contextlib
 import errno
 import os
-import secrets
 import signal
 import socket
 import sys
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from types import FrameType
@@ -33,24 +32,21 @@ from octopii.cli.exit_codes import (
 from octopii.cli.hash_seed import HashSeed, hold_signals, release_signals
 from octopii.cli.http import HttpOption, http_server
 from octopii.cli.log_output import LogFormatOption, set_up_logging
+from octopii.cli.restore import DISK_ERRORS, Restore
 from octopii.cli.systemd import ServiceNotifier
 from octopii.config import Config, split_addresses
 from octopii.errors import ConfigError, CorruptLogError, ShuttingDown
 from octopii.log_text import enable_loggers
 from octopii.node import BlockingNode
+from octopii.node.archive import open_archive
 from octopii.node.certificate import server_context
 from octopii.node.collector import limit_gc_pauses
 from octopii.node.descriptors import raise_descriptor_limit
 from octopii.node.driver import OtherHashSeed, Readmitted
 from octopii.node.memory import limit_retained_memory
 from octopii.node.own_entry import with_own_entry
-from octopii.replica.backup.restore import bootstrap_from_file, check_restorable
 from octopii.replica.core.node_logger import NodeLogger
-from octopii.replica.disk.identity import ID_BYTES
 from octopii.state_machine import StateMachine
-from octopii.walrus.filesystem import RealFileSystem
-from octopii.wire.entries import MemberInfo
-from octopii.wire.handshake import STORAGE_ID_BYTES
 
 CLOSE_SECONDS = 5.0
 """Seconds after `stop_timeout` for closing the node; then the process exits without it."""
@@ -61,7 +57,6 @@ _EXIT_SECONDS = 10.0
 _WATCH_SECONDS = 0.5
 """Interval at which a running node is checked for failures."""
 
-_DISK_ERRORS = (errno.ENOSPC, errno.EDQUOT, errno.EIO)  # another start may succeed
 _UNUSABLE_ADDRESSES = {
     errno.EADDRINUSE: "it is in use by another process",
     errno.EADDRNOTAVAIL: "it is not an address of this host",
@@ -115,8 +110,16 @@ DataDirOption = Annotated[
     typer.Option(metavar="DIR", help="Directory of the log and the snapshots.", show_default="octopii-ID"),
 ]
 RestoreOption = Annotated[
-    Path | None,
-    file_option("Bootstrap a new cluster from a saved snapshot; needs an empty directory."),
+    str | None,
+    typer.Option(
+        metavar="BACKUP", help="Begin a new cluster with a backup file or an archive; needs an empty directory."
+    ),
+]
+ArchiveOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="URL|DIR", help="Back up continuously to s3://BUCKET/PREFIX or a directory; see docs/backups.md."
+    ),
 ]
 SkipEntryOption = Annotated[
     list[int] | None,
@@ -174,6 +177,7 @@ def serve(
     tls_clients: TlsClientsOption = None,
     insecure: Annotated[bool, typer.Option("--insecure", help="Listen beyond loopback without TLS.")] = False,
     log_format: LogFormatOption = "text",
+    archive: ArchiveOption = None,
 ) -> None:
     """Run one node until SIGTERM or Ctrl-C.
 
@@ -195,6 +199,7 @@ def serve(
         "on_divergence": on_divergence,
         "accept_replay": True if accept_replay else None,
         "program": program,
+        "archive": archive,
         "tls_ca_file": tls_ca,
         "tls_certificate_file": tls_cert,
         "tls_key_file": tls_key,
@@ -209,10 +214,14 @@ def serve(
             overrides["tls_clients"] = parse_tls_clients(tls_clients)
         chosen = _read_settings(config, overrides)
         server_context(chosen)  # report bad TLS files before creating the data directory
+        open_archive(chosen)
         seed = HashSeed()
         seed.match(chosen.effective_data_dir, may_be_new=True, settings=config)
         new_node = partial(BlockingNode, chosen, skip_entries=frozenset(skip_entry or ()), renamed_from=renamed_from)
-        _serve(new_node, state_machine, chosen, seed, restore=restore, http=http)
+        replay = [f"--state-machine={state_machine}", *(f"--skip-entry={each}" for each in skip_entry or ())]
+        replay += ["--accept-replay"] * chosen.accept_replay
+        restorer = None if restore is None else Restore(str(restore), seed.id_prefix, replay)
+        _serve(new_node, state_machine, chosen, seed, restore=restorer, http=http)
 
 
 def _serve(
@@ -221,7 +230,7 @@ def _serve(
     config: Config,
     seed: HashSeed,
     *,
-    restore: Path | None,
+    restore: Restore | None,
     http: str | None,
 ) -> None:
     """Load the state machine, and run nodes with it until a signal comes."""
@@ -232,7 +241,7 @@ def _serve(
     loaded = load_machine(state_machine)
     enable_loggers()  # its module may have set up logging
     if restore is not None:
-        _prepare_restore(restore, config, seed)
+        restore.prepare(config)
     is_quiet = seed.has_listened  # it has said all that before its restart
     if not is_quiet:
         _report_missing_tls(NodeLogger(config.node_id, time.monotonic), config)
@@ -240,7 +249,7 @@ def _serve(
         node = new_node(loaded)
         node._thread.id_prefix = seed.id_prefix
         if restore is not None and config.members:
-            node._thread.restore = partial(_restore, restore, seed)
+            node._thread.restore = restore.run
         _run(node, config, http, stop, seed, is_quiet=is_quiet)
         is_quiet = False
         loaded = loaded if stop.received else load_machine(state_machine)
@@ -280,32 +289,6 @@ class _StopSignal:
     def wait(self, seconds: float) -> bool:
         """Return whether a signal has come within this time."""
         return self._running.acquire(timeout=seconds)
-
-
-def _restore(path: Path, seed: HashSeed, config: Config, others: Sequence[MemberInfo] = ()) -> None:
-    """Fill the node's data directory, which has to be empty, from a saved snapshot."""
-    bootstrap_from_file(
-        config,
-        str(path),
-        vfs=RealFileSystem(),
-        storage_id=secrets.token_bytes(STORAGE_ID_BYTES),
-        cluster_id=seed.id_prefix + secrets.token_bytes(ID_BYTES - len(seed.id_prefix)),
-        others=others,
-    )
-    logger = NodeLogger(config.node_id, time.monotonic)
-    logger.info("belongs to a new cluster, which begins with the state in %s", path)
-
-
-def _prepare_restore(path: Path, config: Config, seed: HashSeed) -> None:
-    """Restore now. With a member list only check: the first node restores when it knows that all are empty."""
-    try:
-        if config.members:
-            check_restorable(config, str(path), vfs=RealFileSystem())
-        else:
-            _restore(path, seed, config)
-    except OSError as error:
-        code = EXIT_LOG if error.errno in _DISK_ERRORS else EXIT_USAGE
-        fail(f"cannot restore node {config.node_id} from {path}: {error}", code)
 
 
 def _report_missing_tls(logger: NodeLogger, config: Config) -> None:
@@ -411,7 +394,7 @@ def _cannot_start(error: OSError, config: Config) -> NoReturn:
     """Print why the operating system refused to let the node start, and exit."""
     if error.filename is None and (error.errno in _UNUSABLE_ADDRESSES or isinstance(error, socket.gaierror)):
         _cannot_listen(error, config.bind_addr, "--bind")
-    if error.errno in _DISK_ERRORS:
+    if error.errno in DISK_ERRORS:
         fail(f"node {config.node_id} cannot start in {config.effective_data_dir}: {error}; check its disk", EXIT_LOG)
     fail(f"node {config.node_id} cannot start in {config.effective_data_dir}: {error}; check --data-dir", EXIT_USAGE)
 

@@ -21,13 +21,22 @@ from octopii.cli.common import (
     print_json,
 )
 from octopii.cli.exit_codes import EXIT_FAILED, EXIT_USAGE
-from octopii.cli.hash_seed import HashSeed
-from octopii.cli.offline import AcceptReplayOption, OfflineLoader, SkipEntryOption
+from octopii.cli.offline import (
+    AcceptReplayOption,
+    OfflineLoader,
+    SkipEntryOption,
+    SourceArgument,
+    match_hash_seed,
+    open_source,
+    parse_until,
+    require_directory,
+)
 from octopii.cli.terminal import print_text
 from octopii.client.client import BlockingClient
 from octopii.errors import NotApplied, OctopiiError
 from octopii.paths import partial_file
 from octopii.replica.backup.export import Export, write_backup
+from octopii.replica.backup.times import format_time, to_milliseconds
 from octopii.walrus.filesystem import RealFileSystem
 
 snapshot: Final = typer.Typer(
@@ -121,51 +130,59 @@ def snapshot_save(
 
 @snapshot.command("export")
 def snapshot_export(
-    directory: Annotated[
-        Path, typer.Argument(metavar="DIRECTORY", parser=parse_path, help="Data directory of a stopped node.")
-    ],
+    source: SourceArgument,
     file: Annotated[
         Path, typer.Argument(metavar="FILE", parser=parse_path, help="New file, for octopii serve --restore.")
     ],
     state_machine: Annotated[str, typer.Option(metavar="MODULE:CLASS", help="The state machine.")] = DEFAULT_MACHINE,
     skip_entry: SkipEntryOption = None,
     until: Annotated[
-        int | None, typer.Option(metavar="INDEX", help="End with this log entry; see octopii history.")
+        str | None,
+        typer.Option(
+            metavar="INDEX|TIME",
+            help="End with this log entry, or at a time such as 2027-03-01T14:05:00Z; see octopii history.",
+        ),
     ] = None,
     accept_replay: AcceptReplayOption = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Save the state of a stopped node, if its cluster has lost its majority for good.
+    """Save a state from an archive or a stopped node, without a running cluster.
 
-    The directory is not changed. If several nodes are left, export each. Use the file with the highest term, and of
-    these the one with the highest entry.
+    The source is not changed. If a cluster has lost its majority and several nodes are left, export each. Use the file
+    with the highest term, and of these the one with the highest entry.
 
     \b
+    Example: save the state before a mistake.
+      octopii snapshot export s3://bucket/shop before.backup --until 2027-03-01T14:05:00Z
     Example: start a new cluster with what node 2 has.
       octopii snapshot export octopii-2 backup.snapshot
       octopii serve --initial-leader --restore backup.snapshot --data-dir new
     """
     if file.exists():
         fail(f"{file} already exists; choose another name", EXIT_USAGE)
-    if not directory.is_dir():
-        fail(f"{directory} is not a directory; name the data directory of a node", EXIT_USAGE)
     if not file.parent.is_dir():
         fail(f"cannot write {file}: create the directory {file.parent} first", EXIT_USAGE)
     with one_line_errors():
-        HashSeed().match(directory)
+        end, opened = parse_until(until), open_source(source)
+        if isinstance(opened, Path):
+            require_directory(opened)
+        match_hash_seed(opened, end)
     with one_line_errors(), tempfile.TemporaryDirectory(dir=file.absolute().parent) as scratch:
         loader = OfflineLoader(state_machine, scratch, skip_entry)
         with contextlib.redirect_stdout(sys.stderr), partial_file(file) as partial:  # the state machine may print
             applier = loader.create_applier()
-            gap = loader.load(applier, directory, until=until, accept_replay=accept_replay)
+            gap = loader.load(applier, opened, until=end, accept_replay=accept_replay)
             done = write_backup(applier, partial, gap, vfs=_files)
         _files.sync_directory(str(file.parent))
+    when = format_time(to_milliseconds(applier.state.time))
     if as_json:
         corrupt = None if done.corrupt is None else [done.corrupt.start, done.corrupt.stop - 1]
-        record = {"file": str(file), "bytes": done.size, "index": done.index, "term": done.term}
+        record = {"file": str(file), "bytes": done.size, "index": done.index, "term": done.term, "time": when}
         print_json({**record, "corrupt": corrupt, "intact_after": done.intact_after})
     else:
         print_text(f"{file}: {done.size:,} bytes, the state as of entry {done.index} of term {done.term}")
+        if not isinstance(opened, Path):
+            print(f"the cluster had this state at {when}", file=sys.stderr)
         _warn_of_corruption(done)
 
 

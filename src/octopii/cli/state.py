@@ -9,11 +9,10 @@ from typing import Annotated, Any
 import typer
 
 from octopii.cli.backup import download_snapshot, new_file
-from octopii.cli.common import Cluster, JsonOption, cluster_command, fail, one_line_errors, parse_path
+from octopii.cli.common import Cluster, JsonOption, cluster_command, fail, one_line_errors
 from octopii.cli.exit_codes import EXIT_FAILED, EXIT_USAGE
-from octopii.cli.hash_seed import HashSeed
 from octopii.cli.json_values import json_from_value
-from octopii.cli.offline import AcceptReplayOption, OfflineLoader, SkipEntryOption
+from octopii.cli.offline import AcceptReplayOption, OfflineLoader, SkipEntryOption, match_hash_seed, open_source
 from octopii.cli.snapshot import SNAPSHOT_TIMEOUT
 from octopii.replica.apply.applier import Applier
 from octopii.replica.backup.backup_file import verify_file
@@ -28,9 +27,9 @@ _files = RealFileSystem()
 def state(
     cluster: Cluster,
     state_machine: Annotated[str, typer.Option(metavar="MODULE:CLASS", help="The typed state machine.")],
-    source: Annotated[
-        Path | None,
-        typer.Argument(metavar="[PATH]", parser=parse_path, help="A backup, or the data directory of a stopped node."),
+    path: Annotated[
+        str | None,
+        typer.Argument(metavar="[PATH]", help="A backup, an archive, or the data directory of a stopped node."),
     ] = None,
     skip_entry: SkipEntryOption = None,
     accept_replay: AcceptReplayOption = False,
@@ -40,9 +39,10 @@ def state(
 
     Without PATH it comes from the cluster, which takes a snapshot. That needs the same role as a backup.
     """
-    if source is not None and source.is_dir():
-        with one_line_errors():
-            HashSeed().match(source)
+    with one_line_errors():
+        source = None if path is None else open_source(path)
+        if source is not None and (not isinstance(source, Path) or source.is_dir()):
+            match_hash_seed(source, None)
     with tempfile.TemporaryDirectory() as scratch, contextlib.redirect_stdout(sys.stderr):  # the class may print
         loader = OfflineLoader(state_machine, scratch, skip_entry)
         applier = loader.create_applier()
@@ -52,9 +52,12 @@ def state(
             with cluster.connect() as client, new_file(Path(scratch, "backup")) as file:
                 download_snapshot(client, file, cluster.timeout, with_header=True)
             _load_backup(applier, Path(scratch, "backup"))
-        elif not source.exists():
-            fail(f"{source} does not exist; name a backup or the data directory of a stopped node", EXIT_USAGE)
-        elif not source.is_dir():
+        elif isinstance(source, Path) and not source.exists():
+            fail(
+                f"{source} does not exist; name a backup, an archive or the data directory of a stopped node",
+                EXIT_USAGE,
+            )
+        elif isinstance(source, Path) and not source.is_dir():
             _load_backup(applier, source)
         elif corrupt := loader.load(applier, source, until=None, accept_replay=accept_replay).corrupt:
             fail(f"entry {corrupt.start} is corrupt; octopii snapshot export saves the state before it", EXIT_FAILED)

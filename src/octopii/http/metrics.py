@@ -122,6 +122,10 @@ def metric_families(status: Status, jobs: JobReport | None) -> Iterator[Metric]:
     for name, (text, stage) in _HISTOGRAMS.items():
         yield _histogram(PREFIX + name, text, statistics["seconds"][stage], statistics["seconds_bounds"])
     yield from _peer_metrics(status)
+    if archive := status.get("archive"):
+        text = "Time for which the oldest entry has waited for the archive; 0 except on the leader"
+        yield GaugeMetricFamily(f"{PREFIX}archive_age_seconds", text, value=archive["age_seconds"])
+        yield CounterMetricFamily(f"{PREFIX}archive_gaps_total", "Gaps that the node has found", value=archive["gaps"])
     warnings = GaugeMetricFamily(f"{PREFIX}warning", "1 for each warning in the status", labels=["warning"])
     yield _by_label(warnings, dict.fromkeys(status["warnings"], 1))
     if jobs is not None:

@@ -28,6 +28,7 @@ from octopii.net.clock import MIN_TIMER_SECONDS, boot_time
 from octopii.net.connection import Connection
 from octopii.node.aio import KernelSync
 from octopii.node.apply_monitor import ApplyMonitor
+from octopii.node.archive import FLUSH_SECONDS, known_hash_seed, open_archive, run_task
 from octopii.node.local_client import LOCAL, LocalClient
 from octopii.node.scratch import ScratchDirectory
 from octopii.node.transport import Transport
@@ -105,6 +106,7 @@ class NodeDriver:
         self._reopening: asyncio.Task[None] | None = None
         self._is_open, self._may_reopen = False, True
         self.failure: BaseException | None = None
+        self._archive = open_archive(config)
         _log_start(config)  # before the log is opened, which may take long
         self._open(config)
         self.local_client: Final = LocalClient(self.config, rng=self._rng, request=self._local_request())
@@ -139,6 +141,12 @@ class NodeDriver:
         self.replica.cluster.joining.restores = self._restore is not None
         self.replica.cluster.bootstrap.id_prefix = self._id_prefix
         self.replica.node.hash_seeds[config.node_id] = HASH_SEED_FINGERPRINT
+        if self._archive is not None:
+            run, seed = (
+                partial(run_task, partial(self._from_thread, self._archive_done)),
+                known_hash_seed(self._id_prefix),
+            )
+            self.replica.archiver.connect(self._archive, run, hash_seed=seed, skip_entries=self._skip_entries)
         try:
             self.transport: Transport = Transport(config, self.replica, rng=rng, call_replica=self._call_replica)
         except BaseException:  # for example a bad certificate; release the lock on the data directory
@@ -234,7 +242,7 @@ class NodeDriver:
         self._driver.is_stopped = self.failure is not None
         await self._driver.stop(
             until=lambda condition: self._until(condition, deadline),
-            disconnect=partial(self._disconnect, keeps_calls=keeps_calls),
+            disconnect=partial(self._disconnect, deadline, keeps_calls=keeps_calls),
             finish_work=partial(self._finish_work, keeps_calls=keeps_calls),
         )
         if self._kernel_sync is not None:
@@ -276,7 +284,7 @@ class NodeDriver:
         except TimeoutError:
             return
 
-    async def _disconnect(self, *, keeps_calls: bool) -> None:
+    async def _disconnect(self, deadline: float, *, keeps_calls: bool) -> None:
         for timer in (self._tick_timer, self._wake_timer):
             if timer is not None:
                 timer.cancel()
@@ -284,6 +292,11 @@ class NodeDriver:
         if not keeps_calls:
             self.local_client.close(boot_time())
         await self.transport.close()
+        archiver = self.replica.archiver
+        if archiver.is_connected and not self._driver.is_stopped and not archiver.flush():
+            seconds = min(FLUSH_SECONDS, (deadline - boot_time()) / 2)
+            await self._until(lambda: self._driver.is_stopped or archiver.flush(), boot_time() + seconds)
+        archiver.close()
 
     async def _finish_work(self, *, keeps_calls: bool) -> None:
         try:
@@ -500,6 +513,10 @@ class NodeDriver:
             self.fail(error or raised)
             return
         self.turn()
+
+    def _archive_done(self, on_done: Callable[[object], None], result: object) -> None:
+        if self.failure is None and self.replica.archiver.is_connected:
+            self._call_replica(on_done, (result,))
 
     def _on_work_result(self, result: WorkResult) -> None:
         """Pass on the result of a work item. Called on the thread that ran it."""

@@ -67,6 +67,7 @@ from octopii.replica.apply.work import (
     WatchResult,
     WorkResult,
 )
+from octopii.replica.archiving.archiver import Archiver
 from octopii.replica.calls.group import CallGroup
 from octopii.replica.cluster.group import ClusterGroup
 from octopii.replica.cluster.relay import RelayableRequest
@@ -106,8 +107,8 @@ class Replica:
     """One node; the module's docstring describes how to drive it.
 
     Six groups of parts build on its `core`: `calls`, `snapshots`, `cluster`, `integrity`, `deploy` and `status`, each
-    in a package of its own. The replica passes each event on to the groups that it concerns. Events that every call
-    causes go straight to the parts, which saves a call of a function for each group.
+    in a package of its own, as is the `archiver`. The replica passes each event on to the groups that it concerns.
+    Events that every call causes go straight to the parts, which saves a call of a function for each group.
 
     All times are seconds of a monotonic clock, except `wall`, which is UTC in nanoseconds.
     """
@@ -158,7 +159,8 @@ class Replica:
             self.deploy = DeployGroup(
                 core, calls, snapshots, self.cluster, self.integrity, send_status=self._send_status
             )
-            self.status = StatusGroup(core, calls, snapshots, self.cluster, self.integrity, self.deploy)
+            self.archiver = Archiver(core, snapshots, self.deploy.standby)
+            self.status = StatusGroup(core, calls, snapshots, self.cluster, self.integrity, self.deploy, self.archiver)
         except BaseException:
             directory.log.close()
             raise
@@ -254,6 +256,8 @@ class Replica:
             if availability.failure is None and self.integrity.divergence.has_news:
                 self.integrity.divergence.maybe_propose(self.calls.proposals.propose_system)
         self.snapshots.snapshotter.tick()
+        if self.archiver.is_connected:
+            self.archiver.tick()
         if availability.failure is not None:
             availability.check_cluster(
                 all_halted=self.core.health.all_halted, reaches_majority=self.core.health.reaches_majority
@@ -673,6 +677,7 @@ class Replica:
         self.availability.shut_down(error)
         self.calls.proposals.fail_in_flight(f"node {self.config.node_id} stopped while the call was in flight")
         self.calls.queries.close(error)
+        self.archiver.close()
         self.snapshots.close()
         self.core.pipeline.close()
         self.directory.log.close()

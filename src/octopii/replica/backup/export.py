@@ -97,7 +97,7 @@ def load_directory(directory: str, applier: Applier, program: Program, *, vfs: F
         check_compatible(program, identity, directory=directory, log=_decoded(entries_after(log, manifest)))
         if manifest is not None:
             restore_file(applier, manifest, f"{directory}/{manifest.file_name}", vfs)
-        leave_out_cancelled(applier, log, manifest)
+        leave_out_cancelled(applier, _decoded(entries_after(log, manifest)))
         corrupt, intact_after = None, 0
         for part in entries_after(log, manifest):
             if isinstance(part, range):
@@ -113,9 +113,9 @@ def load_directory(directory: str, applier: Applier, program: Program, *, vfs: F
     return Gap(corrupt, intact_after)
 
 
-def leave_out_cancelled(applier: Applier, log: ReadOnlyLog, start: SnapshotManifest | None) -> None:
-    """Tell an applier ahead which commands after a snapshot have no effect, because a switch has cancelled them."""
-    gate, entries = applier.state.gate, _decoded(entries_after(log, start))
+def leave_out_cancelled(applier: Applier, entries: Iterable[Entry]) -> None:
+    """Tell an applier ahead which commands in its next entries have no effect, because a switch has cancelled them."""
+    gate = applier.state.gate
     gate.cancel(gate.find_cancelled((item, each.index, each.term) for each in entries for item in items_of(each)))
 
 
@@ -195,15 +195,15 @@ def _decoded(parts: Iterable[list[Entry] | range]) -> Iterator[Entry]:
             yield from part
 
 
-def restore_file(applier: Applier, manifest: SnapshotManifest, path: str, vfs: FileSystem) -> None:
-    """Verify the payload of a snapshot, and restore it."""
+def restore_file(applier: Applier, manifest: SnapshotManifest, path: str, vfs: FileSystem, *, start: int = 0) -> None:
+    """Verify the payload of a snapshot, which begins at byte `start` of its file, and restore it."""
     if not vfs.exists(path):
         raise CorruptLogError(f"the snapshot file {path} is missing", path=path)
     with contextlib.closing(vfs.open(path, writable=False)) as file:
-        if hash_payload(file) != (manifest.size, manifest.checksum):
+        if hash_payload(file, start=start) != (manifest.size, manifest.checksum):
             raise CorruptLogError(f"the snapshot file {path} is corrupt", path=path)
-    payload = SnapshotPayload(vfs, path, manifest.size)
-    result = applier.run(RestoreWork(manifest, payload.view()))
+    payload = SnapshotPayload(vfs, path, start + manifest.size)
+    result = applier.run(RestoreWork(manifest, payload.view()[start:]))
     assert isinstance(result, RestoreResult)
     if result.failure is not None:
         raise OctopiiError(f"cannot restore {path}: {result.failure.reason}; {result.failure.remedy}")

@@ -1,16 +1,14 @@
-"""Reads the history in the data directory of a stopped node: its commands, and the state as of an earlier entry.
+"""A history: the commands that a stopped node or an archive has, and the state as of any of its entries.
 
-An earlier state is the result of a replay from the last snapshot before it. Code that has changed since may lead to
-another state, so `check_replay` goes on to the next snapshot and compares.
+A state is the result of a replay from the last snapshot before it.
 """
 
 import contextlib
-from collections import deque
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
-from itertools import chain
+from datetime import datetime
 
 import msgspec
-import xxhash
 
 from octopii.errors import ConfigError, CorruptLogError
 from octopii.program import Program
@@ -18,21 +16,15 @@ from octopii.raft import Entry
 from octopii.replica.apply.applier import Applier
 from octopii.replica.apply.work import SnapshotManifest
 from octopii.replica.backup import export
-from octopii.replica.disk.checkpoint import decode_checkpoint
-from octopii.replica.disk.compatibility import check_compatible
-from octopii.replica.disk.data_directory import TOPIC_PREFIX, code_in_name, derived_name
-from octopii.replica.disk.snapshots import decode_manifest
+from octopii.replica.backup.times import format_time, time_of, to_milliseconds
 from octopii.state_machine import StateMachine
 from octopii.store.built_in import BuiltInState
-from octopii.walrus.filesystem import FileSystem
-from octopii.walrus.inspect import ReadOnlyLog
-from octopii.walrus.salvage import read_intact
 
-_REMEDY = "use the code that applied the entries, or pass --accept-replay"
+REMEDY = "use the code that applied the entries, or pass --accept-replay"
 
 
 class LoggedCommand(msgspec.Struct, frozen=True):
-    """A command in the entry at `index`, for the user's state machine or the store. `time` is UTC in nanoseconds."""
+    """A command in the entry at `index`, for the user's state machine or the store. `time` is UTC in milliseconds."""
 
     index: int
     time: int
@@ -40,125 +32,95 @@ class LoggedCommand(msgspec.Struct, frozen=True):
     for_store: bool
 
 
-class History:
-    """The entries that a stopped node has retained, and the snapshots that a replay can start from."""
+class History(ABC):
+    """Entries, and the snapshots that a replay can start from."""
 
-    def __init__(self, log: ReadOnlyLog, directory: str, *, vfs: FileSystem) -> None:
-        self._log, self._directory, self._vfs = log, directory, vfs
-        self._identity = export.member_identity(log, directory)
-        self._starts = self._find_starts()  # oldest first; None is the empty state
+    def __init__(self, name: str, starts: list[SnapshotManifest | None]) -> None:
+        """`starts` has the oldest snapshot first; None is the empty state."""
+        self._name, self._starts = name, starts
 
-    def _find_starts(self) -> list[SnapshotManifest | None]:
-        topics = {topic.name: topic for topic in self._log.topics()}
-        entries, newest = topics.get(f"{TOPIC_PREFIX}/log"), export.newest_manifest(self._log)
-        if newest is None or entries is None:
-            return [newest]
-        if entries.next_offset <= newest.index or export.is_replaced(self._log, entries, newest):
-            return [newest]
-        parts = read_intact(self._log, topics[f"{TOPIC_PREFIX}/snapshots"])
-        manifests = (decode_manifest(each.data) for part in parts if not isinstance(part, range) for each in part)
-        earlier = {
-            each.index: each
-            for each in manifests
-            if entries.first_offset - 1 <= each.index < newest.index and self._vfs.exists(self._path(each))
-        }
-        return [*[None] * (entries.first_offset <= 1), *earlier.values(), newest]
+    @abstractmethod
+    def _restore(self, applier: Applier, start: SnapshotManifest) -> None:
+        """Give an applier the state of a snapshot."""
 
-    def _path(self, manifest: SnapshotManifest) -> str:
-        return f"{self._directory}/{manifest.file_name}"
+    @abstractmethod
+    def _entries_after(self, start: SnapshotManifest | None) -> Iterator[Entry | int]:
+        """Yield the entries; of one that cannot be read, the index."""
+
+    @abstractmethod
+    def _describe_unreadable(self, index: int) -> str:
+        """Say why an entry cannot be read, and what to do."""
+
+    @abstractmethod
+    def check_class(self, program: Program) -> None:
+        """Raise `ConfigError` if the history belongs to another state machine."""
+
+    @abstractmethod
+    def check_replay(self, program: Program, create_applier: Callable[[], Applier], until: int | None) -> str:
+        """Raise `ConfigError` if this program may lead to another state at `until`. Return a lesser doubt."""
 
     @property
     def first_index(self) -> int:
         """The index of the oldest state; 0 if the log begins at entry 1."""
-        return _index(self._starts[0])
+        return index_of(self._starts[0])
 
     def commands(self) -> Iterator[LoggedCommand]:
         """Yield the commands after `first_index`, without retries. No code of the user runs."""
         found: list[tuple[bytes, bool]] = []
         applier = _create_listing_applier(found)
         for index in self._replay(applier, self._starts[0], None):
-            yield from (LoggedCommand(index, applier.state.time.utc, *each) for each in found)
+            yield from (LoggedCommand(index, to_milliseconds(applier.state.time), *each) for each in found)
             found.clear()
 
-    def load(self, applier: Applier, until: int) -> None:
-        """Give a new applier the state as of an entry. Raises `ConfigError` if the node does not have that."""
-        deque(self._replay(applier, self._start_for(until), until), maxlen=0)
+    def index_at(self, date: datetime) -> int:
+        """Return the last entry that is not later than a date. Raises `ConfigError` if the log ends before it."""
+        time = to_milliseconds(date)
+        starts = [each for each in self._starts if each is None or to_milliseconds(each.time) <= time]
+        if not starts:
+            return 0  # which `load` refuses
+        index, latest = index_of(starts[-1]), 0 if starts[-1] is None else to_milliseconds(starts[-1].time)
+        for entry in self._entries_after(starts[-1]):
+            if isinstance(entry, int):
+                raise CorruptLogError(self._describe_unreadable(entry), path=self._name)
+            latest = max(latest, time_of(entry))
+            if latest > time:
+                return index
+            index = entry.index
+        if latest < time:
+            text = f"the log in {self._name} ends with entry {index} of {format_time(latest)}"
+            raise ConfigError(f"{text}; leave out --until for that state", field="until")
+        return index
+
+    def load(self, applier: Applier, until: int | None, on_entry: Callable[[int, int], None]) -> None:
+        """Give a new applier the state as of an entry, or of the last. Raises `ConfigError` if that is not here.
+
+        `on_entry` gets the number of entries that have been applied, and of all.
+        """
+        start = self._start_for(until)
+        count = sum(1 for _ in self._entries_after(start)) if until is None else until - index_of(start)
+        for index in self._replay(applier, start, until):
+            on_entry(index - index_of(start), count)
 
     def _start_for(self, until: int | None) -> SnapshotManifest | None:
         if until is not None and until < (first := max(1, self.first_index)):
-            text = f"{self._directory} goes back to entry {first}; try another node, or use an older backup"
+            text = f"{self._name} goes back to entry {first}; try another node, or use an older backup"
             raise ConfigError(text, field="until")
-        return [each for each in self._starts if until is None or _index(each) <= until][-1]
-
-    def _entries_after(self, start: SnapshotManifest | None) -> Iterator[Entry | int]:
-        """Yield the entries; of a corrupt one, the index."""
-        for part in export.entries_after(self._log, start):
-            yield from part
+        return [each for each in self._starts if until is None or index_of(each) <= until][-1]
 
     def _replay(self, applier: Applier, start: SnapshotManifest | None, until: int | None) -> Iterator[int]:
         """Apply the entries from a snapshot up to `until`, or all, and yield the index of each."""
         if start is not None:
-            export.restore_file(applier, start, self._path(start), self._vfs)
-        export.leave_out_cancelled(applier, self._log, start)
+            self._restore(applier, start)
+        export.leave_out_cancelled(applier, (each for each in self._entries_after(start) if isinstance(each, Entry)))
         for entry in self._entries_after(start):
             if applier.state.index == until:
                 return
             if isinstance(entry, int):
-                text = f"entry {entry} in {self._directory} is corrupt; use another node"
-                raise CorruptLogError(text, path=self._directory)
+                raise CorruptLogError(self._describe_unreadable(entry), path=self._name)
             export.apply_entries(applier, [entry])
             yield entry.index
         if until is not None and applier.state.index < until:
-            raise ConfigError(f"the log in {self._directory} ends at entry {applier.state.index}", field="until")
-
-    # --- changed code -------------------------------------------------------------------------------------------------
-
-    def check_class(self, program: Program) -> None:
-        """Raise `ConfigError` if the directory belongs to another state machine."""
-        check_compatible(program, self._identity, directory=self._directory, log=())
-
-    def check_replay(self, program: Program, create_applier: Callable[[], Applier], until: int | None) -> str:
-        """Raise `ConfigError` if this program may not lead to the state that the node had at `until`.
-
-        None stands for the end of the log. Returns a warning if the code is not known to be the same.
-        """
-        start, code = self._start_for(until), program.code
-        programs = self._programs_with_commands(start, until)
-        if not programs:
-            return ""
-        if others := sorted(each for each in programs if code_in_name(each) not in ("", code)):
-            text = f"the log has commands of program {others[0]} after entry {_index(start)}, but this is code {code}"
-            raise ConfigError(f"{text}, which may lead to another state; {_REMEDY}", field="state_machine")
-        entries = f"the entries after {_index(start)}"
-        later = next((each for each in self._starts if each is not None and each.index > _index(start)), None)
-        checkpoint = export.last_record(self._log, "checkpoint", decode_checkpoint)
-        applied_by = later.code if later is not None else checkpoint.code if checkpoint is not None else None
-        is_named = all(map(code_in_name, programs))  # the log then knows best: a standby stores what others applied
-        if later is not None and not (is_named and self._programs_with_commands(start, later.index) != programs):
-            replayed, saved = create_applier(), create_applier()
-            deque(self._replay(replayed, start, later.index), maxlen=0)
-            export.restore_file(saved, later, self._path(later), self._vfs)
-            if _fingerprint(replayed) != _fingerprint(saved):
-                text = f"this code does not lead to the state and results that the node had at entry {later.index}"
-                raise ConfigError(f"{text}; {_REMEDY}", field="state_machine")
-        if is_named:
-            others = sorted(programs - {own := derived_name(program)})
-            text = f"program {', '.join(others)} has applied {entries}, but this is {own}"
-            return f"{text}, which may lead to another state" if others else ""
-        if later is None and checkpoint is not None:  # its code has applied only the commands of its own program
-            others = sorted(each for each in programs - {"", checkpoint.program} if not code_in_name(each))
-            if others and checkpoint.program and code == applied_by:
-                text = f"the log has commands of program {others[0]}, but this is the code of {checkpoint.program}"
-                raise ConfigError(f"{text}, which may lead to another state; {_REMEDY}", field="state_machine")
-            applied_by = None if set(others) == programs else applied_by
-        if not (code and applied_by):
-            return f"it is not known whether this code has applied {entries}; other code may have led to another state"
-        if code == applied_by:
-            return ""
-        text = f"code {applied_by} has applied {entries}, but this is code {code}"
-        if later is None:
-            raise ConfigError(f"{text}, which may lead to another state; {_REMEDY}", field="state_machine")
-        return f"{text}; both lead to the same state at entry {later.index}, but may differ before it"
+            raise ConfigError(f"the log in {self._name} ends at entry {applier.state.index}", field="until")
 
     def _programs_with_commands(self, start: SnapshotManifest | None, until: int | None) -> set[str]:
         """Return the programs whose commands a replay passes to the user's state machine; "" for an unnamed one."""
@@ -172,17 +134,9 @@ class History:
         return programs
 
 
-def _index(start: SnapshotManifest | None) -> int:
+def index_of(start: SnapshotManifest | None) -> int:
+    """Return the last entry that a start contains."""
     return start.index if start is not None else 0
-
-
-def _fingerprint(applier: Applier) -> int:
-    """Hash results, store and state. A `digest` is preferred: equal states may have snapshots that differ."""
-    view, digest = export.capture(applier), xxhash.xxh3_64(seed=applier.state.results_digest)
-    own = applier.state_machine.digest()
-    for chunk in chain(view.source if own is None else [own], view.store):
-        digest.update(chunk)
-    return digest.intdigest()
 
 
 class _AnyStateMachine(StateMachine):

@@ -35,6 +35,7 @@ def bootstrap_from_file(
     storage_id: bytes,
     cluster_id: bytes,
     others: Sequence[MemberInfo] = (),
+    mark: bytes = b"",
 ) -> SnapshotManifest:
     """Fill an empty data directory with a saved snapshot. The node becomes the initial leader of a cluster with a new
     id.
@@ -45,7 +46,7 @@ def bootstrap_from_file(
     belongs to no cluster.
 
     Does nothing if the directory was filled from this file before, so a service may restart with the same options. The
-    second half of the cluster id is a hash of the backup, which tells this.
+    second half of the cluster id is a hash of the backup, which tells this; or `mark`, if that is given.
 
     Raises `ConfigError` if the directory has other data, `CorruptLogError` for a corrupt file, and `OSError`.
     """
@@ -53,10 +54,10 @@ def bootstrap_from_file(
     file = vfs.open(path, writable=False)
     try:
         saved, start = read_header(file)
-        if _is_restored(config, saved, vfs):
+        mark = mark or _hash(saved)
+        if is_restored(config, mark, vfs=vfs):
             return saved
-        backup_hash = _hash(saved)
-        cluster_id = cluster_id[: -len(backup_hash)] + backup_hash
+        cluster_id = cluster_id[: -len(mark)] + mark
         verify_file(file)
         peers = {peer: Member(member_address(address)) for peer, address in config.peers.items()}
         peers |= members_from_info(list(others))
@@ -89,7 +90,7 @@ def bootstrap_from_file(
 def check_restorable(config: Config, path: str, *, vfs: FileSystem) -> None:
     """Raise what `bootstrap_from_file` would raise for this directory and this file, but write nothing."""
     with closing(vfs.open(path, writable=False)) as file:
-        if not _is_restored(config, read_header(file)[0], vfs):
+        if not is_restored(config, _hash(read_header(file)[0]), vfs=vfs):
             verify_file(file)
 
 
@@ -97,13 +98,18 @@ def _hash(saved: SnapshotManifest) -> bytes:
     return xxh3_64_digest(msgspec.msgpack.encode(msgspec.structs.astuple(saved)[:_HASHED_FIELDS]))
 
 
-def _is_restored(config: Config, saved: SnapshotManifest, vfs: FileSystem) -> bool:
-    """Whether the data directory belongs to a cluster that began with this backup. Raises if it has other data."""
+def mark_of_archive(location: str) -> bytes:
+    """Return the mark of a cluster that was restored from an archive, whose newest state may have changed since."""
+    return xxh3_64_digest(location.encode(errors="surrogateescape"))
+
+
+def is_restored(config: Config, mark: bytes, *, vfs: FileSystem) -> bool:
+    """Whether the data directory belongs to a cluster with this mark. Raises `ConfigError` if it has other data."""
     directory = str(config.effective_data_dir)
     if not vfs.exists(directory) or is_empty_directory(vfs.list_directory(directory)):
         return False
     found = read_identity(directory, vfs=vfs)
-    if found is not None and found.cluster_id.endswith(_hash(saved)):
+    if found is not None and found.cluster_id.endswith(mark):
         return True
     if found is not None and config.members and not found.cluster_id:
         return False  # the node has only waited for the others

@@ -8,8 +8,10 @@ class may not read the new snapshot. It has up to four starting points, each wit
 - the previous snapshot;
 - the last one of other code, however often the node has restarted since the deploy.
 
-The history only uses disk space that the node can spare.
+The history only uses disk space that the node can spare. So do the entries that have not reached the archive yet.
 """
+
+from collections.abc import Callable
 
 from octopii.replica.apply.work import SnapshotManifest
 from octopii.replica.core.apply_pipeline import ApplyPipeline
@@ -40,22 +42,33 @@ class Retention:
         self._pipeline = pipeline
         self._sender = sender
         self._untrimmed = node.directory.snapshots.newest  # a durable snapshot that may have history before it
+        self.archive_needs: Callable[[], int | None] = lambda: None
+        """Returns the entry from which the archive needs the log; None if it needs nothing."""
 
     def on_durable(self, manifest: SnapshotManifest, *, is_own: bool, is_routine: bool) -> None:
         """Delete what a new snapshot replaces. One from the leader replaces all: the old state may have diverged."""
         is_wanted = is_own and (not is_routine or self._node.config.log_keep_entries >= MIN_KEEP_ENTRIES)
-        self._trim(manifest, self._choose(manifest) if is_wanted and self._has_space(manifest) else [])
+        has_space = self._has_space(manifest)
+        starts = self._choose(manifest) if is_wanted and has_space else []
+        self._trim(manifest, starts, self._backlog() if has_space else [])
 
     def release(self) -> None:
         """Delete the history without waiting for a snapshot, which may not be due, or may need the space."""
         if self._untrimmed is not None and self._untrimmed is self._node.directory.snapshots.newest:
-            self._trim(self._untrimmed, [])
+            self._trim(self._untrimmed, [], [])
 
     def _has_space(self, manifest: SnapshotManifest) -> bool:
         """Whether the log can double, and further snapshots fit, before the disk is nearly full."""
         directory = self._node.directory
         needed = directory.store.size_from(directory.store.first_index()) + SPARE_SNAPSHOTS * manifest.size
         return directory.disk_space.free_bytes > self._node.config.disk_low_water_bytes + needed
+
+    def _backlog(self) -> list[int]:
+        """Return the entry from which the log is kept for the archive, if there is one."""
+        index, store = self.archive_needs(), self._node.directory.store
+        if index is None or store.size_from(max(index, store.first_index())) > self._node.config.archive_backlog_bytes:
+            return []
+        return [index]
 
     def _choose(self, manifest: SnapshotManifest) -> list[int]:
         """Return the indexes of the starting points to keep, oldest first; 0 is the empty state."""
@@ -80,12 +93,14 @@ class Retention:
         ]
         return sorted({oldest, middle, previous, *of_other_code[-1:]})
 
-    def _trim(self, manifest: SnapshotManifest, starts: list[int]) -> None:
+    def _trim(self, manifest: SnapshotManifest, starts: list[int], backlog: list[int]) -> None:
         directory, sending = self._node.directory, self._sender.lowest_index
         first = min(manifest.index, self._pipeline.applied_index) - self._node.config.log_keep_entries + 1
         if sending is not None:
             first = min(first, sending + 1)
         kept = [each for each in directory.snapshots.earlier if each.index in starts]
-        directory.store.compact(min([first, *starts]))  # the entry at a start has the term that a member needs
+        directory.store.compact(
+            min([first, *starts, *backlog])
+        )  # the entry at a start has the term that a member needs
         directory.snapshots.prune(manifest, kept, self._sender.files_in_use)
-        self._untrimmed = manifest if starts else None
+        self._untrimmed = manifest if starts or backlog else None

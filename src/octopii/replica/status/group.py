@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from octopii.replica.archiving.archiver import Archiver
 from octopii.replica.calls.group import CallGroup
 from octopii.replica.cluster.group import ClusterGroup
 from octopii.replica.core.actions import Origin
@@ -27,13 +28,24 @@ class StatusGroup:
         cluster: ClusterGroup,
         integrity: IntegrityGroup,
         deploy: DeployGroup,
+        archiver: Archiver,
     ) -> None:
         node = core.node
         self.exchange: Final = StatusExchange(node, core, calls, cluster, integrity, deploy)
-        self.warnings: Final = Warnings(node, core, calls, snapshots, cluster, integrity, deploy)
+        self.warnings: Final = Warnings(node, core, calls, snapshots, cluster, integrity, deploy, archiver)
         self.readiness: Final = Readiness(node, core.health, core.pipeline, core.writer, cluster.catch_up, deploy)
         self._reporter = StatusReporter(
-            node, core, calls, snapshots, cluster, integrity, deploy, self.exchange, self.warnings, self.readiness
+            node,
+            core,
+            calls,
+            snapshots,
+            cluster,
+            integrity,
+            deploy,
+            archiver,
+            self.exchange,
+            self.warnings,
+            self.readiness,
         )
 
     def report(self) -> dict[str, object]:

@@ -6,6 +6,7 @@ import msgspec
 
 from octopii.compat.json_fields import with_old_status_fields
 from octopii.durability import FsyncSchedule, Milliseconds, SyncEach
+from octopii.replica.archiving.archiver import Archiver
 from octopii.replica.calls.group import CallGroup
 from octopii.replica.cluster.group import ClusterGroup
 from octopii.replica.core.actions import Origin
@@ -33,6 +34,7 @@ class StatusReporter(msgspec.Struct):
     cluster: ClusterGroup
     integrity: IntegrityGroup
     deploy: DeployGroup
+    archiver: Archiver
     exchange: StatusExchange
     warnings: Warnings
     readiness: Readiness
@@ -77,6 +79,7 @@ class StatusReporter(msgspec.Struct):
                 "bytes": newest.size if newest is not None else 0,
             },
             "disk": {"free": disk.free_bytes, "low": disk.is_low, "blocked": self.core.writer.is_disk_full},
+            "archive": self.archiver.report(),
             "fsync_schedule": format_fsync_schedule(self.node.config.fsync_schedule),
             "clock_skew": self.core.replicated_clock.skew,
             "conf_state": {

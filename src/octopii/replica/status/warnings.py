@@ -8,6 +8,7 @@ import sys
 
 import msgspec
 
+from octopii.replica.archiving.archiver import Archiver
 from octopii.replica.calls.group import CallGroup
 from octopii.replica.calls.proposals import PAUSED_TEXT
 from octopii.replica.cluster.group import ClusterGroup
@@ -51,6 +52,7 @@ class Warnings(msgspec.Struct):
     cluster: ClusterGroup
     integrity: IntegrityGroup
     deploy: DeployGroup
+    archiver: Archiver
     logged: dict[str, str] = {}
     """The warnings that have been logged and still hold."""
 
@@ -128,6 +130,8 @@ class Warnings(msgspec.Struct):
         ):
             found |= {f"{kind}-{peer}": text for peer, text in texts.items()}
         found |= self._connection_warnings()
+        if self.archiver.is_connected:
+            found |= self.archiver.warnings()
         return {key: text for key, text in found.items() if text}
 
     def _connection_warnings(self) -> dict[str, str]:

@@ -1,0 +1,154 @@
+"""The history in one generation of an archive. It is downloaded once, because a replay reads it several times."""
+
+import contextlib
+from collections import deque
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager
+from pathlib import Path
+from typing import Protocol
+
+import msgspec
+
+from octopii.archive.catalog import PARALLEL_REQUESTS, Span, reading
+from octopii.errors import ConfigError, CorruptLogError
+from octopii.program import Program
+from octopii.raft import Entry
+from octopii.replica.apply.applier import Applier
+from octopii.replica.apply.work import SnapshotManifest
+from octopii.replica.archiving import layout
+from octopii.replica.archiving.layout import Author, LogContents, LogFile, Store
+from octopii.replica.backup import export
+from octopii.replica.backup.backup_file import read_header
+from octopii.replica.backup.history import REMEDY, History
+from octopii.replica.disk.data_directory import code_in_name, derived_name
+from octopii.walrus.filesystem import RealFileSystem
+
+
+class ProgressBar(Protocol):
+    """Shows the progress of one step; the function gets how much is done, and how much there is."""
+
+    def __call__(self, what: str, *, in_bytes: bool = False) -> AbstractContextManager[Callable[[int, int], None]]:
+        """Begin the step."""
+        ...
+
+
+class ArchivedHistory(History):
+    """A generation, downloaded into the directory `scratch`. A replay ends where an entry is missing or in doubt."""
+
+    def __init__(self, store: Store, span: Span, scratch: Path, progress: ProgressBar) -> None:
+        self._store, self._span, self._scratch, self._files = store, span, scratch, RealFileSystem()
+        self._authors: dict[Author, int] = {}  # each with the first entry that it has uploaded
+        self._parts: list[Path] = []
+        self._fault = ""
+        self.last_index: int = span.generation.index
+        """The entry up to which the generation is sound."""
+        with reading(store):
+            with progress("snapshot", in_bytes=True) as show:
+                self._manifest, self._payload_start = self._download_snapshot(show)
+            with progress("log files") as show:
+                self._download_entries(show)
+        super().__init__(store.location, [self._manifest])
+
+    def _download_snapshot(self, show: Callable[[int, int], None]) -> tuple[SnapshotManifest, int]:
+        path, size = self._scratch / layout.SNAPSHOT, 0
+        header: tuple[SnapshotManifest, int] | None = None
+        with contextlib.closing(self._files.open(str(path), create=True)) as file:
+            for chunk in self._store.read(f"{self._span.generation.path}/{layout.SNAPSHOT}"):
+                file.write_at(chunk, size)
+                size += len(chunk)
+                with contextlib.suppress(CorruptLogError):  # it may not be complete yet
+                    header = header or read_header(file)
+                    show(size, header[1] + header[0].size)
+        if header is None:
+            raise self._corrupt_snapshot()
+        return header
+
+    def _corrupt_snapshot(self) -> CorruptLogError:
+        generation = self._span.generation
+        path = f"{self._store.location}/{generation.path}/{layout.SNAPSHOT}"
+        text = f"{path} is corrupt; delete its directory, and the archive has the states of the other generations"
+        return CorruptLogError(text, path=path)
+
+    def _fetch(self, file: LogFile) -> LogContents | None:
+        try:
+            return layout.read_log(self._store, self._span.generation, file)
+        except CorruptLogError:
+            return None
+
+    def _fetch_all(self) -> Iterator[LogContents | None]:
+        with ThreadPoolExecutor(PARALLEL_REQUESTS) as threads:
+            for start in range(0, len(self._span.files), PARALLEL_REQUESTS):
+                yield from threads.map(self._fetch, self._span.files[start : start + PARALLEL_REQUESTS])
+
+    def _download_entries(self, show: Callable[[int, int], None]) -> None:
+        """Save each entry once. The files of successive leaders overlap, and have to agree there."""
+        span, recent = self._span, deque[Entry]()
+        for done, (file, contents) in enumerate(zip(span.files, self._fetch_all(), strict=True)):
+            show(done, len(span.files))
+            if file.first > self.last_index + 1:
+                break
+            if contents is None:
+                continue  # another file may have its entries
+            while recent and recent[0].index < file.first:
+                recent.popleft()
+            other = next((old for old, new in zip(recent, contents.entries, strict=False) if old != new), None)
+            if other is not None:
+                self.last_index = other.index - 1
+                self._fault = "has two versions of it, because a copy of the cluster's volumes has written there too"
+                return
+            self._authors.setdefault(contents.author, file.first)
+            if entries := contents.entries[len(recent) :]:
+                self._parts.append(self._scratch / str(len(self._parts)))
+                self._parts[-1].write_bytes(msgspec.msgpack.encode(entries))
+                recent += entries
+                self.last_index = file.last
+        if self.last_index < span.last:
+            self._fault = "lacks its file, or that is corrupt"
+
+    def _restore(self, applier: Applier, start: SnapshotManifest) -> None:
+        try:
+            path = str(self._scratch / layout.SNAPSHOT)
+            export.restore_file(applier, start, path, self._files, start=self._payload_start)
+        except CorruptLogError:
+            raise self._corrupt_snapshot() from None
+
+    def _entries_after(self, start: SnapshotManifest | None) -> Iterator[Entry | int]:
+        for part in self._parts:
+            entries = msgspec.msgpack.decode(part.read_bytes(), type=list[Entry])
+            yield from (each for each in entries if each.index <= self.last_index)
+        if self._fault:
+            yield self.last_index + 1
+
+    def _describe_unreadable(self, index: int) -> str:
+        remedy = f"octopii snapshot export --until {index - 1} saves the state before it"
+        return f"entry {index} cannot be replayed: the archive {self._name} {self._fault}; {remedy}"
+
+    def check_class(self, program: Program) -> None:
+        """Raise `ConfigError` if the archive belongs to another state machine."""
+        if self._manifest.state_machine not in ("", program.name):
+            text = f"the archive belongs to state machine {self._manifest.state_machine}, not {program.name}"
+            raise ConfigError(f"{text}; name that class in --state-machine", field="state_machine")
+
+    def check_replay(self, program: Program, create_applier: Callable[[], Applier], until: int | None) -> str:
+        """Raise `ConfigError` if other code has applied the commands up to `until`. Return a lesser doubt."""
+        entries, doubts = f"the commands after entry {self._manifest.index}", []
+        for name in sorted(self._programs_with_commands(self._manifest, until)):
+            codes = self._codes_of(name, self.last_index if until is None else until)
+            if program.code and (others := sorted(codes - {program.code, ""})):
+                needed = f"program {name}" if code_in_name(name) else f"program {name}, code" if name else "code"
+                needed += "" if code_in_name(name) else f" {others[0]}"
+                text = f"{entries} need {needed}, but this is code {program.code}, which may lead to another state"
+                raise ConfigError(f"{text}; {REMEDY}", field="state_machine")
+            if not program.code or "" in codes:
+                doubts.append(f"it is not known whether this code has applied {entries}")
+            elif code_in_name(name) and name != derived_name(program):
+                doubts.append(f"program {name} has applied {entries}, but this is {derived_name(program)}")
+        return "; ".join(doubts)
+
+    def _codes_of(self, name: str, until: int) -> set[str]:
+        """Return the code of a program. A new program also uploads the last entries of the one before it."""
+        if code_in_name(name):
+            return {code_in_name(name)}
+        codes = {each.code for each, first in self._authors.items() if each.program == name and first <= until}
+        return codes if name and codes else codes | {self._manifest.code}

@@ -1,0 +1,78 @@
+"""Where an archive is kept: in a directory, or in object storage."""
+
+import contextlib
+import errno
+import os
+import re
+import shutil
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Final
+
+from octopii.errors import ConfigError
+from octopii.paths import is_url, partial_file, resolve_path
+from octopii.replica.archiving.layout import SNAPSHOT, Store
+from octopii.replica.disk.snapshots import COPY_BYTES, PayloadWriter
+from octopii.walrus.filesystem import RealFileSystem
+
+_BUCKET_URL: Final = re.compile(r"(s3|gs|az)://[\w.-]+(/[^?#]*)?")
+
+
+def open_store(location: str | os.PathLike[str], *, spare_bytes: int = 0) -> Store:
+    """Return the store at a URL or a path, without contacting it. Raises `ConfigError`.
+
+    A directory refuses files that would leave less than `spare_bytes` free on its volume.
+    """
+    if not is_url(location):
+        return DirectoryStore(resolve_path(location, field="archive"), spare_bytes)
+    if _BUCKET_URL.fullmatch(str(location)) is None:  # not quoted, because it may have a password
+        text = "an archive is a directory, or s3://BUCKET/PREFIX, gs://... or az://...; keys belong in the environment"
+        raise ConfigError(text, field="archive")
+    try:
+        from octopii.archive.bucket import BucketStore
+    except ModuleNotFoundError as error:
+        text = f"an archive in object storage needs the package {error.name}: install octopii[archive]"
+        raise ConfigError(text, field="archive") from None
+    return BucketStore(str(location).rstrip("/"))
+
+
+class DirectoryStore:
+    """A `Store` in a directory, which is created with the first file."""
+
+    def __init__(self, path: str, spare_bytes: int) -> None:
+        self.location = os.path.abspath(path)
+        self._root, self._spare_bytes, self._files = Path(self.location), spare_bytes, RealFileSystem()
+
+    def list(self, directory: str) -> list[str]:
+        """Return the names in a directory."""
+        try:
+            return os.listdir(self._root / directory)
+        except FileNotFoundError:
+            return []
+
+    def read(self, path: str) -> Iterator[bytes]:
+        """Yield the contents of a file."""
+        with (self._root / path).open("rb") as file:
+            while chunk := file.read(COPY_BYTES):
+                yield chunk
+
+    def write(self, path: str, chunks: Iterable[bytes], size: int) -> None:
+        """Create a file. The volume may be that of the node, so this never fills it."""
+        target = self._root / path
+        self._files.make_directory(str(target.parent))
+        if self._files.free_bytes(str(target.parent)) < size + self._spare_bytes:
+            raise OSError(errno.ENOSPC, "its volume is nearly full")
+        with (
+            partial_file(target, replace=True) as partial,  # an earlier attempt has written the same bytes
+            contextlib.closing(self._files.open(partial, create=True)) as file,
+        ):
+            writer = PayloadWriter(file)
+            for chunk in chunks:
+                writer.write(chunk)
+            file.datasync()
+        self._files.sync_directory(str(target.parent))
+
+    def delete(self, directory: str) -> None:
+        """Delete a directory. Its snapshot goes first, so that the rest never looks like a shorter generation."""
+        (self._root / directory / SNAPSHOT).unlink(missing_ok=True)
+        shutil.rmtree(self._root / directory)

@@ -1,0 +1,51 @@
+"""Connects the archiver of a replica to its store, and runs its tasks on threads."""
+
+import os
+import threading
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from octopii.archive.stores import open_store
+from octopii.config import Config
+from octopii.errors import ConfigError
+from octopii.paths import is_url
+from octopii.replica.archiving.layout import Store
+
+FLUSH_SECONDS = 5.0
+"""Maximum seconds that a stop waits for the last entries to reach the archive."""
+
+
+def open_archive(config: Config) -> Store | None:
+    """Return the store of a node's archive; None if it has none. Raises `ConfigError`."""
+    if config.archive is None:
+        return None
+    store = open_store(config.archive, spare_bytes=2 * config.disk_low_water_bytes)
+    if not is_url(config.archive) and Path(store.location).resolve().is_relative_to(
+        config.effective_data_dir.resolve()
+    ):
+        text = f"the archive {store.location} is in the data directory, and would be lost with it; choose another place"
+        raise ConfigError(text, field="archive")
+    return store
+
+
+def known_hash_seed(id_prefix: bytes) -> int | None:
+    """Return the hash seed of this process, which `octopii serve` or the user has chosen; None if it is random."""
+    given = os.environ.get("PYTHONHASHSEED", "")
+    return int.from_bytes(id_prefix) if id_prefix else int(given) if given.isdecimal() else None
+
+
+def run_task(deliver: Callable[..., None], task: Callable[[], Any], on_done: Callable[[Any], None]) -> None:
+    """Run a task on a thread that no stop waits for, and `deliver(on_done, result or exception)` from there."""
+
+    def run() -> None:
+        try:
+            result = task()
+        except Exception as error:  # noqa: BLE001  (it becomes a warning: no fault of the archive stops the node)
+            result = error
+        deliver(on_done, result)
+
+    try:
+        threading.Thread(target=run, name="octopii-archive", daemon=True).start()
+    except RuntimeError as error:  # the process may have no more threads, or is ending
+        deliver(on_done, error)

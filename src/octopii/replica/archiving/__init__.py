@@ -1,0 +1,18 @@
+"""Continuous backup: the leader copies snapshots and applied entries to an archive.
+
+An archive has *histories*, one for each cluster that has written to it. A history consists of *generations*: each is a
+snapshot and the entries after it, so it can be restored, and deleted, by itself. `layout.py` has the names and the
+format.
+
+1. **Survey.** A new leader compares the end of the archive with its log. If they agree, it continues the newest
+   generation. If its log does not reach back so far, the history has a *gap*, and goes on with a new generation. If
+   they contradict each other, the cluster's volumes were rolled back or copied, and it begins a new history.
+2. **Entries.** It writes what it has applied as one file for each `archive_interval`. These entries are committed, so a
+   former leader that is still writing does no harm: the files overlap, and agree.
+3. **Snapshots.** It begins a new generation for another program, and when the current one has become long. The entries
+   of the same program continue to go to the current generation until the snapshot has arrived.
+4. **Pruning.** It deletes the generations of its history that `archive_retention` no longer needs.
+
+`uploader.py` decides that for one term, and `archiver.py` runs the functions of `tasks.py` on the threads of a driver.
+Nothing waits for them. The package `octopii.archive` has the real stores, and reads an archive.
+"""

@@ -1,0 +1,147 @@
+"""`Archiver`: lets a node upload while it leads with the active program, and tells operators how far the archive is."""
+
+import math
+from collections import deque
+
+from octopii.replica.archiving.lanes import Lane, RunTask
+from octopii.replica.archiving.layout import Store
+from octopii.replica.archiving.uploader import SURVEY_SECONDS, Destination, Uploader
+from octopii.replica.core.group import Core
+from octopii.replica.deploy.standby import Standby
+from octopii.replica.snapshot.group import SnapshotGroup
+
+LATE_SECONDS = 10.0
+"""Seconds beyond `archive_interval` after which a late archive causes a warning."""
+
+GAP_WARNING_SECONDS = 3600.0
+"""Seconds for which a gap is a warning. It needs no repair, but an alert has to notice it."""
+
+MAX_ARRIVALS = 256
+"""Times of waiting entries that are remembered. Later entries count as old as the last of these."""
+
+
+class Archiver:
+    """The archive of one replica. It does nothing until the driver has called `connect`."""
+
+    def __init__(self, core: Core, snapshots: SnapshotGroup, standby: Standby) -> None:
+        self._core, self._node, self._snapshots, self._standby = core, core.node, snapshots, standby
+        self._to: Destination | None = None
+        self._uploader: Uploader | None = None
+        self._arrivals: deque[tuple[int, float]] = deque()  # entries up to an index have been applied since a time
+        self._hurries = False
+        self._gaps, self._gap, self._gap_until = 0, "", -math.inf
+        self.is_connected: bool = False
+
+    def connect(self, store: Store, run: RunTask, *, hash_seed: int | None, skip_entries: frozenset[int]) -> None:
+        """Begin to archive. `hash_seed` is that of this process; None if it is a random one."""
+
+        def lane(max_pause: float) -> Lane:
+            return Lane(self._node.clock, run, self.step, max_pause=max_pause)
+
+        self._to = Destination(
+            store=store,
+            log=lane(2.0),
+            snapshots=lane(30.0),
+            pruning=lane(SURVEY_SECONDS),
+            hash_seed=hash_seed,
+            skip_entries=skip_entries,
+        )
+        self._snapshots.retention.archive_needs = lambda: (
+            None if self._uploader is None else self._uploader.needed_index
+        )
+        self.is_connected = True
+
+    def tick(self) -> None:
+        """Advance the time."""
+        if self._uploader is not None:
+            self._uploader.tick()
+        self.step()
+
+    def step(self) -> None:
+        """Follow the role of the node, and start the uploads that are due."""
+        node, to, applied = self._node, self._to, self._core.pipeline.applied_index
+        if to is None or not self.is_connected:
+            return
+        is_active = node.leadership.is_leader and node.availability.refusal is None
+        if is_active and self._standby.term == node.raft.term:
+            if self._uploader is None or self._uploader.term != node.raft.term or self._uploader.final_index < math.inf:
+                self._begin(to)
+        elif self._uploader is not None and self._uploader.final_index == math.inf:
+            has_state = node.availability.refusal is None
+            self._uploader.final_index = applied if has_state else self._uploader.archived_index
+        uploader, arrivals = self._uploader, self._arrivals
+        if uploader is None:
+            return
+        uploader.step(hurries=self._hurries)
+        if uploader.is_done:
+            self._uploader = None
+            arrivals.clear()
+            return
+        if not arrivals or arrivals[-1][0] < applied:
+            arrivals.append((applied, arrivals.pop()[1] if len(arrivals) == MAX_ARRIVALS else node.clock.now))
+        while arrivals and arrivals[0][0] <= uploader.archived_index:
+            arrivals.popleft()
+
+    def _begin(self, to: Destination) -> None:
+        if self._uploader is not None:
+            self._uploader.final_index = 0
+        for lane in (to.log, to.snapshots, to.pruning):
+            lane.reset()
+        self._uploader = Uploader(self._core, self._snapshots.snapshotter, self._standby, to, self._on_gap)
+
+    def _on_gap(self, text: str) -> None:
+        self._gaps, self._gap, self._gap_until = self._gaps + 1, text, self._node.clock.now + GAP_WARNING_SECONDS
+
+    def flush(self) -> bool:
+        """For a stop: upload without waiting for the interval. Return whether there is nothing more to wait for."""
+        self._hurries = True
+        self.step()
+        if self._uploader is None or self._error:
+            return True
+        return self._uploader.archived_index >= min(self._uploader.final_index, self._core.pipeline.dispatched_index)
+
+    def close(self) -> None:
+        """Start nothing more, and give up a snapshot that is on its way."""
+        self.is_connected = False
+        if self._uploader is not None:
+            self._uploader.final_index = 0
+
+    # --- for operators ------------------------------------------------------------------------------------------------
+
+    @property
+    def age(self) -> float:
+        """Seconds for which the oldest entry that this node has to upload has been waiting; 0 if there is none."""
+        return self._node.clock.now - self._arrivals[0][1] if self._arrivals else 0.0
+
+    @property
+    def _error(self) -> Exception | None:
+        return None if self._to is None or self._uploader is None else self._to.log.error or self._to.snapshots.error
+
+    def report(self) -> dict[str, object] | None:
+        """The part of the status; None without an archive."""
+        if self._to is None:
+            return None
+        return {
+            "location": self._to.store.location,
+            "history": (self._uploader and self._uploader.history) or None,
+            "index": self._uploader and self._uploader.archived_index,
+            "age_seconds": self.age,
+            "gaps": self._gaps,
+        }
+
+    def warnings(self) -> dict[str, str]:
+        """What needs an operator's attention, once it is connected."""
+        assert self._to is not None
+        archive, found = f"the archive {self._to.store.location}", {}
+        if self._error:
+            found["archive"] = f"{archive} is not up to date: {self._error}; correct that, and the uploads continue"
+        elif self.age > self._node.config.archive_interval + LATE_SECONDS:
+            found["archive"] = f"{archive} is not up to date: it is {self.age:.0f} s behind; check the way to it"
+        if self._node.clock.now < self._gap_until:
+            found["archive-gap"] = f"{archive} {self._gap}"
+        if self._uploader is not None and self._to.pruning.error:
+            found["archive-pruning"] = (
+                f"{archive} keeps its old files: {self._to.pruning.error}; permit the nodes to delete them, or raise "
+                "archive_retention"
+            )
+        return found

@@ -1,0 +1,107 @@
+"""What a leader does to the store of its archive. These functions block, and use nothing else of the replica."""
+
+import contextlib
+from collections.abc import Callable, Iterator
+
+import msgspec
+import xxhash
+
+from octopii.errors import CorruptLogError, ShuttingDown
+from octopii.raft import Entry
+from octopii.replica.apply.work import SnapshotManifest
+from octopii.replica.archiving import layout
+from octopii.replica.archiving.layout import Generation, LogContents, LogFile, Store
+from octopii.replica.backup.backup_file import encode_header
+from octopii.replica.backup.times import time_of
+from octopii.replica.disk.snapshots import COPY_BYTES, SnapshotPayload, encode_manifest
+
+
+class Tail(msgspec.Struct, frozen=True):
+    """How a history ends: with entry `index` in the last of the `files` of `generation`.
+
+    `term` is the highest of all who have written these files. `entries` are the last entry, and the last one that this
+    leader has written. Unless the generation `is_intact`, a file after `index` is missing or corrupt.
+    """
+
+    generation: Generation
+    index: int
+    term: int
+    files: int
+    entries: list[Entry]
+    is_intact: bool
+
+
+def survey(store: Store, cluster_id: bytes, current: Generation | None) -> list[Tail]:
+    """Return the ends of a cluster's histories. `current` comes first if it still exists, otherwise the newest."""
+    tails: list[Tail] = []
+    for name in store.list(""):
+        if (parsed := layout.parse_history(name)) is not None and parsed[0] == cluster_id:
+            generations = sorted(layout.list_generations(store, name), key=lambda each: (each == current, each))
+            if tail := next(filter(None, (_find_tail(store, each) for each in reversed(generations))), None):
+                tails.append(tail)
+    return sorted(tails, key=lambda each: (each.generation == current, each.generation.time), reverse=True)
+
+
+def _find_tail(store: Store, generation: Generation) -> Tail | None:
+    files = layout.list_log_files(store, generation)
+    if files is None:
+        return None
+    index = generation.index
+    for file in files:
+        if file.first <= index + 1:
+            index = max(index, file.last)
+    if not files:
+        return Tail(generation, index, generation.term, 0, [], is_intact=True)
+    furthest, latest = max(files, key=lambda each: each.last), max(files, key=lambda each: (each.term, each.last))
+    entries, is_intact = [], index == furthest.last
+    for file in sorted({furthest, latest}):
+        try:
+            entries.append(layout.read_log(store, generation, file).entries[-1])
+        except CorruptLogError:
+            index, is_intact = min(index, file.first - 1), False
+    return Tail(generation, index, latest.term, len(files), entries, is_intact)
+
+
+def upload_log(store: Store, generation: Generation, contents: LogContents, *, term: int, time: int) -> int:
+    """Write a log file, and return its size. `time` stands in if no entry has one."""
+    entries, data = contents.entries, layout.encode_log(contents)
+    file = LogFile(entries[0].index, entries[-1].index, term, next(filter(None, map(time_of, reversed(entries))), time))
+    store.write(file.path_in(generation), [data], len(data))
+    return len(data)
+
+
+def upload_snapshot(
+    store: Store,
+    generation: Generation,
+    manifest: SnapshotManifest,
+    payload: SnapshotPayload,
+    is_wanted: Callable[[], bool],
+) -> None:
+    """Begin a generation, and close the payload. Raises `CorruptLogError` if that does not match its checksum."""
+    header = encode_header(encode_manifest(manifest))
+
+    def chunks() -> Iterator[bytes]:
+        yield header
+        digest = xxhash.xxh3_64()
+        for position in range(0, manifest.size, COPY_BYTES):
+            if not is_wanted():
+                raise ShuttingDown("the upload of a snapshot was given up")
+            chunk = payload.read(position, COPY_BYTES)
+            digest.update(chunk)
+            yield chunk
+        if digest.intdigest() != manifest.checksum:
+            raise CorruptLogError(f"the node's {manifest.file_name} is corrupt", path=manifest.file_name)
+
+    with contextlib.closing(payload):
+        store.write(f"{generation.path}/{layout.SNAPSHOT}", chunks(), len(header) + manifest.size)
+
+
+def prune(store: Store, current: Generation, cutoff: int) -> None:
+    """Delete the generations before `current` that no state from the time `cutoff` on needs."""
+    older = [
+        each for each in layout.list_generations(store, current.history) if each <= current and each.time <= cutoff
+    ]
+    while len(older) > 1 and layout.list_log_files(store, older[-1]) is None:
+        older.pop()  # its snapshot has never arrived
+    for generation in older[:-1]:
+        store.delete(generation.path)

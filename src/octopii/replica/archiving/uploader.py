@@ -1,0 +1,255 @@
+"""Decides what a leader uploads next, during one term. The package's docstring describes the procedure."""
+
+import enum
+import math
+from collections.abc import Callable
+from functools import partial
+
+import msgspec
+
+from octopii.errors import CorruptLogError
+from octopii.raft import Compacted
+from octopii.replica.archiving import layout, tasks
+from octopii.replica.archiving.lanes import Lane
+from octopii.replica.archiving.layout import Author, Generation, LogContents, Store
+from octopii.replica.archiving.tasks import Tail
+from octopii.replica.backup.times import to_milliseconds
+from octopii.replica.core.group import Core
+from octopii.replica.deploy.standby import Standby
+from octopii.replica.snapshot.snapshotter import Snapshotter
+
+MAX_FILE_BYTES = 4 << 20
+MAX_FILE_ENTRIES = 10_000
+"""Maximum bytes and entries of a log file. The node's thread reads them in one step."""
+
+GENERATION_FILES = 3600
+SNAPSHOT_BYTES_PER_FILE = 256 << 10
+"""A generation ends after so many log files, or more if downloading its snapshot would take longer than they do."""
+
+GENERATION_SECONDS = 86_400
+"""It also ends at this age, or at `archive_retention`, so that it can be deleted."""
+
+SURVEY_SECONDS = 300.0
+"""Seconds after which the leader checks again that its generation exists, and that no other cluster writes to it."""
+
+SNAPSHOT_RETRY_SECONDS = 60.0
+"""Seconds after which it asks again for a snapshot that has failed."""
+
+DOUBT_ELECTIONS = 3
+"""Election timeouts to wait before a new history. A leader that was only replaced has learnt that by then."""
+
+
+class Destination(msgspec.Struct, frozen=True, kw_only=True):
+    """The store with the lanes that lead to it, and what only the driver knows about the process."""
+
+    store: Store
+    log: Lane
+    snapshots: Lane
+    pruning: Lane
+    hash_seed: int | None
+    skip_entries: frozenset[int]
+
+
+class _Match(enum.Enum):
+    AGREES = enum.auto()
+    UNKNOWN = enum.auto()
+    CONTRADICTS = enum.auto()
+
+
+class Uploader:
+    """The uploads of one term."""
+
+    def __init__(
+        self, core: Core, snapshotter: Snapshotter, standby: Standby, to: Destination, on_gap: Callable[[str], None]
+    ) -> None:
+        """`on_gap(text)` is called when the archive continues, but not where it has ended."""
+        self._node, self._pipeline, self._replicated_clock = core.node, core.pipeline, core.replicated_clock
+        self._snapshotter, self._standby, self._to, self._on_gap = snapshotter, standby, to, on_gap
+        self.term: int = core.node.raft.term
+        self.final_index: float = math.inf
+        """The last entry to upload, once the node no longer leads."""
+        self.archived_index: int = 0
+        """The newest entry whose state the history has."""
+        self.history: str = ""
+        """Empty until the first survey has found it."""
+        self._generation: Generation | None = None  # the one that gets the entries
+        self._next: Generation | None = None  # one whose snapshot has arrived
+        self._index = self._files = self._bytes = 0  # of the current generation
+        self._base_index = 0  # the least index of the snapshot that the next generation waits for; 0 if none is due
+        self._doubt_ticks = 0
+        self._survey_at = self._send_at = self._request_at = self._prune_at = -math.inf
+
+    @property
+    def needed_index(self) -> int:
+        """The entry from which the log is still needed; 0 while that is unknown."""
+        current = 0 if self._generation is None else self._index
+        return min(filter(None, (current, self._base_index)), default=0)
+
+    @property
+    def is_done(self) -> bool:
+        """Whether a former leader has nothing left to do."""
+        is_stuck = self._generation is None or self._to.log.error is not None or self._index >= self._end_index()
+        return self.final_index < math.inf and is_stuck and not self._to.log.is_running
+
+    def tick(self) -> None:
+        """Count a tick. A stalled process counts none, so the wait for a new history does not pass meanwhile."""
+        self._doubt_ticks = max(0, self._doubt_ticks - 1)
+
+    def step(self, *, hurries: bool) -> None:
+        """Start what is due. If the node `hurries`, entries do not wait for the interval."""
+        now, to, is_leader = self._node.clock.now, self._to, self.final_index == math.inf
+        if to.log.is_free and is_leader and now >= self._survey_at and not self._base_index:
+            cluster_id = self._node.directory.identity.identity.cluster_id
+            to.log.start(partial(tasks.survey, to.store, cluster_id, self._generation), self._on_surveyed)
+            self._survey_at = -math.inf
+        if not to.log.is_running:
+            self._change_generation()
+        if to.log.is_free:
+            self._send_entries(hurries=hurries or not is_leader)
+        if not is_leader or self._doubt_ticks or self._survey_at == -math.inf:
+            return
+        if to.snapshots.is_free and self._next is None:
+            self._send_snapshot()
+        if to.pruning.is_free and self._generation is not None and now >= self._prune_at:
+            cutoff = self._time - int(self._node.config.archive_retention * 1000)
+            to.pruning.start(partial(tasks.prune, to.store, self._generation, cutoff), self._on_pruned)
+
+    @property
+    def _time(self) -> int:
+        return to_milliseconds(self._replicated_clock.read())
+
+    def _on_pruned(self, _: None) -> None:
+        self._prune_at = self._node.clock.now + SURVEY_SECONDS
+
+    # --- the end of the archive ---------------------------------------------------------------------------------------
+
+    def _on_surveyed(self, tails: list[Tail]) -> None:
+        node, matches, was_known = self._node, [self._compare(each) for each in tails], bool(self.history)
+        self._survey_at, self._generation = node.clock.now + SURVEY_SECONDS, None
+        if _Match.AGREES in matches or matches[:1] == [_Match.UNKNOWN]:
+            tail = tails[matches.index(_Match.AGREES)] if _Match.AGREES in matches else tails[0]
+            self.history, self.archived_index = tail.generation.history, tail.index
+            if tail.is_intact:
+                self._generation, self._index, self._files = tail.generation, tail.index, tail.files
+            return
+        numbers = [parsed[1] for each in tails if (parsed := layout.parse_history(each.generation.history))]
+        self.history = layout.history_name(node.directory.identity.identity.cluster_id, max(numbers, default=0) + 1)
+        self.archived_index, self._doubt_ticks = 0, DOUBT_ELECTIONS * node.config.election_ticks if tails else 0
+        if was_known and not tails:
+            self._on_gap("has lost the files of this cluster, and begins again; find out what has deleted them")
+
+    def _compare(self, tail: Tail) -> _Match:
+        """Compare the end of a history with the log. This node has applied all that earlier terms have committed."""
+        log, base = self._node.directory.store, tail.generation
+        samples: list[tuple[int, int, bytes | None]] = [(each.index, each.term, each.data) for each in tail.entries]
+        samples = samples or [(base.index, base.term, None)]
+        if tail.term > self.term or max(tail.index, *(each[0] for each in samples)) > self._pipeline.applied_index:
+            return _Match.CONTRADICTS
+        match = _Match.AGREES
+        for index, term, data in samples:
+            try:
+                if log.term(index) != term or data not in (None, log.entries(index, index + 1, 0)[0].data):
+                    return _Match.CONTRADICTS
+            except Compacted:
+                match = _Match.UNKNOWN
+        return match
+
+    # --- entries ------------------------------------------------------------------------------------------------------
+
+    def _change_generation(self) -> None:
+        """Leave a generation whose next entries are gone, or that has reached the next one."""
+        if self._index + 1 < self._node.directory.store.first_index():
+            self._generation = None
+        new = self._next
+        if new is None or (self._generation is not None and self._index < new.index):
+            return
+        if 0 < self.archived_index < new.index:
+            self._on_gap(
+                f"lacks entries {self.archived_index + 1} to {new.index}, so no state between them can be restored; "
+                "the earlier and the later ones can"
+            )
+        elif not self.archived_index and (layout.parse_history(new.history) or (b"", 1))[1] > 1:
+            self._on_gap(
+                f"contradicts the log of this cluster, whose volumes were rolled back or copied; it keeps its files, "
+                f"and continues with the history {new.history}"
+            )
+        self._generation, self._next, self._index, self._files, self._bytes = new, None, new.index, 0, 0
+        self.archived_index, self._base_index, self._prune_at = max(self.archived_index, new.index), 0, -math.inf
+
+    def _last_replayable(self, generation: Generation) -> float:
+        """The last entry that the program of a generation applies as this cluster has; infinite if all."""
+        since = self._standby.standing.active.since
+        ends = [each - 1 for each in self._to.skip_entries if generation.index < each <= self._pipeline.applied_index]
+        if since > generation.index:
+            ends.append(since)
+        elif generation.code != self._node.directory.program.code:
+            ends.append(generation.index)
+        return min(ends, default=math.inf)
+
+    def _end_index(self) -> int:
+        """The last entry for the current generation. One program has to restore the newest state of the archive."""
+        assert self._generation is not None
+        end = self._last_replayable(self._generation) if self._next is None else self._next.index
+        return int(min(end, self.final_index, self._pipeline.applied_index))
+
+    def _send_entries(self, *, hurries: bool) -> None:
+        node, generation = self._node, self._generation
+        if generation is None or not (hurries or self._next is not None or node.clock.now >= self._send_at):
+            return
+        first, end = self._index + 1, self._end_index()
+        if first > end:
+            return
+        entries = node.directory.store.entries(first, min(end + 1, first + MAX_FILE_ENTRIES), MAX_FILE_BYTES)
+        if entries[-1].index == end:
+            self._send_at = node.clock.now + node.config.archive_interval
+        author = Author(node.directory.program.code, self._standby.standing.active.name, self._to.hash_seed)
+        contents, time = LogContents(author, entries), to_milliseconds(self._pipeline.applied_time)
+        upload = partial(tasks.upload_log, self._to.store, generation, contents, term=self.term, time=time)
+        self._to.log.start(upload, partial(self._on_entries_sent, entries[-1].index))
+
+    def _on_entries_sent(self, index: int, size: int) -> None:
+        self._index, self._files, self._bytes = index, self._files + 1, self._bytes + size
+        self.archived_index = max(self.archived_index, index)
+
+    # --- snapshots ----------------------------------------------------------------------------------------------------
+
+    def _is_generation_due(self) -> bool:
+        generation, config, newest = self._generation, self._node.config, self._node.directory.snapshots.newest
+        if generation is None or self._last_replayable(generation) < math.inf:
+            return True
+        size, seconds = newest.size if newest is not None else 0, (self._time - generation.time) / 1000
+        return (
+            self._files >= max(GENERATION_FILES, size // SNAPSHOT_BYTES_PER_FILE)
+            or self._bytes >= max(config.snapshot_every_bytes, size)
+            or (self._files > 0 and seconds >= min(GENERATION_SECONDS, config.archive_retention))
+        )
+
+    def _send_snapshot(self) -> None:
+        node, snapshots = self._node, self._node.directory.snapshots
+        if not self._base_index:
+            if not self._is_generation_due():
+                return
+            self._base_index, self._request_at = self._pipeline.applied_index, -math.inf
+        if isinstance(self._to.snapshots.error, CorruptLogError) and self._pipeline.applied_index > self._base_index:
+            self._to.snapshots.reset()
+            self._base_index = self._pipeline.applied_index
+        manifest = snapshots.newest
+        if manifest is None or manifest.index < self._base_index:
+            if node.clock.now >= self._request_at:
+                self._request_at = node.clock.now + SNAPSHOT_RETRY_SECONDS
+                self._snapshotter.request("the archive needs one", is_routine=True)
+            return
+
+        def is_wanted() -> bool:
+            """An open file keeps its disk space, although the node has deleted it."""
+            return self.final_index == math.inf and (
+                snapshots.newest is manifest or not node.directory.disk_space.is_low
+            )
+
+        self._base_index = manifest.index
+        new = Generation(self.history, manifest.index, manifest.term, to_milliseconds(manifest.time), manifest.code)
+        upload = partial(tasks.upload_snapshot, self._to.store, new, manifest, snapshots.open(manifest), is_wanted)
+        self._to.snapshots.start(upload, partial(self._on_snapshot_sent, new))
+
+    def _on_snapshot_sent(self, generation: Generation, _: None) -> None:
+        self._next = generation

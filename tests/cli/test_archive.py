@@ -1,0 +1,194 @@
+"""`history`, `state`, `snapshot export` and `serve --restore` with an archive in a directory."""
+
+import json
+import os
+import pty
+import shutil
+import subprocess
+import sys
+import textwrap
+
+import pytest
+
+from octopii import BlockingClient, BlockingNode, ConfigError, sql, task
+from octopii.archive.stores import open_store
+from octopii.node import driver
+from octopii.program import description
+from octopii.sql import SqliteStateMachine
+from tests.cli.processes import OCTOPII, Server, invoke, octopii, one_line
+from tests.cli.test_history import MACHINE, NAMES, Shop, config_for, history, state
+from tests.node.cluster import free_addresses
+
+
+@pytest.fixture(scope="module")
+def archive(tmp_path_factory):
+    """The archive of a node whose disk is lost. Only its stops have uploaded the orders."""
+    path = tmp_path_factory.mktemp("lost")
+    config = config_for(path / "node", archive=path / "archive", archive_interval=3600)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(driver, "FLUSH_SECONDS", 30.0)
+        with BlockingNode(config, Shop()) as node:
+            node.read_index()
+        for name in NAMES:
+            with BlockingNode(config, Shop()) as node:
+                node.call(Shop.order, name)
+    shutil.rmtree(path / "node")
+    return path / "archive"
+
+
+def test_the_state_before_a_mistake_is_found_by_time(archive, tmp_path):
+    """A time that the history prints includes its command."""
+    listed = history(archive)
+    assert [each["arguments"] for each in listed] == [[name] for name in NAMES]
+    assert list(state(archive)) == NAMES
+    ran = invoke("snapshot", "export", archive, tmp_path / "backup", "--until", listed[1]["time"], *MACHINE)
+    assert (ran.returncode, listed[1]["time"] in ran.stderr.decode()) == (0, True)
+    assert list(state(tmp_path / "backup")) == NAMES[:2]
+    assert invoke("history", archive, "--since", listed[2]["time"]).stdout.count(b"\n") == 1
+
+
+def test_a_data_directory_is_exported_by_time_too(tmp_path):
+    """A time outside of its log is refused."""
+    for name in NAMES[:2]:
+        with BlockingNode(config_for(tmp_path / "node"), Shop()) as node:
+            node.call(Shop.order, name)
+    export = ("snapshot", "export", tmp_path / "node", tmp_path / "backup", *MACHINE, "--until")
+    assert "ends with entry" in one_line(invoke(*export, "2999-01-01T00:00Z"))
+    assert "goes back to" in one_line(invoke(*export, "1999-01-01T00:00Z"))
+    assert invoke(*export, history(tmp_path / "node")[0]["time"]).returncode == 0
+    assert list(state(tmp_path / "backup")) == NAMES[:1]
+
+
+@pytest.mark.parametrize(
+    ("options", "text"),
+    [
+        ((*MACHINE, "--until", "2027-03-01 14:05"), "needs the zone of the time, as in 2027-03-01T14:05:00Z"),
+        ((*MACHINE, "--until", "yesterday"), "needs a time like"),
+        ((*MACHINE, "--until", "2999-01-01T00:00:00+01:00"), "leave out --until"),
+        ((), "belongs to state machine Shop"),
+    ],
+)
+def test_a_wrong_export_names_the_remedy_and_leaves_no_file(archive, tmp_path, options, text):
+    """A time without a zone is not guessed."""
+    ran = invoke("snapshot", "export", archive, tmp_path / "backup", *options)
+    assert (ran.returncode, text in one_line(ran), os.listdir(tmp_path)) == (2, True, [])
+
+
+def test_other_code_is_refused_unless_the_replay_is_accepted(archive, monkeypatch):
+    """The error names the code that is needed."""
+    monkeypatch.setattr(description, "code_hash", lambda *_: "0" * 12)
+    assert "need code " in one_line(invoke("state", archive, *MACHINE))
+    assert list(state(archive, "--accept-replay")) == NAMES
+
+
+def test_a_corrupt_snapshot_is_named(archive, tmp_path):
+    """The error has its path."""
+    (snapshot,) = shutil.copytree(archive, tmp_path / "copy").glob("*/*/snapshot")
+    snapshot.write_bytes(snapshot.read_bytes()[:-1])
+    assert f"{snapshot} is corrupt" in one_line(invoke("state", tmp_path / "copy", *MACHINE))
+
+
+@pytest.mark.parametrize(
+    ("location", "text"),
+    [
+        ("https://example.invalid/a", "s3://BUCKET"),
+        ("s3://key:secret@bucket/a", "keys belong"),
+        ("node/a", "lost with it"),
+    ],
+)
+def test_a_node_refuses_an_unusable_archive(location, text, tmp_path, monkeypatch):
+    """It creates no directory, and does not repeat a password."""
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(ConfigError, match=text) as raised, BlockingNode(config_for("node", archive=location), Shop()):
+        pass
+    assert ("secret" not in str(raised.value), os.listdir(tmp_path)) == (True, [])
+
+
+def test_object_storage_names_its_extra(monkeypatch):
+    """Without obstore, the error says what to install."""
+    monkeypatch.delitem(sys.modules, "octopii.archive.bucket", raising=False)
+    monkeypatch.setitem(sys.modules, "obstore.exceptions", None)
+    with pytest.raises(ConfigError, match=r"install octopii\[archive\]"):
+        open_store("s3://bucket/shop")
+
+
+def test_a_directory_never_fills_its_volume(tmp_path):
+    """It refuses the file, and leaves no part of it."""
+    with pytest.raises(OSError, match="nearly full"):
+        open_store(tmp_path, spare_bytes=1 << 60).write("a/snapshot", [b"x"], 1)
+    assert os.listdir(tmp_path / "a") == []
+
+
+@task
+def send(address: str) -> None:
+    raise AssertionError("no worker runs")
+
+
+@pytest.mark.integration
+def test_a_restore_has_sql_keys_and_jobs(tmp_path):
+    """A directory with other data is neither a target nor a source of it."""
+    with BlockingNode(config_for(tmp_path / "old", archive=tmp_path / "archive"), SqliteStateMachine()) as node:
+        node.read_index()
+    with BlockingNode(config_for(tmp_path / "old", archive=tmp_path / "archive"), SqliteStateMachine()) as node:
+        with sql.connect(node.address) as connection:
+            connection.execute("CREATE TABLE orders (item)")
+            connection.execute("INSERT INTO orders VALUES ('tea')")
+            connection.commit()
+        node.kv.put("key", b"value")
+        job = node.enqueue(send, "ann@example.com")
+    (address,) = free_addresses(1)
+    options = ["--initial-leader", "--bind", address, "--state-machine", "octopii.sql:SqliteStateMachine"]
+    server = Server([*options, "--data-dir", tmp_path / "new", "--restore", tmp_path / "archive"], tmp_path / "log")
+    try:
+        server.start()
+        with BlockingClient(address, timeout=30.0) as client, sql.connect(address) as connection:
+            assert connection.execute("SELECT * FROM orders").fetchall() == [("tea",)]
+            assert client.kv.get("key").value == b"value"
+            assert client.jobs.get(job.id).info().state == "queued"
+    finally:
+        server.close()
+    refused = octopii("serve", *options, "--data-dir", tmp_path / "old", "--restore", tmp_path / "archive")
+    assert "is not empty" in one_line(refused)
+    refused = octopii("serve", *options, "--data-dir", tmp_path / "third", "--restore", tmp_path / "old")
+    assert "is a data directory" in one_line(refused)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("seed", ["", "12345"])
+def test_a_replay_has_the_hash_seed_of_the_cluster_and_shows_its_progress(seed, tmp_path, monkeypatch):
+    """The seed is that of the cluster id, or the one that the user gave the nodes."""
+    source = """
+        from octopii import TypedStateMachine, command
+
+        class Hashes(TypedStateMachine):
+            found: list[int]
+
+            @command
+            def add(self) -> None:
+                self.found.append(hash("tea"))
+    """
+    (tmp_path / "hashes.py").write_text(textwrap.dedent(source))
+    monkeypatch.setenv("PYTHONHASHSEED", seed)
+    (address,), machine = free_addresses(1), ("--state-machine", "hashes:Hashes")
+    server = Server(
+        ["--initial-leader", "--bind", address, "--archive", "archive", *machine], tmp_path / "log", cwd=tmp_path
+    )
+    try:
+        server.start()
+        with BlockingClient(address, timeout=30.0) as client:
+            client.read_index()
+        assert server.end() == 0
+        server.start()
+        assert octopii("call", "--cluster", address, "hashes:Hashes.add", cwd=tmp_path).returncode == 0
+        live = octopii("state", "--cluster", address, *machine, cwd=tmp_path).stdout
+        assert server.end() == 0
+    finally:
+        server.close()
+    assert b" add " in octopii("history", tmp_path / "archive").stdout
+    monkeypatch.setenv("PYTHONHASHSEED", "1")
+    monkeypatch.setenv("TERM", "xterm")
+    screen, terminal = pty.openpty()
+    with open(screen, "rb", buffering=0) as shown, open(terminal, "wb") as errors:
+        replayed = subprocess.check_output([OCTOPII, "state", "archive", *machine], cwd=tmp_path, stderr=errors)
+        assert b"snapshot" in shown.read(4096)
+    assert json.loads(replayed) == json.loads(live)

@@ -1,0 +1,110 @@
+"""An archive in memory for simulated nodes, and what a restore makes of it."""
+
+import contextlib
+import tempfile
+import time
+from pathlib import Path
+
+from octopii.archive.catalog import Catalog
+from octopii.archive.history import ArchivedHistory
+from octopii.replica.apply.applier import Applier
+
+
+class MemoryStore:
+    """A store whose requests take `delay` seconds. The operations in `broken` fail."""
+
+    location = "memory"
+
+    def __init__(self, files=None):
+        self.files = {} if files is None else files
+        self.delay = 0.02
+        self.broken = set()
+        self.loses_replies = False
+        self.requests = 0
+
+    def _request(self, operation):
+        self.requests += 1
+        if operation in self.broken:
+            raise OSError(f"cannot {operation}")
+
+    def list(self, directory):
+        self._request("list")
+        prefix = directory and f"{directory}/"
+        return sorted({path.removeprefix(prefix).partition("/")[0] for path in self.files if path.startswith(prefix)})
+
+    def read(self, path):
+        self._request("read")
+        yield self.files[path]
+
+    def write(self, path, chunks, size):
+        self._request("write")
+        data = b"".join(chunks)
+        assert len(data) == size
+        assert self.files.setdefault(path, data) == data, f"{path} is changed"
+        if self.loses_replies:
+            raise OSError("no reply")
+
+    def delete(self, directory):
+        self._request("delete")
+        self.files = {path: data for path, data in self.files.items() if not path.startswith(f"{directory}/")}
+
+    def history(self, name):
+        """Return the store of one history."""
+        own = {path: data for path, data in self.files.items() if path.startswith(f"{name}/")}
+        return MemoryStore({path.removeprefix(f"{name}/"): data for path, data in own.items()})
+
+    def named(self, ending):
+        return sorted(path for path in self.files if path.endswith(ending))
+
+
+def connect(node, store, *, skip_entries=frozenset()):
+    """Give the running replica of a simulated node an archive."""
+
+    def run(task, on_done):
+        def finish():
+            try:
+                result = task()
+            except AssertionError:
+                raise
+            except Exception as error:  # noqa: BLE001  (as the node's threads do)
+                result = error
+            node.enter(lambda: on_done(result))
+
+        node.later(store.delay, finish)
+
+    node.replica.archiver.connect(store, run, hash_seed=7, skip_entries=skip_entries)
+
+
+def attach(cluster, store=None):
+    """Give all nodes an archive, also after their restarts. Return its store."""
+    store = store or MemoryStore()
+    for node in cluster.nodes.values():
+        node.on_opened = lambda node=node: connect(node, store)
+        if node.up:
+            connect(node, store)
+    return store
+
+
+def catch_up(cluster):
+    """Wait until the archive has all that the leader has written."""
+
+    def is_current():
+        leader = cluster.leader
+        return leader is not None and leader.replica.archiver.report()["index"] == leader.replica.store.last_index()
+
+    cluster.world.run_until(is_current, limit=120.0, what="the archive is up to date")
+
+
+@contextlib.contextmanager
+def downloaded(store, span):
+    with tempfile.TemporaryDirectory() as scratch:
+        yield ArchivedHistory(store, span, Path(scratch), lambda *_, **__: contextlib.nullcontext(lambda *_: None))
+
+
+def restore(store, machine, until=None):
+    """Give a new state machine a state of the archive, and return its applier."""
+    applier = Applier(machine, timer=time.perf_counter)
+    with downloaded(store, Catalog(store).find(until)) as history:
+        index = until if until is None or isinstance(until, int) else history.index_at(until)
+        history.load(applier, index, lambda *_: None)
+    return applier

@@ -1,0 +1,387 @@
+"""The archive follows a cluster through failures, and a restore gives one of its states or says why it cannot."""
+
+import msgspec
+import pytest
+
+from octopii.archive.catalog import Catalog
+from octopii.errors import ConfigError, CorruptLogError
+from octopii.program import Program
+from octopii.replica.archiving import archiver, uploader
+from octopii.replica.backup.times import from_milliseconds, to_milliseconds
+from tests.replica.archiving.archives import MemoryStore, attach, catch_up, connect, downloaded, restore
+from tests.replica.clusters import Cluster
+from tests.replica.deploy import rollouts
+from tests.replica.journal import Journal, Ledger
+
+SHORT_LOG = {"snapshot_every_entries": 10, "log_keep_entries": 2}
+
+
+class Archived:
+    """A cluster with an archive and a client."""
+
+    def __init__(self, seed=1, store=None, **settings):
+        self.cluster = Cluster(seed, **{"archive_interval": 0.2} | settings)
+        self.world, self.client = self.cluster.world, self.cluster.client()
+        self.store = attach(self.cluster, store)
+
+    @property
+    def replica(self):
+        return self.cluster.wait_for_leader().replica
+
+    @property
+    def names(self):
+        return list(self.cluster.leader.state_machine.state.names)
+
+    @property
+    def warnings(self):
+        return {key: text for key, text in self.replica.status.warnings.find().items() if key.startswith("archive")}
+
+    def write(self, count=1, *, waits=True):
+        """Write entries, and return the last index."""
+        for _ in range(count):
+            self.cluster.write(self.client)
+        if waits:
+            catch_up(self.cluster)
+        return self.replica.core.pipeline.applied_index
+
+    def restored(self, until=None, store=None):
+        return list(restore(store or self.store, Journal(Ledger()), until).state_machine.state.names)
+
+    def save_volumes(self):
+        self.cluster.settle()
+        return {node: node.vfs.clone() for node in self.cluster.nodes.values()}
+
+    def put_back(self, volumes):
+        """Start the nodes from earlier volumes."""
+        for node in volumes:
+            node.kill()
+        self.cluster.ledger = Ledger()
+        for node, volume in volumes.items():
+            node.vfs = volume.clone()
+            node.vfs.end_process(lambda _: False)
+            node.start()
+        self.client = self.cluster.client()
+
+
+@pytest.fixture(autouse=True)
+def _frequent_surveys(monkeypatch):
+    monkeypatch.setattr(uploader, "SURVEY_SECONDS", 15.0)
+
+
+@pytest.fixture
+def archived():
+    made = Archived()
+    made.write()
+    return made
+
+
+def test_every_state_is_restored_by_index_and_by_time(archived):
+    """A state before the start or after the end is refused."""
+    states = {}
+    for _ in range(4):
+        archived.world.run(0.05)
+        index = archived.write(waits=False)
+        states[index] = archived.names, to_milliseconds(archived.replica.core.pipeline.applied_time)
+    archived.world.run(0.05)
+    archived.write()
+    for index, (names, time) in states.items():
+        assert archived.restored(index) == archived.restored(from_milliseconds(time)) == names
+        assert archived.restored(from_milliseconds(time - 1)) == names[:-1]
+    assert archived.restored() == archived.names
+    for until, text in [
+        (1, "goes back to entry"),
+        (10**6, "ends with entry"),
+        (from_milliseconds(time + 10**6), "ends"),
+    ]:
+        with pytest.raises(ConfigError, match=text):
+            archived.restored(until)
+
+
+def test_by_default_it_is_less_than_two_seconds_behind_and_writes_no_empty_files():
+    """Commands of one second share a file."""
+    archived = Archived(archive_interval=1.0)
+    archived.write()
+    before, ages = len(archived.store.files), []
+    for _ in range(40):
+        archived.write(waits=False)
+        archived.world.run(0.1)
+        ages.append(archived.replica.archiver.age)
+    assert 0.5 < max(ages) < 1.5
+    assert len(archived.store.files) - before <= 6
+    catch_up(archived.cluster)
+    files, index = len(archived.store.files), archived.replica.store.last_index()
+    archived.world.run(10.0)
+    assert len(archived.store.files) - files <= archived.replica.store.last_index() - index < 5
+
+
+def test_the_next_leader_continues_without_a_snapshot(archived):
+    """It also uploads what its predecessor had not."""
+    archived.write(3, waits=False)
+    archived.cluster.leader.kill()
+    archived.write(2)
+    assert archived.restored() == archived.names
+    assert len(archived.store.named("snapshot")) == 1
+    assert not archived.warnings
+
+
+def test_a_former_leader_that_was_paused_does_no_harm(archived):
+    """It continues with a survey that finds the archive ahead of its log."""
+    old = archived.cluster.leader
+    archived.world.run(uploader.SURVEY_SECONDS - 1)
+    archived.write(2, waits=False)
+    archived.world.network.isolate(old.id)
+    old.pause()
+    archived.cluster.wait_for_leader(among=tuple(archived.cluster.nodes.keys() - {old.id}))
+    archived.write(2)
+    archived.world.run(2.0)
+    old.resume()
+    archived.world.run(10.0)
+    assert archived.restored() == archived.names
+
+
+def test_an_upload_without_a_reply_is_repeated(archived):
+    """The files then overlap."""
+    archived.store.loses_replies = True
+    for _ in range(3):
+        archived.write(waits=False)
+        archived.world.run(1.0)
+    archived.store.loses_replies = False
+    archived.write()
+    assert archived.restored() == archived.names
+
+
+def test_an_outage_is_a_warning_and_leaves_no_gap():
+    """The leader keeps its log for that long, and trims it afterwards."""
+    archived = Archived(**SHORT_LOG)
+    index = archived.write()
+    archived.store.broken = {"write"}
+    archived.write(30, waits=False)
+    archived.world.run(5.0)
+    assert "cannot write" in archived.warnings["archive"]
+    assert archived.replica.archiver.age > 4
+    archived.store.broken = set()
+    archived.write()
+    assert archived.restored(index + 15) == archived.names[:16]
+    assert not archived.warnings
+    archived.write(12)
+    assert archived.replica.store.first_index() > index + 30
+
+
+def test_a_store_that_hangs_is_a_warning_and_delays_no_call(archived, monkeypatch):
+    """The node remembers a bounded number of times meanwhile."""
+    monkeypatch.setattr(archiver, "MAX_ARRIVALS", 3)
+    archived.store.delay, began = 1000.0, archived.world.now
+    for _ in range(12):
+        archived.write(waits=False)
+        archived.world.run(1.0)
+    assert archived.world.now - began < 14
+    assert "s behind" in archived.warnings["archive"]
+    assert len(archived.replica.archiver._arrivals) == 3
+
+
+@pytest.mark.parametrize("limit", ["backlog", "disk"])
+def test_beyond_the_limits_the_log_is_trimmed_and_the_gap_is_never_replayed_over(limit):
+    """The states on both sides of it stay restorable."""
+    archived = Archived(**SHORT_LOG, **({"archive_backlog_bytes": 500} if limit == "backlog" else {}))
+    index = archived.write()
+    if limit == "disk":
+        archived.replica.snapshots.retention._has_space = lambda _: False
+    archived.store.broken = {"write"}
+    archived.write(20, waits=False)
+    archived.world.run(0.1)
+    inside = from_milliseconds(to_milliseconds(archived.replica.core.pipeline.applied_time))
+    archived.write(20, waits=False)
+    assert archived.replica.store.first_index() > index + 20
+    archived.store.broken = set()
+    archived.write()
+    assert f"lacks entries {index + 1} to" in archived.warnings["archive-gap"]
+    assert archived.replica.status.report()["archive"]["gaps"] == 1
+    assert (archived.restored(index), archived.restored()) == (archived.names[:1], archived.names)
+    for until in (index + 1, inside):
+        with pytest.raises(ConfigError, match=f"gap between entry {index} of"):
+            archived.restored(until)
+
+
+def test_a_backlog_goes_out_in_files_of_limited_size(archived, monkeypatch):
+    """Both the number of entries and their bytes are limited."""
+    monkeypatch.setattr(uploader, "MAX_FILE_ENTRIES", 4)
+    monkeypatch.setattr(uploader, "MAX_FILE_BYTES", 3000)
+    archived.store.broken = {"write"}
+    archived.write(12, waits=False)
+    for _ in range(4):
+        archived.cluster.wait(archived.client.propose(archived.cluster.name() + b"." * 2000))
+    archived.store.broken = set()
+    archived.write()
+    assert max(each.last - each.first + 1 for each in Catalog(archived.store).spans[-1].files) == 4
+    assert 2000 < max(len(archived.store.files[path]) for path in archived.store.named(".log")) < 3500
+
+
+@pytest.mark.parametrize("fault", ["missing", "corrupt"])
+def test_a_replay_ends_at_a_damaged_file_and_the_next_leader_begins_again(archived, fault):
+    """The error names the last state that can be restored."""
+    index, names = archived.write(), archived.names
+    archived.write()
+    damaged = archived.store.named(".log")[-1]
+    if fault == "missing":
+        archived.write()
+        del archived.store.files[damaged]
+    else:
+        archived.store.files[damaged] = archived.store.files[damaged][:-1] + b"\xff"
+    with pytest.raises(CorruptLogError, match=f"lacks its file, or that is corrupt.*--until {index} "):
+        archived.restored()
+    assert archived.restored(index) == names
+    archived.cluster.leader.kill()
+    archived.write()
+    assert archived.restored() == archived.names
+    assert "archive-gap" in archived.warnings
+
+
+def test_an_archive_that_was_deleted_begins_again(archived):
+    """The next survey notices it, and warns."""
+    archived.store.files.clear()
+    archived.write()
+    archived.world.run(uploader.SURVEY_SECONDS + 2)
+    assert archived.restored() == archived.names
+    assert "has lost the files" in archived.warnings["archive-gap"]
+
+
+def test_a_snapshot_that_the_disk_has_corrupted_is_not_uploaded():
+    """The leader takes another one."""
+    archived = Archived()
+    archived.store.broken = {"write"}
+    archived.world.run(1.0)
+    leader = archived.cluster.leader
+    leader.vfs.flip(f"/node-{leader.id}/{leader.replica.directory.snapshots.newest.file_name}", 0, 1)
+    archived.store.broken = set()
+    archived.write()
+    assert archived.restored() == archived.names
+
+
+def test_old_generations_are_pruned_but_not_the_last_one_nor_those_of_another_cluster():
+    """The states within the retention stay restorable."""
+    other = Archived(seed=2)
+    other.write()
+    foreign = dict(other.store.files)
+    archived = Archived(store=MemoryStore(dict(foreign)), archive_retention=5.0)
+    history = archived.replica.identity.identity.cluster_id.hex()
+    states = []
+    for _ in range(24):
+        states.append((archived.write(), archived.names))
+        archived.world.run(0.8)
+    own = archived.store.history(history)
+    assert 2 <= len(Catalog(own).spans) <= 3
+    assert archived.restored(states[-6][0], own) == states[-6][1]
+    with pytest.raises(ConfigError, match="goes back to"):
+        archived.restored(states[0][0], own)
+    archived.world.run(uploader.SURVEY_SECONDS + 2)
+    own = archived.store.history(history)
+    assert Catalog(own).spans[0].generation.index >= states[-1][0]
+    assert archived.restored(None, own) == archived.names
+    assert foreign.items() <= archived.store.files.items()
+    with pytest.raises(ConfigError, match=f"2 histories.*memory/{history} from"):
+        archived.restored()
+
+
+def test_a_failed_deletion_only_warns(monkeypatch):
+    """The uploads go on."""
+    monkeypatch.setattr(uploader, "GENERATION_FILES", 2)
+    archived = Archived(archive_retention=1.0)
+    archived.store.broken = {"delete"}
+    for _ in range(12):
+        archived.write()
+        archived.world.run(0.2)
+    assert list(archived.warnings) == ["archive-pruning"]
+    assert archived.restored() == archived.names
+
+
+def test_entries_keep_flowing_while_a_slow_snapshot_is_on_its_way(archived, monkeypatch):
+    """Every state stays restorable across the generations."""
+    monkeypatch.setattr(uploader, "GENERATION_FILES", 1)
+    archived.store.delay = 0.5
+    for _ in range(10):
+        archived.write(waits=False)
+        archived.world.run(0.3)
+    last = archived.write()
+    assert len(archived.store.named("snapshot")) > 1
+    assert [archived.restored(last - each) for each in range(1, 10)] == [
+        archived.names[:-each] for each in range(1, 10)
+    ]
+    assert not archived.warnings
+
+
+def test_a_skipped_entry_is_never_in_the_way_of_a_restore(archived):
+    """A snapshot covers it before any later entry is uploaded."""
+    index = archived.write()
+    connect(archived.cluster.leader, archived.store, skip_entries=frozenset({index + 1}))
+    archived.replica.archiver._uploader = None
+    archived.write(2)
+    assert Catalog(archived.store).find(None).generation.index > index
+
+
+@pytest.mark.parametrize("overtakes", [False, True])
+def test_volumes_from_the_past_begin_a_history_of_their_own(archived, overtakes):
+    """The lost writes stay restorable, also if the new log has grown beyond them."""
+    history, volumes = archived.replica.identity.identity.cluster_id.hex(), archived.save_volumes()
+    archived.write(5)
+    lost = archived.names
+    archived.store.broken = {"list"} if overtakes else set()
+    archived.put_back(volumes)
+    archived.write(10 if overtakes else 1, waits=False)
+    archived.store.broken = set()
+    archived.world.run(10.0)
+    assert "rolled back or copied" in archived.warnings["archive-gap"]
+    archived.cluster.leader.kill()
+    archived.write()
+    with pytest.raises(ConfigError, match="2 histories"):
+        archived.restored()
+    assert archived.restored(None, archived.store.history(history)) == lost
+    assert archived.restored(None, archived.store.history(f"{history}.2")) == archived.names
+
+
+def test_two_clusters_that_continue_one_generation_are_noticed(archived):
+    """A copy of an idle cluster agrees with the archive. The original writes its own next entries afterwards."""
+    index, volumes, before = archived.write(), archived.save_volumes(), dict(archived.store.files)
+    archived.write(2)
+    original, archived.store.files = archived.store.files, before
+    archived.put_back(volumes)
+    archived.write()
+    archived.store.files |= original
+    with pytest.raises(CorruptLogError, match=f"two versions.*--until {index} "):
+        archived.restored()
+
+
+@pytest.mark.parametrize("kills", [False, True])
+def test_each_program_gets_a_generation_and_a_replay_names_the_one_it_needs(kills):
+    """The history has no gap at the switch."""
+    cluster = rollouts.started(archive_interval=0.2)
+    store = attach(cluster)
+    catch_up(cluster)
+    rollouts.order(cluster, 60)
+    before = cluster.leader.replica.core.pipeline.applied_index
+    assert not rollouts.roll(cluster, "b", kills=kills)
+    catch_up(cluster)
+    rollouts.order(cluster, 1)
+    catch_up(cluster)
+    catalog = Catalog(store)
+    assert [each.generation.code for each in catalog.spans] == ["a", "b"]
+    assert catalog.spans[0].last == catalog.spans[1].generation.index
+    assert list(restore(store, rollouts.PROGRAMS["b"]()).state_machine.orders) == ["a50", "a60", "b1"]
+    assert list(restore(store, rollouts.PROGRAMS["a"](), before).state_machine.orders) == ["a50", "a60"]
+    with downloaded(store, catalog.find(before)) as history:
+        history.check_replay(msgspec.structs.replace(Program(), code="a"), None, before)
+        with pytest.raises(ConfigError, match="need program a"):
+            history.check_replay(msgspec.structs.replace(Program(), code="b"), None, before)
+
+
+def test_the_newest_state_needs_one_program_while_the_snapshot_of_a_switch_is_late():
+    """The entries of the new program wait for it, with a warning."""
+    cluster = rollouts.started(archive_interval=0.2)
+    store = attach(cluster)
+    catch_up(cluster)
+    write = store.write
+    store.write = lambda path, *rest: write(path, *rest) if path.endswith(".log") else 1 / 0
+    assert not rollouts.roll(cluster, "b")
+    rollouts.order(cluster, 1)
+    cluster.world.run(2.0)
+    assert list(restore(store, rollouts.PROGRAMS["a"]()).state_machine.orders) == ["a50"]
+    assert "archive" in cluster.leader.replica.status.warnings.find()
