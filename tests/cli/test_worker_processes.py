@@ -8,8 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from octopii import JobCancelled, JobFailed
+from octopii import BlockingClient, JobCancelled, JobFailed
 from tests.cli.processes import TIMEOUT_SECONDS, WorkerProcess
+from tests.integration.test_upgrade import releases, servers, start  # noqa: F401  (the first is a fixture)
 from tests.node.test_lock_mistakes import wait_until
 from tests.node.test_locks import FAST
 
@@ -98,8 +99,8 @@ def is_alive(pid):
 class Factory:
     """A node, a module of tasks, and workers for it."""
 
-    def __init__(self, cluster, directory):
-        self.client, self.address, self.directory = cluster.client, cluster.addresses[1], directory
+    def __init__(self, client, address, directory):
+        self.client, self.address, self.directory = client, address, directory
         self.tasks = importlib.import_module("factory")
         self.workers = []
 
@@ -131,7 +132,8 @@ def factory(octopii_cluster, tmp_path, monkeypatch):
         pytest.skip("the tests look at processes through /proc")
     (tmp_path / "factory.py").write_text(TASKS)
     monkeypatch.syspath_prepend(tmp_path)
-    made = Factory(octopii_cluster(None, nodes=1, **FAST), tmp_path)
+    cluster = octopii_cluster(None, nodes=1, **FAST)
+    made = Factory(cluster.client, cluster.addresses[1], tmp_path)
     yield made
     del sys.modules["factory"]
     for worker in made.workers:
@@ -264,3 +266,21 @@ def test_a_child_that_cannot_start_ends_the_worker(factory, sabotage, text):
     assert worker.process.wait(TIMEOUT_SECONDS) == 1
     assert f"octopii: 3 processes in a row could not start: {text}" in worker.log
     assert (worker.log.count("a child starts"), job.info().attempts) == (3, 0)
+
+
+def test_a_worker_serves_a_node_of_release_1_1(factory, tmp_path, releases):  # noqa: F811
+    """`Retry`, `Fail` and crashes work. For what that release cannot do, the worker says why."""
+    with servers(tmp_path / "old", 1) as cluster, BlockingClient(cluster.cluster, timeout=TIMEOUT_SECONDS) as client:
+        start(cluster, 1, releases["1.1"])
+        factory.client, factory.address, tasks = client, cluster.cluster, factory.tasks
+        with (tmp_path / "factory.py").open("a") as file:
+            file.write("\n@task(every=0.1, priority=5)\ndef report(): ...\n")
+        worker = factory.start("--processes", 1)
+        for task, error, attempts in ((tasks.hesitate, "no such account", 2), (tasks.crash, "SIGABRT", 3)):
+            job = client.enqueue(task)
+            with pytest.raises(JobFailed, match=error):
+                job.result(TIMEOUT_SECONDS)
+            assert job.info().attempts == attempts
+        worker.wait_for_log("factory.report makes no jobs for now: a schedule with priority or expires needs cluster")
+        assert (worker.log.count("uses up a retry until"), worker.log.count("makes no jobs")) == (1, 1)
+        assert worker.end() == 0

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import dataclasses
 import itertools
+import os
 import sys
 import threading
 import time
@@ -15,11 +16,13 @@ from octopii import (
     BlockingWorker,
     Client,
     CommandError,
+    Fail,
     IdempotencyKeyReused,
     JobCancelled,
     JobFailed,
     JobNotFinished,
     JobNotFound,
+    Retry,
     TypedStateMachine,
     Worker,
     command,
@@ -175,6 +178,42 @@ def test_a_job_that_fails_is_retried_and_keeps_its_error(octopii_cluster):
     assert attempts == [1, 2, 3, 4, 5]
     with pytest.raises(JobNotFound):
         job.result()
+
+
+def test_retry_leaves_no_trace_and_fail_is_final(octopii_cluster):
+    """`Retry` uses up none of the retries. The job's record has the worker and the type of the last error."""
+    client, attempts = octopii_cluster(None, nodes=1).client, []
+    errors = [Retry(after=0), Retry(after=0.01), Retry(), ConnectionError(), Fail("no such account")]
+
+    @task(retries=2, backoff=0, retry_on=ConnectionError)
+    def sync() -> None:
+        attempts.append(current_job().attempt)
+        raise errors.pop(0)
+
+    job = client.enqueue(sync)
+    with BlockingWorker(client, sync), pytest.raises(JobFailed, match="Fail: no such account"):
+        job.result(20)
+    info = job.info()
+    assert (attempts, info.attempts, info.error_type) == ([1, 1, 1, 1, 2], 2, "octopii.jobs.retries.Fail")
+    assert info.worker.endswith(f":{os.getpid()}")
+
+
+def test_a_thread_that_outlives_its_timeout_holds_back_the_next_tick(octopii_cluster):
+    """The schedule goes on when the thread has returned."""
+    client, may_end, began = octopii_cluster(None, nodes=1).client, threading.Event(), []
+
+    @task(every=0.1, timeout=0.02)
+    def report() -> None:
+        began.append(current_job().id)
+        may_end.wait(60)
+
+    with BlockingWorker(client, report):
+        wait_until(lambda: client.jobs.list(state="failed"))
+        skipped = client.jobs.status().schedules[0].skipped
+        wait_until(lambda: client.jobs.status().schedules[0].skipped > skipped + 2)
+        assert len(client.jobs.list()) == 1
+        may_end.set()
+        wait_until(lambda: len(began) > 1)
 
 
 def test_a_second_attempt_waits_for_the_thread_of_the_first(octopii_cluster):

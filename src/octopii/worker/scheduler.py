@@ -8,7 +8,7 @@ from typing import Any, Final
 import msgspec
 
 from octopii.client.api.jobs import JobCalls
-from octopii.errors import NotApplied, OutcomeUnknown, ShuttingDown, WrongCluster
+from octopii.errors import NotApplied, OutcomeUnknown, ShuttingDown, VersionNotActive, WrongCluster
 from octopii.jobs.messages import GetSchedule, ScheduleRecord, Tick
 from octopii.jobs.tasks import Task
 from octopii.jobs.ticks import Ticks
@@ -59,6 +59,7 @@ class Scheduler:
         self._task = task
         self._ticks = ticks
         self._date, self._date_at = 0.0, -math.inf  # the cluster's, and when it had it; that of this host may be wrong
+        self._has_warned = False  # of a cluster that is too old for the schedule
 
     async def run(self) -> None:
         """Follow the schedule's record, until cancelled."""
@@ -98,7 +99,10 @@ class Scheduler:
                 date = msgspec.msgpack.decode(await self._calls._command(tick, None))
             except (ShuttingDown, WrongCluster):
                 raise
-            except (NotApplied, OutcomeUnknown):
+            except (NotApplied, OutcomeUnknown) as error:
+                if isinstance(error, VersionNotActive) and not self._has_warned:
+                    self._has_warned = True
+                    logger.error("the schedule of %s makes no jobs for now: %s", self._task.name, error)
                 await asyncio.sleep(RETRY_SECONDS)
                 continue
             self._date, self._date_at = date, boot_time()
