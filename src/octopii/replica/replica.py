@@ -475,7 +475,7 @@ class Replica:
             self.integrity.divergence.on_applied(result)
         self.cluster.maintenance.on_applied(result)
         if result.lease_changes:
-            self.cluster.leases.on_applied(result.lease_changes)
+            self.cluster.leases.on_applied(result.lease_changes, result.lease_ends)
         if result.members is not None and self.membership.on_applied(result.index, result.conf_state, result.members):
             self._on_members_change(result.index)
         if result.has_pause_entry:
@@ -504,7 +504,7 @@ class Replica:
         self.deploy.on_restored(result)
         self.core.replicated_clock.continue_from(manifest.time)
         self.calls.on_restored(result)
-        self.cluster.leases.on_restored(result.leases)
+        self.cluster.leases.on_restored(result.leases, result.lease_ends)
         self.integrity.on_restored(result)
         self.raft.on_applied(manifest.index)
         if self.calls.subscriptions.by_client:

@@ -34,7 +34,7 @@ class BuiltInState(StateMachine):
         self._load(SavedState())
 
     def _load(self, saved: SavedState) -> None:
-        self.store: Store = Store(self._limits, saved.store, self.changed_subjects)
+        self.store: Store = Store(self._limits, saved.store, self.changed_subjects, self._monotonic)
         self.jobs: JobTable = JobTable(
             self._job_limits, self.changed_subjects.setdefault, saved.job_table, saved.jobs, saved.rate_windows
         )
@@ -48,6 +48,9 @@ class BuiltInState(StateMachine):
         self.have_jobs_changed: bool = False
         """Whether the usage of the jobs may be another one. The replica resets it."""
         self.changed_subjects.clear()
+
+    def _monotonic(self) -> float:
+        return self.clock.context.monotonic  # not `monotonic()`, which would make the node compact
 
     def use_clock(self, clock: Clock) -> None:
         """Use the clock of the user's state machine, and let that state machine see the locks."""

@@ -33,6 +33,7 @@ class _Items(msgspec.Struct, array_like=True, tag=1):
 
 class _Leases(msgspec.Struct, array_like=True, tag=2):
     leases: list[NewLease]
+    ends: dict[int, float] = {}
 
 
 class _History(msgspec.Struct, array_like=True, tag=3):
@@ -96,8 +97,9 @@ def _blocks(saved: SavedState) -> Iterator[_Block]:
     )
     for start, end in split_ranges(len(keys), item_bytes):
         yield _Items(keys[start:end], items[start:end])
-    for start, end in split_ranges(len(leases), lambda start, end: 20 * (end - start)):
-        yield _Leases(leases[start:end])
+    for start, end in split_ranges(len(leases), lambda start, end: 40 * (end - start)):
+        part, ends = leases[start:end], store.lease_ends
+        yield _Leases(part, {each.lease: ends[each.lease] for each in part if each.lease in ends})
     for start, end in split_ranges(len(history), history_bytes):
         yield _History([transaction.changes for transaction in history[start:end]])
     for start, end in split_ranges(len(records), record_bytes):
@@ -116,7 +118,7 @@ def decode_snapshot(data: memoryview) -> SavedState:
         return SavedState()
     heads, keys, items, leases = list[_Head](), list[str](), list[Item](), list[NewLease]()
     history, records, jobs, job_table = list[Transaction](), list[KeyRecord](), list[JobRecord](), None
-    windows = list[RateWindow]()
+    windows, lease_ends = list[RateWindow](), dict[int, float]()
     for block in read_blocks(_FORMAT_NAME, data, _block_decoder):
         if isinstance(block, _Head):
             heads.append(block)
@@ -125,6 +127,7 @@ def decode_snapshot(data: memoryview) -> SavedState:
             items += block.items
         elif isinstance(block, _Leases):
             leases += block.leases
+            lease_ends |= block.ends
         elif isinstance(block, _KeyRecords):
             records += block.records
         elif isinstance(block, _Jobs):
@@ -149,6 +152,7 @@ def decode_snapshot(data: memoryview) -> SavedState:
         keys=keys,
         items=items,
         leases=leases,
+        lease_ends=lease_ends,
         history=history,
     )
     return SavedState(

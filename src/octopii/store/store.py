@@ -141,14 +141,21 @@ class SavedStore(msgspec.Struct, frozen=True, kw_only=True):
     keys: list[str] = []
     items: list[Item] = []
     leases: list[NewLease] = []
+    lease_ends: dict[int, float] = {}
     history: list[Transaction] = []
 
 
 class Store:
     """See the package's docstring. The attempts to get a lock are keys too, with a `RESERVED` character in front."""
 
-    def __init__(self, limits: StoreLimits, saved: SavedStore, changed_subjects: dict[str, None]) -> None:
-        """The store adds to `changed_subjects` the attempts and queues whose queries may have another result."""
+    def __init__(
+        self, limits: StoreLimits, saved: SavedStore, changed_subjects: dict[str, None], monotonic: Callable[[], float]
+    ) -> None:
+        """The store adds to `changed_subjects` the attempts and queues whose queries may have another result.
+
+        `monotonic` returns the time of the running entry.
+        """
+        self._monotonic = monotonic
         self._limits = limits
         self._changed_subjects = changed_subjects
         self.cluster_id: bytes = saved.cluster_id
@@ -158,6 +165,10 @@ class Store:
         self.lease_changes: list[tuple[int, float | None]] = []
         """What happened to leases since the replica last took this list: created, with their ttl; ended, with 0.0; or
         None: the leader has to end them again, because one command had too many keys to delete.
+        """
+        self.lease_ends: dict[int, float] = dict(saved.lease_ends)
+        """The monotonic time at which each key with a ttl of its own is due, by its lease. Only a leader looks at it,
+        so members may differ: a snapshot of release 1.1 lacks it.
         """
         self._compacted = saved.compacted  # changes up to this revision are no longer in the history
         self._restored = saved.restored  # the backup's revision, while the history has all changes since the restore
@@ -257,6 +268,7 @@ class Store:
                 self.lease_changes.append((number, None))
                 continue
             del self._leases[number]
+            self.lease_ends.pop(number, None)
             self.lease_changes.append((number, 0.0))
             keys += sorted(lease.keys)
             on_end(number)
@@ -283,6 +295,7 @@ class Store:
                 if change.ttl:
                     lease = revision
                     self.add_lease(lease, change.ttl)
+                    self.lease_ends[lease] = self._monotonic() + change.ttl
                 if lease:
                     self._leases[lease].keys.add(key)
                 if old is None:
@@ -305,6 +318,7 @@ class Store:
         lease.keys.discard(key)
         if number < FIRST_CLIENT_LEASE:
             del self._leases[number]
+            self.lease_ends.pop(number, None)
             self.lease_changes.append((number, 0.0))
 
     def _change_queue(self, key: str, value: bytes | None) -> None:
@@ -518,6 +532,7 @@ class Store:
             keys=copy_references(self._items),
             items=copy_references(self._items.values()),
             leases=[NewLease(number, ttl) for number, ttl in self.leases.items()],
+            lease_ends=dict(self.lease_ends),
             history=copy_references(self._history),
         )
 

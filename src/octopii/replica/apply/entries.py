@@ -1,5 +1,7 @@
 """Applies committed log entries: their time, the items that Octopii itself writes, and changes of the members."""
 
+import math
+
 import xxhash
 
 from octopii.program import is_local_error
@@ -51,7 +53,7 @@ class EntryRunner:
             self._apply_entry(entry, work)
             if self.expected is not None and self.expected.index == state.index:
                 self._check_replay(self.expected)
-        lease_changes, store.lease_changes = store.lease_changes, []
+        lease_changes, store.lease_changes, ends = store.lease_changes, [], store.lease_ends
         have_jobs_changed, built_in.have_jobs_changed = built_in.have_jobs_changed, False
         return ApplyResult(
             index=state.index,
@@ -75,6 +77,8 @@ class EntryRunner:
             commands=report.commands,
             seconds=report.seconds,
             lease_changes=lease_changes,
+            lease_ends={each: ends[each] for each, _ in lease_changes if each in ends} if ends else {},
+            has_idempotency_keys=built_in.idempotency.next_expiry_ns < math.inf,
             store_revision=store.revision,
             cluster_version=built_in.version,
             store_usage=store.usage if store.revision != revision_before or lease_changes else None,

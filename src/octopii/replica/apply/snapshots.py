@@ -145,6 +145,8 @@ class SnapshotRunner:
             None,
             store_revision=built_in.store.revision,
             leases=built_in.store.leases,
+            lease_ends=dict(built_in.store.lease_ends),
+            has_idempotency_keys=len(built_in.idempotency) > 0,
             cluster_version=built_in.version,
             store_usage=built_in.store.usage,
             job_usage=built_in.jobs.usage,

@@ -252,7 +252,7 @@ class ApplyResult(msgspec.Struct, frozen=True):
     - `active_version` is the active version of the commands.
     - `digests` has one item for each of the entries at which replicas are compared.
     - `errors` are exceptions of the state machine that have to be logged.
-    - `lease_changes` says what happened to leases; see `Store`.
+    - `lease_changes` says what happened to leases, and `lease_ends` when those of them end; see `Store`.
     - `store_revision` is the revision of the built-in store, and `cluster_version` the active cluster version.
     - `store_usage` and `job_usage` are how much the store and the jobs hold; None if that has not changed.
     - `store_subjects` are the attempts, queues of locks and jobs whose queries may have another result.
@@ -283,6 +283,8 @@ class ApplyResult(msgspec.Struct, frozen=True):
     failure: LocalFailure | None
     errors: list[StateMachineError] = []
     lease_changes: list[tuple[int, float | None]] = []
+    lease_ends: dict[int, float] = {}
+    has_idempotency_keys: bool = False
     commands: int = 0
     store_revision: int = 0
     cluster_version: int = 1
@@ -400,6 +402,8 @@ class RestoreResult(msgspec.Struct, frozen=True):
     failure: LocalFailure | None
     store_revision: int = 0
     leases: dict[int, float] = {}
+    lease_ends: dict[int, float] = {}
+    has_idempotency_keys: bool = False
     cluster_version: int = 1
     store_usage: StoreUsage = StoreUsage()
     job_usage: JobUsage = JobUsage()

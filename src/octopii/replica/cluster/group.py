@@ -47,7 +47,7 @@ class ClusterGroup:
         self.transfer: Final = LeadershipTransfer(node, core.health, writer, node.diverged)
         self.relay: Final = RequestRelay(node, core.request_numbers)
         self.maintenance: Final = LeaderMaintenance(node, snapshots.sender, clock, propose)
-        self.leases: Final = LeaseTimers(node, propose)
+        self.leases: Final = LeaseTimers(node, clock, propose)
         self.bootstrap: Final = ClusterBootstrap(
             node, rng, core.pipeline, writer, self.peers, clock, propose, on_joined=on_joined
         )
@@ -85,9 +85,13 @@ class ClusterGroup:
                 self.maintenance.tick()
             if self._node.config.members:
                 self.admission.tick()
-            jobs = self._core.pipeline.job_usage
+            pipeline = self._core.pipeline
+            jobs = pipeline.job_usage
             if jobs.wakeup < math.inf or jobs.wakeup_date < math.inf:
                 self.maintenance.wake_jobs(jobs)
+            if self._node.clock.now >= self.maintenance.next_saving:
+                is_awaited = jobs.wakeup < math.inf or pipeline.has_idempotency_keys or self.leases.has_ends
+                self.maintenance.save_time(pipeline.applied_time, is_awaited=is_awaited)
 
     def on_member_status(self, peer: int, status: peer_messages.MemberStatus) -> None:
         """Note where a member is, which cluster it belongs to, and what its log has."""

@@ -13,8 +13,12 @@ means: this leader noted it, and nobody led after it when it did. That is enough
 
 So whatever ends a lease was decided when its client had already given it up. A leader counts ticks, and each as one
 interval at most: one that was paused ends no lease when it continues.
+
+Nobody renews the lease of a key with a ttl of its own. It also ends when the replicated time has passed its end, so
+that elections and restarts do not make it begin again.
 """
 
+import math
 from collections.abc import Callable, Iterable
 from heapq import heapify, heappop, heappush
 
@@ -23,6 +27,7 @@ import msgspec
 from octopii.errors import Overloaded
 from octopii.replica.core.actions import Origin
 from octopii.replica.core.local_node import LocalNode
+from octopii.replica.core.replicated_clock import ReplicatedClock
 from octopii.wire.entries import EntryItem, ExpireLeases
 from octopii.wire.requests import Done, KeepAlive
 
@@ -37,6 +42,10 @@ SPARE_ENTRIES = 100
 
 REPEAT_AFTER_ELECTIONS = 2
 """Election timeouts after which the end of a lease is proposed again, if it has not been applied."""
+
+END_MARGIN_ELECTIONS = 3
+"""Election timeouts by which the replicated time has to pass the end of a key. That time may jump ahead by less, when a
+new leader continues from what a deposed one had counted."""
 
 
 class LeaseTimer(msgspec.Struct):
@@ -60,11 +69,14 @@ class WaitingKeepAlive(msgspec.Struct, frozen=True):
 class LeaseTimers:
     """The leases that exist, and as leader their timers; see the module's docstring."""
 
-    def __init__(self, node: LocalNode, propose: Callable[[EntryItem], None]) -> None:
+    def __init__(self, node: LocalNode, clock: ReplicatedClock, propose: Callable[[EntryItem], None]) -> None:
         self._node = node
+        self._clock = clock
         self._propose = propose
         self._timers: dict[int, LeaseTimer] = {}
         self._due: list[tuple[float, int]] = []  # a heap of (due_at, lease); empty unless this node leads
+        self._ends: dict[int, float] = {}  # see `Store.lease_ends`
+        self._ending: list[tuple[float, int]] = []  # a heap of these; empty unless this node leads
         self._tick_interval = node.config.tick_interval
         self._now = 0.0
         self._last_tick = node.clock.now
@@ -73,8 +85,14 @@ class LeaseTimers:
 
     # --- the applied state --------------------------------------------------------------------------------------------
 
-    def on_applied(self, changes: Iterable[tuple[int, float | None]]) -> None:
+    @property
+    def has_ends(self) -> bool:
+        """Whether a key waits for the replicated time."""
+        return bool(self._ends)
+
+    def on_applied(self, changes: Iterable[tuple[int, float | None]], ends: dict[int, float]) -> None:
         """Note what happened to leases; see `Store.lease_changes`. New ones count from now on."""
+        self._ends |= ends
         for lease, ttl in changes:
             if ttl is None:
                 if self._node.leadership.is_leader and lease in self._timers:
@@ -83,14 +101,20 @@ class LeaseTimers:
                 self._timers[lease] = timer = LeaseTimer(ttl)
                 if self._node.leadership.is_leader:
                     self._start(lease, timer)
+                    if lease in ends:
+                        heappush(self._ending, (ends[lease], lease))
             else:
                 self._timers.pop(lease, None)
+                self._ends.pop(lease, None)
+                if len(self._ending) > 2 * len(self._ends) + SPARE_ENTRIES:
+                    self._sort_ends()
                 if len(self._due) > 2 * len(self._timers) + SPARE_ENTRIES:
                     self._due = [(timer.due_at, number) for number, timer in self._timers.items()]
                     heapify(self._due)
 
-    def on_restored(self, leases: dict[int, float]) -> None:
+    def on_restored(self, leases: dict[int, float], ends: dict[int, float]) -> None:
         """A snapshot has replaced the state."""
+        self._ends = ends
         self._timers = {lease: LeaseTimer(ttl) for lease, ttl in leases.items()}
         self._start_all()
 
@@ -103,13 +127,18 @@ class LeaseTimers:
         self._start_all()
 
     def _start_all(self) -> None:
-        self._due = []
+        self._due, self._ending = [], []
         if self._node.leadership.is_leader:
+            self._sort_ends()
             for lease, timer in self._timers.items():
                 timer.renewed_at = self._now
                 timer.due_at = self._end_of(timer)
                 self._due.append((timer.due_at, lease))
             heapify(self._due)
+
+    def _sort_ends(self) -> None:
+        self._ending = [(end, lease) for lease, end in self._ends.items()]
+        heapify(self._ending)
 
     def _start(self, lease: int, timer: LeaseTimer) -> None:
         timer.renewed_at = self._now
@@ -160,8 +189,21 @@ class LeaseTimers:
         now = self._node.clock.now
         self._now += min(max(now - self._last_tick, 0.0), self._tick_interval)
         self._last_tick = now
+        if self._ending:
+            self._note_ends()
         if self._due and self._due[0][0] <= self._now and self._node.availability.write_refusal is None:
             self._expire()
+
+    def _note_ends(self) -> None:
+        """Make the keys due whose end has passed in replicated time."""
+        passed = self._clock.read().monotonic / 1e9 - END_MARGIN_ELECTIONS * self._node.config.election_timeout
+        for _ in range(MAX_EXPIRED_LEASES):
+            if not self._ending or self._ending[0][0] > passed:
+                break
+            _, lease = heappop(self._ending)
+            if (timer := self._timers.get(lease)) is not None:
+                timer.renewed_at = -math.inf
+                self._look_again(lease, timer, self._now)
 
     def _expire(self) -> None:
         late: list[int] = []

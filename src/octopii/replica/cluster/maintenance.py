@@ -7,7 +7,11 @@ from octopii.replica.apply.work import ApplyResult, SnapshotManifest, WakeupResu
 from octopii.replica.core.local_node import LocalNode
 from octopii.replica.core.replicated_clock import ReplicatedClock
 from octopii.replica.snapshot.snapshot_transfer import SnapshotSender
-from octopii.wire.entries import Compact, CompareDigests, EntryItem, ExpireLeases
+from octopii.wire.entries import Compact, CompareDigests, EntryItem, ExpireLeases, ReplicatedTime
+
+MAX_UNSAVED_SECONDS = 10.0
+"""Seconds without an entry after which the leader writes one, if something waits for the replicated time. Only entries
+store that time, so a restart of all members goes back to the last of them."""
 
 
 class LeaderMaintenance:
@@ -32,6 +36,8 @@ class LeaderMaintenance:
         self._asks_wakeup = False  # whether the state machine may have another wake-up than the one known
         self._wakeup: float | None = None
         self._next_job_entry = node.clock.now
+        self.next_saving: float = node.clock.now
+        """When to call `save_time` again, by this node's clock."""
 
     def on_applied(self, result: ApplyResult) -> None:
         """Note what has been done, and what the state machine wants."""
@@ -101,6 +107,14 @@ class LeaderMaintenance:
         is_due = jobs.wakeup <= time.monotonic / 1e9 or jobs.wakeup_date <= time.utc / 1e9
         if is_due and node.availability.write_refusal is None and node.clock.now >= self._next_job_entry:
             self._next_job_entry = node.clock.now + node.config.election_timeout
+            self._propose(ExpireLeases(node.raft.term, []))
+
+    def save_time(self, saved: ReplicatedTime, *, is_awaited: bool) -> None:
+        """Write an entry if the last one is old, and a timer of the built-in state or of the state machine runs."""
+        node = self._node
+        left = MAX_UNSAVED_SECONDS - (self._clock.read().monotonic - saved.monotonic) / 1e9
+        self.next_saving = node.clock.now + (left if left > 0 else MAX_UNSAVED_SECONDS)
+        if left <= 0 and (is_awaited or self._wakeup is not None) and node.availability.write_refusal is None:
             self._propose(ExpireLeases(node.raft.term, []))
 
     def _maybe_send_snapshot(self, peer: int, newest: SnapshotManifest) -> None:

@@ -1,0 +1,116 @@
+"""What waits for replicated time goes on after a quiet cluster has restarted, and does not begin again."""
+
+import pytest
+
+from octopii.jobs.messages import Enqueue, EnqueueOptions
+from octopii.replica.cluster import maintenance
+from octopii.sim.filesystem import survive_none
+from octopii.store.messages import KeyChange, Write, encode
+from tests.replica.calls.test_idempotency import once
+from tests.replica.cluster.test_wakeups import Holds
+from tests.replica.clusters import Cluster
+from tests.replica.deploys import result, running
+
+WAIT = 20.0
+"""Seconds after which each of these things is due."""
+
+SLACK = 6.0
+"""Seconds for the unsaved time and the election. Without saving, `WAIT - SLACK` would be lost."""
+
+
+@pytest.fixture(autouse=True)
+def _save_often(monkeypatch):
+    monkeypatch.setattr(maintenance, "MAX_UNSAVED_SECONDS", 2.0)
+
+
+def built_in(cluster):
+    """The built-in state of the leader."""
+    return cluster.wait_for_leader().applier.state.built_in
+
+
+def send(cluster, command):
+    """Apply a command of the built-in state."""
+    cluster.wait(call := cluster.client().propose(encode(command), for_store=True, min_version=3))
+    assert call.error is None
+
+
+def delay_a_job(cluster):
+    """Each of these starts to wait, and returns a function that says whether the time has come."""
+    send(cluster, Enqueue("task", "", b"", WAIT))
+    return lambda: bool(built_in(cluster).jobs.index.by_state["queued"])
+
+
+def date_a_job(cluster):
+    """It is due at a date."""
+    date = cluster.leader.replica.core.replicated_clock.read().utc / 1e9
+    send(cluster, Enqueue("task", "", b"", options=EnqueueOptions(at=date + WAIT)))
+    return lambda: bool(built_in(cluster).jobs.index.by_state["queued"])
+
+
+def put_with_ttl(cluster):
+    """Nobody renews it."""
+    send(cluster, Write([KeyChange("key", b"", ttl=WAIT)]))
+    return lambda: not len(built_in(cluster).store)
+
+
+def use_an_idempotency_key(cluster):
+    """It is new again after its ttl."""
+    write = encode(Write([KeyChange("key", b"")]))
+    first = once(cluster, "a", write, for_store=True)
+    return lambda: once(cluster, "a", write, for_store=True) != first
+
+
+def set_a_timer(cluster):
+    """That of the user's state machine."""
+    result(cluster, Holds.hold.encode("seat", WAIT))
+    return lambda: not cluster.wait_for_leader().applier.state_machine.holds
+
+
+@pytest.mark.parametrize("has_snapshot", [False, True], ids=["crash", "stop"])
+@pytest.mark.parametrize("begin", [delay_a_job, date_a_job, put_with_ttl, use_an_idempotency_key, set_a_timer])
+def test_a_restart_does_not_rewind_the_time(begin, has_snapshot):
+    """It comes neither early nor much too late."""
+    cluster = running(Holds, cluster_version=3, idempotency_ttl=WAIT, compact_interval=600.0)
+    cluster.world.run(2)
+    has_come, due = begin(cluster), cluster.world.now + WAIT
+    cluster.world.run(WAIT - SLACK)
+    (node,) = cluster.nodes.values()
+    node.stop() if has_snapshot else node.crash(survive_none)
+    cluster.start()
+    if begin is not use_an_idempotency_key:  # to ask is to write an entry
+        cluster.world.run(due - 0.5 - cluster.world.now)
+    assert not has_come()
+    cluster.world.run(due + SLACK - cluster.world.now)
+    assert has_come()
+
+
+def test_new_leaders_do_not_keep_a_key_with_a_ttl():
+    """Each counts a lease from its election on, because its client may have renewed it. Nobody renews a ttl."""
+    cluster = Cluster(1)
+    is_deleted, due = put_with_ttl(cluster), cluster.world.now + WAIT
+    for _ in range(2):
+        cluster.world.run(WAIT / 3)
+        (leader := cluster.wait_for_leader()).stop()
+        cluster.wait_for_leader()
+        leader.start()
+    cluster.world.run(due - 0.5 - cluster.world.now)
+    assert not is_deleted()
+    cluster.world.run(SLACK)
+    assert is_deleted()
+
+
+def test_a_cluster_saves_the_time_only_while_something_waits():
+    """Then it writes one entry in each interval."""
+    cluster = running(Holds, cluster_version=3, digest_interval=3600.0, compact_interval=600.0)
+
+    def entries_in(seconds):
+        before = cluster.leader.replica.raft.last_index
+        cluster.world.run(seconds)
+        return cluster.leader.replica.raft.last_index - before
+
+    cluster.world.run(2)
+    assert entries_in(5) == 0
+    put_with_ttl(cluster)
+    assert 3 <= entries_in(10) <= 5
+    send(cluster, Write([KeyChange("key", None)]))
+    assert entries_in(5) == 0
