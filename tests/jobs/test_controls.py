@@ -333,7 +333,7 @@ def test_a_healthy_job_survives_others_that_kill_its_workers():
 
 
 def test_one_busy_worker_makes_room_for_a_job_that_has_to_run_alone():
-    """The other workers go on meanwhile."""
+    """The other workers go on meanwhile. If one of them takes the job, the first is woken."""
     one = Table(version=3)
     suspect = one.enqueue(priority=1)
     first, second = one.join(), one.join()
@@ -347,6 +347,10 @@ def test_one_busy_worker_makes_room_for_a_job_that_has_to_run_alone():
         one.apply(CancelJob(companion))
     fresh = [one.enqueue(), one.enqueue()]
     assert (take(one, first, running=own[first]), take(one, second, 1, running=own[second])) == ([], fresh[:1])
+    asleep, backup = work(one, first), one.snapshot()
+    assert take(one, second, 10, *map(done, own[second]), done(fresh[0])) == [suspect]
+    assert work(one, first) == Work(True, asleep.arrivals + 1, 0)
+    one.load(backup)
     assert take(one, first, 10, done(own[first][0])) == [suspect]
     assert take(one, first, running=[suspect]) == []
     assert take(one, first, 10, done(suspect, attempt=4)) == fresh[1:]

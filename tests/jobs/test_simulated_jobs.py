@@ -24,8 +24,10 @@ def run_jobs(profile: str, seed: int) -> SimulationRun:
 def test_every_job_finishes_once() -> None:
     """Nodes crash and replies are lost, and the checks have something to look at."""
     counts = run_jobs("crashes", 2).jobs.counts
-    assert counts["jobs"] > 5
+    assert counts["jobs"] + counts["limited jobs"] > 10
     assert counts["lost replies"]
+    assert counts["limited jobs"] > 5
+    assert counts["merged requests"]
 
 
 @pytest.mark.integration

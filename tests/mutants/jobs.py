@@ -97,6 +97,27 @@ def continue_ids(right: Function) -> Function:
     return wrong
 
 
+def forget_running_jobs(right: Function) -> Function:
+    """Only the rate limits a task."""
+    return lambda task, key, _change: right(task, key, 0)
+
+
+def announce_no_limited_task(right: Function) -> Function:
+    """Workers do not hear that a limit lets another job start."""
+    return lambda states, task: None if task.is_limited else right(states, task)
+
+
+def never_merge(right: Function) -> Function:
+    """A unique job that waits is not found."""
+
+    def wrong(table: Any, command: Any, *others: Any) -> Any:
+        if command.task in table.index.tasks:
+            table.index.tasks[command.task].unique.pop(command.arguments, None)
+        return right(table, command, *others)
+
+    return wrong
+
+
 def _mutant(name: str, target: str, build: Build, profile: str = "network") -> Mutant:
     return Mutant(name, 26, f"octopii.{target}", build, profile=profile, simulation=with_jobs)
 
@@ -111,6 +132,10 @@ JOB_MUTANTS = [
     _mutant("jobs: arrival wakes nobody", "jobs.states:JobStates.add", wake_only_for_the_first),
     _mutant("jobs: news forgotten at a reply", "worker.claims:Claims.on_reply", forget_news),
     _mutant("jobs: never due", "replica.cluster.maintenance:LeaderMaintenance.wake_jobs", lambda _: lambda *_: None),
+    _mutant("jobs: max_running exceeded", "jobs.task_jobs:TaskJobs.count_running", forget_running_jobs),
+    _mutant("jobs: rate exceeded", "jobs.task_jobs:TaskJobs.count_start", lambda _: lambda *_: None),
+    _mutant("jobs: freed room wakes nobody", "jobs.states:JobStates._announce", announce_no_limited_task),
+    _mutant("jobs: unique job made twice", "jobs.table:JobTable.enqueue", never_merge),
     _mutant("jobs: tick counted twice", "jobs.schedules:Schedules.tick", take_every_tick),
     _mutant("jobs: ids used again", "store.built_in:BuiltInState.change_jobs", continue_ids, "rebuilds"),
 ]

@@ -16,7 +16,7 @@ from octopii.jobs.index import JobIndex
 from octopii.jobs.limits import MAX_TIMERS_PER_ENTRY, JobLimits
 from octopii.jobs.messages import EXPIRED, FINISHED, WORK_SUBJECT, JobRecord, JobState
 from octopii.jobs.queues import Queues
-from octopii.jobs.task_jobs import TaskJobs, TaskRecord
+from octopii.jobs.task_jobs import MAX_LOSSES, TaskJobs, TaskRecord
 
 KEEP_CANCELLED_SECONDS = 86_400
 
@@ -104,6 +104,8 @@ class JobStates:
             at = float(math.ceil(at))
         new = replace(job, state=state, at=at, changed_at=self.date, **changes)
         self.add(new)
+        if job.losses >= MAX_LOSSES and job.state == "queued":  # a worker may have kept itself free for this job
+            self._announce(self.index.tasks[job.task])
         if state in FINISHED or job.state in FINISHED:
             self.on_change(f"job {job.id}")
         return new

@@ -7,6 +7,9 @@ The workers decide with the code of real ones when to claim, and which tick to s
     results     only that of the newest attempt is recorded, and it never changes
     wake-ups    no worker with room sleeps beside a job that it could take, unless the news is on its way
     ticks       each makes one job at most, and none before its date
+    limits      no more jobs run at a time, or start in a period, than the limits of their task allow
+    unique      no two equal unique jobs wait, and no request is merged into a job that had started
+    dates       no job starts before its date, and none for the first time after it has expired
     job ids     none is used twice, also after the cluster was restored from a backup
 
 The state of the cluster is the built-in state of the reference (`sim/checks/invariants.py`).
@@ -25,10 +28,20 @@ from octopii.client.api.calls import result_bytes, subscribe
 from octopii.client.api.jobs import JobCalls
 from octopii.client.api.leases import LeaseHandle
 from octopii.client.core.subscriptions import PendingObservation
-from octopii.errors import LeaseEnded, OctopiiError
+from octopii.errors import LeaseEnded, OctopiiError, VersionNotActive
 from octopii.jobs import messages
-from octopii.jobs.messages import FINISHED, ClaimedJob, JobRecord, Outcome, ScheduleRecord, Work
+from octopii.jobs.messages import (
+    FINISHED,
+    ClaimedJob,
+    EnqueueOptions,
+    JobRecord,
+    Outcome,
+    ScheduleRecord,
+    TaskLimits,
+    Work,
+)
 from octopii.jobs.queries import run_query
+from octopii.jobs.task_jobs import MAX_LOSSES, SUSPECT_LOSSES
 from octopii.jobs.tasks import Task
 from octopii.jobs.ticks import IntervalTicks
 from octopii.replica.calls.proposals import MINIMUM_TTL_ELECTIONS
@@ -38,11 +51,18 @@ from octopii.sim.world.client import SimulatedClient
 from octopii.sim.world.node import World
 from octopii.store.built_in import BuiltInState
 from octopii.store.messages import FIRST_CLIENT_LEASE, encode
+from octopii.version import JOB_CONTROLS_VERSION
 from octopii.worker.claims import Claims
 from octopii.worker.scheduler import RETRY_SECONDS, next_tick
 
 WORKER_TASKS: Final = (("mail", "report"), ("mail", "resize", "report"))
 """The tasks of each worker. "report" has the schedule."""
+
+LIMITED: Final = "sync"
+"""The task with limits, which all workers have from cluster version 3 on. Its jobs have the options of that version."""
+
+LIMITS: Final = (TaskLimits(1), TaskLimits(1, per_key=True), TaskLimits(2, 3, 1.0), TaskLimits(1, 1, 1.0, per_key=True))
+"""The seed chooses one."""
 
 TICK_SECONDS = 1.0
 PAUSE_SECONDS = 0.3
@@ -65,7 +85,11 @@ ProgramCode = Callable[[Program], Coroutine[Any, Any, None]]
 class JobLedger:
     """What has happened to the jobs of the present cluster."""
 
-    def __init__(self) -> None:
+    def __init__(self, limits: TaskLimits) -> None:
+        self.limits: Final = limits
+        self.requests: dict[bytes, EnqueueOptions] = {}
+        """The options of the limited jobs that are not unique, by their arguments."""
+        self._starts: dict[str, list[float]] = {}  # the monotonic times, by the key for which the limits count
         self.built_in: BuiltInState | None = None
         self.jobs: dict[int, JobRecord] = {}
         self.may_expire: set[int] = set()
@@ -80,6 +104,7 @@ class JobLedger:
             raise Violation("jobs", f"the backup lacks job {min(lost)}")
         self.built_in, self.jobs = built_in, dict(built_in.jobs.index.jobs)
         self._seen, self._origins, self._attempts = set(self.jobs), set(), set()
+        self._starts = {}
 
     def follow(self, built_in: BuiltInState) -> None:
         """Check what the reference has applied."""
@@ -96,7 +121,28 @@ class JobLedger:
                 raise Violation("results", f"{old} has become {job}")
             if job.state == "succeeded" and job.result != encode(job.attempts):
                 raise Violation("results", f"the result of attempt {_decode(job.result)} is recorded for {job}")
+            if job.task == LIMITED and job.state == "running" and (old is None or old.attempts < job.attempts):
+                self._check_start(job, jobs)
+        waiting = Counter(job.arguments for job in jobs.values() if _is_mergeable(job))
+        if max(waiting.values(), default=0) > 1:
+            raise Violation("unique", f"several unique jobs wait with the arguments {waiting.most_common(1)[0][0]!r}")
         self.jobs = dict(jobs)
+
+    def _check_start(self, job: JobRecord, jobs: dict[int, JobRecord]) -> None:
+        limits = self.limits
+        key = job.limit_key if limits.per_key else ""
+        running = [each for each in jobs.values() if each.task == LIMITED and each.state == "running"]
+        if sum(not limits.per_key or each.limit_key == key for each in running) > limits.max_running:
+            raise Violation("limits", f"{job} is one job too many for {limits}")
+        starts = self._starts.setdefault(key, [])
+        if 0 < limits.rate <= sum(start + limits.period > job.at for start in starts):
+            raise Violation("limits", f"{job} starts too soon for {limits}, after {starts[-limits.rate :]}")
+        starts.append(job.at)
+        asked = self.requests.get(job.arguments)  # a retry by hand takes it out
+        if asked is not None and job.attempts == 1:
+            due = asked.at or job.enqueued_at
+            if job.started_at < due or (asked.expires and job.started_at >= due + asked.expires):
+                raise Violation("dates", f"{job} has started against {asked}")
 
     def _check_new(self, job: JobRecord, jobs: dict[int, JobRecord]) -> None:
         if job.id <= self._newest:
@@ -105,9 +151,9 @@ class JobLedger:
             raise Violation("ticks" if job.scheduled_at else "jobs", f"{job} was made twice, or too early")
         self._newest = job.id
         self._seen.add(job.id)
-        if not job.key:  # a key is free again when its job has expired
+        if not job.key and not _is_unique(job):  # a key is free again when its job has expired
             self._origins.add((job.arguments, job.scheduled_at))
-        elif sum(each.key == job.key for each in jobs.values()) > 1:
+        elif job.key and sum(each.key == job.key for each in jobs.values()) > 1:
             raise Violation("jobs", f"the idempotency key of {job} has another job")
 
     def on_acknowledged(self, job: int) -> None:
@@ -126,10 +172,22 @@ class JobLedger:
         if self.built_in is None or seen is None or run_query(self.built_in.jobs, messages.GetWork(lease)) != seen:
             return
         table = self.built_in.jobs
-        for declared in table.workers.records[lease].tasks:
-            for _, _, job in table.index.tasks[declared.name].queued:
-                if job not in running:
-                    raise Violation("wake-ups", f"job {job} is queued, and nothing wakes a worker that has room")
+        tasks = {declared.name for declared in table.workers.records[lease].tasks}
+        jobs = [job for job in table.index.jobs.values() if job.task in tasks and job.state in ("queued", "running")]
+        if any(job.losses >= MAX_LOSSES for job in jobs):
+            return  # the worker may be keeping itself free for a job that runs alone
+        for job in jobs:
+            is_free = job.state == "queued" and job.losses < SUSPECT_LOSSES and job.id not in running
+            if is_free and table.index.tasks[job.task].has_room(job.limit_key):
+                raise Violation("wake-ups", f"job {job.id} is queued, and nothing wakes a worker that has room")
+
+
+def _is_unique(job: JobRecord) -> bool:
+    return job.task == LIMITED and isinstance(_decode(job.arguments), int)
+
+
+def _is_mergeable(job: JobRecord) -> bool:
+    return job.options is not None and job.options.is_unique and not job.attempts and job.state not in FINISHED
 
 
 class SimulatedWorker:
@@ -186,9 +244,19 @@ class SimulatedWorker:
         lease._hold()
         schedule = self._owner.ticks.definition
         tasks = [messages.DeclaredTask(name, "default", schedule if name == "report" else "") for name in self._tasks]
-        previous = 0 if self._lease is None else self._lease.id
-        command = messages.AddWorker(lease.id, lease.ttl, self._client.name, tasks, previous, self._rank)
-        self._rank = _decode(await JobCalls(program)._command(command, None))
+        previous, ledger = 0 if self._lease is None else self._lease.id, self._owner.ledger
+
+        async def add(tasks: list[messages.DeclaredTask]) -> None:
+            command = messages.AddWorker(lease.id, lease.ttl, self._client.name, tasks, previous, self._rank)
+            self._rank = _decode(await JobCalls(program)._command(command, None))
+
+        try:
+            await add([*tasks, messages.DeclaredTask(LIMITED, "default", "", ledger.limits)])
+            self._owner.has_limited_task = True
+        except VersionNotActive:
+            if ledger.built_in is not None and ledger.built_in.version >= JOB_CONTROLS_VERSION:
+                raise
+            await add(tasks)
         self._lease, self._seen = lease, None
         self._claims.on_lease(lease.id)
         self._launch(partial(self._observe, lease))
@@ -255,6 +323,9 @@ class SimulatedWorker:
             if seconds < KEEP_SECONDS:
                 self._owner.ledger.may_expire.add(job.id)
             outcome = Outcome(job.id, job.attempt, "succeeded", seconds, encode(job.attempt))
+        elif may_succeed and job.has_controls and rng.random() < 0.4:
+            is_crash = rng.random() < 0.5
+            outcome = Outcome(job.id, job.attempt, "delayed", 0.2, is_postponed=not is_crash, is_crash=is_crash)
         elif job.failures < 2:
             outcome = Outcome(job.id, job.attempt, "delayed", rng.choice((0.0, 0.0, 0.3)), error="error")
         else:
@@ -283,7 +354,8 @@ class JobPrograms:
         self.ttl: float = MINIMUM_TTL_ELECTIONS * max(node.config.election_timeout for node in world.nodes.values())
         self.report: Task[[], None] = Task(lambda: None, name="report", every=TICK_SECONDS, overlap=seed % 2 == 0)
         self.ticks: Final = IntervalTicks(TICK_SECONDS)
-        self.ledger: Final = JobLedger()
+        self.ledger: Final = JobLedger(LIMITS[seed // 2 % len(LIMITS)])
+        self.has_limited_task: bool = False
         self.is_active: bool = False
         self.counts: Final = Counter[str]()
         """How often each thing has happened."""
@@ -313,6 +385,7 @@ class JobPrograms:
     def on_new_cluster(self, built_in: BuiltInState) -> None:
         """The cluster was replaced, and its programs with it. `store` is its first state."""
         self.ledger.on_new_cluster(built_in)
+        self.has_limited_task = False
         if self._caller is not None:
             self.close()
             self._start()
@@ -351,7 +424,12 @@ class JobPrograms:
                     job = rng.choice(last[-3:])
                     await calls._command(messages.CancelJob(job), None)
                     if rng.random() < 0.7:
+                        if job in self.ledger.jobs:
+                            self.ledger.requests.pop(self.ledger.jobs[job].arguments, None)
                         await calls._command(messages.RetryJob(job), None)
+                    continue
+                if self.has_limited_task and rng.random() < 0.5:
+                    last += await self._enqueue_limited(calls, rng)
                     continue
                 key = rng.choice(("", "", "", f"key {rng.randrange(4)}"))
                 task, arguments = "mail" if key else rng.choice(("mail", "resize")), encode(key or rng.random())
@@ -359,3 +437,24 @@ class JobPrograms:
                 last.append(_decode(await calls._command(command, None)))
                 self.ledger.on_acknowledged(last[-1])
                 self.counts["jobs"] += 1
+
+    async def _enqueue_limited(self, calls: JobCalls, rng: random.Random) -> list[int]:
+        """Enqueue two jobs of one key. The arguments of unique ones are a few whole numbers."""
+        ledger, key = self.ledger, rng.choice(("", "a", "b", "c"))
+        if is_unique := rng.random() < 0.5:
+            arguments, options = [encode(rng.randrange(2)) for _ in range(2)], EnqueueOptions(key, is_unique=True)
+        else:
+            now = max((job.changed_at for job in ledger.jobs.values()), default=0.0)
+            at, expires = rng.choice((0.0, now and now + 1.0)), rng.choice((0.0, 0.5))
+            arguments, options = [encode(rng.random()) for _ in range(2)], EnqueueOptions(key, False, at, expires)
+            ledger.requests |= dict.fromkeys(arguments, options)
+        known, started = set(ledger.jobs), {job.id for job in ledger.jobs.values() if job.attempts}
+        command = messages.EnqueueMany(LIMITED, "default", arguments, options=options)
+        jobs: list[int] = _decode(await calls._command(command, None))
+        for job in jobs:
+            ledger.on_acknowledged(job)
+            if job in started:
+                raise Violation("unique", f"a request was merged into job {job}, which had started before")
+        self.counts["limited jobs"] += len(set(jobs) - known)
+        self.counts["merged requests"] += is_unique and len(set(jobs) - known) < len(jobs)
+        return jobs
