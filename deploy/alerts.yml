@@ -32,7 +32,8 @@ groups:
           summary: "{{ $labels.instance }} does not respond. Of three nodes, no second one may fail."
           action: Start the node. If its host is lost, see "Replace a node".
       - alert: OctopiiWarning
-        expr: octopii_warning == 1
+        # The next two rules cover the warnings that this one leaves out.
+        expr: octopii_warning{warning!~"disks|memory|store|jobs|limit-.*"} == 1
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -52,6 +53,20 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} leads without the archive that other nodes have, so nothing is backed up."
           action: Give all nodes the same --archive.
+      - alert: OctopiiRefusesWrites
+        expr: max by (job, warning) (octopii_warning{warning=~"disks|memory"}) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The cluster refuses writes that add data, for lack of room: {{ $labels.warning }}."
+          action: Delete data, or give the nodes that `octopii status` names more memory or disk space.
+      - alert: OctopiiLimitNearlyReached
+        expr: octopii_limit_used / octopii_limit_max > 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of the limit {{ $labels.limit }}."
+          action: Run `octopii status`; the warning has the remedy. docs/capacity.md lists the limits.
       - alert: OctopiiPeerLags
         expr: octopii_peer_lag_entries > 50000
         for: 10m

@@ -8,6 +8,7 @@ import argparse
 import contextlib
 import gc
 import itertools
+import math
 import tempfile
 import tracemalloc
 from collections import Counter
@@ -15,11 +16,13 @@ from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import msgspec
 
 from octopii import Client, Config, NoFsync, OctopiiNode, SyncEach
 from octopii.machines import KvStateMachine
+from octopii.node import process_memory
 from octopii.replica.core.apply_pipeline import GROUP_SECONDS
 from octopii.replica.core.deferred_appends import DEFER_SECONDS
 from octopii.replica.integrity.replay import CHECKPOINT_SECONDS
@@ -209,7 +212,9 @@ def _topic_bytes(log: Walrus | Log, topic: str) -> int:
 
 def measure_all() -> dict[str, Measured]:
     """Measure every row."""
-    with tempfile.TemporaryDirectory() as directory:
+    # The memory of this process and of its host must not decide when a node measures it.
+    steady = dict.fromkeys(("NEAR_PART", "GROWTH_BYTES", "SYSTEM_GROWTH", "SYSTEM_SECONDS"), math.inf)
+    with tempfile.TemporaryDirectory() as directory, mock.patch.multiple(process_memory, **steady):
         return dict([*measure_cluster(Path(directory)), *measure_walrus(Path(directory))])
 
 

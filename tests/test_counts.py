@@ -16,7 +16,7 @@ LIMITS = {
     "query, linearizable":             Cost(204,   4,            4,        0,         60,         26_000),
     "query, lease":                    Cost(117,   0,            4,        0,         0,          17_000),
     "query, stale":                    Cost(98,    0,            4,        0,         0,          16_000),
-    "idle tick":                       Cost(280,   9.5,          0,        0,         188,        18_500),
+    "idle tick":                       Cost(283,   9.5,          0,        0,         192,        18_500),
     "client's propose, in the leader": Cost(252,   7,            2,        104,       114,        24_500),
     "client's put, in the leader":     Cost(258,   7,            0,        128,       147,        21_000),
     "client's propose, in the client": Cost(72,    2,            0,        104,       45,         11_000),

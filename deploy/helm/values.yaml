@@ -42,7 +42,8 @@ persistence:
   # Empty: the default class. Every write waits for a sync of this volume.
   storageClassName: ""
 
-# A node needs about 200 MiB, plus twice your state. A CPU limit would stall heartbeats.
+# docs/capacity.md says how much memory a node needs. With a limit on memory, set max_memory to two thirds of it.
+# A CPU limit would stall heartbeats.
 resources:
   requests: {cpu: 500m, memory: 512Mi}
 

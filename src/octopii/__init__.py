@@ -44,6 +44,7 @@ from octopii.errors import (
     LogFull,
     LogInUse,
     LogPoisoned,
+    MemoryFull,
     NoCluster,
     NoLeader,
     NotApplied,
@@ -74,6 +75,7 @@ from octopii.errors import (
 )
 
 if TYPE_CHECKING:
+    from octopii.cleanup import cleanup_commands
     from octopii.client.api.elections import BlockingElection, Election
     from octopii.client.api.jobs import (
         BlockingJob,
@@ -179,6 +181,7 @@ __all__ = [
     "LogPoisoned",
     "MemberChange",
     "MemberOperation",
+    "MemoryFull",
     "Method",
     "Milliseconds",
     "Mirror",
@@ -232,6 +235,7 @@ __all__ = [
     "__version__",
     "add_learner",
     "around_job",
+    "cleanup_commands",
     "command",
     "current_job",
     "limit_gc_pauses",
@@ -279,6 +283,7 @@ _MODULES = {
     "octopii.node.node": ("BlockingNode", "OctopiiNode", "OctopiiRuntime"),
     "octopii.raft": ("ConfState",),
     "octopii.state_machine": ("Clock", "CommandContext", "StateMachine"),
+    "octopii.cleanup": ("cleanup_commands",),
     "octopii.typed": ("ConsistencyName", "Method", "TypedStateMachine", "command", "migrates", "query"),
     "octopii.typed.method": ("Fence",),
     "octopii.typed.tracking.nodes": ("StateIsReadOnly",),

@@ -50,6 +50,9 @@ MIN_ELECTION_TICKS = 3
 
 MAX_ELECTION_TICKS = 1000
 
+MIN_MAX_MEMORY_BYTES = 128 * MIB
+"""The lowest `max_memory`. With less, the interpreter, buffers and the history of keys could keep a node above it."""
+
 MAX_SETTINGS_BYTES = MIB
 """Maximum size of a settings file. One with every setting and its description has 12 KiB."""
 
@@ -192,9 +195,8 @@ class Config(msgspec.Struct, metaclass=AcceptsOldFields, frozen=True, kw_only=Tr
     """Bytes reserved on disk for votes, trims and manifests, for when the volume is full."""
 
     disk_low_water_bytes: Annotated[int, _bytes(0, 1 << 50)] = 128 * MIB
-    """Free bytes on the volume below which a leader transfers leadership. If no other node can lead, it refuses
-    writes.
-    """
+    """Bytes that have to stay free on the volume, beside room for the next snapshot. With less, a leader transfers
+    leadership; without a majority that has them, the cluster refuses writes that add data. 0 turns this off."""
 
     # --- continuous backup ---
 
@@ -265,6 +267,10 @@ class Config(msgspec.Struct, metaclass=AcceptsOldFields, frozen=True, kw_only=Tr
     until one expires. Each takes about 400 bytes of memory, and its result."""
 
     # --- limits of this node ---
+
+    max_memory: Annotated[int, _bytes(0, 1 << 50)] = 0
+    """Bytes of memory of this node's process above which the cluster refuses writes, except deletes and clean-up
+    commands: 0 for no limit, or at least 128 MiB. Set it to two thirds of what the process may use. Needs Linux."""
 
     max_pending_calls: Annotated[int, _count(1 << 24, "calls")] = 65_536
     """Maximum number of calls in progress. At the limit, callers in this process wait; others get `Overloaded`."""
@@ -611,6 +617,8 @@ def _check_program(config: Config) -> None:
 
 
 def _check_limits(config: Config) -> None:
+    rule = f"has to be 0, for no limit, or at least {MIN_MAX_MEMORY_BYTES // MIB} MiB"
+    _require(not 0 < config.max_memory < MIN_MAX_MEMORY_BYTES, "max_memory", rule, config.max_memory)
     _require_minimum(config, "max_batch_bytes", "max_command_bytes")
     _require_minimum(config, "max_frame_bytes", "max_batch_bytes", margin=FRAME_OVERHEAD_BYTES)
     _require_minimum(config, "max_frame_bytes", "max_append_bytes", margin=FRAME_OVERHEAD_BYTES)

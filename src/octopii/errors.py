@@ -89,11 +89,26 @@ class NoCluster(NoLeader):
 
 
 class Overloaded(NotApplied):
-    """A limit of the node is reached; `limit` is the name of the setting."""
+    """A limit of the node is reached; `limit` is the name of the setting.
 
-    def __init__(self, message: str, *, limit: str) -> None:
+    `retry_after` is the number of seconds before which a retry cannot succeed; None if that is not known.
+    """
+
+    def __init__(self, message: str, *, limit: str, retry_after: float | None = None) -> None:
         super().__init__(message)
         self.limit = limit
+        self.retry_after = retry_after
+
+
+class MemoryFull(Overloaded):
+    """A member has reached its `max_memory`. Delete data or raise the setting; the cluster then continues by itself.
+
+    `has_cleanup` says that the refused batch also had clean-up commands, which would pass by themselves.
+    """
+
+    def __init__(self, message: str, *, has_cleanup: bool = False) -> None:
+        super().__init__(message, limit="max_memory")
+        self.has_cleanup = has_cleanup
 
 
 class TooLarge(NotApplied):
@@ -106,7 +121,14 @@ class TooLarge(NotApplied):
 
 
 class DiskFull(NotApplied):
-    """The disk has no space for more entries. Free space on the volume; the node then continues by itself."""
+    """The disks have no space for more data. Delete data or free space; the cluster then continues by itself.
+
+    `has_cleanup` says that the refused batch also had clean-up commands, which would pass by themselves.
+    """
+
+    def __init__(self, *args: object, has_cleanup: bool = False) -> None:
+        super().__init__(*args)
+        self.has_cleanup = has_cleanup
 
 
 class ShuttingDown(NotApplied):

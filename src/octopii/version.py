@@ -51,3 +51,9 @@ CHANGED_ROWS_VERSION = 3
 
 JOB_CONTROLS_VERSION = 3
 """The cluster version from which jobs can be limited, unique, dated, postponed and paused, and can expire."""
+
+CLEANUP_VERSION = 3
+"""Members that support this cluster version refuse their clients' writes themselves while the cluster is full."""
+
+KEY_EXPIRY_VERSION = 3
+"""The cluster version from which the refusal of an idempotency key says when the next one expires."""

@@ -19,11 +19,12 @@ from unittest import mock
 
 import pytest
 
-from octopii import Config
+from octopii import BlockingClient, Config, DiskFull
 from octopii.cli.common import DEFAULT_MACHINE
 from octopii.cli.exit_codes import FINAL
 from tests.cli.processes import OCTOPII, TIMEOUT_SECONDS, Server, invoke, octopii, one_line
 from tests.node.cluster import free_addresses
+from tests.node.test_lock_mistakes import wait_until
 
 pytestmark = pytest.mark.integration
 
@@ -364,6 +365,37 @@ def test_a_full_disk_is_over_when_there_is_room(tmp_path: Path) -> None:
         assert invoke("propose", "--cluster", address, "SET colour blue").stdout == b"OK"
         (node,) = json.loads(invoke("status", "--cluster", address, "--json").stdout)["nodes"]
         assert node["warnings"] == {}
+    finally:
+        server.close()
+
+
+@pytest.mark.integration
+@pytest.mark.skipif(not _can_mount(), reason="needs a file system of its own: unshare and mount")
+def test_a_volume_that_keys_have_filled_can_be_backed_up_and_emptied(tmp_path: Path) -> None:
+    """With the default settings, writes end while a snapshot still fits, and resume after deletes."""
+    (address,) = free_addresses(1)
+    (tmp_path / "volume").mkdir()
+    arguments = ["--bind", address, "--data-dir", tmp_path / "volume" / "node", "--initial-leader"]
+    mount = f"mount -t tmpfs -o size=300m none {shlex.quote(str(tmp_path / 'volume'))}"
+    server = Server(
+        arguments, tmp_path / "node.log", prefix=["unshare", "-Urm", "sh", "-c", f'{mount} && exec "$@"', "sh"]
+    )
+    try:
+        server.start()
+        with BlockingClient(address) as client:
+            stored = 0
+            with contextlib.suppress(DiskFull):
+                while stored < 700:
+                    client.kv.put(f"{stored}", bytes(500_000))
+                    stored += 1
+                    time.sleep(0.01)  # the node looks at its disk with each tick
+            assert 50 < stored < 700
+            ran = invoke("snapshot", "save", tmp_path / "full.backup", "--cluster", address)
+            assert ran.returncode == 0, ran.stderr
+            for number in range(stored):
+                client.kv.delete(f"{number}")
+            wait_until(lambda: "disks" not in client.node_status()["warnings"])
+            client.kv.put("again", "yes")
     finally:
         server.close()
 

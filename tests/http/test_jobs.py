@@ -3,15 +3,14 @@
 import threading
 import time
 
-import msgspec
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from octopii import BlockingWorker, CallTimeout, JobFailed, TypedStateMachine, query, task
 from octopii.http import HttpServer, job_reader, status_reader
-from octopii.jobs.limits import JobLimits, JobUsage
+from octopii.jobs.limits import JobLimits
 from octopii.replica.calls.upgrades import UpgradeCoordinator
-from octopii.replica.status import warnings
+from octopii.replica.status import limits
 from octopii.store.built_in import BuiltInState
 from tests.cli.processes import invoke
 from tests.http.requests import request
@@ -144,16 +143,13 @@ def test_the_number_of_series_is_limited(octopii_cluster, monkeypatch):
 
 def test_operators_learn_that_the_job_queue_is_nearly_full(octopii_cluster, monkeypatch):
     """`octopii status` names the limit and the remedy. The warning ends with its reason."""
-    monkeypatch.setattr(warnings, "NEARLY_FULL_PART", 1.5 / JobLimits().jobs)
+    monkeypatch.setattr(limits, "NEARLY_FULL_PART", 1.5 / JobLimits().jobs)
     cluster = octopii_cluster(None, nodes=1)
     node = cluster.leader
     job = node.enqueue(wait)
     assert "jobs" not in node.status["warnings"]
     node.enqueue(wait)
     shown = invoke("status", "--cluster", cluster.addresses[1]).stdout.decode()
-    assert "warning: the job queue is nearly full: it has 2 of 2,000,000 jobs; start more workers, or cancel" in shown
+    assert "warning: the job queue is nearly full: 2 of 2,000,000 jobs are in use; start more workers, or" in shown
     job.cancel()
     assert "jobs" not in node.status["warnings"]
-    usage = JobUsage(limits=JobLimits(size_bytes=100), size_bytes=90)
-    assert usage.above(0.9) == ""
-    assert msgspec.structs.replace(usage, size_bytes=91).above(0.9).startswith("it has 91 of 100 bytes")

@@ -221,6 +221,24 @@ def test_an_alert_fires_while_nothing_is_archived(tmp_path: Path) -> None:
     check_rules(tmp_path, [late, current, case({"b": "0x20"}, 1), case({}, 0)])
 
 
+def test_a_limit_and_a_refusal_each_raise_one_alert(tmp_path: Path) -> None:
+    """The general alert about warnings does not repeat them, and 80 % raise none."""
+
+    def case(used: int, warning: str, alert: str) -> dict[str, object]:
+        given = {'octopii_limit_used{limit="keys",': used, 'octopii_limit_max{limit="keys",': 100}
+        given |= {f'octopii_warning{{warning="{warning}",': 1, "octopii_has_leader{": 1}
+        firing = 'count by (alertname) (ALERTS{alertstate="firing"})'
+        expected = [{"labels": f'{{alertname="{alert}"}}', "value": 1}]
+        return {
+            "interval": "1m",
+            "input_series": [{"series": name + 'job="octopii"}', "values": f"{given[name]}x20"} for name in given],
+            "promql_expr_test": [{"expr": firing, "eval_time": "10m", "exp_samples": expected}],
+        }
+
+    nearly = [case(81, warning, "OctopiiLimitNearlyReached") for warning in ("store", "limit-memory")]
+    check_rules(tmp_path, [*nearly, case(80, "memory", "OctopiiRefusesWrites"), case(80, "disk", "OctopiiWarning")])
+
+
 def check_rules(directory: Path, cases: list[dict[str, object]]) -> None:
     """Run unit tests of the alerts with promtool."""
     path = directory / "cases.yml"

@@ -202,8 +202,7 @@ def test_a_full_store_refuses_more_and_still_accepts_less() -> None:
     with pytest.raises(StoreFull) as error:
         store.apply(encode(Write([], leases=[NewLease(LEASE, 1.0)])))
     assert error.value.limit == "leases"
-    assert store.store.usage.above(0.9) == "2 of 2 keys are in use; delete keys that are no longer needed"
-    assert store.store.usage.above(1.0) == ""
+    assert (store.store.usage.keys, store.store.usage.limits.keys) == (2, 2)
 
 
 def test_what_one_command_deletes_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,6 +13,7 @@ from octopii.errors import (
     ConfigError,
     ConnectionLost,
     DiskFull,
+    MemoryFull,
     NoCluster,
     NotApplied,
     OctopiiError,
@@ -22,12 +23,13 @@ from octopii.errors import (
     RefusedError,
     RemovedNode,
     SessionExpired,
+    ShuttingDown,
     TooLarge,
     VersionNotActive,
     WipedNode,
     WrongCluster,
 )
-from octopii.wire.requests import CACHED_RESULTS, Campaign, FailureKind, Propose, StatusRequest
+from octopii.wire.requests import CACHED_RESULTS, HALTED, MEMORY_FULL, Campaign, FailureKind, Propose, StatusRequest
 from tests.client.model_cluster import Silent, silent
 
 SAME = "same numbers"
@@ -72,6 +74,9 @@ TABLE = [
     Row(K.WIPED_NODE, WipedNode, ConnectionLost, WipedNode, WipedNode, STAY, own=True),
     Row(K.WRONG_CLUSTER, WrongCluster, ConnectionLost, WrongCluster, WrongCluster, STAY, own=True),
     Row(K.BAD_CERTIFICATE, BadCertificate, ConnectionLost, BadCertificate, BadCertificate, STAY, own=True),
+    Row(K.SHUTTING_DOWN, ShuttingDown, ConnectionLost, ShuttingDown, ShuttingDown, STAY, own=True, detail=HALTED),
+    Row(K.SHUTTING_DOWN, NEW, SAME, AGAIN, AGAIN, MOVE, detail=HALTED),
+    Row(K.OVERLOADED, MemoryFull, SAME, MemoryFull, MemoryFull, STAY, detail=MEMORY_FULL),
     Row(K.NOT_APPLIED, NotApplied, ConnectionLost, NotApplied, NotApplied, STAY),
     Row(K.PERMISSION_DENIED, PermissionDenied, ConnectionLost, PermissionDenied, PermissionDenied, STAY),
     Row(K.SESSION_EXPIRED, NEW, SessionExpired, None, None, STAY),

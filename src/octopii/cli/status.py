@@ -201,7 +201,19 @@ def _round_trips(nodes: list[Node]) -> dict[int, str]:
 
 def _table(nodes: list[Node], rates: dict[int, float] | None) -> Table:
     table = Table(box=None, pad_edge=False)
-    headings = ["node", "address", "role", "term", "leader", "commit", "applied", "lag", "snapshot", "disk free"]
+    headings = [
+        "node",
+        "address",
+        "role",
+        "term",
+        "leader",
+        "commit",
+        "applied",
+        "lag",
+        "snapshot",
+        "memory",
+        "disk free",
+    ]
     headings += ["code"] * any(map(code_of, nodes))
     round_trips = _round_trips(nodes)
     for heading in headings if rates is None else [*headings, "round trip", "commands/s"]:
@@ -222,6 +234,7 @@ def _table(nodes: list[Node], rates: dict[int, float] | None) -> Table:
             f"{node['applied_index']:,}",
             f"{node['lag']:,}",
             f"{node['snapshot']['index']:,}",
+            format_size(resident) if (resident := node.get("memory", {}).get("resident")) else "-",
             format_size(node["disk"]["free"]),
         ]
         cells += [code_of(node) or "-"] * ("code" in headings)

@@ -89,6 +89,8 @@ _OUTCOMES = {
     "queries_total": ("Queries that clients sent to the node, by outcome", "queries"),
 }
 
+_LIMIT_METRICS = {"used": "How much of a limit is in use", "max": "The maximum of that limit"}
+
 _HISTOGRAMS = {
     "command_duration_seconds": ("From the arrival of a request with commands to its reply", "command"),
     "query_duration_seconds": ("From the arrival of a request with queries to its reply", "query"),
@@ -126,6 +128,9 @@ def metric_families(status: Status, jobs: JobReport | None) -> Iterator[Metric]:
         text = "Time for which the oldest entry has waited for the archive; 0 except on the leader"
         yield GaugeMetricFamily(f"{PREFIX}archive_age_seconds", text, value=archive["age_seconds"])
         yield CounterMetricFamily(f"{PREFIX}archive_gaps_total", "Gaps that the node has found", value=archive["gaps"])
+    for field, text in _LIMIT_METRICS.items():
+        limits = GaugeMetricFamily(f"{PREFIX}limit_{field}", text, labels=["limit"])
+        yield _by_label(limits, {name: limit[field] for name, limit in status["limits"].items()})
     warnings = GaugeMetricFamily(f"{PREFIX}warning", "1 for each warning in the status", labels=["warning"])
     yield _by_label(warnings, dict.fromkeys(status["warnings"], 1))
     if jobs is not None:

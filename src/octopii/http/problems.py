@@ -9,6 +9,7 @@ Each has the member `outcome`, which says what a program may do next:
 `error` is the name of the exception that a Python program would get.
 """
 
+import math
 from collections.abc import Mapping
 from http import HTTPStatus
 from typing import Literal
@@ -18,6 +19,7 @@ import msgspec
 from octopii import (
     DiskFull,
     IdempotencyKeyReused,
+    MemoryFull,
     NotApplied,
     OctopiiError,
     OutcomeUnknown,
@@ -41,6 +43,7 @@ _STATUSES: tuple[tuple[type[OctopiiError], HTTPStatus], ...] = (
     (IdempotencyKeyReused, HTTPStatus.UNPROCESSABLE_ENTITY),
     (TooLarge, HTTPStatus.REQUEST_ENTITY_TOO_LARGE),
     (DiskFull, HTTPStatus.INSUFFICIENT_STORAGE),
+    (MemoryFull, HTTPStatus.INSUFFICIENT_STORAGE),
     (VersionNotActive, HTTPStatus.NOT_IMPLEMENTED),
     (Overloaded, HTTPStatus.SERVICE_UNAVAILABLE),
     (NotApplied, HTTPStatus.SERVICE_UNAVAILABLE),
@@ -92,7 +95,9 @@ def problem_from_error(error: OctopiiError) -> Problem:
         if isinstance(error, Rejected)
         else "outcome_unknown"
     )
-    return Problem(status, str(error) or type(error).__name__, outcome=outcome, error=type(error).__name__)
+    name, wait = type(error).__name__, error.retry_after if isinstance(error, Overloaded) else None
+    headers = None if wait is None else {"retry-after": str(math.ceil(wait))}
+    return Problem(status, str(error) or name, outcome=outcome, headers=headers, error=name)
 
 
 def internal_problem(outcome: Outcome) -> Problem:

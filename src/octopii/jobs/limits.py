@@ -44,11 +44,7 @@ class JobUsage(msgspec.Struct, frozen=True):
     """Whether there has ever been a job or a worker."""
     wakeup_date: float = math.inf
     """The same as `wakeup` for the jobs that are due at a date, or expire at one."""
-
-    def above(self, part: float) -> str:
-        """Describe the first limit of which more than this part is in use; empty if there is none."""
-        limits = self.limits
-        for used, maximum, unit in ((self.jobs, limits.jobs, "jobs"), (self.size_bytes, limits.size_bytes, "bytes")):
-            if used > part * maximum:
-                return f"it has {used:,} of {maximum:,} {unit}; start more workers, or cancel jobs"
-        return ""
+    tasks: int = 0
+    schedules: int = 0
+    workers: int = 0
+    rate_keys: int = 0

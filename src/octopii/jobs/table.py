@@ -84,6 +84,10 @@ class JobTable:
             index.next_timer,
             is_used=self.last_id > 0,
             wakeup_date=index.next_date,
+            tasks=len(index.tasks),
+            schedules=len(self.schedules.records),
+            workers=len(self.workers.records),
+            rate_keys=len(index.rate_timers),
         )
 
     def capture(self) -> SavedJobs | None:

@@ -28,6 +28,7 @@ from typing import Literal, Protocol
 
 import msgspec
 
+from octopii.cleanup import cleanup_commands
 from octopii.errors import CommandError, NotApplied, OutcomeUnknown
 from octopii.machines.migrated import is_migrated
 from octopii.machines.parsing import decode_text, parse_integer, unknown_command
@@ -93,6 +94,7 @@ class WorkStatus(msgspec.Struct, frozen=True):
     result: str | None
 
 
+@cleanup_commands(b"CLAIM", b"TAKE", b"FINISH")
 class DeferredWorkStateMachine(StateMachine):
     """Requests and results by id. Both constructor arguments must be the same on every node."""
 

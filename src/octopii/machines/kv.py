@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator
 
 import msgspec
 
+from octopii.cleanup import cleanup_commands
 from octopii.errors import CommandError
 from octopii.snapshot_format import copy_references, read_blocks, split_ranges, write_blocks
 from octopii.state_machine import StateMachine
@@ -23,6 +24,7 @@ _NOT_FOUND = b"NOT_FOUND"
 _BLOCK_DECODER = msgspec.msgpack.Decoder(tuple[list[bytes], list[bytes]])
 
 
+@cleanup_commands(b"DELETE ")
 class KvStateMachine(StateMachine):
     """Keys and values are bytes.
 

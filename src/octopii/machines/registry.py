@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator
 
 import msgspec
 
+from octopii.cleanup import cleanup_commands
 from octopii.errors import CommandError
 from octopii.machines.migrated import retention_start
 from octopii.machines.parsing import decode_text, parse_integer, split_words, unknown_command
@@ -50,6 +51,7 @@ _SHOWN_FIELDS = ServiceInfo.__struct_fields__[:-1]
 _BLOCK_DECODER = msgspec.msgpack.Decoder(list[ServiceInfo])
 
 
+@cleanup_commands(b"HEARTBEAT", b"DEREGISTER")
 class RegistryStateMachine(StateMachine):
     """Services by name. `expiry_seconds` must be the same on every node."""
 

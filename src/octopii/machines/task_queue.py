@@ -31,6 +31,7 @@ from typing import Literal
 
 import msgspec
 
+from octopii.cleanup import cleanup_commands
 from octopii.compat.json_fields import old_task_fields
 from octopii.errors import CommandError, QueueEmpty
 from octopii.machines.migrated import retention_start
@@ -124,6 +125,7 @@ _SHORT_FIELDS = _FIELDS[: _FIELDS.index("completed_at") + 1]
 _BLOCK_DECODER = msgspec.msgpack.Decoder(tuple[int, list[Task]])
 
 
+@cleanup_commands(b"CLAIM", *_ALLOWED)
 class TaskQueueStateMachine(StateMachine):
     """Tasks by id. The constructor's arguments must be the same on every node."""
 

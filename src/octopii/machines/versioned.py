@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterator, Mapping
 
 import msgspec
 
+from octopii.cleanup import cleanup_commands
 from octopii.errors import CommandError
 from octopii.machines.parsing import decode_text, parse_integer, unknown_command
 from octopii.snapshot_format import (
@@ -115,6 +116,7 @@ _HistoryPart = tuple[bytes, list[int], list[bytes | None]]
 _BLOCK_DECODER = msgspec.msgpack.Decoder(tuple[int, int, list[_HistoryPart]])
 
 
+@cleanup_commands(b"DELETE ")
 class VersionedStateMachine(StateMachine):
     """Histories by key. `keep_versions` must be the same on every node."""
 

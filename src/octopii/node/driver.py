@@ -30,6 +30,7 @@ from octopii.node.aio import KernelSync
 from octopii.node.apply_monitor import ApplyMonitor
 from octopii.node.archive import FLUSH_SECONDS, known_hash_seed, open_archive, run_task
 from octopii.node.local_client import LOCAL, LocalClient
+from octopii.node.process_memory import MemoryGauge
 from octopii.node.scratch import ScratchDirectory
 from octopii.node.transport import Transport
 from octopii.node.watchdog import Watchdog
@@ -107,6 +108,7 @@ class NodeDriver:
         self._is_open, self._may_reopen = False, True
         self.failure: BaseException | None = None
         self._archive = open_archive(config)
+        self._memory = MemoryGauge(config.max_memory)
         _log_start(config)  # before the log is opened, which may take long
         self._open(config)
         self.local_client: Final = LocalClient(self.config, rng=self._rng, request=self._local_request())
@@ -138,6 +140,8 @@ class NodeDriver:
         applier.state.gate.local = directory.local_program
         self.replica: Replica = Replica(config, directory, self._connections(), rng=rng, now=now, wall=time.time_ns())
         self._logger = self.replica.node.logger
+        self.replica.calls.shortage.find_key = applier.find_key
+        self.replica.calls.shortage.on_memory(self._memory.read(now))
         self.replica.cluster.joining.restores = self._restore is not None
         self.replica.cluster.bootstrap.id_prefix = self._id_prefix
         self.replica.node.hash_seeds[config.node_id] = HASH_SEED_FINGERPRINT
@@ -196,6 +200,7 @@ class NodeDriver:
             has_left=lambda origin: self.transport.has_left(origin),
             unsent_bytes=lambda: self.transport.peer_connections.unsent_bytes(),
             count=lambda: self.transport.count_connections(),
+            clients=lambda: self.transport.count_clients(),
             certificate_warning=lambda: self.transport.certificate_warning(),
         )
 
@@ -484,6 +489,8 @@ class NodeDriver:
                 self.replica.clock.now = now
                 self._report_work()
                 self._monitor.check()
+                if now >= self._memory.next_reading:
+                    self.replica.calls.shortage.on_memory(self._memory.read(now))
                 self.replica.tick(now, time.time_ns())
             except BaseException as error:  # noqa: BLE001
                 self._on_internal_error(error)

@@ -34,16 +34,22 @@ CONNECTION_BYTES = 64 << 10
 RELEASE_BYTES = 4 << 20
 """Bytes that connections have to free before it is worth returning them to the operating system."""
 
-_LIBC: Final[Any] = None if sys.platform == "win32" else ctypes.CDLL(None)
-_IS_GLIBC: Final = hasattr(_LIBC, "malloc_trim")
+LIBC: Final[Any] = None if sys.platform == "win32" else ctypes.CDLL(None)
+_IS_GLIBC: Final = hasattr(LIBC, "malloc_trim")
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
 
 
 def limit_retained_memory() -> None:
     """Keep glibc from retaining up to 64 MiB per thread after large frames. Only for a process of Octopii's own."""
     if _IS_GLIBC:
-        _LIBC.mallopt(_M_TRIM_THRESHOLD, RELEASE_BYTES)
-        _LIBC.mallopt(_M_MMAP_THRESHOLD, RELEASE_BYTES // 2)
+        LIBC.mallopt(_M_TRIM_THRESHOLD, RELEASE_BYTES)
+        LIBC.mallopt(_M_MMAP_THRESHOLD, RELEASE_BYTES // 2)
+
+
+def release_free_memory() -> None:
+    """Return the pages that glibc has no use for to the operating system."""
+    if _IS_GLIBC:
+        LIBC.malloc_trim(0)
 
 
 def resident_bytes() -> int:
@@ -133,7 +139,7 @@ class BufferLimit:
     def maybe_release(self) -> None:
         """Return the memory of closed connections to the operating system, once no more are closed."""
         if _IS_GLIBC and RELEASE_BYTES <= self.freed == self._freed_before:
-            _LIBC.malloc_trim(0)
+            release_free_memory()
             self.freed = 0
         self._freed_before = self.freed
 

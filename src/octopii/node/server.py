@@ -469,6 +469,10 @@ class Server:
         """The connections whose handshake is complete."""
         return list(self._admitted)
 
+    def count_clients(self) -> tuple[int, int]:
+        """Return the number of clients, and their limit."""
+        return len(self._clients), self._max_clients
+
     def count_connections(self) -> dict[str, int]:
         """Return the number of connections by kind, and of those that were refused at a limit."""
         clients = len(self._clients)

@@ -161,6 +161,10 @@ class Transport:
         for connection in self._clients:
             self.reply(connection, [LeaderHint(*self.announced_leader)])
 
+    def count_clients(self) -> tuple[int, int]:
+        """Return the number of clients, and their limit."""
+        return self._server.count_clients()
+
     def count_connections(self) -> dict[str, int]:
         """Return the number of accepted connections by kind, and of those that were refused."""
         return self._server.count_connections()

@@ -7,6 +7,7 @@ import msgspec
 
 from octopii.program.callers import CallerChecks
 from octopii.program.calls import normalize_call
+from octopii.program.cleanup import CleanupCommands
 from octopii.program.code_hash import code_hash
 from octopii.program.shapes import CommandShapes
 from octopii.program.transactional import TransactionalClasses
@@ -44,6 +45,8 @@ class Program(msgspec.Struct, frozen=True, kw_only=True):
     """The shapes of the commands' parameters; None if there are no typed classes."""
     callers: CallerChecks | None = None
     """Checks the types of callers; None if there are no typed classes."""
+    cleanup: CleanupCommands | tuple[()] = ()
+    """The commands that pass while the cluster's memory or disks are full."""
 
     def command_guard(
         self, active_version: Callable[[], int], cluster_version: Callable[[], int]
@@ -81,5 +84,6 @@ def describe_program(state_machine: StateMachine, *, renamed_from: str = "") -> 
         code=code_hash(state_machine),
         runtime=(f"py{sys.version_info.major}.{sys.version_info.minor}", *sorted(libraries - {""})),
         shapes=shapes,
+        cleanup=CleanupCommands(state_machine),
         callers=None if shapes is None else CallerChecks(state_machine, shapes.factory_fields),
     )

@@ -15,6 +15,7 @@ the actions that `poll` returns:
     replica.on_client_disconnected(origin)              the connection of a client has ended
     replica.on_sync_done(ticket)                        the `run` of a sync ticket has returned
     replica.on_work_done(result)                        the apply thread has finished a work item
+    replica.calls.shortage.on_memory(usage)             the memory of the process, if the driver can measure it
     replica.cluster.joining                             with a member list: whom to ask, and what they have answered
 
     actions = replica.poll()                            after each of these events
@@ -243,18 +244,23 @@ class Replica:
         if not self.deploy.is_idle:
             self.deploy.tick()
         if now >= self.status.exchange.next_message:
+            self.snapshots.room.measure()
             self.status.exchange.send()
             self.status.warnings.log_changes()
             if not self.leadership.is_leader:
                 self._maybe_forget_leader()
         self.statistics.tick()
-        has_become_low = self.directory.disk_space.check()
-        if self.directory.disk_space.is_low:
-            self.snapshots.free_disk_space(has_become_low=has_become_low)
+        disk, shortage = self.directory.disk_space, self.calls.shortage
+        has_become_low = disk.check()
+        if is_disk_low := disk.is_low:
+            self.snapshots.room.measure()
+            self.snapshots.room.free_space(has_become_low=has_become_low, is_urgent=shortage.disk_error is not None)
         if self.leadership.is_leader:
             self.cluster.tick_leader()
             if availability.failure is None and self.integrity.divergence.has_news:
                 self.integrity.divergence.maybe_propose(self.calls.proposals.propose_system)
+        if (is_disk_low or not shortage.is_idle) and shortage.review():
+            self.status.exchange.send()
         self.snapshots.snapshotter.tick()
         if self.archiver.is_connected:
             self.archiver.tick()
@@ -659,6 +665,8 @@ class Replica:
         self.status.exchange.send()  # before the transfer, or the others might transfer leadership back
         self.cluster.transfer.transfer("it has stopped applying")
         self.integrity.on_halted(failure)
+        if not self.integrity.resync.is_running:
+            self.availability.make_halt_final()
 
     # A group knows only the groups that were created before it. These reach a later one.
 

@@ -28,9 +28,11 @@ import apsw
 import msgspec
 
 from octopii.background import BackgroundQuery, background_queries
+from octopii.cleanup import cleanup_commands
 from octopii.environment import ReplicatedLocks
 from octopii.errors import CommandError
 from octopii.sql import uploads
+from octopii.sql.cleanup import only_deletes
 from octopii.sql.engine.database import Database
 from octopii.sql.engine.reads import Reader, delete_database
 from octopii.sql.engine.trial import Trial
@@ -80,6 +82,7 @@ _CHUNK_BYTES = 1 << 20
 _HEADER = b"SQLite format 3\x00"
 
 
+@cleanup_commands(only_deletes)
 class SqliteStateMachine(StateMachine):
     """An SQLite database on every member. Use it with `octopii.sql.connect`, not with bytes."""
 

@@ -35,6 +35,14 @@ class KeyRecord(msgspec.Struct, array_like=True, frozen=True, order=True, gc=Fal
     result: bytes
 
 
+class IdempotencyUsage(msgspec.Struct, frozen=True):
+    """How many keys a table has, the bytes of their results, and when the first one expires."""
+
+    keys: int = 0
+    result_bytes: int = 0
+    next_expiry_ns: float = math.inf
+
+
 class _Heap:
     """Records, of which the first one expires first, and the bytes of their results."""
 
@@ -67,6 +75,13 @@ class IdempotencyTable:
         self._heaps = self._results, self._rejections, self._dropped = _Heap(results), _Heap(rejections), _Heap(dropped)
         self.next_expiry_ns: float = self._first_expiry()
         """Until this time, `expire` has nothing to do."""
+        self.has_changed: bool = False
+        """Whether `usage` may be another one. The replica resets it."""
+
+    @property
+    def usage(self) -> IdempotencyUsage:
+        """How much the table holds."""
+        return IdempotencyUsage(len(self), self._results.size, self.next_expiry_ns)
 
     def __len__(self) -> int:
         return len(self._results.records) + len(self._rejections.records) + len(self._dropped.records)
@@ -87,7 +102,7 @@ class IdempotencyTable:
         heap, limit = (
             (self._rejections, MAX_REJECTION_BYTES) if record.is_rejection else (self._results, MAX_RESULT_BYTES)
         )
-        self._by_id[record.id] = record
+        self._by_id[record.id], self.has_changed = record, True
         self.next_expiry_ns = min(self.next_expiry_ns, record.expires_ns)
         heap.push(record)
         while heap.size > limit:
@@ -105,7 +120,7 @@ class IdempotencyTable:
             record = min((heap for heap in self._heaps if heap.records), key=lambda heap: heap.records[0]).pop()
             if self._by_id.get(record.id) is record:
                 del self._by_id[record.id]
-            self.next_expiry_ns = self._first_expiry()
+            self.next_expiry_ns, self.has_changed = self._first_expiry(), True
 
     def _first_expiry(self) -> float:
         return min((heap.records[0].expires_ns for heap in self._heaps if heap.records), default=math.inf)

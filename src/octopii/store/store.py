@@ -60,6 +60,12 @@ MINIMUM_JUMP = 1 << 32
 ITEM_OVERHEAD_BYTES = 200
 """Bytes that a key counts in addition to its name and value: what Python needs for the objects."""
 
+SAVED_OVERHEAD_BYTES = 20
+"""The same in a snapshot, for its revisions."""
+
+LARGE_LEASE_KEYS = MAX_LEASE_KEYS // 10
+"""Keys above which a lease is watched for the warning about its limit. Looking at all leases would take too long."""
+
 
 class StoreLimits(msgspec.Struct, frozen=True, kw_only=True):
     """How much a store may hold. All replicas need the same limits, so these are not settings of a node."""
@@ -93,14 +99,10 @@ class StoreUsage(msgspec.Struct, frozen=True):
     size_bytes: int = 0
     leases: int = 0
     limits: StoreLimits = StoreLimits()
-
-    def above(self, part: float) -> str:
-        """Describe the first limit of which more than this part is in use; empty if there is none."""
-        for name in _REMEDIES:
-            used, maximum = getattr(self, name), getattr(self.limits, name)
-            if used > part * maximum:
-                return _describe_use(name, used, maximum)
-        return ""
+    saved_bytes: int = 0
+    """About the bytes of the keys and their history in a snapshot."""
+    lease_keys: int = 0
+    """The keys of the largest lease; 0 unless one has more than `LARGE_LEASE_KEYS`."""
 
 
 class Lease(msgspec.Struct):
@@ -184,6 +186,7 @@ class Store:
             self._size += item_size(key, item.value)
             if item.lease:
                 self._leases[item.lease].keys.add(key)
+        self._large_leases = {number for number, lease in self._leases.items() if len(lease.keys) > LARGE_LEASE_KEYS}
         self._keys = SortedKeys(self._items)
         self._queues: dict[str, LockQueue] = {}
         for _, key in sorted((item.created, key) for key, item in self._items.items() if key[0] == RESERVED):
@@ -201,7 +204,15 @@ class Store:
     @property
     def usage(self) -> StoreUsage:
         """How much the store holds."""
-        return StoreUsage(len(self._items), self._size, len(self._leases), self._limits)
+        keys = len(self._items)
+        unsaved = (keys + self._history_changes) * (ITEM_OVERHEAD_BYTES - SAVED_OVERHEAD_BYTES)
+        saved = self._size + self._history_bytes - unsaved
+        lease_keys = max(map(self.count_keys, self._large_leases)) if self._large_leases else 0
+        return StoreUsage(keys, self._size, len(self._leases), self._limits, saved, lease_keys)
+
+    def find(self, key: str) -> Item | None:
+        """Return what a key holds. This is a single look-up, so any thread may call it."""
+        return self._items.get(key)
 
     def has_lease(self, lease: int) -> bool:
         """Whether a lease was created, and has not ended."""
@@ -270,6 +281,7 @@ class Store:
             del self._leases[number]
             self.lease_ends.pop(number, None)
             self.lease_changes.append((number, 0.0))
+            self._large_leases.discard(number)
             keys += sorted(lease.keys)
             on_end(number)
         return self._change([KeyChange(key, None) for key in keys])
@@ -298,6 +310,8 @@ class Store:
                     self.lease_ends[lease] = self._monotonic() + change.ttl
                 if lease:
                     self._leases[lease].keys.add(key)
+                    if len(self._leases[lease].keys) > LARGE_LEASE_KEYS:
+                        self._large_leases.add(lease)
                 if old is None:
                     self._keys.add(key)
                 items[key] = Item(value, revision, revision if old is None else old.created, lease)
@@ -316,6 +330,8 @@ class Store:
         if lease is None:
             return  # it is ending, and deletes the key
         lease.keys.discard(key)
+        if len(lease.keys) == LARGE_LEASE_KEYS:
+            self._large_leases.discard(number)
         if number < FIRST_CLIENT_LEASE:
             del self._leases[number]
             self.lease_ends.pop(number, None)
@@ -424,7 +440,7 @@ class Store:
             and len(self._leases) + leases <= limits.leases
         ):
             return
-        is_for_lock = has_lock_room and _is_attempt(write)
+        is_for_lock = has_lock_room and is_attempt(write)
         attempts, attempt_bytes = (limits.lock_attempts, limits.lock_bytes) if is_for_lock else (0, 0)
         for name, used, more, maximum in (
             ("keys", len(self._items), keys, limits.keys + attempts),
@@ -558,7 +574,7 @@ def _queue_of(key: str) -> str:
     return key.rpartition(RESERVED)[0]
 
 
-def _is_attempt(write: Write) -> bool:
+def is_attempt(write: Write) -> bool:
     """Whether a write only enters the queues of locks, with no leases but those of its attempts."""
     used = {change.lease for change in write.changes}
     return all(each.key.startswith(RESERVED) for each in write.changes) and all(

@@ -74,7 +74,15 @@ class Method(Generic[P, R]):
     part of a composite.
     """
 
-    def __init__(self, function: Callable[..., R], *, is_query: bool, name: str | None = None, since: int = 1) -> None:
+    def __init__(
+        self,
+        function: Callable[..., R],
+        *,
+        is_query: bool,
+        name: str | None = None,
+        since: int = 1,
+        cleanup: bool = False,
+    ) -> None:
         """Raises `TypeError` for an invalid name or version, or a signature that cannot be encoded."""
         # Imported here, because a client without typed methods needs no codec.
         from octopii.typed.calls.arguments import ArgumentsCodec, ResultCodec
@@ -83,6 +91,7 @@ class Method(Generic[P, R]):
         self.name: str = function.__name__ if name is None else name
         self.since = since
         self.is_query = is_query
+        self.is_cleanup = cleanup
         self.owner: type[MethodOwner] | None = None
         self.consistency: ConsistencyName = "linearizable"
         self.timeout: float | None = None
@@ -96,6 +105,8 @@ class Method(Generic[P, R]):
             raise TypeError(f"{label}(): name must be a string of 1 to {MAX_NAME_CHARACTERS} characters, not {name!r}")
         if type(since) is not int or since < 1:
             raise TypeError(f"{label}(): since must be an integer of at least 1, not {since!r}")
+        if type(cleanup) is not bool:
+            raise TypeError(f"{label}(): cleanup must be True or False, not {cleanup!r}")
         qualified = function.__qualname__.rpartition("<locals>.")[2]
         with declaration(f"{qualified}()"):
             if inspect.iscoroutinefunction(function):
@@ -322,17 +333,24 @@ def with_request(method: Method[P, R], arguments: object, *, principal: str = ""
 @overload
 def command(function: Callable[Concatenate[M, P], R], /) -> Method[P, R]: ...
 @overload
-def command(*, name: str | None = None, since: int = 1) -> Callable[[Callable[Concatenate[M, P], R]], Method[P, R]]: ...
-def command(function: Callable[..., Any] | None = None, /, *, name: str | None = None, since: int = 1) -> Any:
+def command(
+    *, name: str | None = None, since: int = 1, cleanup: bool = False
+) -> Callable[[Callable[Concatenate[M, P], R]], Method[P, R]]: ...
+def command(
+    function: Callable[..., Any] | None = None, /, *, name: str | None = None, since: int = 1, cleanup: bool = False
+) -> Any:
     """Make a method a replicated command. Its parameters need type annotations, and so does a result other than None.
 
     `name` is the name in the log, by default the name of the method. Set it to the old name when you rename the method.
     `since` is the first `command_version` with this command. The command is refused until every member has that
     version.
+
+    With `cleanup=True`, the command is accepted even while the cluster refuses writes because its memory or disks are
+    full. Use it for commands that delete data, or that renew something which would expire.
     """
     if function is not None:
-        return Method(function, is_query=False)
-    return lambda function: Method(function, is_query=False, name=name, since=since)
+        return Method(function, is_query=False, cleanup=cleanup)
+    return lambda function: Method(function, is_query=False, name=name, since=since, cleanup=cleanup)
 
 
 @overload

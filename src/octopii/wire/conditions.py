@@ -3,6 +3,7 @@
 Such a result is an `ApplyFailedResult`. Its name has a dot, so no exception of a state machine has the same.
 """
 
+import re
 from typing import Annotated
 
 import msgspec
@@ -20,7 +21,9 @@ from octopii.wire.entries import ApplyFailedResult, Number, Principal, ShortHash
 KEY_REUSED = "octopii.IdempotencyKeyReused"
 
 KEYS_FULL = "octopii.IdempotencyKeysFull"
-"""The text is the leader's `max_idempotency_keys`."""
+"""The text is the leader's `max_idempotency_keys`, and from cluster version 3 on when the next key expires."""
+
+_NEXT_EXPIRY = re.compile(r"; the next key expires in (\d{1,12}) s$")
 
 RESULT_NOT_KEPT = "octopii.ResultNotKept"
 """The text is "applied" or "rejected"."""
@@ -51,6 +54,12 @@ class Conditions(msgspec.Struct, array_like=True, frozen=True, gc=False):
     fence: Number = 0
 
 
+def keys_full(max_keys: int, seconds: int | None) -> ApplyFailedResult:
+    """Return the result for a key without room. Clients of 1.1 show its text as it is."""
+    expiry = "" if seconds is None else f"; the next key expires in {seconds} s"
+    return ApplyFailedResult(KEYS_FULL, f"{max_keys}{expiry}")
+
+
 def error_from_condition(result: ApplyFailedResult) -> OctopiiError | None:
     """Return the exception for a command that a condition has kept from running; None for any other result."""
     if result.exception == KEY_REUSED:
@@ -59,10 +68,12 @@ def error_from_condition(result: ApplyFailedResult) -> OctopiiError | None:
             "or use a new key"
         )
     if result.exception == KEYS_FULL:
+        expiry = _NEXT_EXPIRY.search(result.text)
         return Overloaded(
             f"too many idempotency keys: none has expired (max_idempotency_keys = {result.text}); try again later, "
             "or raise the setting on all nodes; a lower idempotency_ttl frees future keys sooner",
             limit="max_idempotency_keys",
+            retry_after=float(expiry[1]) if expiry else None,
         )
     if result.exception == RESULT_NOT_KEPT:
         return ResultNotKept(

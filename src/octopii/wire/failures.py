@@ -8,6 +8,7 @@ from octopii.errors import (
     ConfigError,
     ConnectionLost,
     DiskFull,
+    MemoryFull,
     NoCluster,
     NoLeader,
     NotApplied,
@@ -26,7 +27,12 @@ from octopii.errors import (
     WrongCluster,
 )
 from octopii.wire.entries import truncate_text
-from octopii.wire.requests import Failure, FailureKind
+from octopii.wire.requests import HALTED, MEMORY_FULL, Failure, FailureKind
+
+
+class NodeHalted(ShuttingDown):
+    """The refusal of a node that needs an operator. Callers get a plain `ShuttingDown`, but do not wait for it."""
+
 
 _KIND_BY_ERROR: dict[type[OctopiiError], FailureKind] = {
     NoCluster: FailureKind.NO_CLUSTER,
@@ -79,6 +85,10 @@ def failure_from_error(error: OctopiiError, request_id: int, *, leader: int = 0,
         detail = error.field or ""
     elif isinstance(error, PermissionDenied):
         detail = error.needed
+    elif isinstance(error, NodeHalted):
+        detail = HALTED
+    if isinstance(error, MemoryFull | DiskFull):
+        size = int(error.has_cleanup)
     return Failure(
         request_id=request_id,
         kind=kind,
@@ -96,6 +106,10 @@ def error_from_failure(failure: Failure) -> OctopiiError:
     kind, text = failure.kind, failure.text
     if kind is FailureKind.NO_LEADER:
         return NoLeader(text or "the cluster has no leader at the moment", leader=failure.leader or None)
+    if kind is FailureKind.DISK_FULL:
+        return DiskFull(text, has_cleanup=failure.size > 0)
+    if kind is FailureKind.OVERLOADED and failure.detail == MEMORY_FULL:
+        return MemoryFull(text, has_cleanup=failure.size > 0)
     if kind is FailureKind.OVERLOADED:
         return Overloaded(text, limit=failure.detail)
     if kind is FailureKind.TOO_LARGE:

@@ -8,6 +8,7 @@ from msgspec import Meta
 
 from octopii.wire.entries import (
     MAX_ITEMS_PER_ENTRY,
+    MAX_MEMBERS,
     Address,
     Buffer,
     EntryItem,
@@ -170,6 +171,8 @@ class MemberStatus(msgspec.Struct, array_like=True, tag=10, frozen=True, gc=Fals
     - `deploy` is its part in a deploy.
     - `hash_seed` is a fingerprint of Python's hash seed in its process; 0 if unknown.
     - `committed` is the newest entry that it knows to be committed, and `conflict` its finding about the receiver.
+    - `short_of_memory` and `short_of_disk` are the members for whose sake writes are refused. A node that does not lead
+      names only itself, and only for its memory. `disk_full` is set while its disk has no space for any entry.
     """
 
     wall: Number
@@ -199,6 +202,9 @@ class MemberStatus(msgspec.Struct, array_like=True, tag=10, frozen=True, gc=Fals
     hash_seed: Number = 0
     committed: CommitPoint = CommitPoint()
     conflict: Conflict = Conflict.NONE
+    short_of_memory: Annotated[list[Number], Meta(max_length=MAX_MEMBERS)] = []
+    short_of_disk: Annotated[list[Number], Meta(max_length=MAX_MEMBERS)] = []
+    disk_full: bool = False
 
 
 class LostEntriesNotice(msgspec.Struct, array_like=True, tag=11, frozen=True, kw_only=True, gc=False):

@@ -37,6 +37,12 @@ from octopii.wire.subscriptions import Event, MemberAddresses, SubscriptionReque
 CACHED_RESULTS = "cached_results"
 """The limit that `Overloaded` names when a session has too many bytes of unacknowledged results."""
 
+MEMORY_FULL = "max_memory"
+"""The limit of an `Overloaded` that is a `MemoryFull`. Older clients could not read a kind of its own."""
+
+HALTED = "halted"
+"""The detail of a `ShuttingDown` from a node that has stopped applying, and will not go on by itself."""
+
 PAUSED = "paused"
 """The limit that `Overloaded` names while the user's commands are paused."""
 
@@ -334,8 +340,9 @@ class Failure(msgspec.Struct, array_like=True, tag=6, frozen=True, kw_only=True,
 
     - `leader` and `leader_address` name a node that may be able to help; 0 and empty if unknown.
     - `detail` is the limit of `Overloaded`, the exception's name of `ApplyFailed`, the field of `ConfigError`, or the
-      needed role of `PermissionDenied`.
+      needed role of `PermissionDenied`; or `HALTED`.
     - `size` and `limit` are bytes for `TooLarge`, or the needed and the active version for `VersionNotActive`.
+    - `size` is 1 for a `MemoryFull` or `DiskFull` that `has_cleanup`.
     """
 
     request_id: Number

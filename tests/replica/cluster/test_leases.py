@@ -5,7 +5,7 @@ import pytest
 from octopii.client.core.endpoints import Connect
 from octopii.errors import LeaseEnded
 from octopii.replica.calls.proposals import MINIMUM_TTL_ELECTIONS
-from octopii.replica.status import warnings
+from octopii.replica.status import limits
 from octopii.sim.filesystem import survive_none
 from octopii.sim.world.client import LIMITS, STICKY_LIMITS, ClientCall, SimulatedClient
 from octopii.store import store as store_module
@@ -103,7 +103,7 @@ def test_many_keys_of_dead_programs_are_deleted_by_many_commands(monkeypatch: py
 
 def test_operators_learn_that_the_store_is_nearly_full(monkeypatch: pytest.MonkeyPatch) -> None:
     """The warning names the limit and the remedy, and ends with its reason."""
-    monkeypatch.setattr(warnings, "NEARLY_FULL_PART", 0.0)
+    monkeypatch.setattr(limits, "NEARLY_FULL_PART", 0.0)
     cluster = Cluster(1)
     node = cluster.wait_for_leader()
     assert "store" not in node.replica.status.warnings.find()

@@ -224,7 +224,7 @@ def test_a_disk_that_becomes_low_leads_to_a_snapshot() -> None:
     assert leader.replica.directory.snapshots.newest is None
     cluster.write(client, 5)
     cluster.world.run(2.0)
-    assert low.replica.directory.snapshots.newest is newest, "once per time that it becomes low"
+    assert low.replica.directory.snapshots.newest is newest, "while the others have room, only once a minute"
     low.vfs.faults.capacity = None
     cluster.world.run(0.5)
     fill(low, 100 * KIB)

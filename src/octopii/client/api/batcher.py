@@ -20,7 +20,7 @@ import msgspec
 
 from octopii.client.api.calls import CallKind, Conditional, MinVersion, StoreRead, Unrouted
 from octopii.client.core.protocol import ClientProtocol
-from octopii.errors import CallTimeout, OctopiiError, TooLarge
+from octopii.errors import CallTimeout, DiskFull, MemoryFull, OctopiiError, TooLarge
 from octopii.typed.call_marks import plain_size
 from octopii.wire.requests import Consistency
 
@@ -65,7 +65,7 @@ class Batcher:
         self._max_batch_bytes = max_batch_bytes
         self._max_pending = max_pending
         self._pending = 0
-        # Halves of batches that were too large, with their deadlines.
+        # Halves of batches that were refused as a whole, with their deadlines.
         self.split_batches: Final[deque[tuple[_Batch, CallKind, float]]] = deque()
         self.push: Final[Callable[[Command], None]] = self.inbox.extend
 
@@ -190,19 +190,21 @@ class Batcher:
             if type(result) is list:
                 batch.sink.set_results(waiters, result)
             elif isinstance(result, TooLarge) and len(waiters) > 1:
-                self._split_batch(batch, kind, deadline, result)
+                if max(map(len, commands)) <= result.limit:  # otherwise one command alone was over the limit
+                    self._max_batch_bytes = min(self._max_batch_bytes, result.limit)
+                self._split_batch(batch, kind, deadline)
+            elif isinstance(result, MemoryFull | DiskFull) and result.has_cleanup and len(waiters) > 1:
+                self._split_batch(batch, kind, deadline)
             else:
                 deliver_results(batch.sink, batch.waiters, result)
 
         expect(call_id, finished)
 
-    def _split_batch(self, batch: "_Batch", kind: CallKind, deadline: float, refusal: TooLarge) -> None:
-        """Retry a refused batch in halves, so that only a command that is too large by itself fails.
+    def _split_batch(self, batch: "_Batch", kind: CallKind, deadline: float) -> None:
+        """Retry a refused batch in halves, so that a command only fails if it is refused by itself.
 
         The callers sent single commands: they do not know of the batch and must not get its error.
         """
-        if max(map(len, batch.commands)) <= refusal.limit:  # otherwise one command alone was over the limit
-            self._max_batch_bytes = min(self._max_batch_bytes, refusal.limit)
         half = len(batch.commands) // 2
         for part in (slice(half), slice(half, None)):
             self.split_batches.append((_Batch(batch.sink, batch.commands[part], batch.waiters[part]), kind, deadline))

@@ -2,7 +2,6 @@
 
 from collections.abc import Mapping
 
-from octopii.client.core.session import PendingBatch
 from octopii.errors import (
     ApplyFailed,
     CallTimeout,
@@ -13,7 +12,7 @@ from octopii.errors import (
     QueueEmpty,
 )
 from octopii.wire.entries import ApplyFailedResult, CommandErrorResult, CommandResult, DeclaredErrorResult
-from octopii.wire.requests import INTERRUPTED, FailureKind
+from octopii.wire.requests import INTERRUPTED, MEMORY_FULL, Failure, FailureKind
 
 MAX_REASONS = 5
 """Maximum number of addresses in an error message."""
@@ -34,9 +33,11 @@ def lost_before(refusal: OctopiiError | None) -> ConnectionLost:
     return error
 
 
-def are_too_large_together(batch: PendingBatch, kind: FailureKind) -> bool:
-    """Whether a batch was refused for its size, although each of its calls may fit."""
-    return kind is FailureKind.TOO_LARGE and len(batch.calls) > 1
+def may_pass_alone(failure: Failure) -> bool:
+    """Whether some calls of a refused batch may be accepted by themselves: they are smaller, or they clean up."""
+    if failure.kind is FailureKind.DISK_FULL or failure.detail == MEMORY_FULL:
+        return failure.size > 0
+    return failure.kind is FailureKind.TOO_LARGE
 
 
 def unwrap_result(result: CommandResult) -> bytes | CommandError | ApplyFailed | QueryNotSupported | CallTimeout:

@@ -9,11 +9,13 @@ try was lost. This table shows what each failure causes (`tests/wire/test_call_f
   NO_LEADER                       new numbers           same numbers          again            again          wait
   SHUTTING_DOWN, refusals         new numbers           same numbers          again            again          move
   refusals, to a node's own call  raises it             ConnectionLost        raises it        raises it      stay
+  a halt, to a node's own call    raises it             ConnectionLost        raises it        raises it      stay
   NOT_APPLIED, PERMISSION_DENIED  raises it             ConnectionLost        raises it        raises it      stay
   SESSION_EXPIRED                 new numbers           raises it             -                -              stay
   OVERLOADED by cached results    new numbers           same numbers          -                -              wait
   OVERLOADED by a pause           new numbers, later    same numbers, later   -                -              stay
   TOO_LARGE, several calls        new numbers, alone    same numbers          -                -              stay
+  full, with clean-up calls       new numbers, alone    same numbers          -                -              stay
   OVERLOADED, TOO_LARGE,          raises it             same numbers          raises it        raises it      stay
     DISK_FULL, VERSION_NOT_ACTIVE
   anything else                   OutcomeUnknown        OutcomeUnknown        raises it        raises it      stay
@@ -32,7 +34,7 @@ except that the client dials the next address at once.
 """
 
 from octopii.client.core.batching import BatchBuilder
-from octopii.client.core.failures import are_too_large_together, format_reasons, lost_before
+from octopii.client.core.failures import format_reasons, lost_before, may_pass_alone
 from octopii.client.core.inflight import InflightRequests
 from octopii.client.core.limits import ClientLimits
 from octopii.client.core.pending_calls import PendingCalls
@@ -59,6 +61,7 @@ from octopii.errors import (
 from octopii.wire.failures import NOT_APPLIED_KINDS, error_from_failure
 from octopii.wire.requests import (
     CACHED_RESULTS,
+    HALTED,
     PAUSED,
     Failure,
     FailureKind,
@@ -131,7 +134,7 @@ class RetryPolicy:
             # A node that lost its leader or its leadership, and knows no other leader, may be partitioned.
             endpoints.on_refusal(now, try_other_node=not failure.leader and not is_pinned)
             self.retry([pending])
-        elif (kind in _REFUSED_KINDS and is_pinned) or (
+        elif (is_pinned and (kind in _REFUSED_KINDS or failure.detail == HALTED)) or (
             kind in _FINAL_KINDS and not isinstance(pending, PendingRequest | PendingSubscription)
         ):
             self._fail_refused(pending, failure)
@@ -147,7 +150,7 @@ class RetryPolicy:
             self._fail_callers(pending, failure)
 
     def _fail_refused(self, pending: PendingSend, failure: Failure) -> None:
-        """Fail the affected calls: their only node is not in the cluster, or the cluster accepts no calls."""
+        """Fail the affected calls: their only node has halted or is no member, or the cluster accepts no calls."""
         if isinstance(pending, PendingSubscription):
             pending.failure = failure
         for call in list(self._calls.by_id.values()):
@@ -178,19 +181,21 @@ class RetryPolicy:
         elif batch.uncertain and kind in NOT_APPLIED_KINDS:
             self._inflight.endpoints.on_refusal(now, try_other_node=False)
             self.retry([batch])  # this try was not applied, but an earlier one may have been
-        elif not batch.uncertain and (kind is FailureKind.SESSION_EXPIRED or are_too_large_together(batch, kind)):
+        elif not batch.uncertain and (
+            kind is FailureKind.SESSION_EXPIRED or (len(batch.calls) > 1 and may_pass_alone(failure))
+        ):
             self._renumber(batch, failure)
         else:
             self._fail_callers(batch, failure)
 
     def _renumber(self, batch: PendingBatch, failure: Failure) -> None:
-        """Requeue the calls of a batch that was certainly not applied. After `TooLarge`, each gets its own batch."""
+        """Requeue the calls of a batch that was certainly not applied. Each gets its own batch if that may help."""
         batch.session.finish_batch(batch)
         calls = [call for call in batch.calls if call.id in self._calls.by_id]
         for call in calls:
             call.pending_send = None
             call.refusal = failure
-            call.needs_own_batch = call.needs_own_batch or failure.kind is FailureKind.TOO_LARGE
+            call.needs_own_batch = call.needs_own_batch or may_pass_alone(failure)
         self._calls.waiting.extendleft(reversed(calls))
 
     def _fail_callers(self, pending: PendingSend, failure: Failure) -> None:

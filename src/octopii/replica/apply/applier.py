@@ -31,6 +31,7 @@ from octopii.replica.apply.work import (
 )
 from octopii.state_machine import StateMachine
 from octopii.store.built_in import BuiltInState
+from octopii.store.messages import Item
 
 SLOW_APPLY_SECONDS = 0.010
 """Commands that take longer are logged, unless `Config.slow_apply_threshold` is set."""
@@ -76,6 +77,10 @@ class Applier:
     def last_command_index(self) -> int:
         """The last entry for which this applier has run the user's code."""
         return self._commands.last_command_index
+
+    def find_key(self, key: str) -> Item | None:
+        """Return what a key of the built-in store holds at the moment. Any thread may call this."""
+        return self.state.built_in.store.find(key)
 
     def run(self, work: ApplierWork) -> WorkResult:
         """Run one work item. Exceptions of the user's code are part of the result."""

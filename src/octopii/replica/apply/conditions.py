@@ -11,7 +11,8 @@ import msgspec
 from octopii.program import RunningProgram
 from octopii.store.built_in import BuiltInState
 from octopii.store.idempotency import IdempotencyTable, KeyRecord
-from octopii.wire.conditions import KEY_REUSED, KEYS_FULL, LOCK_NOT_HELD, RESULT_NOT_KEPT
+from octopii.version import KEY_EXPIRY_VERSION
+from octopii.wire.conditions import KEY_REUSED, LOCK_NOT_HELD, RESULT_NOT_KEPT, keys_full
 from octopii.wire.entries import ApplyFailedResult, BatchWithConditions, CommandResult
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -25,16 +26,16 @@ def check_conditions(
 
     The repetition of a call that has run gets its result, even if its lock is no longer held.
     """
-    results = _check_key(batch, built_in.idempotency, now_ns, program)
+    results = _check_key(batch, built_in, now_ns, program)
     if results is None and batch.fence and not built_in.store.has_lease(batch.fence):
         return [ApplyFailedResult(LOCK_NOT_HELD)] * len(batch.commands)
     return results
 
 
 def _check_key(
-    batch: BatchWithConditions, table: IdempotencyTable, now_ns: int, program: RunningProgram
+    batch: BatchWithConditions, built_in: BuiltInState, now_ns: int, program: RunningProgram
 ) -> list[CommandResult] | None:
-    key = batch.key
+    key, table = batch.key, built_in.idempotency
     if key is None:
         return None
     record = table.find(key.id, now_ns)
@@ -42,7 +43,8 @@ def _check_key(
     if record is None:
         if table.make_room(key.max_keys, now_ns):
             return None
-        result = ApplyFailedResult(KEYS_FULL, f"{key.max_keys}")
+        seconds = max(0, int(table.next_expiry_ns) - now_ns) // 10**9 + 1
+        result = keys_full(key.max_keys, seconds if built_in.version >= KEY_EXPIRY_VERSION else None)
     elif key.command_hash != record.command_hash and not (key.request_hash and key.request_hash == record.request_hash):
         result = ApplyFailedResult(KEY_REUSED)
     elif not record.result:

@@ -55,6 +55,7 @@ class EntryRunner:
                 self._check_replay(self.expected)
         lease_changes, store.lease_changes, ends = store.lease_changes, [], store.lease_ends
         have_jobs_changed, built_in.have_jobs_changed = built_in.have_jobs_changed, False
+        have_keys_changed, built_in.idempotency.has_changed = built_in.idempotency.has_changed, False
         return ApplyResult(
             index=state.index,
             term=state.term,
@@ -78,11 +79,11 @@ class EntryRunner:
             seconds=report.seconds,
             lease_changes=lease_changes,
             lease_ends={each: ends[each] for each, _ in lease_changes if each in ends} if ends else {},
-            has_idempotency_keys=built_in.idempotency.next_expiry_ns < math.inf,
             store_revision=store.revision,
             cluster_version=built_in.version,
             store_usage=store.usage if store.revision != revision_before or lease_changes else None,
             job_usage=built_in.jobs.usage if have_jobs_changed else None,
+            idempotency_usage=built_in.idempotency.usage if have_keys_changed else None,
             store_subjects=built_in.take_changed_subjects() if built_in.changed_subjects else (),
             pending_classes=state.program.transactional.pending,
             is_uncompared=report.commands > report.compared_commands or bool(self._tally.sums),

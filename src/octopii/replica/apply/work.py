@@ -19,6 +19,7 @@ from octopii.replica.apply.members import Members
 from octopii.replica.apply.sessions import BatchVerdict, Session
 from octopii.replica.apply.write_digests import Comparison, Judgement, StateDigests
 from octopii.state_machine import SnapshotChunks
+from octopii.store.idempotency import IdempotencyUsage
 from octopii.store.messages import Change
 from octopii.store.store import StoreUsage
 from octopii.wire.entries import CommandResult, EntryPayload, MemberInfo, ReplicatedTime
@@ -254,7 +255,7 @@ class ApplyResult(msgspec.Struct, frozen=True):
     - `errors` are exceptions of the state machine that have to be logged.
     - `lease_changes` says what happened to leases, and `lease_ends` when those of them end; see `Store`.
     - `store_revision` is the revision of the built-in store, and `cluster_version` the active cluster version.
-    - `store_usage` and `job_usage` are how much the store and the jobs hold; None if that has not changed.
+    - `store_usage`, `job_usage` and `idempotency_usage` are how much these parts hold; None if that has not changed.
     - `store_subjects` are the attempts, queues of locks and jobs whose queries may have another result.
     - `pending_classes` have `transactional=True`, which is not in effect yet.
     - `is_uncompared` tells whether the last comparison was followed by a command, or by a compaction that wrote.
@@ -284,12 +285,12 @@ class ApplyResult(msgspec.Struct, frozen=True):
     errors: list[StateMachineError] = []
     lease_changes: list[tuple[int, float | None]] = []
     lease_ends: dict[int, float] = {}
-    has_idempotency_keys: bool = False
     commands: int = 0
     store_revision: int = 0
     cluster_version: int = 1
     store_usage: StoreUsage | None = None
     job_usage: JobUsage | None = None
+    idempotency_usage: IdempotencyUsage | None = None
     pending_classes: tuple[str, ...] = ()
     is_uncompared: bool = False
     last_command_index: int = 0
@@ -403,10 +404,10 @@ class RestoreResult(msgspec.Struct, frozen=True):
     store_revision: int = 0
     leases: dict[int, float] = {}
     lease_ends: dict[int, float] = {}
-    has_idempotency_keys: bool = False
     cluster_version: int = 1
     store_usage: StoreUsage = StoreUsage()
     job_usage: JobUsage = JobUsage()
+    idempotency_usage: IdempotencyUsage = IdempotencyUsage()
     pending_classes: tuple[str, ...] = ()
     compared: Comparison | None = None
     awaited: Comparison | None = None

@@ -7,6 +7,7 @@ from octopii.replica.apply.work import RestoreResult
 from octopii.replica.calls.conditions import ConditionalProposals
 from octopii.replica.calls.proposals import EntryProposer, ProposalQueue
 from octopii.replica.calls.reads import QueryQueue
+from octopii.replica.calls.shortage import Shortage
 from octopii.replica.calls.subscriptions import Subscriptions
 from octopii.replica.calls.upgrades import ClusterUpgrades, UpgradeCoordinator
 from octopii.replica.core.group import Core
@@ -21,7 +22,8 @@ class CallGroup:
         guard = program.command_guard(
             lambda: self.upgrades.active_version, lambda: self.cluster_upgrades.active_version
         )
-        self.proposals: Final = ProposalQueue(node, numbers, guard=guard)
+        self.shortage: Final = Shortage(node)
+        self.proposals: Final = ProposalQueue(node, numbers, guard=guard, shortage=self.shortage)
         self.proposer: Final = EntryProposer(node, self.proposals, core.writer, core.pipeline, core.replicated_clock)
         self.upgrades: UpgradeCoordinator = UpgradeCoordinator(node, self.proposals, program.command_version)
         self.cluster_upgrades: ClusterUpgrades = ClusterUpgrades(node, self.proposals)
@@ -40,12 +42,14 @@ class CallGroup:
             self.cluster_upgrades.tick()
 
     def on_member_status(self, peer: int, status: peer_messages.MemberStatus) -> None:
-        """Note which versions a member supports."""
+        """Note which versions a member supports, and what it is short of."""
+        self.shortage.on_member_status(peer, status)
         self.upgrades.on_peer_version(peer, status.command_version)
         self.cluster_upgrades.on_member_status(peer, status)
 
     def on_peer_disconnected(self, peer: int) -> None:
         """Forget the versions of a member, because it may come back with another program."""
+        self.shortage.on_peer_disconnected(peer)
         self.upgrades.on_peer_disconnected(peer)
         self.cluster_upgrades.on_peer_disconnected(peer)
 

@@ -25,6 +25,7 @@ from octopii.program import plain_calls, plain_size
 from octopii.raft import ProposalDropped
 from octopii.replica.apply.sessions import BatchVerdict
 from octopii.replica.apply.work import ApplyResult, BatchResult, OpenedSession
+from octopii.replica.calls.shortage import Shortage
 from octopii.replica.core.actions import Origin
 from octopii.replica.core.apply_pipeline import ApplyPipeline, ProposedEntry
 from octopii.replica.core.local_node import LocalNode
@@ -167,12 +168,17 @@ class ProposalQueue:
     """The commands of one node; see the module's docstring."""
 
     def __init__(
-        self, node: LocalNode, request_numbers: Iterator[int], guard: Callable[[list[bytes]], list[bytes]] | None = None
+        self,
+        node: LocalNode,
+        request_numbers: Iterator[int],
+        guard: Callable[[list[bytes]], list[bytes]] | None = None,
+        shortage: Shortage | None = None,
     ) -> None:
         """`guard` checks and rewrites commands before they enter the log."""
         self._node = node
         self._request_numbers = request_numbers
         self._guard = guard
+        self._shortage = shortage or Shortage(node)
         self._minimum_ttl_ns = int(MINIMUM_TTL_ELECTIONS * node.config.election_timeout * 1e9)
         self.queue: list[tuple[EntryItem, int]] = []
         """Items that are accepted, but neither in the log nor forwarded yet; each with its size."""
@@ -270,6 +276,8 @@ class ProposalQueue:
             )
         if (batch.session, batch.base_sequence) in self._waiting:
             return self._check_overload(size)
+        if self._shortage.error is not None and (refusal := self._shortage.check(batch)) is not None:
+            return refusal
         return self.session_quota.check_calls(batch.session, size) or self._check_overload(size)
 
     def _paused_error(self) -> Overloaded:
@@ -429,6 +437,8 @@ class ProposalQueue:
             error = self._node.leadership.no_leader(f"node {self._node.leadership.node_id} is not the leader")
         elif error is None:
             error = _check_items(self._node.config, message.items, sizes) or self._check_overload(sum(sizes))
+            if error is None and self._shortage.error is not None:
+                error = self._shortage.check_forwarded(peer, message.items)
         if error is not None:
             self._node.outbox.send(peer, ForwardRefused(self._node.leadership.failure(error, message.forward_id)))
             return

@@ -109,6 +109,13 @@ class Subscriptions:
 
     # --- requests -------------------------------------------------------------------------------------------------
 
+    def count(self) -> tuple[int, int, int]:
+        """Return the subscriptions of all clients and of the one with the most, and apart from them the waiters."""
+        most = 0
+        for origin, of_client in self.by_client.items():
+            most = max(most, len(of_client) - self._lock_counts.get(origin, 0))
+        return self._count - self._lock_count, most, self._lock_count
+
     def handle_request(self, origin: Origin, request: SubscriptionRequest) -> None:
         """Begin or end a subscription, or note what the client has used."""
         if isinstance(request, Observe | Watch):

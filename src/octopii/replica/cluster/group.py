@@ -10,6 +10,7 @@ from octopii.replica.cluster.admin import Admin, LeaderRequests
 from octopii.replica.cluster.admission import AdmissionControl
 from octopii.replica.cluster.bootstrap import ClusterBootstrap
 from octopii.replica.cluster.catch_up import CatchUp
+from octopii.replica.cluster.expiry import IdleExpiry
 from octopii.replica.cluster.histories import HistoryCheck
 from octopii.replica.cluster.joining import Joining
 from octopii.replica.cluster.leadership import ElectionLogger, LeadershipTransfer
@@ -48,6 +49,7 @@ class ClusterGroup:
         self.relay: Final = RequestRelay(node, core.request_numbers)
         self.maintenance: Final = LeaderMaintenance(node, snapshots.sender, clock, propose)
         self.leases: Final = LeaseTimers(node, clock, propose)
+        self.expiry: Final = IdleExpiry(core, calls.shortage, propose)
         self.bootstrap: Final = ClusterBootstrap(
             node, rng, core.pipeline, writer, self.peers, clock, propose, on_joined=on_joined
         )
@@ -81,16 +83,18 @@ class ClusterGroup:
         self.transfer.tick()
         self.leases.tick()
         if self._node.availability.failure is None:
+            pipeline = self._core.pipeline
             if self._node.availability.standby is None:
                 self.maintenance.tick()
+                if pipeline.idempotency_usage.keys or pipeline.sessions > self.expiry.many_sessions:
+                    self.expiry.tick()
             if self._node.config.members:
                 self.admission.tick()
-            pipeline = self._core.pipeline
             jobs = pipeline.job_usage
             if jobs.wakeup < math.inf or jobs.wakeup_date < math.inf:
                 self.maintenance.wake_jobs(jobs)
             if self._node.clock.now >= self.maintenance.next_saving:
-                is_awaited = jobs.wakeup < math.inf or pipeline.has_idempotency_keys or self.leases.has_ends
+                is_awaited = jobs.wakeup < math.inf or pipeline.idempotency_usage.keys > 0 or self.leases.has_ends
                 self.maintenance.save_time(pipeline.applied_time, is_awaited=is_awaited)
 
     def on_member_status(self, peer: int, status: peer_messages.MemberStatus) -> None:

@@ -2,7 +2,7 @@
 
 A leader transfers leadership, although its cluster is healthy, for any of these reasons:
 
-    disk space   The volume has less than `disk_low_water_bytes` free. A reserve file makes sure that votes, trims and
+    disk space   The volume is low on space (`DiskSpace.is_low`). A reserve file makes sure that votes, trims and
                  manifests can still be written if something else has filled the volume.
     slow sync    A sync has been running for longer than `SLOW_SYNC_ELECTIONS`, and a majority had the same entries on
                  disk in an eighth of that time. Leadership goes to one of them.
@@ -92,6 +92,7 @@ class LeadershipTransfer:
     def on_leadership_change(self) -> None:
         """A new leader may transfer leadership at once."""
         self._next = self._node.clock.now
+        self._node.availability.leads_with_low_disk = False
         self._node.availability.set_disks_full(False)
 
     def tick(self) -> None:
@@ -111,8 +112,10 @@ class LeadershipTransfer:
         elif self._stalled_among:
             self.transfer("its state machine has stopped responding", among=self._stalled_among)
         else:
-            is_low = self._node.directory.disk_space.is_low
-            self._node.availability.set_disks_full(is_low and not self.transfer("its disk is nearly full"))
+            availability, disk = self._node.availability, self._node.directory.disk_space
+            availability.leads_with_low_disk = stays = disk.is_low and not self.transfer("its disk is nearly full")
+            is_full = stays and (disk.is_critical or self._writer.is_disk_full)
+            availability.set_disks_full(is_full or availability.is_majority_full)
 
     @property
     def _stalled_among(self) -> set[int]:

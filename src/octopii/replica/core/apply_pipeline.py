@@ -30,6 +30,7 @@ from octopii.replica.core.node_logger import NodeLogger
 from octopii.replica.disk.data_directory import DataDirectory
 from octopii.replica.disk.membership import membership_change
 from octopii.replica.disk.snapshots import SnapshotPayload
+from octopii.store.idempotency import IdempotencyUsage
 from octopii.store.store import StoreUsage
 from octopii.wire.entries import EntryPayload, ReplicatedTime, decode_members
 
@@ -81,7 +82,7 @@ class ApplyPipeline:
         """The entry that has paused the user's commands; 0 while they are applied."""
         self.store_usage: StoreUsage = StoreUsage()
         self.job_usage: JobUsage = JobUsage()
-        self.has_idempotency_keys: bool = False
+        self.idempotency_usage: IdempotencyUsage = IdempotencyUsage()
 
     def start(self, manifest: SnapshotManifest | None) -> ConfState:
         """Start from the newest snapshot, if there is one. Return the membership that the Raft core starts with."""
@@ -179,7 +180,9 @@ class ApplyPipeline:
             self.store_usage = result.store_usage
         if result.job_usage is not None:
             self.job_usage = result.job_usage
-        self.paused_at, self.has_idempotency_keys = result.paused_at, result.has_idempotency_keys
+        if result.idempotency_usage is not None:
+            self.idempotency_usage = result.idempotency_usage
+        self.paused_at = result.paused_at
         self._advance(result.index, result.time, result.sessions)
 
     def on_restored(self, result: RestoreResult) -> None:
@@ -188,7 +191,7 @@ class ApplyPipeline:
         if result.failure is None:
             manifest, self.paused_at = result.manifest, result.paused_at
             self.store_usage, self.job_usage = result.store_usage, result.job_usage
-            self.has_idempotency_keys = result.has_idempotency_keys
+            self.idempotency_usage = result.idempotency_usage
             self.dispatched_bytes = 0  # a replica that had halted has not counted its entries
             self._advance(manifest.index, manifest.time, manifest.sessions)
 

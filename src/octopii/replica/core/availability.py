@@ -6,7 +6,7 @@ import msgspec
 
 from octopii.errors import DiskFull, NoCluster, NoLeader, NotApplied, OctopiiError, RemovedNode, ShuttingDown
 from octopii.replica.apply.work import LocalFailure
-from octopii.wire.failures import failure_from_error
+from octopii.wire.failures import NodeHalted, failure_from_error
 from octopii.wire.handshake import SharedSettings
 from octopii.wire.requests import Failure
 
@@ -73,7 +73,9 @@ class Availability:
     4. Its state is `unconfirmed`: it is a `standby` (`octopii.replica.deploy`), or it has `unchecked_code`
        (`octopii.replica.integrity.replay`).
     5. It belongs to no cluster, and cannot create one by itself.
-    6. The disks of all members are nearly full. Queries are still served.
+    6. It leads, and a disk that each commit needs has no space at all. Queries are still served.
+
+    Before that, and with full memory, only the commands that add data are refused; see `calls/shortage.py`.
     """
 
     def __init__(self, leadership: Leadership, on_refusal: Callable[[OctopiiError], None]) -> None:
@@ -94,6 +96,7 @@ class Availability:
         self.cluster_halt: str = ""
         """Why the cluster has halted; empty if it has not."""
         self._halt: OctopiiError | None = None
+        self._is_halt_final = False
         self.standby: ShuttingDown | None = None
         self.unchecked_code: ShuttingDown | None = None
         self.unconfirmed: ShuttingDown | None = None
@@ -103,6 +106,10 @@ class Availability:
         """Whether the replay has yet to reach its checkpoint. No snapshot may replace the log before that."""
         self._no_cluster: NoCluster | None = None
         self.disks_full: DiskFull | None = None
+        self.leads_with_low_disk: bool = False
+        """Whether this node leads although its disk is low, because no other member can."""
+        self.is_majority_full: bool = False
+        """Whether so many other voters have no disk space at all that no entry could be committed."""
         self.stall: ApplyStall | None = None
         """Set by the driver while a call of the state machine takes long."""
 
@@ -141,9 +148,16 @@ class Availability:
         self.failure = failure
         self._refuse_halted(failure, whole_cluster=False)
 
+    def make_halt_final(self) -> None:
+        """No resync will end the halt, so the calls of this process, which have no other node, need not wait."""
+        assert self.failure is not None
+        self._is_halt_final = True
+        self._refuse_halted(self.failure, whole_cluster=bool(self.cluster_halt))
+
     def resume(self) -> None:
         """The state that had caused the failure was replaced."""
         self.failure = self._halt = None
+        self._is_halt_final = False
         self.halt_text = self.cluster_halt = ""
         self._update()
 
@@ -154,7 +168,8 @@ class Availability:
         self.cluster_halt = (
             f"the cluster has halted: no reachable member applies commands; {text}" if whole_cluster else ""
         )
-        self._halt = NotApplied(self.cluster_halt) if whole_cluster else ShuttingDown(text)
+        refusal = NodeHalted(text) if self._is_halt_final else ShuttingDown(text)
+        self._halt = NotApplied(self.cluster_halt) if whole_cluster else refusal
         self._update()
 
     def check_cluster(self, *, all_halted: bool, reaches_majority: bool) -> None:
@@ -184,12 +199,12 @@ class Availability:
         self._update()
 
     def set_disks_full(self, full: bool) -> None:
-        """Refuse commands while the disks of all members are nearly full."""
+        """Refuse all commands while this leader or its majority has no disk space even for deletes."""
         if full == (self.disks_full is not None):
             return
         text = (
-            f"node {self._leadership.node_id} refuses writes: the disks of all members are nearly full "
-            "(disk_low_water_bytes); free some disk space, and writes resume by themselves"
+            f"node {self._leadership.node_id} refuses writes, even deletes: the disks of too many members are full; "
+            "free some disk space, and writes resume by themselves"
         )
         self.disks_full = DiskFull(text) if full else None
         self._update()

@@ -82,6 +82,8 @@ class Connections(msgspec.Struct, kw_only=True):
     """The number of connections by kind."""
     certificate_warning: Callable[[], str]
     """What an operator has to do about the node's certificate; empty if nothing."""
+    clients: Callable[[], tuple[int, int]] = lambda: (0, 0)
+    """The number of connected clients, and how many are admitted."""
 
 
 class LocalNode(msgspec.Struct, frozen=True):

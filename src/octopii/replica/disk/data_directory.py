@@ -65,13 +65,15 @@ class DiskSpace:
         if vfs.exists(self._path) and not _is_reserve(vfs, self._path):
             self._path = f"{directory}/octopii-reserve"
         self.free_bytes: int = vfs.free_bytes(directory)
+        self.lacks_room_for_snapshot: bool = False
+        """Whether the next snapshot would leave too little; see `snapshot/disk_room.py`."""
         self._was_low = False
         self._allocate_reserve()
 
     @property
     def is_low(self) -> bool:
-        """Whether the volume has less free space than `disk_low_water_bytes`."""
-        return self.free_bytes < self._config.disk_low_water_bytes
+        """Whether the volume has less free space than `disk_low_water_bytes`, now or after the next snapshot."""
+        return self.free_bytes < self._config.disk_low_water_bytes or self.lacks_room_for_snapshot
 
     @property
     def is_critical(self) -> bool:

@@ -20,6 +20,7 @@ payload and the log after it exist.
 """
 
 import contextlib
+import errno
 import re
 from collections.abc import Callable
 
@@ -167,6 +168,8 @@ class SnapshotStore:
         self._directory = directory
         self._writing = ""  # the path of an unfinished payload
         self._is_abandoned = False
+        self.keep_free_bytes: int = 0
+        """A snapshot is given up before it leaves less free space than this, so that the log can still be written."""
         self.newest: SnapshotManifest | None = last_record(log, self._topic, decode_manifest)
         self._recorded: dict[str, _Record] = {}  # of the payloads that exist, oldest first
         names = vfs.list_directory(directory)
@@ -275,7 +278,7 @@ class SnapshotStore:
             self._check_wanted()
             self._writing = temporary
             with contextlib.closing(self._vfs.open(temporary, create=True)) as file:
-                manifest = write_payload(file, view, sync_bytes=self._sync_bytes, pause=self._check_wanted)
+                manifest = write_payload(file, view, sync_bytes=self._sync_bytes, pause=self._check_going_on)
             self._check_wanted()
             self._vfs.rename(temporary, self._path(manifest.file_name))
             self._writing = ""
@@ -293,6 +296,11 @@ class SnapshotStore:
     def _check_wanted(self) -> None:
         if self._is_abandoned:
             raise ShuttingDown("the node has stopped")
+
+    def _check_going_on(self) -> None:
+        self._check_wanted()
+        if self.keep_free_bytes and self._vfs.free_bytes(self._directory) < self.keep_free_bytes:
+            raise OSError(errno.ENOSPC, "the disk has no space for it; delete data, or free some disk space")
 
     def _remove_unfinished(self) -> None:
         path, self._writing = self._writing, ""

@@ -269,6 +269,12 @@ class LogStore:
         self._cache_bytes -= sum(len(entry.data) for entry in self._cache[keep:])
         del self._cache[keep:]
 
+    def limit_cache(self, cache_bytes: int) -> None:
+        """Change how many bytes of entries are kept in memory."""
+        self._cache_limit = cache_bytes
+        if self._cache_bytes > cache_bytes:
+            self._shrink_cache()
+
     def _shrink_cache(self) -> None:
         """Drop old entries down to half of the limit, which keeps this rare. The newest entry always stays."""
         size, drop = self._cache_bytes, 0

@@ -4,6 +4,7 @@ from collections.abc import Callable
 from typing import Final
 
 from octopii.replica.core.group import Core
+from octopii.replica.snapshot.disk_room import DiskRoom
 from octopii.replica.snapshot.downloads import SnapshotDownloads
 from octopii.replica.snapshot.retention import Retention
 from octopii.replica.snapshot.snapshot_requests import SnapshotRequests
@@ -24,6 +25,7 @@ class SnapshotGroup:
         self.sender: Final = SnapshotSender(node, numbers)
         self.receiver: Final = SnapshotReceiver(node, replaces_state, core.writer.write_manifest)
         self.retention: Final = Retention(node, core.pipeline, self.sender)
+        self.room: Final = DiskRoom(node, core.pipeline, self.snapshotter, self.receiver, self.retention)
         self.downloads: Final = SnapshotDownloads(node)
 
     def tick(self) -> None:
@@ -32,13 +34,6 @@ class SnapshotGroup:
         if self.requests.waiting:
             self.requests.tick()
         self.downloads.tick()
-
-    def free_disk_space(self, *, has_become_low: bool) -> None:
-        """The disk is nearly full: delete the history, and take a snapshot so that the log can be trimmed."""
-        if self.snapshotter.can_begin:
-            self.retention.release()
-        if has_become_low:
-            self.snapshotter.request("the disk is nearly full")
 
     def close(self) -> None:
         """End all transfers, and close their files."""

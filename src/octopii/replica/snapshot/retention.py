@@ -53,7 +53,7 @@ class Retention:
         self._trim(manifest, starts, self._backlog() if has_space else [])
 
     def release(self) -> None:
-        """Delete the history without waiting for a snapshot, which may not be due, or may need the space."""
+        """Delete the history and the kept entries without waiting for a snapshot, which may need the space."""
         if self._untrimmed is not None and self._untrimmed is self._node.directory.snapshots.newest:
             self._trim(self._untrimmed, [], [])
 
@@ -95,7 +95,8 @@ class Retention:
 
     def _trim(self, manifest: SnapshotManifest, starts: list[int], backlog: list[int]) -> None:
         directory, sending = self._node.directory, self._sender.lowest_index
-        first = min(manifest.index, self._pipeline.applied_index) - self._node.config.log_keep_entries + 1
+        keep = 0 if directory.disk_space.is_low else self._node.config.log_keep_entries  # they may hold deleted data
+        first = min(manifest.index, self._pipeline.applied_index) - keep + 1
         if sending is not None:
             first = min(first, sending + 1)
         kept = [each for each in directory.snapshots.earlier if each.index in starts]
@@ -103,4 +104,4 @@ class Retention:
             min([first, *starts, *backlog])
         )  # the entry at a start has the term that a member needs
         directory.snapshots.prune(manifest, kept, self._sender.files_in_use)
-        self._untrimmed = manifest if starts or backlog else None
+        self._untrimmed = manifest if starts or backlog or keep else None

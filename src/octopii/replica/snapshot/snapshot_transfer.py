@@ -224,6 +224,11 @@ class SnapshotReceiver:
         self._term = 0
         self._delivered: dict[int, SnapshotManifest] = {}
 
+    @property
+    def is_receiving(self) -> bool:
+        """Whether a part of a snapshot is on the disk."""
+        return self._incoming is not None
+
     def handle_offer(self, peer: int, message: SnapshotOffer) -> None:
         """A leader offers a snapshot."""
         if message.term < self._node.raft.term:

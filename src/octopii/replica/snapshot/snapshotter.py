@@ -37,7 +37,8 @@ class Snapshotter:
         self._on_finished = on_finished
         self._began: float | None = None  # when the snapshot in progress began
         self._requested = ""
-        self._entry_bytes = 0
+        self.entry_bytes: int = 0
+        """Bytes of the entries that were applied since the last snapshot began."""
         self._failures = 0
         self._is_request_routine = True
         self._apply_seconds = 0.0  # since the newest snapshot
@@ -60,14 +61,14 @@ class Snapshotter:
 
     def on_applied(self, result: ApplyResult) -> None:
         """Count applied entries towards the next snapshot."""
-        self._entry_bytes += result.entry_bytes
+        self.entry_bytes += result.entry_bytes
         self._apply_seconds += result.seconds
         if result.index <= self._covered_index and self._began is not None:
             self._covered_seconds += result.seconds
             self._began += result.seconds  # the snapshot has waited for these entries
         config, newest = self._node.config, self._node.directory.snapshots.newest
         entries = result.index - (newest.index if newest is not None else 0)
-        if entries >= config.snapshot_every_entries or self._entry_bytes >= config.snapshot_every_bytes:
+        if entries >= config.snapshot_every_entries or self.entry_bytes >= config.snapshot_every_bytes:
             self.tick()
 
     def request(self, reason: str, *, is_routine: bool = False) -> None:
@@ -108,8 +109,8 @@ class Snapshotter:
         if not reason and self._node.clock.now >= self._not_before:
             if entries >= config.snapshot_every_entries and self._is_worthwhile:
                 reason = f"{entries} entries since the last one"
-            elif self._entry_bytes >= config.snapshot_every_bytes and self._is_worthwhile:
-                reason = f"{self._entry_bytes} bytes of entries since the last one"
+            elif self.entry_bytes >= config.snapshot_every_bytes and self._is_worthwhile:
+                reason = f"{self.entry_bytes} bytes of entries since the last one"
             elif self._apply_seconds >= self._max_apply_seconds and entries > 0:
                 reason = f"{self._apply_seconds:.1f} s of commands since the last one"
         if not reason:
@@ -119,7 +120,7 @@ class Snapshotter:
             self._on_finished(newest, "")
             return
         self._began = self._node.clock.now
-        self._entry_bytes = 0
+        self.entry_bytes = 0
         self._covered_index, self._covered_seconds = pipeline.dispatched_index, self._apply_seconds
         self._node.outbox.submit(SnapshotWork(reason, self.is_routine))
 
@@ -128,7 +129,7 @@ class Snapshotter:
         """Whether a large state in files may be written again: only after as many bytes of entries."""
         directory = self._node.directory
         newest = directory.snapshots.newest
-        return newest is None or not directory.uses_scratch_dir or self._entry_bytes >= newest.size
+        return newest is None or not directory.uses_scratch_dir or self.entry_bytes >= newest.size
 
     def on_written(self, manifest: SnapshotManifest) -> None:
         """The payload of a snapshot is on disk: write its manifest, unless the snapshot is no longer useful."""

@@ -54,7 +54,7 @@ class StatusExchange(msgspec.Struct):
         )
         return MemberStatus(
             self.node.clock.utc,
-            self.node.directory.disk_space.is_low,
+            is_disk_low := self.node.directory.disk_space.is_low,
             identity.cluster_id,
             term=self.node.raft.term,
             log_term=log_term,
@@ -75,6 +75,9 @@ class StatusExchange(msgspec.Struct):
             hashes=compared.hashes,
             program=self.node.programs[self.node.config.node_id],
             deploy=self.deploy.report,
+            short_of_memory=self.calls.shortage.reported[0],
+            short_of_disk=self.calls.shortage.reported[1],
+            disk_full=is_disk_low and (self.node.directory.disk_space.is_critical or self.core.writer.is_disk_full),
             hash_seed=self.node.hash_seeds.get(self.node.config.node_id, 0),
             committed=self.cluster.histories.point,
         )

@@ -11,6 +11,7 @@ from octopii.replica.deploy.group import DeployGroup
 from octopii.replica.integrity.group import IntegrityGroup
 from octopii.replica.snapshot.group import SnapshotGroup
 from octopii.replica.status.exchange import StatusExchange
+from octopii.replica.status.limits import Limits
 from octopii.replica.status.readiness import Readiness
 from octopii.replica.status.report import StatusReporter
 from octopii.replica.status.warnings import Warnings
@@ -32,8 +33,12 @@ class StatusGroup:
     ) -> None:
         node = core.node
         self.exchange: Final = StatusExchange(node, core, calls, cluster, integrity, deploy)
-        self.warnings: Final = Warnings(node, core, calls, snapshots, cluster, integrity, deploy, archiver)
-        self.readiness: Final = Readiness(node, core.health, core.pipeline, core.writer, cluster.catch_up, deploy)
+        self.warnings: Final = Warnings(
+            node, core, calls, snapshots, cluster, integrity, deploy, archiver, Limits(core, calls, snapshots)
+        )
+        self.readiness: Final = Readiness(
+            node, core.health, core.pipeline, core.writer, cluster.catch_up, deploy, calls.shortage
+        )
         self._reporter = StatusReporter(
             node,
             core,

@@ -2,8 +2,10 @@
 
 A node is ready if it would accept a call now, and answer it without waiting for an election or for its own progress.
 A node whose commands are paused for a deploy is ready: it serves queries and keys, and a rolling restart waits for it.
+So is a node whose cluster refuses writes for lack of room: no other node would do better, and deletes need a way in.
 """
 
+from octopii.replica.calls.shortage import Shortage
 from octopii.replica.cluster.catch_up import CatchUp
 from octopii.replica.core.apply_pipeline import ApplyPipeline
 from octopii.replica.core.local_node import LocalNode
@@ -28,6 +30,7 @@ class Readiness:
         writer: ReadyWriter,
         catch_up: CatchUp,
         deploy: DeployGroup,
+        shortage: Shortage,
     ) -> None:
         self._node = node
         self._health = health
@@ -35,6 +38,7 @@ class Readiness:
         self._writer = writer
         self._catch_up = catch_up
         self._deploy = deploy
+        self._shortage = shortage
         self._goal = 0  # an entry that the leader had applied
         self._goal_at = node.clock.now
         self._lags = False
@@ -64,7 +68,8 @@ class Readiness:
         else:
             missing.append(self._missing_leader() or self._missing_progress())
         missing.append(stall_warning(self._node))
-        if disk.is_low or self._writer.is_disk_full:
+        takes_deletes = self._shortage.disk_error is not None and not disk.is_critical
+        if (disk.is_low and not takes_deletes) or self._writer.is_disk_full:
             missing.append(f"its disk is nearly full: {disk.free_bytes:,} bytes free")
         return [reason for reason in missing if reason]
 

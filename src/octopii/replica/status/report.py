@@ -80,6 +80,8 @@ class StatusReporter(msgspec.Struct):
             },
             "disk": {"free": disk.free_bytes, "low": disk.is_low, "blocked": self.core.writer.is_disk_full},
             "archive": self.archiver.report(),
+            "memory": self._memory(),
+            "limits": self.warnings.limits.report(),
             "fsync_schedule": format_fsync_schedule(self.node.config.fsync_schedule),
             "clock_skew": self.core.replicated_clock.skew,
             "conf_state": {
@@ -132,6 +134,16 @@ class StatusReporter(msgspec.Struct):
             "active_version": self.calls.upgrades.active_version,
             "reported": {str(peer): version for peer, version in sorted(self.calls.upgrades.reported.items())},
             "transactional": {name: name not in cluster.pending for name in cluster.declared},
+        }
+
+    def _memory(self) -> dict[str, int | None]:
+        """The memory of the process. A figure that is unknown or not set is None."""
+        memory = self.calls.shortage.memory
+        return {
+            "resident": memory.resident or None,
+            "used": memory.used if memory.resident else None,
+            "system_limit": memory.system_limit or None,
+            "max_memory": self.node.config.max_memory or None,
         }
 
     def _store(self) -> dict[str, int]:

@@ -17,12 +17,10 @@ from octopii.replica.core.local_node import LocalNode
 from octopii.replica.deploy.group import DeployGroup
 from octopii.replica.integrity.group import IntegrityGroup
 from octopii.replica.snapshot.group import SnapshotGroup
+from octopii.replica.status.limits import Limits
 
 CLOCK_WARNING_SECONDS = 5.0
 """Seconds between a node's wall clock and the voters' median that cause a warning. Slow links explain less."""
-
-NEARLY_FULL_PART = 0.9
-"""Part of a limit of the built-in store from which operators are warned, because writes fail at the limit."""
 
 LASTING_ELECTIONS = 10
 """Election timeouts after which a problem with a connection is reported. Restarts and bursts of writes take less."""
@@ -53,6 +51,7 @@ class Warnings(msgspec.Struct):
     integrity: IntegrityGroup
     deploy: DeployGroup
     archiver: Archiver
+    limits: Limits
     logged: dict[str, str] = {}
     """The warnings that have been logged and still hold."""
 
@@ -72,7 +71,6 @@ class Warnings(msgspec.Struct):
     def find(self) -> dict[str, str]:
         """What needs an operator's attention now; each text says what to do."""
         node_id, skew = self.node.config.node_id, self.core.replicated_clock.skew
-        has_state = self.node.availability.standby is None
         found = {
             "refused": str(self.node.availability.exclusion or ""),
             "apply": self.node.availability.halt_text,
@@ -82,7 +80,8 @@ class Warnings(msgspec.Struct):
             "deploy": self.deploy.switch.problem,
             "program": self.deploy.unnamed_warning,
             "accept-replay": self._accept_replay_warning(),
-            "disks": str(self.node.availability.disks_full or ""),
+            "disks": str(self.node.availability.disks_full or self.calls.shortage.disk_error or ""),
+            "memory": str(self.calls.shortage.memory_error or ""),
             "disk": self._disk_warning(),
             "stalled": stall_warning(self.node),
             "waiting": self.cluster.bootstrap.waiting_for,
@@ -90,8 +89,6 @@ class Warnings(msgspec.Struct):
             "divergence": self.integrity.divergence.undecided,
             "transactional": self._transactional_warning(),
             "slow-disk": self._slow_disk_warning(),
-            "store": self._store_warning() if has_state else "",
-            "jobs": self._jobs_warning() if has_state else "",
             "certificate": self.node.connections.certificate_warning(),
         }
         members = self.node.directory.membership.members.by_id
@@ -129,7 +126,7 @@ class Warnings(msgspec.Struct):
             ("settings", self.cluster.peers.different_settings()),
         ):
             found |= {f"{kind}-{peer}": text for peer, text in texts.items()}
-        found |= self._connection_warnings()
+        found |= self._connection_warnings() | self.limits.warnings()
         if self.archiver.is_connected:
             found |= self.archiver.warnings()
         return {key: text for key, text in found.items() if text}
@@ -200,14 +197,6 @@ class Warnings(msgspec.Struct):
             "check the disk, and what else writes to it"
         )
 
-    def _store_warning(self) -> str:
-        used = self.core.pipeline.store_usage.above(NEARLY_FULL_PART)
-        return f"the built-in store is nearly full: {used}" if used else ""
-
-    def _jobs_warning(self) -> str:
-        used = self.core.pipeline.job_usage.above(NEARLY_FULL_PART)
-        return f"the job queue is nearly full: {used}" if used else ""
-
     def _disk_warning(self) -> str:
         disk, node = self.node.directory.disk_space, f"the disk of node {self.node.config.node_id}"
         if self.core.writer.is_disk_full:
@@ -216,6 +205,9 @@ class Warnings(msgspec.Struct):
             free = f"{disk.free_bytes:,} bytes free"
             return f"{node} is full ({free}): the node accepts no entries from the leader; free some disk space"
         if disk.is_low:
+            remedy = "free some disk space, or delete data"
             limit = f"disk_low_water_bytes = {self.node.config.disk_low_water_bytes:,}"
-            return f"{node} is nearly full: {disk.free_bytes:,} bytes free, less than {limit}; free some disk space"
+            if disk.free_bytes >= self.node.config.disk_low_water_bytes:
+                limit = f"the next snapshot plus {limit}"
+            return f"{node} is nearly full: {disk.free_bytes:,} bytes free, less than {limit}; {remedy}"
         return ""

@@ -354,6 +354,7 @@ class SimulatedNode:
             return
         self.up = True
         replica.simulated = self
+        replica.calls.shortage.find_key = self.applier.find_key
         self.driver = ReplicaDriver(
             replica,
             send=self._send,
