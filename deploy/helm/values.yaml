@@ -126,7 +126,7 @@ backup:
   claimName: ""
   schedule: "0 3 * * *"
   timeZone: Etc/UTC
-  # Number of files to keep. Older ones are deleted after a backup has succeeded.
+  # Number of files to keep. Older ones are deleted after a backup has succeeded, except those of other clusters.
   keep: 7
   # Time for one backup with its retries.
   deadlineSeconds: 3600

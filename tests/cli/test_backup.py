@@ -1,17 +1,32 @@
 """A saved file is complete and intact, or it does not exist."""
 
+import signal
+import socket
 import sqlite3
+import subprocess
 from contextlib import closing
 
 import msgspec
 import pytest
 
-from octopii import BlockingClient, ConfigError, ConnectionLost
+from octopii import BlockingClient, BlockingNode, Config, ConfigError, ConnectionLost
 from octopii.cli.backup import MAX_ATTEMPTS, new_file
 from octopii.cli.exit_codes import EXIT_CORRUPT, EXIT_FAILED, EXIT_USAGE
 from octopii.machines import KvStateMachine
 from octopii.sql import SqliteStateMachine
-from tests.cli.processes import invoke, one_line
+from tests.cli.processes import OCTOPII, invoke, octopii, one_line
+from tests.integration.kubernetes.control_plane import wait_for
+
+STOPPED = """
+import contextlib, signal
+from octopii import machines
+
+class KvStateMachine(machines.KvStateMachine):
+    def snapshot(self):
+        with contextlib.suppress(BaseException):
+            signal.raise_signal(signal.SIGTERM)
+        return super().snapshot()
+"""
 
 
 @pytest.fixture
@@ -87,3 +102,45 @@ def test_the_shell_refuses_an_empty_path(sql):
     """A script has an unset variable."""
     for line in (".backup ", '.backup ""', ".read"):
         assert "needs a file name" in one_line(sql(line))
+
+
+def test_pruning_keeps_the_backups_of_other_clusters(octopii_cluster, tmp_path):
+    """A cluster that has begun empty does not replace the good backups. Nothing goes if the newest one is corrupt."""
+    (saved := tmp_path / "saved").mkdir()
+    for names in ("12", "345"):
+        address = octopii_cluster(KvStateMachine, nodes=1).addresses[1]
+        for name in names:
+            assert invoke("snapshot", "save", "--cluster", address, saved / name).returncode == 0
+    (saved / "0").write_text("no backup")
+    (saved / "6").write_bytes((saved / "5").read_bytes()[:-1])
+    ran = invoke("snapshot", "prune", "--keep", 1, *saved.iterdir())
+    assert (ran.returncode, len(list(saved.iterdir()))) == (EXIT_CORRUPT, 7)
+    (saved / "6").unlink()
+    ran = invoke("snapshot", "prune", "--keep", 2, saved / "../saved/5", *saved.iterdir())
+    assert sorted(path.name for path in saved.iterdir()) == ["0", "1", "2", "4", "5"]
+    assert f"kept {saved / '2'}: it is from cluster" in ran.stdout.decode()
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP, signal.SIGINT])
+def test_a_backup_that_gets_a_signal_leaves_no_file(number, tmp_path):
+    """It is waiting for a node that does not reply."""
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        command = [OCTOPII, "snapshot", "save", f"--cluster=127.0.0.1:{silent.getsockname()[1]}", tmp_path / "b"]
+        with subprocess.Popen(command) as process:
+            wait_for(lambda: any(tmp_path.iterdir()), "the partial file")
+            process.send_signal(number)
+            assert process.wait(60) in (-number, 128 + number)
+    assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.integration
+def test_an_export_that_gets_sigterm_leaves_no_file(tmp_path):
+    """The signal comes while the state machine runs, and that catches every exception."""
+    (tmp_path / "stopped.py").write_text(STOPPED)
+    config = Config(data_dir=tmp_path / "node", bind_addr="127.0.0.1:0", is_initial_leader=True)
+    with BlockingNode(config, KvStateMachine()) as node:
+        node.propose(b"SET key value")
+    (saved := tmp_path / "saved").mkdir()
+    ran = octopii("snapshot", "export", "node", saved / "b", "--state-machine", "stopped:KvStateMachine", cwd=tmp_path)
+    assert (ran.returncode, list(saved.iterdir())) == (-signal.SIGTERM, [])

@@ -1,7 +1,10 @@
 """Helm accepts the chart, a real API server accepts what it renders, and wrong values get an error with the remedy."""
 
+import os
 import re
 import shlex
+import socket
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -11,8 +14,9 @@ import yaml  # type: ignore[import-untyped]
 
 from octopii import Config
 from octopii.cli.serve import grace_seconds
+from tests.cli.processes import OCTOPII
 from tests.documents import BLOCKS, blocks
-from tests.integration.kubernetes.control_plane import CHART, ApiError, ControlPlane, control_plane, run_helm
+from tests.integration.kubernetes.control_plane import CHART, ApiError, ControlPlane, control_plane, run_helm, wait_for
 
 pytestmark = pytest.mark.integration
 
@@ -188,3 +192,27 @@ def test_the_nodes_get_the_archive_and_its_keys(tmp_path: Path) -> None:
     (container,) = nodes["spec"]["template"]["spec"]["containers"]
     assert {"--archive=s3://bucket/new", "--restore=s3://bucket/old"} <= set(container["args"])
     assert [each["secretRef"]["name"] for each in container["envFrom"]] == ["passwords", "bucket"]
+
+
+def test_the_backup_job_passes_on_sigterm_and_deletes_what_a_killed_one_has_left(tmp_path: Path) -> None:
+    """Its node does not reply. The recent partial file may be that of a job which still runs."""
+    values = MINIMAL | {"backup": {"enabled": True, "claimName": "backups"}}
+    ran = run_helm(tmp_path, "template", "--kube-version=1.30.0", "octopii", CHART, values=values)
+    (job,) = (each for each in yaml.safe_load_all(ran.stdout) if each and each["kind"] == "CronJob")
+    (container,) = job["spec"]["jobTemplate"]["spec"]["template"]["spec"]["containers"]
+    (volume := tmp_path / "backup").mkdir()
+    old, recent = (volume / f"octopii-2020010{day}T030000Z.snapshot.0123abcd.partial" for day in (1, 2))
+    old.touch()
+    os.utime(old, (0, 0))
+    recent.touch()
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        environment = {
+            "PATH": f"{OCTOPII.parent}:{os.defpath}",
+            "OCTOPII_CLUSTER": f"127.0.0.1:{silent.getsockname()[1]}",
+        }
+        script = container["args"][0].replace("cd /backup", f"cd {volume}")
+        with subprocess.Popen([*container["command"], script], env=environment) as shell:
+            wait_for(lambda: set(volume.iterdir()) - {old, recent}, "the partial file")
+            shell.terminate()
+            assert shell.wait(60) != 0
+    assert list(volume.iterdir()) == [recent]

@@ -179,7 +179,8 @@ def test_a_backup_becomes_a_new_release(cluster: Cluster) -> None:
     wait_for_writes(cluster)
     old = [f"octopii-2020010{day}T030000Z.snapshot" for day in (1, 2)]
     foreign = "octopii-test-20200101T030000Z.snapshot"
-    cluster.kubelet.pod("writer").execute("touch", *(f"/backup/{name}" for name in (*old, foreign)))
+    for name in (*old, foreign):
+        cluster.kubelet.pod("writer").execute("octopii", "snapshot", "save", f"/backup/{name}")
     count = acknowledged(cluster)
     *before, saved, after = back_up(cluster)
     assert (before, after) == (["lost+found", old[1]], foreign)

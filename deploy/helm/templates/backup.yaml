@@ -30,12 +30,17 @@ spec:
             - name: backup
               {{- include "octopii.container" (list . $backup) | nindent 14 }}
               command: [sh, -euc]
-              # The pattern matches no file of another release on the same volume.
+              # The patterns match no file of another release on the same volume. A pod that was killed leaves a partial
+              # file. The shell has to pass on SIGTERM, so that one that is stopped leaves none.
               args:
                 - |
                   cd /backup
-                  octopii snapshot save --timeout={{ int $backup.deadlineSeconds }} "{{ $name }}-$(date -u +%Y%m%dT%H%M%SZ).snapshot"
-                  ls -r {{ $name }}-????????T??????Z.snapshot | tail -n +{{ add1 $backup.keep }} | xargs -r rm -v
+                  find . -maxdepth 1 -name '{{ $name }}-????????T??????Z.snapshot.*.partial' \
+                    -mmin +{{ add1 (div (int $backup.deadlineSeconds) 60) }} -print -delete
+                  trap 'kill $!; wait $!' TERM
+                  octopii snapshot save --timeout={{ int $backup.deadlineSeconds }} "{{ $name }}-$(date -u +%Y%m%dT%H%M%SZ).snapshot" &
+                  wait $!
+                  exec octopii snapshot prune --keep={{ int $backup.keep }} {{ $name }}-????????T??????Z.snapshot
               env:
                 {{- include "octopii.clientEnv" (list . (include "octopii.host" .)) | nindent 16 }}
               volumeMounts:

@@ -1,15 +1,15 @@
-"""Gets a complete snapshot from a running cluster, for `octopii snapshot` and `octopii sql`."""
+"""Gets a complete snapshot from a running cluster, for `octopii snapshot` and `octopii sql`, and prunes old ones."""
 
 import contextlib
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from octopii.client.client import BlockingClient
-from octopii.errors import CallTimeout, ConnectionLost, CorruptLogError, NoLeader, NotApplied
+from octopii.errors import CallTimeout, ConnectionLost, CorruptLogError, NoLeader, NotApplied, OctopiiError
 from octopii.paths import partial_file
 from octopii.replica.apply.work import SnapshotManifest
-from octopii.replica.backup.backup_file import encode_header
+from octopii.replica.backup.backup_file import encode_header, read_header, verify_file
 from octopii.replica.disk.snapshots import PayloadWriter, decode_manifest
 from octopii.walrus.filesystem import File, RealFileSystem
 
@@ -73,3 +73,28 @@ def new_file(path: Path) -> Iterator[File]:
         yield file
         file.datasync()
     files.sync_directory(str(path.parent))
+
+
+def choose_outdated(paths: Sequence[Path], keep: int) -> tuple[list[Path], dict[Path, str]]:
+    """Return the backups that are too old, and the files that stay for another reason than their age, with that reason.
+
+    The last name is the newest. Only backups of its cluster count: if that has begun empty, the others have the data.
+    Raises `CorruptLogError` or `OSError` if the newest is no intact backup.
+    """
+    files = RealFileSystem()
+    newest, *older = sorted({path.resolve(): path for path in paths}.values(), key=lambda path: path.name, reverse=True)
+    with contextlib.closing(files.open(str(newest), writable=False)) as file:
+        cluster_id = verify_file(file).members.cluster_id
+    own, spared = [newest], {}
+    for path in older:
+        try:
+            with contextlib.closing(files.open(str(path), writable=False)) as file:
+                found = read_header(file)[0].members.cluster_id
+        except (OctopiiError, OSError) as error:
+            spared[path] = str(error)
+            continue
+        if found == cluster_id:
+            own.append(path)
+        else:
+            spared[path] = f"it is from cluster {found.hex()}, and {newest.name} from cluster {cluster_id.hex()}"
+    return own[keep:], spared

@@ -8,7 +8,7 @@ from typing import Annotated, Final
 
 import typer
 
-from octopii.cli.backup import download_snapshot, new_file, take_snapshot
+from octopii.cli.backup import choose_outdated, download_snapshot, new_file, take_snapshot
 from octopii.cli.cluster_reader import STATUS_TIMEOUT, ClusterReader
 from octopii.cli.common import (
     DEFAULT_MACHINE,
@@ -34,7 +34,7 @@ from octopii.cli.offline import (
 from octopii.cli.terminal import print_text
 from octopii.client.client import BlockingClient
 from octopii.errors import NotApplied, OctopiiError
-from octopii.paths import partial_file
+from octopii.paths import deleted_at_signals, partial_file
 from octopii.replica.backup.export import Export, write_backup
 from octopii.replica.backup.times import format_time, to_milliseconds
 from octopii.walrus.filesystem import RealFileSystem
@@ -128,6 +128,31 @@ def snapshot_save(
         print_text(f"{file}: {size:,} bytes, the state as of entry {index}")
 
 
+@snapshot.command("prune")
+def snapshot_prune(
+    files: Annotated[
+        list[Path], typer.Argument(metavar="FILE...", parser=parse_path, help="Backups, whose names sort by age.")
+    ],
+    keep: Annotated[int, typer.Option(metavar="COUNT", min=1, help="Number of backups to keep.")],
+) -> None:
+    """Delete all but the newest backups of a cluster.
+
+    The file with the last name has to be intact, and tells the cluster. Backups of other clusters, and files that are
+    no backups, are never deleted.
+
+    \b
+    Example: keep a week of nightly backups.
+      octopii snapshot prune --keep 7 shop-*.snapshot
+    """
+    with one_line_errors():
+        outdated, spared = choose_outdated(files, keep)
+    for path, reason in spared.items():
+        print_text(f"kept {path}: {reason}")
+    for path in outdated:
+        path.unlink()
+        print_text(f"deleted {path}")
+
+
 @snapshot.command("export")
 def snapshot_export(
     source: SourceArgument,
@@ -167,7 +192,11 @@ def snapshot_export(
         if isinstance(opened, Path):
             require_directory(opened)
         match_hash_seed(opened, end)
-    with one_line_errors(), tempfile.TemporaryDirectory(dir=file.absolute().parent) as scratch:
+    with (
+        one_line_errors(),
+        tempfile.TemporaryDirectory(dir=file.absolute().parent) as scratch,
+        deleted_at_signals(scratch),
+    ):
         loader = OfflineLoader(state_machine, scratch, skip_entry)
         with contextlib.redirect_stdout(sys.stderr), partial_file(file) as partial:  # the state machine may print
             applier = loader.create_applier()

@@ -20,7 +20,7 @@ from octopii.cli.sql.script import Piece, ScriptParser, read_lines
 from octopii.cli.terminal import escape_controls
 from octopii.client.client import BlockingClient
 from octopii.errors import ConfigError, OctopiiError
-from octopii.paths import resolve_path
+from octopii.paths import deleted_at_signals, resolve_path
 from octopii.sql import Connection, Cursor
 from octopii.sql.tokens import first_word, tokens
 
@@ -183,7 +183,7 @@ class Shell:
             patterns = shlex.split(argument)
         except ValueError as error:
             raise sqlite3.ProgrammingError(f".dump {argument}: {error}") from None
-        with tempfile.TemporaryDirectory() as directory:
+        with tempfile.TemporaryDirectory() as directory, deleted_at_signals(directory):
             path = Path(directory, "copy.db")
             save_database(self._client, path, self._timeout)
             print_dump(str(path), patterns)
