@@ -24,6 +24,12 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has stopped applying commands."
           action: Run `octopii status`; the warning has the reason and the remedy.
+      - alert: OctopiiClusterReplaced
+        expr: count by (job) (count by (job, cluster_id) (last_over_time(octopii_cluster_info[1d]))) > 1
+        labels: {severity: critical}
+        annotations:
+          summary: The nodes have belonged to more than one cluster within a day.
+          action: Unless you have restored a backup, they have lost their data and created an empty cluster. Restore one.
       - alert: OctopiiNodeDown
         expr: up{job="octopii"} == 0
         for: 2m

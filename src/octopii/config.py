@@ -106,6 +106,10 @@ class Config(msgspec.Struct, metaclass=AcceptsOldFields, frozen=True, kw_only=Tr
     """Whether this node bootstraps the cluster. If several nodes have the setting, the one with the lowest id does.
     Ignored once the node is a member."""
 
+    allow_bootstrap: bool = True
+    """Whether nodes with empty data directories may create an empty cluster. Turn it off once the cluster exists: nodes
+    that have all lost their data then wait for a restore."""
+
     # --- times ---
 
     election_timeout: Annotated[float, _seconds(0.01, 3600)] = 1.0

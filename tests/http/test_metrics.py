@@ -57,6 +57,7 @@ def test_metrics_say_what_the_cluster_does(
     assert {peer for name, peer in now if name == "octopii_peer_lag_entries"} == {
         str(node_id) for node_id in cluster.nodes if node_id != leader.id
     }
+    assert now["octopii_cluster_info", leader.status["cluster_id"]] == 1
     assert now["process_open_fds", ""] > 0
 
 

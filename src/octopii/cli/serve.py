@@ -162,6 +162,9 @@ def serve(
         bool,
         typer.Option("--initial-leader", help="Bootstrap the cluster; if several nodes have it, the lowest id does."),
     ] = False,
+    no_bootstrap: Annotated[
+        bool, typer.Option("--no-bootstrap", help="Never create an empty cluster; wait for one, or for --restore.")
+    ] = False,
     config: Annotated[Path | None, file_option("Settings file; options override it.", metavar="FILE.toml")] = None,
     restore: RestoreOption = None,
     skip_entry: SkipEntryOption = None,
@@ -196,6 +199,7 @@ def serve(
         "advertise_addr": advertise,
         "data_dir": data_dir,
         "is_initial_leader": True if initial_leader else None,
+        "allow_bootstrap": False if no_bootstrap else None,
         "on_divergence": on_divergence,
         "accept_replay": True if accept_replay else None,
         "program": program,

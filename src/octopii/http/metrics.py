@@ -107,6 +107,12 @@ def metric_families(status: Status, jobs: JobReport | None) -> Iterator[Metric]:
     build = GaugeMetricFamily(f"{PREFIX}build_info", "Version of Octopii", labels=["version"])
     build.add_metric([status["version"]], 1)
     yield build
+    cluster = GaugeMetricFamily(
+        f"{PREFIX}cluster_info", "Id of the node's cluster, if it has one", labels=["cluster_id"]
+    )
+    if status["cluster_id"]:
+        cluster.add_metric([status["cluster_id"]], 1)
+    yield cluster
     for one in METRICS:
         kind = CounterMetricFamily if one.kind == "counter" else GaugeMetricFamily
         yield kind(PREFIX + one.name, one.help, value=float(one.value(status)))

@@ -83,6 +83,7 @@ from octopii.replica.deploy.relay import NEEDS_STATE, RelayedClients
 from octopii.replica.disk.data_directory import DataDirectory
 from octopii.replica.integrity.group import IntegrityGroup
 from octopii.replica.snapshot.group import SnapshotGroup
+from octopii.replica.snapshot.snapshot_transfer import WRONG_CHECKSUM
 from octopii.replica.status.group import StatusGroup
 from octopii.version import TRANSACTIONS_VERSION
 from octopii.walrus import SyncTicket
@@ -323,6 +324,8 @@ class Replica:
         elif isinstance(message, peer_messages.SnapshotChunk):
             self.snapshots.receiver.handle_chunk(peer, message)
         else:
+            if message == peer_messages.SnapshotRefused(WRONG_CHECKSUM) and peer in self.snapshots.sender.peers:
+                self.snapshots.snapshotter.request(f"node {peer} has received a corrupt one")
             self.snapshots.sender.handle(peer, message)
 
     def _is_member(self, peer: int) -> bool:

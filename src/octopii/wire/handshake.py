@@ -16,6 +16,7 @@ opened the connection. The rules, in order:
     same id        A node has reached its own address, or another node claims the same id.
     wrong node     The address belongs to another node than the dialed one.
     cluster        The two belong to different clusters.
+    copy           A member has another name than the log says, and a member list that shares no name with this side.
     removed        The id was removed from the cluster.
     wiped          The id belongs to a member, but the storage id is not the one that this member had before.
     other process  Another process of the same node is still connected and alive. The new one tries again.
@@ -29,7 +30,7 @@ are empty, and a member can reach a node that is about to join.
 """
 
 import enum
-from collections.abc import Callable, Iterable, Mapping, Set
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from typing import Annotated, Final
 
 import msgspec
@@ -125,9 +126,10 @@ class Admission(msgspec.Struct, array_like=True, frozen=True, kw_only=True, gc=F
 
     - `node_id` is the member that the log binds to the name and the storage id in the question. Only a leader tells.
     - `is_removed` is set if the id in the question was removed from the cluster in the question.
-    - `is_free` is set if the sender is empty and has heard of no cluster. `wall` is its wall clock (UTC, nanoseconds).
+    - `is_free` is set if the sender is empty and agrees to a new cluster. `wall` is its wall clock (UTC, nanoseconds).
     - `text` says what the node that asked has to wait for.
     - `restores` is set if the sender was started with a backup.
+    - `awaits_backup` is set if the sender is not free, but would join a cluster that is restored from a backup.
     """
 
     node_id: Number = 0
@@ -137,6 +139,12 @@ class Admission(msgspec.Struct, array_like=True, frozen=True, kw_only=True, gc=F
     leader_address: Address = ""
     text: Annotated[str, Meta(max_length=MAX_REFUSAL_CHARACTERS)] = ""
     restores: bool = False
+    awaits_backup: bool = False
+
+
+def split_hashes(hashes: bytes) -> list[bytes]:
+    """Return the hash of each name in a result of `hash_names`."""
+    return [hashes[at : at + NAME_HASH_BYTES] for at in range(0, len(hashes), NAME_HASH_BYTES)]
 
 
 class CommitPoint(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -304,6 +312,7 @@ class LocalIdentity(msgspec.Struct, frozen=True, kw_only=True):
     - `member_incarnations` has the incarnation of each node that is connected and alive.
     - `uses_tls` is set if connections use TLS.
     - `has_member_names` is set if members are known by their addresses, and their ids are generated.
+    - `listed_names` is the node's member list, and `member_addresses` has the address of each member in the log.
     - `has_id` is set unless the node waits for its id.
 
     A client has node id 0. Its cluster id is empty if it accepts any cluster.
@@ -318,6 +327,8 @@ class LocalIdentity(msgspec.Struct, frozen=True, kw_only=True):
     uses_tls: bool = False
     has_member_names: bool = False
     has_id: bool = True
+    listed_names: Sequence[str] = ()
+    member_addresses: Mapping[int, str] = {}
 
 
 def check_hello(
@@ -437,8 +448,27 @@ def _wrong_address(found: int, meant: int) -> str:
     return f"node {found} listens at this address, not node {meant}; check the address of node {meant}"
 
 
+def _is_copy(hello: Hello, local: LocalIdentity) -> bool:
+    """Whether a node runs on a copy of a member's volume, and is meant for another cluster.
+
+    A member that has moved still lists others. If all have moved, they have the same new list.
+    """
+    in_log = local.member_addresses.get(hello.node_id, "")
+    if not (hello.members and local.listed_names) or in_log in ("", hello.address):
+        return False
+    known = hash_names([*local.listed_names, *local.member_addresses.values()])
+    return set(split_hashes(known)).isdisjoint(split_hashes(hello.members))
+
+
 def _check_member(hello: Hello, local: LocalIdentity) -> Refusal | None:
     """Check whether a node may use its id in this cluster."""
+    if _is_copy(hello, local):
+        text = (
+            f"node {hello.node_id} is {local.member_addresses[hello.node_id]:.100}, but connected as "
+            f"{hello.address:.100} with a member list that shares no name with that of node {local.node_id}. If it "
+            "runs on a copy of a volume, see docs/disk-snapshots.md. If it has moved, list the other members too"
+        )
+        return _refuse(local, RefusalKind.WRONG_CLUSTER, text)
     if hello.node_id in local.removed_members:
         text = f"node {hello.node_id} was removed from cluster {local.cluster_id.hex()}"
         return _refuse(local, RefusalKind.REMOVED_NODE, text)

@@ -32,6 +32,7 @@ def test_a_disk_with_an_unfinished_cluster_does_not_complete_it_beside_another()
     world.observer = Observer()  # the invariants are those of one cluster, and nobody restarts a node
     cluster.start()
     create_and_stop(cluster, A, B, C)
+    world.run(0.1)  # B and C must not get what A has sent, or they would remember its cluster
     first_disk = a.vfs
     a.wipe()
     for node in (a, b, c):
@@ -64,3 +65,48 @@ def test_a_founder_that_has_restarted_completes_the_cluster_when_all_are_back():
     cluster.held_back = None
     cluster.launch(cluster.by_name[C])
     assert settle(cluster) == [1, 2, 3]
+
+
+def remove_and_keep_running(cluster):
+    """Remove C. Its name no longer leads to its node."""
+    old = cluster.by_name[C]
+    cluster.protected.clear()
+    cluster.run_task(cluster.remove_member(3, switch_off=False))
+    cluster.world.run_until(lambda: old.replica.availability.was_removed and not cluster.running_tasks)
+    old.address = "127.0.0.1:7000"
+    return old
+
+
+def test_a_removed_node_that_still_runs_does_not_keep_the_place_of_its_successor():
+    """It has taken the learner that `octopii member set` has added, but the leader never reaches it."""
+    cluster = listed_cluster()
+    old = remove_and_keep_running(cluster)
+    cluster.run_task(cluster.add_seat(C))
+    cluster.world.run_until(lambda: old.id == 4 and old.up, what="the removed node has the new id")
+    cluster.by_name[C] = cluster.build(C, cluster.names)
+    cluster.launch(cluster.by_name[C])
+    assert settle(cluster) == [1, 2, 5]
+    cluster.world.run(LONG)
+    assert cluster.members() == [1, 2, 5]
+    assert old.up
+
+
+def test_an_empty_node_goes_before_a_removed_one():
+    """Both are asking when the learner is added, and the removed one is first."""
+    cluster = listed_cluster()
+    old, leader = remove_and_keep_running(cluster), cluster.leader.replica.cluster
+    old.pause()
+    cluster.run_task(cluster.add_seat(C))
+    cluster.world.run_until(lambda: not cluster.running_tasks)
+    new = cluster.by_name[C] = cluster.build(C, cluster.names)
+    cluster.launch(new)
+    cluster.world.run_until(lambda: new.replica.cluster.joining.needs_restart, what="the empty node has its id")
+    switch_off(cluster, C)
+    old.resume()
+    cluster.world.run(LONG)
+    assert (
+        "an empty node has taken over" in leader.joining.answer(old.replica.cluster.joining.question()).admission.text
+    )
+    cluster.held_back = None
+    cluster.launch(new)
+    assert settle(cluster) == [1, 2, 4]

@@ -2,12 +2,16 @@
 
 import random
 from collections import Counter
+from itertools import count
 
 import pytest
 
 from octopii.errors import CorruptLogError
-from octopii.sim.filesystem import survive_all
+from octopii.replica.apply.work import SnapshotManifest
+from octopii.sim.filesystem import survive_all, survive_none
+from octopii.sim.world.disk import arm_fault
 from octopii.walrus.inspect import ReadOnlyLog
+from octopii.wire.requests import ForceSnapshot
 from tests.corruption import KINDS, choose_place
 from tests.replica.clusters import Cluster, Node
 
@@ -218,3 +222,121 @@ def test_random_corruption_costs_nothing() -> None:
     assert min(outcomes["repaired"], outcomes["replace this member"]) > 1
     cluster.recover()
     cluster.check()
+
+
+def cluster_with_snapshots(members: int = 3, **changes: object) -> Cluster:
+    """Return a cluster in which each node has a snapshot, and entries after it."""
+    cluster = Cluster(1, members=members, **changes)
+    client = cluster.client()
+    for _ in range(8):
+        cluster.write(client)
+    for node in cluster.nodes.values():
+        cluster.reply(node, ForceSnapshot(1))
+    cluster.write(client, 2)
+    cluster.settle()
+    return cluster
+
+
+def flip_snapshot(node: Node, manifest: SnapshotManifest | None = None) -> None:
+    """Flip one bit of the newest snapshot. A second call undoes that."""
+    node.vfs.flip(f"/node-{node.id}/{(manifest or node.replica.directory.snapshots.newest).file_name}", 3, 4)
+
+
+def assert_is_repaired(cluster: Cluster, node: Node) -> None:
+    """Check that the node gets the state, and starts the next time without a repair."""
+    cluster.write(cluster.client())
+    cluster.world.run_until(lambda: cluster.applied(node), what="it has caught up")
+    cluster.world.run(1.0)
+    assert all(not each.replica.status.warnings.find() for each in cluster.nodes.values())
+    node.crash(survive_none)
+    node.start()
+    assert not node.replica.directory.repairs
+    cluster.recover()
+    cluster.check()
+
+
+@pytest.mark.parametrize("log_keep_entries", [0, 50])
+@pytest.mark.parametrize("leads", [False, True])
+@pytest.mark.parametrize("is_missing", [False, True])
+def test_a_corrupt_snapshot_is_replaced_by_that_of_the_leader(log_keep_entries, leads, is_missing) -> None:
+    """The node is quarantined meanwhile, and keeps its id."""
+    cluster = cluster_with_snapshots(log_keep_entries=log_keep_entries)
+    node = cluster.leader if leads else cluster.followers[0]
+    node.stop()  # its snapshot is now newer than that of any leader
+    if is_missing:
+        node.vfs.remove(f"/node-{node.id}/{node.replica.directory.snapshots.newest.file_name}")
+    else:
+        flip_snapshot(node)
+    node.start()
+    assert node.replica.raft.has_lost_entries
+    assert_is_repaired(cluster, node)
+
+
+def test_a_corrupt_snapshot_is_replaced_from_the_log_of_a_leader_that_has_none() -> None:
+    """The node takes a new one by itself."""
+    cluster = Cluster(1)
+    cluster.write(cluster.client(), 3)
+    node = cluster.followers[0]
+    node.stop()
+    flip_snapshot(node)
+    node.start()
+    assert_is_repaired(cluster, node)
+    assert cluster.leader.replica.directory.snapshots.newest is None
+
+
+@pytest.mark.integration
+def test_the_repair_of_a_snapshot_survives_a_crash_at_any_moment() -> None:
+    """The leader's snapshot ends before the log of the node begins."""
+    for operation in count(1):
+        cluster = cluster_with_snapshots(log_keep_entries=0)
+        node = cluster.followers[0]
+        cluster.reply(node, ForceSnapshot(1))
+        node.replica.snapshots.retention.release()
+        assert node.replica.store.first_index() > cluster.leader.replica.directory.snapshots.newest.index + 1
+        node.stop()
+        flip_snapshot(node)
+        arm_fault(node, "power", after=operation)
+        node.survives = survive_all
+        node.start()
+        cluster.world.run(0.5)
+        if node.up:
+            break
+        node.start()
+        cluster.world.run_until(lambda cluster=cluster, node=node: cluster.applied(node), what="it has caught up")
+    assert operation > 10
+
+
+def test_nothing_is_deleted_while_no_leader_can_replace_a_corrupt_snapshot() -> None:
+    """All three are corrupt, so nobody leads. When the files are put back, all writes are there."""
+    cluster = cluster_with_snapshots(log_keep_entries=0)
+    manifests = {node: node.replica.directory.snapshots.newest for node in cluster.nodes.values()}
+    for is_corrupt in (True, False):
+        for node, manifest in manifests.items():
+            node.kill()
+            flip_snapshot(node, manifest)
+        for node in manifests:
+            node.start()
+        cluster.world.run(2.0)
+        assert (cluster.leader is None) is is_corrupt
+    cluster.recover()
+    cluster.check()
+
+
+def test_a_leader_replaces_its_snapshot_when_a_member_receives_it_corrupt() -> None:
+    """It has checked the file only when it wrote it."""
+    cluster = cluster_with_snapshots(log_keep_entries=0)
+    node = cluster.followers[0]
+    node.kill()
+    flip_snapshot(node)
+    flip_snapshot(cluster.leader)
+    node.start()
+    assert_is_repaired(cluster, node)
+
+
+def test_the_only_voter_with_a_corrupt_snapshot_names_the_remedy() -> None:
+    """Nobody could send it the state."""
+    node = cluster_with_snapshots(members=1).nodes[1]
+    node.kill()
+    flip_snapshot(node)
+    with pytest.raises(CorruptLogError, match=r"only voter.*restore a backup"):
+        node.start()

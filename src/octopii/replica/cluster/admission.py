@@ -6,7 +6,8 @@ from the member list alone, so the next leader continues where the last one stop
 1. A node asks under a name. The leader adds a seat if the name is new, or if its member is absent. `octopii member set`
    adds seats, too; a removed node needs that, or it would undo its removal.
 2. The leader binds the seat to the node's storage id. From then on it answers with the seat's id.
-3. It dials the name. Whoever only claims the name, and is not reached under it, gets no further.
+3. It dials the name. Whoever only claims the name, and is not reached under it, gets no further, and after a
+   while the next node that asks takes its place. An empty node goes before a removed one that is still running.
 4. When the learner has caught up, one change makes it a voter and removes its predecessor.
 """
 
@@ -22,17 +23,22 @@ from octopii.replica.cluster.admin import LeaderRequests
 from octopii.replica.cluster.peers import Peers
 from octopii.replica.core.local_node import LocalNode
 from octopii.wire.entries import BindStorage, EntryItem
-from octopii.wire.handshake import MAX_REFUSAL_CHARACTERS, NAME_HASH_BYTES, Admission, Hello, hash_names
+from octopii.wire.handshake import MAX_REFUSAL_CHARACTERS, NAME_HASH_BYTES, Admission, Hello, hash_names, split_hashes
 from octopii.wire.requests import ChangeMembership, MemberChange, MemberOperation
 
 ABSENT_ELECTIONS = 2
 """Election timeouts without a connection to a member after which another node may ask for its name."""
 
+UNREACHED_ELECTIONS = 10
+"""The same for a learner that connects, but was never reached under its name. It may have to restart for its id."""
+
+UNREACHED_DIALS = 4
+"""Dials for which such a learner keeps its place at least."""
+
 
 def _position(name: str, hashes: bytes) -> int:
     """The position of a name in a hashed list, from 1; 0 if it is missing."""
-    listed = [hashes[at : at + NAME_HASH_BYTES] for at in range(0, len(hashes), NAME_HASH_BYTES)]
-    wanted = hash_names([name])
+    listed, wanted = split_hashes(hashes), hash_names([name])
     return listed.index(wanted) + 1 if wanted in listed else 0
 
 
@@ -61,10 +67,12 @@ class AdmissionControl:
         self._requests = requests
         self._propose = propose
         self._seen: dict[int, float] = {}  # when each member was last connected to this leader
+        # The storage id of the empty node that last asked under the name of a member, and when; until it is reached.
+        self._claims: dict[str, tuple[bytes, float]] = {}
 
     def on_leadership_change(self) -> None:
         """A new leader has to wait before it can call a member absent."""
-        self._seen = {}
+        self._seen, self._claims = {}, {}
 
     def answer(self, hello: Hello) -> Admission:
         """What this node, leader or not, tells one that asks."""
@@ -78,6 +86,8 @@ class AdmissionControl:
 
     def on_question(self, hello: Hello) -> None:
         """Take the next step for a node that asks."""
+        if not hello.cluster_id and self._node.leadership.is_leader and self._holders(hello.address):
+            self._claims[hello.address] = hello.storage_id, self._node.clock.now
         decision = self._decide(hello)
         if decision.seat:
             self._propose(BindStorage(decision.seat, hello.storage_id))
@@ -100,6 +110,8 @@ class AdmissionControl:
         for holder in holders:
             if members.by_id[holder].storage_id == hello.storage_id:
                 return _Decision(f"it is node {holder}, and waits for the leader to reach it at {name}", holder)
+        if hello.cluster_id and name in self._claims:
+            return _Decision(f"an empty node has taken over the name {name}; stop this one")
         seats = [each for each in holders if not members.by_id[each].storage_id and not self._has_taken_part(each)]
         for holder in holders:
             if holder not in seats and not self._is_absent(holder):
@@ -154,8 +166,16 @@ class AdmissionControl:
 
     def _is_absent(self, node_id: int) -> bool:
         now = self._node.clock.now
-        silence = now - self._seen.get(node_id, now)
-        return silence >= ABSENT_ELECTIONS * self._node.config.election_timeout and not self._is_connected(node_id)
+        silence, config = now - self._seen.get(node_id, now), self._node.config
+        if not self._is_connected(node_id):
+            return silence >= ABSENT_ELECTIONS * config.election_timeout
+        return silence >= self._patience and node_id not in self._node.connected and not self._has_taken_part(node_id)
+
+    @property
+    def _patience(self) -> float:
+        """Seconds in which a new learner has started with its id, and was dialed several times."""
+        config = self._node.config
+        return max(UNREACHED_ELECTIONS * config.election_timeout, UNREACHED_DIALS * config.reconnect_delay_max)
 
     def _new_id(self, hello: Hello) -> int:
         members = self._node.directory.membership.members
@@ -167,6 +187,10 @@ class AdmissionControl:
         node, now = self._node, self._node.clock.now
         members = node.directory.membership.members
         self._seen = {each: now if each in node.connected else self._seen.get(each, now) for each in members.by_id}
+        for name, (storage_id, at) in list(self._claims.items()):
+            reached = [members.by_id[each].storage_id for each in self._holders(name) if each in node.connected]
+            if storage_id in reached or now - at >= self._patience:
+                del self._claims[name]
         if members.pending_voters:
             return
         for learner in node.raft.conf_state.learners:

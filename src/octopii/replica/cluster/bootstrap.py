@@ -11,6 +11,9 @@
    voter at once, the cluster might be unable to elect a leader.
 6. It accepts calls. Not earlier, so that nothing is ever acknowledged from a single disk.
 
+No empty cluster is created with `allow_bootstrap=False`, or by a node that has ever heard of its cluster: the data may
+only be missing for now. The node keeps that in its data directory. A restore remains possible.
+
 If two nodes create a cluster each, only one of them can bring a majority to step 5.
 
 With a member list, `joining.py` takes the place of step 1. If the first node restarts before step 5, that step needs
@@ -195,12 +198,35 @@ class ClusterBootstrap:
         if hello.cluster_id and not self._knows_cluster:
             self._knows_cluster = True
             self._waiting_since = self._node.clock.now  # that cluster may still add this node, as an initial member
+        if hello.cluster_id and hello.target == self._node.config.node_id:  # it has dialed this node as its member
+            self.note_cluster(hello.address)
         if self._check is not None:
             try:
                 self._check.on_hello(hello)
             except RefusedError as error:
                 self._check = None
                 self._node.availability.exclude(error)
+
+    def note_cluster(self, address: str) -> None:
+        """The node at this address has data. An empty node never forgets that."""
+        identity = self._node.directory.identity
+        if identity.is_empty and not identity.identity.heard_from:
+            identity.note_cluster(address or "a node without an address")
+            self._writer.require_sync()
+
+    @property
+    def prohibition(self) -> str:
+        """Why this node takes no part in creating an empty cluster, and what to do; empty if it does."""
+        heard_from = self._node.directory.identity.identity.heard_from
+        remedy = "Start the members that have data, or restore a backup with --restore"
+        if not self._node.config.allow_bootstrap:
+            return f"allow_bootstrap is off (--no-bootstrap), so it creates no empty cluster. {remedy}"
+        if heard_from:
+            return (
+                f"it has heard of a cluster with data from {heard_from}, so it creates no empty one. {remedy}. To "
+                "begin without data, stop all nodes and empty their data directories"
+            )
+        return ""
 
     def on_progress(self) -> None:
         """A node with a member list has come a step closer to a cluster, so it has nothing to report yet."""
@@ -276,7 +302,7 @@ class ClusterBootstrap:
     def tick(self) -> None:
         """Create the cluster when its peers are ready, and continue adding the initial members."""
         check = self._check
-        if check is not None and check.is_ready:
+        if check is not None and check.is_ready and not self.prohibition:
             date = self._clock.date_among([self._node.config.node_id, *self._node.config.peers])
             if date:  # a majority has sent its time, as all nodes do several times per election timeout
                 self.create(check.initial_members(), date)
@@ -297,6 +323,8 @@ class ClusterBootstrap:
         who = f"node {config.node_id} does not belong to a cluster yet"
         if config.members:
             return f"{who}: {self._node.leadership.waits_for}"
+        if check is not None and not check.is_superseded and self.prohibition:
+            return f"{who}: {self.prohibition}"
         if check is not None and check.missing and not check.is_superseded:
             missing = ", ".join(f"node {peer} at {config.peers[peer]}" for peer in check.missing)
             return (

@@ -8,7 +8,7 @@ handshake of the kind `JOIN`, several times per election timeout. One of two thi
   that id, and joins as any empty node does, when the leader contacts it.
 - The first node of the list finds that all have the same list, that there was a moment when all were empty, and that
   its own name leads to itself. It creates the cluster, with the positions in the list as ids. The others learn theirs
-  in the first way.
+  in the first way. It creates an empty one only if no node has a `ClusterBootstrap.prohibition`.
 
 Members ask too, but only the listed nodes that they are not connected to. So a member that was away learns of its
 removal and of new addresses, and empty nodes with a shorter list learn that there is a cluster already.
@@ -39,7 +39,7 @@ FOUND_AFTER_ELECTIONS = 2
 """Election timeouts after its start before a node creates a cluster. Members that it does not list ask meanwhile."""
 
 REMEMBER_ELECTIONS = 10
-"""Election timeouts for which an empty node trusts its id, and remembers that it has heard of a cluster."""
+"""Election timeouts for which an empty node trusts its id, and takes a cluster that it has heard of for running."""
 
 
 class _Report(msgspec.Struct, frozen=True):
@@ -171,6 +171,7 @@ class Joining:
     def _note_cluster(self, hello: Hello) -> None:
         if hello.cluster_id:
             self._cluster_seen, self._cluster_witness = self._node.clock.now, hello.address
+            self._bootstrap.note_cluster(hello.address)
 
     def _take_id(self, node_id: int) -> None:
         if self.needs_restart:
@@ -201,9 +202,14 @@ class Joining:
 
     def answer(self, hello: Hello) -> Hello:
         """The hello with which this node answers. Changes nothing."""
-        is_free = self._identity.is_empty and not self.needs_restart and not self._is_recent(self._cluster_seen)
+        is_alone = self._identity.is_empty and not self.needs_restart and not self._is_recent(self._cluster_seen)
+        is_prohibited = bool(self._bootstrap.prohibition)
         admission = msgspec.structs.replace(
-            self._admission.answer(hello), is_free=is_free, wall=self._node.clock.utc, restores=self.restores
+            self._admission.answer(hello),
+            is_free=is_alone and not is_prohibited,
+            wall=self._node.clock.utc,
+            restores=self.restores,
+            awaits_backup=is_alone and is_prohibited,
         )
         if self._runs_other_class(hello):
             text = f"the cluster runs the state machine {self._class_names[0]:.100}; correct --state-machine"
@@ -255,6 +261,13 @@ class Joining:
         """Why no cluster may be created now, and what to do about it; empty if one may."""
         if self._is_recent(self._cluster_seen):
             return self._leader_answer()
+        if self.restores and self._cluster_witness:  # the option may be left over from an earlier restore
+            return (
+                f"{self._cluster_witness} had data while this node ran, which may be newer than the backup. Start the "
+                "members that have data, or restart this node to restore the backup"
+            )
+        if self._bootstrap.prohibition and not self.restores:
+            return self._bootstrap.prohibition
         missing = [
             f"{name} ({self._failures.get(name, 'no answer yet')})"
             for name in self._node.config.members
@@ -272,8 +285,8 @@ class Joining:
             report = self._reports[name]
             if report.hello.address != name:
                 return f"the node at {name} calls itself {report.hello.address}; correct --members or its --advertise"
-            if not report.admission.is_free:
-                return f"{name} has heard of an existing cluster, so no new one is created; see its log output"
+            if not (report.admission.is_free or (report.admission.awaits_backup and self.restores)):
+                return f"{name} has heard of an existing cluster, or may create no empty one; see its log output"
             if report.hello.members != own_list:
                 return f"{name} has another member list; a new cluster needs the same list, in the same order, on all"
             if self._runs_other_class(report.hello):

@@ -12,6 +12,9 @@ use it:
    is kept out as long as the original runs.
 2. No messages from the past. Before a new process is admitted, all connections of the earlier one are closed, and their
    unread bytes are discarded. A message of the earlier process is therefore never attributed to the new one.
+
+A node whose settings have none of the addresses in its log may run on a copy of a volume. The nodes at these addresses
+are then those of the original cluster, so it neither dials them nor names them to clients.
 """
 
 import math
@@ -105,6 +108,23 @@ class Peers:
         """Whether the id of this node counts. Without one, it is connected to no other node; see `joining.py`."""
         self._listed = hash_names(node.config.members)
         self._disconnected: dict[int, float] = {}  # when the connection to a node ended
+        self._of_original = self._find_original()
+
+    def _find_original(self) -> frozenset[str]:
+        """The addresses in the log, if the settings name other members and share no address with the log."""
+        config, members = self._node.config, self._node.directory.membership.members.by_id
+        own, others = config.effective_advertise_addr, {*config.members, *config.peers.values()}
+        in_log = frozenset(each.address for each in members.values())
+        had_address = config.node_id in members and members[config.node_id].address
+        if not (others and had_address and len(members) > 1) or is_wildcard(own) or in_log & {own, *others}:
+            return frozenset()
+        self._node.logger.warning(
+            "has none of the addresses in its log (%s) in its settings, so it does not dial them: they may be those of "
+            "the cluster that its volume was copied from. If only this node has moved, add a running member to its "
+            "settings. For a copy, see docs/disk-snapshots.md",
+            ", ".join(sorted(in_log)),
+        )
+        return in_log
 
     # --- handshakes ---------------------------------------------------------------------------------------------------
 
@@ -148,6 +168,8 @@ class Peers:
             uses_tls=uses_tls,
             has_member_names=bool(self._node.config.members),
             has_id=self.has_id,
+            listed_names=self._node.config.members,
+            member_addresses={node_id: member.address for node_id, member in members.by_id.items()},
         )
 
     def on_hello(self, hello: Hello) -> int:
@@ -317,7 +339,7 @@ class Peers:
         """The known addresses of a node ("host:port"), the best one first."""
         members, hello = self._node.directory.membership.members.by_id, self.hellos.get(peer)
         configured, reported = self._node.config.peers.get(peer, ""), hello.address if hello is not None else ""
-        in_log = members[peer].address if peer in members else ""
+        in_log = members[peer].address if peer in members and members[peer].address not in self._of_original else ""
         found = (in_log, reported, self._moved.get(peer, ""), configured) if members else (configured, reported)
         return [address for address in dict.fromkeys(self._dialable(peer, each) for each in found if each) if address]
 

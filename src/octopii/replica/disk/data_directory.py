@@ -13,10 +13,10 @@ from octopii.replica.apply.gate import LocalProgram
 from octopii.replica.apply.work import SnapshotManifest
 from octopii.replica.disk.checkpoint import CheckpointStore
 from octopii.replica.disk.compatibility import check_compatible, programs_after_start, require_same_class
-from octopii.replica.disk.identity import IdentityStore
+from octopii.replica.disk.identity import IdentityStore, LostLogEnd
 from octopii.replica.disk.log_repair import cut_topic, repair_log
 from octopii.replica.disk.membership import MembershipStore
-from octopii.replica.disk.snapshots import SnapshotStore
+from octopii.replica.disk.snapshots import SnapshotStore, is_payload_name
 from octopii.replica.disk.storage import LogStore
 from octopii.walrus import Log, StrictlyAtOnce
 from octopii.walrus.filesystem import FileSystem
@@ -141,7 +141,9 @@ class DataDirectory:
         self.uses_scratch_dir: bool = False
         """Whether the state machine keeps files in its scratch directory."""
         self.repairs: Final[list[str]] = []
-        """What was done about corrupt entries of the Raft log."""
+        """What was done about corrupt entries of the Raft log, or a corrupt snapshot."""
+        self.has_lost_snapshot: bool = False
+        """Whether the newest snapshot was corrupt at the open. It is found again until another one is recorded."""
         try:
             log = Log(
                 config.effective_data_dir,
@@ -184,11 +186,11 @@ class DataDirectory:
             self.store: Final = self._open_store(config)
             self.has_cut_entries: bool = log.has_topic(cut_topic(TOPIC_PREFIX))
             self.membership: Final = MembershipStore(log, self.store, prefix=TOPIC_PREFIX)
+            self._verify_snapshot()
             self.local_program: Final = self._name_program()
             self._check_name()
             self._check(program)
             if self.snapshots.newest is not None:
-                self.snapshots.verify(self.snapshots.newest)
                 self._align_log_with(self.snapshots.newest)
         except CorruptLogError as error:
             log.close()
@@ -212,6 +214,27 @@ class DataDirectory:
                 index = newest.index if newest is not None else 0
                 done = repair_log(self.log, error, prefix=TOPIC_PREFIX, identity=self.identity, snapshot_index=index)
                 self.repairs.append(done)
+
+    def _verify_snapshot(self) -> None:
+        """Start without state and log if the newest snapshot is corrupt; see `log_repair.py`."""
+        manifest, store = self.snapshots.newest, self.store
+        if manifest is None or self.identity.is_empty:
+            return
+        try:
+            self.snapshots.verify(manifest)
+        except CorruptLogError as error:
+            conf = (self.membership.saved or manifest).conf_state
+            if {*conf.voters, *conf.voters_outgoing} == {self.config.node_id}:
+                raise
+            end, last = (manifest.term, manifest.index), store.last_index()
+            if last >= store.first_index():
+                end = max(end, (store.term(last), last))
+            self.identity.record_lost(LostLogEnd(max(store.hard_state.term, end[0]), *end))
+            self.sync()
+            store.set_aside()
+            self.snapshots.forget()
+            self.has_lost_snapshot = True
+            self.repairs.append(f"{error}: it gets the state from the leader")
 
     def discard_cut_entries(self) -> None:
         """Delete what was cut off a corrupt log; the log has these entries again."""
@@ -299,7 +322,9 @@ class DataDirectory:
         """Reset the log if a crash came between a snapshot's manifest and the reset that should have followed it."""
         store = self.store
         if manifest.index > store.last_index() or manifest.index + 1 < store.first_index():
-            if manifest.index + 1 < store.first_index():
+            lost = self.identity.identity.lost
+            was_set_aside = lost is not None and lost.log_index >= store.last_index()
+            if manifest.index + 1 < store.first_index() and not was_set_aside:
                 raise CorruptLogError(
                     f"the log in {self.path} begins at entry {store.first_index()}, but its newest snapshot ends at "
                     f"entry {manifest.index}: the entries between them are missing",
@@ -350,6 +375,8 @@ def _with_remedy(error: CorruptLogError, config: Config) -> CorruptLogError:
             "entries. To start a new cluster with what is before them, run: octopii snapshot export "
             f"{config.effective_data_dir} FILE"
         )
+    elif is_payload_name(error.path.rpartition("/")[2]):  # likewise
+        remedy = "this node is the only voter, so no other node has its state: put the file back, or restore a backup"
     elif config.members:
         remedy = "to replace this member while a majority of the others runs, start it with an empty data directory"
     else:

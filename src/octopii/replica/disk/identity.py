@@ -32,6 +32,7 @@ class Identity(msgspec.Struct, array_like=True, frozen=True):
     `state_machine` is the name of the class that served last; empty if it is not known. `commands` are those of a
     typed state machine, each with its parameters. `programs` have the shapes of these, for that start and earlier ones.
     `renamed_to` is a new name of the class, under which no node has served yet. Until one has, both names may start.
+    `heard_from` is the address of the first node with data that this node has heard from while it was empty.
     """
 
     node_id: int
@@ -42,6 +43,7 @@ class Identity(msgspec.Struct, array_like=True, frozen=True):
     commands: dict[str, list[str]] = {}
     programs: tuple[ProgramRecord, ...] = ()
     renamed_to: str = ""
+    heard_from: str = ""
 
 
 _identity_decoder = msgspec.msgpack.Decoder(Identity)
@@ -91,6 +93,12 @@ class IdentityStore:
     def allow_name(self, state_machine: str) -> None:
         """Let a class with this name start, besides the one that has served."""
         self._update(renamed_to="" if state_machine == self.identity.state_machine else state_machine)
+
+    def note_cluster(self, address: str) -> None:
+        """Remember that a node with data exists; durable with the next sync, unless the disk is full."""
+        if not self.identity.heard_from:
+            self._update(heard_from=address)
+            self.identity = msgspec.structs.replace(self.identity, heard_from=address)
 
     def _update(self, **changes: object) -> None:
         identity = msgspec.structs.replace(self.identity, **changes)

@@ -11,6 +11,10 @@ The other members have the same entries, so a corrupt disk must cost neither dat
 
 If the last entry itself is corrupt, its term is unknown, but it was at most the node's own term. That takes its place.
 
+If the newest snapshot is corrupt or missing, `DataDirectory` records the end of the log in the same way, and the node
+starts like a new member, without state and log. Both stay on disk until the leader has sent what replaces them, so it
+is enough to put the file back if there is no leader.
+
 A node that is the only voter cuts nothing, because nobody could send it the entries.
 """
 

@@ -330,7 +330,7 @@ class SnapshotStore:
             self._remove([name])
 
     def forget(self) -> None:
-        """Ignore the snapshots that were found at open; the node belongs to no cluster."""
+        """Ignore the snapshots that were found at open: the node belongs to no cluster, or the newest is corrupt."""
         self.newest, self._recorded = None, {}
 
     # --- reading a snapshot -------------------------------------------------------------------------------------------

@@ -98,6 +98,7 @@ class LogStore:
             log.reset_topic(self._log_topic, 1)
         self._first = log.first_offset(self._log_topic)
         self._next = log.next_offset(self._log_topic)
+        self._is_set_aside = False
         self._collect_terms()
         self._load_hard_state()
 
@@ -198,6 +199,8 @@ class LogStore:
         """Write entries, replacing existing ones from the first index on. Durable with the next sync."""
         first = entries[0].index
         assert self._first <= first <= self._next, f"append at {first} to a log of {self._first}..{self._next - 1}"
+        if self._is_set_aside:
+            self.reset(0, 0)
         records = [_ENTRY.pack(entry.term, entry.kind) + entry.data for entry in entries]
         if first < self._next:
             self._log.replace_from(self._log_topic, first, records)
@@ -241,6 +244,15 @@ class LogStore:
     def reset(self, index: int, term: int) -> None:
         """Delete the whole log. It continues after a snapshot at `index`."""
         self._log.reset_topic(self._log_topic, index + 1)
+        self._is_set_aside = False
+        self._begin_after(index, term)
+
+    def set_aside(self) -> None:
+        """Treat the log as empty. Its entries stay on disk until the next `append` or `reset`."""
+        self._is_set_aside = True
+        self._begin_after(0, 0)
+
+    def _begin_after(self, index: int, term: int) -> None:
         self._first = self._next = index + 1
         self._run_starts, self._run_terms = [index], [term]
         self._cache, self._cache_bytes = [], 0

@@ -49,6 +49,9 @@ GIVE_UP_SECONDS = 600.0
 """Seconds without any message about a transfer after which it fails. The log is kept until then. Raft requests another
 snapshot when it hears from the peer."""
 
+WRONG_CHECKSUM = "the checksum of the snapshot is wrong"
+"""The text of a refusal after which the leader takes another snapshot: its own file is probably corrupt."""
+
 
 class OutgoingSnapshot(msgspec.Struct):
     """A snapshot that is being sent to one peer. Positions are bytes of its payload; `sent` is -1 until the peer has
@@ -296,7 +299,7 @@ class SnapshotReceiver:
             self._deliver(incoming.manifest)
             return
         try:
-            trouble = "" if incoming.finish() else "the checksum of the snapshot is wrong"
+            trouble = "" if incoming.finish() else WRONG_CHECKSUM
         except OSError as error:
             incoming.abandon()
             trouble = truncate_text(str(error))

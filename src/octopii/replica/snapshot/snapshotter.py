@@ -107,7 +107,9 @@ class Snapshotter:
         entries = pipeline.applied_index - newest
         reason = self._requested
         if not reason and self._node.clock.now >= self._not_before:
-            if entries >= config.snapshot_every_entries and self._is_worthwhile:
+            if not newest and entries > 0 and self._node.directory.has_lost_snapshot:  # the leader has sent its log
+                reason = "the last one is corrupt"
+            elif entries >= config.snapshot_every_entries and self._is_worthwhile:
                 reason = f"{entries} entries since the last one"
             elif self.entry_bytes >= config.snapshot_every_bytes and self._is_worthwhile:
                 reason = f"{self.entry_bytes} bytes of entries since the last one"

@@ -195,6 +195,9 @@ class Cluster:
             return
         node.start()
         if node.up:
+            if node.replica.directory.has_lost_snapshot and node.id not in self.at_risk:
+                detail = f"the simulator has not changed this disk, but: {node.replica.directory.repairs[-1]}"
+                raise Violation("intact disks", detail, node=node.id)
             return
         if node.start_error is None or (isinstance(node.start_error, CorruptLogError) and self._on_corrupt_disk(node)):
             return
@@ -239,6 +242,10 @@ class Cluster:
     def _is_repaired(self, node: SimulatedNode) -> bool:
         """Whether a node whose disk was corrupt has caught up. Opening its data directory has checked all of it."""
         replica = node.replica
+        if replica.directory.has_lost_snapshot and (
+            replica.directory.snapshots.newest is None or replica.snapshots.snapshotter.is_running
+        ):
+            return False
         return replica.cluster.catch_up.is_done and node.id not in replica.cluster.quarantine.reasons
 
     def end_faults(self) -> None:

@@ -28,7 +28,7 @@ from octopii.sim.nemesis.plan import KIB, Fault
 from octopii.sim.nemesis.rebuilding import complete_nodes, create_backup, lose_other_disks, rebuild
 from octopii.sim.nemesis.rollouts import replace_all, rollback, rollout
 from octopii.sim.nemesis.scaling import SCALING_KINDS
-from octopii.sim.world.disk import arm_fault, flip_random_bit, used_bytes
+from octopii.sim.world.disk import arm_fault, flip_random_bit, flip_snapshot_bit, used_bytes
 from octopii.sim.world.node import SimulatedNode
 from octopii.wire import requests
 
@@ -278,6 +278,17 @@ def bit_rot(cluster: Cluster, fault: Fault) -> EndFault:
     node.bit_flip_rng = rng
     cluster.at_risk.add(node.id)
     node.stop()
+    return no_end
+
+
+def corrupt_snapshot(cluster: Cluster, fault: Fault) -> EndFault:
+    """The power of a node fails, and a byte of its newest snapshot changes."""
+    node = choose_node(cluster.running, fault)
+    if node is None or not may_lose_disk(cluster) or (newest := node.replica.directory.snapshots.newest) is None:
+        return SKIPPED
+    cluster.at_risk.add(node.id)
+    node.crash()
+    flip_snapshot_bit(node, newest.file_name, fault_rng(cluster, fault))
     return no_end
 
 
@@ -634,6 +645,7 @@ KINDS: dict[str, Callable[[Cluster, Fault], EndFault]] = {
     "stalled disk": stalled_disk,
     "written back": write_back,
     "bit rot": bit_rot,
+    "corrupt snapshot": corrupt_snapshot,
     "clock jump": clock_jump,
     "leader clock jump": leader_clock_jump,
     "all clocks jump": all_clocks_jump,

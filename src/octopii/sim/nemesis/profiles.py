@@ -166,6 +166,14 @@ PROFILES: dict[str, Profile] = {
         summary="disks that fail, fill up, slow down, stall or flip bits",
         rates=DISKS | {"bit rot": 2.0, "crash": 3.0, "kill": 3.0, "crash at an operation": 3.0} | MAINTENANCE,
     ),
+    "corrupt snapshots": Profile(
+        summary="a byte of a snapshot flips, and the node gets the state again while nodes crash and members change",
+        rates={"corrupt snapshot": 40.0, "crash at an operation": 16.0, "crash": 6.0, "kill": 6.0, "restart": 6.0}
+        | {"cut link": 6.0, "member added": 3.0, "leader transfer": 4.0, "snapshot": 20.0},
+        sizes=(3, 3, 3, 5),
+        loss=0.02,
+        restart_delay=(0.05, 1.0),
+    ),
     "failed syncs": Profile(
         summary="failed syncs, followed by an immediate restart and a later power loss",
         rates={"sync error, then crash": 60.0, "kill": 6.0, "crash": 6.0} | MAINTENANCE,

@@ -145,6 +145,13 @@ def flip_random_bit(node: DiskOwner, rng: random.Random, target: bytes = b"") ->
             return
 
 
+def flip_snapshot_bit(node: DiskOwner, name: str, rng: random.Random) -> None:
+    """Flip one bit in the snapshot file with this name, if it exists."""
+    path = f"{node.config.effective_data_dir}/{name}"
+    if node.vfs.exists(path) and (size := len(node.vfs.contents(path))):
+        _flip(node, path, rng.randrange(size), rng)
+
+
 def _flip(node: DiskOwner, path: str, position: int, rng: random.Random) -> None:
     node.vfs.flip(path, position, 1 << rng.randrange(8))
     node.world.trace.note(node.world.now, node.id, "rots", f"{path} at byte {position}")
