@@ -1,13 +1,9 @@
 """The paths that users give: how they are read, and how a file is written there without harming another."""
 
 import functools
-import glob
 import os
-import shutil
-import signal
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
-from types import FrameType
 from typing import Final
 
 from octopii.errors import ConfigError
@@ -17,9 +13,6 @@ logger: Final = get_logger("octopii")
 
 _REMEMBERED_WARNINGS = 128
 """Number of paths that are not warned of twice. A process has a few, and reads each several times."""
-
-_unfinished: Final[list[str]] = []
-"""The prefixes of all `deleted_at_signals` blocks that have not ended."""
 
 
 def resolve_path(path: str | os.PathLike[str], *, field: str = "path") -> str:
@@ -79,8 +72,6 @@ def is_empty_directory(names: Iterable[str]) -> bool:
 def partial_file(path: str | os.PathLike[str], *, replace: bool = False) -> Iterator[str]:
     """Yield an unused path beside `path`, for the caller to write. It becomes `path`, or is deleted after an exception.
 
-    It is also deleted if a signal ends the process; see `deleted_at_signals`.
-
     Without `replace`, raises `ConfigError` if `path` exists, now or then. The caller syncs file and directory.
     """
 
@@ -90,44 +81,10 @@ def partial_file(path: str | os.PathLike[str], *, replace: bool = False) -> Iter
 
     check_unused()
     partial = f"{os.fspath(path)}.{os.urandom(4).hex()}.partial"
-    with deleted_at_signals(partial):
-        try:
-            yield partial
-            check_unused()
-            os.replace(partial, path)
-        finally:
-            with suppress(FileNotFoundError, NotADirectoryError):
-                os.unlink(partial)
-
-
-@contextmanager
-def deleted_at_signals(prefix: str) -> Iterator[None]:
-    """Delete all files and directories whose path begins with `prefix` if SIGTERM or SIGHUP ends the process meanwhile.
-
-    The handler does that itself. An exception would not do: a state machine that is running may catch it. Signals that
-    the program ignores or handles are left alone, and so are all signals if another thread than the main one calls.
-    """
-    numbers = [getattr(signal, name) for name in ("SIGTERM", "SIGHUP") if hasattr(signal, name)]
-    handled = []
-    with suppress(ValueError):  # not the main thread
-        for number in numbers:
-            if signal.getsignal(number) is signal.SIG_DFL:
-                signal.signal(number, _delete_and_exit)
-                handled.append(number)
-    _unfinished.append(prefix)
     try:
-        yield
+        yield partial
+        check_unused()
+        os.replace(partial, path)
     finally:
-        _unfinished.remove(prefix)
-        for number in handled:
-            signal.signal(number, signal.SIG_DFL)
-
-
-def _delete_and_exit(number: int, _frame: FrameType | None) -> None:
-    for prefix in _unfinished:
-        for path in glob.glob(f"{glob.escape(prefix)}*"):
-            with suppress(OSError):
-                (shutil.rmtree if os.path.isdir(path) else os.unlink)(path)
-    signal.signal(number, signal.SIG_DFL)
-    signal.raise_signal(number)
-    os._exit(128 + number)  # the first process of a container ignores a signal without a handler
+        with suppress(FileNotFoundError, NotADirectoryError):
+            os.unlink(partial)

@@ -5,9 +5,9 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+from octopii.cli.cleanup import unfinished_file
 from octopii.client.client import BlockingClient
 from octopii.errors import CallTimeout, ConnectionLost, CorruptLogError, NoLeader, NotApplied, OctopiiError
-from octopii.paths import partial_file
 from octopii.replica.apply.work import SnapshotManifest
 from octopii.replica.backup.backup_file import encode_header, read_header, verify_file
 from octopii.replica.disk.snapshots import PayloadWriter, decode_manifest
@@ -69,7 +69,7 @@ def _fetch(client: BlockingClient, file: File, index: int, *, with_header: bool)
 def new_file(path: Path) -> Iterator[File]:
     """Yield a private file that gets its name once it is complete and durable. Raises `ConfigError` if that exists."""
     files = RealFileSystem()
-    with partial_file(path) as partial, contextlib.closing(files.open(partial, create=True)) as file:
+    with unfinished_file(path) as partial, contextlib.closing(files.open(partial, create=True)) as file:
         yield file
         file.datasync()
     files.sync_directory(str(path.parent))

@@ -12,12 +12,12 @@ from typing import Annotated, Final, Literal
 import typer
 from rich.table import Table
 
+from octopii.cli.cleanup import unfinished_file
 from octopii.cli.common import JsonOption, fail, parse_path, print_json, table_console
 from octopii.cli.exit_codes import EXIT_USAGE
 from octopii.cli.terminal import escape_controls, print_text
 from octopii.net.pem import PemFile, read_limited
 from octopii.net.tls import AUTHORITY_DAYS, CERTIFICATE_DAYS
-from octopii.paths import partial_file
 from octopii.wire.access import (
     CertificateFields,
     ClientRole,
@@ -184,7 +184,7 @@ def revoke(names: NamesArgument, directory: DirectoryOption = Path("certs"), as_
     except (ValueError, TypeError) as error:
         fail(f"cannot use the authority in {directory}: {error}", EXIT_USAGE)
     path = directory / "ca.pem"
-    with partial_file(path, replace=True) as partial, open(partial, "wb") as file:
+    with unfinished_file(path, replace=True) as partial, open(partial, "wb") as file:
         file.write(revoked)
         file.flush()
         os.fsync(file.fileno())

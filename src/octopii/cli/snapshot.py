@@ -9,6 +9,7 @@ from typing import Annotated, Final
 import typer
 
 from octopii.cli.backup import choose_outdated, download_snapshot, new_file, take_snapshot
+from octopii.cli.cleanup import deleted_at_signals, unfinished_file
 from octopii.cli.cluster_reader import STATUS_TIMEOUT, ClusterReader
 from octopii.cli.common import (
     DEFAULT_MACHINE,
@@ -34,7 +35,6 @@ from octopii.cli.offline import (
 from octopii.cli.terminal import print_text
 from octopii.client.client import BlockingClient
 from octopii.errors import NotApplied, OctopiiError
-from octopii.paths import deleted_at_signals, partial_file
 from octopii.replica.backup.export import Export, write_backup
 from octopii.replica.backup.times import format_time, to_milliseconds
 from octopii.walrus.filesystem import RealFileSystem
@@ -198,7 +198,7 @@ def snapshot_export(
         deleted_at_signals(scratch),
     ):
         loader = OfflineLoader(state_machine, scratch, skip_entry)
-        with contextlib.redirect_stdout(sys.stderr), partial_file(file) as partial:  # the state machine may print
+        with contextlib.redirect_stdout(sys.stderr), unfinished_file(file) as partial:  # the state machine may print
             applier = loader.create_applier()
             gap = loader.load(applier, opened, until=end, accept_replay=accept_replay)
             done = write_backup(applier, partial, gap, vfs=_files)

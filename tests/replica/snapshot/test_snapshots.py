@@ -349,7 +349,7 @@ def test_a_crash_at_each_step_of_installing_a_snapshot_loses_nothing(lag: int) -
 
 
 def test_a_corrupt_snapshot_is_noticed_at_open() -> None:
-    """A flipped byte raises an error that names the file."""
+    """The node does not load a file with a flipped byte, and names it."""
     cluster = Cluster(11)
     cluster.write(cluster.client(), 5)
     node = cluster.followers[0]
@@ -360,8 +360,9 @@ def test_a_corrupt_snapshot_is_noticed_at_open() -> None:
     node.stop()
     path = f"/node-{node.id}/{name}"
     node.vfs.contents(path)[10] ^= 1
-    with pytest.raises(Exception, match=name):
-        node.start()
+    node.start()
+    assert node.replica.directory.snapshots.newest is None
+    assert name in node.replica.directory.repairs[0]
 
 
 def test_membership_and_sessions_travel_with_a_snapshot() -> None:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
 from octopii.cli.backup import download_snapshot, new_file
+from octopii.cli.cleanup import deleted_at_signals
 from octopii.cli.sql.contents import SCHEMA_QUERY
 from octopii.cli.sql.dump import print_dump, terminated
 from octopii.cli.sql.restore import restore
@@ -20,7 +21,7 @@ from octopii.cli.sql.script import Piece, ScriptParser, read_lines
 from octopii.cli.terminal import escape_controls
 from octopii.client.client import BlockingClient
 from octopii.errors import ConfigError, OctopiiError
-from octopii.paths import deleted_at_signals, resolve_path
+from octopii.paths import resolve_path
 from octopii.sql import Connection, Cursor
 from octopii.sql.tokens import first_word, tokens
 
