@@ -6,11 +6,12 @@ import pytest
 from octopii.archive.catalog import Catalog
 from octopii.errors import ConfigError, CorruptLogError
 from octopii.program import Program
-from octopii.replica.archiving import archiver, uploader
+from octopii.replica.archiving import archiver, tasks, uploader
 from octopii.replica.backup.times import from_milliseconds, to_milliseconds
 from tests.replica.archiving.archives import MemoryStore, attach, catch_up, connect, downloaded, restore
 from tests.replica.clusters import Cluster
 from tests.replica.deploy import rollouts
+from tests.replica.deploys import running
 from tests.replica.journal import Journal, Ledger
 
 SHORT_LOG = {"snapshot_every_entries": 10, "log_keep_entries": 2}
@@ -385,3 +386,53 @@ def test_the_newest_state_needs_one_program_while_the_snapshot_of_a_switch_is_la
     cluster.world.run(2.0)
     assert list(restore(store, rollouts.PROGRAMS["a"]()).state_machine.orders) == ["a50"]
     assert "archive" in cluster.leader.replica.status.warnings.find()
+
+
+def test_other_code_gets_a_generation_without_a_named_program_too():
+    """Embedded nodes deploy with a restart of all."""
+    cluster = running(rollouts.Shop, code="a", archive_interval=0.2)
+    store = attach(cluster)
+    rollouts.order(cluster, 50)
+    catch_up(cluster)
+    rollouts.start(cluster, 1, "b")
+    rollouts.order(cluster, 1)
+    catch_up(cluster)
+    assert [each.generation.code for each in Catalog(store).spans] == ["a", "b"]
+
+
+def test_a_leader_that_loses_its_majority_uploads_what_it_has_acknowledged():
+    """No successor may follow who could do that."""
+    archived = Archived(archive_interval=100.0)
+    archived.world.run(1.0)
+    for _ in range(2):
+        archived.write(waits=False)
+        archived.world.run(0.2)
+    names = archived.names
+    assert archived.restored() != names
+    for node in archived.cluster.followers:
+        node.kill()
+    archived.world.run(5.0)
+    assert archived.restored() == names
+
+
+def test_a_leader_that_is_replaced_gives_up_its_snapshot():
+    """The successor takes its own."""
+    archived = Archived()
+    archived.store.delay, old = 3.0, archived.cluster.leader
+    archived.world.run(3.5)
+    archived.store.delay = 1000.0
+    archived.world.network.isolate(old.id)
+    archived.world.run(5.0)
+    assert (archived.store.requests, archived.store.files) == (2, {})
+
+
+@pytest.mark.parametrize("has_snapshot", [False, True])
+def test_a_generation_that_has_only_begun_replaces_no_other(archived, has_snapshot):
+    """It may lack its snapshot, or the entries that the one before it has."""
+    old = Catalog(archived.store).spans[0].generation
+    begun = msgspec.structs.replace(old, index=old.index + 1, time=old.time + 1)
+    archived.write(3)
+    archived.store.files[f"{begun.path}/{'snapshot' if has_snapshot else 'snapshot.partial'}"] = b""
+    if not has_snapshot:
+        tasks.prune(archived.store, msgspec.structs.replace(begun, index=10**6), cutoff=begun.time)
+    assert archived.restored() == archived.names
