@@ -46,8 +46,8 @@ groups:
           summary: "{{ $labels.instance }} reports a problem: {{ $labels.warning }}."
           action: Run `octopii status`; the warning has the remedy.
       - alert: OctopiiArchiveBehind
-        expr: max by (job) (octopii_archive_age_seconds) > 60
-        for: 1m
+        # A new leader counts from 0.
+        expr: max by (job) (max_over_time(octopii_archive_age_seconds[3m])) > 60
         labels: {severity: critical}
         annotations:
           summary: The continuous backup is {{ $value | humanizeDuration }} behind.

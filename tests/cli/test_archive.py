@@ -85,7 +85,7 @@ def test_a_corrupt_snapshot_is_named(archive, tmp_path):
     """The error has its path."""
     (snapshot,) = shutil.copytree(archive, tmp_path / "copy").glob("*/*/snapshot")
     snapshot.write_bytes(snapshot.read_bytes()[:-1])
-    assert f"{snapshot} is corrupt" in one_line(invoke("state", tmp_path / "copy", *MACHINE))
+    assert f"{snapshot} is corrupt or missing" in one_line(invoke("state", tmp_path / "copy", *MACHINE))
 
 
 @pytest.mark.parametrize(

@@ -7,23 +7,12 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime
 from functools import partial
 
-import msgspec
-
 from octopii.errors import ConfigError, CorruptLogError, OctopiiError
 from octopii.replica.archiving import layout
-from octopii.replica.archiving.layout import Generation, LogFile, Store
+from octopii.replica.archiving.layout import Span, Store
 from octopii.replica.backup.times import format_time, to_milliseconds
 
 PARALLEL_REQUESTS = 16
-
-
-class Span(msgspec.Struct, frozen=True):
-    """A generation and its log files. They lead up to entry `last` at `time`, if none is missing."""
-
-    generation: Generation
-    files: list[LogFile]
-    last: int
-    time: int
 
 
 def is_archive(store: Store) -> bool:
@@ -59,13 +48,23 @@ class Catalog:
             )
             text = f"the archive has {len(histories)} histories, from different clusters or from restored volumes"
             raise ConfigError(f"{text}; name one of them instead: {found}", field="archive")
-        (self.spans,) = histories.values()
-        """The generations, the oldest first. Each ends no earlier than the one before it."""
+        (self._all,) = histories.values()
+        self.spans: list[Span] = []
+        """The generations, the oldest first, except for those that have not caught up with an earlier one."""
+        for span in self._all:
+            if not self.spans or span.last >= self.spans[-1].last:
+                self.spans.append(span)
 
     def find(self, until: int | datetime | None) -> Span:
         """Return the generation with the state as of an entry or a time; the newest for None. Raises `ConfigError`."""
-        if until is None:
-            return self.spans[-1]
+        span = self.spans[-1] if until is None else self._find(until)
+        if other := next((each for each in self._all if each.contradicts(span.generation)), None):
+            paths = (f"{self.store.location}/{each.generation.path}" for each in (other, span))
+            text = "a copy of the cluster's volumes has written to the archive too, so {} and {} contradict each other"
+            raise ConfigError(f"{text.format(*paths)}; move away the one that you do not want", field="archive")
+        return span
+
+    def _find(self, until: int | datetime) -> Span:
         is_time = isinstance(until, datetime)
         wanted = to_milliseconds(until) if isinstance(until, datetime) else until
         later = [each for each in self.spans if (each.generation.time if is_time else each.generation.index) > wanted]
@@ -98,14 +97,7 @@ def _end(span: Span) -> str:
 
 
 def _list_spans(store: Store, history: str) -> list[Span]:
-    """List the generations. One that has not caught up with the one before it yet is left out."""
-    generations, spans = layout.list_generations(store, history), list[Span]()
+    """List the generations, except those whose snapshot has never arrived."""
     with ThreadPoolExecutor(PARALLEL_REQUESTS) as threads:
-        listed = list(threads.map(partial(layout.list_log_files, store), generations))
-    for generation, files in zip(generations, listed, strict=True):
-        if files is not None:
-            last = max((each.last for each in files), default=generation.index)
-            time = max([generation.time, *(each.time for each in files)])
-            if not spans or last >= spans[-1].last:
-                spans.append(Span(generation, files, last, time))
-    return spans
+        spans = threads.map(partial(layout.list_files, store), layout.list_generations(store, history))
+        return [each for each in spans if each.has_snapshot or each.files]

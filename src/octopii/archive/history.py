@@ -10,14 +10,14 @@ from typing import Protocol
 
 import msgspec
 
-from octopii.archive.catalog import PARALLEL_REQUESTS, Span, reading
+from octopii.archive.catalog import PARALLEL_REQUESTS, reading
 from octopii.errors import ConfigError, CorruptLogError
 from octopii.program import Program
 from octopii.raft import Entry
 from octopii.replica.apply.applier import Applier
 from octopii.replica.apply.work import SnapshotManifest
 from octopii.replica.archiving import layout
-from octopii.replica.archiving.layout import Author, LogContents, LogFile, Store
+from octopii.replica.archiving.layout import Author, LogContents, LogFile, Span, Store
 from octopii.replica.backup import export
 from octopii.replica.backup.backup_file import read_header
 from octopii.replica.backup.history import REMEDY, History
@@ -51,6 +51,8 @@ class ArchivedHistory(History):
         super().__init__(store.location, [self._manifest])
 
     def _download_snapshot(self, show: Callable[[int, int], None]) -> tuple[SnapshotManifest, int]:
+        if not self._span.has_snapshot:
+            raise self._corrupt_snapshot()
         path, size = self._scratch / layout.SNAPSHOT, 0
         header: tuple[SnapshotManifest, int] | None = None
         with contextlib.closing(self._files.open(str(path), create=True)) as file:
@@ -67,7 +69,7 @@ class ArchivedHistory(History):
     def _corrupt_snapshot(self) -> CorruptLogError:
         generation = self._span.generation
         path = f"{self._store.location}/{generation.path}/{layout.SNAPSHOT}"
-        text = f"{path} is corrupt; delete its directory, and the archive has the states of the other generations"
+        text = f"{path} is corrupt or missing; delete its directory, and the archive has the earlier states"
         return CorruptLogError(text, path=path)
 
     def _fetch(self, file: LogFile) -> LogContents | None:
@@ -144,6 +146,8 @@ class ArchivedHistory(History):
                 doubts.append(f"it is not known whether this code has applied {entries}")
             elif code_in_name(name) and name != derived_name(program):
                 doubts.append(f"program {name} has applied {entries}, but this is {derived_name(program)}")
+        if len({each.hash_seed for each in self._authors} - {None}) > 1:
+            doubts.append(f"members with different hash seeds have applied {entries}")
         return "; ".join(doubts)
 
     def _codes_of(self, name: str, until: int) -> set[str]:
@@ -151,4 +155,6 @@ class ArchivedHistory(History):
         if code_in_name(name):
             return {code_in_name(name)}
         codes = {each.code for each, first in self._authors.items() if each.program == name and first <= until}
-        return codes if name and codes else codes | {self._manifest.code}
+        if name and codes:
+            return codes
+        return codes | {self._manifest.code if name in ("", self._program_at(self._manifest)) else "unknown"}

@@ -42,6 +42,7 @@ class DirectoryStore:
     def __init__(self, path: str, spare_bytes: int) -> None:
         self.location = os.path.abspath(path)
         self._root, self._spare_bytes, self._files = Path(self.location), spare_bytes, RealFileSystem()
+        self._largest = 0
 
     def list(self, directory: str) -> list[str]:
         """Return the names in a directory."""
@@ -60,7 +61,8 @@ class DirectoryStore:
         """Create a file. The volume may be that of the node, so this never fills it."""
         target = self._root / path
         self._files.make_directory(str(target.parent))
-        if self._files.free_bytes(str(target.parent)) < size + self._spare_bytes:
+        self._largest = max(self._largest, size)  # a snapshot; the node needs room for its next one
+        if self._files.free_bytes(str(target.parent)) < size + self._largest + self._spare_bytes:
             raise OSError(errno.ENOSPC, "its volume is nearly full")
         with (
             partial_file(target, replace=True) as partial,  # an earlier attempt has written the same bytes

@@ -11,7 +11,7 @@ from typing import Annotated, TypeAlias
 
 import typer
 
-from octopii.archive.catalog import Catalog, Span, is_archive, reading
+from octopii.archive.catalog import Catalog, is_archive, reading
 from octopii.archive.history import ArchivedHistory
 from octopii.archive.stores import open_store
 from octopii.cli.common import load_machine, parse_path
@@ -21,6 +21,7 @@ from octopii.errors import ConfigError, CorruptLogError, LogInUse, OffsetTrimmed
 from octopii.paths import is_url
 from octopii.program import describe_program
 from octopii.replica.apply.applier import Applier
+from octopii.replica.archiving.layout import Span
 from octopii.replica.backup.directory_history import DirectoryHistory
 from octopii.replica.backup.export import Gap, load_directory, newest_manifest
 from octopii.replica.backup.history import History

@@ -9,7 +9,6 @@ from typing import Any
 from octopii.archive.stores import open_store
 from octopii.config import Config
 from octopii.errors import ConfigError
-from octopii.paths import is_url
 from octopii.replica.archiving.layout import Store
 
 FLUSH_SECONDS = 5.0
@@ -21,9 +20,7 @@ def open_archive(config: Config) -> Store | None:
     if config.archive is None:
         return None
     store = open_store(config.archive, spare_bytes=2 * config.disk_low_water_bytes)
-    if not is_url(config.archive) and Path(store.location).resolve().is_relative_to(
-        config.effective_data_dir.resolve()
-    ):
+    if Path(store.location).is_relative_to(os.path.abspath(config.effective_data_dir)):
         text = f"the archive {store.location} is in the data directory, and would be lost with it; choose another place"
         raise ConfigError(text, field="archive")
     return store

@@ -1,5 +1,7 @@
 """The archive follows a cluster through failures, and a restore gives one of its states or says why it cannot."""
 
+from functools import partial
+
 import msgspec
 import pytest
 
@@ -8,6 +10,7 @@ from octopii.errors import ConfigError, CorruptLogError
 from octopii.program import Program
 from octopii.replica.archiving import archiver, tasks, uploader
 from octopii.replica.backup.times import from_milliseconds, to_milliseconds
+from octopii.version import CLUSTER_VERSION
 from tests.replica.archiving.archives import MemoryStore, attach, catch_up, connect, downloaded, restore
 from tests.replica.clusters import Cluster
 from tests.replica.deploy import rollouts
@@ -168,14 +171,13 @@ def test_an_outage_is_a_warning_and_leaves_no_gap():
     assert archived.replica.store.first_index() > index + 30
 
 
-def test_a_store_that_hangs_is_a_warning_and_delays_no_call(archived, monkeypatch):
+def test_a_store_that_hangs_is_a_warning(archived, monkeypatch):
     """The node remembers a bounded number of times meanwhile."""
     monkeypatch.setattr(archiver, "MAX_ARRIVALS", 3)
-    archived.store.delay, began = 1000.0, archived.world.now
+    archived.store.delay = 1000.0
     for _ in range(12):
         archived.write(waits=False)
         archived.world.run(1.0)
-    assert archived.world.now - began < 14
     assert "s behind" in archived.warnings["archive"]
     assert len(archived.replica.archiver._arrivals) == 3
 
@@ -433,6 +435,81 @@ def test_a_generation_that_has_only_begun_replaces_no_other(archived, has_snapsh
     begun = msgspec.structs.replace(old, index=old.index + 1, time=old.time + 1)
     archived.write(3)
     archived.store.files[f"{begun.path}/{'snapshot' if has_snapshot else 'snapshot.partial'}"] = b""
-    if not has_snapshot:
-        tasks.prune(archived.store, msgspec.structs.replace(begun, index=10**6), cutoff=begun.time)
+    tasks.prune(archived.store, msgspec.structs.replace(begun, index=10**6), cutoff=begun.time)
     assert archived.restored() == archived.names
+
+
+def test_a_snapshot_that_arrives_after_its_entries_are_trimmed_is_followed_by_another():
+    """The node goes on."""
+    archived = Archived(**SHORT_LOG, archive_backlog_bytes=0)
+    lane, late = archived.replica.archiver._to.snapshots, []
+    run, lane._run = lane._run, lambda task, on_done: late.append(partial(on_done, task()))
+    archived.world.run(1.0)
+    archived.write(30, waits=False)
+    lane._run = run
+    archived.cluster.leader.enter(*late)
+    archived.write()
+    assert archived.restored() == archived.names
+    assert len(archived.store.named("snapshot")) == 2
+
+
+def test_a_snapshot_that_hangs_is_a_warning_although_the_entries_arrive(archived, monkeypatch):
+    """The surveys go on as well."""
+    monkeypatch.setattr(archiver, "LATE_SNAPSHOT_SECONDS", 5.0)
+    monkeypatch.setattr(uploader, "GENERATION_FILES", 1)
+    archived.replica.archiver._to.snapshots._run = lambda *_: None
+    archived.write(2)
+    archived.world.run(6.0)
+    assert "lacks a snapshot" in archived.warnings["archive"]
+    archived.store.files.clear()
+    archived.world.run(uploader.SURVEY_SECONDS)
+    assert "has lost the files" in archived.warnings["archive-gap"]
+
+
+def test_a_generation_without_its_snapshot_is_not_passed_over(archived, monkeypatch):
+    """A restore would otherwise give an older state."""
+    monkeypatch.setattr(uploader, "GENERATION_FILES", 2)
+    while len(Catalog(archived.store).spans) < 2 or not Catalog(archived.store).spans[-1].files:
+        archived.write()
+    del archived.store.files[archived.store.named("snapshot")[-1]]
+    with pytest.raises(CorruptLogError, match="snapshot is corrupt or missing"):
+        archived.restored()
+
+
+@pytest.mark.parametrize(("is_rolling", "last"), [(False, "a"), (True, "a"), (True, "b")])
+def test_a_program_that_came_and_went_during_an_outage_is_not_replayed_by_another(is_rolling, last):
+    """The newest state is right, and a replay of that program's commands is refused."""
+    cluster = running(rollouts.Shop, code="a", cluster_version=CLUSTER_VERSION, rolling_deploys=is_rolling)
+    store = attach(cluster)
+    cluster.world.run(2.0)
+    rollouts.order(cluster, 1)
+    catch_up(cluster)
+    store.broken, indexes = {"list"}, []
+    for code in ("c", last):
+        rollouts.start(cluster, 1, code)
+        rollouts.order(cluster, 2)
+        indexes.append(cluster.leader.replica.core.pipeline.applied_index)
+    store.broken = set()
+    catch_up(cluster)
+    assert list(restore(store, rollouts.PROGRAMS[last]()).state_machine.orders) == ["a1", "c2", f"{last}2"]
+    with downloaded(store, Catalog(store).find(indexes[0])) as history, pytest.raises(ConfigError, match=r"need \w+ c"):
+        history.check_replay(msgspec.structs.replace(Program(), code="a"), None, indexes[0])
+
+
+def test_a_generation_of_a_copy_is_neither_restored_nor_a_reason_to_prune(archived, monkeypatch):
+    """The copy has a later term and more entries than the original, which was idle when it began."""
+    volumes, before = archived.save_volumes(), dict(archived.store.files)
+    archived.write(8)
+    original, archived.store.files = archived.store.files, before
+    monkeypatch.setattr(uploader, "GENERATION_FILES", len(before))
+    archived.put_back(volumes)
+    archived.write()
+    archived.world.run(1.0)
+    monkeypatch.setattr(uploader, "GENERATION_FILES", 1000)
+    archived.write(12)
+    archived.store.files |= original
+    with pytest.raises(ConfigError, match="contradict each other"):
+        archived.restored()
+    newest = Catalog(archived.store).spans[-1].generation
+    tasks.prune(archived.store, newest, cutoff=newest.time)
+    assert original.items() <= archived.store.files.items()

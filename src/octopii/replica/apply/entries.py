@@ -1,7 +1,5 @@
 """Applies committed log entries: their time, the items that Octopii itself writes, and changes of the members."""
 
-import math
-
 import xxhash
 
 from octopii.program import is_local_error

@@ -13,6 +13,9 @@ from octopii.replica.snapshot.group import SnapshotGroup
 LATE_SECONDS = 10.0
 """Seconds beyond `archive_interval` after which a late archive causes a warning."""
 
+LATE_SNAPSHOT_SECONDS = 600.0
+"""Seconds after which a snapshot that has not arrived causes a warning, even if the entries do."""
+
 GAP_WARNING_SECONDS = 3600.0
 """Seconds for which a gap is a warning. It needs no repair, but an alert has to notice it."""
 
@@ -38,6 +41,8 @@ class Archiver:
         def lane(max_pause: float) -> Lane:
             return Lane(self._node.clock, run, self.step, max_pause=max_pause)
 
+        snapshots, code = self._node.directory.snapshots, self._node.directory.program.code
+        others = [each for each in (*snapshots.earlier, snapshots.newest) if each is not None and each.code != code]
         self._to = Destination(
             store=store,
             log=lane(2.0),
@@ -45,6 +50,7 @@ class Archiver:
             pruning=lane(SURVEY_SECONDS),
             hash_seed=hash_seed,
             skip_entries=skip_entries,
+            other_code=others[-1] if others else None,
         )
         self._snapshots.retention.archive_needs = lambda: (
             None if self._uploader is None else self._uploader.needed_index
@@ -137,6 +143,8 @@ class Archiver:
             found["archive"] = f"{archive} is not up to date: {self._error}; correct that, and the uploads continue"
         elif self.age > self._node.config.archive_interval + LATE_SECONDS:
             found["archive"] = f"{archive} is not up to date: it is {self.age:.0f} s behind; check the way to it"
+        elif self._uploader is not None and (wait := self._uploader.snapshot_wait) > LATE_SNAPSHOT_SECONDS:
+            found["archive"] = f"{archive} lacks a snapshot: its upload has taken {wait:.0f} s; check the way to it"
         if self._node.clock.now < self._gap_until:
             found["archive-gap"] = f"{archive} {self._gap}"
         if self._uploader is not None and self._to.pruning.error:

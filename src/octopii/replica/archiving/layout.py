@@ -88,8 +88,22 @@ class LogFile(msgspec.Struct, frozen=True, order=True, gc=False):
         return f"{generation.path}/{self.first:016d}-{self.last:016d}-{self.term}-{_format_time(self.time)}.log"
 
 
+class Span(msgspec.Struct, frozen=True):
+    """A generation with its log files, ordered by their first entries. They reach up to entry `last` at `time`."""
+
+    generation: Generation
+    has_snapshot: bool
+    files: list[LogFile]
+    last: int
+    time: int
+
+    def contradicts(self, later: Generation) -> bool:
+        """Whether two clusters with one id have written them: no leader has the entries of a later term."""
+        return any(each.term < later.term and each.last >= later.index for each in self.files)
+
+
 class Author(msgspec.Struct, array_like=True, frozen=True):
-    """What the uploading node ran: its code, the active program, and its hash seed unless that was a random one."""
+    """The code that has applied the entries, the uploader's program, and its hash seed unless that was random."""
 
     code: str
     program: str
@@ -128,13 +142,13 @@ def list_generations(store: Store, history: str) -> list[Generation]:
     return sorted(Generation(history, int(each[1]), int(each[2]), _parse_time(each[3]), each[4]) for each in found)
 
 
-def list_log_files(store: Store, generation: Generation) -> list[LogFile] | None:
-    """Return the log files of a generation in the order of their first entries; None if it has no snapshot."""
+def list_files(store: Store, generation: Generation) -> Span:
+    """Return the files of a generation."""
     names = store.list(generation.path)
-    if SNAPSHOT not in names:
-        return None
     found = filter(None, map(_LOG_FILE.fullmatch, names))
-    return sorted(LogFile(int(each[1]), int(each[2]), int(each[3]), _parse_time(each[4])) for each in found)
+    files = sorted(LogFile(int(each[1]), int(each[2]), int(each[3]), _parse_time(each[4])) for each in found)
+    last = max((each.last for each in files), default=generation.index)
+    return Span(generation, SNAPSHOT in names, files, last, max([generation.time, *(each.time for each in files)]))
 
 
 def encode_log(contents: LogContents) -> bytes:

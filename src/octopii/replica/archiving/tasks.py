@@ -10,10 +10,10 @@ from octopii.errors import CorruptLogError, ShuttingDown
 from octopii.raft import Entry
 from octopii.replica.apply.work import SnapshotManifest
 from octopii.replica.archiving import layout
-from octopii.replica.archiving.layout import Generation, LogContents, LogFile, Store
+from octopii.replica.archiving.layout import Generation, LogContents, LogFile, Span, Store
 from octopii.replica.backup.backup_file import encode_header
 from octopii.replica.backup.times import time_of
-from octopii.replica.disk.snapshots import COPY_BYTES, SnapshotPayload, encode_manifest
+from octopii.replica.disk.snapshots import COPY_BYTES, SnapshotStore, encode_manifest
 
 
 class Tail(msgspec.Struct, frozen=True):
@@ -43,10 +43,10 @@ def survey(store: Store, cluster_id: bytes, current: Generation | None) -> list[
 
 
 def _find_tail(store: Store, generation: Generation) -> Tail | None:
-    files = layout.list_log_files(store, generation)
-    if files is None:
+    span = layout.list_files(store, generation)
+    if not span.has_snapshot:
         return None
-    index = generation.index
+    index, files = generation.index, span.files
     for file in files:
         if file.first <= index + 1:
             index = max(index, file.last)
@@ -74,10 +74,14 @@ def upload_snapshot(
     store: Store,
     generation: Generation,
     manifest: SnapshotManifest,
-    payload: SnapshotPayload,
+    snapshots: SnapshotStore,
     is_wanted: Callable[[], bool],
 ) -> None:
-    """Begin a generation, and close the payload. Raises `CorruptLogError` if that does not match its checksum."""
+    """Begin a generation. Raises `CorruptLogError` if the node's file is gone, or does not match its checksum."""
+    try:
+        payload = snapshots.open(manifest)
+    except FileNotFoundError:
+        raise CorruptLogError(f"the node's {manifest.file_name} is missing", path=manifest.file_name) from None
     header = encode_header(encode_manifest(manifest))
 
     def chunks() -> Iterator[bytes]:
@@ -101,7 +105,10 @@ def prune(store: Store, current: Generation, cutoff: int) -> None:
     older = [
         each for each in layout.list_generations(store, current.history) if each <= current and each.time <= cutoff
     ]
-    while len(older) > 1 and layout.list_log_files(store, older[-1]) is None:
-        older.pop()  # its snapshot has never arrived
-    for generation in older[:-1]:
-        store.delete(generation.path)
+    kept: Span | None = None  # the newest that has the state at the cutoff
+    for generation in reversed(older if len(older) > 1 else ()):
+        span = layout.list_files(store, generation)
+        if kept is not None and span.last <= kept.last and not span.contradicts(kept.generation):
+            store.delete(generation.path)
+        elif kept is None and span.has_snapshot:
+            kept = span

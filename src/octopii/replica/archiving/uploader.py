@@ -9,6 +9,7 @@ import msgspec
 
 from octopii.errors import CorruptLogError
 from octopii.raft import Compacted
+from octopii.replica.apply.work import SnapshotManifest
 from octopii.replica.archiving import layout, tasks
 from octopii.replica.archiving.lanes import Lane
 from octopii.replica.archiving.layout import Author, Generation, LogContents, Store
@@ -48,6 +49,8 @@ class Destination(msgspec.Struct, frozen=True, kw_only=True):
     pruning: Lane
     hash_seed: int | None
     skip_entries: frozenset[int]
+    other_code: SnapshotManifest | None
+    """The last snapshot that other code has left on this node."""
 
 
 class _Match(enum.Enum):
@@ -76,7 +79,7 @@ class Uploader:
         self._next: Generation | None = None  # one whose snapshot has arrived
         self._index = self._files = self._bytes = 0  # of the current generation
         self._base_index = 0  # the least index of the snapshot that the next generation waits for; 0 if none is due
-        self._doubt_ticks = 0
+        self._doubt_ticks, self._due_since = 0, 0.0
         self._survey_at = self._send_at = self._request_at = self._prune_at = -math.inf
 
     @property
@@ -86,10 +89,15 @@ class Uploader:
         return min(filter(None, (current, self._base_index)), default=0)
 
     @property
+    def snapshot_wait(self) -> float:
+        """Seconds for which the next generation has been waiting for its snapshot; 0 if none is due."""
+        return self._node.clock.now - self._due_since if self._base_index else 0.0
+
+    @property
     def is_done(self) -> bool:
         """Whether a former leader has nothing left to do."""
-        is_stuck = self._generation is None or self._to.log.error is not None or self._index >= self._end_index()
-        return self.final_index < math.inf and is_stuck and not self._to.log.is_running
+        has_ended = self._generation is None or self._to.log.error is not None or self._index >= self._end_index()
+        return self.final_index < math.inf and has_ended and not self._to.log.is_running
 
     def tick(self) -> None:
         """Count a tick. A stalled process counts none, so the wait for a new history does not pass meanwhile."""
@@ -98,7 +106,7 @@ class Uploader:
     def step(self, *, hurries: bool) -> None:
         """Start what is due. If the node `hurries`, entries do not wait for the interval."""
         now, to, is_leader = self._node.clock.now, self._to, self.final_index == math.inf
-        if to.log.is_free and is_leader and now >= self._survey_at and not self._base_index:
+        if to.log.is_free and is_leader and now >= self._survey_at:
             cluster_id = self._node.directory.identity.identity.cluster_id
             to.log.start(partial(tasks.survey, to.store, cluster_id, self._generation), self._on_surveyed)
             self._survey_at = -math.inf
@@ -124,7 +132,7 @@ class Uploader:
     # --- the end of the archive ---------------------------------------------------------------------------------------
 
     def _on_surveyed(self, tails: list[Tail]) -> None:
-        node, matches, was_known = self._node, [self._compare(each) for each in tails], bool(self.history)
+        node, matches, had_files = self._node, [self._compare(each) for each in tails], self.archived_index > 0
         self._survey_at, self._generation = node.clock.now + SURVEY_SECONDS, None
         if _Match.AGREES in matches or matches[:1] == [_Match.UNKNOWN]:
             tail = tails[matches.index(_Match.AGREES)] if _Match.AGREES in matches else tails[0]
@@ -135,7 +143,7 @@ class Uploader:
         numbers = [parsed[1] for each in tails if (parsed := layout.parse_history(each.generation.history))]
         self.history = layout.history_name(node.directory.identity.identity.cluster_id, max(numbers, default=0) + 1)
         self.archived_index, self._doubt_ticks = 0, DOUBT_ELECTIONS * node.config.election_ticks if tails else 0
-        if was_known and not tails:
+        if had_files and not tails:
             self._on_gap("has lost the files of this cluster, and begins again; find out what has deleted them")
 
     def _compare(self, tail: Tail) -> _Match:
@@ -158,11 +166,19 @@ class Uploader:
 
     def _change_generation(self) -> None:
         """Leave a generation whose next entries are gone, or that has reached the next one."""
-        if self._index + 1 < self._node.directory.store.first_index():
+        if self._next is not None and self._next.history != self.history:
+            self._next, self._base_index = None, 0
+        is_trimmed, new = self._is_trimmed, self._next
+        if new is not None and (self._generation is None or is_trimmed or self._index >= new.index):
+            self._continue_with(new)
+        if self._is_trimmed:
             self._generation = None
-        new = self._next
-        if new is None or (self._generation is not None and self._index < new.index):
-            return
+
+    @property
+    def _is_trimmed(self) -> bool:
+        return self._index + 1 < self._node.directory.store.first_index()
+
+    def _continue_with(self, new: Generation) -> None:
         if 0 < self.archived_index < new.index:
             self._on_gap(
                 f"lacks entries {self.archived_index + 1} to {new.index}, so no state between them can be restored; "
@@ -182,9 +198,14 @@ class Uploader:
         ends = [each - 1 for each in self._to.skip_entries if generation.index < each <= self._pipeline.applied_index]
         if since > generation.index:
             ends.append(since)
-        elif generation.code != self._node.directory.program.code:
+        elif generation.code != self._node.directory.program.code or self._other_code(generation.index + 1):
             ends.append(generation.index)
         return min(ends, default=math.inf)
+
+    def _other_code(self, index: int) -> SnapshotManifest | None:
+        """Return the snapshot of other code that may have applied an entry. A log with named programs knows better."""
+        other = self._to.other_code
+        return other if other is not None and index <= other.index and not self._standby.standing.active.name else None
 
     def _end_index(self) -> int:
         """The last entry for the current generation. One program has to restore the newest state of the archive."""
@@ -199,10 +220,13 @@ class Uploader:
         first, end = self._index + 1, self._end_index()
         if first > end:
             return
+        code = node.directory.program.code
+        if other := self._other_code(first):
+            code, end = other.code, min(end, other.index)
         entries = node.directory.store.entries(first, min(end + 1, first + MAX_FILE_ENTRIES), MAX_FILE_BYTES)
         if entries[-1].index == end:
             self._send_at = node.clock.now + node.config.archive_interval
-        author = Author(node.directory.program.code, self._standby.standing.active.name, self._to.hash_seed)
+        author = Author(code, self._standby.standing.active.name, self._to.hash_seed)
         contents, time = LogContents(author, entries), to_milliseconds(self._pipeline.applied_time)
         upload = partial(tasks.upload_log, self._to.store, generation, contents, term=self.term, time=time)
         self._to.log.start(upload, partial(self._on_entries_sent, entries[-1].index))
@@ -230,6 +254,7 @@ class Uploader:
             if not self._is_generation_due():
                 return
             self._base_index, self._request_at = self._pipeline.applied_index, -math.inf
+            self._due_since = node.clock.now
         if isinstance(self._to.snapshots.error, CorruptLogError) and self._pipeline.applied_index > self._base_index:
             self._to.snapshots.reset()
             self._base_index = self._pipeline.applied_index
@@ -248,7 +273,7 @@ class Uploader:
 
         self._base_index = manifest.index
         new = Generation(self.history, manifest.index, manifest.term, to_milliseconds(manifest.time), manifest.code)
-        upload = partial(tasks.upload_snapshot, self._to.store, new, manifest, snapshots.open(manifest), is_wanted)
+        upload = partial(tasks.upload_snapshot, self._to.store, new, manifest, snapshots, is_wanted)
         self._to.snapshots.start(upload, partial(self._on_snapshot_sent, new))
 
     def _on_snapshot_sent(self, generation: Generation, _: None) -> None:

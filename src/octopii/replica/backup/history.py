@@ -122,6 +122,11 @@ class History(ABC):
         if until is not None and applier.state.index < until:
             raise ConfigError(f"the log in {self._name} ends at entry {applier.state.index}", field="until")
 
+    def _program_at(self, start: SnapshotManifest) -> str:
+        """Return the program that is active in a snapshot."""
+        self._restore(applier := _create_listing_applier([]), start)
+        return applier.state.gate.standing.active.name
+
     def _programs_with_commands(self, start: SnapshotManifest | None, until: int | None) -> set[str]:
         """Return the programs whose commands a replay passes to the user's state machine; "" for an unnamed one."""
         applier, programs = _create_listing_applier([]), set[str]()

@@ -154,7 +154,7 @@ class _Record(msgspec.Struct, frozen=True):
 class SnapshotStore:
     """The snapshots of one node.
 
-    `write`, `write_payload` and `read_back` may run on any thread. All other methods belong to the replica's thread.
+    `write`, `write_payload`, `read_back` and `open` may run on any thread. The others belong to the replica's thread.
     """
 
     def __init__(
