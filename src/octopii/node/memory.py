@@ -2,7 +2,6 @@
 
 import asyncio
 import ctypes
-import mmap
 import sys
 from collections import Counter
 from collections.abc import Callable
@@ -50,17 +49,6 @@ def release_free_memory() -> None:
     """Return the pages that glibc has no use for to the operating system."""
     if _IS_GLIBC:
         LIBC.malloc_trim(0)
-
-
-def resident_bytes() -> int:
-    """Return the resident memory of this process. Without `/proc`, as on macOS, it is the most that it has had."""
-    try:
-        with open("/proc/self/statm", "rb") as file:
-            return int(file.read().split()[1]) * mmap.PAGESIZE
-    except OSError:
-        import resource  # Windows lacks it
-
-        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
 
 
 class BufferLimit:

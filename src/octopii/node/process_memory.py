@@ -126,6 +126,16 @@ class MemoryGauge:
             release_free_memory()
 
 
+def resident_bytes() -> int:
+    """Return the resident bytes of this process that belong to no file. Without `/proc`, the most that it has had."""
+    try:
+        return _read_sizes()[1]
+    except OSError:
+        import resource  # Windows lacks it
+
+        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
+
+
 def _read_sizes() -> tuple[int, int]:
     """Return the bytes of the address space, and the resident bytes that belong to no file."""
     descriptor = os.open(_STATM, os.O_RDONLY)

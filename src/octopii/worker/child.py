@@ -22,7 +22,7 @@ from octopii.errors import ConfigError
 from octopii.fork import call_after_fork
 from octopii.jobs.messages import MAX_ERROR_CHARACTERS, MAX_TRACEBACK_CHARACTERS, ClaimedJob, Outcome
 from octopii.jobs.tasks import Task
-from octopii.node.memory import resident_bytes
+from octopii.node.process_memory import resident_bytes
 from octopii.worker.attempts import Attempt, LocalAttempt
 from octopii.worker.child_messages import (
     LENGTH_BYTES,
