@@ -80,7 +80,8 @@ def script_from_page(page: str) -> str:
     for command in (each for block in BLOCKS if block.page == page for each in block.commands if can_run(each)):
         if command.startswith(("curl ", "kill ")):
             require("curl" if command.startswith("curl ") else "pgrep")
-        lines += [script_line(before) for start, before in BEFORE.items() if command.startswith(start)]
+        needed = [script_line(before) for start, before in BEFORE.items() if command.startswith(start)]
+        lines += [line for line in needed if line not in lines]
         lines.append(script_line(command))
     script, address = "\n".join(lines), re.compile(r"\b(?:127|10)\.0\.0\.\d+:\d+")
     fixed = set(address.findall(script))
