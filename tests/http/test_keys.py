@@ -140,5 +140,7 @@ def test_nothing_is_left_of_a_watch_that_was_closed(octopii_cluster: Callable[..
         events = Events(running.url, "a")
         assert events.next()["event"] == "put"
         assert node.status["subscriptions"] == 1
+        assert [node.status["limits"][name]["used"] for name in ("subscriptions", "client_subscriptions")] == [1, 1]
+        assert b'octopii_limit_used{limit="http_watches"} 1.0' in request(running.url, "/metrics").body
         events.close()
         asyncio.run(until(lambda: node.status["subscriptions"] == 0, "the watch has ended"))

@@ -62,8 +62,9 @@ def create_router(
     node: OctopiiNode | BlockingNode, check_access: Callable[[Request, Role], None], admission: Admission
 ) -> Router:
     """Return the routes. `check_access(request, role)` raises `Problem` for clients that may not make a call."""
-    endpoints = NodeEndpoints(node)
     asyncio_node = node.for_asyncio() if isinstance(node, BlockingNode) else node
+    watches = WatchEndpoint(asyncio_node, check_access)
+    endpoints = NodeEndpoints(node, watches)
     calls = CallEndpoints(asyncio_node, check_access, admission)
     keys = KeyEndpoint(asyncio_node, check_access, admission)
     return Router(
@@ -78,7 +79,7 @@ def create_router(
             Route("/v1/call/{name:path}", calls.call, ("POST",)),
             Route("/v1/query/{name:path}", calls.query, ("POST",)),
             Route("/v1/kv/{key:path}", keys.key, ("GET", "HEAD", "PUT", "DELETE")),
-            Route("/v1/watch/{key:path}", WatchEndpoint(asyncio_node, check_access).watch),
+            Route("/v1/watch/{key:path}", watches.watch),
         ]
     )
 
@@ -86,8 +87,9 @@ def create_router(
 class NodeEndpoints:
     """What the application says about the node itself."""
 
-    def __init__(self, node: OctopiiNode | BlockingNode) -> None:
+    def __init__(self, node: OctopiiNode | BlockingNode, watches: WatchEndpoint) -> None:
         self._node = node
+        self._watches = watches
         self._reader = StatusReader(node)
         self._jobs = JobReader(node.for_asyncio() if isinstance(node, BlockingNode) else node)
         self._metrics = MetricsWriter()
@@ -125,6 +127,7 @@ class NodeEndpoints:
         """Return the metrics. A node that does not run has none, but its process does."""
         try:
             status = await self._reader.read()
+            status = status | {"limits": status["limits"] | {"http_watches": self._watches.usage}}
         except (ShuttingDown, TimeoutError):
             status = None
         jobs = None if status is None else await self._jobs.read(status)

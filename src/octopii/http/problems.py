@@ -70,6 +70,7 @@ class Problem(Exception):
         self.outcome: Outcome = outcome
         self.headers: dict[str, str] = dict(headers or {})
         self.members = members
+        self.retry_after: float | None = RETRY_AFTER_SECONDS if status == HTTPStatus.SERVICE_UNAVAILABLE else None
 
     def encode(self) -> bytes:
         """Return the problem as JSON."""
@@ -79,8 +80,8 @@ class Problem(Exception):
     def response(self) -> Response:
         """Return the response."""
         headers = {"content-type": "application/problem+json", "cache-control": "no-store"}
-        if self.status is HTTPStatus.SERVICE_UNAVAILABLE:
-            headers["retry-after"] = str(RETRY_AFTER_SECONDS)
+        if self.retry_after is not None:
+            headers["retry-after"] = str(math.ceil(self.retry_after))
         headers.update((name.lower(), value) for name, value in self.headers.items())
         return Response(self.encode(), tuple(headers.items()), self.status.value)
 
@@ -96,8 +97,10 @@ def problem_from_error(error: OctopiiError) -> Problem:
         else "outcome_unknown"
     )
     name, wait = type(error).__name__, error.retry_after if isinstance(error, Overloaded) else None
-    headers = None if wait is None else {"retry-after": str(math.ceil(wait))}
-    return Problem(status, str(error) or name, outcome=outcome, headers=headers, error=name)
+    problem = Problem(status, str(error) or name, outcome=outcome, error=name)
+    if wait is not None or (isinstance(error, Overloaded) and error.limit == "max_idempotency_keys"):
+        problem.retry_after = wait  # it may be hours, and is not known before cluster version 3
+    return problem
 
 
 def internal_problem(outcome: Outcome) -> Problem:

@@ -64,6 +64,11 @@ class WatchEndpoint:
         self._check_access = check_access
         self._watches = 0
 
+    @property
+    def usage(self) -> dict[str, int]:
+        """The open watches and their maximum, in the form of a limit in the status."""
+        return {"used": self._watches, "max": MAX_WATCHES}
+
     async def watch(self, request: Request) -> Response:
         """Serve `/v1/watch/`."""
         check_origin(request.headers)

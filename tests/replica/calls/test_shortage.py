@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from octopii import DiskFull, MemoryFull
+from octopii import ClientLimits, ConnectionSettings, DiskFull, MemoryFull
 from octopii.jobs.messages import AddWorker, Claim, DeclaredTask, Enqueue
 from octopii.machines import KvStateMachine
 from octopii.replica.calls import shortage
@@ -29,9 +29,10 @@ def use_memory(cluster, node, part):
 
 
 def error_of(cluster, command, *, at=None):
-    """Send a command from a new client, and return its error; None if it was applied."""
+    """Send a command from a new client, which stays at the node `at`, and return its error; None if it was applied."""
     for_store = not isinstance(command, bytes)
-    call = cluster.client(at=at).propose(encode(command) if for_store else command, for_store=for_store)
+    limits = ClientLimits(connection=ConnectionSettings(follow_leader=at is None))
+    call = cluster.client(at=at, limits=limits).propose(encode(command) if for_store else command, for_store=for_store)
     cluster.wait(call)
     assert call.error or isinstance(call.result[0], bytes), call.result
     return call.error
@@ -64,6 +65,15 @@ def test_the_fullest_member_decides_for_all():
     assert type(error_of(cluster, b"SET b 1")) is MemoryFull
     use_memory(cluster, full, 0.94)
     assert [error_of(cluster, b"SET b 1", at=node) for node in cluster.nodes] == [None] * 3
+
+
+def test_a_member_that_cannot_see_the_full_one_learns_of_it_from_the_leader():
+    """The leader does not check what that member forwards."""
+    cluster = new_cluster()
+    full, other = cluster.followers
+    cluster.world.network.cut(full.id, other.id)
+    use_memory(cluster, full, 1.0)
+    assert type(error_of(cluster, b"SET a 1", at=other.id)) is MemoryFull
 
 
 def test_the_refusal_outlasts_a_leader_but_not_the_full_member():
@@ -225,3 +235,17 @@ def test_without_a_majority_that_can_write_even_deletes_are_refused():
     cluster.followers[0].vfs.faults.capacity = None
     cluster.world.run(0.6)
     assert error_of(cluster, b"SET a 2") is None
+
+
+def test_nodes_that_start_on_low_disks_become_ready_and_take_deletes():
+    """A load balancer has to let the deletes through."""
+    cluster = new_cluster()
+    for node in cluster.nodes.values():
+        node.kill()
+        fill(node, 120 * KIB)
+    cluster.start()
+    cluster.world.run(2.0)
+    for node in cluster.nodes.values():
+        assert node.replica.status.readiness.missing() == []
+        assert type(error_of(cluster, b"SET a 1", at=node.id)) is DiskFull
+        assert error_of(cluster, b"DELETE a", at=node.id) is None

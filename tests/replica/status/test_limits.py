@@ -14,6 +14,7 @@ from octopii.replica.status import limits
 from octopii.replica.status.limits import LIMITS, Limits
 from octopii.store import store
 from octopii.store.messages import FIRST_CLIENT_LEASE, EndLeases, KeyChange, NewLease, Write
+from octopii.wire.conditions import error_from_condition, keys_full
 from tests.replica.calls.test_idempotency import begin, outcome
 from tests.replica.calls.test_shortage import error_of, new_cluster, warnings
 
@@ -90,6 +91,13 @@ def test_idempotency_keys_say_when_there_is_room_again():
     cluster.world.run(1.5)
     assert warnings(node) == {}
     assert outcome(cluster, begin(cluster, "f", b"SET a 1")) == b"OK"
+
+
+def test_an_unknown_wait_for_an_idempotency_key_is_not_guessed():
+    """Before cluster version 3, the refusal does not say when a key expires."""
+    error = error_from_condition(keys_full(5, None))
+    assert "(max_idempotency_keys = 5)" in str(error)
+    assert "retry-after" not in dict(problem_from_error(error).response().headers)
 
 
 def test_expired_sessions_cause_no_lasting_warning():
