@@ -4,7 +4,7 @@ The code that applies commands makes its outbox the `ACTIVE` one of its thread. 
 """
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Final, TypeVar
 
 from octopii.environment import Environment
@@ -25,6 +25,14 @@ class Outbox:
     def add(self, call: Any) -> None:
         """Add a job. The outbox of a replica raises `CommandError` if the cluster cannot take it."""
         self.calls.append(call)
+
+    def check(self, messages: Sequence[Any]) -> None:
+        """Raise `CommandError` unless the cluster can take these `Enqueue` messages, besides the added jobs."""
+        raise NotImplementedError("only the outbox of a replica has a table of jobs")
+
+    def make(self, messages: Sequence[Any]) -> list[int]:
+        """Make jobs that were checked, and return their ids. They stay even if the command fails afterwards."""
+        raise NotImplementedError("only the outbox of a replica has a table of jobs")
 
     def discard(self, keep: int = 0) -> None:
         """Forget all jobs but the first ones."""

@@ -52,6 +52,9 @@ CHANGED_ROWS_VERSION = 3
 JOB_CONTROLS_VERSION = 3
 """The cluster version from which jobs can be limited, unique, dated, postponed and paused, and can expire."""
 
+SQL_JOBS_VERSION = 3
+"""The cluster version from which an SQL transaction can make jobs."""
+
 CLEANUP_VERSION = 3
 """Members that support this cluster version refuse their clients' writes themselves while the cluster is full."""
 

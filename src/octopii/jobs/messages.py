@@ -366,6 +366,13 @@ class GetJob(Struct, array_like=True, tag=20, frozen=True, gc=False):
     job: Id
 
 
+class FindJob(Struct, array_like=True, tag=26, frozen=True, gc=False):
+    """Get the id of the job of a task that has this idempotency key, or None. Release 1.1 lacks this query."""
+
+    task: Name
+    key: Name
+
+
 class GetOutcome(Struct, array_like=True, tag=21, frozen=True, gc=False):
     """Get a finished job, without its arguments. The result is a `JobRecord`; False before its end; or None."""
 
@@ -478,7 +485,7 @@ class StatusRecord(Struct, array_like=True, frozen=True):
     queues: list[QueueRecord] = []
 
 
-JobQuery: TypeAlias = GetJob | GetOutcome | ListJobs | GetWork | GetSchedule | GetJobStatus
+JobQuery: TypeAlias = GetJob | FindJob | GetOutcome | ListJobs | GetWork | GetSchedule | GetJobStatus
 
 WORK_SUBJECT: Final = "work"
 """The subject of all `GetWork` queries. Subjects of locks begin with a zero byte."""

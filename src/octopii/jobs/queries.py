@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from octopii.jobs.messages import (
     FINISHED,
     STATES,
+    FindJob,
     FoundJob,
     GetJob,
     GetOutcome,
@@ -39,6 +40,9 @@ def run_query(table: JobTable, query: JobQuery) -> object:
     if isinstance(query, GetJob):
         job = table.index.jobs.get(query.job)
         return None if job is None else _found(table, job)
+    if isinstance(query, FindJob):
+        task = table.index.tasks.get(query.task)
+        return None if task is None else task.keys.get(query.key)
     if isinstance(query, GetSchedule):
         return table.schedules.records.get(query.task)
     return _list(table, query) if isinstance(query, ListJobs) else _status(table)

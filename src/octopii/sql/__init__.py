@@ -23,6 +23,7 @@ tokens           splits SQL into tokens and statements
 messages         commands, queries and results
 transactions     the transactions of one connection
 open_transaction what a connection keeps of its transaction
+jobs             the jobs of a transaction: in the client until the commit, and on a member
 control          statements that concern only the connection
 channel          sends the messages of one connection
 mutex            one call at a time on a connection that threads or tasks share
@@ -31,6 +32,7 @@ exceptions       errors as those of the module `sqlite3`
 cursors          parameters and rows of a statement
 converters       `detect_types` and `text_factory`
 connection       `connect` and `connect_async`
+sessions         `enqueue` for the sessions of SQLAlchemy
 async_adapter    an asynchronous connection in a pool of SQLAlchemy
 dialect          the dialects for SQLAlchemy
 """
@@ -44,9 +46,11 @@ except ModuleNotFoundError as error:
         f"octopii.sql needs {error.name}, which is not installed; run: pip install 'octopii[sql]'", name=error.name
     ) from None
 
+from octopii.sql.client.jobs import PendingJob
 from octopii.sql.connection import AsyncConnection, Connection, connect, connect_async
 from octopii.sql.cursors import AsyncCursor, Cursor
 from octopii.sql.exceptions import SerializationFailure
+from octopii.sql.sessions import enqueue, enqueue_async
 from octopii.sql.state_machine import SqliteStateMachine
 
 Binary = sqlite3.Binary
@@ -96,6 +100,7 @@ __all__ = [
     "InternalError",
     "NotSupportedError",
     "OperationalError",
+    "PendingJob",
     "ProgrammingError",
     "Row",
     "SerializationFailure",
@@ -108,6 +113,8 @@ __all__ = [
     "apilevel",
     "connect",
     "connect_async",
+    "enqueue",
+    "enqueue_async",
     "paramstyle",
     "register_adapter",
     "register_converter",

@@ -1,6 +1,6 @@
 """Recognises the transactions that only delete, which a cluster accepts while its memory or disks are full."""
 
-from octopii.sql.messages import Execute, Upload, decode_command
+from octopii.sql.messages import CommitJobs, Execute, Upload, decode_command
 from octopii.sql.tokens import first_word, tokens
 
 _DELETING = frozenset({"delete", "drop"})
@@ -17,7 +17,7 @@ def only_deletes(command: bytes) -> bool:
     A large transaction does not count: its statements are uploaded in pieces, which are stored before they are read.
     """
     message = decode_command(command)
-    if isinstance(message, Upload):
+    if isinstance(message, Upload | CommitJobs):
         return False
     if not isinstance(message, Execute) and message.transaction.uploaded_bytes:
         return False

@@ -14,15 +14,19 @@ commit what it has read, `SerializationFailure` is raised. Repeat the whole tran
 import sqlite3
 from collections.abc import Iterable, Sequence
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, ParamSpec, Self
 
 from octopii import BlockingClient, BlockingNode, Client, OctopiiNode
 from octopii.client.api.calls import blocking
+from octopii.jobs.tasks import Task
+from octopii.sql.client.jobs import PendingJob, encode_job
 from octopii.sql.client.transactions import TransactionMode, TransactionRunner
 from octopii.sql.client.turn import close_after_turn
 from octopii.sql.cursors import AsyncCursor, Cursor, Values
 from octopii.typed import ConsistencyName
 from octopii.units import Duration
+
+P = ParamSpec("P")
 
 
 class Connection(TransactionRunner):
@@ -55,6 +59,22 @@ class Connection(TransactionRunner):
     def executescript(self, script: str, /) -> Cursor:
         """Run several statements, separated by semicolons."""
         return self.cursor().executescript(script)
+
+    def enqueue(self, task: Task[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> PendingJob:
+        """Make a job in the transaction: it exists once after the commit, and never after a rollback.
+
+        The job behaves like an inserted row. It begins a transaction where an INSERT would, it is made at once in
+        autocommit, and a rollback to an earlier savepoint drops it. `task` may have all of `Task.options`; a delay
+        counts from the commit.
+
+        The result has the `id` of the job once the commit has returned. If you need a name for the job before that,
+        choose one: pass `task.options(idempotency_key=name)`, and later call `client.jobs.find(task, name)`.
+
+        Raises `TypeError` for wrong arguments, and `TooLarge`. If the cluster refuses a job, the commit rolls the whole
+        transaction back. It raises `IntegrityError` for an idempotency key that was used with other arguments,
+        `OperationalError` for a full queue, and `NotSupportedError` before cluster version 3.
+        """
+        return blocking(TransactionRunner._enqueue)(self, encode_job(task, args, kwargs))
 
     def commit(self) -> None:
         """Commit the transaction. When it returns, a majority of the members has it on disk.
@@ -116,6 +136,10 @@ class AsyncConnection(TransactionRunner):
     async def executescript(self, script: str, /) -> AsyncCursor:
         """Run several statements, separated by semicolons."""
         return await self.cursor().executescript(script)
+
+    async def enqueue(self, task: Task[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> PendingJob:
+        """Make a job in the transaction, as `Connection.enqueue` does."""
+        return await self._enqueue(encode_job(task, args, kwargs))
 
     async def commit(self) -> None:
         """Commit the transaction, as `Connection.commit` does."""

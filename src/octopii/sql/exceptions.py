@@ -5,7 +5,9 @@ from typing import Final
 
 import apsw
 
-from octopii.sql.messages import Failure, Reply, Result
+from octopii.jobs.messages import KEY_REUSED
+from octopii.sql.messages import JOBS_REFUSED, Failure, Reply, Result
+from octopii.version import SQL_JOBS_VERSION
 
 
 class SerializationFailure(sqlite3.OperationalError):
@@ -39,6 +41,20 @@ def result_from_reply(reply: Reply) -> Result:
     if not isinstance(reply, Result):
         raise wrong_state_machine("it returned no result of SQLite")
     return reply
+
+
+def error_from_refused_jobs(rejection: str) -> sqlite3.Error:
+    """Return the exception for a commit with jobs that the cluster has rejected."""
+    if rejection.startswith(JOBS_REFUSED):
+        return error_from_failure(
+            Failure(apsw.SQLITE_CONSTRAINT if KEY_REUSED in rejection else apsw.SQLITE_FULL, rejection)
+        )
+    if "Invalid value" not in rejection:  # that is how a decoder rejects the tag of a later command
+        return wrong_state_machine(rejection)
+    return sqlite3.NotSupportedError(
+        f"nothing was committed: jobs in a transaction need cluster version {SQL_JOBS_VERSION}, so upgrade all "
+        "members; until then, call client.enqueue after the commit"
+    )
 
 
 def wrong_state_machine(error: object) -> sqlite3.InterfaceError:

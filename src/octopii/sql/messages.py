@@ -2,6 +2,7 @@
 
     Execute      command   runs statements as one transaction, without having tried them
     Commit       command   runs the statements of a transaction again, and commits it if all results are the same
+    CommitJobs   command   does the same, and makes the jobs of the transaction; it needs cluster version 3
     Upload       command   adds bytes to the large transaction that holds the turn (`uploads.py`)
     Try          query     runs the next statement of a transaction, after those before it, and rolls all of them back
     Continue     query     does the same without repeating those before it, if they are still there
@@ -21,6 +22,8 @@ from typing import Annotated, Any, Final, TypeAlias
 import msgspec
 from msgspec import Meta, Struct
 
+from octopii.jobs.messages import Enqueue
+
 MAX_STATEMENT_CHARACTERS = 32 << 20
 """Maximum length of an SQL statement. It has room for the largest blob as a literal."""
 
@@ -29,6 +32,15 @@ MAX_INLINE_CHARACTERS = 1 << 20
 
 MAX_INLINE_STATEMENTS = 10_000
 """Maximum number of statements in a command or query. Those before them are uploaded."""
+
+MAX_TRANSACTION_JOBS = 20_000
+"""Maximum number of jobs in a transaction. One command makes them all, and other commands wait meanwhile."""
+
+MAX_TRANSACTION_JOB_BYTES = 32 << 20
+"""Maximum bytes of the arguments and keys of these jobs, so that they fit into one block of an upload."""
+
+JOBS_REFUSED: Final = "nothing was committed, because the cluster cannot take the jobs of the transaction"
+"""Begins the text of that rejection. Clients recognise it by that."""
 
 TURN: Final = ("sql", "writer")
 """Kind and name of the lock that writers wait for (`client/turn.py`)."""
@@ -100,6 +112,15 @@ class Block(Struct, array_like=True, frozen=True):
     expected: list[Expected]
 
 
+Jobs: TypeAlias = Annotated[list[Enqueue], Meta(max_length=MAX_TRANSACTION_JOBS)]
+
+
+class JobBlock(Block, array_like=True, frozen=True):
+    """A block without statements, with the jobs that are too large for their commit. It counts if that names it."""
+
+    jobs: Jobs
+
+
 class Transaction(Struct, array_like=True, frozen=True):
     """Statements that have been tried, with what is needed to repeat them.
 
@@ -131,6 +152,13 @@ class Commit(Struct, array_like=True, frozen=True, tag=2):
     """Commit a transaction, if every result is as expected."""
 
     transaction: Transaction
+
+
+class CommitJobs(Commit, array_like=True, frozen=True, tag=11):
+    """Commit a transaction and make its jobs, or do neither. Without `jobs`, the upload has them at `jobs_offset`."""
+
+    jobs: Jobs
+    jobs_offset: Annotated[int, Meta(ge=0)] = 0
 
 
 class Upload(Struct, array_like=True, frozen=True, tag=10):
@@ -242,6 +270,12 @@ class Committed(Struct, array_like=True, frozen=True, tag=7):
     last_row_ids: list[int]
 
 
+class CommittedJobs(Committed, array_like=True, frozen=True, tag=12):
+    """The result of a `CommitJobs`, with the id of each job."""
+
+    job_ids: list[int]
+
+
 class Conflict(Struct, array_like=True, frozen=True, tag=3):
     """Another transaction has changed what this one has read: the statement at `position` has another result now."""
 
@@ -267,12 +301,12 @@ class Busy(Struct, array_like=True, frozen=True, tag=11):
 class Applied(Struct, array_like=True, frozen=True, tag=10):
     """The reply to an `Execute` or a `Commit` with a `turn`, and the counters of the connection after it."""
 
-    reply: Result | Failure | Committed | Conflict
+    reply: Result | Failure | Committed | CommittedJobs | Conflict
     counters: Counters | None
     has_released_turn: bool
 
 
-Command: TypeAlias = Execute | Commit | Upload
+Command: TypeAlias = Execute | Commit | CommitJobs | Upload
 Query: TypeAlias = Try | Continue | Read | Fetch | Discard
 Reply: TypeAlias = (
     Result
@@ -281,6 +315,7 @@ Reply: TypeAlias = (
     | Failure
     | Tried
     | Committed
+    | CommittedJobs
     | Conflict
     | NeedsWrite
     | NeedsTry
@@ -292,6 +327,8 @@ Reply: TypeAlias = (
 encode = msgspec.msgpack.Encoder().encode
 decode_command = msgspec.msgpack.Decoder[Command](Command).decode
 decode_command_of_1_0 = msgspec.msgpack.Decoder[Execute | Commit](Execute | Commit).decode
+decode_command_of_1_1 = msgspec.msgpack.Decoder[Execute | Commit | Upload](Execute | Commit | Upload).decode
+decode_job_block = msgspec.msgpack.Decoder(JobBlock).decode
 decode_block = msgspec.msgpack.Decoder(Block).decode
 decode_query = msgspec.msgpack.Decoder[Query](Query).decode
 decode_reply = msgspec.msgpack.Decoder[Reply](Reply).decode

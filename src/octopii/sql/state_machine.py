@@ -36,6 +36,7 @@ from octopii.sql.cleanup import only_deletes
 from octopii.sql.engine.database import Database
 from octopii.sql.engine.reads import Reader, delete_database
 from octopii.sql.engine.trial import Trial
+from octopii.sql.jobs import CheckedJobs
 from octopii.sql.messages import (
     FOR_TRANSACTION,
     MAX_INLINE_STATEMENTS,
@@ -43,6 +44,7 @@ from octopii.sql.messages import (
     Applied,
     Busy,
     Commit,
+    CommitJobs,
     Committed,
     Conflict,
     Continue,
@@ -64,13 +66,14 @@ from octopii.sql.messages import (
     Upload,
     decode_command,
     decode_command_of_1_0,
+    decode_command_of_1_1,
     decode_query,
     encode,
 )
 from octopii.sql.pages import ResultFiles
 from octopii.sql.uploads import UploadFile
 from octopii.state_machine import StateMachine, cluster_version_of, environment_of, locks_of
-from octopii.version import CHANGED_ROWS_VERSION, TRANSACTIONS_VERSION
+from octopii.version import CHANGED_ROWS_VERSION, SQL_JOBS_VERSION, TRANSACTIONS_VERSION
 
 LONG_TRIAL_STATEMENTS = 32
 """Statements from which a trial is worth keeping: optimistic writers then wait if it holds the turn."""
@@ -150,8 +153,11 @@ class SqliteStateMachine(StateMachine):
     def apply(self, command: bytes) -> bytes:
         """Run a command of `messages`. Raises `CommandError` if it is none."""
         has_version_2 = self._has_version_2
+        decode_earlier = decode_command_of_1_1 if has_version_2 else decode_command_of_1_0
         try:
-            message = decode_command(command) if has_version_2 else decode_command_of_1_0(command)
+            message = (decode_command if cluster_version_of(self.clock) >= SQL_JOBS_VERSION else decode_earlier)(
+                command
+            )
         except msgspec.DecodeError as error:
             raise CommandError(f"not a command of octopii.sql, which programs send by connect(): {error}") from None
         self._drop_abandoned_upload()
@@ -169,6 +175,10 @@ class SqliteStateMachine(StateMachine):
         else:
             transaction = message.transaction
         run = self._execute if isinstance(message, Execute) else self._commit
+        if isinstance(message, CommitJobs):
+            if not transaction.statements and not transaction.uploaded_bytes:  # it needs neither SQLite nor the turn
+                return encode(CheckedJobs(message, None, self.clock).make(Committed([])))
+            run = partial(self._commit, with_jobs=message)
         if transaction.turn is None or not has_version_2:
             return encode(run(_as_in_1_0(transaction))[0])
         holds_turn = self._holds_turn(transaction.turn)
@@ -190,16 +200,20 @@ class SqliteStateMachine(StateMachine):
             return result, counters
         return self._commit_trial(transaction) or result, counters
 
-    def _commit(self, transaction: Transaction) -> tuple[Committed | Failure | Conflict, Counters | None]:
+    def _commit(
+        self, transaction: Transaction, with_jobs: CommitJobs | None = None
+    ) -> tuple[Committed | Failure | Conflict, Counters | None]:
         upload = self._find_upload(transaction.turn, transaction.seed, transaction.uploaded_bytes)
         if transaction.uploaded_bytes and upload is None:
             return Conflict(0), None
+        jobs = None if with_jobs is None else CheckedJobs(with_jobs, upload, self.clock)
         tried = self._trial.run(transaction, upload, self.clock.now())
         if isinstance(tried, Conflict):
             return tried, None
         row_ids = self._trial.row_ids
         committed = Committed(row_ids[:-1] if isinstance(tried.result, Failure) else row_ids)
-        return self._commit_trial(transaction) or committed, tried.counters
+        failure = self._commit_trial(transaction)
+        return failure or (committed if jobs is None else jobs.make(committed)), tried.counters
 
     def _commit_trial(self, transaction: Transaction) -> Failure | None:
         failure = self._trial.commit(transaction.time)

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 _SPACE = r"[ \t\n\f\r\ufeff]++|--[^\n]*+|/\*.*?(?:\*/|\Z)"
 _QUOTED = r"""(?:'[^']*+'?)++|(?:"[^"]*+"?)++|(?:`[^`]*+`?)++|\[[^\]]*+\]?"""
 _TOKEN = re.compile(rf"{_SPACE}|({_QUOTED}|\?[0-9]*+|[:@]?[\w$]++|.)", re.DOTALL)
+_NAME = re.compile(rf"{_SPACE}|({_QUOTED}|[\w$\x80-\U0010ffff]++)", re.DOTALL)
 _GAP = re.compile(rf"(?:{_SPACE})*+", re.DOTALL)
 
 # Everything up to a semicolon, or to a quote or comment that the text does not close. `(?!)` never matches, but
@@ -32,6 +33,11 @@ def first_word(sql: str) -> str:
         if match[1] and match[1] != ";":
             return match[1].lower()
     return ""
+
+
+def last_name(sql: str) -> str:
+    """Return the last word or quoted text of a statement, unquoted. As in SQLite, signs beyond ASCII are letters."""
+    return unquote([match[1] for match in _NAME.finditer(sql) if match[1]][-1])
 
 
 def token_matches(sql: str) -> Iterator[re.Match[str]]:

@@ -12,10 +12,12 @@ import os
 import struct
 import tempfile
 import weakref
-from collections.abc import Iterator
-from typing import Final, Self
+from collections.abc import Callable, Iterator
+from typing import Final, Self, TypeVar
 
-from octopii.sql.messages import Block, decode_block, encode
+from octopii.sql.messages import Block, encode
+
+B = TypeVar("B", bound=Block)
 
 MAX_TRANSACTION_BYTES = 1 << 30
 """Maximum bytes of the statements and parameters of a transaction. Each member needs that much room on its disk."""
@@ -64,7 +66,7 @@ class UploadFile:
         self._file.flush()
         self.size += len(data)
 
-    def blocks(self, offset: int) -> Iterator[tuple[Block, int]]:
+    def blocks(self, offset: int, decode: Callable[[bytes], B]) -> Iterator[tuple[B, int]]:
         """Yield the complete blocks from an offset on, each with the offset of the next one. Raises `BadBlock`."""
         while offset + _LENGTH.size <= self.size:
             (length,) = _LENGTH.unpack(self._read(offset, _LENGTH.size))
@@ -74,7 +76,7 @@ class UploadFile:
             if offset > self.size:
                 return
             try:
-                block = decode_block(self._read(start, length))
+                block = decode(self._read(start, length))
             except (ValueError, RecursionError):
                 raise BadBlock from None
             yield block, offset

@@ -52,6 +52,7 @@ from octopii.log_text import get_logger
 from octopii.net.clock import boot_time
 from octopii.store.messages import decode_error, encode
 from octopii.typed import ConsistencyName
+from octopii.typed.method import check_idempotency_key
 from octopii.units import Duration
 from octopii.version import JOB_CONTROLS_VERSION, JOBS_VERSION
 
@@ -324,6 +325,17 @@ class JobLists(JobCalls):
                 raise
         return ids
 
+    async def _find(self, task: str | Task[..., Any], key: str, timeout: Duration | None) -> int | None:
+        name = task.name if isinstance(task, Task) else check_name("task", task)
+        try:
+            found: int | None = await self._read(
+                messages.FindJob(name, check_idempotency_key(key)), int | None, timeout
+            )
+        except VersionNotActive:
+            text = "the node runs Octopii 1.1 or older, which cannot find a job by its key; upgrade all nodes"
+            raise VersionNotActive(text, needed=JOB_CONTROLS_VERSION, active=JOBS_VERSION) from None
+        return found
+
     async def _pause(self, queue: str, *, timeout: Duration | None = None) -> bool:
         """Let no job of a queue start until `resume`; returns False if it is paused already.
 
@@ -393,6 +405,13 @@ class Jobs(JobLists):
         """Return the job with this id, without a call. With its task, the result has the declared type."""
         return Job(self._calls, job_id, task)
 
+    async def find(
+        self, task: str | Task[..., T], idempotency_key: str, *, timeout: Duration | None = None
+    ) -> Job[T] | None:
+        """Return the job that has an idempotency key, or None. `task` is a task or its name."""
+        job_id = await self._find(task, idempotency_key, timeout)
+        return None if job_id is None else Job(self._calls, job_id, task if isinstance(task, Task) else None)
+
     list: Final = JobLists._list
     status: Final = JobLists._status
     pause: Final = JobLists._pause
@@ -409,6 +428,13 @@ class BlockingJobs(JobLists):
     def get(self, job_id: int, task: Task[..., Any] | None = None) -> BlockingJob[Any]:
         """Return the job with this id, without a call. With its task, the result has the declared type."""
         return BlockingJob(self._calls, job_id, task)
+
+    def find(
+        self, task: str | Task[..., T], idempotency_key: str, *, timeout: Duration | None = None
+    ) -> BlockingJob[T] | None:
+        """Return the job that has an idempotency key, or None. `task` is a task or its name."""
+        job_id = blocking(JobLists._find)(self, task, idempotency_key, timeout)
+        return None if job_id is None else BlockingJob(self._calls, job_id, task if isinstance(task, Task) else None)
 
     list: Final = blocking(JobLists._list)
     status: Final = blocking(JobLists._status)

@@ -1,14 +1,21 @@
 """Moves the jobs that a command of the user has enqueued into the table of jobs."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 from octopii.environment import Environment
 from octopii.errors import CommandError
-from octopii.jobs.messages import KEY_REUSED
+from octopii.jobs.messages import KEY_REUSED, Enqueue
 from octopii.jobs.table import JobTable
 from octopii.jobs.tasks import TaskCall
 from octopii.outbox import Outbox
 from octopii.store.messages import encode
+
+
+class _EncodedCall(NamedTuple):
+    """A job that a client has encoded. This node need not have its task."""
+
+    message: Enqueue
 
 
 class CommandJobs(Outbox):
@@ -29,7 +36,7 @@ class CommandJobs(Outbox):
             self.refusals += 1
             raise
 
-    def _add(self, call: TaskCall) -> None:
+    def _add(self, call: TaskCall | _EncodedCall) -> None:
         new, position, jobs = call.message, len(self.calls), self._change_jobs()
         if (first := self._keys.get((new.task, new.key))) is not None:
             if self.calls[first].message.arguments != new.arguments:
@@ -42,6 +49,19 @@ class CommandJobs(Outbox):
             self._keys[new.task, new.key] = position
         if new.task not in jobs.index.tasks:
             self._tasks.setdefault(new.task, position)
+
+    def check(self, messages: Sequence[Enqueue]) -> None:
+        """Raise `CommandError` unless the cluster can take these jobs, besides those that were added."""
+        earlier = len(self.calls)
+        try:
+            for message in messages:
+                self._add(_EncodedCall(message))
+        finally:
+            self.discard(earlier)
+
+    def make(self, messages: Sequence[Enqueue]) -> list[int]:
+        """Make jobs that were checked, and return their ids. They stay even if the command fails afterwards."""
+        return list(map(self._change_jobs().enqueue, messages))
 
     def commit(self) -> bytes:
         """Make the jobs. Returns what replicas have to agree on; a task's queue is only a label."""

@@ -12,12 +12,13 @@ from octopii.client.core.pins import Pin
 from octopii.errors import ApplyFailed, CommandError, OctopiiError, OutcomeUnknown, QueryNotSupported, TooLarge
 from octopii.sql.client.results import query_alone
 from octopii.sql.client.turn import Turn
-from octopii.sql.exceptions import error_from_failure, wrong_state_machine
+from octopii.sql.exceptions import error_from_failure, error_from_refused_jobs, wrong_state_machine
 from octopii.sql.messages import (
     FOR_STATEMENT,
     Applied,
     Busy,
     Command,
+    CommitJobs,
     Failure,
     IsSlow,
     Query,
@@ -82,6 +83,8 @@ class Channel:
             result = await self._calls._begin_one(None, self._encode(command), self.timeout)
             reply: Reply = decode_reply(result_bytes(result))
         except (CommandError, msgspec.DecodeError) as error:
+            if isinstance(command, CommitJobs):
+                raise error_from_refused_jobs(str(error)) from None
             raise wrong_state_machine(error) from None
         except OutcomeUnknown as error:
             text = (

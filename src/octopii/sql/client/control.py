@@ -4,10 +4,13 @@ import re
 from typing import Final
 
 from octopii.sql.messages import Result, Value
-from octopii.sql.tokens import tokens
+from octopii.sql.tokens import last_name, tokens
 
 CONTROL_WORDS: Final = frozenset({"begin", "commit", "end", "rollback", "pragma"})
 """The first words of these statements."""
+
+SAVEPOINT_WORDS: Final = frozenset({"savepoint", "release", "rollback"})
+"""The first words of the statements about savepoints. Members run these, and the connection follows them."""
 
 # They are matched as `normalize` returns them.
 TRANSACTION_CONTROL: Final = re.compile(
@@ -45,9 +48,4 @@ def tuning_result(text: str) -> Result | None:
 
 def savepoint_name(sql: str) -> bytes:
     """Return the name in a valid SAVEPOINT, RELEASE or ROLLBACK TO, in a form that compares as in SQLite."""
-    name = [token for token in tokens(sql) if token != ";"][-1]
-    if name[0] == "[":
-        name = name[1:-1]
-    elif name[0] in "'\"`":
-        name = name[1:-1].replace(name[0] * 2, name[0])
-    return name.encode().lower()  # only the letters of ASCII
+    return last_name(sql).encode().lower()  # only the letters of ASCII

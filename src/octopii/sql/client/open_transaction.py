@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from typing import Final
 
 from octopii.sql.client.control import savepoint_name
+from octopii.sql.client.jobs import TransactionJobs
 from octopii.sql.messages import Block, Expected, Result, Statement, Transaction, Tried, encode
 
 _DROPPED: Final = (
@@ -38,10 +39,15 @@ class OpenTransaction:
         self.is_begun_in_sqlite3: bool = False
         """Whether the module `sqlite3` would be in a transaction, too."""
         self.committed_row_ids: list[int] = []
+        self.jobs: Final = TransactionJobs()
+        self.is_savepoint: bool = is_savepoint
+        """Whether a savepoint has begun it, so that releasing that savepoint commits it."""
+        self.is_released: bool = False
+        """Whether the last statement has done that."""
         self._is_sending = False
         self._tried: list[Expected] = []  # with their row ids
         self._expected: list[Expected] = []  # with those that the program has read
-        self._savepoints: list[bytes] | None = [] if is_savepoint else None
+        self._savepoints: list[tuple[bytes, int]] = []  # each name, with the number of jobs before it
         self._warning: weakref.finalize[..., OpenTransaction] | None = None
 
     @property
@@ -107,19 +113,20 @@ class OpenTransaction:
         self._expected[number] = Expected(expected.digest, tried, expected.time)
         return tried
 
-    def is_ended_by(self, word: str, sql: str) -> bool:
-        """Follow the savepoints, if one has begun the transaction. Return whether a statement has released that one."""
-        names = self._savepoints
-        if names is None or word not in ("savepoint", "release", "rollback"):
-            return False
-        name = savepoint_name(sql)
+    def follow_savepoint(self, word: str, sql: str) -> None:
+        """Note a SAVEPOINT, RELEASE or ROLLBACK TO that has succeeded. The last of these drops the later jobs."""
+        name, savepoints = savepoint_name(sql), self._savepoints
         if word == "savepoint":
-            names.append(name)
-            return False
-        place = len(names) - 1 - names[::-1].index(name)
-        if place or word == "rollback":
-            del names[place + (word == "rollback") :]
-        return not place and word == "release"
+            savepoints.append((name, len(self.jobs)))
+            return
+        place = next(at for at in reversed(range(len(savepoints))) if savepoints[at][0] == name)
+        if word == "rollback":
+            self.jobs.discard(savepoints[place][1])
+            del savepoints[place + 1 :]
+        elif place == 0 and self.is_savepoint:
+            self.is_released = True  # the savepoints stay if its commit fails
+        else:
+            del savepoints[place:]
 
     def warn_if_dropped(self) -> None:
         """Warn if the transaction ends without a commit or a rollback, be it at the exit of the program."""

@@ -15,10 +15,12 @@ import apsw
 from octopii import BlockingClient, BlockingNode
 from octopii.client.api.calls import Calls
 from octopii.client.api.operations import check_timeout
+from octopii.jobs.messages import Enqueue
 from octopii.sql import uploads
 from octopii.sql.client import control
 from octopii.sql.client.channel import Channel, Oversized
 from octopii.sql.client.converters import Converter
+from octopii.sql.client.jobs import PendingJob
 from octopii.sql.client.mutex import TaskMutex, ThreadMutex
 from octopii.sql.client.open_transaction import OpenTransaction
 from octopii.sql.client.results import LargeResults
@@ -32,12 +34,15 @@ from octopii.sql.messages import (
     Applied,
     Block,
     Commit,
+    CommitJobs,
     Committed,
+    CommittedJobs,
     Conflict,
     Continue,
     Counters,
     Execute,
     Failure,
+    JobBlock,
     LongStatement,
     NeedsTry,
     NeedsWrite,
@@ -180,6 +185,8 @@ class TransactionRunner:
         word = first_word(sql)
         if word in control.CONTROL_WORDS and (result := await self._control(word, control.normalize(sql))) is not None:
             return result, None
+        if word in control.SAVEPOINT_WORDS and len(parameters) != 1:
+            raise sqlite3.ProgrammingError("executemany() can only execute DML statements.")
         statement = Statement(sql, parameters, accepts_pages=True)
         may_begin = self._is_locking and self._transaction is None
         transaction = self._transaction or self._maybe_begin(word, is_script=is_script)
@@ -188,7 +195,7 @@ class TransactionRunner:
         if word == "savepoint" or (word in _BEGINS and not is_script):
             transaction.is_begun_in_sqlite3 = True
         try:
-            result = await self._try(transaction, [statement])
+            result = await self._try(transaction, [statement], word)
         except sqlite3.Error as error:
             # `sqlite3` begins no transaction for a statement that it cannot prepare, for example without its table.
             if may_begin and getattr(error, "sqlite_errorcode", None) in (apsw.SQLITE_ERROR, apsw.SQLITE_AUTH):
@@ -196,7 +203,8 @@ class TransactionRunner:
             raise
         if not (self._is_locking or transaction.is_begun_in_sqlite3 or transaction.only_reads):
             transaction.warn_if_dropped()
-        if transaction.is_ended_by(word, sql):
+        if transaction.is_released:
+            transaction.is_released = False
             await self._commit()
         return result, transaction
 
@@ -389,8 +397,8 @@ class TransactionRunner:
 
     # --- statements in a transaction ----------------------------------------------------------------------------------
 
-    async def _try(self, transaction: OpenTransaction, statements: list[Statement]) -> Result:
-        """Run statements up to the first one that fails. Returns the result of the last one."""
+    async def _try(self, transaction: OpenTransaction, statements: list[Statement], word: str = "") -> Result:
+        """Run statements up to the first one that fails. Returns the result of the last, which begins with `word`."""
         transaction.check()
         if not transaction.position:
             statements = [self._with_counters(statements[0]), *statements[1:]]
@@ -398,6 +406,8 @@ class TransactionRunner:
             if transaction.takes_turn:
                 await self._channel.request_turn(FOR_TRANSACTION)
             result = await self._try_or_upload(transaction, statements)
+            if word in control.SAVEPOINT_WORDS and isinstance(result, Result):  # before a cancellation can come
+                transaction.follow_savepoint(word, statements[-1].sql)
             if self._transaction is not transaction:
                 text = "the statement had no effect: a signal handler has ended its transaction meanwhile"
                 transaction.failure = sqlite3.OperationalError(text)
@@ -544,6 +554,28 @@ class TransactionRunner:
             remedy = ', or let writers wait for their turn: connect with transactions="locking", or the URL octopii://'
         return SerializationFailure(f"serialization failure: {cause}; repeat this transaction{remedy}")
 
+    # --- jobs ---------------------------------------------------------------------------------------------------------
+
+    async def _enqueue(self, message: Enqueue, *, outlasts_savepoints: bool = False) -> PendingJob:
+        """Make a job where an INSERT would make a row.
+
+        SQLAlchemy sends no BEGIN before a savepoint, and still expects to roll back what it has released. So with
+        `outlasts_savepoints`, only a commit ends a transaction that a savepoint has begun.
+        """
+        async with self._mutex:
+            await self._catch_up()
+            if (transaction := self._transaction or self._maybe_begin("insert")) is None:
+                alone = OpenTransaction(takes_turn=False)
+                job = alone.jobs.add(message)
+                await self._commit_open(alone)
+                return job
+            transaction.check()
+            job = transaction.jobs.add(message)
+            transaction.is_begun_in_sqlite3 = True
+            if outlasts_savepoints and not self.autocommit:
+                transaction.is_savepoint = False
+            return job
+
     # --- beginning and end --------------------------------------------------------------------------------------------
 
     async def _begin(self, *, is_immediate: bool) -> None:
@@ -565,7 +597,8 @@ class TransactionRunner:
         try:
             transaction.check()
             with transaction.sending():
-                failure = None if transaction.only_reads else await self._send_commit(transaction)
+                has_effect = transaction.jobs or not transaction.only_reads
+                failure = await self._send_commit(transaction) if has_effect else None
         except BaseException as error:
             await self._end(error)
             raise
@@ -575,13 +608,19 @@ class TransactionRunner:
             raise error_from_failure(failure)
 
     async def _send_commit(self, transaction: OpenTransaction) -> Failure | None:
+        jobs, jobs_offset = transaction.jobs.messages, 0
+
         def create(turn: int) -> Commit:
-            return Commit(transaction.message(self._foreign_keys, turn))
+            message = transaction.message(self._foreign_keys, turn)
+            return CommitJobs(message, jobs, jobs_offset) if transaction.jobs else Commit(message)
 
         try:
             reply = await self._channel.propose(create)
         except Oversized:
             await self._upload(transaction, transaction.take_block())
+            if jobs:
+                block, jobs, jobs_offset = JobBlock([], [], jobs), [], transaction.uploaded_bytes
+                await self._upload(transaction, block)
             reply = await self._channel.propose(create)
         reply = self._unwrap(reply)
         if isinstance(reply, Conflict):
@@ -591,6 +630,8 @@ class TransactionRunner:
         if not isinstance(reply, Committed):
             raise wrong_state_machine("it returned no result of a commit")
         transaction.committed_row_ids = reply.last_row_ids
+        if isinstance(reply, CommittedJobs):
+            transaction.jobs.on_committed(reply.job_ids)
         return None
 
     async def _roll_back(self) -> None:

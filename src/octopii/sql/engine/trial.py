@@ -13,7 +13,18 @@ import xxhash
 from msgspec import Struct
 
 from octopii.sql.engine.database import Database, NeedsFreshRun
-from octopii.sql.messages import Conflict, Expected, Failure, PagedResult, Result, Statement, Transaction, Tried, encode
+from octopii.sql.messages import (
+    Conflict,
+    Expected,
+    Failure,
+    PagedResult,
+    Result,
+    Statement,
+    Transaction,
+    Tried,
+    decode_block,
+    encode,
+)
 from octopii.sql.uploads import BadBlock, UploadFile
 
 T = TypeVar("T")
@@ -185,7 +196,7 @@ class Trial:
     def _run_upload(self, transaction: Transaction, upload: UploadFile) -> Conflict | None:
         self._upload = upload
         try:
-            for block, end in upload.blocks(self._offset):
+            for block, end in upload.blocks(self._offset, decode_block):
                 self._waiting += block.statements
                 if any(expected.time is None for expected in block.expected):
                     raise BadBlock
