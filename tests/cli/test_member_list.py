@@ -137,3 +137,29 @@ def test_a_backup_is_restored_with_the_same_option_on_all_nodes(pods):
         assert set((await pods.ask_each(b"GET later")).values()) == {b"write"}
 
     asyncio.run(play())
+
+
+def test_nodes_that_have_all_lost_their_volumes_wait_for_a_restore(pods):
+    """They have `--no-bootstrap`, which can stay for the restore."""
+
+    async def play() -> None:
+        await pods.start(1, 2, 3)
+        async with Client(pods.names) as client:
+            await retried(client, b"SET key saved")
+        backup = str(pods.directory / "backup")
+        await pods.run("snapshot", "save", backup)
+        pods.wipe(1, 2, 3)
+        pods.options = ["--no-bootstrap"]
+        await pods.start(1, 2, 3)
+
+        async def says_why() -> bool:
+            return "allow_bootstrap is off" in (await pods.status(1))["warnings"].get("waiting", "")
+
+        await eventually(says_why, "the first node waits")
+        await pods.end(1)
+        pods.options += ["--restore", backup]
+        await pods.start(1)
+        assert await pods.settled() == [1, 2, 3]
+        assert set((await pods.ask_each(b"GET key")).values()) == {b"saved"}
+
+    asyncio.run(play())

@@ -245,3 +245,24 @@ def check_rules(directory: Path, cases: list[dict[str, object]]) -> None:
     path.write_text(yaml.safe_dump({"rule_files": [str(DEPLOY / "alerts.yml")], "tests": cases}))
     ran = subprocess.run([require("promtool"), "test", "rules", path], capture_output=True, text=True, check=False)
     assert ran.returncode == 0, ran.stdout + ran.stderr
+
+
+def test_an_alert_fires_for_a_day_after_the_cluster_id_has_changed(tmp_path: Path) -> None:
+    """Several nodes with one id raise none."""
+    given = {("a", "old"): "1x2 stale", ("b", "old"): "1x2 stale", ("a", "new"): "_x5 1x200"}
+    firing = 'count(ALERTS{alertname="OctopiiClusterReplaced",alertstate="firing"}) or vector(0)'
+    case = {
+        "interval": "10m",
+        "input_series": [
+            {
+                "series": f'octopii_cluster_info{{job="octopii",instance="{node}",cluster_id="{cluster}"}}',
+                "values": values,
+            }
+            for (node, cluster), values in given.items()
+        ],
+        "promql_expr_test": [
+            {"expr": firing, "eval_time": at, "exp_samples": [{"labels": "{}", "value": count}]}
+            for at, count in {"20m": 0, "1h": 1, "23h": 1, "25h": 0}.items()
+        ],
+    }
+    check_rules(tmp_path, [case])
