@@ -3,16 +3,15 @@
 from pathlib import Path
 
 import pytest
-from typer.testing import CliRunner
 
 from octopii import BlockingClient, BlockingNode, Config, ConfigError
-from octopii.cli.app import app
 from octopii.machines import KvStateMachine
 from octopii.paths import partial_file
 from octopii.replica.backup.restore import bootstrap_from_file
 from octopii.replica.disk.data_directory import DiskSpace
 from octopii.walrus import Walrus
 from octopii.walrus.filesystem import RealFileSystem
+from tests.cli.processes import invoke
 
 
 @pytest.fixture(autouse=True)
@@ -40,9 +39,10 @@ def propose(data_dir, command):
 
 def octopii(*words, status=0):
     """Run the command line in this process, and return its output."""
-    result = CliRunner().invoke(app, words)
-    assert result.exit_code == status, result.output
-    return result.output
+    ran = invoke(*words)  # it also takes back the log handler that `serve` installs
+    output = (ran.stdout + ran.stderr).decode()
+    assert ran.returncode == status, output
+    return output
 
 
 def test_a_tilde_is_the_home_directory(home):
