@@ -42,7 +42,8 @@ TESTED_BY = {
         "scrape_configs": "test_prometheus_reads_what_the_page_on_http_shows",
         "histogram_quantile": "test_prometheus_reads_what_the_page_on_http_shows",
     },
-    "docs/jobs.md": dict.fromkeys(("BlockingClient()", "shop.buy(7)"), "test_the_parts_of_the_page_on_jobs_work"),
+    "docs/jobs.md": dict.fromkeys(("BlockingClient()", "shop.buy(7)"), "test_the_parts_of_the_page_on_jobs_work")
+    | dict.fromkeys(("per_key=True", "unique=True"), "test_the_examples_of_limits_and_unique_jobs_work"),
     "docs/kubernetes.md": dict.fromkeys(("issuerRef", "modules:"), "test_the_commands_of_the_page_work"),
     "docs/operations.md": {
         "certs init --dir": "test_three_nodes_are_deployed_with_tls",

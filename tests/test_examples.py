@@ -165,7 +165,7 @@ def test_the_parts_of_the_page_on_jobs_work(
     monkeypatch.setenv("OCTOPII_CLUSTER", octopii_cluster(nodes=1).addresses[1])
     monkeypatch.setitem(sys.modules, "mailer", mailer := ModuleType("mailer"))
     exec(blocks("docs/jobs.md", "python")[0], vars(mailer))
-    caller, test = blocks("docs/jobs.md", "py")
+    caller, *_, test = blocks("docs/jobs.md", "py")
     lifespan = next(block for block in blocks("docs/workers.md", "py") if "def lifespan" in block)
     exec(test, {})
     names = {"asynccontextmanager": asynccontextmanager, "FastAPI": object, "mailer": mailer}

@@ -6,7 +6,7 @@ import math
 
 import pytest
 
-from octopii import BlockingWorker, JobFailed, NoLeader, task
+from octopii import BlockingWorker, JobFailed, JobNotFinished, NoLeader, task
 from octopii.cli import job as job_command
 from octopii.client.api.jobs import Job, Jobs
 from tests.cli.processes import invoke, one_line
@@ -104,6 +104,23 @@ def test_jobs_are_listed_and_shown(jobs):
     partly = jobs.run("show", 999, delayed)
     assert (partly.returncode, b"there is no job 999" in partly.stderr) == (1, True)
     assert b"no worker has its task" in partly.stdout
+
+
+def test_a_queue_is_paused_and_resumed(jobs):
+    """The status and a waiting caller say so. A name that no task has gets a warning, or an error."""
+    job = jobs.client.enqueue(echo, 1)
+    assert jobs.text("pause", "mail") == "paused the queue mail\n"
+    assert jobs.records("pause", "mail") == [{"queue": "mail", "is_paused": True, "changed": False}]
+    assert b"has no jobs and no workers" in jobs.run("pause", "mial").stderr
+    queues = json.loads(jobs.text("status", "--json"))["queues"]
+    assert {each["name"]: each["is_paused"] for each in queues} == {"mail": True, "mial": True}
+    assert "mail (paused)" in jobs.text("status")
+    assert jobs.run("resume", "male").returncode == 1
+    with BlockingWorker(jobs.client, echo):
+        with pytest.raises(JobNotFinished, match="the queue mail is paused"):
+            job.result(0)
+        assert jobs.text("resume", "mail") == "resumed the queue mail\n"
+        assert job.result(30) == 1
 
 
 def test_the_status_shows_queues_and_schedules(jobs):

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from octopii import Worker, task
+from octopii.jobs.messages import Claimed, Work
 from octopii.worker.claims import Claims
 
 
@@ -56,3 +57,12 @@ def test_a_long_job_does_not_hold_back_the_others_of_its_claim(octopii_cluster):
                 assert (await long.info()).state == "running"
 
     asyncio.run(main())
+
+
+def test_news_during_a_claim_lead_to_another():
+    """The claim may have been applied before the job arrived."""
+    claims = Claims()
+    claim = claims.begin([], 1)
+    claims.on_work(Work(has_jobs=True, arrivals=1, revocations=0))
+    claims.on_reply(claim, Claimed([], False, [], []))
+    assert claims.is_due(1)

@@ -1,11 +1,13 @@
 """Commands that enqueue, in every kind of state machine, and the options of tasks."""
 
+import datetime
 import random
 
 import pytest
 
 from octopii import CommandError, StateMachine, TypedStateMachine, command, task
 from octopii.jobs.limits import JobLimits
+from octopii.jobs.messages import JobOptions, TaskLimits
 from octopii.machines import CompositeStateMachine, IncrementalStateMachine
 from octopii.raft.messages import NORMAL, Entry
 from octopii.replica.apply.applier import Applier
@@ -14,8 +16,10 @@ from octopii.sim import Simulation, Workload
 from octopii.sim.checks.invariants import snapshot_bytes
 from octopii.store.built_in import BuiltInState
 from octopii.store.messages import encode
-from octopii.testing import NotDeterministic, check_determinism, enqueued_jobs
+from octopii.testing import NotDeterministic, apply_with_jobs, check_determinism, enqueued_jobs
 from octopii.wire import entries
+
+NOON = datetime.datetime(2030, 1, 1, 12, tzinfo=datetime.UTC)
 
 
 @task(name="note")
@@ -192,6 +196,16 @@ def test_the_simulator_runs_commands_that_enqueue():
         ({"retries": 1, "retry_on": (OSError(),)}, "class of exceptions"),
         ({"retries": 1, "retry_on": ()}, "class of exceptions"),
         ({"retry_on": OSError}, "set retries"),
+        ({"max_running": 0}, "from 1 to"),
+        *(
+            ({"rate": rate}, "at least a second")
+            for rate in (10, "10", "0/s", "1.5/s", "1/ms", "1/0s", "1/week", "1/.5h")
+        ),
+        ({"per_key": True}, "set max_running or rate"),
+        ({"unique": True}, r"options\(unique"),
+        ({"expires": 5}, r"options\(expires"),
+        ({"every": 1, "expires": 0}, "above 0"),
+        ({"every": 1, "priority": "high"}, "whole number"),
         ({"timeout": 0}, "above 0"),
         ({"backoff": "2"}, "number of seconds"),
         ({"result_ttl": float("inf")}, "10 years"),
@@ -212,6 +226,53 @@ def test_wrong_options_fail_at_the_definition(options, text):
     """The error names the option."""
     with pytest.raises((TypeError, ValueError), match=text):
         task(**options)(lambda: None)
+
+
+@pytest.mark.parametrize(
+    ("rate", "expected"),
+    [("10/s", (10, 1)), ("100 / min", (100, 60)), ("5/h", (5, 3600)), ("1/30s", (1, 30)), ("2/1h30m", (2, 5400))],
+)
+def test_a_rate_has_a_number_and_a_period(rate, expected):
+    """A worker declares both."""
+    assert task(rate=rate)(lambda: None)._declaration().limits == TaskLimits(0, *expected)
+
+
+@pytest.mark.parametrize(
+    ("options", "text"),
+    [
+        ({"at": NOON.replace(tzinfo=None)}, "time zone"),
+        ({"at": NOON.date()}, "has to be a datetime"),
+        ({"at": NOON.replace(year=9999)}, "before the year"),
+        ({"at": NOON, "delay": 1}, "delay or at"),
+        ({"expires": NOON}, "number of seconds"),
+        ({"unique": 1}, "True or False"),
+        ({"unique": True, "idempotency_key": "k"}, "unique or idempotency_key"),
+        ({"key": "acme"}, "per_key=True"),
+    ],
+)
+def test_wrong_options_of_a_job_fail_in_the_caller(options, text):
+    """None is ignored."""
+    with pytest.raises((TypeError, ValueError), match=text):
+        note.options(**options)
+
+
+def test_a_command_enqueues_with_the_options_of_version_3():
+    """Before that version, it fails whole. A plain object merges unique jobs as a cluster does."""
+    limited = task(name="note", max_running=1, per_key=True)(note.function)
+
+    class Reminders(Raw):
+        task = limited.options(at=NOON, expires=60, unique=True, key="acme")
+
+    plain, replica = Reminders(), Replica(Reminders())
+    replica.call(b"early")
+    replica.run(entries.ActivateClusterVersion(3))
+    for words in (b"a b a", b"b"):
+        replica.call(words)
+        apply_with_jobs(plain, words)
+    assert [job.arguments["text"] for job in enqueued_jobs(plain)] == replica.texts == ["a", "b"]
+    assert {(job.at, job.expires, job.unique, job.key) for job in enqueued_jobs(plain)} == {(NOON, 60, True, "acme")}
+    stored = {job.options for job in replica.applier.state.built_in.jobs.index.jobs.values()}
+    assert stored == {JobOptions("acme", True, NOON.timestamp(), NOON.timestamp() + 60)}
 
 
 @pytest.mark.parametrize(

@@ -14,8 +14,8 @@ from tests.replica.deploys import result, running
 WAIT = 20.0
 """Seconds after which each of these things is due."""
 
-SLACK = 6.0
-"""Seconds for the unsaved time and the election. Without saving, `WAIT - SLACK` would be lost."""
+SLACK = 8.0
+"""Seconds for the unsaved time, the election and the margin of a ttl. Without saving, `WAIT - SLACK` would be lost."""
 
 
 @pytest.fixture(autouse=True)

@@ -246,7 +246,7 @@ class KeyValueStore(KeyReads):
         """Set a key's value; returns the revision of this change.
 
         With `if_revision`, the call raises `Conflict` unless this is the key's revision; 0 means that it must not
-        exist. With `ttl`, the key is deleted that many seconds after its last put, or later after a change of leader.
+        exist. With `ttl`, the key is deleted that many seconds after its last put, or a bit later after an election.
         With `lease`, it is deleted when the lease ends. Raises `LeaseEnded` if that has happened already.
         With `fence`, a lock or an election, the call raises `LockNotHeld` unless that is still held when it is applied.
         """

@@ -43,7 +43,7 @@ SPARE_ENTRIES = 100
 REPEAT_AFTER_ELECTIONS = 2
 """Election timeouts after which the end of a lease is proposed again, if it has not been applied."""
 
-END_MARGIN_ELECTIONS = 3
+END_MARGIN_ELECTIONS = 10
 """Election timeouts by which the replicated time has to pass the end of a key. That time may jump ahead by less, when a
 new leader continues from what a deposed one had counted."""
 
