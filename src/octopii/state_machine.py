@@ -496,8 +496,17 @@ class ClockDriver:
         self._environment.cluster_id = cluster_id
 
     @property
+    def has_read_clock(self) -> bool:
+        """Whether the state machine has read its clock, in this process or before the snapshot that it has restored."""
+        return self._clock._was_read
+
+    @has_read_clock.setter
+    def has_read_clock(self, value: bool) -> None:
+        self._clock._was_read = value
+
+    @property
     def wants_compaction(self) -> bool:
-        """Whether time matters: the class overrides `compact`, or has read its clock in this process."""
+        """Whether time matters: the class overrides `compact`, or has read its clock."""
         return type(self._state_machine).compact is not StateMachine.compact or self._clock._was_read
 
 

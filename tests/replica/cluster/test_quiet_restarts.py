@@ -2,6 +2,7 @@
 
 import pytest
 
+from octopii import TypedStateMachine, command
 from octopii.jobs.messages import Enqueue, EnqueueOptions
 from octopii.replica.cluster import maintenance
 from octopii.sim.filesystem import survive_none
@@ -82,6 +83,28 @@ def test_a_restart_does_not_rewind_the_time(begin, has_snapshot):
     assert not has_come()
     cluster.world.run(due + SLACK - cluster.world.now)
     assert has_come()
+
+
+class Deadline(TypedStateMachine):
+    """Reads its clock only in commands, and has no `compact`."""
+
+    ends_at: float = 0.0
+
+    @command
+    def set(self) -> None:
+        self.ends_at = self.clock.monotonic() + WAIT
+
+
+def test_a_snapshot_remembers_that_the_state_machine_reads_its_clock():
+    """So its time goes on being saved, although no command has run since the restart."""
+    cluster = running(Deadline, compact_interval=2.0)
+    result(cluster, Deadline.set.encode())
+    for _ in range(2):
+        cluster.nodes[1].stop()
+        cluster.start()
+        cluster.world.run(WAIT / 2 + SLACK / 2)
+    state_machine = cluster.nodes[1].applier.state_machine
+    assert state_machine.clock.monotonic() > state_machine.ends_at
 
 
 def test_new_leaders_do_not_keep_a_key_with_a_ttl():

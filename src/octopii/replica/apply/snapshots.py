@@ -36,6 +36,8 @@ class _Attachment(msgspec.Struct, array_like=True, frozen=True):
     """A cluster that is restored from a backup has another id, is not paused, and names its program anew."""
     program: ActiveProgram = ActiveProgram()
     """Empty before cluster version 3, so 1.1 loses nothing by ignoring it."""
+    has_read_clock: bool = False
+    """It only makes a leader write entries while the cluster is idle, so members may differ in it."""
 
 
 class SnapshotRunner:
@@ -72,7 +74,12 @@ class SnapshotRunner:
         if state.built_in.version >= TRANSACTIONS_VERSION:
             activated, writes = state.program.transactional.activated, state.writes.save()
             attached = _Attachment(
-                activated, writes, state.paused_at, state.members.cluster_id, state.gate.standing.active
+                activated,
+                writes,
+                state.paused_at,
+                state.members.cluster_id,
+                state.gate.standing.active,
+                state.driver.has_read_clock,
             )
             attachment = msgspec.msgpack.encode(attached)
         return CapturedSnapshot(
@@ -127,6 +134,7 @@ class SnapshotRunner:
         state.built_in = built_in
         state.sessions.restore(sessions)
         state.paused_at = attached.paused_at
+        state.driver.has_read_clock |= attached.has_read_clock
         state.members = manifest.members.copy()
         state.conf_state = manifest.conf_state
         state.index, state.term, state.time = manifest.index, manifest.term, manifest.time
@@ -162,8 +170,9 @@ class SnapshotRunner:
 def _decode_attachment(data: bytes, cluster_id: bytes) -> _Attachment:
     """Decode an attachment of any cluster version, without what belongs to another cluster."""
     attached = msgspec.msgpack.decode(data, type=_Attachment) if data else _Attachment()
-    is_same_cluster = attached.cluster_id == cluster_id
-    return attached if is_same_cluster else _Attachment(attached.transactional, attached.writes)
+    if attached.cluster_id == cluster_id:
+        return attached
+    return _Attachment(attached.transactional, attached.writes, has_read_clock=attached.has_read_clock)
 
 
 def _split_payload(manifest: SnapshotManifest, data: memoryview) -> tuple[memoryview, memoryview, memoryview]:
