@@ -18,6 +18,7 @@ NOT_RUN = {
     r"useradd |ln -s /opt/|mkdir /etc/": "it needs root, and changes the host",
     r"docker |kubectl ": "it needs a container engine",
     r"helm ": "it needs an API server; tests/integration/test_helm_chart.py starts one, and runs it",
+    r"octopii dev .* flask ": "it needs the page's application; tests/cli/test_dev.py runs both",
     r"systemctl ": "it needs systemd; the tests of operations.md start and stop the unit's process instead",
 }
 """How such a command begins, and the reason. `tests/test_code_blocks.py` checks what can be checked."""

@@ -32,6 +32,7 @@ TESTED_BY = {
         "raise Retry": "test_the_task_of_the_manual_decides_about_its_retries",
         "isolation_scope": "test_sentry_gets_the_exception_and_only_the_data_of_its_job",
     },
+    "docs/development.md": {"Flask(__name__)": "test_the_flask_application_of_the_page_follows_edits"},
     "docs/backups.md": dict.fromkeys(
         ("kv put", "--restore", "--until"), "test_the_commands_of_the_page_on_backups_work"
     ),

@@ -38,7 +38,7 @@ BEFORE = {
     "octopii worker": "octopii serve --initial-leader",
     "octopii lock": "octopii serve --initial-leader --bind 10.0.0.1:7001",
     "octopii certs issue client-web": "octopii certs init",
-    "octopii check theatre": "cp ../theatre.py .",
+    "octopii dev": "cp ../theatre.py .",
     "octopii snapshot export copy": "octopii serve --initial-leader --data-dir copy-of-node-1 --bind 10.0.0.1:7001",
     "octopii snapshot export copy-of-node-1": "octopii kv put colour green --cluster 10.0.0.1:7001",
     "curl -N": "octopii kv put config/colour green",
@@ -47,6 +47,7 @@ BEFORE = {
 
 ENDLESS = {
     "octopii serve": "listens on",
+    "octopii dev": "listens on",
     "octopii kv watch": "config/limit",
     "curl -N": "config/colour",
     "octopii worker": "mailer.send_receipt",
@@ -68,6 +69,8 @@ def script_line(command: str) -> str:
     """Return what runs one command of a page."""
     if command.startswith("octopii serve") and "--bind" not in command:
         command += " --bind 127.0.0.1:5001"  # the default, which has to be replaced like all addresses
+    if command.startswith("octopii dev"):
+        command += " --bind 127.0.0.1:5001 --http 127.0.0.1:8001"
     for start, output in ENDLESS.items():
         if command.startswith(start):
             return f"exec {{output}}< <({command} 2>&1); grep -m 1 {shlex.quote(output)} <&$output"

@@ -25,6 +25,7 @@ from octopii.version import __version__
 _COMMANDS = {
     "demo": ("demo", "demo"),
     "check": ("check", "check"),
+    "dev": ("dev.command", "dev"),
     "serve": ("serve", "serve"),
     "status": ("status", "status"),
     "call": ("cluster", "call"),

@@ -447,7 +447,8 @@ def test_a_snapshot_that_arrives_after_its_entries_are_trimmed_is_followed_by_an
     archived.world.run(1.0)
     archived.write(30, waits=False)
     lane._run = run
-    archived.cluster.leader.enter(*late)
+    (leader := archived.cluster.leader).enter(*late)
+    assert leader.up
     archived.write()
     assert archived.restored() == archived.names
     assert len(archived.store.named("snapshot")) == 2

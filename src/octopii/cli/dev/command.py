@@ -1,0 +1,149 @@
+"""The options of `octopii dev`, and its loop."""
+
+import contextlib
+import importlib.util
+import os
+import shutil
+import signal
+import socket
+import tempfile
+from collections.abc import Generator, Iterator
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from octopii.cli.common import DEFAULT_CLUSTER, DEFAULT_MACHINE, fail, one_line_errors
+from octopii.cli.dev.directory import NAME, DevDirectory
+from octopii.cli.dev.session import Session, say
+from octopii.cli.exit_codes import EXIT_NETWORK
+from octopii.config import parse_address
+from octopii.errors import ConfigError
+from octopii.walrus.filesystem import require_unix
+
+POLL_MILLISECONDS = 100
+WORKER_GRACE = "2s"
+"""Time for running jobs before a restart. Those that take longer run again with the new code."""
+
+_OF_ANOTHER_CLUSTER = ("OCTOPII_MEMBERS", "OCTOPII_TLS_", "NOTIFY_SOCKET")
+
+
+def dev(
+    command: Annotated[
+        list[str] | None, typer.Argument(metavar="[-- COMMAND]", help="Your application, such as flask run --debug.")
+    ] = None,
+    state_machine: Annotated[str, typer.Option(metavar="MODULE:CLASS", help="The state machine.")] = DEFAULT_MACHINE,
+    worker: Annotated[
+        list[str] | None, typer.Option(metavar="MODULE", help="Run the tasks of this module; repeat for each.")
+    ] = None,
+    reset: Annotated[bool, typer.Option("--reset", help=f"First delete the data in {NAME}.")] = False,
+    bind: Annotated[str, typer.Option(metavar="HOST:PORT", help="Address of the node.")] = DEFAULT_CLUSTER,
+    http: Annotated[str, typer.Option(metavar="HOST:PORT", help="Address of the status page.")] = "127.0.0.1:8001",
+) -> None:
+    """Run a node, a worker and your application, for development.
+
+    The application finds the node in OCTOPII_CLUSTER. When a Python file below the current directory changes, the node
+    and the worker restart, and keep their data. Ctrl-C ends everything, and so does the end of the application.
+
+    \b
+    Example:
+      octopii dev --state-machine shop:Shop --worker shop -- flask run --debug
+    """
+    with one_line_errors():
+        require_unix("octopii dev")
+        if command and shutil.which(command[0]) is None:
+            raise ConfigError(f"cannot run {command[0]}: there is no such program; give each word of it separately")
+        with (
+            contextlib.closing(_changed_files()) as changes,
+            contextlib.closing(DevDirectory()) as directory,
+            _notice_socket() as notices,
+        ):
+            bind, http = _free_address(bind, "--bind"), _free_address(http, "--http")
+            next(changes)  # from here on, no change is missed
+            if reset:
+                directory.reset()
+            environment = {
+                name: value for name, value in os.environ.items() if not name.startswith(_OF_ANOTHER_CLUSTER)
+            }
+            options = {"bind": bind, "http": http, "data-dir": directory.data, "state-machine": state_machine}
+            session = Session(
+                node=["serve", "--initial-leader", *(f"--{name}={value}" for name, value in options.items())],
+                worker=["worker", f"--grace={WORKER_GRACE}", "--", *worker] if worker else [],
+                application=command or [],
+                environment=environment | {"OCTOPII_CLUSTER": bind},
+                data_dir=directory.data,
+                notices=notices,
+            )
+            raise typer.Exit(_run(session, changes))
+
+
+def _run(session: Session, changes: Iterator[list[str]]) -> int:
+    """Run until a signal comes or the application ends, and return the exit code. A second signal kills."""
+    received: list[int] = []
+
+    def on_signal(number: int, _frame: object) -> None:
+        if received:
+            session.kill()
+        received.append(number)
+
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, on_signal)
+    try:
+        session.restart()
+        for paths in changes:
+            if received or session.exit_code is not None:
+                break
+            if paths:
+                say(f"{os.path.relpath(paths[0])} has changed; restarting")
+                session.restart()
+            session.check()
+        return 0 if received else session.exit_code or 0
+    finally:
+        session.stop(is_interrupted=signal.SIGINT in received)
+
+
+def _changed_files() -> Generator[list[str], None, None]:
+    """Yield the Python files that have changed, several times a second; usually none."""
+    try:
+        import watchfiles
+    except ModuleNotFoundError:
+        raise ConfigError("octopii dev needs the package watchfiles: install octopii[http]") from None
+    is_source = watchfiles.PythonFilter()
+
+    def is_own_source(change: watchfiles.Change, path: str) -> bool:
+        """The default filter would also pass over a project that is itself below a directory such as `.tox`."""
+        relative = os.path.relpath(path)
+        return is_source(change, relative) and "site-packages" not in Path(relative).parts
+
+    for changes in watchfiles.watch(
+        os.getcwd(),
+        watch_filter=is_own_source,
+        rust_timeout=POLL_MILLISECONDS,
+        yield_on_timeout=True,
+        ignore_permission_denied=True,
+    ):
+        paths = sorted({path for _, path in changes})
+        for path in paths:  # Python would not notice a second edit in the same second that keeps the size
+            with contextlib.suppress(OSError):
+                os.unlink(importlib.util.cache_from_source(path))
+        yield paths
+
+
+@contextlib.contextmanager
+def _notice_socket() -> Iterator[socket.socket]:
+    with tempfile.TemporaryDirectory() as directory, socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notices:
+        notices.bind(f"{directory}/notices")
+        yield notices
+
+
+def _free_address(address: str, option: str) -> str:
+    """Return the address with its actual port, which then stays the same through all restarts."""
+    try:
+        host, port = parse_address(address)
+        with socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
+            return f"{address.rpartition(':')[0]}:{probe.getsockname()[1]}"
+    except ValueError as error:
+        raise ConfigError(f"{option}: {error}") from None
+    except OSError as error:
+        reason = os.strerror(error.errno) if error.errno and error.errno > 0 else str(error)
+        fail(f"cannot listen on {address}: {reason}; stop what uses it, or choose another {option}", EXIT_NETWORK)

@@ -1,0 +1,36 @@
+"""The directory in which `octopii dev` keeps its data."""
+
+import shutil
+from pathlib import Path
+
+from octopii.errors import ConfigError
+from octopii.walrus.filesystem import RealFileSystem
+
+NAME = ".octopii-dev"
+_MARKER = "made-by-octopii-dev"
+
+
+class DevDirectory:
+    """Creates and locks it in the current directory. Raises `ConfigError` if it is in use, or somebody else's."""
+
+    def __init__(self) -> None:
+        root = Path(NAME).absolute()
+        is_foreign = root.exists() and not (root / _MARKER).exists() and (root.is_file() or any(root.iterdir()))
+        if is_foreign or root.is_symlink() or (root / "node").is_symlink():
+            raise ConfigError(f"{root} was not made by octopii dev; move it away")
+        root.mkdir(exist_ok=True)
+        try:
+            self._lock = RealFileSystem().lock(str(root / _MARKER))
+        except BlockingIOError:
+            raise ConfigError("octopii dev is already running in this directory; stop that one first") from None
+        (root / ".gitignore").write_text("*\n", encoding="ascii")
+        self.data = root / "node"
+
+    def reset(self) -> None:
+        """Delete the data of the node."""
+        if self.data.exists():
+            shutil.rmtree(self.data)
+
+    def close(self) -> None:
+        """Release the lock."""
+        self._lock.release()
