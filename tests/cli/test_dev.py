@@ -89,10 +89,6 @@ def test_the_flask_application_of_the_page_follows_edits(tmp_path):
         assert get(f"http://{web}/") == "you are visitor 1"
         dev.expect("hello, visitor 1")
         assert "Octopii" in get(f"http://{dev.http}/")
-
-        def visit():
-            return octopii("call", "--cluster", dev.bind, "--timeout", "30", "shop:Shop.visit", cwd=tmp_path).stdout
-
         source.write_text(SHOP + "def broken(:\n")
         dev.expect("SyntaxError")
         dev.expect("save a file to start it again")
@@ -100,7 +96,10 @@ def test_the_flask_application_of_the_page_follows_edits(tmp_path):
         dev.expect("add a migration")
         source.write_text(SHOP.replace("+= 1", "+= 5").replace("hello", "howdy"))
         dev.expect("listens on")
-        assert visit() == b"6\n"
+        ran = octopii(
+            "call", "--timeout", 30, "shop:Shop.visit", cwd=tmp_path, environment={"OCTOPII_CLUSTER": dev.bind}
+        )
+        assert ran.stdout == b"6\n", ran.stderr
         wait_until(lambda: is_reachable(f"http://{web}/"), lambda: "Flask has not reloaded")
         dev.expect("howdy, visitor")
         assert dev.press_ctrl_c() == 0

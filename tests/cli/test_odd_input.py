@@ -21,7 +21,7 @@ ESCAPE = "\x1b]0;title\x07"
 HUGE = ["9" * 30, str(1 << 63), "inf"]
 ODD = ["", " ", "0", "-1", "nan", "1,5", "é²", "caf\udce9", f"a{ESCAPE}\nb", "x" * 5000, "9" * 5000, "a=", ".:.", *HUGE]
 
-ENDLESS = {"demo", "wal demo"}
+ENDLESS = {"demo", "dev", "wal demo"}
 """Commands that run for long with any value."""
 
 MORE_WORDS = {
