@@ -194,6 +194,7 @@ def test_jobs_that_wait_for_a_limit_cost_others_nothing(limits, waiting, keys):
 
         return lines_of(run)
 
+    cost(12, 4)  # the first decoding of a type runs Python code
     assert cost(waiting, keys) < 1.3 * cost(12, 4)
 
 

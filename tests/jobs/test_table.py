@@ -384,6 +384,7 @@ def test_a_job_costs_the_same_however_many_wait():
 
         return lines_of(run)
 
+    cost(12)  # the first decoding of a type runs Python code
     assert cost(6000) < 1.3 * cost(12)
 
 

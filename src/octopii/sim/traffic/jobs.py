@@ -421,7 +421,8 @@ class JobPrograms:
             await program.sleep(rng.expovariate(1 / PAUSE_SECONDS))
             with suppress(OctopiiError):
                 if rng.random() < 0.2:
-                    job = rng.choice(last[-3:])
+                    running = [job.id for job in self.ledger.jobs.values() if job.state == "running"]
+                    job = rng.choice(last[-3:] + running * 3)  # the outcome of a running one may come too late
                     await calls._command(messages.CancelJob(job), None)
                     if rng.random() < 0.7:
                         if job in self.ledger.jobs:
