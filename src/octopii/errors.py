@@ -10,7 +10,7 @@
       JobFailed, JobCancelled, JobNotFinished    a job has no result
       ConfigError       a setting is wrong; nothing was started
       WalrusError       the write-ahead log refused a call or failed
-      OpenedBeforeFork  the log, node or client belongs to the parent process
+      OpenedBeforeFork  the log, node, lock, lease, watch or mirror belongs to the parent process
 
 A proposal or query raises a `NotApplied`, an `OutcomeUnknown` or a `Rejected`. If a node refuses the client after the
 call was sent, the call may have been applied: it raises `ConnectionLost`, with the `RefusedError` as its `__cause__`.
@@ -56,7 +56,7 @@ class OctopiiError(Exception):
 
 
 class OpenedBeforeFork(OctopiiError):
-    """The log, node or client belongs to the parent process. Open another one in this process, after the fork."""
+    """The log, node, lock, lease, watch or mirror belongs to the parent process. Open another one after the fork."""
 
 
 # --- the command was not applied --------------------------------------------------------------------------------

@@ -12,10 +12,10 @@ from typing import Final, Protocol
 
 
 class Inheritable(Protocol):
-    """An object that a forked process must not use."""
+    """An object that a forked process must not use as it is."""
 
     def leave_to_parent(self) -> None:
-        """Give up descriptors, and refuse all calls from now on. Write nothing, and wait for no lock."""
+        """Give up descriptors, and refuse all calls or begin anew. Write nothing, and wait for no lock."""
         ...
 
 

@@ -55,6 +55,9 @@ JOB_CONTROLS_VERSION = 3
 SQL_JOBS_VERSION = 3
 """The cluster version from which an SQL transaction can make jobs."""
 
+SQL_PART_VERSION = 3
+"""The cluster version from which a composite passes the commands of SQL that name no part to its only database."""
+
 CLEANUP_VERSION = 3
 """Members that support this cluster version refuse their clients' writes themselves while the cluster is full."""
 

@@ -33,7 +33,7 @@ def application(environment, start_response):
 
 
 def test_workers_are_told_what_they_cannot_use(tmp_path: Path) -> None:
-    """The node and a used client name the remedy. An unused client reaches the node, also after workers have ended."""
+    """The node names the remedy. A client reaches it even if the parent has used it, and after workers have ended."""
     (tmp_path / "shop.py").write_text(APPLICATION)
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port, descriptor = listener.getsockname()[1], listener.fileno()
@@ -47,7 +47,7 @@ def test_workers_are_told_what_they_cannot_use(tmp_path: Path) -> None:
 
     try:
         for _ in range(2):
-            assert b"create another one here" in get("used")
+            assert get("used") == b"OK"
             assert b"fork" in get("node")
             assert get("unused") == b"OK"
     finally:

@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 PROGRAM = """
 import os, signal
 from octopii import BlockingClient, BlockingNode, Config, OpenedBeforeFork
@@ -18,6 +20,11 @@ node.start()
 used, unused = BlockingClient(node.address), BlockingClient(node.address)
 used.propose(b"SET colour green")
 flags = used.kv.mirror("flags/")
+lock, lease, watch = used.lock("held"), used.lease(ttl=60).__enter__(), used.kv.watch("a")
+lock.acquire()
+used.kv.put("a", "1", lease=lease)
+next(watch)
+session = used._driver._session_to_close.session
 
 def is_refused(call):
     try:
@@ -28,7 +35,13 @@ def is_refused(call):
 child = os.fork()
 if child == 0:
     assert unused.query(b"GET colour") == b"green"
-    assert is_refused(lambda: used.query(b"GET colour"))
+    assert used.propose(b"SET size 1") == b"OK"
+    assert used._driver._session_to_close.session not in (None, session)
+    assert is_refused(lock.check) and is_refused(lambda: used.kv.put("b", "", fence=lock)) and is_refused(lock.release)
+    assert is_refused(lease.check) and is_refused(lambda: used.kv.put("b", "", lease=lease))
+    assert is_refused(lease.__exit__) and is_refused(lambda: next(watch))
+    with used.lock("own"), used.kv.mirror("a") as own:
+        assert own.get("a") == b"1"
     assert is_refused(lambda: node.propose(b"SET colour red"))
     assert is_refused(lambda: node.status)
     assert is_refused(lambda: flags.get("flags/a"))
@@ -39,6 +52,8 @@ if child == 0:
     os._exit(0)
 assert os.waitpid(child, 0)[1] == 0
 assert used.query(b"GET colour") == node.query(b"GET colour") == b"green"
+used.kv.put("a", "2", lease=lease, fence=lock)
+assert (next(watch).value, used._driver._session_to_close.session) == (b"2", session)
 
 child = os.fork()
 if child == 0:
@@ -51,10 +66,10 @@ os.kill(os.getpid(), signal.SIGKILL)
 """
 
 
-def test_a_forked_child_leaves_nodes_and_clients_to_its_parent(tmp_path: Path) -> None:
-    """In the child, they refuse calls, except an unused client. Port and directory are free when the parent has ended.
+def test_a_forked_child_leaves_nodes_and_sessions_to_its_parent(tmp_path: Path) -> None:
+    """In the child, a client connects again. Nodes, locks, leases, watches and mirrors refuse calls.
 
-    The parent's own calls go on working after the child has ended.
+    All of them go on working in the parent. Port and directory are free when the parent has ended.
     """
     command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", PROGRAM]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False)
@@ -101,7 +116,48 @@ asyncio.run(main())
 
 
 def test_the_error_of_a_worker_of_multiprocessing_reaches_its_parent(tmp_path: Path) -> None:
-    """Nodes and clients for asyncio refuse calls too, and continue in the parent."""
+    """A node for asyncio refuses calls too, and a client for asyncio connects again. Both continue in the parent."""
     command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", POOL]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False)
-    assert (done.stdout.split(), done.stderr) == (["refused", "refused", "b'OK'", "b'red'"], "")
+    assert (done.stdout.split(), done.stderr) == (["refused", "b'OK'", "b'OK'", "b'red'"], "")
+
+
+TRANSACTIONS = """
+import os
+from octopii import BlockingNode, Config, sql
+
+config = Config(bind_addr="127.0.0.1:0", data_dir="data", is_initial_leader=True)
+with BlockingNode(config, sql.SqliteStateMachine()) as node:
+    idle, optimistic = sql.connect(node.address, autocommit=True), sql.connect(node.address)
+    holder = sql.connect(node.address, transactions="locking")
+    idle.execute("CREATE TABLE t (n)")
+    large = idle.execute("SELECT zeroblob(4000000) FROM (VALUES (1), (2), (3))")
+    optimistic.execute("INSERT INTO t VALUES (1)")
+    holder.execute("INSERT INTO t VALUES (2)")
+    if not (child := os.fork()):
+        for call in (optimistic.commit, holder.commit, large.fetchall):
+            try:
+                call()
+            except sql.OperationalError as error:
+                print("fork" in str(error) or "parent" in str(error), flush=True)
+        print(idle.execute("SELECT count(*) FROM t").fetchone()[0], flush=True)
+        for each in (idle, optimistic, holder):
+            each.close()
+        os._exit(0)
+    os.waitpid(child, 0)
+    try:
+        sql.connect(node, autocommit=True, busy_timeout=0).execute("DELETE FROM t")
+    except sql.OperationalError as error:
+        print(error.sqlite_errorname)
+    holder.commit()
+    optimistic.commit()
+    print(idle.execute("SELECT count(*) FROM t").fetchone()[0], len(large.fetchall()))
+"""
+
+
+@pytest.mark.integration
+def test_a_forked_child_cannot_commit_the_transactions_of_its_parent(tmp_path: Path) -> None:
+    """It can use a connection without one. The parent keeps its turn and its large result."""
+    command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", TRANSACTIONS]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False)
+    assert (done.stdout.split(), done.stderr) == (["True", "True", "True", "0", "SQLITE_BUSY", "2", "3"], "")

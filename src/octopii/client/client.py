@@ -40,7 +40,7 @@ from octopii.client.driver import (
 )
 from octopii.compat.names import add_old_names
 from octopii.config import parse_address, split_addresses
-from octopii.errors import ConfigError, OpenedBeforeFork, ShuttingDown
+from octopii.errors import ConfigError, ShuttingDown
 from octopii.fork import leave_at_fork
 from octopii.net.clock import boot_time
 from octopii.net.tls import TlsContext, TlsFiles
@@ -143,17 +143,24 @@ class ClientBase:
         self._closed = False
         self._lock = threading.Lock()
         """Guards the two attributes above in a `BlockingClient`, which threads may share."""
-        self._is_inherited = False
+        self._parent_drivers: list[ClientDriver] = []
+        """Those of the processes that this one was forked from. Destroying one would change the parent's event loop."""
         leave_at_fork(self)
 
     def leave_to_parent(self) -> None:
-        """Refuse calls in a forked process if the client was used before, because its thread and loop are not there."""
+        """In a forked process, let the next call connect again, with a new session. The old one is the parent's."""
         self._lock = threading.Lock()
-        self._is_inherited = self._driver is not None
+        if self._driver is not None:
+            self._parent_drivers.append(self._driver)
+            self._driver = None
+
+    def _create_driver(self) -> ClientDriver:
+        driver = ClientDriver(self._settings, self._typed_router)
+        if self._parent_drivers:
+            driver.cluster_id = self._parent_drivers[-1].cluster_id  # a client never switches to another cluster
+        return driver
 
     def _check_usable(self) -> None:
-        if self._is_inherited:
-            raise OpenedBeforeFork("the client was used before this process was forked; create another one here")
         if self._closed:
             raise ShuttingDown("the client is closed")
 
@@ -176,7 +183,7 @@ class Client(ClientBase, AsyncOperations):
         driver = self._driver
         if driver is None or driver.loop is not asyncio.get_running_loop():
             self._check_loop()
-            self._driver = driver = ClientDriver(self._settings, self._typed_router)
+            self._driver = driver = self._create_driver()
         return driver
 
     def _check_loop(self) -> None:
@@ -186,7 +193,7 @@ class Client(ClientBase, AsyncOperations):
     def _begin_one(self, kind: CallKind, command: bytes, timeout: Duration | None) -> "asyncio.Future[CommandResult]":
         # What `_started` and `_seconds` do is repeated here, to save function calls for each command.
         driver, loop = self._driver, asyncio.get_running_loop()
-        if driver is None or driver.loop is not loop or self._closed or self._is_inherited:
+        if driver is None or driver.loop is not loop or self._closed:
             driver = self._started()
         future: asyncio.Future[CommandResult] = loop.create_future()
         seconds = self._settings.timeout if timeout is None else check_timeout(timeout)
@@ -238,7 +245,7 @@ class Client(ClientBase, AsyncOperations):
             self._closed = True
         if self._standby is not None:
             self._standby._begin_close()
-        driver = None if self._is_inherited else self._driver
+        driver = self._driver
         if driver is not None and driver.loop is asyncio.get_running_loop():
             await driver.close()
         elif driver is not None:
@@ -308,7 +315,7 @@ class BlockingClient(ClientBase, BlockingOperations):
 
     def _run_thread(self, ready: Callable[[ClientDriver], None]) -> None:
         async def main() -> None:
-            driver = ClientDriver(self._settings, self._typed_router)
+            driver = self._create_driver()
             ready(driver)
             await driver.closed.wait()
 
@@ -332,7 +339,7 @@ class BlockingClient(ClientBase, BlockingOperations):
                 closed.set_result(None)
 
         with self._lock:
-            driver = None if self._closed or self._is_inherited else self._driver
+            driver = None if self._closed else self._driver
             self._closed = True
         if driver is None:
             closed.set_result(None)

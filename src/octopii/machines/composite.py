@@ -12,6 +12,7 @@ rely on the result when it writes to another. A part that is added later starts 
 earlier snapshots cannot be restored. This is deliberate, because its data would be lost silently.
 
 Parts may be typed. `client.call(Items.add, ...)` adds the name of the part that has this class; see `typed/classes.py`.
+The messages of `octopii.sql` need no name if only one part is a database.
 
 `ShardedStateMachine` splits one state machine into shards by key. Commands are applied one at a time, so shards do not
 reduce lock contention. They keep pauses short: a dict with a tenth of the items grows in a tenth of the time. Every
@@ -27,8 +28,10 @@ end, because the lengths are known only then. It is a MessagePack array of [name
 parts, which follow each other without gaps from byte 0. Integers are little-endian.
 """
 
+import re
 import struct
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 
 import msgspec
 import xxhash
@@ -45,19 +48,25 @@ from octopii.state_machine import (
     create_state_machine,
     pass_clock,
     restore_snapshot,
+    unwrap,
 )
 from octopii.typed.commands import (
     GUARDED_PARTS_VERSION,
+    NAMES_NO_PART,
     UnknownCommand,
     called_name,
     is_guarded,
     open_guarded,
     split_prefix,
 )
-from octopii.typed.parts import inner_state_machines
+from octopii.typed.parts import inner_state_machines, is_database, retire, routed_parts
+from octopii.version import SQL_PART_VERSION
 
 MAGIC = b"OMSN"
 FORMAT = 1
+
+_SQL_MESSAGE = re.compile(rb"[\x91-\x9f][\x00-\x7f]")
+"""A MessagePack array that begins with a small number. A typed call begins with a text, and a name is ASCII."""
 
 _TAIL = struct.Struct("<I4sH")
 _encoder = msgspec.msgpack.Encoder()
@@ -104,7 +113,10 @@ def read_nested(data: memoryview) -> dict[str, tuple[int, memoryview]]:
         raise ValueError("the snapshot is truncated: it ends before its directory")
     directory_bytes, magic, version = _TAIL.unpack_from(data, len(data) - _TAIL.size)
     if magic != MAGIC or version != FORMAT:
-        raise ValueError("not a snapshot of several state machines, or a truncated one")
+        raise ValueError(
+            "not a snapshot of several state machines, or a truncated one; a composite takes over the state of a "
+            "single class if exactly one part has that class, and the composite has another name"
+        )
     end = len(data) - _TAIL.size - directory_bytes
     try:
         directory = _directory_decoder.decode(data[end : len(data) - _TAIL.size]) if end >= 0 else []
@@ -166,6 +178,12 @@ class CompositeStateMachine(StateMachine):
                 raise ValueError(f"a part's name must be ASCII without a colon, not {name!r}")
         self._factories = dict(factories)
         self._parts = self._new_parts()
+        self._databases = [
+            (name, name + ":" + prefix)
+            for name, part in self._parts.items()
+            for prefix, inner in routed_parts(part)
+            if is_database(inner)
+        ]
         self.command_version: int = max((part.command_version for part in self._parts.values()), default=1)
 
     def __getitem__(self, name: str) -> StateMachine:
@@ -182,10 +200,21 @@ class CompositeStateMachine(StateMachine):
         name, colon, rest = command.partition(b":")
         part = self._parts.get(name.decode("ascii", "replace")) if colon else None
         if part is None:
+            if self._is_for_database(command) and cluster_version_of(self.clock) >= SQL_PART_VERSION:
+                return self._database(), command
             if cluster_version_of(self.clock) >= GUARDED_PARTS_VERSION:
                 _reject_typed_call(command, self.active_version)
             raise CommandError(f"no part is named {name[:32].decode('ascii', 'backslashreplace')!a}")
         return part, rest
+
+    def _is_for_database(self, command: bytes) -> bool:
+        return bool(self._databases and _SQL_MESSAGE.match(command))
+
+    def _database(self) -> StateMachine:
+        if len(self._databases) > 1:
+            names = ", ".join(repr(prefix[:-1]) for _, prefix in self._databases)
+            raise CommandError(f"more than one part is a database: {names}")
+        return self._parts[self._databases[0][0]]
 
     def digest(self) -> Buffer | None:
         """Return one digest of all parts that have one."""
@@ -205,7 +234,7 @@ class CompositeStateMachine(StateMachine):
     @background_queries
     def query(self, command: bytes) -> bytes | BackgroundQuery:
         """Pass the query to its part. Raises the same errors as `apply`."""
-        part, rest = self._route(command)
+        part, rest = (self._database(), command) if self._is_for_database(command) else self._route(command)
         return begin_query(part)(rest)
 
     def compact(self) -> None:
@@ -227,9 +256,30 @@ class CompositeStateMachine(StateMachine):
 
     def restore(self, data: memoryview) -> None:
         """Replace all parts. If one of them raises, no part is replaced."""
+        self._replace_parts(read_nested(data))
+
+    def _replace_parts(self, snapshots: Mapping[str, tuple[int, memoryview]]) -> None:
         parts = self._new_parts()
-        restore_into(parts, read_nested(data))
-        self._parts = parts
+        restore_into(parts, snapshots)
+        replaced, self._parts = self._parts, parts
+        for part in replaced.values():
+            for _, inner in routed_parts(part):
+                retire(inner)
+
+
+def adopt_snapshot(composite: CompositeStateMachine, writer: str, version: int, data: memoryview) -> bool:
+    """Give the snapshot of the class `writer` to the only part that has this class. The other parts begin anew.
+
+    Returns False, and changes nothing, if there is no such part or the snapshot is that of the whole composite.
+    """
+    names = [name for name, part in composite._parts.items() if type(unwrap(part)).__name__ == writer]
+    with suppress(ValueError):
+        if read_nested(data).keys() <= composite._parts.keys():
+            return False
+    if len(names) != 1 or type(composite).restore is not CompositeStateMachine.restore:
+        return False
+    composite._replace_parts({names[0]: (version, data)})
+    return True
 
 
 def _reject_typed_call(command: bytes, active_version: int) -> None:
@@ -238,7 +288,7 @@ def _reject_typed_call(command: bytes, active_version: int) -> None:
     if called_name(call) is None:
         return
     if not prefix:
-        raise CommandError("the typed call names no part; choose one with Class.method.options(part=...)")
+        raise CommandError(NAMES_NO_PART)
     if is_guarded(call):
         open_guarded(call, active_version)  # raises what the part would raise
     raise UnknownCommand(f"no part is named {prefix.partition(':')[0][:32]!a}")

@@ -35,7 +35,7 @@ class _NoClasses(Router):
         """Refuse the call, which `KvStateMachine` would reject without naming the cause."""
         raise ConfigError(
             f"cannot call {method.name!r}: this node was created without a state machine; pass an instance of your "
-            "class after the config, and use a new data directory",
+            "class after the config",
             field="state_machine",
         )
 

@@ -9,7 +9,7 @@ from octopii.cleanup import cleanup_rules
 from octopii.state_machine import StateMachine
 from octopii.typed import typed_methods
 from octopii.typed.call_marks import split_checked
-from octopii.typed.parts import inner_state_machines
+from octopii.typed.parts import inner_state_machines, is_database
 
 
 class CleanupCommands:
@@ -30,6 +30,8 @@ class CleanupCommands:
                 self._heads += (prefix + rule,)
             else:
                 self._functions.append((prefix, rule))
+                if prefix and is_database(state_machine):
+                    self._functions.append((b"", rule))
         wrapped = state_machine._wrapped
         for name, part in (inner_state_machines(state_machine) if wrapped is None else {"": wrapped}).items():
             self._add_rules(prefix + name.encode(), part)

@@ -16,6 +16,7 @@ from octopii.typed import command_table
 from octopii.typed.call_marks import split_checked
 from octopii.typed.classes import ClassInfo, describe_classes
 from octopii.typed.commands import CommandTable
+from octopii.typed.parts import inner_state_machines
 from octopii.version import CLUSTER_VERSION
 
 
@@ -26,6 +27,8 @@ class Program(msgspec.Struct, frozen=True, kw_only=True):
     """The name of the state machine's class."""
     renamed_from: str = ""
     """The earlier name of the class, if the user has given one."""
+    parts: tuple[str, ...] = ()
+    """The names of the classes of a composite's parts."""
     code: str = ""
     """A short hash of the user's code; empty if it is unknown."""
     runtime: tuple[str, ...] = ()
@@ -72,12 +75,14 @@ def describe_program(state_machine: StateMachine, *, renamed_from: str = "") -> 
     """Describe a state machine for its replica."""
     classes = describe_classes(state_machine, renamed_from=renamed_from)
     libraries = {getattr(type(unwrap(part)), "octopii_library", "") for _, part in find_parts(state_machine)}
+    inner = inner_state_machines(unwrap(state_machine))
     shapes = CommandShapes(state_machine) if classes else None
     return Program(
         name=type(unwrap(state_machine)).__name__,
         command_version=state_machine.command_version,
         commands=command_table(state_machine),
         renamed_from=renamed_from,
+        parts=tuple(type(unwrap(part)).__name__ for prefix, part in inner.items() if prefix),
         classes=classes,
         has_wakeups=type(state_machine).next_wakeup is not StateMachine.next_wakeup,
         transactional=TransactionalClasses(state_machine).declared,

@@ -184,6 +184,7 @@ def connect(
     foreign_keys: bool = False,
     consistency: ConsistencyName = "linearizable",
     timeout: Duration | None = None,
+    part: str | None = None,
     **client_settings: Any,
 ) -> Connection:
     """Connect to the database of a cluster: "host:port" of one or more nodes, or a client or node that exists.
@@ -195,6 +196,7 @@ def connect(
     With `autocommit`, each statement is a transaction of its own, unless it stands between BEGIN and COMMIT.
     As in `sqlite3`, `autocommit=False` lets a SELECT begin a locking transaction, too.
     `foreign_keys` enforces them, as `PRAGMA foreign_keys=ON` does. `timeout` is that of each call, in seconds.
+    `part` names the database if a `CompositeStateMachine` has several.
     `client_settings` are those of `BlockingClient`, such as its TLS files. Raises `ConfigError` for wrong settings; the
     first statement connects. Without `cluster`, the environment names it, as for `BlockingClient()`.
     """
@@ -212,6 +214,7 @@ def connect(
         foreign_keys=foreign_keys,
         consistency=consistency,
         timeout=timeout,
+        part=part,
         closes=is_own,
     )
 
@@ -229,6 +232,7 @@ def connect_async(
     foreign_keys: bool = False,
     consistency: ConsistencyName = "linearizable",
     timeout: Duration | None = None,
+    part: str | None = None,
     **client_settings: Any,
 ) -> AsyncConnection:
     """Connect as `connect` does, for asyncio: `async with connect_async(...) as db`."""
@@ -244,5 +248,6 @@ def connect_async(
         foreign_keys=foreign_keys,
         consistency=consistency,
         timeout=timeout,
+        part=part,
         closes=is_own,
     )

@@ -7,7 +7,7 @@ import apsw
 
 from octopii.jobs.messages import KEY_REUSED
 from octopii.sql.messages import JOBS_REFUSED, Failure, Reply, Result
-from octopii.version import SQL_JOBS_VERSION
+from octopii.version import SQL_JOBS_VERSION, SQL_PART_VERSION
 
 
 class SerializationFailure(sqlite3.OperationalError):
@@ -60,6 +60,8 @@ def error_from_refused_jobs(rejection: str) -> sqlite3.Error:
 def wrong_state_machine(error: object) -> sqlite3.InterfaceError:
     """Return the exception for a cluster that does not understand a message."""
     return sqlite3.InterfaceError(
-        "the cluster does not run SqliteStateMachine of the same version; start its nodes with octopii serve "
-        f"--state-machine octopii.sql:SqliteStateMachine ({error})"
+        f"the cluster does not run SqliteStateMachine here ({error}); restart its nodes one by one with octopii serve "
+        "--state-machine octopii.sql:SqliteStateMachine, or, if they have a class, with a CompositeStateMachine of "
+        f"both. If a composite has several databases, or before cluster version {SQL_PART_VERSION}, name the part with "
+        "part=, with ?part= in the URL, or with --part"
     )

@@ -73,6 +73,7 @@ from octopii.sql.messages import (
 from octopii.sql.pages import ResultFiles
 from octopii.sql.uploads import UploadFile
 from octopii.state_machine import StateMachine, cluster_version_of, environment_of, locks_of
+from octopii.typed.parts import is_database, retire
 from octopii.version import CHANGED_ROWS_VERSION, SQL_JOBS_VERSION, TRANSACTIONS_VERSION
 
 LONG_TRIAL_STATEMENTS = 32
@@ -323,21 +324,31 @@ class SqliteStateMachine(StateMachine):
 
     def verify_snapshot(self, data: memoryview) -> None:
         """Check the size of a snapshot against its header. Raises `ValueError`."""
-        _split_snapshot(data)
+        split_snapshot(data)
 
     def restore(self, data: memoryview) -> None:
         """Replace the database by a snapshot, or by any other SQLite file."""
-        data, rest = _split_snapshot(data)
+        data, rest = split_snapshot(data)
         upload = UploadFile.from_snapshot(self.scratch_dir, rest) if rest else None
         path = self._new_path()
         with open(path, "wb") as file:
             for start in range(0, len(data), _CHUNK_BYTES):
                 file.write(data[start : start + _CHUNK_BYTES])
         writer = Database(path)
-        if "_writer" in self.__dict__:
-            self._reader.retire()
-            del self._reader
+        _retire(self)
         self._path, self._writer, self._trial, self._upload = path, writer, Trial(writer), upload
+
+
+@is_database.register
+def _is_database(_state_machine: SqliteStateMachine) -> bool:
+    return True
+
+
+@retire.register
+def _retire(state_machine: SqliteStateMachine) -> None:
+    if "_writer" in state_machine.__dict__:
+        state_machine._reader.retire()
+        del state_machine._reader
 
 
 def _as_in_1_0(transaction: Transaction) -> Transaction:
@@ -347,7 +358,7 @@ def _as_in_1_0(transaction: Transaction) -> Transaction:
     return Transaction(transaction.time, transaction.seed, statements, expected, transaction.foreign_keys)
 
 
-def _split_snapshot(data: memoryview) -> tuple[memoryview, memoryview]:
+def split_snapshot(data: memoryview) -> tuple[memoryview, memoryview]:
     """Return the database and the upload of a snapshot. Raises `ValueError`."""
     if not data:
         return data, data

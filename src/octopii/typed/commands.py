@@ -42,6 +42,8 @@ NOT_A_CALL: Final = (
     "not a typed call: this state machine has typed methods; use client.call(StateMachineClass.method, ...)"
 )
 
+NAMES_NO_PART: Final = "the typed call names no part; choose one with Class.method.options(part=...)"
+
 decode_call: Final = msgspec.msgpack.Decoder(tuple[str, msgspec.Raw]).decode
 _decode_guarded = msgspec.msgpack.Decoder(tuple[str, msgspec.Raw, int]).decode
 _encode = msgspec.msgpack.Encoder().encode

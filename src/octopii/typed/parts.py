@@ -15,6 +15,17 @@ def inner_state_machines(_state_machine: StateMachine) -> Mapping[str, StateMach
     return {}
 
 
+@functools.singledispatch
+def is_database(_state_machine: StateMachine) -> bool:
+    """Whether this is a state machine of `octopii.sql`, which registers here. Its calls need not name their part."""
+    return False
+
+
+@functools.singledispatch
+def retire(_state_machine: StateMachine) -> None:
+    """Free the files of a part, because a restore has replaced the object. Those that have files register here."""
+
+
 def routed_parts(state_machine: StateMachine, *, through_wrappers: bool = True) -> Iterator[tuple[str, StateMachine]]:
     """Yield the innermost state machines with their prefixes. Wrappers are those that pass calls on without one."""
     state_machine = unwrap(state_machine)

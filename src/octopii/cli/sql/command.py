@@ -25,6 +25,9 @@ def sql(
     for_spreadsheet: Annotated[
         bool, typer.Option("--spreadsheet", help="Print CSV in which a spreadsheet takes no text for a formula.")
     ] = False,
+    part: Annotated[
+        str | None, typer.Option(metavar="NAME", help="The part of a composite, if more than one is a database.")
+    ] = None,
 ) -> None:
     """Run SQL on a cluster of SqliteStateMachine: one statement, a file, or a shell like sqlite3.
 
@@ -44,13 +47,17 @@ def sql(
 
     if as_json and (as_csv or for_spreadsheet):
         raise ConfigError(f"--json and {'--csv' if as_csv else '--spreadsheet'} exclude each other")
+    if part is not None and not (part.isascii() and all(part.split(":"))):
+        raise ConfigError(f"--part has to be the name of a part of a CompositeStateMachine, not {part!r}")
     modes = {"json": as_json, "spreadsheet": for_spreadsheet, "csv": as_csv, "table": sys.stdout.isatty()}
     mode = next((name for name, is_chosen in modes.items() if is_chosen), "list")
     with (
         cluster.connect() as client,
-        contextlib.closing(connect(client, transactions="locking", autocommit=True, timeout=cluster.timeout)) as db,
+        contextlib.closing(
+            connect(client, transactions="locking", autocommit=True, timeout=cluster.timeout, part=part)
+        ) as db,
     ):
-        shell = Shell(client, db, mode, cluster.timeout)
+        shell = Shell(client, db, mode, cluster.timeout, part)
         try:
             if statements is not None:
                 shell.run_argument(statements)

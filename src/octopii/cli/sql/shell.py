@@ -10,8 +10,8 @@ import tempfile
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
-from octopii.cli.backup import download_snapshot, new_file
 from octopii.cli.cleanup import deleted_at_signals
+from octopii.cli.sql.backup import save_database
 from octopii.cli.sql.contents import SCHEMA_QUERY
 from octopii.cli.sql.dump import print_dump, terminated
 from octopii.cli.sql.restore import restore
@@ -20,7 +20,7 @@ from octopii.cli.sql.runner import ScriptRunner
 from octopii.cli.sql.script import Piece, ScriptParser, read_lines
 from octopii.cli.terminal import escape_controls
 from octopii.client.client import BlockingClient
-from octopii.errors import ConfigError, OctopiiError
+from octopii.errors import OctopiiError
 from octopii.paths import resolve_path
 from octopii.sql import Connection, Cursor
 from octopii.sql.tokens import first_word, tokens
@@ -43,8 +43,6 @@ HELP = """\
 .tables                     print the names of tables and views
 Everything else is SQL and ends with a semicolon. Without BEGIN, each statement is committed at once."""
 
-_SQLITE_MAGIC = b"SQLite format 3\0"
-_HEADER_BYTES = 100
 _SCHEMA = f"{SCHEMA_QUERY} AND (?1 IS NULL OR tbl_name = ?1 COLLATE NOCASE) ORDER BY rowid"
 _TABLES = f"SELECT name FROM ({SCHEMA_QUERY}) WHERE type IN ('table', 'view') ORDER BY name"
 _WRITES = frozenset({"insert", "replace", "update", "delete", "create", "alter", "drop"})
@@ -56,8 +54,9 @@ class Shell:
     The methods that run a script raise its first error: `sqlite3.Error`, `OctopiiError` or `OSError`.
     """
 
-    def __init__(self, client: BlockingClient, db: Connection, mode: str, timeout: float) -> None:
+    def __init__(self, client: BlockingClient, db: Connection, mode: str, timeout: float, part: str | None) -> None:
         self._client = client
+        self._part = part
         self._db = db
         self._mode = mode
         self._timeout = timeout
@@ -177,7 +176,7 @@ class Shell:
         restore(self._db, _path(".restore", file), replaces=file != argument)
 
     def _backup(self, argument: str) -> None:
-        save_database(self._client, Path(_path(".backup", argument)), self._timeout)
+        save_database(self._client, Path(_path(".backup", argument)), self._timeout, self._part)
 
     def _dump(self, argument: str) -> None:
         try:
@@ -186,7 +185,7 @@ class Shell:
             raise sqlite3.ProgrammingError(f".dump {argument}: {error}") from None
         with tempfile.TemporaryDirectory() as directory, deleted_at_signals(directory):
             path = Path(directory, "copy.db")
-            save_database(self._client, path, self._timeout)
+            save_database(self._client, path, self._timeout, self._part)
             print_dump(str(path), patterns)
 
 
@@ -224,15 +223,3 @@ def _history() -> Iterator[None]:
     finally:
         with contextlib.suppress(OSError):
             readline.write_history_file(path)
-
-
-def save_database(client: BlockingClient, path: Path, timeout: float) -> None:
-    """Save the present database as an SQLite file. Raises `ConfigError` if the file exists, and `OSError`."""
-    with new_file(path) as file:
-        file.truncate(download_snapshot(client, file, timeout, with_header=False).state_size)
-        header = file.read_at(_HEADER_BYTES, 0)
-        if header and not header.startswith(_SQLITE_MAGIC):
-            raise ConfigError("the state of this cluster is not an SQLite database; save it with octopii snapshot save")
-        # After its pages, a snapshot has the parts of large transactions that are not committed yet.
-        page_bytes, pages = int.from_bytes(header[16:18]), int.from_bytes(header[28:32])
-        file.truncate((65_536 if page_bytes == 1 else page_bytes) * pages)

@@ -77,6 +77,7 @@ class ElectionHandle(StoreCalls):
         being closed.
         """
         term = self._own_term()
+        term.grant.lease._check_own()
         error = term.error(can_be_cancelled=isinstance(term, AsyncTerm) and is_on_loop(term.loop))
         if error is not None:
             raise error

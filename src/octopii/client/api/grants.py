@@ -63,6 +63,7 @@ def grant_from_fence(fence: Fence, *, may_be_repetition: bool = False) -> Grant:
     The repetition of a call is sent in any case, because its first try may have been applied.
     """
     grant: Grant = check_fence(fence)._grant()
+    grant.lease._check_own()
     if not may_be_repetition and (grant.is_released or grant.lease.is_lost):
         raise grant.not_held_error()
     return grant

@@ -445,4 +445,6 @@ def _create_put(key: str, value: bytes | str, ttl: Duration | None, lease: Lease
     seconds = 0.0 if ttl is None else check_ttl(ttl)
     if lease is not None and (ttl is not None or not isinstance(lease, LeaseHandle)):
         raise TypeError(f"lease has to be a lease of client.lease(), without a ttl, not {lease!r}")
+    if lease is not None:
+        lease._check_own()
     return KeyChange(_check_key(key), data, 0 if lease is None else lease.id, seconds)

@@ -17,7 +17,8 @@ from typing import Final
 from octopii.client.api.calls import Calls, Operation, blocking
 from octopii.client.api.store_calls import StoreCalls
 from octopii.client.core.lease_keeper import HeldLease, lost_error
-from octopii.errors import NotApplied, OctopiiError, OutcomeUnknown, ShuttingDown
+from octopii.errors import NotApplied, OctopiiError, OpenedBeforeFork, OutcomeUnknown, ShuttingDown
+from octopii.fork import leave_at_fork
 from octopii.log_text import get_logger
 from octopii.net.clock import boot_time
 from octopii.store.messages import FIRST_CLIENT_LEASE, EndLeases, KeyChange, NewLease, Write, encode
@@ -146,6 +147,17 @@ class LeaseHandle(StoreCalls):
             raise RuntimeError("a lease can be used once: call lease() again")
         operation = Operation(lambda protocol, now: protocol.hold_lease(self._held, now=now), lambda _: None)
         self._cancel = self._calls._hold_lease(self, operation)
+        leave_at_fork(self)
+
+    def leave_to_parent(self) -> None:
+        """Refuse all use in a forked process, which neither renews the lease nor may end it."""
+        self._error = OpenedBeforeFork(
+            f"{self._subject} was acquired before this process was forked, and is the parent's"
+        )
+
+    def _check_own(self) -> None:
+        if isinstance(self._error, OpenedBeforeFork):
+            raise self._error
 
     async def _create(self, *puts: KeyChange) -> None:
         """Create the lease in the store, with its first keys."""
@@ -165,6 +177,7 @@ class LeaseHandle(StoreCalls):
 
     def _release(self) -> None:
         """Never renew the lease again."""
+        self._check_own()
         self._is_released = True
         if self._cancel is not None:
             self._cancel()

@@ -145,6 +145,7 @@ class LockHandle(StoreCalls):
         """Raise `LockLost` if the lock was lost, or `RuntimeError` if it was never acquired."""
         self._held_lease()
         grant = self._grant()
+        grant.lease._check_own()
         if grant.is_released:
             text = f"{self._subject} was released and acquired again since this code began with token {grant.token}"
             raise LockLost(text, name=self.name, token=grant.token)

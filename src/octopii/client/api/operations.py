@@ -34,7 +34,7 @@ from octopii.client.api.lock_list import LockInfo, read_locks
 from octopii.client.api.lock_users import LockUsers
 from octopii.client.api.locks import BlockingLock, Lock
 from octopii.client.api.loop_watcher import Renew, watch_loop
-from octopii.client.api.routing import READ_CLASSES, Router
+from octopii.client.api.routing import READ_CLASSES, Router, find_active_prefix, is_misrouted
 from octopii.client.api.threads import thread_starter
 from octopii.client.core.protocol import unwrap_result
 from octopii.client.core.subscriptions import PendingObservation
@@ -288,6 +288,10 @@ class AsyncOperations:
         if prefix is None and (prefix := router.find(method)) is None:
             kind, prefix = Unrouted(kind, functools.partial(router.find, method)), b""
         result = await self._begin_one(kind, prefix + data, method.timeout)
+        if type(result) is not bytes and is_misrouted(method, result):
+            active = await find_active_prefix(self, method)
+            if active is not None:
+                result = await self._begin_one(call_kind(method)[0], active + data, method.timeout)
         if grant is not None:
             grant.check_result(result)
         return typed_result(method, result)

@@ -2,19 +2,25 @@
 
 A node knows its own classes. A client reads them from the node's status, at the first typed call on a connection.
 The prefix of a call also has the description of the caller's types, if it needs one; see `typed/call_marks.py`.
+
+While a deploy moves a class into a composite, a standby has other prefixes than the active program, which rejects the
+call. The caller then repeats it once, with the prefix that an active member names.
 """
 
 import json
 import math
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeAlias
 
 from octopii.client.api.batcher import Command, deliver_results
-from octopii.client.api.calls import Operation, Unrouted
+from octopii.client.api.calls import Calls, Operation, Unrouted
 from octopii.errors import ConfigError, NoLeader, OctopiiError, OutcomeUnknown
 from octopii.typed import Method
 from octopii.typed.call_marks import checked_head
+from octopii.typed.commands import NAMES_NO_PART, NOT_A_CALL
+from octopii.wire.entries import CommandErrorResult, CommandResult
 from octopii.wire.requests import StatusReply, StatusRequest
 
 WAIT_STEP_SECONDS = 0.05
@@ -58,6 +64,34 @@ class Router:
             head = checked_head(Numbering(method).encoded, describe_fields(method)) if is_checked else b""
             prefixes[key] = head + find_prefix(method, classes).encode()
         return prefixes.get(key)
+
+
+def is_misrouted(method: Method[..., Any], result: CommandResult) -> bool:
+    """Whether a call was rejected for its prefix alone, and may be repeated. An idempotency key keeps its rejection."""
+    is_rejected = type(result) is CommandErrorResult and result.text in (NOT_A_CALL, NAMES_NO_PART)
+    return is_rejected and not method.prefix and method.idempotency_key is None
+
+
+async def find_active_prefix(calls: Calls, method: Method[..., Any]) -> bytes | None:
+    """Return the prefix of a call in the active program; None if that lacks its class, or no active member replies."""
+
+    async def read_status(member: int) -> Any:
+        operation = Operation[Any](
+            lambda protocol, deadline: protocol.request(StatusRequest(0, member), deadline=deadline),
+            lambda reply: json.loads(reply.body),
+        )
+        with suppress(OctopiiError):
+            return await calls._run(operation, method.timeout)
+        return {}
+
+    own = await read_status(0)
+    for member in own.get("members", ()):
+        status = await read_status(int(member))
+        if status.get("deploy", {}).get("state") == "active":
+            classes, name = status["state_machine"]["classes"], getattr(method.owner, "__name__", "")
+            has_class = any(name in (each["name"], *each["aliases"]) for each in classes)
+            return Router(classes).find(method) if has_class else None
+    return None
 
 
 class HeldCommands:

@@ -51,6 +51,7 @@ from octopii.client.core.session import (
 from octopii.client.core.subscriptions import PendingSubscription
 from octopii.errors import (
     ConnectionLost,
+    OpenedBeforeFork,
     RefusedError,
     ShuttingDown,
     TooLarge,
@@ -190,16 +191,18 @@ class ClientProtocol:
 
         Raises as `query` does.
         """
+        self._check_own(subscription)
         call = self._calls.add([], 0, deadline)
         call.pending_send, subscription.waiter = subscription, call
         if not subscription.is_open:
-            subscription.is_open = True
+            subscription.is_open, subscription.owner = True, self._calls
             self._inflight.submit(subscription)
         self._wake_subscriber(subscription)
         return call.id
 
     def unsubscribe(self, subscription: PendingSubscription) -> int:
         """End a subscription, and the call that waits for it; returns the id of a call that ends at once."""
+        self._check_own(subscription)
         self._inflight.unsubscribe(subscription)
         subscription.is_open = False
         if subscription.waiter is not None:
@@ -207,6 +210,12 @@ class ClientProtocol:
         call = self._calls.add([], 0, math.inf)
         self._calls.resolve(call, Done(0))
         return call.id
+
+    def _check_own(self, subscription: PendingSubscription) -> None:
+        if subscription.is_open and subscription.owner is not self._calls:
+            raise OpenedBeforeFork(
+                "the watch was begun by the parent process or an earlier event loop; begin another one"
+            )
 
     def _wake_subscriber(self, subscription: PendingSubscription) -> None:
         """Give the call that waits what has arrived, or the failure, and acknowledge what was used."""

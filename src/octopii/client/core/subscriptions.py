@@ -38,6 +38,8 @@ class PendingSubscription(PendingSend, kw_only=True):
     """Why no node serves the subscription, until a call raises it."""
     is_open: bool = False
     """Whether it was sent, or is about to be."""
+    owner: object = None
+    """The calls of the protocol that has opened it. A forked process has others."""
     is_cancelled: bool = False
     """Whether another thread has ended it for good, so that the next call must not begin it again."""
     unacknowledged: int = 0

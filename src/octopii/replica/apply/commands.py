@@ -140,7 +140,7 @@ class CommandRunner:
                 entry, batch.commands, position, lambda command: built_in.apply(command, minimum_ttl), report
             )
         else:
-            self.last_command_index = entry.index
+            self.last_command_index, state.is_initial = entry.index, False
             full_results = self._run_commands(entry, batch.commands, position, self._apply_command, report)
         if state.failure is not None:
             return
@@ -234,7 +234,7 @@ class CommandRunner:
         if index in self._skip_entries or not self._may_run(index):
             return
         if self._has_compact:
-            self.last_command_index = index
+            self.last_command_index, state.is_initial = index, False
         try:
             state.state_machine.compact()
             if self.outbox.calls:

@@ -36,7 +36,7 @@ _encode_results = msgspec.msgpack.Encoder().encode
 
 
 class ReplicatedState:
-    """The state after entry `index`. It is the same on all replicas, except for `failure` and `errors`."""
+    """The state after entry `index`. Only `failure`, `is_initial` and `errors` differ between replicas."""
 
     def __init__(self, state_machine: StateMachine, built_in: BuiltInState) -> None:
         self.state_machine = state_machine
@@ -60,6 +60,8 @@ class ReplicatedState:
             )
         self.failure: LocalFailure | None = None
         """Why this replica has stopped applying. The state may then contain a part of the next entry."""
+        self.is_initial: bool = True
+        """Whether this process has changed the user's state machine neither by a command nor by a snapshot."""
         self.errors: Final = StateMachineErrorLog()
         self.driver: Final = ClockDriver(state_machine, on_warning=self.errors.warn)
         self.program: Final = RunningProgram(state_machine)

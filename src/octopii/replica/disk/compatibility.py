@@ -2,6 +2,9 @@
 
 A data directory belongs to one state machine class. For typed state machines it also remembers the commands, because
 every start applies the entries after the newest snapshot again.
+
+Another class may *take over*: any class from an empty default, and a composite from one of its parts. It inherits a
+snapshot (`machines/predecessors.py`), and must not apply the commands of its predecessor.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -12,9 +15,16 @@ import msgspec
 from octopii.errors import ConfigError
 from octopii.program import Program, ProgramRecord
 from octopii.raft import Entry, EntryKind
+from octopii.replica.apply.work import SnapshotManifest
 from octopii.replica.disk.identity import Identity
 from octopii.replica.disk.programs import MAX_PROGRAMS, add_program, find_writer
 from octopii.wire.entries import USER_BATCHES, ActivateVersion, CommandBatch, decode_entry
+
+DEFAULT_CLASS = "KvStateMachine"
+"""The state machine of a node whose user has chosen none."""
+
+EMPTY_DEFAULT_BYTES = 24
+"""The size of its snapshot while it has no keys."""
 
 _TAKE_SNAPSHOT = "take a snapshot (octopii snapshot create --every-node), then start this one"
 
@@ -63,9 +73,60 @@ def require_same_class(program: Program, identity: Identity, directory: str) -> 
     if before and program.name and known.isdisjoint((program.name, program.renamed_from)):
         raise ConfigError(
             f"{directory} belongs to state machine {before}, not {program.name}; if you renamed the class, start with "
-            f'--renamed-from {before} (renamed_from="{before}" when embedded)',
+            f'--renamed-from {before} (renamed_from="{before}" when embedded); to run both, start a '
+            f"CompositeStateMachine in which exactly one part is {before}",
             field="state_machine",
         )
+
+
+def takes_over(program: Program, identity: Identity) -> bool:
+    """Whether the directory belongs to another class that this program may follow."""
+    before = identity.state_machine
+    return program.name not in ("", before) and (before == DEFAULT_CLASS or program.parts.count(before) == 1)
+
+
+def check_takeover(
+    program: Program,
+    identity: Identity,
+    *,
+    directory: str,
+    snapshot: SnapshotManifest | None,
+    log: Iterable[Entry],
+    is_alone: bool,
+    is_named: bool,
+) -> None:
+    """Raise `ConfigError` if a program that `takes_over` would lose state, or differ from the other members.
+
+    `is_named` says that the log names the active program, so that the members of a cluster switch together.
+    """
+    before = identity.state_machine
+    is_part, is_renamed = before in program.parts, program.renamed_from == before
+    has_keys = (
+        snapshot is not None and snapshot.state_machine in ("", before) and snapshot.state_size > EMPTY_DEFAULT_BYTES
+    )
+    was_checked = identity.renamed_to == program.name  # later commands may be its own
+    if has_keys and not (is_part or is_renamed):
+        reason = (
+            f"it has values that were stored with SET; to keep them, start a CompositeStateMachine in which one part "
+            f"is {before}; to drop them, start {before}, DELETE them, and stop it cleanly"
+        )
+    elif is_named and not is_alone:
+        return
+    elif has_keys and is_part and snapshot is not None and not snapshot.state_machine:
+        reason = f"its snapshot is from Octopii 1.0; start {before}, {_TAKE_SNAPSHOT}"
+    elif not was_checked and any(True for entry in log for _ in _commands_of(entry)):
+        reason = f"its log has commands that no snapshot includes; start {before}, {_TAKE_SNAPSHOT}"
+    elif not (is_alone or is_renamed or was_checked):
+        reason = (
+            f"the other members may still run it; first restart all with {before} and rolling deploys, the default of "
+            f"octopii serve (rolling_deploys=True when embedded), or stop all and start each with "
+            f'--renamed-from {before} (renamed_from="{before}")'
+        )
+    else:
+        return
+    raise ConfigError(
+        f"{directory} belongs to state machine {before}, not {program.name}, and {reason}", field="state_machine"
+    )
 
 
 def _is_older(program: Program, programs: Sequence[ProgramRecord], position: int) -> bool:

@@ -12,7 +12,13 @@ from octopii.raft import HardState
 from octopii.replica.apply.gate import LocalProgram
 from octopii.replica.apply.work import SnapshotManifest
 from octopii.replica.disk.checkpoint import CheckpointStore
-from octopii.replica.disk.compatibility import check_compatible, programs_after_start, require_same_class
+from octopii.replica.disk.compatibility import (
+    check_compatible,
+    check_takeover,
+    programs_after_start,
+    require_same_class,
+    takes_over,
+)
 from octopii.replica.disk.identity import IdentityStore, LostLogEnd
 from octopii.replica.disk.log_repair import cut_topic, repair_log
 from octopii.replica.disk.membership import MembershipStore
@@ -280,10 +286,21 @@ class DataDirectory:
             self._discard_interrupted_bootstrap()
         identity, newest, last = self.identity.identity, self.snapshots.newest, self.store.last_index()
         index, term, version = (0, 0, 1) if newest is None else (newest.index, newest.term, newest.active_version)
-        if self._runs_only_own_commands():
+        entries = self.store.entries_from(max(index + 1, self.store.first_index()))
+        if takes_over(program, identity) and not self.identity.is_empty:
+            is_alone, is_named = self.is_only_member, self._runs_only_own_commands()
+            check_takeover(
+                program,
+                identity,
+                directory=self.path,
+                snapshot=newest,
+                log=entries,
+                is_alone=is_alone,
+                is_named=is_named,
+            )
+        elif self._runs_only_own_commands():
             require_same_class(program, identity, self.path)
         elif not self.identity.is_empty:
-            entries = self.store.entries_from(max(index + 1, self.store.first_index()))
             check_compatible(program, identity, directory=self.path, log=entries, active_version=version)
         self._programs = programs_after_start(
             program,

@@ -44,8 +44,9 @@ class Channel:
     """Its methods raise the exceptions of the module `sqlite3`."""
 
     def __init__(
-        self, calls: Calls, *, consistency: ConsistencyName, timeout: float | None, busy_timeout: float
+        self, calls: Calls, *, consistency: ConsistencyName, timeout: float | None, busy_timeout: float, prefix: bytes
     ) -> None:
+        self._prefix = prefix  # names the part of a composite
         self._calls = calls
         query_kind(consistency)  # raises for an unknown name
         self._consistency = consistency
@@ -69,9 +70,8 @@ class Channel:
                 result = await self._calls._begin_one(query_kind(consistency), shared, self.timeout)
                 reply = decode_reply(result_bytes(result))
             if isinstance(reply, IsSlow):
-                self._encode(query)  # raises if it is too large
-                self.pin = Pin()
-                reply = decode_reply(await query_alone(self._calls, consistency, query, self.timeout, self.pin))
+                data, self.pin = self._encode(query), Pin()
+                reply = decode_reply(await query_alone(self._calls, consistency, data, self.timeout, self.pin))
         except (CommandError, QueryNotSupported, msgspec.DecodeError) as error:
             raise wrong_state_machine(error) from None
         except OctopiiError as error:
@@ -101,7 +101,7 @@ class Channel:
         return reply
 
     def _encode(self, message: Command | Query) -> bytes:
-        data = encode(message)
+        data = self._prefix + encode(message)
         if len(data) > self.max_bytes:
             text = f"a message has {len(data):,} bytes, more than {self.max_bytes:,} (max_command_bytes)"
             raise TooLarge(text, size=len(data), limit=self.max_bytes)
@@ -180,6 +180,10 @@ class Channel:
         if turn is not None:
             has_reply = isinstance(error, sqlite3.Error) and not isinstance(error.__cause__, OctopiiError)
             await turn.release(waits=error is None or has_reply)
+
+    def forget_turn(self) -> None:
+        """Do not release the turn, because it is that of the parent process."""
+        self._turn = None
 
     def _locked(self) -> sqlite3.Error:
         text = (

@@ -128,6 +128,11 @@ class OpenTransaction:
         else:
             del savepoints[place:]
 
+    def leave_to_parent(self, error: BaseException) -> None:
+        """Allow only a rollback in a forked process. A commit would repeat that of the parent."""
+        self.failure, self._is_sending = error, False
+        self.on_end()
+
     def warn_if_dropped(self) -> None:
         """Warn if the transaction ends without a commit or a rollback, be it at the exit of the program."""
         if self._warning is None:

@@ -11,7 +11,7 @@ import msgspec
 from octopii.client.api.calls import Calls, Operation, query_kind, result_bytes
 from octopii.client.core.pins import Pin
 from octopii.errors import OctopiiError
-from octopii.sql.messages import Discard, Failure, Fetch, Page, PagedResult, Query, Row, decode_reply, encode
+from octopii.sql.messages import Discard, Failure, Fetch, Page, PagedResult, Row, decode_reply, encode
 from octopii.sql.pages import LENGTH_BYTES
 from octopii.typed import ConsistencyName
 
@@ -23,10 +23,10 @@ _decode_rows: Final = msgspec.msgpack.Decoder(list[Row]).decode
 
 
 async def query_alone(
-    calls: Calls, consistency: ConsistencyName, query: Query, timeout: float | None, pin: Pin | None = None
+    calls: Calls, consistency: ConsistencyName, query: bytes, timeout: float | None, pin: Pin | None = None
 ) -> bytes:
     """Send a query in a request of its own. Those that share one get their results together, after the slowest."""
-    commands, kind = [encode(query)], query_kind(consistency)
+    commands, kind = [query], query_kind(consistency)
     operation = Operation[bytes](
         lambda protocol, deadline: protocol.query(commands, consistency=kind, deadline=deadline, pin=pin),
         lambda results: result_bytes(results[0]),
@@ -37,7 +37,8 @@ async def query_alone(
 class LargeResults:
     """The results that nodes keep for one connection."""
 
-    def __init__(self, calls: Calls, timeout: float | None) -> None:
+    def __init__(self, calls: Calls, timeout: float | None, prefix: bytes) -> None:
+        self._prefix = prefix
         self._calls = calls
         self._timeout = timeout
         self._readers: weakref.WeakSet[PageReader] = weakref.WeakSet()
@@ -56,7 +57,7 @@ class LargeResults:
                 self._discard(*self._unused.popleft())
 
     def _discard(self, name: str, pin: Pin) -> None:
-        commands = [encode(Discard([name]))]
+        commands = [self._prefix + encode(Discard([name]))]
         operation = Operation[object](
             lambda protocol, now: protocol.query(commands, consistency=_STALE, deadline=now + DISCARD_SECONDS, pin=pin),
             lambda results: results,
@@ -64,6 +65,12 @@ class LargeResults:
         )
         with suppress(OctopiiError):  # the client or node is closed
             self._calls._start(operation, lambda _result: None)
+
+    def leave_to_parent(self) -> None:
+        """Neither read nor discard the results in a forked process."""
+        for reader in list(self._readers):
+            reader.fail(sqlite3.OperationalError("the result belongs to the parent process; run the statement again"))
+        self._unused.clear()
 
     def close(self) -> None:
         """Discard all results."""
@@ -111,7 +118,7 @@ class PageReader:
         return self._take_rows()
 
     async def _fetch(self) -> bytes:
-        results, query = self._results, Fetch(self._result.name, self._position)
+        results, query = self._results, self._results._prefix + encode(Fetch(self._result.name, self._position))
         reply = decode_reply(await query_alone(results._calls, "stale", query, results._timeout, self._pin))
         if not isinstance(reply, Page) or not reply.data:
             raise LookupError(reply.message if isinstance(reply, Failure) else "the node has no such page")

@@ -15,6 +15,8 @@ import apsw
 from octopii import BlockingClient, BlockingNode
 from octopii.client.api.calls import Calls
 from octopii.client.api.operations import check_timeout
+from octopii.errors import OpenedBeforeFork
+from octopii.fork import leave_at_fork
 from octopii.jobs.messages import Enqueue
 from octopii.sql import uploads
 from octopii.sql.client import control
@@ -111,9 +113,13 @@ class TransactionRunner:
         isolation_level: str | None = "",
         busy_timeout: Duration | None = None,
         detect_types: int = 0,
+        part: str | None = None,
     ) -> None:
         if transactions not in ("optimistic", "locking"):
             raise ValueError(f'transactions has to be "locking" or "optimistic", not {transactions!r}')
+        if part is not None and not (isinstance(part, str) and part.isascii() and all(part.split(":"))):
+            raise ValueError(f"part has to be the name of a part of a CompositeStateMachine, not {part!r}")
+        prefix = b"" if part is None else f"{part}:".encode()
         timeout = None if timeout is None else check_timeout(timeout)
         busy_timeout = max(BUSY_TIMEOUT, timeout or 0) if busy_timeout is None else to_seconds(busy_timeout)
         if isinstance(busy_timeout, bool) or not isinstance(busy_timeout, int | float) or not busy_timeout >= 0:
@@ -125,12 +131,14 @@ class TransactionRunner:
         if self._is_locking and autocommit is False:  # for `sqlite3`, this means that reads begin a transaction, too
             self.autocommit, self._isolation_level = False, "SERIALIZABLE"
         self._calls = calls
-        self._channel = Channel(calls, consistency=consistency, timeout=timeout, busy_timeout=busy_timeout)
+        self._channel = Channel(
+            calls, consistency=consistency, timeout=timeout, busy_timeout=busy_timeout, prefix=prefix
+        )
         self._mutex = ThreadMutex() if isinstance(calls, BlockingClient | BlockingNode) else TaskMutex()
         self._many: list[_Many] = []
         self._foreign_keys = foreign_keys
         self._closes_client = closes
-        self._large_results = LargeResults(calls, timeout)
+        self._large_results = LargeResults(calls, timeout, prefix)
         self._transaction: OpenTransaction | None = None
         self._counters = Counters()
         self._has_version_2: bool | None = None  # of the cluster, as of the last trial
@@ -140,6 +148,15 @@ class TransactionRunner:
         self.text_factory: Converter = str
         """Converts the UTF-8 of each text in a result."""
         self._detect_types = detect_types
+        leave_at_fork(self)
+
+    def leave_to_parent(self) -> None:
+        """In a forked process, leave the open transaction, the turn and the large results to the parent."""
+        self._mutex, self._many = type(self._mutex)(), []
+        self._channel.forget_turn()
+        self._large_results.leave_to_parent()
+        if self._transaction is not None:
+            self._transaction.leave_to_parent(OpenedBeforeFork("it was begun before this process was forked"))
 
     @property
     def in_transaction(self) -> bool:

@@ -1,0 +1,185 @@
+"""A cluster gets another class: its first one, or a composite that contains the one that it has."""
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+
+import pytest
+
+from octopii import BlockingClient, BlockingNode, CommandError, Config, ConfigError, sql
+from octopii.machines import CompositeStateMachine, KvStateMachine
+from octopii.machines.predecessors import restore_from_other_class
+from octopii.replica.disk.compatibility import EMPTY_DEFAULT_BYTES
+from octopii.testing.cluster import FAST_SETTINGS, LocalCluster
+from tests.releases.programs import PROGRAMS
+from tests.releases.stored import running, unpack_for_use, wait_until
+from tests.sql.test_composite import Shop, Stock, ping
+
+EMPTY = memoryview(b"".join(KvStateMachine().snapshot()()))
+
+
+@pytest.fixture(params=[True, False], ids=["named", "unnamed"])
+def config(request, tmp_path):
+    """One node, with and without rolling deploys."""
+    settings = FAST_SETTINGS | {"rolling_deploys": request.param}
+    return Config(bind_addr="127.0.0.1:0", data_dir=tmp_path, is_initial_leader=True, **settings)
+
+
+def test_a_node_of_keys_and_jobs_gets_a_class_and_then_sql(config):
+    """It keeps all that it has, and needs no option. A call that the default has rejected stays rejected."""
+    with BlockingNode(config) as node:
+        node.kv.put("limit", "10")
+        job = node.enqueue(ping)
+        with pytest.raises(CommandError):
+            node.propose(Stock.add.encode())
+    with BlockingNode(config, Stock()) as node:
+        assert node.call(Stock.add) == 1
+    with BlockingNode(config, Shop()) as node:
+        sql.connect(node, autocommit=True).execute("CREATE TABLE t (n)")
+        assert (node.call(Stock.add), node.kv.get("limit").value, node.jobs.list()[0].id) == (2, b"10", job.id)
+    with pytest.raises(ConfigError, match="belongs to state machine Shop, not Stock"):
+        BlockingNode(config, Stock()).start()
+
+
+def test_values_in_the_default_are_never_dropped(config, monkeypatch):
+    """They are noticed in the log and in a snapshot, and the remedy of each error works."""
+    with monkeypatch.context() as patch, BlockingNode(config) as node:
+        patch.setattr(node._thread.driver.replica.snapshots.snapshotter, "begin_at_stop", lambda: False)
+        node.propose(b"SET a 1")
+    for renamed_from in ("", "KvStateMachine"):
+        with pytest.raises(ConfigError, match="commands that no snapshot includes; start KvStateMachine, take a snap"):
+            BlockingNode(config, Stock(), renamed_from=renamed_from).start()
+    with BlockingNode(config) as node:
+        assert node.query(b"GET a") == b"1"
+    with pytest.raises(ConfigError, match="stored with SET; to keep them, start a CompositeStateMachine"):
+        BlockingNode(config, Stock()).start()
+    with BlockingNode(config, CompositeStateMachine({"stock": Stock, "kv": KvStateMachine})) as node:
+        assert (node.query(b"kv:GET a"), node.call(Stock.add)) == (b"1", 1)
+
+
+@pytest.mark.parametrize("writer", ["KvStateMachine", ""])
+def test_only_an_initial_state_stands_for_the_empty_default(writer):
+    """The snapshots of release 1.0 do not name their class. A subclass of the default restores them as always."""
+    assert len(EMPTY) == EMPTY_DEFAULT_BYTES
+    assert restore_from_other_class(Stock(), writer=writer, version=1, data=EMPTY, is_initial=True)
+    with pytest.raises(ValueError, match="restart this node"):
+        restore_from_other_class(Stock(), writer=writer, version=1, data=EMPTY, is_initial=False)
+    filled = type("Filled", (KvStateMachine,), {})()
+    filled.apply(b"SET a 1")
+    assert not restore_from_other_class(filled, writer=writer, version=1, data=EMPTY, is_initial=True)
+    assert len(filled) == 0
+
+
+def test_a_composite_does_not_guess_which_part_inherits():
+    """Two parts have the class that has written the snapshot."""
+    twice = CompositeStateMachine({"a": Stock, "b": Stock})
+    with pytest.raises(ValueError, match="exactly one part has that class"):
+        restore_from_other_class(twice, writer="Stock", version=1, data=memoryview(bytes(99)), is_initial=True)
+
+
+# --- three nodes ------------------------------------------------------------------------------------------------------
+
+
+class Rollout(LocalCluster):
+    """Three nodes that are restarted one by one."""
+
+    def __init__(self, first, directory, **settings):
+        self.create = first
+        super().__init__(lambda: self.create(), directory=directory, **{"rolling_deploys": True} | settings)
+
+    def roll(self, create, *node_ids):
+        """Restart nodes with a class, each when the one before it is ready."""
+        wait_until(lambda: all(node.status["deploy"]["active_program"] for node in self.nodes.values()))
+        self.create = create
+        for node_id in node_ids:
+            self.restart(node_id)
+            wait_until(lambda: not any(node.status["not_ready"] for node in self.nodes.values()))
+
+
+@pytest.mark.integration
+def test_a_rolling_restart_adds_sql_and_then_a_class(tmp_path):
+    """The first attempt at each goes back half-way. A connection that writes meanwhile loses nothing."""
+    with Rollout(KvStateMachine, tmp_path) as cluster, ThreadPoolExecutor(1) as pool:
+        cluster.client.kv.put("limit", "10")
+        db, done = sql.connect(cluster.client, transactions="locking", timeout=60), threading.Event()
+        cluster.roll(sql.SqliteStateMachine, 3)
+        with pytest.raises(sql.InterfaceError, match="restart its nodes one by one"):
+            db.execute("CREATE TABLE t (n)")
+        cluster.roll(KvStateMachine, 3)
+        cluster.roll(sql.SqliteStateMachine, 3, 2, 1)
+        db.execute("CREATE TABLE t (n)")
+
+        def write():
+            count = 0
+            while not done.wait(0.02):
+                with db:
+                    db.execute("INSERT INTO t VALUES (1)")
+                    db.enqueue(ping)
+                count += 1
+            return count
+
+        written = pool.submit(write)
+        try:
+            cluster.roll(Shop, 3)
+            cluster.roll(sql.SqliteStateMachine, 3)
+            cluster.roll(Shop, 3, 2, 1)
+        finally:
+            done.set()
+        assert written.result() == next(db.execute("SELECT count(*) FROM t"))[0] == len(cluster.client.jobs.list()) > 0
+        assert (cluster.client.call(Stock.add), cluster.client.kv.get("limit").value) == (1, b"10")
+
+
+@pytest.mark.integration
+def test_a_rolling_restart_puts_a_class_into_a_composite(tmp_path):
+    """Its callers find it after each step, at whichever node they have begun."""
+    with Rollout(Stock, tmp_path) as cluster, ExitStack() as stack:
+        clients = [stack.enter_context(BlockingClient(address)) for address in cluster.addresses.values()]
+        counts = []
+        for node_id in (cluster.leader.id % 3 + 1, (cluster.leader.id + 1) % 3 + 1, cluster.leader.id):
+            cluster.roll(Shop, node_id)
+            counts += [client.call(Stock.add) for client in clients]
+            counts += [node.call(Stock.add) for node in cluster.nodes.values()]
+            assert [node.call(Stock.get) for node in cluster.nodes.values()] == [len(counts)] * 3
+        assert counts == list(range(1, 19))
+
+
+@pytest.mark.integration
+def test_a_value_that_is_stored_during_the_rollout_stops_it(tmp_path):
+    """The standby had found the default empty. The old program goes on, with the value."""
+    with Rollout(KvStateMachine, tmp_path) as cluster:
+        cluster.roll(Stock, 3)
+        cluster.client.propose(b"SET a 1")
+        with pytest.raises(ConfigError, match="stored with SET"):
+            cluster.restart(2)
+        cluster.create = KvStateMachine
+        cluster.restart(2, 3)
+        assert cluster.client.query(b"GET a") == b"1"
+
+
+@pytest.mark.integration
+def test_members_without_rolling_deploys_take_over_all_at_once(tmp_path):
+    """One alone could acknowledge a command that the others reject."""
+    with LocalCluster(directory=tmp_path) as cluster:
+        cluster.client.kv.put("limit", "10")
+        configs = [cluster._config(node_id) for node_id in cluster.addresses]
+    with pytest.raises(ConfigError, match="stop all and start each with --renamed-from KvStateMachine"):
+        BlockingNode(configs[0], Stock()).start()
+    with ExitStack() as stack:
+        nodes = [BlockingNode(config, Stock(), renamed_from="KvStateMachine") for config in configs]
+        for node in nodes:
+            node.start()
+            stack.callback(node.shutdown)
+        assert [node.call(Stock.add) for node in nodes] == [1, 2, 3]
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("release", "name"), [("1.0", "typed"), ("1.1", "sql-and-keys")])
+def test_the_data_of_a_release_moves_into_a_composite(tmp_path, release, name):
+    """Octopii is upgraded first, and the class changes in the next deploy."""
+    values, program = unpack_for_use(release, name, "stopped", tmp_path), PROGRAMS[name]
+    with running(program.create, tmp_path, rolling_deploys=True) as cluster:
+        wait_until(lambda: all(node.status["deploy"]["active_program"] for node in cluster.nodes.values()))
+    with running(
+        lambda: CompositeStateMachine({"new": Stock, "old": program.create}), tmp_path, rolling_deploys=True
+    ) as cluster:
+        assert (program.read(cluster.leader), cluster.client.call(Stock.add)) == (values, 1)
