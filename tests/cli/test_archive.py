@@ -1,5 +1,6 @@
 """`history`, `state`, `snapshot export` and `serve --restore` with an archive in a directory."""
 
+import contextlib
 import json
 import os
 import pty
@@ -12,10 +13,12 @@ import pytest
 
 from octopii import BlockingClient, BlockingNode, ConfigError, sql, task
 from octopii.archive.stores import open_store
+from octopii.cli.status import archive_warning
 from octopii.node import driver
 from octopii.program import description
 from octopii.sql import SqliteStateMachine
 from tests.cli.processes import OCTOPII, Server, invoke, octopii, one_line
+from tests.cli.test_dev import wait_until
 from tests.cli.test_history import MACHINE, NAMES, Shop, config_for, history, state
 from tests.node.cluster import free_addresses
 
@@ -34,6 +37,15 @@ def archive(tmp_path_factory):
                 node.call(Shop.order, name)
     shutil.rmtree(path / "node")
     return path / "archive"
+
+
+def wait_for_generation(address):
+    """Wait until the archive has the snapshot of the named program, so that the next commands have to be replayed."""
+    with BlockingClient(address, timeout=30.0) as client:
+        wait_until(lambda: client.node_status()["deploy"]["state"] == "active")
+        client.kv.put("key", b"")
+        index = client.read_index()
+        wait_until(lambda: (client.node_status()["archive"]["index"] or 0) >= index)
 
 
 def test_the_state_before_a_mistake_is_found_by_time(archive, tmp_path):
@@ -93,6 +105,7 @@ def test_a_corrupt_snapshot_is_named(archive, tmp_path):
     [
         ("https://example.invalid/a", "s3://BUCKET"),
         ("s3://key:secret@bucket/a", "keys belong"),
+        ("s3:/bucket/a", "s3://BUCKET"),
         ("node/a", "lost with it"),
     ],
 )
@@ -119,6 +132,66 @@ def test_a_directory_never_fills_its_volume(tmp_path):
     assert os.listdir(tmp_path / "a") == []
 
 
+def test_an_endpoint_without_a_scheme_is_refused(monkeypatch):
+    """The error names the variable."""
+    monkeypatch.setenv("AWS_ENDPOINT_URL", free_addresses(1)[0])
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", "key")
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "secret")
+    with pytest.raises(ConfigError, match="AWS_ENDPOINT_URL has to be a URL"):
+        open_store("s3://bucket/shop")
+
+
+def test_a_directory_that_vanishes_is_noticed_at_the_next_write(tmp_path):
+    """The node begins again with a snapshot."""
+    with BlockingNode(config_for(tmp_path / "node", archive=tmp_path / "a", archive_interval=0.01), Shop()) as node:
+        wait_until(lambda: node.status["archive"]["index"], lambda: node.status)
+        (tmp_path / "a").rename(tmp_path / "moved")
+        node.call(Shop.order, "tea")
+        wait_until(lambda: list(tmp_path.glob("a/*/*/snapshot")), lambda: node.status, seconds=30)
+        assert "has lost the files" in node.status["warnings"]["archive-gap"]
+    assert list(state(tmp_path / "a")) == ["tea"]
+
+
+def test_the_status_warns_of_nodes_with_another_archive():
+    """A node of an earlier release has none."""
+    nodes = [{"id": 1, "archive": {"location": "/a"}}, {"id": 2, "archive": {"location": "/a"}}, {"id": 3}]
+    assert archive_warning(nodes[:2]) == archive_warning(nodes[2:]) == []
+    assert "node 2 has /a, node 3 has none" in archive_warning(nodes)[0]
+
+
+@pytest.mark.integration
+def test_a_restore_that_gets_sigterm_leaves_nothing(tmp_path):
+    """Its replay ends too."""
+    source = """
+        import os, pathlib, time
+        from octopii import TypedStateMachine, command
+
+        class Slow(TypedStateMachine):
+            @command
+            def wait(self) -> None:
+                if os.environ.get("REPLAY"):
+                    pathlib.Path("replays").touch()
+                    time.sleep(100)
+    """
+    (tmp_path / "slow.py").write_text(textwrap.dedent(source))
+    (address,) = free_addresses(1)
+    options = ["--initial-leader", "--bind", address, "--state-machine", "slow:Slow"]
+    with contextlib.closing(Server([*options, "--archive", "archive"], tmp_path / "log", cwd=tmp_path)) as server:
+        server.start()
+        wait_for_generation(address)
+        assert octopii("call", "--cluster", address, "slow:Slow.wait", cwd=tmp_path).returncode == 0
+        assert server.end() == 0
+    command = [OCTOPII, "serve", *options, "--data-dir", "new/node", "--restore", "archive"]
+    (tmp_path / "new").mkdir()
+    with subprocess.Popen(command, cwd=tmp_path, env=os.environ | {"REPLAY": "1"}, stderr=subprocess.PIPE) as restore:
+        try:
+            wait_until((tmp_path / "replays").exists, restore.poll)
+        finally:
+            restore.terminate()
+        assert b"SIGTERM has ended the restore" in restore.communicate(timeout=60)[1]
+    assert os.listdir(tmp_path / "new") == []
+
+
 @task
 def send(address: str) -> None:
     raise AssertionError("no worker runs")
@@ -136,6 +209,7 @@ def test_a_restore_has_sql_keys_and_jobs(tmp_path):
             connection.commit()
         node.kv.put("key", b"value")
         job = node.enqueue(send, "ann@example.com")
+    assert ["INSERT INTO orders VALUES ('tea')"] in [s for c in history(tmp_path / "archive") for s in c["arguments"]]
     (address,) = free_addresses(1)
     options = ["--initial-leader", "--bind", address, "--state-machine", "octopii.sql:SqliteStateMachine"]
     server = Server([*options, "--data-dir", tmp_path / "new", "--restore", tmp_path / "archive"], tmp_path / "log")
@@ -175,10 +249,7 @@ def test_a_replay_has_the_hash_seed_of_the_cluster_and_shows_its_progress(seed, 
     )
     try:
         server.start()
-        with BlockingClient(address, timeout=30.0) as client:
-            client.read_index()
-        assert server.end() == 0
-        server.start()
+        wait_for_generation(address)
         assert octopii("call", "--cluster", address, "hashes:Hashes.add", cwd=tmp_path).returncode == 0
         live = octopii("state", "--cluster", address, *machine, cwd=tmp_path).stdout
         assert server.end() == 0

@@ -22,8 +22,8 @@ from tests.node.cluster import free_addresses
 SHOP = blocks("docs/development.md", "py")[0]
 
 
-def wait_until(condition, what):
-    deadline = time.monotonic() + 90
+def wait_until(condition, what=str, seconds=90):
+    deadline = time.monotonic() + seconds
     while not condition():
         assert time.monotonic() < deadline, what()
         time.sleep(0.05)

@@ -16,6 +16,7 @@ from octopii import BlockingClient, OctopiiError
 from octopii.archive.bucket import PART_BYTES
 from octopii.archive.stores import open_store
 from tests.cli.processes import Server, octopii, one_line
+from tests.cli.test_dev import wait_until
 from tests.documents import BLOCKS
 from tests.integration.seaweed import BUCKET, s3_server
 from tests.node.cluster import free_addresses
@@ -57,13 +58,6 @@ def cluster(directory, *options):
         client = closing.enter_context(BlockingClient(addresses, timeout=40.0))
         client.read_index()
         yield nodes, client, (one, two, three)
-
-
-def wait_until(condition):
-    deadline = time.monotonic() + 90
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.1)
 
 
 def leader_status(client):

@@ -24,6 +24,8 @@ PARTS_IN_FLIGHT = 2
 
 MAX_ERROR_CHARACTERS = 400
 
+_ENDPOINTS = ("AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT")
+
 _RETRIES: Final["RetryConfig"] = {"max_retries": 3, "retry_timeout": timedelta(seconds=10)}
 """The archiver retries as well, and warns meanwhile."""
 
@@ -33,10 +35,13 @@ class BucketStore:
 
     def __init__(self, url: str) -> None:
         self.location = url
-        endpoints = (os.environ.get(name, "") for name in ("AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT"))
+        endpoints = {name: os.environ[name] for name in _ENDPOINTS if name in os.environ and url.startswith("s3:")}
+        for name, endpoint in endpoints.items():
+            if re.fullmatch(r"https?://[!-~]+", endpoint) is None:
+                raise ConfigError(f"{name} has to be a URL that begins with https:// or http://", field="archive")
         # The usual limit on a whole request would end the download of a large snapshot.
         options: ClientConfig = {"timeout": timedelta(days=1), "read_timeout": timedelta(seconds=60)}
-        if any(each.startswith("http://") for each in endpoints):
+        if any(each.startswith("http://") for each in endpoints.values()):
             options["allow_http"] = True
         try:
             self._store = from_url(url, client_options=options, retry_config=_RETRIES)

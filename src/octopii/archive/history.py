@@ -130,7 +130,9 @@ class ArchivedHistory(History):
         """Raise `ConfigError` if the archive belongs to another state machine."""
         if self._manifest.state_machine not in ("", program.name):
             text = f"the archive belongs to state machine {self._manifest.state_machine}, not {program.name}"
-            raise ConfigError(f"{text}; name that class in --state-machine", field="state_machine")
+            is_sql = self._manifest.state_machine == "SqliteStateMachine"
+            wanted = "octopii.sql:SqliteStateMachine" if is_sql else f"MODULE:{self._manifest.state_machine}"
+            raise ConfigError(f"{text}; pass --state-machine {wanted}", field="state_machine")
 
     def check_replay(self, program: Program, create_applier: Callable[[], Applier], until: int | None) -> str:
         """Raise `ConfigError` if other code has applied the commands up to `until`. Return a lesser doubt."""

@@ -16,6 +16,7 @@ from octopii.replica.disk.snapshots import COPY_BYTES, PayloadWriter
 from octopii.walrus.filesystem import RealFileSystem
 
 _BUCKET_URL: Final = re.compile(r"(s3|gs|az)://[\w.-]+(/[^?#]*)?")
+_MISTYPED_URL: Final = re.compile(r"(s3|gs|az|file|https?)(:|//)", re.IGNORECASE)
 
 
 def open_store(location: str | os.PathLike[str], *, spare_bytes: int = 0) -> Store:
@@ -23,7 +24,7 @@ def open_store(location: str | os.PathLike[str], *, spare_bytes: int = 0) -> Sto
 
     A directory refuses files that would leave less than `spare_bytes` free on its volume.
     """
-    if not is_url(location):
+    if not is_url(location) and not _MISTYPED_URL.match(os.fspath(location)):
         return DirectoryStore(resolve_path(location, field="archive"), spare_bytes)
     if _BUCKET_URL.fullmatch(str(location)) is None:  # not quoted, because it may have a password
         text = "an archive is a directory, or s3://BUCKET/PREFIX, gs://... or az://...; keys belong in the environment"
@@ -60,7 +61,8 @@ class DirectoryStore:
     def write(self, path: str, chunks: Iterable[bytes], size: int) -> None:
         """Create a file. The volume may be that of the node, so this never fills it."""
         target = self._root / path
-        self._files.make_directory(str(target.parent))
+        if target.name == SNAPSHOT:  # entries are useless without it, so they fail if the directory is gone
+            self._files.make_directory(str(target.parent))
         self._largest = max(self._largest, size)  # a snapshot; the node needs room for its next one
         if self._files.free_bytes(str(target.parent)) < size + self._largest + self._spare_bytes:
             raise OSError(errno.ENOSPC, "its volume is nearly full")

@@ -97,4 +97,22 @@ def _describe(logged: LoggedCommand) -> tuple[str, object]:
             return prefix + name, msgspec.msgpack.decode(call)[1]
         except (ValueError, TypeError, RecursionError):  # such as records as keys, which only their class can decode
             return prefix + name, [call]
+    elif statements := _sql_statements(call):
+        return f"{prefix}sql", statements
     return "", [logged.command.decode("utf-8", "backslashreplace")]
+
+
+def _sql_statements(command: bytes) -> list[object]:
+    """Return each statement of an SQL command with its parameters; none for other bytes, or without the extra."""
+    if not command.startswith((b"\x92", b"\x93", b"\x94")):  # spares other classes the import
+        return []
+    try:
+        from octopii.sql import messages
+
+        decoded = messages.decode_command(command)
+    except (ModuleNotFoundError, ValueError, msgspec.DecodeError, RecursionError):
+        return []
+    if isinstance(decoded, messages.Upload):
+        return []
+    statements = (decoded if isinstance(decoded, messages.Execute) else decoded.transaction).statements
+    return [[each.sql, *filter(None, each.parameters)] for each in statements]

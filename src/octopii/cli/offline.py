@@ -14,6 +14,7 @@ import typer
 from octopii.archive.catalog import Catalog, is_archive, reading
 from octopii.archive.history import ArchivedHistory
 from octopii.archive.stores import open_store
+from octopii.cli.cleanup import deleted_at_signals
 from octopii.cli.common import load_machine, parse_path
 from octopii.cli.hash_seed import HashSeed
 from octopii.cli.terminal import progress_bar
@@ -111,7 +112,7 @@ def open_history(directory: Path) -> Iterator[History]:
 @contextlib.contextmanager
 def download_history(archive: Catalog, span: Span, scratch: str | None = None) -> Iterator[ArchivedHistory]:
     """Download one generation of an archive into a temporary directory below `scratch`."""
-    with tempfile.TemporaryDirectory(dir=scratch, prefix="octopii-") as directory:
+    with tempfile.TemporaryDirectory(dir=scratch, prefix="octopii-") as directory, deleted_at_signals(directory):
         yield ArchivedHistory(archive.store, span, Path(directory), progress_bar)
 
 

@@ -3,6 +3,7 @@
 import errno
 import os
 import secrets
+import signal
 import subprocess
 import sys
 import tempfile
@@ -72,8 +73,14 @@ class Restore:
         )
         self._backup = f"{self._scratch.name}/backup"
         command = [sys.executable, "-m", "octopii", "snapshot", "export", *self._export_options, "--"]
-        if code := subprocess.run([*command, self._source, self._backup], stdout=subprocess.DEVNULL).returncode:
-            raise typer.Exit(code if code > 0 else EXIT_FAILED)  # it has said why
+        with subprocess.Popen([*command, self._source, self._backup], stdout=subprocess.DEVNULL) as export:
+            before = signal.signal(signal.SIGTERM, lambda *_: export.terminate())
+            code = export.wait()
+            signal.signal(signal.SIGTERM, before)
+        if code < 0:
+            fail(f"{signal.Signals(-code).name} has ended the restore; the data directory is unchanged", EXIT_FAILED)
+        if code:
+            raise typer.Exit(code)  # it has said why
 
     def run(self, config: Config, others: Sequence[MemberInfo] = ()) -> None:
         """Fill the node's data directory, which has to be empty."""

@@ -9,6 +9,7 @@ from typing import Annotated, Any
 import typer
 
 from octopii.cli.backup import download_snapshot, new_file
+from octopii.cli.cleanup import deleted_at_signals
 from octopii.cli.common import Cluster, JsonOption, cluster_command, fail, one_line_errors
 from octopii.cli.exit_codes import EXIT_FAILED, EXIT_USAGE
 from octopii.cli.json_values import json_from_value
@@ -43,7 +44,11 @@ def state(
         source = None if path is None else open_source(path)
         if source is not None and (not isinstance(source, Path) or source.is_dir()):
             match_hash_seed(source, None)
-    with tempfile.TemporaryDirectory() as scratch, contextlib.redirect_stdout(sys.stderr):  # the class may print
+    with (
+        tempfile.TemporaryDirectory() as scratch,
+        deleted_at_signals(scratch),
+        contextlib.redirect_stdout(sys.stderr),  # the class may print
+    ):
         loader = OfflineLoader(state_machine, scratch, skip_entry)
         applier = loader.create_applier()
         if not _typed_parts(applier.state_machine):

@@ -148,6 +148,15 @@ def quorum_warning(nodes: list[Node]) -> list[str]:
     ]
 
 
+def archive_warning(nodes: list[Node]) -> list[str]:
+    """Return a warning if the nodes differ in their archive. Only the leader writes to its own."""
+    places = {node["id"]: (node.get("archive") or {}).get("location", "none") for node in nodes}
+    if len(set(places.values())) < 2:
+        return []
+    listed = ", ".join(f"node {node_id} has {place}" for node_id, place in places.items())
+    return [f"warning: the archives differ, so the backup depends on who leads: {listed}; give all the same --archive"]
+
+
 def _is_in_dispute(node: Node) -> bool:
     """Whether a node differs from the leader's verdict, or knows that no majority agrees."""
     return "divergence" in node["warnings"] or bool(node.get("digest", {}).get("overruled"))
@@ -256,6 +265,7 @@ def _notes(nodes: list[Node]) -> list[Text]:
         if node["fsync_schedule"] != "sync-each"
     ]
     warnings = [f"warning: {warning}" for node in replying for warning in node["warnings"].values()]
+    warnings += archive_warning(replying)
     reserve = [Text(text, "yellow") for text in quorum_warning(nodes)]
     return [
         *(Text(escape_controls(text)) for text in describe_rollout(replying)),

@@ -40,6 +40,8 @@ def run_task(deliver: Callable[..., None], task: Callable[[], Any], on_done: Cal
             result = task()
         except Exception as error:  # noqa: BLE001  (it becomes a warning: no fault of the archive stops the node)
             result = error
+        except BaseException as error:  # noqa: BLE001  (such as a panic in the library of a bucket)
+            result = OSError(f"{type(error).__name__}: {error}")
         deliver(on_done, result)
 
     try:

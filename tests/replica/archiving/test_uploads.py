@@ -280,6 +280,7 @@ def test_old_generations_are_pruned_but_not_the_last_one_nor_those_of_another_cl
     own = archived.store.history(history)
     assert Catalog(own).spans[0].generation.index >= states[-1][0]
     assert archived.restored(None, own) == archived.names
+    assert "has begun empty" in archived.warnings["archive-other-cluster"]
     assert foreign.items() <= archived.store.files.items()
     with pytest.raises(ConfigError, match=f"2 histories.*memory/{history} from"):
         archived.restored()

@@ -5,7 +5,7 @@ from collections import deque
 
 from octopii.replica.archiving.lanes import Lane, RunTask
 from octopii.replica.archiving.layout import Store
-from octopii.replica.archiving.uploader import SURVEY_SECONDS, Destination, Uploader
+from octopii.replica.archiving.uploader import GAP, SURVEY_SECONDS, Destination, Uploader
 from octopii.replica.core.group import Core
 from octopii.replica.deploy.standby import Standby
 from octopii.replica.snapshot.group import SnapshotGroup
@@ -16,8 +16,8 @@ LATE_SECONDS = 10.0
 LATE_SNAPSHOT_SECONDS = 600.0
 """Seconds after which a snapshot that has not arrived causes a warning, even if the entries do."""
 
-GAP_WARNING_SECONDS = 3600.0
-"""Seconds for which a gap is a warning. It needs no repair, but an alert has to notice it."""
+EVENT_WARNING_SECONDS = 3600.0
+"""Seconds for which an event such as a gap is a warning. It has no end, but an alert has to notice it."""
 
 MAX_ARRIVALS = 256
 """Times of waiting entries that are remembered. Later entries count as old as the last of these."""
@@ -32,7 +32,8 @@ class Archiver:
         self._uploader: Uploader | None = None
         self._arrivals: deque[tuple[int, float]] = deque()  # entries up to an index have been applied since a time
         self._hurries = False
-        self._gaps, self._gap, self._gap_until = 0, "", -math.inf
+        self._gaps = 0
+        self._events: dict[str, tuple[str, float]] = {}  # the text of each such warning, and its end
         self.is_connected: bool = False
 
     def connect(self, store: Store, run: RunTask, *, hash_seed: int | None, skip_entries: frozenset[int]) -> None:
@@ -93,10 +94,11 @@ class Archiver:
             self._uploader.final_index = 0
         for lane in (to.log, to.snapshots, to.pruning):
             lane.reset()
-        self._uploader = Uploader(self._core, self._snapshots.snapshotter, self._standby, to, self._on_gap)
+        self._uploader = Uploader(self._core, self._snapshots.snapshotter, self._standby, to, self._on_event)
 
-    def _on_gap(self, text: str) -> None:
-        self._gaps, self._gap, self._gap_until = self._gaps + 1, text, self._node.clock.now + GAP_WARNING_SECONDS
+    def _on_event(self, key: str, text: str) -> None:
+        self._gaps += key == GAP
+        self._events[key] = text, self._node.clock.now + EVENT_WARNING_SECONDS
 
     def flush(self) -> bool:
         """For a stop: upload without waiting for the interval. Return whether there is nothing more to wait for."""
@@ -145,8 +147,7 @@ class Archiver:
             found["archive"] = f"{archive} is not up to date: it is {self.age:.0f} s behind; check the way to it"
         elif self._uploader is not None and (wait := self._uploader.snapshot_wait) > LATE_SNAPSHOT_SECONDS:
             found["archive"] = f"{archive} lacks a snapshot: its upload has taken {wait:.0f} s; check the way to it"
-        if self._node.clock.now < self._gap_until:
-            found["archive-gap"] = f"{archive} {self._gap}"
+        found |= {key: f"{archive} {text}" for key, (text, end) in self._events.items() if self._node.clock.now < end}
         if self._uploader is not None and self._to.pruning.error:
             found["archive-pruning"] = (
                 f"{archive} keeps its old files: {self._to.pruning.error}; permit the nodes to delete them, or raise "

@@ -31,15 +31,24 @@ class Tail(msgspec.Struct, frozen=True):
     is_intact: bool
 
 
-def survey(store: Store, cluster_id: bytes, current: Generation | None) -> list[Tail]:
-    """Return the ends of a cluster's histories. `current` comes first if it still exists, otherwise the newest."""
+class Survey(msgspec.Struct, frozen=True):
+    """The ends of a cluster's histories, and whether the archive has those of other clusters."""
+
+    tails: list[Tail]
+    has_others: bool
+
+
+def survey(store: Store, cluster_id: bytes, current: Generation | None) -> Survey:
+    """Find the ends of a cluster's histories. `current` comes first if it still exists, otherwise the newest."""
     tails: list[Tail] = []
-    for name in store.list(""):
-        if (parsed := layout.parse_history(name)) is not None and parsed[0] == cluster_id:
+    clusters = {name: parsed[0] for name in store.list("") if (parsed := layout.parse_history(name))}
+    for name in clusters:
+        if clusters[name] == cluster_id:
             generations = sorted(layout.list_generations(store, name), key=lambda each: (each == current, each))
             if tail := next(filter(None, (_find_tail(store, each) for each in reversed(generations))), None):
                 tails.append(tail)
-    return sorted(tails, key=lambda each: (each.generation == current, each.generation.time), reverse=True)
+    tails.sort(key=lambda each: (each.generation == current, each.generation.time), reverse=True)
+    return Survey(tails, has_others=bool(set(clusters.values()) - {cluster_id}))
 
 
 def _find_tail(store: Store, generation: Generation) -> Tail | None:

@@ -13,11 +13,14 @@ from octopii.replica.apply.work import SnapshotManifest
 from octopii.replica.archiving import layout, tasks
 from octopii.replica.archiving.lanes import Lane
 from octopii.replica.archiving.layout import Author, Generation, LogContents, Store
-from octopii.replica.archiving.tasks import Tail
+from octopii.replica.archiving.tasks import Survey, Tail
 from octopii.replica.backup.times import to_milliseconds
 from octopii.replica.core.group import Core
 from octopii.replica.deploy.standby import Standby
 from octopii.replica.snapshot.snapshotter import Snapshotter
+
+GAP = "archive-gap"
+"""The warning that the archive continues, but not where it has ended."""
 
 MAX_FILE_BYTES = 4 << 20
 MAX_FILE_ENTRIES = 10_000
@@ -31,7 +34,11 @@ GENERATION_SECONDS = 86_400
 """It also ends at this age, or at `archive_retention`, so that it can be deleted."""
 
 SURVEY_SECONDS = 300.0
-"""Seconds after which the leader checks again that its generation exists, and that no other cluster writes to it."""
+BUSY_SURVEY_SECONDS = 60.0
+"""Seconds after which the leader checks again that its generation exists, and that no other cluster writes to it.
+
+The shorter time counts from an upload. An idle cluster spares the requests, which cost money.
+"""
 
 SNAPSHOT_RETRY_SECONDS = 60.0
 """Seconds after which it asks again for a snapshot that has failed."""
@@ -63,11 +70,11 @@ class Uploader:
     """The uploads of one term."""
 
     def __init__(
-        self, core: Core, snapshotter: Snapshotter, standby: Standby, to: Destination, on_gap: Callable[[str], None]
+        self, core: Core, snapshotter: Snapshotter, standby: Standby, to: Destination, warn: Callable[[str, str], None]
     ) -> None:
-        """`on_gap(text)` is called when the archive continues, but not where it has ended."""
+        """`warn(key, text)` reports an event; the text continues "the archive ..."."""
         self._node, self._pipeline, self._replicated_clock = core.node, core.pipeline, core.replicated_clock
-        self._snapshotter, self._standby, self._to, self._on_gap = snapshotter, standby, to, on_gap
+        self._snapshotter, self._standby, self._to, self._warn = snapshotter, standby, to, warn
         self.term: int = core.node.raft.term
         self.final_index: float = math.inf
         """The last entry to upload, once the node no longer leads."""
@@ -106,7 +113,7 @@ class Uploader:
     def step(self, *, hurries: bool) -> None:
         """Start what is due. If the node `hurries`, entries do not wait for the interval."""
         now, to, is_leader = self._node.clock.now, self._to, self.final_index == math.inf
-        if to.log.is_free and is_leader and now >= self._survey_at:
+        if to.log.is_free and is_leader and (now >= self._survey_at or isinstance(to.log.error, FileNotFoundError)):
             cluster_id = self._node.directory.identity.identity.cluster_id
             to.log.start(partial(tasks.survey, to.store, cluster_id, self._generation), self._on_surveyed)
             self._survey_at = -math.inf
@@ -131,7 +138,8 @@ class Uploader:
 
     # --- the end of the archive ---------------------------------------------------------------------------------------
 
-    def _on_surveyed(self, tails: list[Tail]) -> None:
+    def _on_surveyed(self, survey: Survey) -> None:
+        tails = survey.tails
         node, matches, had_files = self._node, [self._compare(each) for each in tails], self.archived_index > 0
         self._survey_at, self._generation = node.clock.now + SURVEY_SECONDS, None
         if _Match.AGREES in matches or matches[:1] == [_Match.UNKNOWN]:
@@ -144,7 +152,13 @@ class Uploader:
         self.history = layout.history_name(node.directory.identity.identity.cluster_id, max(numbers, default=0) + 1)
         self.archived_index, self._doubt_ticks = 0, DOUBT_ELECTIONS * node.config.election_ticks if tails else 0
         if had_files and not tails:
-            self._on_gap("has lost the files of this cluster, and begins again; find out what has deleted them")
+            self._warn(GAP, "has lost the files of this cluster, and begins again; find out what has deleted them")
+        elif survey.has_others and not tails and node.directory.store.first_index() == 1:
+            self._warn(
+                "archive-other-cluster",
+                "has the data of another cluster, while this one has begun empty; if you meant to continue with that "
+                "data, start again with empty data directories and --restore",
+            )
 
     def _compare(self, tail: Tail) -> _Match:
         """Compare the end of a history with the log. This node has applied all that earlier terms have committed."""
@@ -180,14 +194,16 @@ class Uploader:
 
     def _continue_with(self, new: Generation) -> None:
         if 0 < self.archived_index < new.index:
-            self._on_gap(
+            self._warn(
+                GAP,
                 f"lacks entries {self.archived_index + 1} to {new.index}, so no state between them can be restored; "
-                "the earlier and the later ones can"
+                "the earlier and the later ones can",
             )
         elif not self.archived_index and (layout.parse_history(new.history) or (b"", 1))[1] > 1:
-            self._on_gap(
+            self._warn(
+                GAP,
                 f"contradicts the log of this cluster, whose volumes were rolled back or copied; it keeps its files, "
-                f"and continues with the history {new.history}"
+                f"and continues with the history {new.history}",
             )
         self._generation, self._next, self._index, self._files, self._bytes = new, None, new.index, 0, 0
         self.archived_index, self._base_index, self._prune_at = max(self.archived_index, new.index), 0, -math.inf
@@ -234,6 +250,7 @@ class Uploader:
     def _on_entries_sent(self, index: int, size: int) -> None:
         self._index, self._files, self._bytes = index, self._files + 1, self._bytes + size
         self.archived_index = max(self.archived_index, index)
+        self._survey_at = min(self._survey_at, self._node.clock.now + BUSY_SURVEY_SECONDS)
 
     # --- snapshots ----------------------------------------------------------------------------------------------------
 
