@@ -74,7 +74,7 @@ def test_a_wiped_initial_leader_founds_no_second_cluster(tmp_path: Path) -> None
 def test_nodes_of_two_clusters_do_not_mix(tmp_path: Path) -> None:
     """Node 3 of another cluster uses the address of node 3, and is refused.
 
-    It finds its own cluster through its log, and serves it from the new address.
+    Its settings share no address with its log, so it keeps away from its own cluster too, as a copy would.
     """
 
     async def play() -> None:
@@ -89,10 +89,10 @@ def test_nodes_of_two_clusters_do_not_mix(tmp_path: Path) -> None:
             await first.start(3, data_dir=str(tmp_path / "second" / "node-3"))
             stray = first.nodes[3]
             await until(lambda: "cluster" in leader.status["warnings"].get("refused-by-3", ""), "the leader is warned")
-            assert await stray.query(b"GET whose", timeout=TIMEOUT) == b"second"
-            assert await stray.propose(b"SET by stray", timeout=TIMEOUT) == b"OK"
+            with pytest.raises(NotApplied):
+                await stray.propose(b"SET by stray", timeout=0.5)
             assert await leader.query(b"GET by", timeout=TIMEOUT) == b"NOT_FOUND"
-            assert await second.nodes[1].query(b"GET by", timeout=TIMEOUT) == b"stray"
+            assert await second.nodes[1].query(b"GET by", timeout=TIMEOUT) == b"NOT_FOUND"
             assert term_of(leader) == term
             await first.stop(3)
             with pytest.raises(ConfigError, match="node 3"):

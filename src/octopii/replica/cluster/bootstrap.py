@@ -198,9 +198,9 @@ class ClusterBootstrap:
         if hello.cluster_id and not self._knows_cluster:
             self._knows_cluster = True
             self._waiting_since = self._node.clock.now  # that cluster may still add this node, as an initial member
-        if hello.cluster_id and hello.target == self._node.config.node_id:  # it has dialed this node as its member
-            self.note_cluster(hello.address)
         if self._check is not None:
+            if hello.cluster_id and hello.target == self._node.config.node_id:  # it has dialed this node as its member
+                self.note_cluster(hello.address)
             try:
                 self._check.on_hello(hello)
             except RefusedError as error:
