@@ -1,16 +1,21 @@
 """A cluster gets another class: its first one, or a composite that contains the one that it has."""
 
+import os
+import subprocess
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 import pytest
 
-from octopii import BlockingClient, BlockingNode, CommandError, Config, ConfigError, sql
+from octopii import BlockingClient, BlockingNode, CommandError, Config, ConfigError, TypedStateMachine, command, sql
 from octopii.machines import CompositeStateMachine, KvStateMachine
 from octopii.machines.predecessors import restore_from_other_class
 from octopii.replica.disk.compatibility import EMPTY_DEFAULT_BYTES
 from octopii.testing.cluster import FAST_SETTINGS, LocalCluster
+from tests.cli.processes import invoke
+from tests.integration.test_upgrade import releases  # noqa: F401  (a fixture)
 from tests.releases.programs import PROGRAMS
 from tests.releases.stored import running, unpack_for_use, wait_until
 from tests.sql.test_composite import Shop, Stock, ping
@@ -143,6 +148,24 @@ def test_a_rolling_restart_puts_a_class_into_a_composite(tmp_path):
         assert counts == list(range(1, 19))
 
 
+class Visits(TypedStateMachine):
+    """Its command has the same name as that of `Stock`."""
+
+    @command
+    def add(self) -> int:
+        return -1
+
+
+@pytest.mark.integration
+def test_a_call_of_a_new_part_never_reaches_the_earlier_class(tmp_path):
+    """A standby has the part already, but the active program rejects the call."""
+    with Rollout(Stock, tmp_path) as cluster:
+        cluster.roll(lambda: CompositeStateMachine({"stock": Stock, "visits": Visits}), 3)
+        with pytest.raises(CommandError):
+            cluster.nodes[3].call(Visits.add)
+        assert cluster.nodes[3].call(Stock.add) == 1
+
+
 @pytest.mark.integration
 def test_a_value_that_is_stored_during_the_rollout_stops_it(tmp_path):
     """The standby had found the default empty. The old program goes on, with the value."""
@@ -183,3 +206,50 @@ def test_the_data_of_a_release_moves_into_a_composite(tmp_path, release, name):
         lambda: CompositeStateMachine({"new": Stock, "old": program.create}), tmp_path, rolling_deploys=True
     ) as cluster:
         assert (program.read(cluster.leader), cluster.client.call(Stock.add)) == (values, 1)
+
+
+OLD_NODE = """
+import os, sys
+from octopii import BlockingNode, Config
+from octopii.machines import KvStateMachine
+
+with BlockingNode(Config(bind_addr="127.0.0.1:0", data_dir="data", is_initial_leader=True), KvStateMachine()) as node:
+    node.kv.put("before", "1")
+    node.force_snapshot()
+    node.kv.put("after", "2")
+    if sys.argv[1] == "set":
+        node.propose(b"SET a 1")
+    os._exit(0)
+"""
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("release", ["1.0", "1.1"])
+@pytest.mark.parametrize("use", ["keys", "set"])
+def test_a_killed_default_node_of_a_release_gets_sql(tmp_path, releases, release, use):  # noqa: F811
+    """It keeps the keys in its snapshot and its log. With a value in the default, it refuses."""
+    environment = os.environ | releases[release]
+    subprocess.run([sys.executable, "-c", OLD_NODE, use], cwd=tmp_path, env=environment, check=True, timeout=60)
+    config = Config(bind_addr="127.0.0.1:0", data_dir=tmp_path / "data", rolling_deploys=True, **FAST_SETTINGS)
+    if use == "set":
+        with pytest.raises(ConfigError, match="commands that no snapshot includes"):
+            BlockingNode(config, sql.SqliteStateMachine()).start()
+        return
+    with BlockingNode(config, sql.SqliteStateMachine()) as node:
+        sql.connect(node, autocommit=True).execute("CREATE TABLE t (n)")
+        assert [node.kv.get(key).value for key in ("before", "after")] == [b"1", b"2"]
+
+
+@pytest.mark.integration
+def test_an_archive_follows_a_takeover(config, tmp_path_factory):
+    """What the new class has done can be read from the archive that the default has begun."""
+    archive = tmp_path_factory.mktemp("archive")
+    config = config.replace(archive=str(archive))
+    with BlockingNode(config) as node:
+        node.kv.put("limit", "10")
+        wait_until(lambda: any(each.is_file() for each in archive.rglob("*")))
+    with BlockingNode(config, Stock()) as node:
+        for _ in range(41):
+            node.call(Stock.add)
+        arguments = ["state", archive, "--state-machine", f"{Stock.__module__}:Stock"]
+        wait_until(lambda: b"41" in invoke(*arguments).stdout)
