@@ -8,9 +8,9 @@ import pytest
 from octopii import task
 from octopii.cli.task_modules import set_up_output
 from octopii.jobs import hooks
-from tests.jobs.test_attempts import attempt, raises
+from tests.jobs.test_attempts import attempt
 
-FILE = {"handlers": ["file"]}
+FILE, CONSOLE = {"handlers": ["file"]}, {"handlers": ["console"]}
 
 
 @pytest.fixture
@@ -24,54 +24,57 @@ def configure(tmp_path, monkeypatch):
         handlers = {
             "file": {"class": "logging.StreamHandler", "stream": file},
             "null": {"class": "logging.NullHandler"},
+            "console": {"class": "logging.StreamHandler", "formatter": "marked"},
+            "quiet": {"class": "logging.StreamHandler", "formatter": "marked", "level": "ERROR"},
         }
-        yield lambda settings: logging.config.dictConfig({"version": 1, "handlers": handlers, **settings})
+        usual = {"version": 1, "handlers": handlers, "formatters": {"marked": {"format": "application: %(message)s"}}}
+        yield lambda settings: logging.config.dictConfig(usual | settings)
     for logger, attributes in before.items():
         vars(logger).update(attributes)
         logger.setLevel(attributes["level"])  # clears what it has cached
 
 
+@pytest.mark.parametrize("is_late", [False, True])
 @pytest.mark.parametrize(
     ("settings", "log_format", "in_file", "on_stderr"),
     [
-        ({}, "text", 0, 1),
-        ({}, "json", 0, 1),
-        ({"root": {"handlers": ["null"]}}, "text", 0, 1),
-        ({"root": FILE}, "text", 1, 0),
-        ({"root": FILE}, "json", 1, 1),
-        ({"loggers": {"octopii": FILE}}, "text", 1, 0),
-        ({"loggers": {"octopii": FILE}}, "json", 1, 1),
-        ({"loggers": {"octopii": {"level": "CRITICAL"}}}, "text", 0, 0),
+        ({}, "text", 0, "own"),
+        ({}, "json", 0, "json"),
+        ({"root": {"handlers": ["null"]}}, "text", 0, "own"),
+        ({"root": FILE}, "text", 1, "own"),
+        ({"root": FILE}, "json", 1, "json"),
+        ({"root": CONSOLE}, "text", 0, "application"),
+        ({"root": {"handlers": ["console", "file"]}}, "json", 1, "json"),
+        ({"root": {"handlers": ["quiet"]}}, "text", 0, "own"),
+        ({"root": CONSOLE, "loggers": {"octopii": {"propagate": False}}}, "text", 0, "own"),
+        ({"loggers": {"octopii": FILE}}, "text", 1, "own"),
+        ({"loggers": {"octopii": CONSOLE}}, "text", 0, "application"),
+        ({"loggers": {"octopii": CONSOLE}}, "json", 0, "json"),
+        ({"loggers": {"octopii": {"level": "CRITICAL"}}}, "text", 0, None),
     ],
     ids=str,
 )
 def test_a_failure_reaches_the_handlers_of_the_application(
-    configure, tmp_path, capsys, monkeypatch, settings, log_format, in_file, on_stderr
+    configure, tmp_path, capsys, monkeypatch, settings, log_format, in_file, on_stderr, is_late
 ):
-    """Standard error gets it if there are none, or as JSON. Loggers of others that were disabled stay so."""
+    """Standard error gets it too, and once. That holds if only the job sets up logging, as by `django.setup()`."""
     other = logging.getLogger("asyncio")
-    with monkeypatch.context() as patch:
-        patch.setattr(logging.root, "handlers", [])  # without those of pytest
-        vars(logging.getLogger("octopii")).update(handlers=[], propagate=True)
-        configure(settings)
-        set_up_output(log_format, [])
-        logging.getLogger("octopii.worker").info("on fire" if in_file or on_stderr else "")
-        attempt(task(raises(OSError("on fire"))))
-    counts = [text.count("on fire") for text in ((tmp_path / "log").read_text(), capsys.readouterr().err)]
-    assert (counts, other.disabled) == ([2 * in_file, 2 * on_stderr], True)
 
-
-def test_a_job_that_sets_up_logging_does_not_silence_its_failure(configure, tmp_path, monkeypatch):
-    """A task may call `django.setup()` only when it first runs."""
-
-    @task
-    def late() -> None:
-        configure({"root": FILE})
+    @task(retries=1)
+    def burn() -> None:
+        if is_late:
+            configure(settings)
         raise OSError("on fire")
 
     with monkeypatch.context() as patch:
-        patch.setattr(logging.root, "handlers", [])
+        patch.setattr(logging.root, "handlers", [])  # without those of pytest
         vars(logging.getLogger("octopii")).update(handlers=[], propagate=True)
-        set_up_output("text", [])
-        attempt(late)
-    assert "OSError: on fire" in (tmp_path / "log").read_text()
+        if not is_late:
+            configure(settings)
+        set_up_output(log_format, [])
+        attempt(burn)
+    starts = {"{": "json", "a": "application"}
+    lines = [line for line in capsys.readouterr().err.splitlines() if "has failed in attempt 1" in line]
+    assert [starts.get(line[0], "own") for line in lines] == ([on_stderr] if on_stderr else [])
+    assert (tmp_path / "log").read_text().count("OSError: on fire") == in_file
+    assert other.disabled

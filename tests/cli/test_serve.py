@@ -1,5 +1,6 @@
 """`octopii serve`, with the real executable: start, shutdown, and one line for each error."""
 
+import contextlib
 import json
 import signal
 import socket
@@ -46,6 +47,25 @@ def test_a_node_says_that_it_listens_and_ends_in_order(server: Server, address: 
     assert server.start() == f"node 1 listens on {address}\n"
     assert server.end(signal.SIGTERM) == 0
     assert not [line for line in server.log.splitlines() if json.loads(line)["level"] in ("error", "critical")]
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("loggers", [{}, {"octopii": {"level": "INFO"}}], ids=str)
+def test_a_module_that_sets_up_logging_does_not_silence_the_node(
+    tmp_path: Path, address: str, loggers: dict[str, Any]
+) -> None:
+    """`dictConfig` disables the loggers that it does not name, and takes the handlers from those that it names."""
+    (tmp_path / "site_state.py").write_text(
+        "import logging.config\nfrom octopii import TypedStateMachine, command\n"
+        f"logging.config.dictConfig({{'version': 1, 'loggers': {loggers}}})\n"
+        "class State(TypedStateMachine):\n    @command\n    def ping(self) -> None: ...\n"
+    )
+    arguments = ["--bind", address, "--data-dir", "node", "--initial-leader", "--state-machine", "site_state:State"]
+    server = Server(arguments, tmp_path / "node.log", cwd=tmp_path)
+    with contextlib.closing(server):
+        server.start()
+        assert server.end() == 0
+    assert server.log.count("INFO node 1: has stopped") == 1
 
 
 def test_ctrl_c_ends_a_node_in_order(server: Server) -> None:

@@ -139,7 +139,7 @@ def postgres():
 def test_django_jobs_survive_a_dropped_connection_and_log_failures(postgres, start, tmp_path, pool, max_age):
     """As with requests, only a connection that `CONN_MAX_AGE` keeps can cost one job.
 
-    Django's `LOGGING` disables all loggers that exist. The failure is in its file all the same, and only there.
+    Django's `LOGGING` disables all loggers that exist. The failure is in its file all the same, and on standard error.
     """
     worker, client = start(DJANGO.format(port=postgres.info.port, max_age=max_age), *pool)
 
@@ -158,7 +158,7 @@ def test_django_jobs_survive_a_dropped_connection_and_log_failures(postgres, sta
     assert [run("count_on_loop") for _ in range(3)] == [0, 0, 0]
     assert run("refuse") == "OSError"
     assert (tmp_path / "django.log").read_text().count("OSError: the card reader is on fire") == 1
-    assert worker.log == ""
+    assert worker.log.count("OSError: the card reader is on fire") == 1
 
 
 @pytest.mark.parametrize(

@@ -4,13 +4,15 @@ import json
 import logging
 import sys
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import Annotated, Any, Final, Literal
 
 import typer
 
 from octopii.log_text import enable_loggers, exception_text, log_text
+
+_OWN: Final = logging.getLogger("octopii")
 
 _STANDARD_FIELDS: Final = {*vars(logging.makeLogRecord({})), "message", "asctime", "node_id"}
 """The attributes of a record that do not come from `extra`, or that JSON has under another name."""
@@ -59,39 +61,68 @@ LogFormatOption = Annotated[
 ]
 
 
-def set_up_logging(log_format: str) -> None:
-    """Send the package's log output to standard error, and nowhere else."""
-    own = logging.getLogger("octopii")
-    own.handlers[:] = [_create_handler(log_format)]
-    own.setLevel(logging.INFO)
-    own.propagate = False
+class OwnOutput(logging.StreamHandler):  # type: ignore[type-arg]
+    """Writes the package's records to standard error, beside whatever handlers the application has.
 
-
-def join_application_logging(log_format: str, modules: Iterable[str]) -> None:
-    """Send the package's log output to the handlers that these modules have set up, or else to standard error.
-
-    If they have set up none, what they log goes to standard error too. JSON was asked for, so it always does.
+    A record is shown once. As text, it is left to a handler of the application that writes to the terminal. JSON was
+    asked for, so then the application's handlers for standard error leave it to this one.
     """
-    enable_loggers()
-    own, handler = logging.getLogger("octopii"), _create_handler(log_format)
-    own.setLevel(own.level or logging.INFO)
-    if _has_output(logging.root):
-        has_handler = False
-    else:
+
+    def __init__(self, log_format: str) -> None:
+        super().__init__(sys.stderr)
+        self._is_json = log_format == "json"
+        self.setFormatter(JsonLines() if self._is_json else TextLines("%(asctime)s %(levelname)s %(message)s"))
+        if not self._is_json:
+            self.addFilter(self._is_unseen)
+
+    def attach(self) -> None:
+        """Begin, or go on after the application has set up logging: `dictConfig` disables loggers and clears them."""
+        enable_loggers()
+        _OWN.addHandler(self)
+        if not _OWN.level:
+            _OWN.setLevel(logging.INFO)
+        if self._is_json:
+            for handler in self._others(_OWN, (sys.stderr,)):
+                handler.addFilter(_is_foreign)
+
+    def _is_unseen(self, record: logging.LogRecord) -> bool:
+        others = self._others(logging.getLogger(record.name), (sys.stdout, sys.stderr))
+        return all(record.levelno < each.level or _is_foreign in each.filters for each in others)
+
+    def _others(self, logger: logging.Logger | None, streams: tuple[object, ...]) -> Iterator[logging.Handler]:
+        """Yield the other handlers that get the records of a logger, and write to one of these streams."""
+        while logger is not None:
+            for handler in logger.handlers:
+                if handler is not self and isinstance(handler, logging.StreamHandler) and handler.stream in streams:
+                    yield handler
+            logger = logger.parent if logger.propagate else None
+
+
+def set_up_logging(log_format: str) -> OwnOutput:
+    """Send the package's log output to standard error, and nowhere else."""
+    _OWN.handlers.clear()
+    _OWN.setLevel(logging.INFO)
+    _OWN.propagate = False
+    (output := OwnOutput(log_format)).attach()
+    return output
+
+
+def join_application_logging(log_format: str, modules: Iterable[str]) -> OwnOutput:
+    """Send the package's log output to standard error, and to the handlers that these modules have set up.
+
+    If they have set up none, what they log goes to standard error too.
+    """
+    (output := OwnOutput(log_format)).attach()
+    if all(isinstance(handler, logging.NullHandler) for handler in logging.root.handlers):
+        handler = logging.StreamHandler(sys.stderr)
+        handler.setFormatter(output.formatter)
+        handler.addFilter(_is_foreign)
         logging.root.addHandler(handler)
-        has_handler = own.propagate = own.propagate and not _has_output(own)  # else a terminal would show lines twice
         for module in modules:
             package = logging.getLogger(module.partition(".")[0])
             package.setLevel(package.level or logging.INFO)
-    if log_format == "json" and not has_handler:
-        own.addHandler(handler)
+    return output
 
 
-def _has_output(logger: logging.Logger) -> bool:
-    return any(not isinstance(handler, logging.NullHandler) for handler in logger.handlers)
-
-
-def _create_handler(log_format: str) -> logging.Handler:
-    handler = logging.StreamHandler(sys.stderr)
-    handler.setFormatter(JsonLines() if log_format == "json" else TextLines("%(asctime)s %(levelname)s %(message)s"))
-    return handler
+def _is_foreign(record: logging.LogRecord) -> bool:
+    return record.name.partition(".")[0] != _OWN.name

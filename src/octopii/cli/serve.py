@@ -31,12 +31,11 @@ from octopii.cli.exit_codes import (
 )
 from octopii.cli.hash_seed import HashSeed, hold_signals, release_signals
 from octopii.cli.http import HttpOption, http_server
-from octopii.cli.log_output import LogFormatOption, set_up_logging
+from octopii.cli.log_output import LogFormatOption, OwnOutput, set_up_logging
 from octopii.cli.restore import DISK_ERRORS, Restore
 from octopii.cli.systemd import ServiceNotifier
 from octopii.config import Config, split_addresses
 from octopii.errors import ConfigError, CorruptLogError, ShuttingDown
-from octopii.log_text import enable_loggers
 from octopii.node import BlockingNode
 from octopii.node.archive import open_archive
 from octopii.node.certificate import server_context
@@ -191,7 +190,7 @@ def serve(
       octopii serve --bind 127.0.0.1:5001 \\
         --members 127.0.0.1:5001,127.0.0.1:5002,127.0.0.1:5003
     """
-    set_up_logging(log_format)
+    output = set_up_logging(log_format)
     settings = {
         "members": members,
         "node_id": node_id,
@@ -225,7 +224,7 @@ def serve(
         replay = [f"--state-machine={state_machine}", *(f"--skip-entry={each}" for each in skip_entry or ())]
         replay += ["--accept-replay"] * chosen.accept_replay
         restorer = None if restore is None else Restore(str(restore), seed.id_prefix, replay)
-        _serve(new_node, state_machine, chosen, seed, restore=restorer, http=http)
+        _serve(new_node, state_machine, chosen, seed, output, restore=restorer, http=http)
 
 
 def _serve(
@@ -233,6 +232,7 @@ def _serve(
     state_machine: str,
     config: Config,
     seed: HashSeed,
+    output: OwnOutput,
     *,
     restore: Restore | None,
     http: str | None,
@@ -243,7 +243,7 @@ def _serve(
         stop.install(config)
         release_signals()
     loaded = load_machine(state_machine)
-    enable_loggers()  # its module may have set up logging
+    output.attach()  # its module may have set up logging
     if restore is not None:
         restore.prepare(config)
     is_quiet = seed.has_listened  # it has said all that before its restart

@@ -12,7 +12,6 @@ from octopii.cli.log_output import join_application_logging
 from octopii.errors import ConfigError
 from octopii.jobs.hooks import around_job
 from octopii.jobs.tasks import RunningJob
-from octopii.log_text import enable_loggers
 
 
 def load_task_module(text: str) -> ModuleType:
@@ -40,15 +39,14 @@ def load_task_module(text: str) -> ModuleType:
 
 def set_up_output(log_format: str, modules: list[ModuleType]) -> None:
     """Show what tasks log, unless their modules have set up logging, and what they print without a delay."""
-    join_application_logging(log_format, [module.__name__ for module in modules])
-    around_job(_keep_logging)
+    output = join_application_logging(log_format, [module.__name__ for module in modules])
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True)
 
-
-def _keep_logging(_job: RunningJob) -> Iterator[None]:
-    """Log a failure even if the job itself has set up logging, as by a late `django.setup()`."""
-    try:
-        yield
-    finally:
-        enable_loggers()
+    @around_job
+    def keep_logging(_job: RunningJob) -> Iterator[None]:
+        """Log a failure even if the job itself has set up logging, as by a late `django.setup()`."""
+        try:
+            yield
+        finally:
+            output.attach()
