@@ -145,6 +145,23 @@ def test_a_handler_that_raises_costs_no_outcome(monkeypatch):
     assert attempt(task(raises(OSError()))).state == "failed"
 
 
+def test_a_failure_is_logged_if_the_application_gives_all_records_a_job_id(caplog):
+    """`logging` refuses an `extra` with a field that the record has already."""
+    usual = logging.getLogRecordFactory()
+
+    def with_job_id(*arguments):
+        record = usual(*arguments)
+        record.job_id = None
+        return record
+
+    logging.setLogRecordFactory(with_job_id)
+    try:
+        attempt(task(raises(OSError())))
+    finally:
+        logging.setLogRecordFactory(usual)
+    assert [(record.levelname, record.job_id) for record in caplog.records] == [("ERROR", 7)]
+
+
 @pytest.mark.parametrize(
     ("error", "state"),
     [
@@ -199,6 +216,15 @@ def test_retry_checks_its_delay():
     for wrong in ("soon", float("nan"), float("inf")):
         with pytest.raises((TypeError, ValueError), match="after has to be"):
             Retry(after=wrong)
+
+
+def test_the_delay_of_a_subclass_of_retry_is_checked_too(caplog):
+    """It may be any duration. With something else, the attempt has failed."""
+    outcomes = [attempt(task(raises(type("Busy", (Retry,), {"after": after, "__init__": lambda _: None})())))
+                for after in ("30s", -1, "soon")]  # fmt: skip
+    assert [(each.state, each.seconds) for each in outcomes[:2]] == [("delayed", 30), ("delayed", 0)]
+    assert (outcomes[2].state, "after has to be" in outcomes[2].error) == ("failed", True)
+    assert "Busy" in caplog.text
 
 
 def test_retry_works_with_a_warning_under_cluster_version_2(caplog):

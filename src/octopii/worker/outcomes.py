@@ -19,6 +19,7 @@ from octopii.jobs.messages import (
     ClaimedJob,
     Outcome,
 )
+from octopii.jobs.options import check_seconds
 from octopii.jobs.retries import Fail, Retry
 from octopii.jobs.tasks import Task
 from octopii.log_text import exception_text, get_logger, type_name
@@ -39,7 +40,12 @@ def outcome_from_error(
     retries = [each for each in causes if isinstance(each, Retry)]
     backoff = min(task.max_backoff, task.backoff * 2 ** min(job.failures, MAX_DOUBLINGS)) * random.uniform(0.5, 1.0)
     if may_retry and len(retries) == len(causes):
-        return _postponement(job, max(backoff if each.after is None else each.after for each in retries))
+        try:  # a subclass may have set `after` itself, and the cluster would refuse the whole claim for a wrong one
+            delay = max(backoff if each.after is None else check_seconds("after", each.after) for each in retries)
+        except (TypeError, ValueError) as wrong:
+            wrong.__cause__ = error
+            return outcome_from_error(job, task, wrong.with_traceback(None))
+        return _postponement(job, delay)
     is_expected = isinstance(error, task.retry_on) or all(isinstance(each, (Retry, *task.retry_on)) for each in causes)
     is_final = any(isinstance(each, Fail) for each in causes)
     if may_retry and job.failures < task.retries and is_expected and not is_final:
@@ -105,7 +111,11 @@ def _log(level: int, template: str, job: ClaimedJob, error: BaseException | None
     fields = {"job_id": job.id, "task": job.task, "attempt": job.visible_attempt}
     info = None if error is None else (type(error), error, error.__traceback__)
     with suppress(Exception):  # of a filter or handler of the application; the outcome is recorded all the same
-        logger.log(level, template, job.id, job.task, job.visible_attempt, *values, exc_info=info, extra=fields)
+        if logger.isEnabledFor(level):
+            arguments = (job.id, job.task, job.visible_attempt, *values)
+            record = logger.makeRecord(logger.name, level, __file__, 0, template, arguments, info)
+            vars(record).update(fields)  # `extra` would raise if the application's record factory sets one of them
+            logger.handle(record)
     # From version 3 on, Sentry's SDK ignores log records by default. If it has taken this one, it drops the copy.
     if level == logging.ERROR and (sentry := sys.modules.get("sentry_sdk")) is not None:
         with suppress(Exception):
