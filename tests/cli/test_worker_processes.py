@@ -28,6 +28,14 @@ elif "worker" in sys.argv:
     from octopii.worker import processes
     processes.OVERDUE_SECONDS, processes.EXIT_SECONDS = 3, 20  # a busy host may leave a child waiting
 
+    def fork(*_):
+        if not os.fork():
+            time.sleep(600)
+            os._exit(0)
+        print("the parent has forked")
+
+    signal.signal(signal.SIGUSR1, fork)
+
 KEPT = []
 
 @around_job
@@ -217,13 +225,19 @@ def test_a_child_is_replaced_after_its_jobs_or_its_memory(factory):
 
 
 def test_children_die_with_their_parent(factory):
-    """That holds after SIGKILL, for a child that holds the GIL, for its programs, and for an idle child."""
+    """That holds after SIGKILL, for a child that holds the GIL, for its programs, and for an idle child.
+
+    It also holds if the application has forked the parent, and that process lives on.
+    """
     worker = factory.start("--processes", 2)
     pids = [*factory.pids(factory.client.enqueue(factory.tasks.hold_gil)), factory.run(factory.tasks.pid)]
     try:
+        worker.process.send_signal(signal.SIGUSR1)
+        worker.wait_for_log("the parent has forked")
         worker.end(signal.SIGKILL)
         wait_until(lambda: not any(map(is_alive, pids)))
     finally:
+        os.killpg(worker.process.pid, signal.SIGKILL)  # the fork
         for pid in filter(is_alive, pids):
             os.kill(pid, signal.SIGKILL)
 

@@ -9,6 +9,7 @@ Linux then kills the group by itself, so that this needs no code in the child, w
 """
 
 import asyncio
+import io
 import os
 import signal
 import socket
@@ -21,6 +22,7 @@ from typing import Any, Final, TypeAlias
 
 import msgspec
 
+from octopii.fork import leave_at_fork
 from octopii.jobs.messages import ClaimedJob, Outcome
 from octopii.jobs.tasks import Task
 from octopii.log_text import get_logger
@@ -117,7 +119,8 @@ class ChildProcess:
             own.enter_context(self._socket)
             childs.enter_context(other)
             lifeline, write_end = os.pipe()
-            own.callback(os.close, write_end)
+            self._lifeline = own.enter_context(io.FileIO(write_end, "w"))
+            leave_at_fork(self)
             childs.callback(os.close, lifeline)
             other.setblocking(True)  # whatever the application's default timeout is
             self._process = spawn(other.fileno(), lifeline)
@@ -133,6 +136,10 @@ class ChildProcess:
     def pid(self) -> int:
         """The id of the process."""
         return self._process.pid
+
+    def leave_to_parent(self) -> None:
+        """A fork of the parent must not keep the child alive."""
+        self._lifeline.close()
 
     def _wait(self) -> None:
         self._process.wait()
