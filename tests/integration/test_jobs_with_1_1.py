@@ -30,7 +30,7 @@ def double(number: int) -> int:
     return 2 * number
 
 
-def test_jobs_go_on_during_an_upgrade_and_new_features_wait_for_it(tmp_path, releases):  # noqa: F811
+def test_jobs_go_on_during_an_upgrade_and_new_features_wait_for_it(tmp_path, releases, caplog):  # noqa: F811
     """Members agree throughout. Afterwards a worker of 1.1 obeys the limits, and its client reads the new jobs."""
     old, new = releases["1.1"], releases["1.1"] | {"PYTHONPATH": str(tmp_path)}
     (tmp_path / "tally.py").write_text(python(old, "import tally; print(open(tally.__file__).read(), end='')"))
@@ -51,6 +51,7 @@ def test_jobs_go_on_during_an_upgrade_and_new_features_wait_for_it(tmp_path, rel
         assert_agreement(cluster, client, version=2)
 
         with BlockingWorker(client, limited):
+            wait_until(lambda: "takes no jobs for now: a worker for a task with max_running or rate" in caplog.text)
             for node_id in (1, 2):
                 assert waiting[0].info().state == "queued"
                 start(cluster, node_id, new)

@@ -13,7 +13,7 @@ import weakref
 
 import pytest
 
-from octopii import BlockingWorker, JobFailed, Worker, current_job, task
+from octopii import BlockingWorker, JobFailed, LeaseEnded, Worker, current_job, task
 from octopii.jobs.messages import MAX_PAYLOAD_BYTES, Claimed, ClaimedJob, Outcome
 from octopii.worker import worker as worker_module
 from octopii.worker.claims import Claims
@@ -74,6 +74,24 @@ def test_a_worker_that_stops_uses_its_grace_time_to_record_outcomes(octopii_clus
     worker.run()
     resume.join()
     assert job.result(5) == 1
+
+
+def test_a_worker_logs_each_loss_of_its_lease(octopii_cluster, monkeypatch, caplog):
+    """Each one stops its jobs, so the second is no repetition of the first."""
+    monkeypatch.setattr(worker_module, "RETRY_SECONDS", 0.0)
+    client, losses = octopii_cluster(None, nodes=1).client, [1, 2]
+    ping, on_work = task(name="ping")(lambda: "pong"), Claims.on_work
+
+    def lose_lease(claims, work):
+        if losses and losses.pop():
+            raise LeaseEnded("the lease of the worker has ended", lease=1)
+        on_work(claims, work)
+
+    monkeypatch.setattr(Claims, "on_work", lose_lease)
+    with BlockingWorker(client, ping):
+        wait_until(lambda: not losses)
+        assert client.enqueue(ping).result(20) == "pong"
+    assert caplog.text.count("the lease of the worker has ended") == 2
 
 
 def test_a_worker_ends_when_too_many_threads_are_stuck(octopii_cluster, monkeypatch):

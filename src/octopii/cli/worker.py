@@ -24,8 +24,9 @@ from octopii.fork import call_after_fork
 from octopii.log_text import get_logger
 from octopii.node.descriptors import raise_descriptor_limit
 from octopii.units import parse_size
-from octopii.worker.processes import MAX_PROCESSES, ProcessPool
-from octopii.worker.worker import DEFAULT_CONCURRENCY, DEFAULT_GRACE_SECONDS, BlockingWorker
+from octopii.worker.foreground import ForegroundWorker
+from octopii.worker.processes import MAX_PROCESSES
+from octopii.worker.worker import DEFAULT_CONCURRENCY, DEFAULT_GRACE_SECONDS
 
 logger: Final = get_logger("octopii.worker")
 
@@ -96,14 +97,13 @@ def worker(
     loaded = [load_task_module(module) for module in modules]
     with cluster.connect() as client:
         try:
-            made = BlockingWorker(
+            made = ForegroundWorker(
                 client, *loaded, concurrency=concurrency, queues=queues, ttl=ttl, grace=grace, max_blocked=max_blocked
             )
         except ValueError as error:
             fail(str(error), EXIT_USAGE)
         if launcher is not None:
-            names = [task.name for task in made.tasks]
-            made._worker._pool = ProcessPool(launcher, concurrency, names, max_jobs=max_jobs, max_memory=max_memory)
+            made.use_processes(launcher, max_jobs=max_jobs, max_memory=max_memory)
         set_up_output(log_format, loaded)
         raise_descriptor_limit()
         try:
@@ -131,17 +131,13 @@ def _check_pool_options(concurrency: int | None, processes: int | None, limits: 
         fail("each process runs one job at a time, so leave --concurrency out with --processes", EXIT_USAGE)
 
 
-def _run(made: BlockingWorker, grace: float) -> None:
+def _run(made: ForegroundWorker, grace: float) -> None:
     """Run a worker until it has stopped; raises the error that has ended it."""
     events: queue.SimpleQueue[int] = queue.SimpleQueue()  # signals, and 0 for the end; a handler may call its `put`
     for number in (signal.SIGTERM, signal.SIGINT):
         if signal.getsignal(number) != signal.SIG_IGN:
             _handle(number, events)
-    for task in sorted(made.tasks, key=lambda task: (task.queue, task.name)):
-        schedule = "" if task._ticks is None else f", with the schedule {task._ticks.definition}"
-        logger.info("the worker has the task %s in the queue %s%s", task.name, task.queue, schedule)
-    made._ended.add_done_callback(lambda _: events.put(0))
-    with made._in_foreground():
+    with made.running(on_end=lambda: events.put(0)):
         while received := events.get():
             _exit_after(grace + STOP_SECONDS)
             made.stop()

@@ -1,6 +1,7 @@
 """Workers: they take jobs from a cluster, run their tasks, and keep their schedules.
 
 worker.py               `Worker` and `BlockingWorker`: the lease, start and stop
+foreground.py           the worker of `octopii worker`
 discovery.py            finds the tasks in modules
 claims.py               when a worker claims, and what it sends
 scheduler.py            sends the ticks of one schedule

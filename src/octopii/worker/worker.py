@@ -8,8 +8,8 @@ import asyncio
 import concurrent.futures
 import math
 import threading
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import aclosing, contextmanager, suppress
+from collections.abc import Callable, Iterable
+from contextlib import aclosing, suppress
 from typing import Any, Final, Self
 
 import msgspec
@@ -225,17 +225,19 @@ class Worker:
 
     async def _serve(self) -> None:
         """Work under one lease after the other."""
-        last_error = ""
+        last_error = ""  # since it has last joined
         while True:
             try:
-                await self._work(await self._join())
+                lease, last_error = await self._join(), ""
+                await self._work(lease)
             except (ShuttingDown, RefusedError, TooLarge) as error:
                 if not isinstance(error, ShuttingDown) or not self._stopping.is_set():
                     logger.error("the worker has ended: %s", error)
                 raise
             except (LeaseEnded, NotApplied, OutcomeUnknown) as error:
                 if str(error) != last_error:
-                    logger.warning("the worker goes on after an error: %s", last_error := str(error))
+                    state = "takes no jobs for now" if isinstance(error, VersionNotActive) else "goes on after an error"
+                    logger.warning(f"the worker {state}: %s", last_error := str(error))
                 await asyncio.sleep(RETRY_SECONDS)
             except Exception as error:
                 logger.error("the worker has ended: %s", error)
@@ -444,15 +446,9 @@ class BlockingWorker:
 
     def run(self) -> None:
         """Run jobs until `stop` is called, or Ctrl-C is pressed; both let the running jobs finish."""
-        with self._in_foreground():
-            concurrent.futures.wait([self._ended])
-
-    @contextmanager
-    def _in_foreground(self) -> Iterator[None]:
-        """Run it for a caller that waits for its end, and so notices if it gives up."""
         self._start()
         try:
-            yield
+            concurrent.futures.wait([self._ended])
         finally:
             self.__exit__()
 
