@@ -77,6 +77,15 @@ def test_freed_memory_counts_until_the_process_outgrows_it(monkeypatch):
     assert used(100, 40, 60) == 100
 
 
+def test_memory_that_the_application_has_freed_before_does_not_count(monkeypatch):
+    """The gauge has not seen it being freed, and no delete in the cluster would end a refusal for it."""
+    resident = [230 * MIB]
+    monkeypatch.setattr(process_memory, "_read_sizes", lambda: (0, resident[-1]))
+    monkeypatch.setattr(process_memory, "_malloc_bytes", lambda: 20 * MIB)
+    monkeypatch.setattr(process_memory, "release_free_memory", lambda: resident.append(50 * MIB))
+    assert MemoryGauge(150 * MIB).read(0.0).used == 50 * MIB
+
+
 def test_a_growing_process_is_watched_closely(monkeypatch):
     """It could pass from 80 % to the end between two ordinary readings, and the limit may have changed."""
     gauge = MemoryGauge(0)
@@ -157,6 +166,10 @@ def test_a_halted_node_does_not_hold_its_own_calls(octopii_cluster):
     for call in (halted.propose, halted.query):
         with pytest.raises(ShuttingDown, match="has stopped applying"):
             call(b"GET a", timeout=float("inf"))
+    with HttpServer(halted, port=0) as server:
+        for method, body in (("PUT", b"1"), ("GET", None)):
+            response = request(server.url, "/v1/kv/a?timeout=60", method=method, body=body)
+            assert (response.status, b"has stopped applying" in response.body) == (503, True)
 
 
 @pytest.mark.integration

@@ -9,6 +9,7 @@ That is an estimate, and gaps only fit objects of similar sizes. So if the proce
 have not helped, and the resident size counts again.
 """
 
+import contextlib
 import ctypes
 import mmap
 import os
@@ -87,7 +88,8 @@ class MemoryGauge:
         self._next_system = self._next_count = 0.0
         self._resident_at_look = 0
         self._mark: Allocated | None = None
-        self._freed = self._released = 0  # since the mark; and when memory was last returned to the system
+        self._freed = 0  # since the mark
+        self._least_unallocated = 0  # resident bytes beyond those from `malloc`, since memory was last released
         self._last = MemoryUsage()
         self.next_reading: float = 0.0 if is_supported else float("inf")
         """When `read` is due."""
@@ -109,21 +111,26 @@ class MemoryGauge:
             self._mark, self._freed = None, 0
         if is_near and now >= self._next_count:
             began = time.thread_time()
-            self._count(resident)
+            resident = self._count(resident)
             self._next_count = now + PAUSE_FACTOR * (time.thread_time() - began)
         used = min(resident, self._mark.resident - self._freed) if self._mark and self._freed else resident
         self._last = MemoryUsage(resident, max(0, used), self._system_limit, self._system_limit_name)
         return self._last
 
-    def _count(self, resident: int) -> None:
-        allocated = Allocated(resident, _malloc_bytes(), sys.getallocatedblocks())
+    def _count(self, resident: int) -> int:
+        """Release what is free, whoever has freed it and when, and compare with the mark. Return the resident size."""
+        malloc_bytes = _malloc_bytes()
+        self._least_unallocated = min(self._least_unallocated, resident - malloc_bytes)
+        if resident - malloc_bytes >= self._least_unallocated + RELEASE_BYTES:
+            release_free_memory()
+            with contextlib.suppress(OSError):
+                resident = _read_sizes()[1]
+            self._least_unallocated = resident - malloc_bytes
+        allocated = Allocated(resident, malloc_bytes, sys.getallocatedblocks())
         self._freed = 0 if self._mark is None else max(0, allocated.freed_since(self._mark))
         if not self._freed:
             self._mark = allocated
-        self._released = min(self._released, self._freed)
-        if self._freed >= self._released + RELEASE_BYTES:
-            self._released = self._freed
-            release_free_memory()
+        return resident
 
 
 def resident_bytes() -> int:

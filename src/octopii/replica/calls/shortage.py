@@ -1,7 +1,7 @@
 """Refuses the commands that add data while memory or disk space is short, and lets clean-up commands pass.
 
-    memory   Any connected member is above its own `max_memory`. Every member holds the whole state, so the fullest one
-             decides, whether it leads or not.
+    memory   Any connected voter is above its own `max_memory`. Every member holds the whole state, so the fullest voter
+             decides, whether it leads or not. The cluster can do without a learner, which only warns.
     disks    No majority of the voters has disk space, or the leader has none and finds no successor.
 
 Each member reports its own shortage in its status, and the leader reports those of the cluster. The node that receives
@@ -94,9 +94,9 @@ class Shortage:
         reports = {peer: status for peer, status in self._reports.items() if peer in present}
         applies = node.availability.failure is None and node.availability.standby is None  # or no delete would help
         own = [own_id] if self._is_above and applies else []
-        memory = {*own, *(peer for peer, status in reports.items() if peer in status.short_of_memory)}
-        disks: Iterable[int] = ()
         voters = set(node.raft.conf_state.voters)
+        memory = {*own, *(peer for peer, status in reports.items() if peer in status.short_of_memory)} & voters
+        disks: Iterable[int] = ()
         cannot_write = {peer for peer, status in reports.items() if status.disk_full} & voters
         node.availability.is_majority_full = bool(cannot_write) and 2 * len(cannot_write) >= len(voters)
         if node.leadership.is_leader:

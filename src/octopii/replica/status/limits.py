@@ -35,7 +35,7 @@ LIMITS: Final = {
     "disk": Limit(
         "the disk of node {node}",
         "free bytes",
-        "enlarge the volume, or delete data",
+        "enlarge the volume, or delete data and take a snapshot",
         state="needed for the next snapshot and disk_low_water_bytes",
     ),
     "keys": Limit(_STORE, "keys", "delete keys that are no longer needed", "store"),
@@ -125,7 +125,10 @@ class Limits(msgspec.Struct):
         return found
 
     def _memory_remedy(self, maximum: int) -> str:
-        setting = self.core.node.config.max_memory
+        node = self.core.node
+        setting = node.config.max_memory
+        if node.config.node_id in node.raft.conf_state.learners:
+            return "the cluster refuses no writes for a learner, so delete data or add memory before the node runs out"
         if maximum == setting:
             return "at this max_memory, the cluster refuses writes; delete data, or add memory and raise the setting"
         guard = "lower max_memory" if setting else "set max_memory"
