@@ -3,6 +3,7 @@
 import asyncio
 import http.client
 import json
+import re
 from collections.abc import Callable, Iterator
 from urllib.parse import urlsplit
 
@@ -141,6 +142,8 @@ def test_nothing_is_left_of_a_watch_that_was_closed(octopii_cluster: Callable[..
         assert events.next()["event"] == "put"
         assert node.status["subscriptions"] == 1
         assert [node.status["limits"][name]["used"] for name in ("subscriptions", "client_subscriptions")] == [1, 1]
-        assert b'octopii_limit_used{limit="http_watches"} 1.0' in request(running.url, "/metrics").body
+        metrics = request(running.url, "/metrics").body
+        assert b'octopii_limit_used{limit="http_watches"} 1.0' in metrics
+        assert re.search(rb'octopii_limit_used{limit="http_connections"} [23].0', metrics)  # the put's may be closing
         events.close()
         asyncio.run(until(lambda: node.status["subscriptions"] == 0, "the watch has ended"))

@@ -12,7 +12,7 @@ paths for calls are in `calls.py`, those for keys in `keys.py`, and those for wa
 """
 
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, TypeAlias
 
 from prometheus_client import CONTENT_TYPE_PLAIN_0_0_4
 from starlette.applications import Starlette
@@ -31,6 +31,9 @@ from octopii.http.routes import Route, Router
 from octopii.http.status_page import status_page
 from octopii.http.status_reader import TIMEOUT_SECONDS, StatusReader
 from octopii.http.watches import WatchEndpoint
+
+Limits: TypeAlias = dict[str, dict[str, int]]
+"""What is "used" of each limit, and its "max", as in the status."""
 
 
 def app(node: OctopiiNode | BlockingNode, *, calls: bool = False) -> Starlette:
@@ -59,12 +62,15 @@ def mount(program: Starlette, path: str, node: OctopiiNode | BlockingNode, *, ca
 
 
 def create_router(
-    node: OctopiiNode | BlockingNode, check_access: Callable[[Request, Role], None], admission: Admission
+    node: OctopiiNode | BlockingNode,
+    check_access: Callable[[Request, Role], None],
+    admission: Admission,
+    server_limits: Callable[[], Limits] = dict,
 ) -> Router:
     """Return the routes. `check_access(request, role)` raises `Problem` for clients that may not make a call."""
     asyncio_node = node.for_asyncio() if isinstance(node, BlockingNode) else node
     watches = WatchEndpoint(asyncio_node, check_access)
-    endpoints = NodeEndpoints(node, watches)
+    endpoints = NodeEndpoints(node, lambda: {"http_watches": watches.usage} | server_limits())
     calls = CallEndpoints(asyncio_node, check_access, admission)
     keys = KeyEndpoint(asyncio_node, check_access, admission)
     return Router(
@@ -87,9 +93,9 @@ def create_router(
 class NodeEndpoints:
     """What the application says about the node itself."""
 
-    def __init__(self, node: OctopiiNode | BlockingNode, watches: WatchEndpoint) -> None:
+    def __init__(self, node: OctopiiNode | BlockingNode, http_limits: Callable[[], Limits]) -> None:
         self._node = node
-        self._watches = watches
+        self._http_limits = http_limits
         self._reader = StatusReader(node)
         self._jobs = JobReader(node.for_asyncio() if isinstance(node, BlockingNode) else node)
         self._metrics = MetricsWriter()
@@ -127,7 +133,7 @@ class NodeEndpoints:
         """Return the metrics. A node that does not run has none, but its process does."""
         try:
             status = await self._reader.read()
-            status = status | {"limits": status["limits"] | {"http_watches": self._watches.usage}}
+            status = status | {"limits": status["limits"] | self._http_limits()}
         except (ShuttingDown, TimeoutError):
             status = None
         jobs = None if status is None else await self._jobs.read(status)

@@ -21,7 +21,7 @@ from typing import Any, Final
 from octopii import BlockingNode, OctopiiNode
 from octopii.fork import leave_at_fork, leave_descriptor
 from octopii.http.admission import Admission
-from octopii.http.application import create_router
+from octopii.http.application import Limits, create_router
 from octopii.http.calls import Role
 from octopii.http.connection import Connection, SharedState
 from octopii.http.messages import Request
@@ -116,7 +116,7 @@ class HttpServer:
         self._role_of_client = role_of_client
         self._name_of_client = name_of_client
         self._admission = Admission()
-        self._shared = SharedState(create_router(node, self._check_access, self._admission).find)
+        self._shared = SharedState(create_router(node, self._check_access, self._admission, self._limits).find)
         self._connections: set[Connection] = set()
         self._name = f"octopii-{node.id}-http"
         self._thread: threading.Thread | None = None
@@ -238,6 +238,9 @@ class HttpServer:
         self._shared.is_full = len(self._connections) >= _places()
         connection.task = asyncio.create_task(self._open_and_serve(connection))
         connection.task.add_done_callback(lambda _task: self._on_closed(connection))
+
+    def _limits(self) -> Limits:
+        return {"http_connections": {"used": len(self._connections), "max": _places()}}
 
     async def _open_and_serve(self, connection: Connection) -> None:
         tls, timeout = (self._tls(), HANDSHAKE_SECONDS) if self._tls is not None else (None, None)

@@ -75,12 +75,15 @@ def test_a_released_lease_is_never_renewed() -> None:
 
 
 def test_a_client_has_a_limited_number_of_leases() -> None:
-    """The error says what to do."""
-    driver = Driver()
+    """The error says what to do, and so does one warning above 80 %."""
+    warnings: list[str] = []
+    protocol = ClientProtocol(["n1"], rng=random.Random(1), warn=warnings.append)
     for number in range(MAX_LEASES):
-        driver.protocol.hold_lease(HeldLease(number, TTL), now=0.0)
+        assert len(warnings) == (number > 0.8 * MAX_LEASES)
+        protocol.hold_lease(HeldLease(number, TTL), now=0.0)
+    assert "40,001 of at most 50,000 leases" in warnings[0]
     with pytest.raises(Overloaded, match="use one lease for several keys"):
-        driver.protocol.hold_lease(HeldLease(MAX_LEASES, TTL), now=0.0)
+        protocol.hold_lease(HeldLease(MAX_LEASES, TTL), now=0.0)
 
 
 @pytest.mark.parametrize("addresses", [["n1"], ["n1", "down"]])

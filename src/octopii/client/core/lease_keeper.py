@@ -7,6 +7,7 @@ lease is lost before anyone else can see its keys deleted.
 """
 
 import math
+from collections.abc import Callable
 
 import msgspec
 
@@ -21,6 +22,9 @@ TRUSTED_PART = 0.9
 
 MAX_LEASES = 50_000
 """Maximum leases of one client. Each attempt to get a lock has one; keys can share theirs."""
+
+MANY_LEASES = MAX_LEASES * 4 // 5
+"""Leases above which a client warns, once. No node knows which leases are of the same client."""
 
 
 class HeldLease(msgspec.Struct):
@@ -54,7 +58,8 @@ class KeepAliveRound(msgspec.Struct, frozen=True):
 class LeaseKeeper:
     """The leases of one client by the id of the call that holds each."""
 
-    def __init__(self) -> None:
+    def __init__(self, warn: Callable[[str], None] | None = None) -> None:
+        self._warn = warn
         self._held: dict[int, HeldLease] = {}
         self.rounds: dict[int, KeepAliveRound] = {}
         """Keep-alives in flight by the id of their call."""
@@ -69,6 +74,9 @@ class LeaseKeeper:
             raise Overloaded(f"the client has {MAX_LEASES} leases; use one lease for several keys", limit="max_leases")
         held.trusted_until = now + TRUSTED_PART * held.ttl
         self._held[call_id] = held
+        if len(self._held) > MANY_LEASES and (warn := self._warn) is not None:
+            self._warn = None
+            warn(f"the client has {len(self._held):,} of at most {MAX_LEASES:,} leases; use one lease for several keys")
         self._first_loss = min(self._first_loss, held.trusted_until)
         self._next_round = min(self._next_round, now + held.ttl / KEEP_ALIVES_PER_TTL)
         self.next_wake = min(self._first_loss, self._next_round)

@@ -106,13 +106,13 @@ class ClientProtocol:
     ) -> None:
         """Start idle: the first call opens a connection. Raises `ConfigError` if there is no address.
 
-        `warn` gets a line for the log output when subscriptions have become stale.
+        `warn` gets a line for the log output when subscriptions have become stale, or leases are nearly too many.
         """
         self._limits = limits or ClientLimits()
         self._inflight = InflightRequests(
             addresses, rng=rng, settings=self._limits.connection, try_timeout=self._limits.request_timeout, warn=warn
         )
-        self._leases = LeaseKeeper()
+        self._leases = LeaseKeeper(warn)
         self._calls = PendingCalls(self._limits, self._inflight, self._leases)
         self._batches = BatchBuilder(self._limits, rng, self._calls, self._inflight)
         self._retries = RetryPolicy(self._limits, self._calls, self._batches, self._inflight)
