@@ -5,6 +5,7 @@ scratch/                        may be a mount point or a link to a larger disk,
     1/ 2/ ...                   one for each state machine that has asked
 """
 
+import contextlib
 import os
 import shutil
 import stat
@@ -31,6 +32,7 @@ class ScratchDirectory:
         self._path = os.path.join(self._parent, f"octopii-{directory.identity.identity.storage_id.hex()}")
         self._numbers = count(1)
         self._left_by_1_0: list[str] = []
+        directory.measure_scratch = self.measure
         try:
             if os.path.isdir(self._path):
                 _empty(self._path)
@@ -45,7 +47,18 @@ class ScratchDirectory:
     def continue_with(self, directory: DataDirectory) -> None:
         """The data directory was opened again, for the same state machine, which keeps its files."""
         directory.uses_scratch_dir = self._directory.uses_scratch_dir
+        directory.has_scratch_on_volume = self._directory.has_scratch_on_volume
+        directory.measure_scratch = self.measure
         self._directory = directory
+
+    def measure(self) -> int:
+        """Return the bytes of the files. The state machine may delete some meanwhile."""
+        size = 0
+        for parent, _, names in os.walk(self._path):
+            for name in names:
+                with contextlib.suppress(OSError):
+                    size += os.lstat(os.path.join(parent, name)).st_size
+        return size
 
     def remove(self) -> None:
         """Delete the node's own directory. After a change of the storage id, no later start would find it."""
@@ -58,6 +71,7 @@ class ScratchDirectory:
             shutil.rmtree(self._left_by_1_0.pop(), ignore_errors=True)
         path = os.path.join(self._path, str(next(self._numbers)))
         os.makedirs(path, mode=PRIVATE_DIRECTORY)
+        self._directory.has_scratch_on_volume = os.stat(path).st_dev == os.stat(self._directory.path).st_dev
         return path
 
 

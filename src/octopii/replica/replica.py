@@ -244,6 +244,11 @@ class Replica:
         self.integrity.tick()
         if not self.deploy.is_idle:
             self.deploy.tick()
+        disk, shortage = self.directory.disk_space, self.calls.shortage
+        has_become_low = disk.check()  # first, or `measure` might see the space that a finished snapshot has needed
+        if is_disk_low := disk.is_low:
+            self.snapshots.room.measure()
+            self.snapshots.room.free_space(has_become_low=has_become_low, is_urgent=shortage.disk_error is not None)
         if now >= self.status.exchange.next_message:
             self.snapshots.room.measure()
             self.status.exchange.send()
@@ -251,11 +256,6 @@ class Replica:
             if not self.leadership.is_leader:
                 self._maybe_forget_leader()
         self.statistics.tick()
-        disk, shortage = self.directory.disk_space, self.calls.shortage
-        has_become_low = disk.check()
-        if is_disk_low := disk.is_low:
-            self.snapshots.room.measure()
-            self.snapshots.room.free_space(has_become_low=has_become_low, is_urgent=shortage.disk_error is not None)
         if self.leadership.is_leader:
             self.cluster.tick_leader()
             if availability.failure is None and self.integrity.divergence.has_news:

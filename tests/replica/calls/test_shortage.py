@@ -11,6 +11,7 @@ from octopii.replica.core.usage import MemoryUsage
 from octopii.sim.world.node import BLOCK_BYTES, SEGMENT_BLOCKS
 from octopii.store.messages import FIRST_CLIENT_LEASE, KeyChange, Write, encode
 from tests.replica.clusters import KIB, Cluster
+from tests.replica.deploys import add_learner
 from tests.replica.disk.test_disk import fill
 
 MAX_MEMORY = 128 << 20
@@ -90,6 +91,17 @@ def test_the_refusal_outlasts_a_leader_but_not_the_full_member():
     assert error_of(cluster, b"SET a 1", at=other.id) is None
 
 
+def test_a_full_learner_only_warns():
+    """The cluster does not need it, so adding a small one must not stop the writes."""
+    cluster = new_cluster()
+    cluster.world.run(1.0)
+    add_learner(cluster, 4, KvStateMachine, "")
+    cluster.world.run(1.0)
+    use_memory(cluster, cluster.nodes[4], 1.2)
+    assert [error_of(cluster, b"SET a 1", at=node) for node in (1, 4)] == [None, None]
+    assert "refuses no writes for a learner" in warnings(cluster.nodes[4])["limit-memory"]
+
+
 def test_the_leader_checks_what_a_member_of_1_1_forwards(monkeypatch):
     """That member reads no shortage from the status, and its own status names cluster version 2."""
     cluster = new_cluster()
@@ -156,7 +168,7 @@ def test_the_cache_of_entries_gives_way(monkeypatch):
 
 @pytest.mark.parametrize("uses_keys", [True, False], ids=["keys", "own state"])
 def test_deleting_data_leads_out_of_disks_that_it_has_filled(uses_keys):
-    """A warning comes first, no snapshot fills the disk, and writes resume without an operator."""
+    """A warning comes first, the refusal begins while a snapshot fits, and writes resume without an operator."""
     low_water = 2 * BLOCK_BYTES * SEGMENT_BLOCKS  # as by default
     cluster = new_cluster(log_keep_entries=10_000, snapshot_every_entries=100_000, disk_low_water_bytes=low_water)
     history = {"history_bytes": 32 * KIB}
@@ -179,13 +191,27 @@ def test_deleting_data_leads_out_of_disks_that_it_has_filled(uses_keys):
     for node in cluster.nodes.values():
         assert not node.replica.directory.disk_space.is_critical
         assert node.replica.status.readiness.missing() == []
-    if uses_keys:  # their size is known, so the refusal has begun while a snapshot still fitted
-        assert cluster.wait_for_leader().replica.directory.snapshots.newest.size > 0.9 * stored * 32 * KIB
+        assert node.replica.statistics.snapshots.failed == 0
+    assert cluster.wait_for_leader().replica.directory.snapshots.newest.size > 0.9 * stored * 32 * KIB
     for number in range(stored):
         assert write(number, None) is None
     cluster.world.run(3.0)
     assert write(0, b"again") is None
     assert [warnings(node) for node in cluster.nodes.values()] == [{}] * 3
+
+
+def test_entries_that_a_snapshot_has_replaced_cause_no_refusal():
+    """The disk has room for the next snapshot without them, so the node neither warns nor lets another one lead."""
+    cluster = new_cluster(log_keep_entries=10_000, snapshot_every_entries=100_000, disk_low_water_bytes=512 * KIB)
+    leader = cluster.wait_for_leader()
+    for number in range(32):
+        assert error_of(cluster, b"SET %d %b" % (number, bytes(32 * KIB))) is None
+    fill(leader, 2400 * KIB)
+    leader.replica.snapshots.snapshotter.request("of a test")
+    for _ in range(20):
+        cluster.world.run(0.05)
+        assert (cluster.leader, warnings(leader)) == (leader, {})
+    assert leader.replica.statistics.snapshots.taken == 1
 
 
 def test_a_snapshot_that_does_not_fit_leaves_room_for_deletes():
@@ -249,3 +275,23 @@ def test_nodes_that_start_on_low_disks_become_ready_and_take_deletes():
         assert node.replica.status.readiness.missing() == []
         assert type(error_of(cluster, b"SET a 1", at=node.id)) is DiskFull
         assert error_of(cluster, b"DELETE a", at=node.id) is None
+
+
+def test_a_state_in_files_needs_room_for_its_copy():
+    """Its snapshot is not tried without that room, but again as soon as the files have shrunk."""
+    cluster = new_cluster(members=1)
+    node = cluster.wait_for_leader()
+    directory, files = node.replica.directory, [300 * KIB]
+    assert error_of(cluster, b"SET a " + bytes(60 * KIB)) is None
+    node.applier.state_machine.snapshot = lambda: bytes(files[0])
+    node.replica.snapshots.snapshotter.request("of a test")
+    cluster.world.run(0.5)
+    fill(node, 500 * KIB)
+    cluster.world.run(0.5)
+    assert error_of(cluster, b"SET b 1") is None
+    directory.has_scratch_on_volume, directory.measure_scratch = True, lambda: files[0]
+    cluster.world.run(2.0)
+    assert (type(error_of(cluster, b"SET b 1")), node.replica.statistics.snapshots.taken) == (DiskFull, 1)
+    files[0] = 10 * KIB
+    cluster.world.run(2.0)
+    assert error_of(cluster, b"SET b 1") is None

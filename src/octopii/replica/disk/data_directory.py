@@ -3,6 +3,7 @@
 import contextlib
 import math
 import re
+from collections.abc import Callable
 from typing import Final
 
 from octopii.config import Config
@@ -146,6 +147,10 @@ class DataDirectory:
         self.has_remembered_program: bool = False
         self.uses_scratch_dir: bool = False
         """Whether the state machine keeps files in its scratch directory."""
+        self.has_scratch_on_volume: bool = False
+        """Whether it does, and these files take their space from the volume of this directory."""
+        self.measure_scratch: Callable[[], int] = lambda: 0
+        """Returns the bytes of these files."""
         self.repairs: Final[list[str]] = []
         """What was done about corrupt entries of the Raft log, or a corrupt snapshot."""
         self.has_lost_snapshot: bool = False

@@ -3,12 +3,16 @@
 Deleting data frees nothing by itself: the values are still in the log or in the last snapshot. Only a new snapshot lets
 the node delete both, and that needs room first. So a disk counts as low while it still has that room, and a node with a
 low disk takes snapshots for as long as its state changes.
+
+The size of the user's state is only known from the last snapshot. So a node takes the next one early if the entries
+since then could have used up much of that room.
 """
 
 import math
 
 from octopii.replica.core.apply_pipeline import ApplyPipeline
 from octopii.replica.core.local_node import LocalNode
+from octopii.replica.core.usage import NEARLY_FULL_PART
 from octopii.replica.snapshot.retention import Retention
 from octopii.replica.snapshot.snapshot_transfer import SnapshotReceiver
 from octopii.replica.snapshot.snapshotter import APPLY_PER_SNAPSHOT_TIME, Snapshotter
@@ -18,6 +22,12 @@ URGENT_RETRY_SECONDS = 1.0
 
 RETRY_SECONDS = 60.0
 """The same while the other members have room. Writes go on then, so the state changes all the time."""
+
+GROWTH_PART = 0.5
+"""Part of the spare space by which the next snapshot may have grown before it is taken early."""
+
+MIN_GROWTH_PART = 0.25
+"""Part of `disk_low_water_bytes` by which it may always have grown. Without it, early snapshots would have no pause."""
 
 
 class DiskRoom:
@@ -46,31 +56,33 @@ class DiskRoom:
         """About how much free space the next snapshot needs."""
 
     def measure(self) -> None:
-        """Estimate the next snapshot, and tell the disk whether it has room for it.
+        """Estimate the next snapshot, tell the disk whether it has room for it, and take it while that is certain.
 
-        The size of the user's state is only known from the last snapshot. A disk is low only for what is known, whereas
-        the warning also counts a first snapshot as large as the log, and the copy that a state in files may need.
+        A disk is low only for what is known, whereas the warning expects the state to grow as it did before.
         """
-        pipeline, directory = self._pipeline, self._node.directory
-        if self._snapshotter.is_running or self._receiver.is_receiving:
+        pipeline, directory, snapshotter = self._pipeline, self._node.directory, self._snapshotter
+        if snapshotter.is_running or self._receiver.is_receiving:
             return
-        disk, newest = directory.disk_space, directory.snapshots.newest
-        state = 0 if newest is None else newest.state_size
+        disk, newest, config = directory.disk_space, directory.snapshots.newest, self._node.config
         self._store_bytes = (
             pipeline.store_usage.saved_bytes + pipeline.job_usage.size_bytes + pipeline.idempotency_usage.result_bytes
         )
-        config, known = self._node.config, state + self._store_bytes
-        self.free_bytes = disk.free_bytes
-        if config.disk_low_water_bytes:
-            disk.lacks_room_for_snapshot = disk.free_bytes < known + config.disk_low_water_bytes
-            # A chunk is written after the check, and a small snapshot may use a reserve that has been released.
-            directory.snapshots.keep_free_bytes = min(
-                2 * config.disk_reserve_bytes, config.disk_low_water_bytes // 2, disk.free_bytes // 2
-            )
-        if newest is None:
-            self.needed_bytes = max(known, self._snapshotter.entry_bytes)
-        else:
-            self.needed_bytes = known + state * directory.uses_scratch_dir
+        copies = 2 if directory.has_scratch_on_volume else 1  # a state in files is copied before it is read
+        state, growth = newest.state_size * copies if newest else 0, snapshotter.entry_bytes * copies
+        known = state + self._store_bytes
+        needed, low_water = max(known, state + int(growth * snapshotter.growing_part)), config.disk_low_water_bytes
+        is_scarce = low_water and needed + low_water > NEARLY_FULL_PART * disk.free_bytes
+        if is_scarce and snapshotter.can_begin and self._retention.release(keeps_backlog=True):
+            return  # what the node can do without is no reason for a warning or a refusal
+        self.free_bytes, self.needed_bytes = disk.free_bytes, needed
+        if not low_water:
+            return
+        spare = disk.free_bytes - known - low_water
+        disk.lacks_room_for_snapshot = spare < 0
+        # A chunk is written after the check, and a small snapshot may use a reserve that has been released.
+        directory.snapshots.keep_free_bytes = min(2 * config.disk_reserve_bytes, low_water // 2, disk.free_bytes // 2)
+        if spare >= 0 and growth > GROWTH_PART * spare and growth > MIN_GROWTH_PART * low_water:
+            snapshotter.request("the disk may soon have no room for it", is_routine=True)
 
     def free_space(self, *, has_become_low: bool, is_urgent: bool) -> None:
         """The disk is low: delete the history, and take a snapshot if that may help, so that the log can be trimmed."""
@@ -84,13 +96,16 @@ class DiskRoom:
             self._is_trying, self._ended = False, now
         took = self._ended - self._began if self._began > -math.inf else 0.0
         pause = max(URGENT_RETRY_SECONDS if is_urgent else RETRY_SECONDS, APPLY_PER_SNAPSHOT_TIME * took)
-        if self._pipeline.applied_index > self._tried_index and now >= self._ended + pause and self._may_fit():
-            self._tried_index, self._began, self._is_trying = self._pipeline.applied_index, now, True
+        if self._pipeline.applied_index <= self._tried_index or now < self._ended + pause:
+            return
+        self._began = self._ended = now
+        if self._may_fit():
+            self._tried_index, self._is_trying = self._pipeline.applied_index, True
             snapshotter.request("the disk is nearly full")
 
     def _may_fit(self) -> bool:
         """Whether a snapshot is worth trying. Only a try shows how much of a state in memory has been deleted."""
-        directory = self._node.directory
-        return directory.disk_space.free_bytes - directory.snapshots.keep_free_bytes > (
-            self.needed_bytes if directory.uses_scratch_dir and directory.snapshots.newest else self._store_bytes
-        )
+        directory, needed = self._node.directory, self._store_bytes
+        if directory.has_scratch_on_volume and (newest := directory.snapshots.newest):  # nothing stops its copy in time
+            needed += 2 * min(newest.state_size, directory.measure_scratch())
+        return directory.disk_space.free_bytes - directory.snapshots.keep_free_bytes > needed

@@ -42,6 +42,7 @@ class Retention:
         self._pipeline = pipeline
         self._sender = sender
         self._untrimmed = node.directory.snapshots.newest  # a durable snapshot that may have history before it
+        self._has_only_backlog = False  # whether the rest of that history has been released
         self.archive_needs: Callable[[], int | None] = lambda: None
         """Returns the entry from which the archive needs the log; None if it needs nothing."""
 
@@ -50,12 +51,18 @@ class Retention:
         is_wanted = is_own and (not is_routine or self._node.config.log_keep_entries >= MIN_KEEP_ENTRIES)
         has_space = self._has_space(manifest)
         starts = self._choose(manifest) if is_wanted and has_space else []
-        self._trim(manifest, starts, self._backlog() if has_space else [])
+        keep = 0 if self._node.directory.disk_space.is_low else self._node.config.log_keep_entries
+        self._trim(manifest, starts, self._backlog() if has_space else [], keep)
 
-    def release(self) -> None:
-        """Delete the history and the kept entries without waiting for a snapshot, which may need the space."""
-        if self._untrimmed is not None and self._untrimmed is self._node.directory.snapshots.newest:
-            self._trim(self._untrimmed, [], [])
+    def release(self, *, keeps_backlog: bool = False) -> bool:
+        """Delete the history and the kept entries, which may hold deleted data. Return False if there were none."""
+        manifest = self._untrimmed
+        if manifest is None or manifest is not self._node.directory.snapshots.newest:
+            return False
+        if keeps_backlog and self._has_only_backlog:
+            return False
+        self._trim(manifest, [], self._backlog() if keeps_backlog else [], 0)
+        return True
 
     def _has_space(self, manifest: SnapshotManifest) -> bool:
         """Whether the log can double, and further snapshots fit, before the disk is nearly full."""
@@ -93,9 +100,8 @@ class Retention:
         ]
         return sorted({oldest, middle, previous, *of_other_code[-1:]})
 
-    def _trim(self, manifest: SnapshotManifest, starts: list[int], backlog: list[int]) -> None:
+    def _trim(self, manifest: SnapshotManifest, starts: list[int], backlog: list[int], keep: int) -> None:
         directory, sending = self._node.directory, self._sender.lowest_index
-        keep = 0 if directory.disk_space.is_low else self._node.config.log_keep_entries  # they may hold deleted data
         first = min(manifest.index, self._pipeline.applied_index) - keep + 1
         if sending is not None:
             first = min(first, sending + 1)
@@ -105,3 +111,4 @@ class Retention:
         )  # the entry at a start has the term that a member needs
         directory.snapshots.prune(manifest, kept, self._sender.files_in_use)
         self._untrimmed = manifest if starts or backlog or keep else None
+        self._has_only_backlog = not (starts or keep)

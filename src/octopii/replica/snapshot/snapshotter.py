@@ -39,6 +39,9 @@ class Snapshotter:
         self._requested = ""
         self.entry_bytes: int = 0
         """Bytes of the entries that were applied since the last snapshot began."""
+        self.growing_part: float = 0.0 if node.directory.snapshots.newest else 1.0
+        """The part of such bytes by which the user's state had grown in the last snapshot. Before the first, all."""
+        self._covered_bytes = 0  # `entry_bytes` when the snapshot in progress began
         self._failures = 0
         self._is_request_routine = True
         self._apply_seconds = 0.0  # since the newest snapshot
@@ -122,7 +125,7 @@ class Snapshotter:
             self._on_finished(newest, "")
             return
         self._began = self._node.clock.now
-        self.entry_bytes = 0
+        self._covered_bytes, self.entry_bytes = self.entry_bytes, 0
         self._covered_index, self._covered_seconds = pipeline.dispatched_index, self._apply_seconds
         self._node.outbox.submit(SnapshotWork(reason, self.is_routine))
 
@@ -145,6 +148,8 @@ class Snapshotter:
             self.on_failed(SnapshotFailed("the disk is full", manifest))
         else:
             self.written = manifest
+            grown = manifest.state_size - (newest.state_size if newest else 0)
+            self.growing_part = min(max(0.0, grown / max(1, self._covered_bytes)), 1.0)
 
     def on_failed(self, result: SnapshotFailed) -> None:
         """Keep the log, and retry later."""
