@@ -102,7 +102,7 @@ def test_the_flask_application_of_the_page_follows_edits(tmp_path):
         assert ran.stdout == b"6\n", ran.stderr
         wait_until(lambda: is_reachable(f"http://{web}/"), lambda: "Flask has not reloaded")
         dev.expect("howdy, visitor")
-        assert dev.press_ctrl_c() == 0
+        assert dev.press_ctrl_c() == 128 + signal.SIGINT
         assert not is_reachable(f"http://{dev.http}/livez")
         wait_until(lambda: not running_processes({dev.process.pid}), lambda: "the application still runs")
 
@@ -120,6 +120,31 @@ def test_the_data_stays_until_a_reset_and_the_exit_code_is_that_of_the_applicati
             (tmp_path / NAME / "notes").touch()
     assert codes == [40, 41, 40]
     assert (tmp_path / NAME / "notes").exists()
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("option", ["--state-machine=missing:Shop", "--worker=missing"])
+def test_without_a_terminal_a_failed_start_ends_it(option, tmp_path):
+    """Otherwise a job in CI would wait for ever."""
+    with contextlib.closing(Dev(tmp_path, option, "--", "sleep", "100")) as dev:
+        assert dev.process.wait(60) == 2
+        dev.expect("cannot import the module missing")
+
+
+@pytest.mark.integration
+def test_sigterm_ends_the_children_of_the_application_and_a_deleted_directory_is_made_again(tmp_path):
+    """The exit code tells that the command was cut off."""
+    with contextlib.closing(Dev(tmp_path, "--", "sh", "-c", "sleep 100 & echo started; wait")) as dev:
+        dev.expect("started")
+        (tmp_path / "shop.py").touch()
+        dev.expect("listens on")
+        (tmp_path / NAME).rename(tmp_path / "deleted")
+        (tmp_path / "shop.py").write_text("\n")
+        dev.expect("listens on")
+        dev.process.terminate()
+        assert dev.process.wait(60) == 128 + signal.SIGTERM
+        assert not running_processes({dev.process.pid})
+    assert (tmp_path / NAME / ".gitignore").exists()
 
 
 @pytest.mark.integration

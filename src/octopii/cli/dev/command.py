@@ -71,14 +71,15 @@ def dev(
                 worker=["worker", f"--grace={WORKER_GRACE}", "--", *worker] if worker else [],
                 application=command or [],
                 environment=environment | {"OCTOPII_CLUSTER": bind},
-                data_dir=directory.data,
+                directory=directory,
                 notices=notices,
             )
-            raise typer.Exit(_run(session, changes))
+            raise typer.Exit(_run(session, changes, has_command=bool(command)))
 
 
-def _run(session: Session, changes: Iterator[list[str]]) -> int:
+def _run(session: Session, changes: Iterator[list[str]], *, has_command: bool) -> int:
     """Run until a signal comes or the application ends, and return the exit code. A second signal kills."""
+    is_unattended = not os.isatty(0)  # as in CI, where nobody would correct an error
     received: list[int] = []
 
     def on_signal(number: int, _frame: object) -> None:
@@ -95,9 +96,12 @@ def _run(session: Session, changes: Iterator[list[str]]) -> int:
                 break
             if paths:
                 say(f"{os.path.relpath(paths[0])} has changed; restarting")
+                is_unattended = False
                 session.restart()
             session.check()
-        return 0 if received else session.exit_code or 0
+            if session.has_failed and is_unattended:
+                raise ConfigError("the start has failed, and without a terminal octopii dev waits for no correction")
+        return (128 + received[0]) * has_command if received else session.exit_code or 0
     finally:
         session.stop(is_interrupted=signal.SIGINT in received)
 
@@ -108,12 +112,14 @@ def _changed_files() -> Generator[list[str], None, None]:
         import watchfiles
     except ModuleNotFoundError:
         raise ConfigError("octopii dev needs the package watchfiles: install octopii[http]") from None
-    is_source = watchfiles.PythonFilter()
+    is_wanted = watchfiles.DefaultFilter()
 
     def is_own_source(change: watchfiles.Change, path: str) -> bool:
         """The default filter would also pass over a project that is itself below a directory such as `.tox`."""
         relative = os.path.relpath(path)
-        return is_source(change, relative) and "site-packages" not in Path(relative).parts
+        if not is_wanted(change, relative) or "site-packages" in Path(relative).parts:
+            return False
+        return path.endswith(".py") or (change is watchfiles.Change.added and os.path.exists(f"{path}/__init__.py"))
 
     for changes in watchfiles.watch(
         os.getcwd(),

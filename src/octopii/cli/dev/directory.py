@@ -23,8 +23,13 @@ class DevDirectory:
             self._lock = RealFileSystem().lock(str(root / _MARKER))
         except BlockingIOError:
             raise ConfigError("octopii dev is already running in this directory; stop that one first") from None
-        (root / ".gitignore").write_text("*\n", encoding="ascii")
         self.data = root / "node"
+
+    def mark(self) -> None:
+        """Mark it as ours, and hide it from Git. It may have been deleted meanwhile, as by `git clean`."""
+        self.data.parent.mkdir(exist_ok=True)
+        (self.data.parent / _MARKER).touch()
+        (self.data.parent / ".gitignore").write_text("*\n", encoding="ascii")
 
     def reset(self) -> None:
         """Delete the data of the node."""

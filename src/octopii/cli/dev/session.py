@@ -1,22 +1,26 @@
 """Starts the node, then the worker and the application, and restarts the first two for new code."""
 
 import contextlib
+import os
+import signal
 import socket
 import subprocess
 import sys
 import time
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 
+from octopii.cli.dev.directory import DevDirectory
 from octopii.cli.dev.services import Service
+from octopii.cli.processes import running_processes
 from octopii.cli.terminal import one_line
 from octopii.errors import ConfigError
 
 SLOW_START_SECONDS = 10.0
 """Seconds after which the user is told why the node does not serve yet."""
 
-APPLICATION_STOP_SECONDS = 10.0
-"""Seconds that the application has to end after a signal."""
+INTERRUPT_SECONDS = 2.0
+TERMINATE_SECONDS = 10.0
+"""Seconds that the application has to end after Ctrl-C, and then after SIGTERM."""
 
 _MISFIT = (
     "the code does not fit the stored data, which is unchanged. Undo the edit, or add a migration (see "
@@ -40,16 +44,19 @@ class Session:
         worker: Sequence[str],
         application: Sequence[str],
         environment: Mapping[str, str],
-        data_dir: Path,
+        directory: DevDirectory,
         notices: socket.socket,
     ) -> None:
         self._node_arguments, self._worker_arguments, self._command = node, worker, application
-        self._environment, self._data_dir, self._notices = environment, data_dir, notices
+        self._environment, self._directory, self._notices = environment, directory, notices
         self._node: Service | None = None
         self._worker: Service | None = None
         self._application: subprocess.Popen[bytes] | None = None
         self._status = ""
         self._complain_at: float | None = None
+        self._has_served = False  # since the last restart
+        self.has_failed: bool = False
+        """Whether the node or the worker has ended by itself."""
 
     @property
     def exit_code(self) -> int | None:
@@ -61,6 +68,8 @@ class Session:
         """Start the node anew. The worker follows when it serves."""
         self._stop_services()
         self._read_notices()
+        self._directory.mark()
+        self._has_served = False
         self._status, self._complain_at = "it has not started", time.monotonic() + SLOW_START_SECONDS
         self._node = Service(self._node_arguments, {**self._environment, "NOTIFY_SOCKET": self._notices.getsockname()})
 
@@ -69,16 +78,17 @@ class Session:
         if self._node is not None and self._node.has_ended:
             node = self._node
             self._stop_services()
-            say(_MISFIT if str(self._data_dir) in node.error else "the node has stopped; save a file to start it again")
+            self.has_failed, is_misfit = True, not self._has_served and str(self._directory.data) in node.error
+            say(_MISFIT if is_misfit else "the node has stopped; save a file to start it again")
         elif self._read_notices():
-            self._complain_at = None
+            self._complain_at, self._has_served = None, True
             self._start_clients()
         elif self._complain_at is not None and time.monotonic() > self._complain_at:
             self._complain_at = None
             say(f"the node does not serve yet: {self._status}. If that lasts, {_MISFIT}")
         if self._worker is not None and self._worker.has_ended:
             self._worker.stop()
-            self._worker = None
+            self._worker, self.has_failed = None, True
             say("the worker has stopped; save a file to start it again")
 
     def _read_notices(self) -> bool:
@@ -108,13 +118,7 @@ class Session:
     def stop(self, *, is_interrupted: bool) -> None:
         """End all processes, the node last. If it `is_interrupted`, the terminal may have told the application."""
         if self._application is not None:
-            steps = [(self._application.terminate, APPLICATION_STOP_SECONDS), (self._application.kill, None)]
-            with contextlib.suppress(subprocess.TimeoutExpired):
-                self._application.wait(2.0 if is_interrupted else 0)
-            for end, seconds in steps:
-                end()
-                with contextlib.suppress(subprocess.TimeoutExpired):
-                    self._application.wait(seconds)
+            _end_family(self._application, patience=INTERRUPT_SECONDS if is_interrupted else 0.0)
         self._stop_services()
 
     def kill(self) -> None:
@@ -122,3 +126,24 @@ class Session:
         for process in (self._application, self._worker, self._node):
             if process is not None:
                 process.kill()
+
+
+def _end_family(application: "subprocess.Popen[bytes]", *, patience: float) -> None:
+    """End an application with the processes that it has started. They share the group of this one, for the terminal."""
+    family = {application.pid} if application.poll() is None else set()
+    for number, seconds in ((0, patience), (signal.SIGTERM, TERMINATE_SECONDS), (signal.SIGKILL, TERMINATE_SECONDS)):
+        deadline, signalled = time.monotonic() + seconds, set[int]()
+        while family:
+            running = running_processes({os.getpgrp()})
+            while children := {each.pid for each in running if each.parent in family} - family:
+                family |= children
+            family &= {each.pid for each in running}
+            for pid in family - signalled:
+                with contextlib.suppress(ProcessLookupError, PermissionError):
+                    os.kill(pid, number)
+            signalled |= family
+            if time.monotonic() >= deadline:
+                break
+            time.sleep(0.02)
+    application.kill()  # it may have left the group
+    application.wait()
