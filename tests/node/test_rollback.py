@@ -3,8 +3,7 @@
 import pytest
 
 from octopii import BlockingNode, Config, ConfigError, TypedStateMachine, command
-from octopii.cli.hash_seed import HashSeed
-from octopii.cli.serve import _restore
+from octopii.cli.restore import Restore
 from octopii.machines import CounterStateMachine, IncrementalStateMachine
 from octopii.program import description
 from octopii.state_machine import SnapshotChunks
@@ -74,7 +73,7 @@ def test_a_backup_from_a_pause_restores_a_cluster_that_applies_commands(tmp_path
         node.call(OLD.sell)
         node.pause_commands()
         assert invoke("snapshot", "save", tmp_path / "backup", "--cluster", node.address).returncode == 0
-    _restore(tmp_path / "backup", HashSeed(), config(tmp_path / "new"))
+    Restore(str(tmp_path / "backup"), b"", ()).run(config(tmp_path / "new"))
     with run(tmp_path / "new", OLD()) as node:
         assert node.call(OLD.sell) == 2
 
