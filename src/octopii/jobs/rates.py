@@ -29,7 +29,7 @@ def advance_window(window: RateWindow, limits: TaskLimits, now: float, *, adds_s
     starts = [each for each in window.starts if each[0] > now]
     if adds_start:
         until, added, slot = now + limits.period, 1, limits.period / SLOTS_PER_PERIOD
-        while starts and starts[-1][0] // slot >= until // slot:  # later ones are left from a longer period
+        while starts and starts[-1][0] // slot >= until // slot:
             added += starts.pop()[1]
         starts.append((until, added))
     count = left = sum(number for _, number in starts)
@@ -39,3 +39,11 @@ def advance_window(window: RateWindow, limits: TaskLimits, now: float, *, adds_s
             break
         wakeup, left = until, left - number
     return RateWindow(window.task, window.key, tuple(starts), count, wakeup)
+
+
+def convert_window(window: RateWindow, old: TaskLimits, new: TaskLimits, now: float) -> RateWindow:
+    """Return a window for other limits: its starts count for the new period, unless the rate is of another kind."""
+    if not new.rate or new.per_key != old.per_key:
+        return RateWindow(window.task, window.key)
+    starts = tuple((until + (new.period - old.period), number) for until, number in window.starts)
+    return advance_window(RateWindow(window.task, window.key, starts), new, now)

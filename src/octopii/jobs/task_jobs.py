@@ -12,7 +12,7 @@ import msgspec
 from sortedcontainers import SortedList
 
 from octopii.jobs.messages import NO_LIMITS, DeclaredTask, JobRecord, JobState, TaskLimits
-from octopii.jobs.rates import RateWindow, advance_window
+from octopii.jobs.rates import RateWindow, advance_window, convert_window
 
 SUSPECT_LOSSES = 2
 """Dead workers after which a job is suspected of killing them. No worker runs two such jobs at a time."""
@@ -154,9 +154,8 @@ class TaskJobs:
     def set_limits(self, limits: TaskLimits, now: float) -> None:
         """Change the limits. This looks at the keys with running or recently started jobs, and not at the queue."""
         old, self.record.limits, self.is_limited = self.record.limits, limits, limits != NO_LIMITS
-        if (old.rate, old.per_key) != (limits.rate, limits.per_key):
-            still_count = limits.rate and old.per_key == limits.per_key
-            for key in list(self.windows):
-                self.expire_starts(key, now if still_count else math.inf)
+        if (old.rate, old.period, old.per_key) != (limits.rate, limits.period, limits.per_key):
+            for window in list(self.windows.values()):
+                self.put_window(convert_window(window, old, limits, now))
         for key in filter(None, self._running):
             self._update_head(key)
