@@ -121,6 +121,21 @@ def test_a_rate_wakes_workers_and_forgets_its_keys():
     assert list(one.built_in.jobs.index.tasks["task"].windows) == ["a"]
 
 
+@pytest.mark.parametrize(("old", "new"), [(86_400.0, 10.0), (10.0, 3600.0)])
+def test_a_new_period_holds_for_earlier_starts(old, new):
+    """Whoever corrects "1/d" to "1/10s" does not wait for a day, and a longer period is not exceeded."""
+    one = Table(version=3)
+    worker, first, second = one.join(limits=TaskLimits(0, 1, old)), one.enqueue(), one.enqueue()
+    assert take(one, worker) == [first]
+    one.wait(5)
+    worker = one.join(limits=TaskLimits(0, 1, new), previous=worker)
+    one.wait(new - 6)
+    assert take(one, worker, 1, done(first)) == []
+    one.wait(1)
+    assert work(one, worker).has_jobs
+    assert take(one, worker) == [second]
+
+
 def test_a_worker_of_1_1_keeps_the_limits():
     """It obeys them too, also as the only worker. A newer worker that declares none removes them."""
     one = Table(version=3)
@@ -253,7 +268,19 @@ def test_a_job_expires_unless_it_has_started():
         one.wait(seconds)
         assert [one.job(job).error_type for job in jobs] == ["Expired"] * expired + [""] * (3 - expired)
     one.apply(RetryJob(jobs[0]))
+    assert (one.job(jobs[0]).error, one.job(jobs[0]).error_type) == ("", "")
     assert take(one, worker) == [started, jobs[0]]
+
+
+def test_an_outage_lets_no_delayed_job_expire_before_it_is_due():
+    """The outage is longer than `expires`, and has ended long before the delay."""
+    one = Table(version=3)
+    worker, job = one.join(), add(one, delay=3600.0, expires=60.0)
+    one.outage = 120
+    one.wait(3479)
+    assert take(one, worker) == []
+    one.wait(1)
+    assert take(one, worker) == [job]
 
 
 def test_a_claim_takes_no_expired_job(monkeypatch):

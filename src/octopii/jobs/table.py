@@ -220,8 +220,10 @@ class JobTable:
 
     def _with_options(self, job: JobRecord, command: Enqueue, given: EnqueueOptions) -> JobRecord:
         now = self.states.date
-        expires_at = given.expires and (given.at or now + command.delay) + given.expires
-        options = JobOptions(given.key, command.is_unique, given.at if given.at > now else 0.0, expires_at)
+        # An expiry is a date, so its delay has to be one too. Otherwise an outage would end the job before it is due.
+        due_at = given.at or (now + command.delay if given.expires else 0.0)
+        expires_at = due_at + given.expires if given.expires else 0.0
+        options = JobOptions(given.key, command.is_unique, due_at if due_at > now else 0.0, expires_at)
         return replace(job, options=options, state="delayed" if options.due_at else job.state)
 
     def _merge(self, waiting: JobRecord, new: JobRecord) -> JobRecord:
@@ -287,7 +289,8 @@ class JobTable:
         if job.state not in ("failed", "cancelled"):
             return False
         options = JobOptions(job.limit_key) if job.limit_key else None  # it runs now, whatever else waits
-        self.states.move(job, "queued", failures=0, losses=0, crashes=0, options=options)
+        cleared = {} if job.attempts else {"error": "", "error_type": ""}  # it may have expired
+        self.states.move(job, "queued", 0.0, failures=0, losses=0, crashes=0, options=options, **cleared)
         return True
 
     def _pause(self, command: PauseQueue) -> bool:
