@@ -209,7 +209,7 @@ class Config(msgspec.Struct, metaclass=AcceptsOldFields, frozen=True, kw_only=Tr
     all members the same; see docs/backups.md."""
 
     archive_interval: Annotated[float, _seconds(0.01, 3600)] = 1.0
-    """Minimum seconds between two uploads of entries. An idle cluster uploads nothing."""
+    """Minimum seconds between two uploads of entries. Without new entries, nothing is uploaded."""
 
     archive_retention: Annotated[float, _seconds(1, 3_153_600_000)] = 604_800.0
     """Seconds for which every state can be restored from the archive. The newest state is kept for ever."""

@@ -54,6 +54,11 @@ class JobIndex:
         """The earliest date in `dates`, or infinity."""
         return self.dates[0][0] if self.dates else math.inf
 
+    @property
+    def has_delays(self) -> bool:
+        """Whether any timer is for more than the deletion of a finished job."""
+        return bool(self.rate_timers) or len(self.timers) > sum(len(self.by_state[state]) for state in FINISHED)
+
     def add(self, job: JobRecord) -> None:
         """Add a job."""
         self.jobs[job.id] = job

@@ -44,6 +44,8 @@ class JobUsage(msgspec.Struct, frozen=True):
     """Whether there has ever been a job or a worker."""
     wakeup_date: float = math.inf
     """The same as `wakeup` for the jobs that are due at a date, or expire at one."""
+    has_delays: bool = False
+    """Whether a job is delayed by a duration, or a rate counts a start."""
     tasks: int = 0
     schedules: int = 0
     workers: int = 0

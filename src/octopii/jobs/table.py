@@ -84,6 +84,7 @@ class JobTable:
             index.next_timer,
             is_used=self.last_id > 0,
             wakeup_date=index.next_date,
+            has_delays=index.has_delays,
             tasks=len(index.tasks),
             schedules=len(self.schedules.records),
             workers=len(self.workers.records),

@@ -46,7 +46,7 @@ from octopii.store.messages import (
     rejection,
 )
 from octopii.store.sorted_keys import SortedKeys
-from octopii.version import LOCK_ROOM_VERSION, QUICK_GRANT_VERSION
+from octopii.version import LOCK_ROOM_VERSION, QUICK_GRANT_VERSION, TTL_ENDS_VERSION
 
 EPOCH_SECONDS = 1_735_689_600
 """2025-01-01 in Unix seconds. The revisions of a new cluster begin at (seconds since then) * 2^22."""
@@ -169,8 +169,8 @@ class Store:
         None: the leader has to end them again, because one command had too many keys to delete.
         """
         self.lease_ends: dict[int, float] = dict(saved.lease_ends)
-        """The monotonic time at which each key with a ttl of its own is due, by its lease. Only a leader looks at it,
-        so members may differ: a snapshot of release 1.1 lacks it.
+        """The monotonic time at which each key with a ttl of its own is due, by its lease. It lacks the keys that
+        were put before `TTL_ENDS_VERSION`, and is void if `cluster_id` is that of another cluster.
         """
         self._compacted = saved.compacted  # changes up to this revision are no longer in the history
         self._restored = saved.restored  # the backup's revision, while the history has all changes since the restore
@@ -234,7 +234,7 @@ class Store:
         self._check_write(write, minimum_ttl, has_lock_room=cluster_version >= LOCK_ROOM_VERSION)
         for each in write.leases:
             self.add_lease(each.lease, each.ttl)
-        written = self._change(write.changes)
+        written = self._change(write.changes, stores_ends=cluster_version >= TTL_ENDS_VERSION)
         if write.leases and cluster_version >= QUICK_GRANT_VERSION and self._is_granted(write.changes):
             written = Entered(written.revision, written.changed, is_granted=True)
         return written
@@ -264,6 +264,7 @@ class Store:
         self.revision = self._compacted = by_clock if by_clock > self.revision else self.revision + MINIMUM_JUMP
         self._history.clear()
         self._history_changes = self._history_bytes = 0
+        self.lease_ends.clear()
 
     def end_leases(self, leases: list[int], on_end: Callable[[int], None]) -> Written:
         """End leases and delete their keys, in sorted order: those of the first lease, and at most `MAX_CHANGES`.
@@ -286,7 +287,7 @@ class Store:
             on_end(number)
         return self._change([KeyChange(key, None) for key in keys])
 
-    def _change(self, changes: list[KeyChange]) -> Written:
+    def _change(self, changes: list[KeyChange], *, stores_ends: bool = False) -> Written:
         items, size = self._items, 0
         done: list[Change] = []
         for change in changes:
@@ -307,7 +308,8 @@ class Store:
                 if change.ttl:
                     lease = revision
                     self.add_lease(lease, change.ttl)
-                    self.lease_ends[lease] = self._monotonic() + change.ttl
+                    if stores_ends:
+                        self.lease_ends[lease] = self._monotonic() + change.ttl
                 if lease:
                     self._leases[lease].keys.add(key)
                     if len(self._leases[lease].keys) > LARGE_LEASE_KEYS:

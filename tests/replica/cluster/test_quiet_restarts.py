@@ -3,14 +3,17 @@
 import pytest
 
 from octopii import TypedStateMachine, command
-from octopii.jobs.messages import Enqueue, EnqueueOptions
+from octopii.jobs.messages import CancelJob, Enqueue, EnqueueOptions
 from octopii.replica.cluster import maintenance
 from octopii.sim.filesystem import survive_none
+from octopii.sim.nemesis.rebuilding import create_backup
 from octopii.store.messages import KeyChange, Write, encode
+from tests.jobs.tables import Table
+from tests.replica.calls.test_activation import restored
 from tests.replica.calls.test_idempotency import once
 from tests.replica.cluster.test_wakeups import Holds
 from tests.replica.clusters import Cluster
-from tests.replica.deploys import result, running
+from tests.replica.deploys import result, running, take_snapshots
 
 WAIT = 20.0
 """Seconds after which each of these things is due."""
@@ -22,6 +25,7 @@ SLACK = 8.0
 @pytest.fixture(autouse=True)
 def _save_often(monkeypatch):
     monkeypatch.setattr(maintenance, "MAX_UNSAVED_SECONDS", 2.0)
+    monkeypatch.setattr(maintenance, "MAX_UNSAVED_RETENTION_SECONDS", 4.0)
 
 
 def built_in(cluster):
@@ -122,18 +126,64 @@ def test_new_leaders_do_not_keep_a_key_with_a_ttl():
     assert is_deleted()
 
 
+@pytest.mark.parametrize("is_written", [False, True], ids=["quiet", "written and restarted"])
+def test_a_key_has_its_whole_ttl_again_after_a_restore(is_written):
+    """Its owner needs time to find the new cluster."""
+    cluster = running(Holds, cluster_version=3)
+    cluster.world.run(2)
+    put_with_ttl(cluster)
+    cluster.world.run(WAIT - 1)
+    take_snapshots(cluster)
+    cluster = restored(create_backup(cluster.leader), Holds)
+    if is_written:
+        send(cluster, Write([KeyChange("other", b"")]))
+        for node in cluster.nodes.values():
+            node.stop()
+        cluster.start()
+    cluster.wait_for_leader()
+    cluster.world.run(WAIT - 1)
+    assert built_in(cluster).store.find("key")
+    cluster.world.run(2)
+    assert not built_in(cluster).store.find("key")
+
+
+@pytest.mark.parametrize("version", [2, 3])
+def test_the_end_of_a_key_is_stored_from_cluster_version_3_on(version):
+    """A leader of 1.1 may let the replicated time jump ahead, which must end no key."""
+    table = Table(version=version)
+    table.apply(Write([KeyChange("key", b"", ttl=WAIT)]))
+    table.load(table.snapshot())
+    assert list(table.built_in.store.lease_ends.values()) == [WAIT] * (version == 3)
+
+
+def entries_in(cluster, seconds):
+    """Let time pass, and count the new entries."""
+    before = cluster.leader.replica.raft.last_index
+    cluster.world.run(seconds)
+    return cluster.leader.replica.raft.last_index - before
+
+
+def keep_a_job(cluster):
+    """It is deleted after a day."""
+    send(cluster, Enqueue("task", "", b""))
+    send(cluster, CancelJob(built_in(cluster).jobs.last_id))
+
+
+@pytest.mark.parametrize("begin", [keep_a_job, use_an_idempotency_key])
+def test_the_time_is_saved_less_often_for_what_is_only_kept(begin):
+    """Nobody waits for its deletion, and nearly every cluster has some."""
+    cluster = running(Holds, cluster_version=3, digest_interval=3600.0, compact_interval=600.0)
+    cluster.world.run(2)
+    begin(cluster)
+    assert (entries_in(cluster, 3.5), entries_in(cluster, 3)) == (0, 1)
+
+
 def test_a_cluster_saves_the_time_only_while_something_waits():
     """Then it writes one entry in each interval."""
     cluster = running(Holds, cluster_version=3, digest_interval=3600.0, compact_interval=600.0)
-
-    def entries_in(seconds):
-        before = cluster.leader.replica.raft.last_index
-        cluster.world.run(seconds)
-        return cluster.leader.replica.raft.last_index - before
-
     cluster.world.run(2)
-    assert entries_in(5) == 0
+    assert entries_in(cluster, 5) == 0
     put_with_ttl(cluster)
-    assert 3 <= entries_in(10) <= 5
+    assert 3 <= entries_in(cluster, 10) <= 5
     send(cluster, Write([KeyChange("key", None)]))
-    assert entries_in(5) == 0
+    assert entries_in(cluster, 5) == 0

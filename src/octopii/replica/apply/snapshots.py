@@ -153,7 +153,7 @@ class SnapshotRunner:
             None,
             store_revision=built_in.store.revision,
             leases=built_in.store.leases,
-            lease_ends=dict(built_in.store.lease_ends),
+            lease_ends=dict(built_in.store.lease_ends) if built_in.store.cluster_id == state.members.cluster_id else {},
             cluster_version=built_in.version,
             store_usage=built_in.store.usage,
             job_usage=built_in.jobs.usage,

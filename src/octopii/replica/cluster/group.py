@@ -94,8 +94,11 @@ class ClusterGroup:
             if jobs.wakeup < math.inf or jobs.wakeup_date < math.inf:
                 self.maintenance.wake_jobs(jobs)
             if self._node.clock.now >= self.maintenance.next_saving:
-                is_awaited = jobs.wakeup < math.inf or pipeline.idempotency_usage.keys > 0 or self.leases.has_ends
-                self.maintenance.save_time(pipeline.applied_time, is_awaited=is_awaited)
+                self.maintenance.save_time(
+                    pipeline.applied_time,
+                    has_timers=jobs.has_delays or self.leases.has_ends,
+                    has_retention=jobs.wakeup < math.inf or pipeline.idempotency_usage.keys > 0,
+                )
 
     def on_member_status(self, peer: int, status: peer_messages.MemberStatus) -> None:
         """Note where a member is, which cluster it belongs to, and what its log has."""

@@ -14,8 +14,8 @@ means: this leader noted it, and nobody led after it when it did. That is enough
 So whatever ends a lease was decided when its client had already given it up. A leader counts ticks, and each as one
 interval at most: one that was paused ends no lease when it continues.
 
-Nobody renews the lease of a key with a ttl of its own. It also ends when the replicated time has passed its end, so
-that elections and restarts do not make it begin again.
+Nobody renews the lease of a key with a ttl of its own. If the store knows its end, it also ends when the replicated
+time has passed that, so that elections and restarts do not make it begin again.
 """
 
 import math

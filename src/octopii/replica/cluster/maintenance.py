@@ -13,6 +13,10 @@ MAX_UNSAVED_SECONDS = 10.0
 """Seconds without an entry after which the leader writes one, if something waits for the replicated time. Only entries
 store that time, so a restart of all members goes back to the last of them."""
 
+MAX_UNSAVED_RETENTION_SECONDS = 300.0
+"""The same if only finished jobs or idempotency keys wait for their deletion. That lasts for days after each use, and
+nobody notices minutes more."""
+
 
 class LeaderMaintenance:
     """What only a leader does from time to time: it has the replicas compared and the state compacted, and sends
@@ -109,12 +113,14 @@ class LeaderMaintenance:
             self._next_job_entry = node.clock.now + node.config.election_timeout
             self._propose(ExpireLeases(node.raft.term, []))
 
-    def save_time(self, saved: ReplicatedTime, *, is_awaited: bool) -> None:
-        """Write an entry if the last one is old, and a timer of the built-in state or of the state machine runs."""
-        node = self._node
-        left = MAX_UNSAVED_SECONDS - (self._clock.read().monotonic - saved.monotonic) / 1e9
+    def save_time(self, saved: ReplicatedTime, *, has_timers: bool, has_retention: bool) -> None:
+        """Write an entry if the last one is old, and the built-in state or the state machine waits for the time."""
+        node, unsaved = self._node, (self._clock.read().monotonic - saved.monotonic) / 1e9
+        left = MAX_UNSAVED_SECONDS - unsaved
         self.next_saving = node.clock.now + (left if left > 0 else MAX_UNSAVED_SECONDS)
-        if left <= 0 and (is_awaited or self._wakeup is not None) and node.availability.write_refusal is None:
+        is_due = left <= 0 and (has_timers or self._wakeup is not None)
+        is_due |= has_retention and unsaved >= MAX_UNSAVED_RETENTION_SECONDS
+        if is_due and node.availability.write_refusal is None:
             self._propose(ExpireLeases(node.raft.term, []))
 
     def _maybe_send_snapshot(self, peer: int, newest: SnapshotManifest) -> None:
