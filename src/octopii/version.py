@@ -66,3 +66,6 @@ CLEANUP_VERSION = 3
 
 KEY_EXPIRY_VERSION = 3
 """The cluster version from which the refusal of an idempotency key says when the next one expires."""
+
+SQL_FUNCTIONS_VERSION = 3
+"""The cluster version from which SQL has `REGEXP`, portable mathematical functions, and those of a subclass."""

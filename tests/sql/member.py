@@ -23,8 +23,8 @@ SEED = 7
 class Member:
     """A state machine that has committed some statements."""
 
-    def __init__(self, *statements: str) -> None:
-        self.state_machine = SqliteStateMachine()
+    def __init__(self, *statements: str, cls: type[SqliteStateMachine] = SqliteStateMachine) -> None:
+        self.state_machine = cls()
         self.state_machine.use_clock(ManualClock())
         for sql in statements:
             reply = self.execute(sql)
@@ -49,6 +49,6 @@ class Member:
 
     def restored(self) -> "Member":
         """Return a member that starts from a snapshot of this one."""
-        other = Member()
+        other = Member(cls=type(self.state_machine))
         other.state_machine.restore(memoryview(b"".join(self.state_machine.snapshot()())))
         return other

@@ -191,15 +191,18 @@ SCHEMA_CHANGES = [
     "SAVEPOINT one",
 ]
 
-REFUSED = [
+FUNCTIONS = [
     "SELECT sin(1)",
-    "UPDATE person SET score = exp(score)",
+    "UPDATE person SET score = atan(score)",
     "SELECT pow(2, 0.5), log(10)",
+    "SELECT name REGEXP '(a+)+$' FROM person",
+]
+
+REFUSED = [
     "SELECT datetime('now', 'localtime')",
     "SELECT strftime('%H', 'now', 'utc')",
     "SELECT sqlite_version()",
     "SELECT load_extension('x')",
-    "SELECT name REGEXP '(a+)+$' FROM person",
     "ATTACH 'other.db' AS other",
     "DETACH main",
     "VACUUM",
@@ -220,7 +223,7 @@ REFUSED = [
 
 ACCEPTED = [
     *SCHEMA, *PEOPLE, *ITEMS, *DATES, *RANDOM, *WITHOUT_ORDER, *FLOATS, *INTEGERS, *TEXT, *JSON, *WRITES, *QUERIES,
-    *SCHEMA_CHANGES, *RANDOM[:-1],
+    *FUNCTIONS, *SCHEMA_CHANGES, *RANDOM[:-1],
 ]  # fmt: skip
 
 TABLES = ["person", "item", "history", "box", "strict_numbers", "couple", "text_search", "places", "sqlite_schema"]

@@ -126,7 +126,10 @@ def test_a_snapshot_has_the_state_of_its_start() -> None:
 )
 def test_detours_are_refused_too(statements: list[str | Statement]) -> None:
     """Defaults, views, triggers, parameters and other names do not lead to what differs between hosts."""
-    reply = Member("CREATE TABLE t (a)", "INSERT INTO t VALUES (1)").execute(*statements)
+    member = Member()
+    member.state_machine.clock.octopii_environment.cluster_version = 2  # which still refuses `sin` and `exp`
+    member.execute("CREATE TABLE t (a)", "INSERT INTO t VALUES (1)")
+    reply = member.execute(*statements)
     assert isinstance(reply, Failure)
     assert "refused" in reply.message
 

@@ -19,6 +19,10 @@ pages, results   results that are too large for one reply: on the node, and in t
 database         a connection to SQLite with the same results on every host
 refusals         statements that could differ between hosts
 ranking          the rank of FTS5, with the same digits on every host
+functions        what a subclass declares to offer functions and aggregates in Python
+calls            lets SQLite call them
+mathematics      `sin`, `pow` and the like, with the same digits on every host
+patterns         `REGEXP` in linear time
 tokens           splits SQL into tokens and statements
 messages         commands, queries and results
 transactions     the transactions of one connection
@@ -49,7 +53,9 @@ except ModuleNotFoundError as error:
 from octopii.sql.client.jobs import PendingJob
 from octopii.sql.connection import AsyncConnection, Connection, connect, connect_async
 from octopii.sql.cursors import AsyncCursor, Cursor
+from octopii.sql.engine.mathematics import portable_math
 from octopii.sql.exceptions import SerializationFailure
+from octopii.sql.functions import Aggregate, Function, FunctionContext
 from octopii.sql.sessions import enqueue, enqueue_async
 from octopii.sql.state_machine import SqliteStateMachine
 
@@ -85,6 +91,7 @@ sqlite_version_info = tuple(int(part) for part in sqlite_version.split("."))
 __all__ = [
     "PARSE_COLNAMES",
     "PARSE_DECLTYPES",
+    "Aggregate",
     "AsyncConnection",
     "AsyncCursor",
     "Binary",
@@ -95,6 +102,8 @@ __all__ = [
     "Date",
     "DateFromTicks",
     "Error",
+    "Function",
+    "FunctionContext",
     "IntegrityError",
     "InterfaceError",
     "InternalError",
@@ -116,6 +125,7 @@ __all__ = [
     "enqueue",
     "enqueue_async",
     "paramstyle",
+    "portable_math",
     "register_adapter",
     "register_converter",
     "sqlite_version",

@@ -20,9 +20,10 @@ continue on another thread (`engine/reads.py`).
 
 import os
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property, partial
 from itertools import count
+from typing import Any, ClassVar
 
 import apsw
 import msgspec
@@ -33,9 +34,11 @@ from octopii.environment import ReplicatedLocks
 from octopii.errors import CommandError
 from octopii.sql import uploads
 from octopii.sql.cleanup import only_deletes
+from octopii.sql.engine.calls import LibraryVersions, check_functions
 from octopii.sql.engine.database import Database
 from octopii.sql.engine.reads import Reader, delete_database
 from octopii.sql.engine.trial import Trial
+from octopii.sql.functions import Aggregate, Function
 from octopii.sql.jobs import CheckedJobs
 from octopii.sql.messages import (
     FOR_TRANSACTION,
@@ -74,7 +77,7 @@ from octopii.sql.pages import ResultFiles
 from octopii.sql.uploads import UploadFile
 from octopii.state_machine import StateMachine, cluster_version_of, environment_of, locks_of
 from octopii.typed.parts import is_database, retire
-from octopii.version import CHANGED_ROWS_VERSION, SQL_JOBS_VERSION, TRANSACTIONS_VERSION
+from octopii.version import CHANGED_ROWS_VERSION, SQL_FUNCTIONS_VERSION, SQL_JOBS_VERSION, TRANSACTIONS_VERSION
 
 LONG_TRIAL_STATEMENTS = 32
 """Statements from which a trial is worth keeping: optimistic writers then wait if it holds the turn."""
@@ -90,10 +93,20 @@ _HEADER = b"SQLite format 3\x00"
 class SqliteStateMachine(StateMachine):
     """An SQLite database on every member. Use it with `octopii.sql.connect`, not with bytes."""
 
-    octopii_library = f"sqlite{apsw.sqlite_lib_version()}"
-    """Counts as a part of the program, because another SQLite may give other results."""
+    sql_functions: ClassVar[Sequence[Function | Aggregate]] = ()
+    """Functions in Python that a subclass offers to statements, from cluster version 3 on."""
+
+    sql_libraries: ClassVar[Sequence[str]] = ()
+    """Names of the installed packages whose versions decide the results of these functions."""
+
+    octopii_library = LibraryVersions()
+    """Counts as a part of the program, because another SQLite or library may give other results."""
 
     _upload: UploadFile | None = None
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        check_functions(cls.sql_functions, cls.sql_libraries)
 
     @cached_property
     def _file_numbers(self) -> Iterator[int]:
@@ -123,6 +136,11 @@ class SqliteStateMachine(StateMachine):
     def _has_version_2(self) -> bool:
         """Whether all members know the turn, uploads, and transactions with a `PagedResult`."""
         return cluster_version_of(self.clock) >= TRANSACTIONS_VERSION
+
+    def _maybe_define_functions(self) -> None:
+        if self._writer.functions is None and cluster_version_of(self.clock) >= SQL_FUNCTIONS_VERSION:
+            self._trial.end()  # it has run without them
+            self._writer.define_functions(tuple(self.sql_functions))
 
     def _new_path(self) -> str:
         return os.path.join(self.scratch_dir, f"{next(self._file_numbers)}.db")
@@ -162,6 +180,7 @@ class SqliteStateMachine(StateMachine):
         except msgspec.DecodeError as error:
             raise CommandError(f"not a command of octopii.sql, which programs send by connect(): {error}") from None
         self._drop_abandoned_upload()
+        self._maybe_define_functions()
         if self._writer.row_changes is None and cluster_version_of(self.clock) >= CHANGED_ROWS_VERSION:
             self._trial.end()  # its rows are not hashed
             self._writer.hash_changes()
@@ -256,6 +275,7 @@ class SqliteStateMachine(StateMachine):
             raise CommandError(f"not a query of octopii.sql, which programs send by connect(): {error}") from None
         if isinstance(message, Fetch | Discard):
             return encode(self._results.handle(message))
+        self._maybe_define_functions()
         now = max(self.clock.now(), time.time())  # replicated time stands still between log entries
         if isinstance(message, Read):
             result = self._reader.read(message.statement, self.clock, time=now, seed=self.rng.getrandbits(63))

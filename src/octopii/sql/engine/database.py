@@ -4,6 +4,7 @@
     random(), randomblob()     come from a seed that belongs to the transaction
     changes(), last_insert_rowid(), total_changes()    start at what the client sends with a transaction
     steps of SQLite's machine  are limited, and counted in a way that does not depend on earlier statements
+    functions in Python        exist from cluster version 3 on, and their calls count as steps (`calls.py`)
     schema and statistics      are read from the file again after a change, also after one that was rolled back
 
 Whatever else may differ between hosts is refused when a statement is prepared (`refusals.py`).
@@ -17,6 +18,7 @@ from typing import Any, Final
 
 import apsw
 
+from octopii.sql.engine.calls import FunctionCalls, Functions
 from octopii.sql.engine.changes import RowChanges
 from octopii.sql.engine.checkpoints import Checkpoints
 from octopii.sql.engine.refusals import MAX_ROW_ID, Refusals
@@ -118,7 +120,9 @@ class NeedsFreshRun(Exception):
 class Database:
     """Runs the statements of one transaction at a time. Every method raises `OSError` for an error of this host."""
 
-    def __init__(self, path: str, *, read_only: bool = False, is_replicated: bool = True) -> None:
+    def __init__(
+        self, path: str, *, read_only: bool = False, is_replicated: bool = True, functions: Functions | None = None
+    ) -> None:
         """Unless it `is_replicated`, its statements may use what differs between hosts."""
         self._path = path
         self._is_read_only = read_only
@@ -135,6 +139,9 @@ class Database:
         self._can_cache = False  # the statement that runs
         self._counts_steps = False
         self._steps_left = 0
+        self._calls: FunctionCalls | None = None
+        self.functions: Functions | None = functions
+        """Those of the subclass. With None, there is no `REGEXP` and no portable mathematics either."""
         self.row_changes: RowChanges | None = None
         """The hash of the last transaction; None until `hash_changes`."""
         self.commits: int = 0
@@ -175,11 +182,14 @@ class Database:
         connection.config(apsw.SQLITE_DBCONFIG_ENABLE_QPSG, int(self._is_replicated))
         connection.limit(apsw.SQLITE_LIMIT_LENGTH, MAX_VALUE_BYTES)
         connection.set_progress_handler(self._stop_at_limit, STEPS_PER_CHECK)
-        self._define("random", 0, lambda: self._random().getrandbits(64) - 2**63)
+        self._define("random", 0, lambda: self.rng.getrandbits(64) - 2**63)
         self._define("randomblob", 1, self._random_blob)
         self._define("changes", 0, self._changes)
         self._define("total_changes", 0, lambda: self.counters.total_changes)
-        self._refusals.install(connection)
+        if self.functions is not None:
+            self._calls = FunctionCalls(self.functions, self, is_replicated=self._is_replicated)
+            self._calls.install(connection)
+        self._refusals.install(connection, has_functions=self.functions is not None)
         self._checkpoints.install(connection)
         if self.row_changes is not None:
             self.row_changes.install(connection)
@@ -189,11 +199,22 @@ class Database:
         self.row_changes = RowChanges()
         self.reconnect()
 
+    def define_functions(self, functions: Functions) -> None:
+        """Let statements call functions in Python from now on. No transaction may be open."""
+        self.functions = functions
+        self.reconnect()
+
     def _define(self, name: str, arguments: int, function: Callable[..., Any]) -> None:
         # Innocuous: a schema may use them in triggers and defaults, as it may use those that they replace.
         self._connection.create_scalar_function(name, function, arguments, flags=apsw.SQLITE_INNOCUOUS)
 
-    def _random(self) -> random.Random:
+    def now(self) -> float:
+        """Return the time of the running statement, in UTC seconds."""
+        return (_host.milliseconds - _MILLISECONDS_TO_1970) / 1000
+
+    @property
+    def rng(self) -> random.Random:
+        """The random numbers of the transaction."""
         if self._generator is None:  # seeding takes longer than a small statement
             self._generator = random.Random(self._seed)
         return self._generator
@@ -208,7 +229,7 @@ class Database:
             wanted = float(size)
         except (TypeError, ValueError):
             wanted = 1
-        return self._random().randbytes(int(min(max(1, wanted), MAX_VALUE_BYTES + 1)))  # too large: SQLite says so
+        return self.rng.randbytes(int(min(max(1, wanted), MAX_VALUE_BYTES + 1)))  # too large: SQLite says so
 
     def _total_changes(self) -> int:
         return self._connection.total_changes() - self._total_before
@@ -237,6 +258,8 @@ class Database:
         if (watch := self.watch) is not None and (watch.on_steps() or watch.has_deadline):
             return watch.is_stopped
         self._steps_left -= STEPS_PER_CHECK
+        if (calls := self._calls) is not None:
+            self._steps_left, calls.steps = self._steps_left - calls.steps, 0
         return self._steps_left < 0
 
     def reconnect(self) -> None:
@@ -333,6 +356,8 @@ class Database:
         self.is_schema_stale = self.is_schema_stale or word not in _KEEPS_SCHEMA
         if statement.counters is not None:
             self.inherit(statement.counters)
+        if self._calls is not None:
+            self._calls.steps = 0
         is_exact = self._counts_steps
         # SQLite does not ask before it runs a cached statement, such as the COMMIT of `_control`.
         self._can_cache = word in _CACHEABLE and not self._counts_steps and not self.is_schema_stale

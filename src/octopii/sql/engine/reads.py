@@ -256,6 +256,9 @@ class Reader:
     ) -> bytes | BackgroundQuery:
         """Run a read on the apply thread if it is quick."""
         database = self._quick.get(is_replicated)
+        if database is not None and database.functions is not self._writer.functions:
+            self._quick.pop(is_replicated).close()
+            database = None
         if database is None:
             database = self._quick[is_replicated] = self._connector(is_replicated)()
         database.allows_pages = self._writer.allows_pages or not is_replicated
@@ -268,9 +271,10 @@ class Reader:
     def _connector(self, is_replicated: bool) -> Callable[[], Database]:
         """Return a function that opens a connection. The file stays as long as that function exists."""
         allows_pages = self._writer.allows_pages or not is_replicated
+        functions = self._writer.functions
 
         def connect() -> Database:
-            database = Database(self._path, read_only=True, is_replicated=is_replicated)
+            database = Database(self._path, read_only=True, is_replicated=is_replicated, functions=functions)
             database.allows_pages = allows_pages
             return database
 

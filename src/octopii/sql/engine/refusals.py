@@ -21,6 +21,8 @@ _INEXACT_FUNCTIONS: Final = frozenset({
     "pow", "power", "sin", "sinh", "tan", "tanh", "bm25",
 })  # fmt: skip
 
+_PORTABLE_FUNCTIONS: Final = _INEXACT_FUNCTIONS - {"bm25"} | {"regexp"}
+
 _VERSION_FUNCTIONS: Final = frozenset({
     "sqlite_version", "sqlite_source_id", "sqlite_compileoption_get", "sqlite_compileoption_used", "fts5_source_id",
 })  # fmt: skip
@@ -57,6 +59,7 @@ class Refusals:
 
     def __init__(self, *, is_replicated: bool) -> None:
         self._is_replicated = is_replicated
+        self._has_functions = False
         self._sql = ""
         self.reason: str = ""
         self.is_lifted: bool = False
@@ -68,9 +71,9 @@ class Refusals:
         self.has_prepared_rank: bool = False
         """Whether the connection may have cached a statement with `bm25`, for which SQLite will not ask again."""
 
-    def install(self, connection: apsw.Connection) -> None:
-        """Watch the statements of a connection."""
-        self.has_prepared_rank = False
+    def install(self, connection: apsw.Connection, *, has_functions: bool) -> None:
+        """Watch the statements of a connection. If it `has_functions` (`calls.py`), those are not refused."""
+        self.has_prepared_rank, self._has_functions = False, has_functions
         # Without a function, SQLite would not ask, and say "no such function".
         names = {"regexp"}
         if self._is_replicated:
@@ -78,7 +81,7 @@ class Refusals:
             names |= _INEXACT_FUNCTIONS - {"bm25"}
             connection.register_fts5_function("bm25", self._rank)
             connection.set_update_hook(self._on_row)
-        for name in names:
+        for name in () if has_functions else names:
             connection.create_scalar_function(
                 name, partial(self._refuse_call, name), deterministic=True, flags=apsw.SQLITE_INNOCUOUS
             )
@@ -154,7 +157,9 @@ class Refusals:
         return ""
 
     def _check_function(self, name: str) -> str:
-        if name == "regexp":
+        if self._has_functions and name in _PORTABLE_FUNCTIONS:
+            return ""
+        if name == "regexp":  # the texts of refusals are replicated results, so they stay as they were released
             return "REGEXP is refused: one bad pattern could stop every member; use LIKE, or filter in your program"
         if name == "load_extension":
             return "load_extension() is refused: every member would need the same file"

@@ -1,0 +1,130 @@
+"""Lets SQLite call functions in Python: those of a subclass, `REGEXP`, and the mathematical ones.
+
+What a function raises is an error of its statement, and so a replicated result. That has only the name of the
+exception, because its text may have an address in memory or a path.
+"""
+
+import importlib
+import re
+import sqlite3
+from collections.abc import Callable, Sequence
+from functools import cache, partial
+from typing import Any, Final, TypeAlias
+
+import apsw
+
+from octopii.sql.engine.mathematics import MATHEMATICAL_FUNCTIONS
+from octopii.sql.engine.patterns import REGEXP
+from octopii.sql.functions import Accumulator, Aggregate, Function, FunctionContext
+from octopii.sql.messages import Value
+
+Functions: TypeAlias = Sequence[Function | Aggregate]
+
+STEPS_PER_CALL = 200
+"""What a call counts towards `MAX_STEPS`. A small function takes about as long as that many steps of SQLite."""
+
+_LIBRARIES: Final = {"mpmath": "mpmath", "google-re2": "re2"}  # the module of each package
+_HOST_ERRORS: Final = (OSError, MemoryError, ImportError)
+_MATHEMATICAL_CALL: Final = re.compile(
+    rf"\b(?:{'|'.join(each.name for each in MATHEMATICAL_FUNCTIONS)})\W*\(", re.IGNORECASE
+)
+
+
+def check_functions(functions: object, libraries: object) -> None:
+    """Raise `TypeError` unless these are the `sql_functions` and `sql_libraries` of a class."""
+    if not isinstance(functions, list | tuple) or not all(isinstance(each, Function | Aggregate) for each in functions):
+        raise TypeError(f"sql_functions has to be a list of sql.Function and sql.Aggregate, not {functions!r:.100}")
+    if not isinstance(libraries, list | tuple) or not all(isinstance(each, str) for each in libraries):
+        raise TypeError(f"sql_libraries has to be a list of names of packages, not {libraries!r:.100}")
+
+
+class LibraryVersions:
+    """A class attribute with the versions of SQLite and of the packages that functions use.
+
+    It is computed when a node reads it, so clients neither load these packages nor need them.
+    """
+
+    def __get__(self, _instance: object, owner: Any) -> str:
+        names = sorted({*_LIBRARIES, *owner.sql_libraries})
+        return "-".join((*map(_load, names), f"sqlite{apsw.sqlite_lib_version()}"))
+
+
+@cache
+def _load(package: str) -> str:
+    """Return the name of a package with its version. Ours are imported now, before an upgrade can replace the files."""
+    from importlib import metadata
+
+    try:
+        version = metadata.version(package)
+    except metadata.PackageNotFoundError:
+        wanted = "'octopii[sql]'" if package in _LIBRARIES else package
+        raise ModuleNotFoundError(
+            f"the SQL functions of a node need {package}, which is not installed; run: pip install {wanted}",
+            name=package,
+        ) from None
+    if package in _LIBRARIES:
+        importlib.import_module(_LIBRARIES[package])
+    return f"{package}{'_' if package[-1].isdigit() else ''}{version}"
+
+
+class FunctionCalls:
+    """The calls of one connection. `steps` adds up their cost until the owner resets it."""
+
+    def __init__(self, functions: Functions, context: FunctionContext, *, is_replicated: bool) -> None:
+        self._functions = functions
+        self._context = context
+        self._is_replicated = is_replicated
+        self.steps: int = 0
+
+    def install(self, connection: apsw.Connection) -> None:
+        """Define the functions. Those of the subclass come last, so they replace others of the same name."""
+        mathematical = MATHEMATICAL_FUNCTIONS if self._is_replicated or _schema_has_mathematics(connection) else ()
+        flags = apsw.SQLITE_INNOCUOUS  # a schema may use them
+        for each in (REGEXP, *mathematical, *self._functions):
+            if isinstance(each, Aggregate):
+                begin: Any = partial(self._begin_group, each)
+                connection.create_aggregate_function(each.name, begin, each.arguments, flags=flags)
+                continue
+            context = [self._context] if each.takes_context else []
+            call = partial(self._evaluate, each.name, each.function, *context)
+            connection.create_scalar_function(each.name, call, each.arguments, deterministic=not context, flags=flags)
+
+    def _begin_group(self, aggregate: Aggregate) -> tuple[Accumulator, Callable[..., Any], Callable[..., Any]]:
+        name = aggregate.name
+        return (
+            self._call(name, aggregate.factory),
+            partial(self._call, name, lambda group, *values: group.step(*values)),
+            partial(self._evaluate, name, lambda group: group.finalize()),
+        )
+
+    def _evaluate(self, name: str, function: Callable[..., Any], *values: Value) -> Value:
+        result = self._call(name, function, *values)
+        if isinstance(result, int) and not -(2**63) <= result < 2**63:
+            raise _statement_error(f"{name}() returned an integer of more than 64 bits")
+        if result is not None and not isinstance(result, int | float | str | bytes):
+            raise _statement_error(f"{name}() returned a {type(result).__name__}, not None, int, float, str or bytes")
+        return result
+
+    def _call(self, name: str, function: Callable[..., Any], *values: Value) -> Any:
+        self.steps += STEPS_PER_CALL
+        try:
+            return function(*values)
+        except _HOST_ERRORS as error:
+            raise OSError(f"the SQL function {name}() failed on this host: {error!r}") from error
+        except sqlite3.Error as error:
+            raise _statement_error(f"{name}(): {error}") from error
+        except Exception as error:
+            details = "" if self._is_replicated else f": {error!s:.1000}"
+            raise _statement_error(f"{name}() raised {type(error).__name__}{details}") from error
+
+
+def _schema_has_mathematics(connection: apsw.Connection) -> bool:
+    """Whether an index or a column may depend on the last digit. If not, plain reads use SQLite's fast functions."""
+    rows = connection.execute("SELECT CAST(sql AS BLOB) FROM sqlite_schema WHERE type IN ('table', 'index')").fetchall()
+    return any(sql and _MATHEMATICAL_CALL.search(sql.decode(errors="replace")) for (sql,) in rows)
+
+
+def _statement_error(message: str) -> apsw.Error:
+    error: Any = apsw.SQLError(message.encode(errors="replace").decode())
+    error.result = error.extendedresult = apsw.SQLITE_ERROR
+    return error  # type: ignore[no-any-return]

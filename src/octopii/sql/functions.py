@@ -1,0 +1,87 @@
+"""SQL functions and aggregates in Python, which a subclass of `SqliteStateMachine` lists in `sql_functions`.
+
+Every member calls them, so the same arguments have to give the same result on every host.
+"""
+
+import random
+import re
+from collections.abc import Callable
+from dataclasses import KW_ONLY, dataclass
+from typing import Any, Final, Protocol
+
+MAX_FUNCTION_ARGUMENTS = 127
+"""Maximum arguments of a function. Every build of SQLite accepts that many."""
+
+_NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,254}")
+_RESERVED: Final = frozenset({"random", "randomblob", "changes", "total_changes", "load_extension"})
+
+
+class FunctionContext(Protocol):
+    """The time and the random numbers of the running statement, which are the same on every member."""
+
+    @property
+    def rng(self) -> random.Random:
+        """The generator behind SQL's `random()`. Anyone who can read the log can compute its numbers."""
+        ...
+
+    def now(self) -> float:
+        """Return the time of `CURRENT_TIMESTAMP`, in seconds since 1970."""
+        ...
+
+
+class Accumulator(Protocol):
+    """Computes an aggregate for one group of rows, as for `create_aggregate` of the module `sqlite3`."""
+
+    @property
+    def step(self) -> Callable[..., object]:
+        """The method that takes the arguments of one row."""
+        ...
+
+    def finalize(self) -> Any:
+        """Return the result. It is also called for a group without rows."""
+        ...
+
+
+@dataclass(frozen=True)
+class Function:
+    """An SQL function. It gets and returns None, int, float, str or bytes.
+
+    `arguments` is their number, or -1 for any. With `takes_context`, the function gets a `FunctionContext` before them,
+    and cannot be part of an index or a generated column. Raises `TypeError` or `ValueError` for wrong fields.
+    """
+
+    name: str
+    function: Callable[..., Any]
+    _: KW_ONLY
+    arguments: int = -1
+    takes_context: bool = False
+
+    def __post_init__(self) -> None:
+        _check(self.name, self.function, self.arguments)
+
+
+@dataclass(frozen=True)
+class Aggregate:
+    """An SQL aggregate. `factory`, usually a class, returns an object with `step` and `finalize` for each group."""
+
+    name: str
+    factory: Callable[[], Accumulator]
+    _: KW_ONLY
+    arguments: int = -1
+
+    def __post_init__(self) -> None:
+        _check(self.name, self.factory, self.arguments)
+
+
+def _check(name: str, function: object, arguments: int) -> None:
+    if not isinstance(name, str) or not _NAME.fullmatch(name):
+        raise ValueError(f"the name of an SQL function has to be letters, digits and underscores, not {name!r:.100}")
+    if name.lower() in _RESERVED:
+        raise ValueError(f"{name}() cannot be replaced: choose another name")
+    if not callable(function):
+        raise TypeError(f"{name}() needs a function or a class, not {function!r:.100}")
+    if type(arguments) is not int or not -1 <= arguments <= MAX_FUNCTION_ARGUMENTS:
+        raise ValueError(
+            f"arguments of {name}() has to be their number, up to {MAX_FUNCTION_ARGUMENTS}, or -1 for any, "
+            f"not {arguments!r:.100}"
+        )
