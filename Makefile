@@ -5,6 +5,7 @@
 #   make test-quick    the parts below the node, about a minute
 #   make test-all      the test suite on every Python from 3.11 to 3.15 that is there
 #   make test-newest   the test suite with the newest version of every dependency
+#   make test-django   the Django package with Django 6, on a Python that is new enough
 #   make check         format, lint, types, tidiness
 #   make integration   slow tests, Prometheus, a browser; as root, it installs packages and mounts volumes
 #   make heavy         the long and large versions of all other tests, over an hour
@@ -54,13 +55,14 @@ QUICK := tests/raft tests/walrus tests/wire tests/store tests/typed tests/machin
 DEPENDENT := tests/cli/test_help.py tests/cli/test_kv.py tests/cli/test_certs.py tests/cli/test_terminal.py \
 	tests/cli/sql/test_rows.py tests/http/test_calls.py tests/http/test_keys.py tests/http/test_metrics.py \
 	tests/sql/test_functions.py \
+	tests/django/test_functions.py \
 	tests/sql/test_determinism.py tests/sql/test_dialect.py tests/wire/test_format.py tests/wire/test_decoders.py \
 	tests/jobs/test_schedules.py tests/typed/test_large_containers.py tests/node/test_unreachable.py \
 	tests/node/test_certificate_files.py tests/http/test_server.py tests/http/test_carriers.py::test_both_carry_the_same \
 	tests/node/test_tls.py::test_a_cluster_and_its_clients_speak_over_mutual_tls
 
 .PHONY: demo test test-quick test-all test-pythons missing-pythons test-floors test-newest integration check docs dist
-.PHONY: format bench sim heavy chaos mutants install clean
+.PHONY: test-django format bench sim heavy chaos mutants install clean
 .DEFAULT_GOAL := help
 
 help: ; @sed -n 's/^#   make/  make/p' Makefile
@@ -75,14 +77,14 @@ $(VENV)/.ready: pyproject.toml constraints.txt
 	test -x $(BIN)/python || "$(PYTHON)" -m venv $(VENV)
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --only-binary :all: -c constraints.txt setuptools
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --only-binary :all: -c constraints.txt \
-		--no-build-isolation -e '.[dev,http,sql]'
+		--no-build-isolation -e '.[dev,django,http,sql]'
 	$(BIN)/python -m compileall -q -j 0 src
 	@touch $@
 
 # A browser driver, a fuzzer, the oldest and the newest SQLAlchemy 2.0, and an older SQLite, for `make integration`.
 $(VENV)/.ready-integration: $(VENV)/.ready
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --only-binary :all: -c constraints.txt \
-		--no-build-isolation -e '.[dev,http,sql,integration]'
+		--no-build-isolation -e '.[dev,django,http,sql,integration]'
 	set -e; for version in 2.0.40 2.0.59; do \
 		$(BIN)/python -m pip install --quiet --disable-pip-version-check --only-binary :all: --no-deps --upgrade \
 			--target $(VENV)/sqlalchemy/$$version sqlalchemy==$$version; \
@@ -94,13 +96,13 @@ $(VENV)/.ready-integration: $(VENV)/.ready
 # The peers that the benchmarks measure beside us. PySyncObj is the one package without a wheel: plain Python.
 $(VENV)/.ready-bench: $(VENV)/.ready
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --only-binary :all: --no-binary pysyncobj \
-		-c constraints.txt --no-build-isolation -e '.[dev,http,sql,bench]'
+		-c constraints.txt --no-build-isolation -e '.[dev,django,http,sql,bench]'
 	@touch $@
 
 # The generator of the documentation site.
 $(VENV)/.ready-docs: $(VENV)/.ready
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --only-binary :all: -c constraints.txt \
-		--no-build-isolation -e '.[dev,http,sql,docs]'
+		--no-build-isolation -e '.[dev,django,http,sql,docs]'
 	@touch $@
 
 $(VENV)/.ready-release: $(VENV)/.ready
@@ -135,6 +137,14 @@ test-all:
 test-pythons:
 	@$(MAKE) --no-print-directory test-all ARGS="-m 'not heavy' $(PORTABLE) $(NOT_PORTABLE:%=--deselect %) $(ARGS)"
 
+# Django 6, which has `django.tasks`, needs Python 3.12 or newer. The other commands run these tests with Django 5.2.
+DJANGO_PYTHON ?= $(firstword $(foreach version,$(filter-out 3.11,$(SUPPORTED)),$(call find_python,$(version))))
+DJANGO_MARKS ?= not heavy
+
+test-django:
+	@test -n "$(DJANGO_PYTHON)" || { echo "make: Django 6 needs Python 3.12 or newer: set DJANGO_PYTHON" >&2; exit 1; }
+	@$(MAKE) --no-print-directory test-all PYTHONS="$(DJANGO_PYTHON)" ARGS="-m '$(DJANGO_MARKS)' tests/django $(ARGS)"
+
 missing-pythons:
 	@echo $(foreach version,$(SUPPORTED),$(if $(call find_python,$(version)),,$(version)))
 
@@ -147,7 +157,7 @@ $(FLOORS)/.ready: $(VENV)/.ready tests/floors.py
 	$(BIN)/python -m venv --clear --without-pip $(FLOORS)
 	$(BIN)/python -m tests.floors > $(FLOORS)/constraints.txt
 	$(install_floors) setuptools
-	$(install_floors) --no-build-isolation -e '.[http,sql]' hypothesis pytest pytest-randomly pytest-timeout \
+	$(install_floors) --no-build-isolation -e '.[django,http,sql]' hypothesis pytest pytest-randomly pytest-timeout \
 		pytest-xdist pyyaml
 	@touch $@
 
@@ -163,7 +173,7 @@ SLOW_DEPENDENT := tests/test_docs.py tests/test_examples.py tests/node/test_tls.
 
 test-newest:
 	"$(PYTHON)" -m venv --clear $(NEWEST)
-	$(NEWEST)/bin/python -m pip install --quiet --disable-pip-version-check --only-binary :all: -e '.[dev,http,sql]'
+	$(NEWEST)/bin/python -m pip install --quiet --disable-pip-version-check --only-binary :all: -e '.[dev,django,http,sql]'
 	$(NEWEST)/bin/python -m pip list --disable-pip-version-check --format freeze
 	$(NEWEST)/bin/python $(run_suite) $(ARGS)
 	$(if $(ARGS),,$(NEWEST)/bin/python $(run_suite) -m 'integration and not heavy' $(SLOW_DEPENDENT))
@@ -210,6 +220,7 @@ sim: $(VENV)/.ready
 heavy: $(VENV)/.ready
 	HYPOTHESIS_PROFILE=explore $(BIN)/python -m pytest -n 2 --dist worksteal -m 'heavy or hypothesis' $(seed_option) \
 		--timeout=7200 -o tmp_path_retention_policy=failed $(ARGS)
+	$(if $(ARGS),,$(MAKE) --no-print-directory test-django DJANGO_MARKS=heavy)
 
 chaos: $(VENV)/.ready
 	$(BIN)/python -m tests.chaos $(ARGS)

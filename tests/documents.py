@@ -67,5 +67,6 @@ def can_run(command: str) -> bool:
 
 
 def runs_in_a_shell(block: Block) -> bool:
-    """Whether `tests/integration/test_shell_blocks.py` runs it. Recipes for hosts or S3 have their own tests."""
-    return block.page not in ("docs/operations.md", "docs/backups.md") and any(map(can_run, block.commands))
+    """Whether `tests/integration/test_shell_blocks.py` runs it. The pages in `own_tests` need more than a shell."""
+    own_tests = ("docs/operations.md", "docs/backups.md", "docs/django.md")
+    return block.page not in own_tests and any(map(can_run, block.commands))

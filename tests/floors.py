@@ -10,7 +10,7 @@ from typing import Any
 
 ROOT = Path(__file__).resolve().parent.parent
 
-USERS_EXTRAS = ("http", "sql")
+USERS_EXTRAS = ("http", "sql", "django")
 """The other extras are tools of this project, which runs them only in their pinned versions."""
 
 
@@ -22,6 +22,7 @@ def floors(pyproject: dict[str, Any]) -> dict[str, str]:
     """Return the minimum version of each package that users install. Raises `ValueError` if one has none."""
     project = pyproject["project"]
     extras = [each for extra in USERS_EXTRAS for each in project["optional-dependencies"][extra]]
+    extras = [each for each in extras if _name(each) != project["name"]]  # one extra includes another
     found = {}
     for requirement in [*pyproject["build-system"]["requires"], *project["dependencies"], *extras]:
         floor = re.search(r">=\s*([\w.]+)", requirement.partition(";")[0])

@@ -33,6 +33,10 @@ TESTED_BY = {
         "isolation_scope": "test_sentry_gets_the_exception_and_only_the_data_of_its_job",
     },
     "docs/development.md": {"Flask(__name__)": "test_the_flask_application_of_the_page_follows_edits"},
+    "docs/django.md": dict.fromkeys(
+        ("INSTALLED_APPS", "manage.py migrate", "dbshell", "django.tasks import", "@octopii.task"),
+        "test_a_project_moves_in_from_sqlite",
+    ),
     "docs/backups.md": dict.fromkeys(
         ("kv put", "--restore", "--until"), "test_the_commands_of_the_page_on_backups_work"
     ),

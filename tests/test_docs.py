@@ -174,7 +174,7 @@ def test_every_dependency_is_explained() -> None:
     groups = [project["dependencies"], *project["optional-dependencies"].values()]
     names = {re.split(r"[^\w-]", each)[0].removeprefix("pytest-") for group in groups for each in group}
     text = (ROOT / "ARCHITECTURE.md").read_text(encoding="utf-8").partition("## Dependencies")[2]
-    assert {name for name in names if f"`{name}`" not in text} == set()
+    assert {name for name in names - {project["name"]} if f"`{name}`" not in text} == set()
 
 
 def test_the_release_has_one_version_and_date() -> None:

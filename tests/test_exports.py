@@ -17,7 +17,8 @@ def test_everything_in_all_exists_and_is_documented() -> None:
     """Each module can be imported. Every name in its `__all__` exists; our classes and functions have docstrings."""
     names = [module.name for module in pkgutil.walk_packages(octopii.__path__, "octopii.")]
     assert "octopii.walrus.log" in names
-    for name in ["octopii", *(name for name in names if not name.endswith("__main__"))]:
+    # The modules below `django` need a project, and would register adapters in `sqlite3` for all other tests.
+    for name in ["octopii", *(name for name in names if not name.endswith("__main__") and ".django." not in name)]:
         module = importlib.import_module(name)
         for exported in getattr(module, "__all__", ()):
             value = getattr(module, exported)

@@ -26,7 +26,7 @@ from octopii.testing.scratch import TemporaryDirectories
 from tests.replica.calls.test_activation import restored
 from tests.replica.deploys import deploy, halted, result, running, take_snapshots, warnings
 from tests.sql.member import SEED, Member
-from tests.sql.statements import ACCEPTED
+from tests.sql.statements import ACCEPTED, FUNCTIONS
 
 CREATE = "CREATE TABLE setting (value TEXT)"
 INSERT = "INSERT INTO setting VALUES (0.1 + 0.2)"
@@ -153,7 +153,8 @@ def test_the_hash_changes_no_result_and_does_not_depend_on_restores():
     """This includes full-text indexes, triggers, statistics and a text that is no UTF-8."""
     plain, steady, restarted = Member(), counting(), counting()
     plain.state_machine.clock.octopii_environment.cluster_version = 2
-    for number, sql in enumerate([*ACCEPTED, CREATE, "INSERT INTO setting VALUES (CAST(x'ff' AS TEXT))"]):
+    in_version_2 = [sql for sql in ACCEPTED if sql not in FUNCTIONS]
+    for number, sql in enumerate([*in_version_2, CREATE, "INSERT INTO setting VALUES (CAST(x'ff' AS TEXT))"]):
         if number % 10 == 0:
             restarted.state_machine.restore(memoryview(b"".join(restarted.state_machine.snapshot()())))
         assert plain.execute(sql) == steady.execute(sql) == restarted.execute(sql), sql

@@ -196,3 +196,10 @@ def test_reads_agree_with_an_index_on_a_mathematical_function():
     assert member.read("SELECT log(5, a) FROM t").rows != [(3,)]
     member.execute("CREATE INDEX i ON t (log(5, a))")
     assert member.read("PRAGMA integrity_check").rows == [("ok",)]
+
+
+def test_looking_at_a_large_schema_counts_as_no_statement(monkeypatch):
+    """A connection has no steps to spend before its first transaction."""
+    monkeypatch.setattr(database, "STEPS_PER_CHECK", 100)
+    member = Member(*(f"CREATE TABLE t{number} (a)" for number in range(30)))
+    assert member.read("SELECT exp(0)").rows == [(1,)]

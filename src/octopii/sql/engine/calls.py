@@ -121,7 +121,7 @@ class FunctionCalls:
 def _schema_has_mathematics(connection: apsw.Connection) -> bool:
     """Whether an index or a column may depend on the last digit. If not, plain reads use SQLite's fast functions."""
     rows = connection.execute("SELECT CAST(sql AS BLOB) FROM sqlite_schema WHERE type IN ('table', 'index')").fetchall()
-    return any(sql and _MATHEMATICAL_CALL.search(sql.decode(errors="replace")) for (sql,) in rows)
+    return any(isinstance(sql, bytes) and _MATHEMATICAL_CALL.search(sql.decode(errors="replace")) for (sql,) in rows)
 
 
 def _statement_error(message: str) -> apsw.Error:

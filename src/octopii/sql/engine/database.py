@@ -181,7 +181,6 @@ class Database:
         # A plan, and so the order of rows, must not depend on the values that a cached statement had before.
         connection.config(apsw.SQLITE_DBCONFIG_ENABLE_QPSG, int(self._is_replicated))
         connection.limit(apsw.SQLITE_LIMIT_LENGTH, MAX_VALUE_BYTES)
-        connection.set_progress_handler(self._stop_at_limit, STEPS_PER_CHECK)
         self._define("random", 0, lambda: self.rng.getrandbits(64) - 2**63)
         self._define("randomblob", 1, self._random_blob)
         self._define("changes", 0, self._changes)
@@ -189,6 +188,7 @@ class Database:
         if self.functions is not None:
             self._calls = FunctionCalls(self.functions, self, is_replicated=self._is_replicated)
             self._calls.install(connection)
+        connection.set_progress_handler(self._stop_at_limit, STEPS_PER_CHECK)  # after the statements above
         self._refusals.install(connection, has_functions=self.functions is not None)
         self._checkpoints.install(connection)
         if self.row_changes is not None:

@@ -1,0 +1,160 @@
+"""Django's backend for SQLite, with a connection to a cluster in place of one to a file."""
+
+import re
+import sqlite3
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
+from itertools import chain
+from typing import Any, Final, Self
+
+from django.core.exceptions import ImproperlyConfigured
+from django.db.backends.base.client import BaseDatabaseClient
+from django.db.backends.sqlite3 import base, features, operations
+from django.utils.asyncio import async_unsafe
+
+from octopii import BlockingClient, Task, sql
+from octopii.django.db.cluster import TLS_OPTIONS, find_client, shell_command
+from octopii.django.db.creation import DatabaseCreation
+
+_CONNECTION_OPTIONS: Final = ("timeout", "busy_timeout", "consistency", "part")
+_OPTIONS: Final = (*_CONNECTION_OPTIONS, *TLS_OPTIONS, "transaction_mode", "init_command")
+_PLACEHOLDER: Final = re.compile("%[s%]")
+
+
+class Cursor(sql.Cursor):
+    """Takes Django's placeholders, `%s` and `%(name)s`."""
+
+    def __init__(self, database: "DatabaseWrapper") -> None:
+        super().__init__(database.connection)
+        self._database = database
+
+    def execute(self, query: str, params: Any = None, /) -> Self:
+        """Run a statement. Without parameters, a percent sign is no placeholder."""
+        with self._noticing_rollback():
+            return super().execute(query) if params is None else super().execute(_convert(query, params), params)
+
+    def executemany(self, query: str, param_list: Iterable[Any], /) -> Self:
+        """Run a statement for each set of parameters."""
+        rows = iter(param_list)
+        first = next(rows, None)
+        with self._noticing_rollback():
+            return super().executemany(_convert(query, first), () if first is None else chain([first], rows))
+
+    @contextmanager
+    def _noticing_rollback(self) -> Iterator[None]:
+        """Some errors end the transaction. The rest of its block must not go on in autocommit if it catches them."""
+        try:
+            yield
+        except sql.Error:
+            if self._database.in_atomic_block and not self.connection.in_transaction:
+                self._database.needs_rollback = True
+            raise
+
+
+def _convert(query: str, params: object) -> str:
+    if isinstance(params, Mapping):
+        return query % {name: f":{name}" for name in params}
+    return _PLACEHOLDER.sub(lambda match: "?" if match[0] == "%s" else "%", query)
+
+
+class DatabaseFeatures(features.DatabaseFeatures):
+    """What the SQLite of the nodes can do. Django would ask the one of this host."""
+
+    max_query_params = 32_766
+    supports_aggregate_order_by_clause = True
+    supports_json_field = True
+    supports_uuid7_function = True
+
+
+class DatabaseOperations(operations.DatabaseOperations):
+    """Saves a call to the cluster for each query that Django records, as it does with `DEBUG`."""
+
+    def _quote_params_for_last_executed_query(self, params: Sequence[Any]) -> tuple[str, ...]:
+        with closing(sqlite3.connect(":memory:")) as local:
+            return tuple(local.execute("SELECT quote(?)", (each,)).fetchone()[0] for each in params)
+
+
+class DatabaseClient(BaseDatabaseClient):
+    """`manage.py dbshell` runs `octopii sql`."""
+
+    executable_name = "octopii"
+
+    @classmethod
+    def settings_to_cmd_args_env(
+        cls, settings_dict: Mapping[str, Any], parameters: list[str]
+    ) -> tuple[list[str], None]:
+        """Return the command, which needs no further environment."""
+        return [*shell_command(settings_dict), *parameters], None
+
+
+class DatabaseWrapper(base.DatabaseWrapper):
+    """One thread's connection. `NAME` has the addresses of the nodes; without it, `OCTOPII_CLUSTER` has them."""
+
+    client_class = DatabaseClient
+    creation_class = DatabaseCreation
+    features_class = DatabaseFeatures
+    ops_class = DatabaseOperations
+
+    @property
+    def cluster(self) -> BlockingClient:
+        """The client of this process, for keys, locks and jobs. Do not close it."""
+        return find_client(self.settings_dict)
+
+    def enqueue(self, task: Task[..., Any], /, *args: Any, **kwargs: Any) -> sql.PendingJob:
+        """Make a job of a function with `@octopii.task`: with the open transaction, or else at once."""
+        with self.cursor() as cursor, self.wrap_database_errors:
+            self.validate_no_broken_transaction()
+            job: sql.PendingJob = cursor.connection.enqueue(task, *args, **kwargs)
+            return job
+
+    def get_connection_params(self) -> dict[str, Any]:
+        """Return the arguments of `sql.connect`. Raises `ImproperlyConfigured`."""
+        options, where = self.settings_dict["OPTIONS"], f'DATABASES["{self.alias}"]["OPTIONS"]'
+        if unknown := options.keys() - _OPTIONS:
+            raise ImproperlyConfigured(f"{where} has no option {min(unknown)}; it has {', '.join(_OPTIONS)}")
+        self.transaction_mode = (options.get("transaction_mode") or "").upper() or None
+        if self.transaction_mode not in (None, *self.transaction_modes):
+            raise ImproperlyConfigured(f"transaction_mode in {where} has to be DEFERRED, IMMEDIATE or EXCLUSIVE")
+        return {name: options[name] for name in _CONNECTION_OPTIONS if name in options}
+
+    def get_database_version(self) -> tuple[int, ...]:
+        """Return the version of the SQLite that comes with Octopii."""
+        return sql.sqlite_version_info
+
+    @async_unsafe
+    def get_new_connection(self, conn_params: dict[str, Any]) -> sql.Connection:
+        """Return a connection on the client of this process."""
+        connection = sql.connect(
+            self.cluster,
+            transactions="locking",
+            isolation_level=None,
+            foreign_keys=True,
+            detect_types=sql.PARSE_DECLTYPES | sql.PARSE_COLNAMES,
+            **conn_params,
+        )
+        if script := self.settings_dict["OPTIONS"].get("init_command"):
+            connection.executescript(script)
+        return connection
+
+    def create_cursor(self, name: str | None = None) -> Cursor:
+        """Return a cursor of the open connection."""
+        return Cursor(self)
+
+    def is_in_memory_db(self) -> bool:
+        """Return False, also during tests."""
+        return False
+
+    # In a transaction, SQLite ignores a change of this setting, and `loaddata` relies on that. Octopii raises an error.
+
+    def disable_constraint_checking(self) -> bool:
+        """Turn foreign keys off unless a transaction is open. Return whether they are off."""
+        with self.cursor() as cursor:
+            if not cursor.connection.in_transaction:
+                cursor.execute("PRAGMA foreign_keys = OFF")
+            return not cursor.execute("PRAGMA foreign_keys").fetchone()[0]
+
+    def enable_constraint_checking(self) -> None:
+        """Turn foreign keys on unless a transaction is open."""
+        with self.cursor() as cursor:
+            if not cursor.connection.in_transaction:
+                cursor.execute("PRAGMA foreign_keys = ON")

@@ -1,0 +1,89 @@
+"""Tests of the database backend, which `manage.py test` runs."""
+
+import datetime
+import io
+import tempfile
+from unittest import mock
+
+from django.contrib.auth.models import User
+from django.core.exceptions import ImproperlyConfigured
+from django.core.management import call_command
+from django.db import IntegrityError, connection, transaction
+from django.db.models import F, StdDev
+from django.db.models.functions import TruncDay
+from django.test import TestCase, TransactionTestCase
+from shop.models import Order
+
+import octopii
+from octopii.django import enqueue
+
+
+@octopii.task
+def note(text: str) -> None:
+    pass
+
+
+class Queries(TestCase):
+    def test_the_admin(self):
+        """A user logs in, adds an order and finds it."""
+        User.objects.create_superuser("ann", password="secret")
+        self.client.post("/admin/login/", {"username": "ann", "password": "secret"})
+        self.client.post("/admin/shop/order/add/", {"item": "tea"})
+        self.assertContains(self.client.get("/admin/shop/order/"), "1 order")
+        self.assertContains(self.client.get("/admin/auth/user/?q=an"), "1 user")
+
+    def test_functions_in_a_transaction(self):
+        """Time zones, mathematics, patterns and statistics work where every member has to compute them."""
+        Order.objects.bulk_create([Order(id=2, item="Tea"), Order(id=4, item="100%")])
+        Order.objects.update(at=datetime.datetime(2030, 7, 1, 23, tzinfo=datetime.UTC))
+        tea = Order.objects.annotate(day=TruncDay("at"), cube=F("id") ** 3).order_by("?").get(item__iregex="^t")
+        assert (tea.day.isoformat(), tea.cube) == ("2030-07-02T00:00:00+02:00", 8)
+        assert Order.objects.aggregate(it=StdDev("id")) == {"it": 1}
+
+    def test_placeholders_and_the_record_of_queries(self):
+        """Both styles work, and a percent sign is doubled only in a statement with parameters."""
+        with self.assertNumQueries(3) as queries, connection.cursor() as cursor:
+            assert cursor.execute("SELECT %s, '%%s'", ["it's"]).fetchall() == [("it's", "%s")]
+            assert cursor.execute("SELECT %(a)s, '%%'", {"a": 1}).fetchall() == [(1, "%")]
+            assert cursor.execute("SELECT '%%'").fetchall() == [("%%",)]
+        assert queries[0]["sql"] == "SELECT 'it''s', '%s'"
+
+    def test_dumpdata_and_loaddata(self):
+        """`loaddata` tries to turn foreign keys off, here inside a transaction."""
+        Order.objects.create(item="tea")
+        with tempfile.TemporaryDirectory() as directory:
+            call_command("dumpdata", "shop", output=f"{directory}/shop.json", verbosity=0)
+            Order.objects.all().delete()
+            call_command("loaddata", f"{directory}/shop.json", stdout=io.StringIO())
+        assert Order.objects.get().item == "tea"
+
+    def test_a_wrong_option(self):
+        """It is not ignored."""
+        with mock.patch.dict(connection.settings_dict["OPTIONS"], tls_ca="ca.pem"):
+            self.assertRaisesMessage(ImproperlyConfigured, "no option tls_ca;", connection.get_connection_params)
+
+
+class Transactions(TransactionTestCase):
+    def test_a_block_does_not_go_on_without_its_transaction(self):
+        """Otherwise its later writes would be committed, and its earlier ones not."""
+        with transaction.atomic():
+            Order.objects.create(item="first")
+            self.assertRaisesMessage(IntegrityError, "row id", Order.objects.raw(LAST_ROW).__getitem__, 0)
+            self.assertRaisesMessage(transaction.TransactionManagementError, "", Order.objects.create, item="second")
+        assert not Order.objects.exists()
+
+    def test_jobs_follow_transactions_and_savepoints(self):
+        """Outside of a transaction, a job is made at once."""
+        kept = [enqueue(note, "alone")]
+        with transaction.atomic():
+            kept.append(enqueue(note, "committed"))
+            with transaction.atomic():
+                enqueue(note, "in a savepoint")
+                transaction.set_rollback(True)
+        with transaction.atomic():
+            enqueue(note, "rolled back")
+            transaction.set_rollback(True)
+        assert [job.id for job in connection.cluster.jobs.list(task=note)] == [job.id for job in kept]
+
+
+LAST_ROW = f"INSERT INTO shop_order (id, item, has_receipt, at) VALUES ({2**63 - 1}, '', 0, '') RETURNING id"

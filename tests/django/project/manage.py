@@ -1,0 +1,10 @@
+"""The command line of a project. The tests add the settings and the module `shop.tasks` from the manual."""
+
+import os
+import sys
+
+from django.core.management import execute_from_command_line
+
+if __name__ == "__main__":
+    os.environ.setdefault("DJANGO_SETTINGS_MODULE", "settings")
+    execute_from_command_line(sys.argv)

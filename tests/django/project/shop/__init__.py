@@ -1,0 +1,1 @@
+"""A shop, which the tests run as a Django application."""

@@ -1,0 +1,154 @@
+"""A Django project with the settings, the tasks and the commands of the manual.
+
+On Python 3.11 that is Django 5.2 with Octopii's own tasks. `make test-django` runs these tests with Django 6.
+"""
+
+import contextlib
+import os
+import re
+import shlex
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import time
+import urllib.request
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import django
+import pytest
+
+from octopii import BlockingClient, sql
+from octopii.django import DjangoSqlite
+from tests.cli.processes import Servers, invoke
+from tests.documents import blocks
+from tests.node.cluster import free_addresses
+
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
+
+HAS_TASKS = django.VERSION >= (6, 0)
+SETTINGS, DJANGO_TASKS, OWN_TASKS = blocks("docs/django.md", "py")
+MIGRATE, WORKER, RESTORE = "".join(blocks("docs/django.md", "sh")).splitlines()
+
+CERTIFICATES = ["init", *(f"issue node-{each} --host 127.0.0.1" for each in (1, 2, 3)), "issue client-web --role write"]
+
+TASK_SETTINGS = """
+TASKS["default"]["QUEUES"] = ["default", "mail"]
+TASKS["patient"] = {**TASKS["default"], "QUEUES": [], "OPTIONS": {"retries": 1, "backoff": 0}}
+TASKS["immediate"] = {"BACKEND": "django.tasks.backends.immediate.ImmediateBackend"}
+"""
+
+
+class Project:
+    """A copy of the project, at first on SQLite."""
+
+    def __init__(self, directory):
+        self.directory = shutil.copytree(Path(__file__).with_name("project"), directory / "project")
+        (self.directory / "shop/tasks.py").write_text(DJANGO_TASKS if HAS_TASKS else OWN_TASKS)
+        self.environment = {name: value for name, value in os.environ.items() if not name.startswith("OCTOPII_")}
+
+    def use(self, addresses, more="", **options):
+        """Add the settings of the manual."""
+        with (self.directory / "settings.py").open("a") as file:
+            file.write(re.sub(r'10\.0[^"]+', addresses, SETTINGS) + more)
+            file.write(f"DATABASES['default']['OPTIONS'] = {options | {'timeout': 60}!r}\n")
+
+    def _command(self, line):
+        return [sys.executable, *shlex.split(line)[1:]]
+
+    def run(self, line):
+        """Run a command that begins with `python`, and return its output."""
+        options = {"cwd": self.directory, "env": self.environment, "capture_output": True, "text": True}
+        ran = subprocess.run(self._command(line), timeout=300, check=False, **options)
+        assert ran.returncode == 0, ran.stdout + ran.stderr
+        return ran.stdout + ran.stderr
+
+    @contextlib.contextmanager
+    def running(self, line, **options):
+        """Run such a command during the block. SIGTERM has to end it without an error."""
+        process = subprocess.Popen(self._command(line), cwd=self.directory, env=self.environment, **options)
+        try:
+            yield
+        finally:
+            process.terminate()
+            code = process.wait(60)
+        assert code == 0
+
+
+@pytest.fixture
+def project(tmp_path):
+    return Project(tmp_path)
+
+
+def wait_for_receipts(client, count):
+    """Wait until there are this many orders, each with its receipt and with one job."""
+    deadline = time.monotonic() + 100
+    while len(client.jobs.list(state="succeeded")) < count:
+        assert time.monotonic() < deadline, client.jobs.status()
+        time.sleep(0.05)
+    assert [job.task for job in client.jobs.list()] == ["shop.tasks.send_receipt"] * count
+    totals = sql.connect(client, autocommit=True).execute("SELECT count(*), sum(has_receipt) FROM shop_order")
+    assert totals.fetchone() == (count, count)
+
+
+def test_manage_py_test_starts_nodes_of_its_own(project, tmp_path):
+    """The tests in the project pass in two processes, without the cluster or its TLS files, and leave no files."""
+    (temporary := tmp_path / "temporary").mkdir()
+    project.environment["TMPDIR"] = str(temporary)
+    project.use(free_addresses(1)[0], TASK_SETTINGS, tls_ca_file="missing.pem")
+    output = project.run(f"python manage.py test --parallel 2 --keepdb database_cases {'task_cases' * HAS_TASKS}")
+    assert f"Ran {13 if HAS_TASKS else 7} tests" in output
+    assert list(temporary.iterdir()) == []
+
+
+def test_a_project_moves_in_from_sqlite(project, octopii_cluster):
+    """It keeps its rows and its migrations. A worker with child processes runs the job of an earlier order."""
+    project.run(MIGRATE)
+    create = "from shop.models import Order; Order.objects.create(item='old')"
+    project.run(f'python manage.py shell -c "{create}"')
+    cluster = octopii_cluster(DjangoSqlite, nodes=1, election_timeout=1.0)
+    project.use(cluster.addresses[1])
+    project.run(RESTORE)
+    assert "No migrations to apply" in project.run(MIGRATE)
+    enqueue = "send_receipt.enqueue(1)" if HAS_TASKS else "enqueue(send_receipt, 1)"
+    project.run(f'python manage.py shell -c "from shop.tasks import *; {enqueue}"')
+    with project.running(f"{WORKER} --processes 1"):
+        wait_for_receipts(cluster.client, 1)
+
+
+def test_no_request_fails_and_no_job_is_lost_when_the_leader_is_killed(project, tmp_path):
+    """Three nodes with TLS, gunicorn with a query before its fork, and a worker. Four customers keep buying."""
+    certs = tmp_path / "certs"
+    for words in CERTIFICATES:
+        assert invoke("certs", *words.split(), "--dir", certs).returncode == 0
+    tls = {"tls_ca_file": "ca.pem", "tls_certificate_file": "client-web.pem", "tls_key_file": "client-web.key"}
+    tls = {name: str(certs / file) for name, file in tls.items()}
+    files = (f"--tls-ca={certs}/ca.pem", f"--tls-cert={certs}/node-{{id}}.pem", f"--tls-key={certs}/node-{{id}}.key")
+    servers = Servers(tmp_path, extra=("--state-machine=octopii.django:DjangoSqlite", *files))
+    project.use(servers.cluster, "DATABASES['default']['CONN_MAX_AGE'] = 600\n", **tls)
+    with contextlib.ExitStack() as stack:
+        stack.callback(servers.close)
+        for server in servers.servers.values():
+            server.start()
+        client = stack.enter_context(BlockingClient(servers.cluster, timeout=60, **tls))
+        project.run(MIGRATE)
+        listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+        options = f"--preload --workers=3 --timeout=100 --no-control-socket --bind=fd://{listener.fileno()}"
+        stack.enter_context(project.running(f"python -m gunicorn {options} wsgi", pass_fds=[listener.fileno()]))
+        stack.enter_context(project.running(WORKER))
+
+        def buy(number):
+            if number == 30:
+                servers.servers[client.node_status()["leader"]].end(signal.SIGKILL)
+            with urllib.request.urlopen(
+                f"http://127.0.0.1:{listener.getsockname()[1]}/buy/{number}", timeout=100
+            ) as page:
+                return page.read()
+
+        buy(0)
+        wait_for_receipts(client, 1)  # the worker runs
+        with ThreadPoolExecutor(4) as pool:
+            assert list(pool.map(buy, range(1, 60))) == [b"1"] * 59
+        wait_for_receipts(client, 60)

@@ -1,0 +1,74 @@
+"""Django's own tests, from the source distribution of the installed version, on SQLite and on Octopii."""
+
+import json
+import os
+import subprocess
+import sys
+import tarfile
+from importlib import metadata
+from pathlib import Path
+
+import pytest
+
+pytestmark = [pytest.mark.heavy, pytest.mark.timeout(7200)]
+
+APPS = """
+    admin_changelist aggregation annotations auth_tests basic bulk_create constraints dates datetimes db_functions
+    delete expressions expressions_case expressions_window fixtures fixtures_regress get_or_create introspection lookup
+    many_to_many migrations model_fields prefetch_related queries schema select_related sessions_tests timezones
+    transaction_hooks transactions update
+"""
+
+LEFT_OUT = [
+    f"model_fields.test_autofield.{size}AutoFieldTests.test_backend_range_{name}"
+    for size in ("", "Big", "Small")
+    for name in ("max_value_lookups", "save")
+] + ["model_fields.test_autofield.BigAutoFieldTests.test_documented_range"]
+"""They store the largest row id. Its refusal would end the transaction that the other tests of their class share."""
+
+EXCEPTIONS = {
+    *LEFT_OUT,
+    "lookup.tests.LookupTests.test_regex_backreferencing",  # RE2 has none
+    "select_related.tests.SelectRelatedTests.test_select_related_memory_leak",  # calls leave cycles of references
+    # These are skipped, because they are for databases without a feature that a cluster has.
+    "aggregation.tests.AggregateTestCase.test_string_agg_order_by_is_not_supported",
+    "db_functions.test_uuid.TestUUID.test_uuid7_unsupported",
+}
+"""docs/django.md lists them."""
+
+MIN_SHARE = 0.995
+
+
+def download(directory):
+    """Return the directory with the tests."""
+    version = metadata.version("django")
+    options = ["--quiet", "--no-deps", "--no-binary=django", f"--dest={directory}"]
+    subprocess.run([sys.executable, "-m", "pip", "download", *options, f"django=={version}"], check=True)
+    (archive,) = directory.glob("*.tar.gz")
+    with tarfile.open(archive) as tar:
+        tar.extraction_filter = getattr(tarfile, "data_filter", None)  # from Python 3.11.4 on
+        tar.extractall(directory)
+    return directory / archive.name.removesuffix(".tar.gz") / "tests"
+
+
+def passing(tests, engine, left_out):
+    """Return the names of the tests that pass on a backend. Their output is in a file beside them."""
+    results, settings = tests / f"{engine}.jsonl", Path(__file__).with_name("suite_settings.py")
+    (tests / settings.name).write_bytes(settings.read_bytes())
+    variables = {"SUITE_ENGINE": engine, "SUITE_RESULTS": str(results), "SUITE_LEFT_OUT": json.dumps(left_out)}
+    command = [sys.executable, "runtests.py", f"--settings={settings.stem}", "--parallel=1", "--noinput", *APPS.split()]
+    with (tests / f"{engine}.log").open("wb") as log:
+        subprocess.run(command, cwd=tests, env=os.environ | variables, stdout=log, stderr=log, check=False)
+    outcomes = [json.loads(line) for line in results.read_text(encoding="utf-8").splitlines()]
+    return {name for name, outcome, _ in outcomes if outcome == "passed"}
+
+
+def test_what_passes_on_sqlite_passes_on_octopii(tmp_path):
+    """That holds for at least 99.5 % of the tests in 31 applications, and the manual lists the others."""
+    tests = download(tmp_path)
+    expected = passing(tests, "django.db.backends.sqlite3", [])
+    missing = expected - passing(tests, "octopii.django.db", LEFT_OUT)
+    print(f"{len(expected) - len(missing):,} of {len(expected):,} tests pass")
+    assert len(expected) > 4_000
+    assert missing - EXCEPTIONS == set()
+    assert len(missing) <= (1 - MIN_SHARE) * len(expected)
