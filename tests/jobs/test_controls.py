@@ -384,6 +384,41 @@ def test_one_busy_worker_makes_room_for_a_job_that_has_to_run_alone():
     assert take(one, first, 10, done(suspect, attempt=4)) == fresh[1:]
 
 
+def lose_workers(one, count, *tasks):
+    """Let workers take the jobs of these tasks, and die."""
+    for _ in range(count):
+        take(one, worker := one.join(*tasks))
+        one.leave(worker)
+
+
+def test_a_suspect_that_waits_for_its_limit_delays_no_other():
+    """A job of the same claim has taken its room."""
+    one = Table(version=3)
+    _, other = one.enqueue(), one.enqueue("other")
+    lose_workers(one, 2, "task", "other")
+    worker, urgent = one.join("task", "other", limits=TaskLimits(1)), one.enqueue(priority=1)
+    assert take(one, worker) == [urgent, other]
+
+
+def test_no_worker_stays_free_for_a_job_that_is_paused():
+    """It had taken no others, because that job has to run alone."""
+    one = Table(version=3)
+    worker, long = one.join("task", "other", queue="mail"), one.enqueue("other")
+    take(one, worker)
+    one.enqueue()
+    for _ in range(3):
+        companion = one.enqueue()
+        lose_workers(one, 1, "task")
+        one.apply(CancelJob(companion))
+    one.join("other")
+    fresh = one.enqueue("other")
+    assert take(one, worker, running=[long]) == []
+    asleep = work(one, worker)
+    one.apply(PauseQueue("mail", True))
+    assert work(one, worker) == Work(True, asleep.arrivals + 1, 0)
+    assert take(one, worker, running=[long]) == [fresh]
+
+
 def test_tracebacks_cannot_fill_the_queue():
     """The oldest are dropped, and their jobs keep their errors."""
     one = Table(version=3, size_bytes=100, traceback_bytes=250)

@@ -105,13 +105,12 @@ class Attempts:
             heap.append(suspect)
         heapq.heapify(heap)
         while heap:
-            entry = heapq.heappop(heap)
-            job = index.jobs[entry[2]]
+            job = index.jobs[heapq.heappop(heap)[2]]
             task = index.tasks[job.task]
             if not task.is_limited or task.has_room(job.limit_key):  # a suspect and another job may want the same room
                 yield job
-            if entry is not suspect and (entry := task.first()):
-                heapq.heappush(heap, entry)
+            if following := self._first_suspect(tasks, own) if job.losses >= SUSPECT_LOSSES else task.first():
+                heapq.heappush(heap, following)
 
     def _first_suspect(self, tasks: list[TaskJobs], own: set[int]) -> QueueEntry | None:
         index = self._index

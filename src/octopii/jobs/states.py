@@ -74,10 +74,10 @@ class JobStates:
     def wake_workers(self) -> None:
         """Announce the `changed_tasks` with a job that can start. Room that a claim frees and uses wakes nobody."""
         for task in self.changed_tasks.values():
-            if not self.index.can_start(task):
-                task.record.is_drained = True
-            elif task.record.is_drained:
+            can_start = self.index.can_start(task)
+            if task.isolated or (can_start and task.record.is_drained):  # a worker may keep itself free for the former
                 self._announce(task)
+            task.record.is_drained = not can_start
         self.changed_tasks.clear()
 
     def _announce(self, task: TaskJobs) -> None:
