@@ -47,7 +47,7 @@ VERDICTS_VERSION = 3
 """The cluster version from which the leader's digests decide between members that a majority cannot judge."""
 
 CHANGED_ROWS_VERSION = 3
-"""The cluster version from which the digest of results covers the rows that SQL changes."""
+"""The cluster version from which the digest of results covers the rows that SQL changes, and a new file can shrink."""
 
 JOB_CONTROLS_VERSION = 3
 """The cluster version from which jobs can be limited, unique, dated, postponed and paused, and can expire."""

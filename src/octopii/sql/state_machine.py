@@ -137,10 +137,13 @@ class SqliteStateMachine(StateMachine):
         """Whether all members know the turn, uploads, and transactions with a `PagedResult`."""
         return cluster_version_of(self.clock) >= TRANSACTIONS_VERSION
 
-    def _maybe_define_functions(self) -> None:
+    def _follow_cluster_version(self) -> None:
         if self._writer.functions is None and cluster_version_of(self.clock) >= SQL_FUNCTIONS_VERSION:
             self._trial.end()  # it has run without them
             self._writer.define_functions(tuple(self.sql_functions))
+        if self._writer.row_changes is None and cluster_version_of(self.clock) >= CHANGED_ROWS_VERSION:
+            self._trial.end()  # its rows are not hashed
+            self._writer.hash_changes()
 
     def _new_path(self) -> str:
         return os.path.join(self.scratch_dir, f"{next(self._file_numbers)}.db")
@@ -180,10 +183,7 @@ class SqliteStateMachine(StateMachine):
         except msgspec.DecodeError as error:
             raise CommandError(f"not a command of octopii.sql, which programs send by connect(): {error}") from None
         self._drop_abandoned_upload()
-        self._maybe_define_functions()
-        if self._writer.row_changes is None and cluster_version_of(self.clock) >= CHANGED_ROWS_VERSION:
-            self._trial.end()  # its rows are not hashed
-            self._writer.hash_changes()
+        self._follow_cluster_version()
         self._writer.allows_pages = has_version_2 and not isinstance(message, Execute)
         if isinstance(message, Upload):
             return encode(self._add_to_upload(message))
@@ -275,7 +275,7 @@ class SqliteStateMachine(StateMachine):
             raise CommandError(f"not a query of octopii.sql, which programs send by connect(): {error}") from None
         if isinstance(message, Fetch | Discard):
             return encode(self._results.handle(message))
-        self._maybe_define_functions()
+        self._follow_cluster_version()
         now = max(self.clock.now(), time.time())  # replicated time stands still between log entries
         if isinstance(message, Read):
             result = self._reader.read(message.statement, self.clock, time=now, seed=self.rng.getrandbits(63))
@@ -334,7 +334,9 @@ class SqliteStateMachine(StateMachine):
 
     def snapshot(self) -> Callable[[], Iterator[bytes]]:
         """Return a function that copies the present database, while transactions go on."""
-        self._writer  # noqa: B018  (creates the file)
+        if self._writer.is_shrinking:  # this also creates the file
+            self._trial.end()
+            self._writer.shrink()
         source = apsw.Connection(self._path)
         source.execute("BEGIN")
         source.execute("SELECT 1 FROM sqlite_schema").fetchall()  # from here on, this connection sees this state

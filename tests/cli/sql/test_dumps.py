@@ -201,4 +201,4 @@ def test_a_backup_has_nothing_of_an_open_upload(shell: Shell, tmp_path: Path) ->
         writer.execute("INSERT INTO t VALUES (?)", (bytes(1 << 20),))
         writer.execute("INSERT INTO t VALUES (1)")
         assert shell.describe()["t"] == "[]"
-    assert (tmp_path / "described.db").stat().st_size == 2 * 4096
+    assert (tmp_path / "described.db").stat().st_size == 3 * 4096  # the schema, the map of pages, and the table

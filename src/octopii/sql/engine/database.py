@@ -18,6 +18,7 @@ from typing import Any, Final
 
 import apsw
 
+from octopii.sql.engine import free_pages
 from octopii.sql.engine.calls import FunctionCalls, Functions
 from octopii.sql.engine.changes import RowChanges
 from octopii.sql.engine.checkpoints import Checkpoints
@@ -53,6 +54,7 @@ BUSY_MILLISECONDS = 30_000
 
 # First words of statements.
 _CHANGES_ROWS = frozenset({"insert", "update", "delete", "replace", "with"})
+_MAY_DELETE = frozenset({"delete", "drop", "with"})
 _CACHEABLE = _CHANGES_ROWS | {"select", "values"}
 _KEEPS_SCHEMA = _CACHEABLE | {"pragma", "explain", "savepoint", "release", "rollback"}
 
@@ -139,6 +141,9 @@ class Database:
         self._can_cache = False  # the statement that runs
         self._counts_steps = False
         self._steps_left = 0
+        self._may_have_deleted = False
+        self.is_shrinking: bool = False
+        """Whether `shrink` has left something for later."""
         self._calls: FunctionCalls | None = None
         self.functions: Functions | None = functions
         """Those of the subclass. With None, there is no `REGEXP` and no portable mathematics either."""
@@ -164,6 +169,7 @@ class Database:
         except apsw.Error as error:
             raise OSError(f"SQLite cannot open {self._path}: {error}") from error
         self._foreign_keys = False
+        self._may_be_empty = self.row_changes is not None  # a change of the schema leads to a new connection
         self.is_schema_stale = False
 
     def _configure(self, connection: apsw.Connection) -> None:
@@ -195,7 +201,7 @@ class Database:
             self.row_changes.install(connection)
 
     def hash_changes(self) -> None:
-        """Hash the rows that transactions change from now on. None may be open."""
+        """Hash the rows that transactions change from now on, and let a new file shrink. None may be open."""
         self.row_changes = RowChanges()
         self.reconnect()
 
@@ -286,6 +292,8 @@ class Database:
         self.resume(time)
         if self.is_schema_stale or (self._refusals.has_prepared_rank if as_in_1_0 else counts_steps):
             self.reconnect()
+        if self._may_be_empty:
+            self._allow_shrinking()
         self._as_in_1_0 = self._refusals.as_in_1_0 = as_in_1_0
         self._old_changes = 0 if as_in_1_0 else self._connection.changes()
         self._has_shown_old_changes = False
@@ -298,7 +306,7 @@ class Database:
         self._inherited = _NO_COUNTERS
         self._counts_steps = counts_steps
         self._steps_left = MAX_STEPS if counts_steps else MAX_STEPS // 4
-        self.only_reads = True
+        self.only_reads, self._may_have_deleted = True, False
         if self.row_changes is not None:
             self.row_changes.total = 0
         # SQLite waits for the lock of a writer only at the beginning of a transaction.
@@ -317,7 +325,27 @@ class Database:
         """Commit the transaction; or roll it back and return the error, which is that of a deferred constraint."""
         self.commits += 1
         failure = self._control("COMMIT")
+        if failure is None and self._may_have_deleted:
+            self.shrink()
         return None if failure is None else self._end(failure.code, failure.message)
+
+    def _allow_shrinking(self) -> None:
+        self._refusals.is_lifted = True
+        try:
+            free_pages.allow_shrinking(self._connection)
+        except apsw.Error as error:
+            raise OSError(f"SQLite cannot prepare {self._path}: {error}") from error
+        finally:
+            self._refusals.is_lifted = False
+        self._may_be_empty = False
+
+    def shrink(self) -> None:
+        """Return free pages to the disk, if it needs them. No transaction may be open."""
+        self._refusals.is_lifted = True
+        try:
+            self.is_shrinking = not free_pages.shrink(self._connection)
+        finally:
+            self._refusals.is_lifted = False
 
     def roll_back(self) -> None:
         """Undo the open transaction, if there is one."""
@@ -354,6 +382,7 @@ class Database:
     def _run(self, statement: Statement) -> Result | Failure:
         word = first_word(statement.sql)
         self.is_schema_stale = self.is_schema_stale or word not in _KEEPS_SCHEMA
+        self._may_have_deleted = self._may_have_deleted or word in _MAY_DELETE
         if statement.counters is not None:
             self.inherit(statement.counters)
         if self._calls is not None:
