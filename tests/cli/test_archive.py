@@ -128,7 +128,7 @@ def test_object_storage_names_its_extra(monkeypatch):
 def test_a_directory_never_fills_its_volume(tmp_path):
     """It refuses the file, and leaves no part of it."""
     with pytest.raises(OSError, match="nearly full"):
-        open_store(tmp_path, spare_bytes=1 << 60).write("a/snapshot", [b"x"], 1)
+        open_store(tmp_path, node=config_for(tmp_path, disk_low_water_bytes=1 << 50)).write("a/snapshot", [b"x"], 1)
     assert os.listdir(tmp_path / "a") == []
 
 

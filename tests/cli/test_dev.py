@@ -148,6 +148,18 @@ def test_sigterm_ends_the_children_of_the_application_and_a_deleted_directory_is
 
 
 @pytest.mark.integration
+@pytest.mark.parametrize("wrapper", [(), ("timeout", "100")])
+def test_ctrl_c_ends_the_children_of_the_application(wrapper, tmp_path):
+    """A shell leaves its background jobs behind, and `timeout` makes a process group of its own."""
+    script = "sh -c 'echo $$ > pid; sleep 2; echo started; exec sleep 100' & wait"
+    with contextlib.closing(Dev(tmp_path, "--", *wrapper, "sh", "-c", script)) as dev:
+        dev.expect("started")
+        group = os.getpgid(int((tmp_path / "pid").read_text()))
+        dev.press_ctrl_c()
+        assert not running_processes({group})
+
+
+@pytest.mark.integration
 def test_the_node_does_not_outlive_a_killed_command(tmp_path):
     """An editor's stop button sends SIGKILL. The node stops cleanly, so that other code can follow."""
     with contextlib.closing(Dev(tmp_path)) as dev, BlockingClient(dev.bind, timeout=60.0) as client:

@@ -26,6 +26,7 @@ def configure(tmp_path, monkeypatch):
             "null": {"class": "logging.NullHandler"},
             "console": {"class": "logging.StreamHandler", "formatter": "marked"},
             "quiet": {"class": "logging.StreamHandler", "formatter": "marked", "level": "ERROR"},
+            "picky": {"class": "logging.StreamHandler", "filters": [logging.Filter("shop")]},
         }
         usual = {"version": 1, "handlers": handlers, "formatters": {"marked": {"format": "application: %(message)s"}}}
         yield lambda settings: logging.config.dictConfig(usual | settings)
@@ -46,6 +47,7 @@ def configure(tmp_path, monkeypatch):
         ({"root": CONSOLE}, "text", 0, "application"),
         ({"root": {"handlers": ["console", "file"]}}, "json", 1, "json"),
         ({"root": {"handlers": ["quiet"]}}, "text", 0, "own"),
+        ({"root": {"handlers": ["picky"]}}, "text", 0, "own"),
         ({"root": CONSOLE, "loggers": {"octopii": {"propagate": False}}}, "text", 0, "own"),
         ({"loggers": {"octopii": FILE}}, "text", 1, "own"),
         ({"loggers": {"octopii": CONSOLE}}, "text", 0, "application"),

@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
+from octopii.config import Config
 from octopii.errors import ConfigError
 from octopii.paths import is_url, partial_file, resolve_path
 from octopii.replica.archiving.layout import SNAPSHOT, Store
@@ -19,13 +20,13 @@ _BUCKET_URL: Final = re.compile(r"(s3|gs|az)://[\w.-]+(/[^?#]*)?")
 _MISTYPED_URL: Final = re.compile(r"(s3|gs|az|file|https?)(:|//)", re.IGNORECASE)
 
 
-def open_store(location: str | os.PathLike[str], *, spare_bytes: int = 0) -> Store:
+def open_store(location: str | os.PathLike[str], *, node: Config | None = None) -> Store:
     """Return the store at a URL or a path, without contacting it. Raises `ConfigError`.
 
-    A directory refuses files that would leave less than `spare_bytes` free on its volume.
+    A directory on the volume of `node` refuses the files that would leave the node too little space.
     """
     if not is_url(location) and not _MISTYPED_URL.match(os.fspath(location)):
-        return DirectoryStore(resolve_path(location, field="archive"), spare_bytes)
+        return DirectoryStore(resolve_path(location, field="archive"), node)
     if _BUCKET_URL.fullmatch(str(location)) is None:  # not quoted, because it may have a password
         text = "an archive is a directory, or s3://BUCKET/PREFIX, gs://... or az://...; keys belong in the environment"
         raise ConfigError(text, field="archive")
@@ -40,9 +41,9 @@ def open_store(location: str | os.PathLike[str], *, spare_bytes: int = 0) -> Sto
 class DirectoryStore:
     """A `Store` in a directory, which is created with the first file."""
 
-    def __init__(self, path: str, spare_bytes: int) -> None:
+    def __init__(self, path: str, node: Config | None) -> None:
         self.location = os.path.abspath(path)
-        self._root, self._spare_bytes, self._files = Path(self.location), spare_bytes, RealFileSystem()
+        self._root, self._node, self._files = Path(self.location), node, RealFileSystem()
         self._largest = 0
 
     def list(self, directory: str) -> list[str]:
@@ -63,9 +64,12 @@ class DirectoryStore:
         target = self._root / path
         if target.name == SNAPSHOT:  # entries are useless without it, so they fail if the directory is gone
             self._files.make_directory(str(target.parent))
-        self._largest = max(self._largest, size)  # a snapshot; the node needs room for its next one
-        if self._files.free_bytes(str(target.parent)) < size + self._largest + self._spare_bytes:
+        largest, spare = max(self._largest, size), 0  # the largest is a snapshot, and the node will take another
+        if self._node is not None and target.parent.stat().st_dev == self._node.effective_data_dir.stat().st_dev:
+            spare = largest + 2 * self._node.disk_low_water_bytes
+        if self._files.free_bytes(str(target.parent)) < size + spare:
             raise OSError(errno.ENOSPC, "its volume is nearly full")
+        self._largest = largest
         with (
             partial_file(target, replace=True) as partial,  # an earlier attempt has written the same bytes
             contextlib.closing(self._files.open(partial, create=True)) as file,

@@ -87,7 +87,7 @@ class OwnOutput(logging.StreamHandler):  # type: ignore[type-arg]
 
     def _is_unseen(self, record: logging.LogRecord) -> bool:
         others = self._others(logging.getLogger(record.name), (sys.stdout, sys.stderr))
-        return all(record.levelno < each.level or _is_foreign in each.filters for each in others)
+        return all(record.levelno < each.level or not each.filter(record) for each in others)
 
     def _others(self, logger: logging.Logger | None, streams: tuple[object, ...]) -> Iterator[logging.Handler]:
         """Yield the other handlers that get the records of a logger, and write to one of these streams."""

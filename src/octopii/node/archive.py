@@ -19,7 +19,7 @@ def open_archive(config: Config) -> Store | None:
     """Return the store of a node's archive; None if it has none. Raises `ConfigError`."""
     if config.archive is None:
         return None
-    store = open_store(config.archive, spare_bytes=2 * config.disk_low_water_bytes)
+    store = open_store(config.archive, node=config)
     if Path(store.location).is_relative_to(os.path.abspath(config.effective_data_dir)):
         text = f"the archive {store.location} is in the data directory, and would be lost with it; choose another place"
         raise ConfigError(text, field="archive")

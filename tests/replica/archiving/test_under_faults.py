@@ -43,7 +43,7 @@ def check(seed, profile, monkeypatch, seconds=None):
         assert [each for each in store.list("") if each.startswith(name)] == [name]
         own = store.history(name)
         spans = Catalog(own).spans
-        assert spans[-1].last >= committed
+        assert Catalog(own).find(None).last >= committed
         for span in spans:
             for file in span.files:
                 for entry in layout.read_log(own, span.generation, file).entries:

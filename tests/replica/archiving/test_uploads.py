@@ -340,6 +340,10 @@ def test_volumes_from_the_past_begin_a_history_of_their_own(archived, overtakes)
         archived.restored()
     assert archived.restored(None, archived.store.history(history)) == lost
     assert archived.restored(None, archived.store.history(f"{history}.2")) == archived.names
+    archived.store.files.clear()
+    archived.write()
+    archived.world.run(uploader.SURVEY_SECONDS + 2)
+    assert archived.restored() == archived.names
 
 
 def test_two_clusters_that_continue_one_generation_are_noticed(archived):
@@ -515,3 +519,33 @@ def test_a_generation_of_a_copy_is_neither_restored_nor_a_reason_to_prune(archiv
     newest = Catalog(archived.store).spans[-1].generation
     tasks.prune(archived.store, newest, cutoff=newest.time)
     assert original.items() <= archived.store.files.items()
+
+
+@pytest.mark.parametrize("seed", range(1, 5))
+def test_a_former_leader_that_uploads_entries_of_its_successor_is_not_taken_for_a_copy(seed, monkeypatch):
+    """It may apply them before its next tick."""
+    archived = Archived(seed)
+    archived.write(2)
+    old = archived.cluster.leader
+    archived.world.network.isolate(old.id)
+    old.pause()
+    archived.cluster.wait_for_leader(among=tuple(archived.cluster.nodes.keys() - {old.id}))
+    for files in (1, 1000):
+        monkeypatch.setattr(uploader, "GENERATION_FILES", files)
+        archived.world.run(1.0)
+    archived.world.network.restore_all_links()
+    archived.world.run(0.3)
+    old.resume()
+    archived.world.run(3.0)
+    assert archived.restored() == archived.names
+
+
+def test_a_gap_is_reported_although_a_survey_finds_the_snapshot_before_its_reply():
+    """The survey then continues with that generation."""
+    archived = Archived(**SHORT_LOG, archive_backlog_bytes=500)
+    index, archived.store.broken = archived.write(), {"write"}
+    archived.write(40, waits=False)
+    archived.replica.archiver._to.snapshots._run = lambda task, _: task()
+    archived.store.broken = set()
+    archived.world.run(2 * uploader.SURVEY_SECONDS)
+    assert f"lacks entries {index + 1} to" in archived.warnings["archive-gap"]

@@ -100,7 +100,7 @@ def _run(session: Session, changes: Iterator[list[str]], *, has_command: bool) -
                 session.restart()
             session.check()
             if session.has_failed and is_unattended:
-                raise ConfigError("the start has failed, and without a terminal octopii dev waits for no correction")
+                raise ConfigError("without a terminal, octopii dev does not wait for a correction")
         return (128 + received[0]) * has_command if received else session.exit_code or 0
     finally:
         session.stop(is_interrupted=signal.SIGINT in received)

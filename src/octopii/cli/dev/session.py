@@ -1,26 +1,18 @@
 """Starts the node, then the worker and the application, and restarts the first two for new code."""
 
 import contextlib
-import os
-import signal
 import socket
-import subprocess
 import sys
 import time
 from collections.abc import Mapping, Sequence
 
+from octopii.cli.dev.application import Application
 from octopii.cli.dev.directory import DevDirectory
 from octopii.cli.dev.services import Service
-from octopii.cli.processes import running_processes
 from octopii.cli.terminal import one_line
-from octopii.errors import ConfigError
 
 SLOW_START_SECONDS = 10.0
 """Seconds after which the user is told why the node does not serve yet."""
-
-INTERRUPT_SECONDS = 2.0
-TERMINATE_SECONDS = 10.0
-"""Seconds that the application has to end after Ctrl-C, and then after SIGTERM."""
 
 _MISFIT = (
     "the code does not fit the stored data, which is unchanged. Undo the edit, or add a migration (see "
@@ -51,7 +43,7 @@ class Session:
         self._environment, self._directory, self._notices = environment, directory, notices
         self._node: Service | None = None
         self._worker: Service | None = None
-        self._application: subprocess.Popen[bytes] | None = None
+        self._application: Application | None = None
         self._status = ""
         self._complain_at: float | None = None
         self._has_served = False  # since the last restart
@@ -61,8 +53,7 @@ class Session:
     @property
     def exit_code(self) -> int | None:
         """That of the application, as a shell gives it; None until it has ended."""
-        code = None if self._application is None else self._application.poll()
-        return code if code is None or code >= 0 else 128 - code
+        return None if self._application is None else self._application.exit_code
 
     def restart(self) -> None:
         """Start the node anew. The worker follows when it serves."""
@@ -86,6 +77,8 @@ class Session:
         elif self._complain_at is not None and time.monotonic() > self._complain_at:
             self._complain_at = None
             say(f"the node does not serve yet: {self._status}. If that lasts, {_MISFIT}")
+        if self._application is not None:
+            self._application.watch()
         if self._worker is not None and self._worker.has_ended:
             self._worker.stop()
             self._worker, self.has_failed = None, True
@@ -105,10 +98,7 @@ class Session:
         if self._worker_arguments:
             self._worker = Service(self._worker_arguments, self._environment)
         if self._command and self._application is None:
-            try:
-                self._application = subprocess.Popen(self._command, env=self._environment)
-            except OSError as error:
-                raise ConfigError(f"cannot run {self._command[0]}: {error.strerror}") from None
+            self._application = Application(self._command, self._environment)
 
     def _stop_services(self) -> None:
         for service in filter(None, (self._worker, self._node)):
@@ -118,7 +108,7 @@ class Session:
     def stop(self, *, is_interrupted: bool) -> None:
         """End all processes, the node last. If it `is_interrupted`, the terminal may have told the application."""
         if self._application is not None:
-            _end_family(self._application, patience=INTERRUPT_SECONDS if is_interrupted else 0.0)
+            self._application.stop(is_interrupted=is_interrupted)
         self._stop_services()
 
     def kill(self) -> None:
@@ -126,24 +116,3 @@ class Session:
         for process in (self._application, self._worker, self._node):
             if process is not None:
                 process.kill()
-
-
-def _end_family(application: "subprocess.Popen[bytes]", *, patience: float) -> None:
-    """End an application with the processes that it has started. They share the group of this one, for the terminal."""
-    family = {application.pid} if application.poll() is None else set()
-    for number, seconds in ((0, patience), (signal.SIGTERM, TERMINATE_SECONDS), (signal.SIGKILL, TERMINATE_SECONDS)):
-        deadline, signalled = time.monotonic() + seconds, set[int]()
-        while family:
-            running = running_processes({os.getpgrp()})
-            while children := {each.pid for each in running if each.parent in family} - family:
-                family |= children
-            family &= {each.pid for each in running}
-            for pid in family - signalled:
-                with contextlib.suppress(ProcessLookupError, PermissionError):
-                    os.kill(pid, number)
-            signalled |= family
-            if time.monotonic() >= deadline:
-                break
-            time.sleep(0.02)
-    application.kill()  # it may have left the group
-    application.wait()

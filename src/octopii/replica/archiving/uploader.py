@@ -87,6 +87,7 @@ class Uploader:
         self._index = self._files = self._bytes = 0  # of the current generation
         self._base_index = 0  # the least index of the snapshot that the next generation waits for; 0 if none is due
         self._doubt_ticks, self._due_since = 0, 0.0
+        self._is_contradicted = False  # by the history that came before the next generation
         self._survey_at = self._send_at = self._request_at = self._prune_at = -math.inf
 
     @property
@@ -144,13 +145,16 @@ class Uploader:
         self._survey_at, self._generation = node.clock.now + SURVEY_SECONDS, None
         if _Match.AGREES in matches or matches[:1] == [_Match.UNKNOWN]:
             tail = tails[matches.index(_Match.AGREES)] if _Match.AGREES in matches else tails[0]
+            self._report_gap_before(tail.generation)  # its snapshot may have arrived without a reply
             self.history, self.archived_index = tail.generation.history, tail.index
             if tail.is_intact:
                 self._generation, self._index, self._files = tail.generation, tail.index, tail.files
             return
         numbers = [parsed[1] for each in tails if (parsed := layout.parse_history(each.generation.history))]
-        self.history = layout.history_name(node.directory.identity.identity.cluster_id, max(numbers, default=0) + 1)
+        if tails or not self.history:
+            self.history = layout.history_name(node.directory.identity.identity.cluster_id, max(numbers, default=0) + 1)
         self.archived_index, self._doubt_ticks = 0, DOUBT_ELECTIONS * node.config.election_ticks if tails else 0
+        self._is_contradicted = bool(tails)
         if had_files and not tails:
             self._warn(GAP, "has lost the files of this cluster, and begins again; find out what has deleted them")
         elif survey.has_others and not tails and node.directory.store.first_index() == 1:
@@ -192,19 +196,23 @@ class Uploader:
     def _is_trimmed(self) -> bool:
         return self._index + 1 < self._node.directory.store.first_index()
 
-    def _continue_with(self, new: Generation) -> None:
-        if 0 < self.archived_index < new.index:
+    def _report_gap_before(self, new: Generation) -> None:
+        if new.history == self.history and 0 < self.archived_index < new.index:
             self._warn(
                 GAP,
                 f"lacks entries {self.archived_index + 1} to {new.index}, so no state between them can be restored; "
                 "the earlier and the later ones can",
             )
-        elif not self.archived_index and (layout.parse_history(new.history) or (b"", 1))[1] > 1:
+
+    def _continue_with(self, new: Generation) -> None:
+        self._report_gap_before(new)
+        if self._is_contradicted:
             self._warn(
                 GAP,
                 f"contradicts the log of this cluster, whose volumes were rolled back or copied; it keeps its files, "
                 f"and continues with the history {new.history}",
             )
+        self._is_contradicted = False
         self._generation, self._next, self._index, self._files, self._bytes = new, None, new.index, 0, 0
         self.archived_index, self._base_index, self._prune_at = max(self.archived_index, new.index), 0, -math.inf
 
@@ -244,7 +252,8 @@ class Uploader:
             self._send_at = node.clock.now + node.config.archive_interval
         author = Author(code, self._standby.standing.active.name, self._to.hash_seed)
         contents, time = LogContents(author, entries), to_milliseconds(self._pipeline.applied_time)
-        upload = partial(tasks.upload_log, self._to.store, generation, contents, term=self.term, time=time)
+        term = max(self.term, entries[-1].term)  # a former leader may have applied entries of its successor
+        upload = partial(tasks.upload_log, self._to.store, generation, contents, term=term, time=time)
         self._to.log.start(upload, partial(self._on_entries_sent, entries[-1].index))
 
     def _on_entries_sent(self, index: int, size: int) -> None:
