@@ -64,9 +64,8 @@ def test_going_back_is_a_deploy(members):
     assert [listed(cluster, each) for each in cluster.nodes] == [["a50", "b1", "a50"]] * members
 
 
-@pytest.mark.parametrize("is_used", [False, True])
-def test_going_back_past_a_new_field_loses_nothing(is_used):
-    """The field is dropped if it has only its default. Otherwise the rollout stops at the first node."""
+def visited(is_used):
+    """Return a cluster that has deployed a program with a new field, and the command that may change it."""
 
     class Shop(PROGRAMS["b"]):
         visits: int = 7
@@ -77,10 +76,29 @@ def test_going_back_past_a_new_field_loses_nothing(is_used):
 
     cluster = started()
     assert not roll(cluster, "b", Shop)
-    result(cluster, Shop.visit.encode())
+    return cluster, Shop.visit.encode()
+
+
+@pytest.mark.parametrize("is_used", [False, True])
+def test_going_back_past_a_new_field_loses_nothing(is_used):
+    """The field is dropped if it has only its default. Otherwise the rollout stops at the first node."""
+    cluster, visit = visited(is_used)
+    result(cluster, visit)
+    cluster.settle()  # a follower applies a command after its caller has the result
     assert roll(cluster, "a") == (3 if is_used else 0)
     assert order(cluster, 1) == ("b1" if is_used else "a1")
     assert ("visits" in halted(cluster).get(3, "")) == is_used
+
+
+def test_going_back_stops_at_the_second_node_if_the_first_has_missed_the_use_of_a_new_field():
+    """A standby tries the snapshot of its own stop. The cluster does not switch, and goes on serving."""
+    cluster, visit = visited(True)
+    cluster.nodes[3].stop()
+    result(cluster, visit)
+    cluster.settle()
+    assert roll(cluster, "a") == 2
+    assert "visits" in halted(cluster)[2]
+    assert order(cluster, 1) == "b1"
 
 
 def test_a_rollout_that_is_aborted_before_the_switch_changes_nothing():
