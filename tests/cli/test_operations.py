@@ -242,11 +242,24 @@ def test_the_authority_is_rotated(deployment: Deployment) -> None:
 @pytest.mark.parametrize("has_crashed", [False, True])
 def test_a_corrupt_log_needs_no_operator(deployment: Deployment, has_crashed: bool) -> None:
     """The node starts with a corrupt entry. It has it again afterwards, from its snapshot or from the leader."""
-    deployment.run("propose", "SET needle in-the-log")
-    deployment.run("propose", "SET colour blue")
+    wait_until(lambda: deployment.run("member", "list", "--json").count(b'"voter"') == 3)
+
+    def write(command: str) -> None:
+        """Return when node 3 has applied the command. The others are a majority without it."""
+        deployment.run("propose", command)
+        wait_until(is_applied)
+
+    def is_applied() -> bool:
+        nodes = json.loads(deployment.run("status", "--json"))["nodes"]
+        return all("error" not in node for node in nodes) and all(
+            nodes[2]["applied_index"] >= node["last_index"] for node in nodes
+        )
+
+    write("SET needle in-the-log")
+    write("SET colour blue")
     if has_crashed:
         time.sleep(1.0)  # a corrupt entry of the last sync would be a torn write
-        deployment.run("propose", "SET colour green")
+        write("SET colour green")
         deployment.servers[3].end(signal.SIGKILL)
     else:
         deployment.control(3, "stop")
