@@ -121,6 +121,18 @@ def test_pruning_keeps_the_backups_of_other_clusters(octopii_cluster, tmp_path):
     assert f"kept {saved / '2'}: it is from cluster" in ran.stdout.decode()
 
 
+def test_pruning_keeps_the_newest_states_if_the_names_do_not_sort_by_age(octopii_cluster, tmp_path):
+    """As text, 10 comes before 7."""
+    cluster, saved = octopii_cluster(KvStateMachine, nodes=1), tmp_path / "saved"
+    saved.mkdir()
+    for name in ("7", "8", "9", "10"):
+        cluster.leader.propose(b"SET key value")
+        assert invoke("snapshot", "save", "--cluster", cluster.addresses[1], saved / name).returncode == 0
+    ran = invoke("snapshot", "prune", "--keep", 2, *saved.iterdir())
+    assert {path.name for path in saved.iterdir()} == {"8", "9", "10"}
+    assert "do not sort by age" in ran.stdout.decode()
+
+
 @pytest.mark.integration
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP, signal.SIGINT])
 def test_a_backup_that_gets_a_signal_leaves_no_file(number, tmp_path):

@@ -79,22 +79,28 @@ def choose_outdated(paths: Sequence[Path], keep: int) -> tuple[list[Path], dict[
     """Return the backups that are too old, and the files that stay for another reason than their age, with that reason.
 
     The last name is the newest. Only backups of its cluster count: if that has begun empty, the others have the data.
-    Raises `CorruptLogError` or `OSError` if the newest is no intact backup.
+    The `keep` latest states stay whatever their names are. Raises `CorruptLogError` or `OSError` if the newest is no
+    intact backup.
     """
     files = RealFileSystem()
     newest, *older = sorted({path.resolve(): path for path in paths}.values(), key=lambda path: path.name, reverse=True)
     with contextlib.closing(files.open(str(newest), writable=False)) as file:
-        cluster_id = verify_file(file).members.cluster_id
-    own, spared = [newest], {}
+        manifest = verify_file(file)
+    cluster_id, indexes, spared = manifest.members.cluster_id, {newest: manifest.index}, {}
     for path in older:
         try:
             with contextlib.closing(files.open(str(path), writable=False)) as file:
-                found = read_header(file)[0].members.cluster_id
+                manifest = read_header(file)[0]
         except (OctopiiError, OSError) as error:
             spared[path] = str(error)
             continue
-        if found == cluster_id:
-            own.append(path)
+        if (found := manifest.members.cluster_id) == cluster_id:
+            indexes[path] = manifest.index
         else:
             spared[path] = f"it is from cluster {found.hex()}, and {newest.name} from cluster {cluster_id.hex()}"
-    return own[keep:], spared
+    outdated = list(indexes)[keep:]
+    for path in sorted(indexes, key=lambda path: -indexes[path])[:keep]:
+        if path in outdated:
+            outdated.remove(path)
+            spared[path] = f"it has one of the latest states, entry {indexes[path]}, so the names do not sort by age"
+    return outdated, spared
