@@ -59,7 +59,7 @@ class Parts:
             logger=NodeLogger(1, lambda: self.node.clock.now),
         )
         self.clock, self.outbox, self.availability = self.node.clock, self.node.outbox, self.node.availability
-        self.peers = Peers(self.node, HistoryCheck(self.node), incarnation=b"i" * 8)
+        self.peers = Peers(self.node, HistoryCheck(self.node, lambda: None), incarnation=b"i" * 8)
         self.health = PeerHealthTable(self.node)
         self.replicated_clock = ReplicatedClock(self.node)
         self.writer = ReadyWriter(self.node, on_snapshot_durable=lambda _manifest: None)

@@ -47,11 +47,12 @@ An exception from `poll`, `on_sync_done` or `tick` is fatal for this node: `LogP
 """
 
 import random
+from contextlib import suppress
 from itertools import count
 from typing import Final
 
 from octopii.config import Config
-from octopii.errors import OctopiiError, RefusedError, RemovedNode, ShuttingDown, VersionNotActive
+from octopii.errors import OctopiiError, RefusedError, RemovedNode, ShuttingDown, VersionNotActive, WalrusError
 from octopii.raft import Message, MessageType, RawNode, Ready, SoftState
 from octopii.replica.apply.work import (
     ApplyResult,
@@ -691,4 +692,6 @@ class Replica:
         self.archiver.close()
         self.snapshots.close()
         self.core.pipeline.close()
+        with suppress(WalrusError):  # the log may have failed, or be closed
+            self.cluster.histories.save()
         self.directory.log.close()

@@ -5,16 +5,18 @@ import math
 import msgspec
 import pytest
 
+from octopii.durability import NoFsync, SyncEach
 from octopii.errors import NotApplied
 from octopii.raft import Message, MessageType
 from octopii.replica.cluster.histories import MAX_TERMS, SAVE_SECONDS, contradicts
 from octopii.replica.disk.checkpoint import TermRange
-from octopii.sim.filesystem import survive_all
+from octopii.sim.filesystem import survive_all, survive_none
 from octopii.wire import requests
 from octopii.wire.handshake import CommitPoint
 from octopii.wire.peer_messages import Conflict
 from tests.replica.cluster.test_quarantine import disk_of, status_of
 from tests.replica.clusters import Cluster, Node
+from tests.replica.deploy import rollouts
 
 
 def write_entries(cluster: Cluster, count: int) -> None:
@@ -122,6 +124,48 @@ def test_all_members_say_what_has_happened_and_the_node_can_be_replaced() -> Non
     removal = requests.MemberChange(operation=requests.MemberOperation.REMOVE, node_id=a.id)
     assert isinstance(cluster.reply(cluster.leader, requests.ChangeMembership(1, [removal])), requests.Done)
     assert not cluster.leader.replica.status.warnings.find()
+
+
+@pytest.mark.parametrize("fsync_schedule", [SyncEach(), NoFsync()], ids=repr)
+def test_a_node_that_has_promised_to_keep_its_data_does_so_after_a_power_failure(fsync_schedule) -> None:
+    """It was only paused, and had not saved the commit point of the lost entries."""
+    cluster = Cluster(1, fsync_schedule=fsync_schedule)
+    cluster.world.run(2 * SAVE_SECONDS)
+    write_entries(cluster, 1)
+    cluster.settle()
+    b, (a, c) = cluster.wait_for_leader(), cluster.followers
+    c.stop()
+    b.replica.directory.sync()
+    old = disk_of(b)
+    write_entries(cluster, 3)
+    cluster.settle()
+    kept = a.replica.store.last_index(), a.replica.raft.term
+    a.pause()
+    b.crash(survive_all)
+    b.vfs = old
+    restart(cluster, b, c)
+    a.resume()
+    cluster.world.run_until(lambda: a.replica.availability.has_other_history, what="it has the verdict")
+    cluster.world.run(0.1)
+    a.crash(survive_none)
+    restart(cluster, b, c)  # or a verdict that is on its way would stop the next process
+    a.start()
+    cluster.world.run(1.0)
+    assert a.replica.availability.has_other_history
+    assert a.replica.store.term(kept[0]) == kept[1]
+
+
+def test_a_standby_saves_its_commit_point_at_a_clean_stop() -> None:
+    """It writes no other checkpoint then."""
+    cluster = rollouts.started()
+    assert rollouts.restart(cluster, 3, "b")
+    write_entries(cluster, 3)
+    cluster.settle()
+    node = cluster.nodes[3]
+    committed = node.replica.raft.committed
+    node.stop()
+    node.start()
+    assert node.replica.cluster.histories.point.index == committed
 
 
 def test_the_handshake_suffices_to_find_the_conflict() -> None:

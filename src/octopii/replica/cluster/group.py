@@ -41,7 +41,7 @@ class ClusterGroup:
     ) -> None:
         node, writer, clock, propose = core.node, core.writer, core.replicated_clock, calls.proposals.propose_system
         self._core, self._node = core, node
-        self.histories: Final = HistoryCheck(node)
+        self.histories: Final = HistoryCheck(node, writer.require_sync)
         self.peers: Final = Peers(node, self.histories, incarnation=incarnation)
         self.measurements: Final = PeerMeasurementTable(node)
         self.elections: Final = ElectionLogger(node.config.node_id, node.logger)

@@ -18,10 +18,11 @@ Only a *verdict* stops a node. A leader gives it when it has committed an entry 
 heartbeat after the conflict was found. The node then keeps its data, and serves nobody until it is restarted.
 
 A node remembers its history as the range of entries of each term, which outlasts the log. It saves that with each
-checkpoint, and once a second together with entries that need a sync anyway.
+checkpoint, at a verdict, at a clean stop, and once a second together with entries that need a sync anyway.
 """
 
 import math
+from collections.abc import Callable
 from contextlib import suppress
 
 import msgspec
@@ -67,8 +68,9 @@ class _Peer(msgspec.Struct):
 class HistoryCheck:
     """See the module's docstring."""
 
-    def __init__(self, node: LocalNode) -> None:
+    def __init__(self, node: LocalNode, require_sync: Callable[[], object]) -> None:
         self._node = node
+        self._require_sync = require_sync
         self._checkpoints = node.directory.checkpoints
         if node.directory.identity.is_empty:
             self._checkpoints.history = CommittedHistory()
@@ -113,7 +115,7 @@ class HistoryCheck:
         self._terms[term] = TermRange(term, first, last, start, checksum)
 
     def save(self) -> None:
-        """Write the commit point. Call this at `next_save` or later, when entries are about to be written."""
+        """Write the commit point. Call this before a sync: at a stop, or with new entries from `next_save` on."""
         self.next_save = self._node.clock.now + SAVE_SECONDS
         self.refresh()
         self._checkpoints.save_history()
@@ -194,7 +196,14 @@ class HistoryCheck:
         return [message for message in messages if message.to not in self.apart]
 
     def _stop(self, leader: int) -> None:
+        """Keep the data, also after a restart: the commit point has to be on disk, whatever the fsync schedule."""
         node = self._node
+        if node.availability.exclusion is not None:
+            return
+        self.refresh()
+        self._checkpoints.history = CommittedHistory(tuple(self._terms.values()))
+        self._checkpoints.save_history()
+        self._require_sync()
         text = (
             f"node {node.config.node_id} has another history than its leader, node {leader}: the cluster has lost "
             f"entries that were committed here, up to entry {self.point.index}, probably because a volume was put "
