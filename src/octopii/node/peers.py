@@ -90,7 +90,7 @@ class PeerConnection:
         peer_connections, timeout = self._peer_connections, self._peer_connections.config.handshake_timeout
         if kind is ConnectionKind.DATA and ConnectionKind.NODE not in self._connections:
             return  # the peer has refused this node
-        connection = Connection(self, lambda found: peer_connections.handshake(found, kind, self.peer))
+        connection = Connection(self, lambda found: peer_connections.handshake(found, kind, self.peer, self._address))
         self._connections[kind] = connection
         await dial(self._address, connection, tls=peer_connections.tls, timeout=timeout)
         async with asyncio.timeout(timeout):
@@ -216,7 +216,7 @@ class PeerConnections:
         *,
         tls: TlsContext | None,
         rng: random.Random,
-        handshake: Callable[[PeerCertificate | None, ConnectionKind, int], Handshake],
+        handshake: Callable[[PeerCertificate | None, ConnectionKind, int, str], Handshake],
         address_of: Callable[[int, int], str],
         on_connected: Callable[[int, Hello], None],
         on_disconnected: Callable[[int], None],

@@ -213,13 +213,19 @@ class Transport:
     # --- peers --------------------------------------------------------------------------------------------------
 
     def _handshake(
-        self, certificate: PeerCertificate | None, kind: ConnectionKind, target: int, *, accepted_from: str = ""
+        self,
+        certificate: PeerCertificate | None,
+        kind: ConnectionKind,
+        target: int,
+        dialed: str = "",
+        *,
+        accepted_from: str = "",
     ) -> Handshake:
         dialer = not accepted_from
 
         def rules(hello: Hello) -> Refusal | None:
             local_identity = self._replica.cluster.peers.local_identity(uses_tls=self._config.uses_tls)
-            refusal = check_hello(hello, local_identity, certificate=certificate, expected=target)
+            refusal = check_hello(hello, local_identity, certificate=certificate, expected=target, dialed=dialed)
             if refusal is not None or dialer:
                 return refusal
             refusal = self._server.check_room(hello, principal_from(certificate, accepted_from))

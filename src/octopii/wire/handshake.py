@@ -332,17 +332,22 @@ class LocalIdentity(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def check_hello(
-    hello: Hello, local: LocalIdentity, *, certificate: PeerCertificate | None = None, expected: int = 0
+    hello: Hello,
+    local: LocalIdentity,
+    *,
+    certificate: PeerCertificate | None = None,
+    expected: int = 0,
+    dialed: str = "",
 ) -> Refusal | None:
     """Check the other side's hello by the rules in the module's docstring. Return None to admit it.
 
     `certificate` is its verified certificate; None if it has none. `expected` is the node that was
-    dialed; 0 for any, or if the other side dialed.
+    dialed; 0 for any, or if the other side dialed. `dialed` is the address at which it has answered.
     """
     for rule in (_check_certificate(hello, local, certificate), _check_target(hello, local, expected)):
         if rule is not None:
             return rule
-    return _check_member(hello, local) if hello.has_id and local.node_id else None
+    return _check_member(hello, local, dialed) if hello.has_id and local.node_id else None
 
 
 def _refuse(local: LocalIdentity, kind: RefusalKind, text: str) -> Refusal:
@@ -448,21 +453,24 @@ def _wrong_address(found: int, meant: int) -> str:
     return f"node {found} listens at this address, not node {meant}; check the address of node {meant}"
 
 
-def _is_copy(hello: Hello, local: LocalIdentity) -> bool:
+def _is_copy(hello: Hello, local: LocalIdentity, dialed: str) -> bool:
     """Whether a node runs on a copy of a member's volume, and is meant for another cluster.
 
-    A member that has moved still lists others. If all have moved, they have the same new list.
+    A member that has moved still lists others. If all have moved, they have the same new list. A process that
+    answers at the member's address has only changed its name, and may then connect in the other direction too.
     """
     in_log = local.member_addresses.get(hello.node_id, "")
-    if not (hello.members and local.listed_names) or in_log in ("", hello.address):
+    if not (hello.members and local.listed_names) or in_log in ("", hello.address, dialed):
+        return False
+    if local.member_incarnations.get(hello.node_id) == hello.incarnation:
         return False
     known = hash_names([*local.listed_names, *local.member_addresses.values()])
     return set(split_hashes(known)).isdisjoint(split_hashes(hello.members))
 
 
-def _check_member(hello: Hello, local: LocalIdentity) -> Refusal | None:
+def _check_member(hello: Hello, local: LocalIdentity, dialed: str) -> Refusal | None:
     """Check whether a node may use its id in this cluster."""
-    if _is_copy(hello, local):
+    if _is_copy(hello, local, dialed):
         text = (
             f"node {hello.node_id} is {local.member_addresses[hello.node_id]:.100}, but connected as "
             f"{hello.address:.100} with a member list that shares no name with that of node {local.node_id}. If it "

@@ -80,9 +80,22 @@ def test_only_a_renamed_member_with_a_foreign_list_is_refused(name, names, own_n
     cluster = listed_cluster()
     hello = cluster.by_name[C].replica.cluster.peers.hello(target=1)
     local = cluster.by_name[A].replica.cluster.peers.local_identity()
+    local = msgspec.structs.replace(local, member_incarnations={})  # the member is down
     assert local.listed_names == (A, B, C)
     refusal = check_hello(
         msgspec.structs.replace(hello, address=name, members=hash_names(names)),
         msgspec.structs.replace(local, listed_names=own_names),
     )
     assert (refusal and refusal.kind) == (RefusalKind.WRONG_CLUSTER if is_refused else None)
+
+
+def test_a_member_that_answers_at_its_address_may_take_a_list_of_new_names():
+    """It is the first of a rolling restart that replaces IP addresses by host names."""
+    cluster = listed_cluster()
+    cluster.world.observer = Observer()
+    node, names = cluster.by_name[C], [name.replace("127.0.0.1", "localhost") for name in (A, B, C)]
+    node.kill()
+    node.config = node.config.replace(members=names, advertise_addr=names[2])
+    node.start()
+    cluster.world.run_until(lambda: not node.replica.status.readiness.missing(), limit=LONG, what="it is ready")
+    cluster.world.run_until(lambda: cluster.member_names()[3] == names[2], limit=LONG, what="it is renamed")

@@ -180,7 +180,8 @@ class Network:
             if not node.up or node.incarnation != attempt[1] or self._is_severed(node.id, other.id):
                 return
             was_refused = refusal is not None
-            refusal = refusal or check_hello(reply, node.replica.cluster.peers.local_identity(), expected=target)
+            local = node.replica.cluster.peers.local_identity()
+            refusal = refusal or check_hello(reply, local, expected=target, dialed=address)
             if refusal is None:
                 connection = SimulatedConnection(timeline, self, node, other, incarnation, hello=hello, reply=reply)
                 self._connections[node.id, target] = connection
