@@ -1,12 +1,13 @@
 """The file of a database shrinks after deletes if its disk is short of space."""
 
 import os
+import threading
 from pathlib import Path
 
 import pytest
 
-from octopii.sql.engine import free_pages
-from octopii.sql.messages import Statement, Transaction, Try
+from octopii.sql.engine import checkpoints, free_pages
+from octopii.sql.messages import Execute, Result, Statement, Transaction, Try, decode_reply, encode
 from octopii.state_machine import environment_of
 from tests.sql.member import Member
 from tests.sql.test_state_machine import numbers
@@ -28,13 +29,17 @@ def snapshot_mib(member):
     return round(sum(map(len, member.state_machine.snapshot()())) / MIB)
 
 
+def file_mib(member):
+    """Return the size of the database."""
+    return round(max(map(os.path.getsize, Path(member.state_machine.scratch_dir).glob("*.db"))) / MIB)
+
+
 @pytest.mark.parametrize("sql", ["DELETE FROM t", "DELETE FROM t WHERE rowid > 0", "DROP TABLE t"])
 def test_the_file_and_its_snapshot_shrink(sql):
     """The other rows are moved, and keep their ids."""
     member = Member(*TABLES, *ROWS, "DELETE FROM u WHERE rowid = 1").restored()
     member.execute(sql)
-    files = Path(member.state_machine.scratch_dir).glob("*.db")
-    assert (round(max(map(os.path.getsize, files)) / MIB), snapshot_mib(member)) == (2, 2)
+    assert (file_mib(member), snapshot_mib(member)) == (2, 2)
     assert member.read("SELECT min(rowid), sum(length(a)) FROM u").rows == [(2, 1_900_000)]
     assert member.read("PRAGMA integrity_check").rows == [("ok",)]
 
@@ -53,6 +58,71 @@ def test_the_next_snapshot_does_what_a_running_one_has_prevented():
     assert round(sum(map(len, running())) / MIB) == 4
     member.begin("INSERT INTO t VALUES (1)")
     assert snapshot_mib(member) == 2
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_compactions_do_what_a_delete_had_no_time_for(monkeypatch, restarts):
+    """No snapshot is tried before the file has shrunk, and there may be nothing left to delete."""
+    member = Member(*TABLES, *ROWS)
+    with monkeypatch.context() as patch:
+        patch.setattr(free_pages, "MAX_SECONDS", -1.0)
+        member.execute("DELETE FROM t")
+        member = member.restored() if restarts else member
+    assert file_mib(member) == 4
+    member.begin("INSERT INTO t VALUES (1)")
+    member.state_machine.compact()
+    assert file_mib(member) == 2
+
+
+def test_a_compaction_keeps_a_transaction_whose_deletes_are_only_tried():
+    """Its statements would have to run again, for nothing."""
+    member = Member(*TABLES, *ROWS)
+    member.begin("DELETE FROM t")
+    member.state_machine.compact()
+    assert member.state_machine._trial.position == 1
+
+
+@pytest.mark.skipif(not checkpoints.IS_SUPPORTED, reason="this SQLite copies its log within the commit")
+def test_a_large_delete_leaves_its_checkpoint_to_the_other_thread(monkeypatch):
+    """Commands would wait for all of it, however long it takes."""
+    member, may_copy = Member(*TABLES, *ROWS).restored(), threading.Event()
+    monkeypatch.setattr(checkpoints, "CHECKPOINT_PAGES", 1)
+    monkeypatch.setattr(checkpoints, "MAX_QUICK_PAGES", 0)
+    monkeypatch.setattr(checkpoints.Checkpoints, "_copy", lambda _: may_copy.wait())
+    try:
+        member.execute("DELETE FROM t")
+    finally:
+        may_copy.set()
+    assert file_mib(member) == 4
+
+
+def test_members_that_shrink_at_different_times_give_the_same_results(monkeypatch):
+    """That includes the pages of new tables, the statistics, the order of rows, and the hashes of changed rows."""
+    statements = [
+        "CREATE VIRTUAL TABLE f USING fts5(a)",
+        "CREATE INDEX i ON u (length(a))",
+        "DELETE FROM t",
+        f"INSERT INTO f SELECT 'a word' FROM {numbers(50)}",
+        "CREATE TABLE v AS SELECT rowid AS a FROM u",
+        "DROP TABLE t",
+        "DELETE FROM u WHERE rowid % 4 RETURNING rowid",
+        "ANALYZE",
+        "SELECT * FROM sqlite_stat1",
+        "SELECT rowid, * FROM sqlite_schema",
+        "SELECT rowid, changes(), total_changes() FROM f('word')",
+        "PRAGMA integrity_check",
+    ]
+    runs, sizes = [], []
+    for roomy_bytes in (0, 1 << 60):
+        monkeypatch.setattr(free_pages, "ROOMY_BYTES", roomy_bytes)
+        member = Member(*TABLES, *ROWS)
+        commands = [encode(Execute([Statement(sql)], turn=0)) for sql in statements]
+        machine = member.state_machine
+        runs.append([(decode_reply(machine.apply(each)), machine._writer.row_changes.total) for each in commands])
+        sizes.append(snapshot_mib(member))
+    assert all(isinstance(applied.reply, Result) for applied, _ in runs[0])
+    assert runs[0] == runs[1]
+    assert sizes[0] > sizes[1]
 
 
 def test_all_members_begin_at_the_same_point():

@@ -259,10 +259,18 @@ class SqliteStateMachine(StateMachine):
         return Result()
 
     def compact(self) -> None:
-        """Delete an upload without a turn, and the large results that nobody reads, which are no part of the state."""
+        """Delete an upload without a turn, and what is no part of the state: unread results, and free pages."""
         self._drop_abandoned_upload()
         if "_results" in self.__dict__:
             self._results.expire(self.clock.monotonic())
+        if "_writer" in self.__dict__:
+            self._shrink()
+
+    def _shrink(self) -> None:
+        """Go on where the last delete had to stop, unless all of an upload would have to run again."""
+        if self._upload is None and self._writer.should_shrink():
+            self._trial.end()
+            self._writer.shrink()
 
     # --- queries ------------------------------------------------------------------------------------------------------
 
@@ -334,9 +342,8 @@ class SqliteStateMachine(StateMachine):
 
     def snapshot(self) -> Callable[[], Iterator[bytes]]:
         """Return a function that copies the present database, while transactions go on."""
-        if self._writer.is_shrinking:  # this also creates the file
-            self._trial.end()
-            self._writer.shrink()
+        self._writer  # noqa: B018  (creates the file)
+        self._shrink()
         source = apsw.Connection(self._path)
         source.execute("BEGIN")
         source.execute("SELECT 1 FROM sqlite_schema").fetchall()  # from here on, this connection sees this state

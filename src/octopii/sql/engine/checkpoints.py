@@ -35,8 +35,13 @@ class Checkpoints:
         if IS_SUPPORTED:
             connection.set_wal_hook(self._on_commit)
 
+    @property
+    def is_copying(self) -> bool:
+        """Whether the other thread is at work."""
+        return self._thread is not None and self._thread.is_alive()
+
     def _on_commit(self, connection: apsw.Connection, _database: str, pages: int) -> int:
-        if pages < CHECKPOINT_PAGES or (self._thread is not None and self._thread.is_alive()):
+        if pages < CHECKPOINT_PAGES or self.is_copying:
             return apsw.SQLITE_OK
         with suppress(apsw.Error, RuntimeError):  # a full disk, or no thread: the next commit tries again
             _, copied = connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_NOOP)

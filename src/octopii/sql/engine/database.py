@@ -142,8 +142,6 @@ class Database:
         self._counts_steps = False
         self._steps_left = 0
         self._may_have_deleted = False
-        self.is_shrinking: bool = False
-        """Whether `shrink` has left something for later."""
         self._calls: FunctionCalls | None = None
         self.functions: Functions | None = functions
         """Those of the subclass. With None, there is no `REGEXP` and no portable mathematics either."""
@@ -325,7 +323,7 @@ class Database:
         """Commit the transaction; or roll it back and return the error, which is that of a deferred constraint."""
         self.commits += 1
         failure = self._control("COMMIT")
-        if failure is None and self._may_have_deleted:
+        if failure is None and self._may_have_deleted and self.should_shrink():
             self.shrink()
         return None if failure is None else self._end(failure.code, failure.message)
 
@@ -339,11 +337,19 @@ class Database:
             self._refusals.is_lifted = False
         self._may_be_empty = False
 
-    def shrink(self) -> None:
-        """Return free pages to the disk, if it needs them. No transaction may be open."""
+    def should_shrink(self) -> bool:
+        """Whether the disk needs the free pages of the file, and `shrink` would not take over a long checkpoint."""
         self._refusals.is_lifted = True
         try:
-            self.is_shrinking = not free_pages.shrink(self._connection)
+            return not self._checkpoints.is_copying and free_pages.should_shrink(self._connection)
+        finally:
+            self._refusals.is_lifted = False
+
+    def shrink(self) -> None:
+        """Return free pages to the disk, for a limited time. No transaction may be open."""
+        self._refusals.is_lifted = True
+        try:
+            free_pages.shrink(self._connection)
         finally:
             self._refusals.is_lifted = False
 

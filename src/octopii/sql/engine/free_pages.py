@@ -8,7 +8,7 @@ decides that by itself.
 import os
 import shutil
 import time
-from contextlib import suppress
+from contextlib import closing, suppress
 
 import apsw
 
@@ -30,24 +30,27 @@ def allow_shrinking(connection: apsw.Connection) -> None:
         connection.execute(f"PRAGMA auto_vacuum={_INCREMENTAL}; VACUUM").fetchall()
 
 
-def shrink(connection: apsw.Connection) -> bool:
-    """Shrink the file if that is possible and needed. Return False if it has to go on later."""
-    with suppress(apsw.Error, OSError):  # a full disk, or a checkpoint on another thread
+def should_shrink(connection: apsw.Connection) -> bool:
+    """Whether the file has free pages that it can return, and the disk needs them."""
+    with suppress(apsw.Error, OSError):
         path = connection.filename
-        if (
-            _ask(connection, "PRAGMA freelist_count") < STEP_PAGES
-            or _ask(connection, "PRAGMA auto_vacuum") != _INCREMENTAL
-            or shutil.disk_usage(path).free > ROOMY_FILES * os.path.getsize(path) + ROOMY_BYTES
-        ):
-            return True
-        deadline = time.monotonic() + MAX_SECONDS
-        while _copy_log(connection):
-            if not _ask(connection, "PRAGMA freelist_count"):
-                return True
-            if time.monotonic() > deadline:
-                break
-            connection.execute(f"PRAGMA incremental_vacuum({STEP_PAGES})").fetchall()
+        if connection.in_transaction:  # its deletes do not count yet, and an error here would roll it back unnoticed
+            with closing(apsw.Connection(path)) as other:
+                return should_shrink(other)
+        return (
+            _ask(connection, "PRAGMA freelist_count") >= STEP_PAGES
+            and _ask(connection, "PRAGMA auto_vacuum") == _INCREMENTAL
+            and shutil.disk_usage(path).free <= ROOMY_FILES * os.path.getsize(path) + ROOMY_BYTES
+        )
     return False
+
+
+def shrink(connection: apsw.Connection) -> None:
+    """Return free pages until none is left, the time is up, or a reader needs them."""
+    deadline = time.monotonic() + MAX_SECONDS
+    with suppress(apsw.Error):  # a full disk, or a checkpoint on another thread
+        while _copy_log(connection) and _ask(connection, "PRAGMA freelist_count") and time.monotonic() <= deadline:
+            connection.execute(f"PRAGMA incremental_vacuum({STEP_PAGES})").fetchall()
 
 
 def _copy_log(connection: apsw.Connection) -> bool:
