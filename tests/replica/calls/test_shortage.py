@@ -295,3 +295,21 @@ def test_a_state_in_files_needs_room_for_its_copy():
     files[0] = 10 * KIB
     cluster.world.run(2.0)
     assert error_of(cluster, b"SET b 1") is None
+
+
+def test_only_the_files_of_a_state_count_twice():
+    """A large state in memory may have a small database beside it. The node warns only when that has grown."""
+    cluster = new_cluster(members=1)
+    node = cluster.wait_for_leader()
+    directory, files = node.replica.directory, [10 * KIB]
+    directory.has_scratch_on_volume, directory.measure_scratch = True, lambda: files[0]
+    assert error_of(cluster, b"SET a 1") is None
+    node.applier.state_machine.snapshot = lambda: bytes(300 * KIB)
+    node.replica.snapshots.snapshotter.request("of a test")
+    cluster.world.run(0.5)
+    fill(node, 550 * KIB)
+    cluster.world.run(2.0)
+    assert (error_of(cluster, b"SET b 1"), warnings(node)) == (None, {})
+    files[0] = 300 * KIB
+    cluster.world.run(2.0)
+    assert type(error_of(cluster, b"SET b 1")) is DiskFull

@@ -29,6 +29,9 @@ GROWTH_PART = 0.5
 MIN_GROWTH_PART = 0.25
 """Part of `disk_low_water_bytes` by which it may always have grown. Without it, early snapshots would have no pause."""
 
+MEASURE_FILES_SECONDS = 1.0
+"""Minimum seconds between two measurements of the state's files, of which there may be many."""
+
 
 class DiskRoom:
     """See the module's docstring."""
@@ -50,6 +53,7 @@ class DiskRoom:
         self._began = self._ended = -math.inf  # of that snapshot
         self._is_trying = False
         self._store_bytes = 0
+        self._file_bytes, self._measure_files_at = 0, -math.inf
         self.free_bytes: int = node.directory.disk_space.free_bytes
         """The free space when no snapshot was being written, which takes some only for a while."""
         self.needed_bytes: int = 0
@@ -67,12 +71,12 @@ class DiskRoom:
         self._store_bytes = (
             pipeline.store_usage.saved_bytes + pipeline.job_usage.size_bytes + pipeline.idempotency_usage.result_bytes
         )
-        copies = 2 if directory.has_scratch_on_volume else 1  # a state in files is copied before it is read
-        state, growth = newest.state_size * copies if newest else 0, snapshotter.entry_bytes * copies
+        state, growth = newest.state_size if newest else 0, snapshotter.entry_bytes
+        if directory.has_scratch_on_volume:  # what is in files is copied before it is read
+            state, growth = state + self._copied_bytes(state), 2 * growth
         known = state + self._store_bytes
         needed, low_water = max(known, state + int(growth * snapshotter.growing_part)), config.disk_low_water_bytes
-        is_scarce = low_water and needed + low_water > NEARLY_FULL_PART * disk.free_bytes
-        if is_scarce and snapshotter.can_begin and self._retention.release(keeps_backlog=True):
+        if self._is_scarce(needed) and snapshotter.can_begin and self._retention.release(keeps_backlog=True):
             return  # what the node can do without is no reason for a warning or a refusal
         self.free_bytes, self.needed_bytes = disk.free_bytes, needed
         if not low_water:
@@ -83,6 +87,19 @@ class DiskRoom:
         directory.snapshots.keep_free_bytes = min(2 * config.disk_reserve_bytes, low_water // 2, disk.free_bytes // 2)
         if spare >= 0 and growth > GROWTH_PART * spare and growth > MIN_GROWTH_PART * low_water:
             snapshotter.request("the disk may soon have no room for it", is_routine=True)
+
+    def _is_scarce(self, needed: int) -> bool:
+        low_water, free = self._node.config.disk_low_water_bytes, self._node.directory.disk_space.free_bytes
+        return bool(low_water) and needed + low_water > NEARLY_FULL_PART * free
+
+    def _copied_bytes(self, state: int) -> int:
+        """Return the part of a state that is in files. They are only measured if all of it would be too much."""
+        if not self._is_scarce(2 * state + self._store_bytes):
+            return state
+        if (now := self._node.clock.now) >= self._measure_files_at:
+            self._file_bytes = self._node.directory.measure_scratch()
+            self._measure_files_at = now + MEASURE_FILES_SECONDS
+        return min(state, self._file_bytes)
 
     def free_space(self, *, has_become_low: bool, is_urgent: bool) -> None:
         """The disk is low: delete the history, and take a snapshot if that may help, so that the log can be trimmed."""
