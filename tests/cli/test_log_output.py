@@ -20,6 +20,12 @@ def configure(tmp_path, monkeypatch):
     loggers = [logging.root, logging.getLogger("octopii"), *logging.root.manager.loggerDict.values()]
     before = {each: dict(vars(each), handlers=each.handlers[:]) for each in loggers if isinstance(each, logging.Logger)}
     (tmp_path / "log").touch()
+    seen = []
+
+    def is_new(record):
+        seen.append(record.msg)
+        return seen.count(record.msg) == 1
+
     with (tmp_path / "log").open("w") as file:
         handlers = {
             "file": {"class": "logging.StreamHandler", "stream": file},
@@ -27,6 +33,7 @@ def configure(tmp_path, monkeypatch):
             "console": {"class": "logging.StreamHandler", "formatter": "marked"},
             "quiet": {"class": "logging.StreamHandler", "formatter": "marked", "level": "ERROR"},
             "picky": {"class": "logging.StreamHandler", "filters": [logging.Filter("shop")]},
+            "once": {"class": "logging.StreamHandler", "filters": [is_new]},
         }
         usual = {"version": 1, "handlers": handlers, "formatters": {"marked": {"format": "application: %(message)s"}}}
         yield lambda settings: logging.config.dictConfig(usual | settings)
@@ -48,6 +55,7 @@ def configure(tmp_path, monkeypatch):
         ({"root": {"handlers": ["console", "file"]}}, "json", 1, "json"),
         ({"root": {"handlers": ["quiet"]}}, "text", 0, "own"),
         ({"root": {"handlers": ["picky"]}}, "text", 0, "own"),
+        ({"root": {"handlers": ["once"]}}, "text", 0, "own"),
         ({"root": CONSOLE, "loggers": {"octopii": {"propagate": False}}}, "text", 0, "own"),
         ({"loggers": {"octopii": FILE}}, "text", 1, "own"),
         ({"loggers": {"octopii": CONSOLE}}, "text", 0, "application"),

@@ -1,5 +1,6 @@
 """The log output of `octopii serve` and `octopii worker`: its formats, and where it goes."""
 
+import copy
 import json
 import logging
 import sys
@@ -87,7 +88,7 @@ class OwnOutput(logging.StreamHandler):  # type: ignore[type-arg]
 
     def _is_unseen(self, record: logging.LogRecord) -> bool:
         others = self._others(logging.getLogger(record.name), (sys.stdout, sys.stderr))
-        return all(record.levelno < each.level or not each.filter(record) for each in others)
+        return all(record.levelno < each.level or not _will_pass(each, record) for each in others)
 
     def _others(self, logger: logging.Logger | None, streams: tuple[object, ...]) -> Iterator[logging.Handler]:
         """Yield the other handlers that get the records of a logger, and write to one of these streams."""
@@ -122,6 +123,11 @@ def join_application_logging(log_format: str, modules: Iterable[str]) -> OwnOutp
             package = logging.getLogger(module.partition(".")[0])
             package.setLevel(package.level or logging.INFO)
     return output
+
+
+def _will_pass(handler: logging.Handler, record: logging.LogRecord) -> bool:
+    """Ask the filters of a handler ahead of it: twice, because one that drops repetitions remembers the question."""
+    return all(handler.filter(copy.copy(record)) for _ in range(2))
 
 
 def _is_foreign(record: logging.LogRecord) -> bool:
