@@ -196,6 +196,34 @@ def test_retry_is_quiet_and_needs_no_retries(make_task, caplog):
     assert caplog.records == []
 
 
+def test_the_delay_of_a_plain_retry_grows():
+    """It doubles with each postponement, up to `max_backoff`. That of a failure does not."""
+    work = task(raises(Retry()), backoff=1, max_backoff=100)
+    assert 8 <= attempt(work, attempt=5, postponements=4).seconds <= 16
+    assert 50 <= attempt(work, attempt=5001, postponements=5000).seconds <= 100
+    assert attempt(task(raises(OSError()), backoff=1, retries=1), attempt=5, postponements=4).seconds <= 1
+
+
+def test_the_task_of_the_manual_gives_up():
+    """It sees how often it was postponed."""
+    names = {"fetch": lambda _: types.SimpleNamespace(status=429), "__name__": "accounts"}
+    exec(next(block for block in blocks("docs/workers.md", "py") if "raise Retry" in block), names)
+    arguments = names["sync"]._message(("acme",), {}).arguments
+    outcomes = [attempt(names["sync"], arguments=arguments, attempt=n + 1, postponements=n) for n in (19, 20)]
+    assert [each.state for each in outcomes] == ["delayed", "failed"]
+
+
+@pytest.mark.parametrize("result", [Retry(after=3), Retry, Fail("no")], ids=repr)
+def test_a_job_that_returns_retry_is_told_to_raise_it(result):
+    """That is how RQ does it."""
+    assert "raise it" in attempt(task(lambda: result)).error
+
+
+def test_retry_takes_the_seconds_of_a_header():
+    """`Retry-After` is a text without a unit."""
+    assert [Retry(after=text).after for text in ("30", " 1.5 ", "2m")] == [30, 1.5, 120]
+
+
 def test_the_task_of_the_manual_decides_about_its_retries():
     """Each status of the partner has its outcome."""
     statuses = [429, 404, 200]

@@ -2,14 +2,29 @@
 
 import asyncio
 import datetime
+import logging
 import threading
+from collections import OrderedDict
 
 import pytest
 
-from octopii import BlockingWorker, JobCancelled, JobFailed, StoreFull, Worker, task
+from octopii import (
+    BlockingWorker,
+    JobCancelled,
+    JobFailed,
+    JobNotFinished,
+    Retry,
+    StoreFull,
+    TypedStateMachine,
+    Worker,
+    command,
+    task,
+)
 from octopii.client.api import jobs as job_calls
 from octopii.jobs.messages import MAX_PAYLOAD_BYTES
 from octopii.jobs.table import JobTable
+from octopii.testing import enqueued_jobs
+from tests.cli.processes import invoke
 from tests.node.test_lock_mistakes import wait_until
 from tests.test_examples import blocks
 
@@ -48,6 +63,8 @@ def test_enqueue_many_says_how_far_it_got(cluster, monkeypatch):
     for wrong in (b"no tuple", (7,), ()):
         with pytest.raises(TypeError, match="item 1 of enqueue_many"):
             client.enqueue_many(size, [(b"",), wrong])
+    with pytest.raises(TypeError, match=r"such as \(b'', 2\)"):
+        client.enqueue_many(size, [[b"", 2]])
     with pytest.raises(ValueError, match="stands for one job"):
         client.enqueue_many(size.options(idempotency_key="k"), [(b"",)])
     assert client.jobs.list() == []
@@ -75,6 +92,62 @@ def test_two_workers_share_a_limit(cluster):
         release.set()
         second.result(30)
     assert started[2:] == ["second"]
+
+
+def test_a_key_needs_no_limit():
+    """A deploy may lift the limit while callers and commands still pass keys. A number stands for its digits."""
+    assert [size.options(key=key)._message((b"",), {}).options.key for key in ("acme", 5)] == ["acme", "5"]
+    for wrong in (True, 1.5, b"acme"):
+        with pytest.raises(TypeError, match="key has to be a text or a whole number"):
+            size.options(key=wrong)
+
+
+def test_a_test_without_a_cluster_keeps_unique_jobs_of_different_keys():
+    """It merges the same requests as a cluster."""
+
+    class Shop(TypedStateMachine):
+        @command
+        def measure(self, key: str) -> None:
+            size.options(unique=True, key=key).enqueue(b"")
+
+    shop = Shop()
+    for key in "aba":
+        shop.measure(key)
+    assert [job.key for job in enqueued_jobs(shop)] == ["a", "b"]
+
+
+def test_equal_dicts_make_the_same_unique_job():
+    """At any depth. An `OrderedDict` keeps its order, and so do the dicts of other jobs."""
+
+    @task
+    def report(plain: dict[str, int], nested, ordered: OrderedDict[str, int] | None = None) -> None: ...
+
+    def encoded(work, *arguments):
+        return work._message(arguments, {}).arguments
+
+    ab, ba, unique = {"a": 1, "b": 2}, {"b": 2, "a": 1}, report.options(unique=True)
+    assert encoded(unique, ab, [{1: ab, "x": 0}]) == encoded(unique, ba, [{"x": 0, 1: ba}])
+    assert encoded(unique, ab, 0, OrderedDict(ab)) != encoded(unique, ab, 0, OrderedDict(ba))
+    assert list(report._decode_arguments(encoded(report, ba, 0))["plain"]) == ["b", "a"]
+
+
+def test_a_job_shows_its_postponements_and_the_limit_that_it_waits_for(cluster, caplog):
+    """So do the error of a caller that waits, and `job show`. The worker names its limits when it starts."""
+
+    @task(name="poll", max_running=2, rate="1/h", per_key=True)
+    def poll() -> None:
+        raise Retry(after=0)
+
+    caplog.set_level(logging.INFO, "octopii.worker")
+    job = cluster.client.enqueue(poll.options(key="acme"))
+    assert (job.info().postponements, job.info().waits_for) == (0, None)
+    with BlockingWorker(cluster.client, poll, size):
+        wait_until(lambda: job.info().postponements)
+        with pytest.raises(JobNotFinished, match="waits for the rate of its task; it was postponed once"):
+            job.result(0)
+        shown = " ".join(invoke("job", "show", job.id, "--cluster", cluster.addresses[1]).stdout.decode().split())
+    assert ("waits for the rate of its task" in shown, "postponements 1" in shown) == (True, True)
+    assert "of 2 tasks; poll has max_running=2 and rate=1/3600s for each key\n" in caplog.text
 
 
 def test_an_idle_leader_acts_on_dates(cluster):

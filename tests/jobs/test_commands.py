@@ -247,7 +247,6 @@ def test_a_rate_has_a_number_and_a_period(rate, expected):
         ({"expires": NOON}, "number of seconds"),
         ({"unique": 1}, "True or False"),
         ({"unique": True, "idempotency_key": "k"}, "unique or idempotency_key"),
-        ({"key": "acme"}, "per_key=True"),
     ],
 )
 def test_wrong_options_of_a_job_fail_in_the_caller(options, text):

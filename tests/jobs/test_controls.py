@@ -5,7 +5,7 @@ import random
 import pytest
 
 from octopii.errors import CommandError, StoreFull
-from octopii.jobs import attempts, rates
+from octopii.jobs import attempts, rates, states, task_jobs
 from octopii.jobs.messages import (
     MAX_CRASHES,
     CancelJob,
@@ -136,6 +136,53 @@ def test_a_new_period_holds_for_earlier_starts(old, new):
     assert take(one, worker) == [second]
 
 
+def at_their_rate(keys):
+    """Return a table in which each key has used up its rate of "1/d" and has a job that waits, and the worker."""
+    one = Table(version=3)
+    worker = one.join(limits=TaskLimits(0, 1, 86_400.0, True))
+    for key in range(keys):
+        one.apply(EnqueueMany("task", "", [b""] * 2, options=EnqueueOptions(str(key))))
+    one.claim(worker, 0, *map(done, take(one, worker, keys)))
+    return one, worker
+
+
+@pytest.fixture
+def small_steps(monkeypatch):
+    """Let one entry convert three windows."""
+    for module in (states, task_jobs):
+        monkeypatch.setattr(module, "MAX_TIMERS_PER_ENTRY", 3)
+
+
+def test_a_new_rate_costs_one_entry_the_same_for_any_number_of_keys(small_steps):
+    """Rewriting all of them at once would delay every other command."""
+
+    def cost(keys):
+        one, _ = at_their_rate(keys)
+        return lines_of(lambda: (one.join(limits=TaskLimits(0, 2, 60.0, True)), one.wait(1)))
+
+    assert cost(100) < 1.3 * cost(10)
+
+
+@pytest.mark.parametrize("new", [TaskLimits(0, 1, 1.0, True), TaskLimits(0, 99, 60.0), TaskLimits()], ids=repr)
+def test_a_new_rate_reaches_all_keys_in_steps(small_steps, new):
+    """The leader is asked for the entries, and a member that starts from a snapshot meanwhile agrees."""
+    (one, worker), (other, _), started = at_their_rate(10), at_their_rate(10), []
+    for each in (one, other):
+        each.wait(5)
+        for limits in (new, TaskLimits(0, 1, 3600.0, True), new):  # as in a deploy that is rolled back and repeated
+            worker = each.join(limits=limits)
+    for _ in range(4):
+        other.load(one.snapshot())
+        taken = take(one, worker, running=started)
+        assert take(other, worker, running=started) == taken
+        started += taken
+        for each in (one, other):
+            if each.built_in.jobs.usage.wakeup <= each.seconds:
+                each.wait(0)
+        assert one.snapshot() == other.snapshot()
+    assert (len(started), one.built_in.jobs.usage.wakeup > one.seconds) == (10, True)
+
+
 def test_a_worker_of_1_1_keeps_the_limits():
     """It obeys them too, also as the only worker. A newer worker that declares none removes them."""
     one = Table(version=3)
@@ -227,6 +274,16 @@ def test_unique_jobs_merge_until_they_start():
     second = add(one, is_unique=True)
     one.claim(worker, 0, Outcome(first, 1, "delayed", 5.0))
     assert add(one, is_unique=True) == second != first
+
+
+def test_unique_jobs_of_different_keys_do_not_merge():
+    """Each counts for the limit of its own key. A full queue takes only the request that is merged."""
+    one = Table(version=3, jobs=3)
+    jobs = [add(one, is_unique=True, key=key) for key in ("a", "b", "")]
+    one.load(one.snapshot())
+    assert (len(set(jobs)), add(one, is_unique=True, key="b")) == (3, jobs[1])
+    with pytest.raises(StoreFull):
+        add(one, is_unique=True, key="c")
 
 
 def test_a_merged_request_is_neither_late_nor_lost():
@@ -334,6 +391,19 @@ def test_a_postponed_job_has_not_failed():
     assert one.query(GetJobStatus(), StatusRecord).tasks[0].failed_attempts == 1
 
 
+def test_a_retry_by_hand_counts_postponements_anew():
+    """Otherwise a job that has given up would do so again at once. The earlier ones still are no attempts."""
+    one = Table(version=3)
+    worker, job = one.join(), one.enqueue()
+    take(one, worker)
+    (claimed,) = one.claim(worker, 1, Outcome(job, 1, "delayed", 0.0, is_postponed=True)).jobs
+    assert (claimed.visible_attempt, claimed.visible_postponements) == (1, 1)
+    one.claim(worker, 0, Outcome(job, 2, "failed", 99.0))
+    one.apply(RetryJob(job))
+    (claimed,) = one.claim(worker).jobs
+    assert (claimed.visible_attempt, claimed.visible_postponements) == (2, 0)
+
+
 def test_a_crash_blames_only_its_job():
     """It uses up no retry, and the job goes on running beside others."""
     one = Table(version=3)
@@ -398,6 +468,26 @@ def test_a_suspect_that_waits_for_its_limit_delays_no_other():
     lose_workers(one, 2, "task", "other")
     worker, urgent = one.join("task", "other", limits=TaskLimits(1)), one.enqueue(priority=1)
     assert take(one, worker) == [urgent, other]
+
+
+@pytest.mark.parametrize(
+    "limits", [TaskLimits(1), TaskLimits(2, per_key=True), TaskLimits(0, 1, 1.0), TaskLimits(0, 2, 1.0, True)], ids=repr
+)
+def test_a_backlog_leaves_room_for_a_job_that_has_to_run_alone(limits):
+    """A busy worker would use each room in the claim that frees it. Jobs of other keys go on."""
+    one = Table(version=3)
+    free, busy, long = one.join(limits=limits), one.join("task", "other"), one.enqueue("other")
+    take(one, busy)
+    alone, *_ = one.apply(EnqueueMany("task", "", [b""] * 20, options=EnqueueOptions("a")))
+    one.built_in.jobs.states.move(one.job(alone), "queued", losses=task_jobs.MAX_LOSSES)
+    other_key = add(one, key="b")
+    taken = take(one, busy, running=[long])
+    assert (other_key in taken) == limits.per_key
+    one.wait(1)
+    take(one, busy, 10, *map(done, taken), running=[long])
+    assert take(one, free) == [alone]
+    one.wait(1)
+    assert take(one, free, 1, done(alone))
 
 
 def test_no_worker_stays_free_for_a_job_that_is_paused():
@@ -492,12 +582,12 @@ def test_the_formats_of_version_3_are_as_documented():
     lease, limits = 1 << 62, [2, 5, 60.0, True]
     one.apply([21, lease, 15.0, "host", [["task", "mail", "", limits]], 0, 7])
     (job,) = one.apply([26, "task", "mail", [b"\x80"], 0.0, 3, ["acme", True, 0.0, 9.0]])
-    assert one.apply([22, lease, 1, [], [], 2])[0] == [[job, "task", b"\x80", 1, 0, START, 0.0, True, 0, 0]]
+    assert one.apply([22, lease, 1, [], [], 2])[0] == [[job, "task", b"\x80", 1, 0, START, 0.0, True, 0, 0, 0]]
     one.apply([22, lease, 2, [[job, 1, "delayed", 0.0, b"", "error", "trace", "type", False, True]], [job], 0])
     one.apply([27, "mail", True])
-    task = ["task", "mail", 2, True, 0, 0, 1, limits]
+    task = ["task", "mail", 2, True, 0, 0, 1, limits, 0]
     worker = [lease, "host", 7, [["task", "mail", "", limits]], 2, 0, [[job, "task", "acme"]]]
     old = [job, "task", b"\x80", "queued", 0.0, START, START, 3, "", 0.0, 1, 0, 0, 0, b"", "error", "trace"]
     assert encode([5, job, [task], [worker], [], [["mail", True, 0, 0, 0]]]) in one.snapshot()
-    assert encode([6, [[*old, ["acme", True, 0.0, START + 9], START, "host", "type", 0, 1]]]) in one.snapshot()
-    assert encode([7, [["task", "acme", [[60.0, 1]], 1, 60.0]]]) in one.snapshot()
+    assert encode([6, [[*old, ["acme", True, 0.0, START + 9, 0], START, "host", "type", 0, 1]]]) in one.snapshot()
+    assert encode([7, [["task", "acme", [[60.0, 1]], 1, 60.0, limits]]]) in one.snapshot()

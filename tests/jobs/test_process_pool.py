@@ -24,18 +24,18 @@ class Scripts:
 
     def __call__(self, channel, lifeline):
         if self.is_ready:
-            os.write(channel, encode_message(Ready(["work"])))
+            os.write(channel, encode_message(Ready(["work"], 30 << 20)))
         command = ["sh", "-c", self.script]
         self.children.append(subprocess.Popen(command, stdin=channel, pass_fds=[lifeline], start_new_session=True))
         return self.children[-1]
 
 
-def run_pool(spawn, scenario):
+def run_pool(spawn, scenario, max_memory=None):
     """Run `scenario(pool, errors)` with an open pool of one child, and check that no descriptor is left."""
 
     async def main():
         before, errors = len(os.listdir("/dev/fd")), []
-        pool = ProcessPool(spawn, 1, ["work"], max_jobs=None, max_memory=None)
+        pool = ProcessPool(spawn, 1, ["work"], max_jobs=None, max_memory=max_memory)
         pool.open(lambda: None, errors.append)
         try:
             await scenario(pool, errors)
@@ -71,6 +71,14 @@ def test_a_child_that_does_not_exit_is_killed(monkeypatch):
     scripts = Scripts("sleep 600", is_ready=True)
     run_pool(scripts, lambda pool, _: until(lambda: pool.room(1), "the child is ready"))
     assert scripts.children[0].wait(20) == -signal.SIGKILL
+
+
+@pytest.mark.parametrize(("max_memory", "warnings"), [(20 << 20, 1), (40 << 20, 0)])
+def test_a_limit_below_the_memory_of_an_idle_child_gets_a_warning(caplog, max_memory, warnings):
+    """Each job would start a new interpreter."""
+    scripts = Scripts("cat >/dev/null", is_ready=True)
+    run_pool(scripts, lambda pool, _: until(lambda: pool.room(1), "the child is ready"), max_memory)
+    assert caplog.text.count("has 30 MiB before its first job") == warnings
 
 
 def test_a_job_is_not_blamed_for_a_child_that_dies_before_it_has_begun():

@@ -111,8 +111,8 @@ def never_merge(right: Function) -> Function:
     """A unique job that waits is not found."""
 
     def wrong(table: Any, command: Any, *others: Any) -> Any:
-        if command.task in table.index.tasks:
-            table.index.tasks[command.task].unique.pop(command.arguments, None)
+        if command.task in table.index.tasks and command.options is not None:
+            table.index.tasks[command.task].unique.pop((command.options.key, command.arguments), None)
         return right(table, command, *others)
 
     return wrong

@@ -121,7 +121,7 @@ class Attempts:
         states, attempt = self._states, job.attempts + 1
         claimed = ClaimedJob(
             job.id, job.task, job.arguments, attempt, job.failures, job.enqueued_at, job.scheduled_at,
-            states.has_controls, job.postponements, job.crashes,
+            states.has_controls, job.postponements, job.crashes, job.earlier_postponements,
         )  # fmt: skip
         if not states.has_controls:
             states.move(job, "running", worker=worker.lease, attempts=attempt)

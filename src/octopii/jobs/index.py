@@ -6,9 +6,9 @@ from typing import Final
 
 from sortedcontainers import SortedList
 
-from octopii.jobs.messages import FINISHED, STATES, JobOptions, JobRecord, JobState
+from octopii.jobs.messages import FINISHED, STATES, JobOptions, JobRecord, JobState, LimitName
 from octopii.jobs.rates import RateWindow
-from octopii.jobs.task_jobs import QueueEntry, RateTimer, TaskJobs, TaskRecord
+from octopii.jobs.task_jobs import MAX_LOSSES, QueueEntry, RateTimer, TaskJobs, TaskRecord
 
 MAX_SCANNED_PRIORITIES = 1000
 """Maximum priorities of a task among which the oldest job is looked for."""
@@ -22,6 +22,8 @@ class JobIndex:
     ) -> None:
         self.rate_timers: Final[SortedList[RateTimer]] = SortedList()
         self.tasks: Final = {record.name: TaskJobs(record, self.rate_timers) for record in tasks}
+        self.stale_rates: Final = {name for name, task in self.tasks.items() if task.record.stale_windows}
+        """The tasks that have `stale_windows`."""
         self.jobs: Final[dict[int, JobRecord]] = {}
         self.by_state: Final[dict[JobState, SortedList[int]]] = {state: SortedList() for state in STATES}
         self.by_worker: Final[dict[int, set[int]]] = {}
@@ -45,6 +47,8 @@ class JobIndex:
     @property
     def next_timer(self) -> float:
         """The earliest monotonic time at which something is due, or infinity."""
+        if self.stale_rates:
+            return 0.0
         return min(
             self.timers[0][0] if self.timers else math.inf, self.rate_timers[0][0] if self.rate_timers else math.inf
         )
@@ -71,7 +75,7 @@ class JobIndex:
         options = job.options and _pending_options(job)
         if options is not None:
             if options.is_unique:
-                task.unique[job.arguments] = job.id
+                task.unique[options.key, job.arguments] = job.id
             if date := options.due_at or options.expires_at:
                 self.dates.add((date, job.id))
         if job.state == "queued":
@@ -100,7 +104,7 @@ class JobIndex:
         options = job.options and _pending_options(job)
         if options is not None:
             if options.is_unique:
-                del task.unique[job.arguments]
+                del task.unique[options.key, job.arguments]
             if date := options.due_at or options.expires_at:
                 self.dates.remove((date, job.id))
         if job.state == "queued":
@@ -119,9 +123,16 @@ class JobIndex:
 
     def first_with_room(self, task: TaskJobs, entries: Iterable[QueueEntry]) -> QueueEntry | None:
         """Return the first of some queued jobs of a task that its limits allow to start."""
-        if not task.record.limits.per_key and not task.has_room(""):
-            return None
-        return next((entry for entry in entries if task.has_room(self.jobs[entry[2]].limit_key)), None)
+        for entry in entries:
+            if self.reached_limit(self.jobs[entry[2]]) is None:
+                return entry
+            if not task.record.limits.per_key:
+                break
+        return None
+
+    def reached_limit(self, job: JobRecord) -> LimitName | None:
+        """Return the limit of its task for which a queued job waits."""
+        return self.tasks[job.task].reached_limit(job.limit_key, is_isolated=job.losses >= MAX_LOSSES)
 
     def can_start(self, task: TaskJobs) -> bool:
         """Whether a task has a job that a worker may take."""

@@ -70,6 +70,8 @@ JobState: TypeAlias = Literal["delayed", "queued", "running", "succeeded", "fail
 STATES: Final[tuple[JobState, ...]] = get_args(JobState)
 FINISHED: Final = frozenset(STATES[3:])
 
+LimitName: TypeAlias = Literal["max_running", "rate"]
+
 Name: TypeAlias = Annotated[str, Meta(max_length=MAX_NAME_CHARACTERS)]
 Payload: TypeAlias = Annotated[bytes, Meta(max_length=MAX_PAYLOAD_BYTES)]
 Seconds: TypeAlias = Annotated[float, Meta(ge=0, le=MAX_SECONDS)]
@@ -80,12 +82,16 @@ Limit: TypeAlias = Annotated[int, Meta(ge=0, le=MAX_LIMIT)]
 
 
 class JobOptions(Struct, array_like=True, frozen=True, gc=False):
-    """What few jobs have; see `EnqueueOptions`. A date is 0 if there is none, and `due_at` also once it has come."""
+    """What few jobs have; see `EnqueueOptions`. A date is 0 if there is none, and `due_at` also once it has come.
+
+    `earlier_postponements` are those before the job was last retried by hand.
+    """
 
     key: str = ""
     is_unique: bool = False
     due_at: float = 0.0
     expires_at: float = 0.0
+    earlier_postponements: int = 0
 
 
 class JobRecord(Struct, array_like=True, frozen=True, gc=False):
@@ -128,6 +134,11 @@ class JobRecord(Struct, array_like=True, frozen=True, gc=False):
         """The key for which the limits of its task count, or empty."""
         return "" if self.options is None else self.options.key
 
+    @property
+    def earlier_postponements(self) -> int:
+        """The postponements that users no longer see."""
+        return 0 if self.options is None else self.options.earlier_postponements
+
 
 # --- commands ---------------------------------------------------------------------------------------------------------
 
@@ -135,9 +146,9 @@ class JobRecord(Struct, array_like=True, frozen=True, gc=False):
 class EnqueueOptions(Struct, array_like=True, frozen=True, gc=False):
     """The options of a job that need cluster version 3.
 
-    `key` is the one for which limits count. A job that `is_unique` is merged into another such job with the same task
-    and arguments that waits for its first attempt. `at` is the date at which it is due, or 0. Unless `expires` is 0,
-    the job is cancelled if it has not started this long after it was due, by the cluster's date.
+    `key` is the one for which limits count. A job that `is_unique` is merged into another such job with the same task,
+    key and arguments that waits for its first attempt. `at` is the date at which it is due, or 0. Unless `expires` is
+    0, the job is cancelled if it has not started this long after it was due, by the cluster's date.
     """
 
     key: Name = ""
@@ -284,6 +295,12 @@ class ClaimedJob(Struct, array_like=True, frozen=True, gc=False):
     has_controls: bool = False
     postponements: int = 0
     crashes: int = 0
+    earlier_postponements: int = 0
+
+    @property
+    def visible_postponements(self) -> int:
+        """How often the job was postponed since it was enqueued, or retried by hand."""
+        return self.postponements - self.earlier_postponements
 
     @property
     def visible_attempt(self) -> int:
@@ -388,6 +405,7 @@ class FoundJob(Struct, array_like=True, frozen=True, gc=False):
     due_at: float
     workers: int
     is_paused: bool = False
+    waits_for: LimitName | None = None
 
 
 class ListJobs(Struct, array_like=True, tag=22, frozen=True, gc=False):

@@ -71,6 +71,13 @@ def check_name(option: str, name: object) -> str:
     return str.__str__(name)
 
 
+def check_key(key: object) -> str:
+    """Return the key for which limits count. A number stands for its digits."""
+    if isinstance(key, bool) or not isinstance(key, str | int):
+        raise TypeError(f"key has to be a text or a whole number, not {key!r:.100}")
+    return check_name("key", key if isinstance(key, str) else str(int(key)))
+
+
 def check_flag(option: str, value: object) -> bool:
     """Return True or False."""
     if not isinstance(value, bool):
@@ -133,6 +140,13 @@ def check_limits(options: TaskOptions) -> TaskLimits:
     running = 0 if max_running is None else check_integer("max_running", max_running, 1, MAX_LIMIT)
     starts, period = (0, MIN_PERIOD_SECONDS) if rate is None else _parse_rate(rate)
     return TaskLimits(running, starts, period, per_key and bool(running or starts))
+
+
+def describe_limits(limits: TaskLimits) -> str:
+    """Return a text like "max_running=2 and rate=10/1s for each key"; empty if there are no limits."""
+    parts = [f"max_running={limits.max_running}"] if limits.max_running else []
+    parts += [f"rate={limits.rate}/{limits.period:.12g}s"] if limits.rate else []
+    return " and ".join(parts) + (" for each key" if limits.per_key else "")
 
 
 def _parse_rate(rate: object) -> tuple[int, float]:

@@ -61,7 +61,8 @@ def _found(table: JobTable, job: JobRecord) -> FoundJob:
     task = table.index.tasks[job.task]
     worker = table.workers.records[job.worker].name if job.worker else job.started_by
     due_at = table.due_at(job) if job.state == "delayed" else 0.0
-    return FoundJob(job, task.record.queue, worker, due_at, len(task.workers), task.is_paused)
+    waits_for = table.index.reached_limit(job) if job.state == "queued" else None
+    return FoundJob(job, task.record.queue, worker, due_at, len(task.workers), task.is_paused, waits_for)
 
 
 def _list(table: JobTable, query: ListJobs) -> JobPage:

@@ -4,7 +4,7 @@ import math
 
 import msgspec
 
-from octopii.jobs.messages import TaskLimits
+from octopii.jobs.messages import NO_LIMITS, TaskLimits
 
 SLOTS_PER_PERIOD = 32
 """Starts within this part of a period are stored as one number, and all count for as long as the last of them. That
@@ -14,7 +14,8 @@ bounds a window whatever the rate, and lowers the rate by at most this part."""
 class RateWindow(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """`starts` has pairs of a monotonic time and the number of starts that count until then, the earliest first.
 
-    At `wakeup`, a full window has room again, and any other window is empty.
+    At `wakeup`, a full window has room again, and any other window is empty. All that holds for its `limits`, which
+    lag behind those of the task after a deploy.
     """
 
     task: str
@@ -22,11 +23,21 @@ class RateWindow(msgspec.Struct, array_like=True, frozen=True, gc=False):
     starts: tuple[tuple[float, int], ...] = ()
     count: int = 0
     wakeup: float = 0.0
+    limits: TaskLimits = NO_LIMITS
+
+    @property
+    def is_full(self) -> bool:
+        """Whether it allows no further start."""
+        return self.count >= self.limits.rate
 
 
 def advance_window(window: RateWindow, limits: TaskLimits, now: float, *, adds_start: bool = False) -> RateWindow:
-    """Return a window without the starts that no longer count, and perhaps with one more."""
-    starts = [each for each in window.starts if each[0] > now]
+    """Return a window for these limits, without the starts that no longer count, and perhaps with one more.
+
+    Starts under other limits count for the new period, unless the rate is of another kind.
+    """
+    still_count, longer = limits.rate and limits.per_key == window.limits.per_key, limits.period - window.limits.period
+    starts = [(until + longer, number) for until, number in window.starts if still_count and until + longer > now]
     if adds_start:
         until, added, slot = now + limits.period, 1, limits.period / SLOTS_PER_PERIOD
         while starts and starts[-1][0] // slot >= until // slot:
@@ -38,12 +49,4 @@ def advance_window(window: RateWindow, limits: TaskLimits, now: float, *, adds_s
         if left < limits.rate:
             break
         wakeup, left = until, left - number
-    return RateWindow(window.task, window.key, tuple(starts), count, wakeup)
-
-
-def convert_window(window: RateWindow, old: TaskLimits, new: TaskLimits, now: float) -> RateWindow:
-    """Return a window for other limits: its starts count for the new period, unless the rate is of another kind."""
-    if not new.rate or new.per_key != old.per_key:
-        return RateWindow(window.task, window.key)
-    starts = tuple((until + (new.period - old.period), number) for until, number in window.starts)
-    return advance_window(RateWindow(window.task, window.key, starts), new, now)
+    return RateWindow(window.task, window.key, tuple(starts), count, wakeup, limits)

@@ -1,5 +1,7 @@
 """`Retry` and `Fail`: the exceptions with which a job decides about its next attempt."""
 
+from contextlib import suppress
+
 from octopii.jobs.options import check_seconds
 from octopii.units import Duration
 
@@ -7,8 +9,9 @@ from octopii.units import Duration
 class Retry(Exception):
     """Raise it in a job to run the job again later. That is no failure: it uses up no retry, and logs no warning.
 
-    `after` is a duration, and may be negative like the difference to a date that has just passed. Without it, the
-    delay is the one that would follow a failure.
+    `after` is a duration, and may be negative like the difference to a date that has just passed. A text without a
+    unit, as in a `Retry-After` header, is seconds. Without `after`, the delay is the task's backoff, which doubles each
+    time. Nothing limits how often a job does this; `current_job().postponements` tells it when to give up.
     """
 
     after: float | None = None
@@ -17,6 +20,9 @@ class Retry(Exception):
     def __init__(self, after: Duration | None = None) -> None:
         """Raises `TypeError` or `ValueError` for an invalid duration."""
         super().__init__(after)
+        if isinstance(after, str):
+            with suppress(ValueError):
+                after = float(after)
         self.after = None if after is None else check_seconds("after", after)
 
     def __str__(self) -> str:

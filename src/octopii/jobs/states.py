@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from octopii.jobs.index import JobIndex
 from octopii.jobs.limits import MAX_TIMERS_PER_ENTRY, JobLimits
-from octopii.jobs.messages import EXPIRED, FINISHED, WORK_SUBJECT, JobRecord, JobState
+from octopii.jobs.messages import EXPIRED, FINISHED, WORK_SUBJECT, JobRecord, JobState, TaskLimits
 from octopii.jobs.queues import Queues
 from octopii.jobs.task_jobs import MAX_LOSSES, TaskJobs, TaskRecord
 
@@ -64,12 +64,23 @@ class JobStates:
             task.is_paused = not task.is_paused
             self.changed_tasks[task.record.name] = task
 
+    def set_limits(self, task: TaskJobs, limits: TaskLimits) -> None:
+        """Change the limits of a task. A new rate may take further entries to reach all keys."""
+        task.set_limits(limits, self.monotonic)
+        self._on_limits_changed(task)
+
+    def _on_limits_changed(self, task: TaskJobs) -> None:
+        name, stale = task.record.name, self.index.stale_rates
+        self.changed_tasks[name] = task
+        (stale.add if task.record.stale_windows else stale.discard)(name)
+
     def maybe_forget(self, task: TaskJobs) -> None:
         """Forget a task that has neither workers nor jobs, nor starts that count for its rate."""
         if not task.workers and not task.counts.total() and not task.windows:
             if self.has_controls:
                 self.queues.take_totals(task.record)
             del self.index.tasks[task.record.name]
+            self.index.stale_rates.discard(task.record.name)
 
     def wake_workers(self) -> None:
         """Announce the `changed_tasks` with a job that can start. Room that a claim frees and uses wakes nobody."""
@@ -176,6 +187,11 @@ class JobStates:
         self.displace()
 
     def _advance_rates(self) -> None:
+        if self.index.stale_rates:
+            task = self.index.tasks[min(self.index.stale_rates)]
+            task.convert_windows(self.monotonic)
+            self._on_limits_changed(task)
+            self.maybe_forget(task)
         timers = self.index.rate_timers
         for _ in range(MAX_TIMERS_PER_ENTRY):
             if not timers or timers[0][0] > self.monotonic:

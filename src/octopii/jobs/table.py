@@ -152,7 +152,7 @@ class JobTable:
                 raise reuse_error(f"{KEY_REUSED}: job {found.id}; repeat that call unchanged, or use a new key")
             return
         if task is not None and new.options is not None:
-            if new.is_unique and new.arguments in task.unique:
+            if new.is_unique and (new.options.key, new.arguments) in task.unique:
                 return
             key, has_windows = new.options.key, task.record.limits.per_key and task.record.limits.rate
             if key and has_windows and key not in task.windows and len(index.rate_timers) >= limits.rate_keys:
@@ -209,8 +209,8 @@ class JobTable:
         )  # fmt: skip
         if command.options is not None:
             job = self._with_options(job, command, command.options)
-            if command.is_unique and (waiting := self.index.jobs.get(task.unique.get(job.arguments, 0))) is not None:
-                self.index.remove(waiting)
+            if command.is_unique and (found := task.unique.get((job.limit_key, job.arguments))) is not None:
+                self.index.remove(waiting := self.index.jobs[found])
                 job = self._merge(waiting, job)
         self.last_id = max(self.last_id, job.id)
         states.add(job)
@@ -289,7 +289,8 @@ class JobTable:
     def _retry(self, job: JobRecord) -> bool:
         if job.state not in ("failed", "cancelled"):
             return False
-        options = JobOptions(job.limit_key) if job.limit_key else None  # it runs now, whatever else waits
+        kept = JobOptions(job.limit_key, earlier_postponements=job.postponements)  # it runs now, whatever else waits
+        options = None if kept == JobOptions() else kept
         cleared = {} if job.attempts else {"error": "", "error_type": ""}  # it may have expired
         self.states.move(job, "queued", 0.0, failures=0, losses=0, crashes=0, options=options, **cleared)
         return True

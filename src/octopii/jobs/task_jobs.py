@@ -6,13 +6,15 @@ never passes over one that waits for its limit. These orders follow from the rec
 
 import math
 from collections import Counter
+from itertools import islice
 from typing import Final, TypeAlias
 
 import msgspec
 from sortedcontainers import SortedList
 
-from octopii.jobs.messages import NO_LIMITS, DeclaredTask, JobRecord, JobState, TaskLimits
-from octopii.jobs.rates import RateWindow, advance_window, convert_window
+from octopii.jobs.limits import MAX_TIMERS_PER_ENTRY
+from octopii.jobs.messages import NO_LIMITS, DeclaredTask, JobRecord, JobState, LimitName, TaskLimits
+from octopii.jobs.rates import RateWindow, advance_window
 
 SUSPECT_LOSSES = 2
 """Dead workers after which a job is suspected of killing them. No worker runs two such jobs at a time."""
@@ -29,7 +31,10 @@ RateTimer: TypeAlias = tuple[float, str, str]
 
 
 class TaskRecord(msgspec.Struct, array_like=True):
-    """What is stored of a task. `is_drained` says that a claim has found too few jobs since the last arrival."""
+    """What is stored of a task. `is_drained` says that a claim has found too few jobs since the last arrival.
+
+    Windows with an earlier rate are among the first `stale_windows` of the task.
+    """
 
     name: str
     queue: str
@@ -39,6 +44,7 @@ class TaskRecord(msgspec.Struct, array_like=True):
     failed: int = 0
     failed_attempts: int = 0
     limits: TaskLimits = NO_LIMITS
+    stale_windows: int = 0
 
 
 class TaskJobs:
@@ -59,25 +65,30 @@ class TaskJobs:
         self.counts: Final[Counter[JobState]] = Counter()
         self.keys: Final[dict[str, int]] = {}
         """The jobs by idempotency key."""
-        self.unique: Final[dict[bytes, int]] = {}
-        """The unique jobs that wait for their first attempt, by their arguments."""
+        self.unique: Final[dict[tuple[str, bytes], int]] = {}
+        """The unique jobs that wait for their first attempt, by their key and arguments."""
         self.workers: Final[dict[int, DeclaredTask]] = {}
         """What each worker that runs the task has declared, by its lease."""
         self.windows: Final[dict[str, RateWindow]] = {}
-        """The recent starts by key; under the empty key if the rate is for the whole task."""
+        """The recent starts by key; under the empty key if the rate is for the whole task. They are in the order of
+        their last change, also in a snapshot."""
         self._rate_timers = rate_timers
         self._keyed: SortedList[tuple[str, QueueEntry]] = SortedList()
         self._heads: dict[str, tuple[QueueEntry, SortedList[QueueEntry]]] = {}  # by key, with the list that has it
         self._running: dict[str, int] = {}  # by key, with the jobs whose code goes on after their attempt
         self._running_total = 0
+        self._isolated_keys: dict[str, int] = {}  # how many of `isolated` have each key
 
     # --- queued jobs --------------------------------------------------------------------------------------------------
 
     def push(self, job: JobRecord) -> None:
         """Give a queued job its place."""
         entry = (-job.priority, job.at, job.id)
-        if job.losses >= SUSPECT_LOSSES:
-            (self.suspects if job.losses < MAX_LOSSES else self.isolated).add(entry)
+        if job.losses >= MAX_LOSSES:
+            self.isolated.add(entry)
+            self._count_key(self._isolated_keys, job.limit_key, 1)
+        elif job.losses >= SUSPECT_LOSSES:
+            self.suspects.add(entry)
         elif job.options is None or not job.options.key:
             self.queued.add(entry)
         else:
@@ -87,8 +98,11 @@ class TaskJobs:
     def pull(self, job: JobRecord) -> None:
         """Take a queued job from its place."""
         entry = (-job.priority, job.at, job.id)
-        if job.losses >= SUSPECT_LOSSES:
-            (self.suspects if job.losses < MAX_LOSSES else self.isolated).remove(entry)
+        if job.losses >= MAX_LOSSES:
+            self.isolated.remove(entry)
+            self._count_key(self._isolated_keys, job.limit_key, -1)
+        elif job.losses >= SUSPECT_LOSSES:
+            self.suspects.remove(entry)
         elif job.options is None or not job.options.key:
             self.queued.remove(entry)
         else:
@@ -108,25 +122,39 @@ class TaskJobs:
             old[1].remove(old[0])
         found = next(self._keyed.irange((key, (-math.inf, 0.0, 0))), None)
         if found is not None and found[0] == key:
-            heads = self.blocked_heads if self.record.limits.per_key and not self.has_room(key) else self.open_heads
+            window = self.windows.get(key)  # it may be left from a rate for each key
+            is_blocked = not self.has_room(key) if self.record.limits.per_key else window is not None and window.is_full
+            heads = self.blocked_heads if is_blocked else self.open_heads
             heads.add(found[1])
             self._heads[key] = found[1], heads
 
     # --- limits -------------------------------------------------------------------------------------------------------
 
     def has_room(self, key: str) -> bool:
-        """Whether the limits allow a job with this key to start."""
+        """Whether the limits allow a job with this key to start, unless it is isolated."""
+        return self.reached_limit(key) is None
+
+    def reached_limit(self, key: str, *, is_isolated: bool = False) -> LimitName | None:
+        """Return the limit that keeps a job with this key from starting.
+
+        The last room is kept for an isolated job. Otherwise, busy workers would use it before any worker is free.
+        """
         limits = self.record.limits
-        if 0 < limits.max_running <= (self._running.get(key, 0) if limits.per_key else self._running_total):
-            return False
+        kept = not is_isolated and (key in self._isolated_keys if limits.per_key else bool(self._isolated_keys))
+        if 0 < limits.max_running <= kept + (self._running.get(key, 0) if limits.per_key else self._running_total):
+            return "max_running"
         window = self.windows.get(key if limits.per_key else "")
-        return window is None or window.count < limits.rate
+        count, rate = (0, limits.rate) if window is None else (window.count, window.limits.rate)
+        return "rate" if 0 < rate <= kept + count else None
 
     def count_running(self, key: str, change: int) -> None:
         """The code of a job has begun (1) or ended (-1)."""
         self._running_total += change
-        if count := self._running.pop(key, 0) + change:
-            self._running[key] = count
+        self._count_key(self._running, key, change)
+
+    def _count_key(self, counts: dict[str, int], key: str, change: int) -> None:
+        if count := counts.pop(key, 0) + change:
+            counts[key] = count
         if key:
             self._update_head(key)
 
@@ -152,10 +180,17 @@ class TaskJobs:
             self._update_head(window.key)
 
     def set_limits(self, limits: TaskLimits, now: float) -> None:
-        """Change the limits. This looks at the keys with running or recently started jobs, and not at the queue."""
+        """Change the limits. This does not look at the queue, and leaves most windows to `convert_windows`."""
         old, self.record.limits, self.is_limited = self.record.limits, limits, limits != NO_LIMITS
         if (old.rate, old.period, old.per_key) != (limits.rate, limits.period, limits.per_key):
-            for window in list(self.windows.values()):
-                self.put_window(convert_window(window, old, limits, now))
-        for key in filter(None, self._running):
+            self.record.stale_windows = len(self.windows)
+            self.convert_windows(now)
+        for key in filter(None, (*self._running, *self._isolated_keys)):
             self._update_head(key)
+
+    def convert_windows(self, now: float) -> None:
+        """Give the present limits to as many of the stale windows as one entry may."""
+        count = min(self.record.stale_windows, MAX_TIMERS_PER_ENTRY)
+        self.record.stale_windows -= count
+        for key in list(islice(self.windows, count)):
+            self.expire_starts(key, now)

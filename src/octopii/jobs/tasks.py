@@ -29,12 +29,14 @@ from octopii.jobs.options import (
     check_date,
     check_flag,
     check_integer,
+    check_key,
     check_limits,
     check_name,
     check_retry_on,
     check_seconds,
     create_ticks,
 )
+from octopii.jobs.retries import Fail, Retry
 from octopii.outbox import ACTIVE
 from octopii.typed.method import check_idempotency_key
 from octopii.units import Duration
@@ -140,7 +142,6 @@ class Task(Generic[P, R]):
             check_seconds("expires", options["expires"], above_zero=True) if "expires" in options else 0.0
         )
         self._limits = check_limits(options)
-        self._has_keys = options.get("per_key", False)
         self._codecs: dict[str, PayloadCodec] = {}  # by parameter, and "return"; annotations may name later types
         self._delay, self._priority, self._key = 0.0, 0, ""
         self._options: EnqueueOptions | None = None
@@ -185,7 +186,7 @@ class Task(Generic[P, R]):
         at: datetime.datetime | None = None,
         expires: Duration | None = None,
         unique: bool | None = None,
-        key: str | None = None,
+        key: str | int | None = None,
     ) -> "Task[P, R]":
         """Return the same task with options for the jobs that are made of it.
 
@@ -193,8 +194,9 @@ class Task(Generic[P, R]):
         `idempotency_key`, there is no second job for as long as the first one is kept; other arguments are an error.
 
         The other options need cluster version 3. `at` is a date with a time zone, in place of a delay. A job that has
-        not started `expires` after it was due is cancelled. With `unique`, a job with the same arguments that waits for
-        its first attempt stands for this one too. The limits of a task with `per_key` count for each `key`.
+        not started `expires` after it was due is cancelled. With `unique`, a job with the same key and arguments that
+        waits for its first attempt stands for this one too, and dicts are sorted by key. The limits of a task with
+        `per_key` count for each `key`.
         """
         chosen = object.__new__(type(self))
         vars(chosen).update(vars(self))
@@ -212,9 +214,7 @@ class Task(Generic[P, R]):
         if unique is not None:
             new = replace(new, is_unique=check_flag("unique", unique))
         if key is not None:
-            if not self._has_keys:
-                raise ValueError(f"key has no effect on {self.name}: give its @task a limit and per_key=True")
-            new = replace(new, key=check_name("key", key))
+            new = replace(new, key=check_key(key))
         if new.at and chosen._delay:
             raise ValueError("a job is due after a delay or at a date: set delay or at")
         if new.is_unique and chosen._key:
@@ -254,7 +254,8 @@ class Task(Generic[P, R]):
                 f"; for {misplaced[0]}, use {self.function.__name__}.options({misplaced[0]}=...)" if misplaced else ""
             )
             raise TypeError(f"{self.function.__name__}(): {error}{hint}") from None
-        arguments = _encode({name: msgspec.Raw(self._encode(name, given[name])) for name in sorted(given)})
+        is_unique = self._options is not None and self._options.is_unique
+        arguments = _encode({name: msgspec.Raw(self._encode(name, given[name], is_unique)) for name in sorted(given)})
         return Enqueue(
             self.name,
             self.queue,
@@ -288,17 +289,19 @@ class Task(Generic[P, R]):
         return function(*positional, **values)
 
     def _encode_result(self, result: object) -> bytes:
+        if issubclass(kind := result if isinstance(result, type) else type(result), (Retry, Fail)):
+            raise TypeError(f"{self.function.__name__}() has returned {kind.__name__}; raise it instead")
         return self._check_size(self._encode("return", result), "result")
 
     def _decode_result(self, result: bytes) -> R:
         value: R = self._codec("return").decode(result)
         return value
 
-    def _encode(self, name: str, value: object) -> bytes:
+    def _encode(self, name: str, value: object, sorts_dicts: bool = False) -> bytes:
         """Encode an argument or the result as its declared type. Raises `TypeError`."""
         codec, what = self._codec(name), "the result" if name == "return" else name
         try:
-            return codec.encode(value)
+            return codec.encode(value, sorts_dicts=sorts_dicts)
         except (TypeError, ValueError, OverflowError, msgspec.DecodeError) as error:
             raise TypeError(f"{self.function.__name__}(): {what} cannot be encoded: {error}") from None
 
@@ -369,12 +372,16 @@ def task(function: Callable[..., Any] | None = None, /, **options: Unpack[TaskOp
 class RunningJob:
     """The job that the present code runs for."""
 
-    def __init__(self, job_id: int, task: str, attempt: int, enqueued_at: float, scheduled_at: float) -> None:
+    def __init__(
+        self, job_id: int, task: str, attempt: int, enqueued_at: float, scheduled_at: float, postponements: int = 0
+    ) -> None:
         self.id: int = job_id
         """The same in every attempt, and so a good idempotency key for what the job does."""
         self.task: str = task
         self.attempt: int = attempt
-        """1 for the first one."""
+        """1 for the first one. A run that raises `Retry` does not count."""
+        self.postponements: int = postponements
+        """How often the job has raised `Retry` since it was enqueued, or retried by hand."""
         self._enqueued_at = enqueued_at
         self._scheduled_at = scheduled_at
         self._stop_reason = ""

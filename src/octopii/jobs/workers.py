@@ -111,8 +111,7 @@ class Workers:
             states.set_queue(task, declarations[0].queue)
         limits = next((each.limits for each in declarations if each.limits is not None), task.record.limits)
         if limits != task.record.limits:
-            task.set_limits(limits, states.monotonic)
-            states.changed_tasks[task.record.name] = task
+            states.set_limits(task, limits)
 
     # --- jobs that go on after their attempt --------------------------------------------------------------------------
 

@@ -90,7 +90,7 @@ def _blocks(saved: SavedState) -> Iterator[_Block]:
         return sum(100 + job_size(job) for job in jobs[start:end])
 
     def window_bytes(start: int, end: int) -> int:
-        return sum(30 + len(each.task) + len(each.key) + 15 * len(each.starts) for each in windows[start:end])
+        return sum(50 + len(each.task) + len(each.key) + 15 * len(each.starts) for each in windows[start:end])
 
     yield _Head(
         store.cluster_id, store.revision, store.compacted, store.digest, saved.version, store.restored, saved.attachment

@@ -22,7 +22,7 @@ def enqueued_jobs(state_machine: StateMachine) -> list[TaskCall]:
     calls: list[TaskCall] = state_machine.clock.octopii_environment.jobs
     first: dict[object, TaskCall] = {}
     for at, call in enumerate(calls):
-        identity = call.message.arguments if call.unique else call.idempotency_key or at
+        identity = (call.key, call.message.arguments) if call.unique else call.idempotency_key or at
         first.setdefault((call.task.name, identity), call)
     return list(first.values())
 

@@ -78,7 +78,9 @@ class LocalAttempt(Attempt):
     def start(self, run_on_thread: Callable[[Callable[[], None]], None]) -> None:
         """Run the task."""
         job, task = self.job, self._task
-        self._running = RunningJob(job.id, job.task, job.visible_attempt, job.enqueued_at, job.scheduled_at)
+        self._running = RunningJob(
+            job.id, job.task, job.visible_attempt, job.enqueued_at, job.scheduled_at, job.visible_postponements
+        )
         if task._ticks is not None:
             self._running._zone = task._ticks.zone
         self._call = HookedCall(task, job.arguments, self._running)

@@ -92,7 +92,7 @@ class _Child:
 
     def serve(self) -> None:
         threading.Thread(target=self._run_loop, name="octopii-worker", daemon=True).start()
-        self._send(Ready(list(self._tasks)))
+        self._send(Ready(list(self._tasks), resident_bytes()))
         with self._connection.makefile("rb") as stream:
             while length := int.from_bytes(stream.read(LENGTH_BYTES)):
                 self._run(_decode_job(stream.read(length)))

@@ -15,9 +15,10 @@ LENGTH_BYTES = 4
 
 
 class Ready(msgspec.Struct, tag=True):
-    """The child has imported these tasks."""
+    """The child has imported these tasks, and has so much memory."""
 
     tasks: list[str]
+    resident_bytes: int
 
 
 class CannotStart(msgspec.Struct, tag=True):

@@ -38,8 +38,8 @@ def outcome_from_error(
     """Decide about the next attempt, and log that. `trace` stands for the traceback of an error that has none."""
     causes = list(_leaves(error))
     retries = [each for each in causes if isinstance(each, Retry)]
-    backoff = min(task.max_backoff, task.backoff * 2 ** min(job.failures, MAX_DOUBLINGS)) * random.uniform(0.5, 1.0)
     if may_retry and len(retries) == len(causes):
+        backoff = _backoff(task, job.failures + job.visible_postponements)
         try:  # a subclass may have set `after` itself, and the cluster would refuse the whole claim for a wrong one
             delay = max(backoff if each.after is None else check_seconds("after", each.after) for each in retries)
         except (TypeError, ValueError) as wrong:
@@ -49,6 +49,7 @@ def outcome_from_error(
     is_expected = isinstance(error, task.retry_on) or all(isinstance(each, (Retry, *task.retry_on)) for each in causes)
     is_final = any(isinstance(each, Fail) for each in causes)
     if may_retry and job.failures < task.retries and is_expected and not is_final:
+        backoff = _backoff(task, job.failures)
         _log(
             logging.WARNING, "job %d of %s has failed in attempt %d, and is tried again in %.1f s", job, error, backoff
         )
@@ -79,6 +80,10 @@ def outcome_from_timeout(job: ClaimedJob, task: Task[..., Any], stack: str) -> O
     if place:
         error.add_note(place.rstrip())
     return outcome_from_error(job, task, error, trace=trace)
+
+
+def _backoff(task: Task[..., Any], doublings: int) -> float:
+    return min(task.max_backoff, task.backoff * 2.0 ** min(doublings, MAX_DOUBLINGS)) * random.uniform(0.5, 1.0)
 
 
 def _postponement(job: ClaimedJob, delay: float) -> Outcome:

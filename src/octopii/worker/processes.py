@@ -212,7 +212,7 @@ class ProcessPool:
         self._starting: set[ChildProcess] = set()
         self._idle: dict[ChildProcess, None] = {}
         self._places: list[asyncio.Task[None]] = []
-        self._is_closed = False
+        self._is_closed = self._has_warned_of_memory = False
 
     def open(self, on_room: Callable[[], None], on_error: Callable[[Exception], None]) -> None:
         """Start the children."""
@@ -314,7 +314,18 @@ class ProcessPool:
             raise _StartFailed(message.reason)
         if isinstance(message, Ready) and (missing := self._tasks.difference(message.tasks)):
             raise _StartFailed(f"it lacks the task {min(missing)}; if the code has changed, restart the worker")
+        if isinstance(message, Ready):
+            self._check_idle_memory(message.resident_bytes)
         return message is not None
+
+    def _check_idle_memory(self, resident_bytes: int) -> None:
+        if self._max_memory is not None and resident_bytes > self._max_memory and not self._has_warned_of_memory:
+            self._has_warned_of_memory = True
+            logger.warning(
+                "a process has %d MiB before its first job, which is more than --max-memory, so each job needs a new "
+                "process; raise the limit",
+                resident_bytes >> 20,
+            )
 
     async def _serve(self, child: ChildProcess) -> bool:
         """Let a child run jobs. Returns True when it has run enough of them, and False when it has died."""

@@ -41,6 +41,7 @@ from octopii.jobs.messages import (
     Outcome,
     Work,
 )
+from octopii.jobs.options import describe_limits
 from octopii.jobs.tasks import Task
 from octopii.log_text import get_logger
 from octopii.net.clock import boot_time
@@ -262,7 +263,10 @@ class Worker:
                     raise
                 self._ttl = error.minimum
                 continue
-            logger.info("the worker runs up to %d jobs of %d tasks", self._concurrency, len(tasks))
+            limits = "".join(
+                f"; {each.name} has {text}" for each in self.tasks if (text := describe_limits(each._limits))
+            )
+            logger.info("the worker runs up to %d jobs of %d tasks%s", self._concurrency, len(tasks), limits)
             self._lease, self._rank = lease, rank
             self._claims.on_lease(lease.id)
             self._pool.on_lease(lease.ttl)

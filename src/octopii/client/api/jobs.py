@@ -45,6 +45,7 @@ from octopii.jobs.messages import (
     FoundJob,
     JobRecord,
     JobState,
+    LimitName,
 )
 from octopii.jobs.options import check_name
 from octopii.jobs.tasks import CURRENT_JOB, Task
@@ -83,6 +84,8 @@ class JobInfo(msgspec.Struct, frozen=True, kw_only=True):
     `error` and `error_type` are those of the last attempt that has failed. `due_at` is set while the job is delayed.
     `started_at` and `worker` are those of the last attempt; before cluster version 3, there is only the worker of a
     running job. `workers` is the number of those that have its task. `is_paused` is about its queue.
+    `postponements` counts the runs that have raised `Retry`, which are no `attempts`. `waits_for` names the limit of
+    its task that holds a queued job back.
     """
 
     id: int
@@ -107,6 +110,8 @@ class JobInfo(msgspec.Struct, frozen=True, kw_only=True):
     expires_at: datetime.datetime | None = None
     key: str | None = None
     is_paused: bool = False
+    postponements: int = 0
+    waits_for: LimitName | None = None
 
 
 class QueueInfo(msgspec.Struct, frozen=True, kw_only=True):
@@ -252,7 +257,13 @@ class JobHandle(JobCalls, Generic[R]):
             return f": the queue {job.queue} is paused"
         if not job.workers:
             return f": no worker has the task {job.task}; start one with octopii worker"
-        return f": it is {job.state}" + (f" after {job.error}" if job.error else "")
+        if job.waits_for:
+            text = f": it waits for the {job.waits_for} of its task"
+        else:
+            text = f": it is {job.state}" + (f" after {job.error}" if job.error else "")
+        if job.postponements:
+            text += f"; it was postponed {'once' if job.postponements == 1 else f'{job.postponements:,} times'}"
+        return text
 
     async def _info(self, *, timeout: Duration | None = None) -> JobInfo:
         """Return the present state of the job. Raises `JobNotFound`."""
@@ -448,7 +459,9 @@ def _encode_call(task: Task[..., Any], call: object, position: int) -> bytes:
             return task._message(call, {}).arguments
         if isinstance(call, Mapping):
             return task._message((), call).arguments
-        raise TypeError(f"the arguments of each job are a tuple or a dict, such as ({call!r:.50},), not {call!r:.50}")
+        is_spread = isinstance(call, list) and len(task._signature.parameters) > 1
+        example = tuple(cast(list[object], call)) if is_spread else (call,)
+        raise TypeError(f"the arguments of each job are a tuple or a dict, such as {example!r:.50}, not {call!r:.50}")
     except (TypeError, TooLarge) as error:
         error.add_note(f"That is item {position:,} of enqueue_many, which has made no job")
         raise
@@ -518,6 +531,8 @@ def _job_info(found: FoundJob) -> JobInfo:
         expires_at=_date(job.options.expires_at) if job.options and job.options.expires_at else None,
         key=job.limit_key or None,
         is_paused=found.is_paused,
+        postponements=job.postponements - job.earlier_postponements,
+        waits_for=found.waits_for,
     )
 
 

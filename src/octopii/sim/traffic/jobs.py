@@ -123,9 +123,11 @@ class JobLedger:
                 raise Violation("results", f"the result of attempt {_decode(job.result)} is recorded for {job}")
             if job.task == LIMITED and job.state == "running" and (old is None or old.attempts < job.attempts):
                 self._check_start(job, jobs)
-        waiting = Counter(job.arguments for job in jobs.values() if _is_mergeable(job))
+        waiting = Counter((job.limit_key, job.arguments) for job in jobs.values() if _is_mergeable(job))
         if max(waiting.values(), default=0) > 1:
-            raise Violation("unique", f"several unique jobs wait with the arguments {waiting.most_common(1)[0][0]!r}")
+            raise Violation(
+                "unique", f"several unique jobs wait with key and arguments {waiting.most_common(1)[0][0]!r}"
+            )
         self.jobs = dict(jobs)
 
     def _check_start(self, job: JobRecord, jobs: dict[int, JobRecord]) -> None:
