@@ -390,7 +390,7 @@ def test_both_urls_work_on_one_cluster(cluster: LocalCluster, url: str) -> None:
     ("wrong", "remedy"),
     [
         ("octopii://", "use octopii://HOST:PORT, or set OCTOPII_CLUSTER"),
-        ("octopii://{}/shop", "a cluster has only one"),
+        ("octopii://{}/shop", "which a cluster does not need"),
         ("octopii://ann:secret@{}", r"ann:\*\*\*@.* tls_ca_file"),
         ("octopii://{}?transactions=optimistic", r"use sqlite\+octopii://"),
         ("sqlite+octopii://{}?transactions=locking", "use octopii://"),

@@ -123,6 +123,16 @@ def test_names_of_savepoints_may_have_any_sign(shop):
     assert shop.jobs() == [0, 3]
 
 
+def test_a_vertical_tab_does_not_hide_a_rollback(shop):
+    """SQLite skips it after other white space."""
+    with shop.connect() as db:
+        db.execute("BEGIN")
+        db.execute("SAVEPOINT a")
+        db.enqueue(shop.mail, 1)
+        db.execute(" \vROLLBACK TO a")
+    assert shop.jobs() == []
+
+
 def test_a_statement_that_ends_the_transaction_drops_its_jobs(shop):
     """One that fails alone does not."""
     db = shop.connect()
@@ -286,6 +296,18 @@ def test_a_session_makes_jobs_in_its_outermost_transaction(shop):
             sql.enqueue(connection, shop.mail.options(idempotency_key="k"), 7)
     engine.dispose()
     assert (shop.jobs(), kept.id) == ([2, 5, 6], shop.client.jobs.list(task=shop.mail)[0].id)
+
+
+@pytest.mark.parametrize(("level", "kept"), [("READ COMMITTED", [1]), ("SERIALIZABLE", [])])
+def test_a_nested_transaction_that_comes_first_commits_its_rows_unless_serializable(shop, level, kept):
+    """That is what SQLAlchemy does on a file of SQLite, too."""
+    engine = create_engine(shop.url, isolation_level=level)
+    with Session(engine) as session:
+        with session.begin_nested():
+            session.execute(text("INSERT INTO t VALUES (1)"))
+        sql.enqueue(session, shop.mail, 1)
+    engine.dispose()
+    assert (shop.rows(), shop.jobs()) == (kept, [])
 
 
 def test_only_a_session_of_a_cluster_makes_jobs(shop):

@@ -126,8 +126,8 @@ class LockingDialect(_ClusterDialect):
         """Return the arguments of `octopii.sql.connect`. Raises `ArgumentError` for parts that would be ignored."""
         if url.host and url.database:
             raise exc.ArgumentError(
-                f"{url} names a database, but a cluster has only one: use octopii://HOST:PORT, or "
-                "octopii:///HOST:PORT,HOST:PORT for several nodes"
+                f"{url} names a database, which a cluster does not need: use octopii://HOST:PORT, or "
+                "octopii:///HOST:PORT,HOST:PORT for several nodes; ?part=NAME chooses a part of a composite"
             )
         if url.username or url.password:
             raise exc.ArgumentError(

@@ -199,7 +199,7 @@ class TransactionRunner:
                 f"the statement has more than {MAX_STATEMENT_CHARACTERS:,} characters (MAX_STATEMENT_CHARACTERS): "
                 "split it, or pass its values as parameters"
             )
-        word = first_word(sql)
+        word = first_word(sql.replace("\v", " "))  # SQLite skips a vertical tab that follows other white space
         if word in control.CONTROL_WORDS and (result := await self._control(word, control.normalize(sql))) is not None:
             return result, None
         if word in control.SAVEPOINT_WORDS and len(parameters) != 1:
