@@ -123,13 +123,19 @@ def test_the_error_of_a_worker_of_multiprocessing_reaches_its_parent(tmp_path: P
 
 
 TRANSACTIONS = """
-import os
+import os, time
 from octopii import BlockingNode, Config, sql
+from octopii.fork import leave_at_fork
+
+class Delay:
+    def leave_to_parent(self):
+        time.sleep(0.5)  # a thread that the connections have started can run before their leases refuse it
 
 config = Config(bind_addr="127.0.0.1:0", data_dir="data", is_initial_leader=True)
 with BlockingNode(config, sql.SqliteStateMachine()) as node:
     idle, optimistic = sql.connect(node.address, autocommit=True), sql.connect(node.address)
     holder = sql.connect(node.address, transactions="locking")
+    leave_at_fork(delay := Delay())
     idle.execute("CREATE TABLE t (n)")
     large = idle.execute("SELECT zeroblob(4000000) FROM (VALUES (1), (2), (3))")
     optimistic.execute("INSERT INTO t VALUES (1)")

@@ -183,7 +183,9 @@ class Channel:
 
     def forget_turn(self) -> None:
         """Do not release the turn, because it is that of the parent process."""
-        self._turn = None
+        turn, self._turn = self._turn, None
+        if turn is not None:
+            turn.leave_to_parent()
 
     def _locked(self) -> sqlite3.Error:
         text = (

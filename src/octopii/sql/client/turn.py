@@ -108,6 +108,12 @@ class Turn(LockHandle):
         _UNRELEASED.discard(lease)
         lease._release()
 
+    def leave_to_parent(self) -> None:
+        """In a forked process, keep the garbage collector from ending the lease."""
+        if self._finalizer is not None:
+            self._finalizer.detach()
+        self._guarded.clear()
+
     async def _detach(self) -> LeaseHandle:
         """Return the lease, which the caller has to end. This never suspends."""
         if self._finalizer is not None:
