@@ -12,7 +12,7 @@ from octopii import CommandError, TypedStateMachine, command, query, sql, task
 from octopii.background import BackgroundQuery, begin_query
 from octopii.machines import CompositeStateMachine, IncrementalStateMachine
 from octopii.program import describe_program
-from octopii.sql.messages import Execute, Read, Statement, encode
+from octopii.sql.messages import Execute, Read, Statement, decode_reply, encode
 from octopii.state_machine import SnapshotChunks
 from octopii.testing import ManualClock
 from octopii.testing.cluster import LocalCluster
@@ -129,3 +129,13 @@ def test_a_snapshot_deletes_the_file_of_the_database_that_it_replaces(shop, tmp_
     shop.restore(memoryview(b"".join(SnapshotChunks(shop.snapshot()))))
     gc.collect()
     assert len(list(tmp_path.glob("*/*.db"))) == 1
+
+
+def test_a_snapshot_keeps_a_database_that_its_factory_returns_again():
+    """A program may create the part itself, to have a reference to it."""
+    database = sql.SqliteStateMachine()
+    composite = CompositeStateMachine({"db": lambda: database})
+    composite.use_clock(ManualClock())
+    composite.apply(CREATE)
+    composite.restore(memoryview(b"".join(SnapshotChunks(composite.snapshot()))))
+    assert decode_reply(composite.query(encode(Read(Statement("SELECT count(*) FROM t"))))).rows == [(0,)]

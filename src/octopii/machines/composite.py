@@ -59,7 +59,7 @@ from octopii.typed.commands import (
     open_guarded,
     split_prefix,
 )
-from octopii.typed.parts import inner_state_machines, is_database, retire, routed_parts
+from octopii.typed.parts import inner_state_machines, is_database, retire_replaced, routed_parts
 from octopii.version import SQL_PART_VERSION
 
 MAGIC = b"OMSN"
@@ -261,10 +261,8 @@ class CompositeStateMachine(StateMachine):
     def _replace_parts(self, snapshots: Mapping[str, tuple[int, memoryview]]) -> None:
         parts = self._new_parts()
         restore_into(parts, snapshots)
-        replaced, self._parts = self._parts, parts
-        for part in replaced.values():
-            for _, inner in routed_parts(part):
-                retire(inner)
+        retire_replaced(self._parts.values(), parts.values())
+        self._parts = parts
 
 
 def adopt_snapshot(composite: CompositeStateMachine, writer: str, version: int, data: memoryview) -> bool:

@@ -34,7 +34,7 @@ from octopii.state_machine import (
 )
 from octopii.typed import TypedStateMachine
 from octopii.typed.local_errors import is_local_error
-from octopii.typed.parts import inner_state_machines, retire, routed_parts
+from octopii.typed.parts import inner_state_machines, retire_replaced, routed_parts
 from octopii.typed.snapshot import SHAPES_VERSION
 
 MAX_REPLAY_COMMANDS = 10_000
@@ -197,8 +197,7 @@ class IncrementalStateMachine(StateMachine):
                         "was acknowledged; start the earlier code, and stop it cleanly"
                     )
         inner.use_clock(self.clock)
-        for _, replaced in routed_parts(self._inner):
-            retire(replaced)
+        retire_replaced([self._inner], [inner])
         self._inner = inner
         self._drop_base()
 

@@ -1,7 +1,7 @@
 """Finds the state machines inside composites and wrappers."""
 
 import functools
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 from octopii.state_machine import StateMachine, unwrap
 
@@ -24,6 +24,15 @@ def is_database(_state_machine: StateMachine) -> bool:
 @functools.singledispatch
 def retire(_state_machine: StateMachine) -> None:
     """Free the files of a part, because a restore has replaced the object. Those that have files register here."""
+
+
+def retire_replaced(replaced: Iterable[StateMachine], new: Iterable[StateMachine]) -> None:
+    """Retire what a restore has replaced. A factory may have returned the same object again, which stays."""
+    kept = {id(inner) for part in new for _, inner in routed_parts(part)}
+    for part in replaced:
+        for _, inner in routed_parts(part):
+            if id(inner) not in kept:
+                retire(inner)
 
 
 def routed_parts(state_machine: StateMachine, *, through_wrappers: bool = True) -> Iterator[tuple[str, StateMachine]]:
