@@ -55,6 +55,9 @@ JOB_CONTROLS_VERSION = 3
 TTL_ENDS_VERSION = 3
 """The cluster version from which the store knows when a key's ttl ends. A leader of 1.1 may let the time jump ahead."""
 
+MOVED_CLASS_VERSION = 3
+"""The cluster version from which a typed call with a wrong prefix leaves its idempotency key unused."""
+
 SQL_JOBS_VERSION = 3
 """The cluster version from which an SQL transaction can make jobs."""
 

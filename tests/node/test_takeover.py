@@ -6,13 +6,27 @@ import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from types import SimpleNamespace
 
 import pytest
 
-from octopii import BlockingClient, BlockingNode, CommandError, Config, ConfigError, TypedStateMachine, command, sql
+from octopii import (
+    BlockingClient,
+    BlockingNode,
+    CommandError,
+    Config,
+    ConfigError,
+    IdempotencyKeyReused,
+    StateMachine,
+    TypedStateMachine,
+    command,
+    sql,
+)
+from octopii.client.api import operations
 from octopii.machines import CompositeStateMachine, KvStateMachine
 from octopii.machines.predecessors import restore_from_other_class
-from octopii.replica.disk.compatibility import EMPTY_DEFAULT_BYTES
+from octopii.program import Program
+from octopii.replica.disk.compatibility import EMPTY_DEFAULT_BYTES, check_takeover
 from octopii.testing.cluster import FAST_SETTINGS, LocalCluster
 from tests.cli.processes import invoke
 from tests.integration.test_upgrade import releases  # noqa: F401  (a fixture)
@@ -62,24 +76,86 @@ def test_values_in_the_default_are_never_dropped(config, monkeypatch):
         assert (node.query(b"kv:GET a"), node.call(Stock.add)) == (b"1", 1)
 
 
-@pytest.mark.parametrize("writer", ["KvStateMachine", ""])
-def test_only_an_initial_state_stands_for_the_empty_default(writer):
-    """The snapshots of release 1.0 do not name their class. A subclass of the default restores them as always."""
+class Blob(StateMachine):
+    """It takes any bytes for a snapshot of its own."""
+
+    data = b""
+
+    def apply(self, command):
+        self.data += command
+        return self.data
+
+    def snapshot(self):
+        return self.data
+
+    def restore(self, data):
+        self.data = bytes(data)
+
+
+def follow_default(state_machine, data, *, is_initial=True, is_standby=True):
+    return restore_from_other_class(
+        state_machine, writer="KvStateMachine", version=1, data=data, is_initial=is_initial, is_standby=is_standby
+    )
+
+
+def test_only_an_initial_state_stands_for_the_empty_default():
+    """No class gets to misread that snapshot. A subclass of the default restores it as always."""
     assert len(EMPTY) == EMPTY_DEFAULT_BYTES
-    assert restore_from_other_class(Stock(), writer=writer, version=1, data=EMPTY, is_initial=True)
+    blob = Blob()
+    assert follow_default(blob, EMPTY)
     with pytest.raises(ValueError, match="restart this node"):
-        restore_from_other_class(Stock(), writer=writer, version=1, data=EMPTY, is_initial=False)
+        follow_default(blob, EMPTY, is_initial=False)
     filled = type("Filled", (KvStateMachine,), {})()
     filled.apply(b"SET a 1")
-    assert not restore_from_other_class(filled, writer=writer, version=1, data=EMPTY, is_initial=True)
-    assert len(filled) == 0
+    assert not follow_default(filled, EMPTY)
+    assert (blob.data, len(filled)) == (b"", 0)
+
+
+def test_a_standby_does_not_misread_the_values_of_the_default():
+    """Its own directory had no snapshot with them. A class that was renamed at a stop gets them, as in 1.1."""
+    default = KvStateMachine()
+    default.apply(b"SET a 1")
+    data = memoryview(b"".join(default.snapshot()()))
+    with pytest.raises(ValueError, match="stored with SET"):
+        follow_default(Blob(), data)
+    follow_default(renamed := Blob(), data, is_standby=False)
+    assert renamed.data == data
+
+
+def test_a_snapshot_without_a_class_is_not_taken_over():
+    """The new class would take it for its own."""
+    snapshot = SimpleNamespace(state_machine="", state_size=EMPTY_DEFAULT_BYTES)
+    program, identity = Program(name="Blob"), SimpleNamespace(state_machine="KvStateMachine", renamed_to="")
+    with pytest.raises(ConfigError, match="does not name its class; start KvStateMachine, take a snapshot"):
+        check_takeover(program, identity, directory="data", snapshot=snapshot, log=[], is_alone=True, is_named=False)
+
+
+def test_a_small_class_with_the_name_of_the_default_is_not_empty(config):
+    """Its directory does not pass to another class."""
+    with BlockingNode(config, type("KvStateMachine", (Blob,), {})()) as node:
+        node.propose(b"1")
+    with pytest.raises(ConfigError, match="belongs to state machine KvStateMachine, not Blob"):
+        BlockingNode(config, Blob()).start()
+
+
+def test_an_idempotency_key_outlasts_the_move_into_a_composite(config):
+    """The repetition gets the first result, although it names a part now. A call of another part does not."""
+    once = Stock.add.options(idempotency_key="k")
+    with BlockingNode(config, Stock()) as node:
+        assert node.call(once) == 1
+    with BlockingNode(config, CompositeStateMachine({"stock": Stock, "visits": Visits})) as node:
+        assert (node.call(once), node.call(Stock.get)) == (1, 1)
+        with pytest.raises(IdempotencyKeyReused):
+            node.call(Visits.add.options(idempotency_key="k"))
 
 
 def test_a_composite_does_not_guess_which_part_inherits():
     """Two parts have the class that has written the snapshot."""
     twice = CompositeStateMachine({"a": Stock, "b": Stock})
     with pytest.raises(ValueError, match="exactly one part has that class"):
-        restore_from_other_class(twice, writer="Stock", version=1, data=memoryview(bytes(99)), is_initial=True)
+        restore_from_other_class(
+            twice, writer="Stock", version=1, data=memoryview(bytes(99)), is_initial=True, is_standby=False
+        )
 
 
 # --- three nodes ------------------------------------------------------------------------------------------------------
@@ -136,14 +212,16 @@ def test_a_rolling_restart_adds_sql_and_then_a_class(tmp_path):
 
 @pytest.mark.integration
 def test_a_rolling_restart_puts_a_class_into_a_composite(tmp_path):
-    """Its callers find it after each step, at whichever node they have begun."""
+    """Its callers find it after each step, at whichever node they have begun, and also with an idempotency key."""
     with Rollout(Stock, tmp_path) as cluster, ExitStack() as stack:
         clients = [stack.enter_context(BlockingClient(address)) for address in cluster.addresses.values()]
         counts = []
         for node_id in (cluster.leader.id % 3 + 1, (cluster.leader.id + 1) % 3 + 1, cluster.leader.id):
             cluster.roll(Shop, node_id)
             counts += [client.call(Stock.add) for client in clients]
-            counts += [node.call(Stock.add) for node in cluster.nodes.values()]
+            counts += [
+                node.call(Stock.add.options(idempotency_key=f"{node_id}-{node.id}")) for node in cluster.nodes.values()
+            ]
             assert [node.call(Stock.get) for node in cluster.nodes.values()] == [len(counts)] * 3
         assert counts == list(range(1, 19))
 
@@ -166,6 +244,37 @@ def test_a_call_of_a_new_part_never_reaches_the_earlier_class(tmp_path):
         assert cluster.nodes[3].call(Stock.add) == 1
 
 
+class Books(Stock, transactional=True):
+    """A class whose base becomes a part of its own."""
+
+
+@pytest.mark.integration
+def test_a_call_of_a_new_part_never_reaches_its_earlier_subclass(tmp_path):
+    """The active program would take it for a call of the subclass."""
+    with Rollout(Books, tmp_path) as cluster:
+        cluster.roll(lambda: CompositeStateMachine({"books": Books, "stock": Stock}), 3)
+        with pytest.raises(CommandError):
+            cluster.nodes[3].call(Stock.add)
+        assert cluster.client.call(Stock.get) == 0
+
+
+@pytest.mark.integration
+def test_a_call_follows_a_switch_that_comes_before_its_repetition(tmp_path, monkeypatch):
+    """It is rejected by both programs, and then applied once."""
+    find = operations.find_active_prefix
+
+    async def find_and_switch(*arguments):
+        prefix = await find(*arguments)
+        if not prefix:
+            cluster.roll(Shop, 2, 1)
+        return prefix
+
+    with Rollout(Stock, tmp_path) as cluster:
+        cluster.roll(Shop, 3)
+        monkeypatch.setattr(operations, "find_active_prefix", find_and_switch)
+        assert cluster.nodes[3].call(Stock.add) == 1
+
+
 @pytest.mark.integration
 def test_a_value_that_is_stored_during_the_rollout_stops_it(tmp_path):
     """The standby had found the default empty. The old program goes on, with the value."""
@@ -174,6 +283,20 @@ def test_a_value_that_is_stored_during_the_rollout_stops_it(tmp_path):
         cluster.client.propose(b"SET a 1")
         with pytest.raises(ConfigError, match="stored with SET"):
             cluster.restart(2)
+        cluster.create = KvStateMachine
+        cluster.restart(2, 3)
+        assert cluster.client.query(b"GET a") == b"1"
+
+
+@pytest.mark.integration
+def test_a_standby_that_has_missed_a_value_stops_at_its_snapshot(tmp_path):
+    """It was killed, so only its log has the value. Its class would accept the bytes of the snapshot."""
+    with Rollout(KvStateMachine, tmp_path) as cluster:
+        cluster.roll(Blob, 3)
+        cluster.client.propose(b"SET a 1")
+        cluster.kill(2)
+        cluster.restart(2)
+        wait_until(lambda: any("stored with SET" in str(node.status["failure"]) for node in cluster.nodes.values()))
         cluster.create = KvStateMachine
         cluster.restart(2, 3)
         assert cluster.client.query(b"GET a") == b"1"

@@ -11,12 +11,12 @@ from octopii.state_machine import StateMachine, cluster_version_of
 from octopii.typed import Method, command_table, typed_methods
 from octopii.typed.call_marks import MARK_BYTES, REFUSED
 from octopii.typed.classes import describe_classes
-from octopii.typed.commands import UnknownCommand, called_name, split_prefix
+from octopii.typed.commands import WRONG_PREFIX, UnknownCommand, called_name, split_prefix
 from octopii.typed.evolution.shape_changes import harmful_changes
 from octopii.typed.evolution.shapes import decode_shape, encode_shape, shape_from_type
 from octopii.typed.machine import field_hashes, follow_cluster_version
 from octopii.typed.tracking.state import TrackedState
-from octopii.version import CALLER_CHECKS_VERSION
+from octopii.version import CALLER_CHECKS_VERSION, MOVED_CLASS_VERSION
 
 BOOKKEEPING_FUNCTIONS: Final = (follow_cluster_version, TrackedState.commit, TrackedState._clean_up)
 """These change a typed state before or after a query, and may call the user's code. Nothing may interrupt them."""
@@ -37,6 +37,10 @@ class RunningProgram:
         if is_refused and cluster_version_of(self._state_machine.clock) >= CALLER_CHECKS_VERSION:
             return CommandError(command[MARK_BYTES:].decode(errors="replace"))
         return None
+
+    def is_wrong_prefix(self, rejection: str) -> bool:
+        """Whether a rejection only says that a class has moved into a composite, so the caller repeats its call."""
+        return rejection in WRONG_PREFIX and cluster_version_of(self._state_machine.clock) >= MOVED_CLASS_VERSION
 
     def lacks_command(self, command: bytes, error: CommandError, cluster_version: int) -> bool:
         """Whether `error` shows that the leader had a command which this program lacks, so that it is no result."""

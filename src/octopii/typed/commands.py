@@ -44,6 +44,9 @@ NOT_A_CALL: Final = (
 
 NAMES_NO_PART: Final = "the typed call names no part; choose one with Class.method.options(part=...)"
 
+WRONG_PREFIX: Final = (NOT_A_CALL, NAMES_NO_PART)
+"""The rejections of a call that names a part although the class is alone, or the reverse."""
+
 decode_call: Final = msgspec.msgpack.Decoder(tuple[str, msgspec.Raw]).decode
 _decode_guarded = msgspec.msgpack.Decoder(tuple[str, msgspec.Raw, int]).decode
 _encode = msgspec.msgpack.Encoder().encode

@@ -330,6 +330,15 @@ def with_request(method: Method[P, R], arguments: object, *, principal: str = ""
     return chosen
 
 
+def key_source(method: Method[..., Any], call: bytes) -> tuple[str, bytes]:
+    """Return whose idempotency key a call has, and a hash that stays the same if its class moves into a composite."""
+    principal, request_hash = method._key_source
+    if request_hash or method.owner is None:
+        return principal, request_hash
+    place = f"{method.owner.__module__}:{method.owner.__qualname__}:{method.prefix}"
+    return principal, xxhash.xxh3_64_digest(place.encode() + call)
+
+
 @overload
 def command(function: Callable[Concatenate[M, P], R], /) -> Method[P, R]: ...
 @overload

@@ -36,8 +36,8 @@ class IdempotencyKey(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """A key, as its caller has chosen it.
 
     A node that calls for a client of HTTP names it in `principal`; with TLS, the field counts only from members.
-    `request_hash` identifies the text that the command was built from, if any. Two calls are the same if their commands
-    are equal or these hashes: a default such as `uuid4` gives each try another command.
+    `request_hash` identifies the text or the typed call that the command was built from, if any. Two calls are the same
+    if their commands are equal or these hashes: tries may differ in a default such as `uuid4`, or in their prefix.
     """
 
     key: Annotated[str, Meta(min_length=1, max_length=MAX_IDEMPOTENCY_KEY_CHARACTERS)]

@@ -43,7 +43,7 @@ from octopii.errors import ApplyFailed, CallTimeout, CommandError, OctopiiError,
 from octopii.jobs.tasks import Task
 from octopii.state_machine import as_bytes
 from octopii.typed import ConsistencyName, Method
-from octopii.typed.method import Fence, check_idempotency_key
+from octopii.typed.method import Fence, check_idempotency_key, key_source
 from octopii.units import Duration, to_seconds
 from octopii.wire import requests
 from octopii.wire.conditions import Conditions, IdempotencyKey
@@ -119,17 +119,24 @@ def _conditional(key: IdempotencyKey | None, fence: Fence | None, version: int) 
     return Conditional(Conditions(key, 0 if grant is None else grant.lease.id), version), grant
 
 
-def call_kind(method: Method[..., Any]) -> tuple[CallKind, Grant | None]:
-    """Return the kind of a typed method's call, a query or a proposal; and the grant of its fence."""
+def _check_method(method: object) -> None:
     if not isinstance(method, Method):
         raise TypeError(
             f"call takes a @command or a @query of a class, as in `Inventory.reserve`, not {method!r}; "
             "send bytes or text with propose or query"
         )
+
+
+def call_kind(method: Method[..., Any], data: bytes) -> tuple[CallKind, Grant | None]:
+    """Return the kind of a typed method's encoded call, a query or a proposal; and the grant of its fence."""
     if method.is_query:
         return query_kind(method.consistency), None
     if method.idempotency_key is not None or method.fence is not None:
-        key = None if method.idempotency_key is None else IdempotencyKey(method.idempotency_key, *method._key_source)
+        key = (
+            None
+            if method.idempotency_key is None
+            else IdempotencyKey(method.idempotency_key, *key_source(method, data))
+        )
         return _conditional(key, method.fence, method.since)
     return MinVersion(method.since) if method.since > 1 else None, None
 
@@ -282,16 +289,21 @@ class AsyncOperations:
         """
         is_plain = type(method) is Method and method.since == 1 and not method.is_query
         is_plain = is_plain and method.idempotency_key is None and method.fence is None
-        kind, grant = (None, None) if is_plain else call_kind(method)
+        if not is_plain:
+            _check_method(method)
         data, router = method.encode_call(args, kwargs), self._typed_router
+        kind, grant = (None, None) if is_plain else call_kind(method, data)
         prefix = router.prefixes.get((method.owner, method.name, method.prefix))  # saves a function call
         if prefix is None and (prefix := router.find(method)) is None:
             kind, prefix = Unrouted(kind, functools.partial(router.find, method)), b""
         result = await self._begin_one(kind, prefix + data, method.timeout)
-        if type(result) is not bytes and is_misrouted(method, result):
+        repeated_with = None
+        while type(result) is not bytes and is_misrouted(method, result):  # more than once only across a switch
             active = await find_active_prefix(self, method)
-            if active is not None:
-                result = await self._begin_one(call_kind(method)[0], active + data, method.timeout)
+            if active is None or active == repeated_with:
+                break
+            repeated_with = active
+            result = await self._begin_one(call_kind(method, data)[0], active + data, method.timeout)
         if grant is not None:
             grant.check_result(result)
         return typed_result(method, result)

@@ -4,7 +4,7 @@ A node knows its own classes. A client reads them from the node's status, at the
 The prefix of a call also has the description of the caller's types, if it needs one; see `typed/call_marks.py`.
 
 While a deploy moves a class into a composite, a standby has other prefixes than the active program, which rejects the
-call. The caller then repeats it once, with the prefix that an active member names.
+call. The caller then repeats it with the prefix that an active member names.
 """
 
 import json
@@ -19,7 +19,7 @@ from octopii.client.api.calls import Calls, Operation, Unrouted
 from octopii.errors import ConfigError, NoLeader, OctopiiError, OutcomeUnknown
 from octopii.typed import Method
 from octopii.typed.call_marks import checked_head
-from octopii.typed.commands import NAMES_NO_PART, NOT_A_CALL
+from octopii.typed.commands import WRONG_PREFIX
 from octopii.wire.entries import CommandErrorResult, CommandResult
 from octopii.wire.requests import StatusReply, StatusRequest
 
@@ -67,13 +67,12 @@ class Router:
 
 
 def is_misrouted(method: Method[..., Any], result: CommandResult) -> bool:
-    """Whether a call was rejected for its prefix alone, and may be repeated. An idempotency key keeps its rejection."""
-    is_rejected = type(result) is CommandErrorResult and result.text in (NOT_A_CALL, NAMES_NO_PART)
-    return is_rejected and not method.prefix and method.idempotency_key is None
+    """Whether a call was rejected for the prefix that was found for it. No method has run, so it may be repeated."""
+    return type(result) is CommandErrorResult and result.text in WRONG_PREFIX and not method.prefix
 
 
 async def find_active_prefix(calls: Calls, method: Method[..., Any]) -> bytes | None:
-    """Return the prefix of a call in the active program; None if that lacks its class, or no active member replies."""
+    """Return the prefix of a call in the active program; None if that lacks its class, or no member with it replies."""
 
     async def read_status(member: int) -> Any:
         operation = Operation[Any](
@@ -85,13 +84,27 @@ async def find_active_prefix(calls: Calls, method: Method[..., Any]) -> bytes | 
         return {}
 
     own = await read_status(0)
-    for member in own.get("members", ()):
-        status = await read_status(int(member))
-        if status.get("deploy", {}).get("state") == "active":
-            classes, name = status["state_machine"]["classes"], getattr(method.owner, "__name__", "")
-            has_class = any(name in (each["name"], *each["aliases"]) for each in classes)
-            return Router(classes).find(method) if has_class else None
+    if not (active := own.get("deploy", {}).get("active_program")):
+        return None
+    for member in sorted(map(int, own["members"]), key=lambda member: member != own["leader"]):  # others may be down
+        status = own if own["deploy"]["program"] == active else await read_status(member)
+        if status.get("deploy", {}).get("program") == active:
+            classes = status["state_machine"]["classes"]
+            name = _class_for(method, classes)
+            meant = getattr(method.owner, "__name__", ""), _class_for(method, own["state_machine"]["classes"])
+            return Router(classes).find(method) if name and name in meant else None
     return None
+
+
+def _class_for(method: Method[..., Any], classes: Sequence[Any]) -> str:
+    """Return the name of the class that gets a call in a program, which may be a subclass; empty if there is none."""
+    from octopii.typed.classes import find_prefix
+
+    try:
+        prefix = find_prefix(method, classes)
+    except ConfigError:
+        return ""
+    return next((each["name"] for each in classes if each["prefix"] == prefix), "")
 
 
 class HeldCommands:

@@ -13,7 +13,7 @@ from octopii.store.built_in import BuiltInState
 from octopii.store.idempotency import IdempotencyTable, KeyRecord
 from octopii.version import KEY_EXPIRY_VERSION
 from octopii.wire.conditions import KEY_REUSED, LOCK_NOT_HELD, RESULT_NOT_KEPT, keys_full
-from octopii.wire.entries import ApplyFailedResult, BatchWithConditions, CommandResult
+from octopii.wire.entries import ApplyFailedResult, BatchWithConditions, CommandErrorResult, CommandResult
 
 _encode = msgspec.msgpack.Encoder().encode
 _decoder: msgspec.msgpack.Decoder[tuple[CommandResult, bytes]] = msgspec.msgpack.Decoder(tuple[CommandResult, bytes])
@@ -59,7 +59,9 @@ def _check_key(
 def keep_result(
     batch: BatchWithConditions, table: IdempotencyTable, now_ns: int, program: RunningProgram, result: CommandResult
 ) -> None:
-    """Record the key of a batch that has run. A call that the leader has refused leaves its key unused."""
+    """Record the key of a batch that has run. A call that was refused, or has missed its class, leaves it unused."""
+    if type(result) is CommandErrorResult and program.is_wrong_prefix(result.text):
+        return
     if (key := batch.key) is not None and (type(result) is bytes or program.refusal(batch.commands[0]) is None):
         is_rejection = type(result) is not bytes
         kept = _encode((result, b"" if is_rejection else program.result_shape(batch.commands[0])))

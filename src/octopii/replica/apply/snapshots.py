@@ -123,7 +123,7 @@ class SnapshotRunner:
             environment = state.state_machine.clock.octopii_environment
             environment.skips_stored_commands = not state.gate.runs_commands_of(attached.program, manifest.index)
             environment.has_stored_commands = False
-            self._restore_state_machine(manifest, own)
+            self._restore_state_machine(manifest, own, is_standby=environment.skips_stored_commands)
         except BaseException as error:  # noqa: BLE001  (the user's code may raise anything; the replica then stops applying)
             reason = f"restore() raised {type(error).__name__}: {exception_text(error)}"
             state.failure = LocalFailure(manifest.index, reason, FailureCause.SNAPSHOT)
@@ -166,7 +166,7 @@ class SnapshotRunner:
             standing=state.gate.standing,
         )
 
-    def _restore_state_machine(self, manifest: SnapshotManifest, data: memoryview) -> None:
+    def _restore_state_machine(self, manifest: SnapshotManifest, data: memoryview, *, is_standby: bool) -> None:
         state, writer, version = self._state, manifest.state_machine, manifest.snapshot_version
         is_initial, state.is_initial = state.is_initial, False
         if writer == type(unwrap(state.state_machine)).__name__:
@@ -175,7 +175,7 @@ class SnapshotRunner:
         from octopii.machines.predecessors import restore_from_other_class  # loads every included state machine
 
         state.is_initial = restore_from_other_class(
-            state.state_machine, writer=writer, version=version, data=data, is_initial=is_initial
+            state.state_machine, writer=writer, version=version, data=data, is_initial=is_initial, is_standby=is_standby
         )
 
 

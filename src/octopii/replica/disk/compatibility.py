@@ -102,7 +102,7 @@ def check_takeover(
     before = identity.state_machine
     is_part, is_renamed = before in program.parts, program.renamed_from == before
     has_keys = (
-        snapshot is not None and snapshot.state_machine in ("", before) and snapshot.state_size > EMPTY_DEFAULT_BYTES
+        snapshot is not None and snapshot.state_machine in ("", before) and snapshot.state_size != EMPTY_DEFAULT_BYTES
     )
     was_checked = identity.renamed_to == program.name  # later commands may be its own
     if has_keys and not (is_part or is_renamed):
@@ -112,8 +112,8 @@ def check_takeover(
         )
     elif is_named and not is_alone:
         return
-    elif has_keys and is_part and snapshot is not None and not snapshot.state_machine:
-        reason = f"its snapshot is from Octopii 1.0; start {before}, {_TAKE_SNAPSHOT}"
+    elif snapshot is not None and not snapshot.state_machine and (is_part or not has_keys):
+        reason = f"its snapshot does not name its class; start {before}, {_TAKE_SNAPSHOT}"
     elif not was_checked and any(True for entry in log for _ in _commands_of(entry)):
         reason = f"its log has commands that no snapshot includes; start {before}, {_TAKE_SNAPSHOT}"
     elif not (is_alone or is_renamed or was_checked):
