@@ -130,6 +130,7 @@ def test_a_snapshot_without_a_class_is_not_taken_over():
         check_takeover(program, identity, directory="data", snapshot=snapshot, log=[], is_alone=True, is_named=False)
 
 
+@pytest.mark.integration
 def test_a_small_class_with_the_name_of_the_default_is_not_empty(config):
     """Its directory does not pass to another class."""
     with BlockingNode(config, type("KvStateMachine", (Blob,), {})()) as node:
@@ -281,6 +282,7 @@ def test_a_value_that_is_stored_during_the_rollout_stops_it(tmp_path):
     with Rollout(KvStateMachine, tmp_path) as cluster:
         cluster.roll(Stock, 3)
         cluster.client.propose(b"SET a 1")
+        assert cluster.nodes[2].query(b"GET a") == b"1"  # so its last snapshot has the value
         with pytest.raises(ConfigError, match="stored with SET"):
             cluster.restart(2)
         cluster.create = KvStateMachine
