@@ -177,6 +177,8 @@ def test_mathematical_functions_agree_with_sqlite():
     for each in MATHEMATICAL_FUNCTIONS:
         ordinary = [[rng.uniform(-2, 9) for _ in range(each.arguments)] for _ in range(20)]
         for values in (*itertools.product(special, repeat=each.arguments), *ordinary):
+            if (each.name, len(values)) == ("log", 2) and sql.sqlite_version_info < (3, 55):
+                continue  # older versions take no base below 1, and do not check the type of the number
             expected = native.execute(f"SELECT {each.name}({','.join('?' * len(values))})", values).get
             found = each.function(*values)
             assert found == expected or found == pytest.approx(expected, rel=1e-14, abs=0), (each.name, values)
@@ -186,7 +188,9 @@ def test_mathematical_functions_are_rounded_correctly():
     """These digits are the same on every host, and exact results are exact."""
     member = Member()
     assert select(member, "sin(1e22)") == -0.8522008497671888
-    assert select(member, "exp(1)") == math.e
+    assert select(member, "exp(1)") == sql.portable_math("exp", 1) == math.e
+    with pytest.raises(ValueError, match="no function exp with 2 arguments"):
+        sql.portable_math("exp", 1, 2)
     assert [select(member, text) for text in ("log(1000)", "log(5, 125)", "pow('2', 10)")] == [3, 3, 1024]
 
 

@@ -25,8 +25,8 @@ from octopii.wire.entries import CommandResult
 _BOOKKEEPING: Final = frozenset(function.__code__ for function in BOOKKEEPING_FUNCTIONS)
 """What changes a typed state before or after a query, and may call the user's code meanwhile."""
 
-_NOT_THE_USERS: Final = sys.stdlib_module_names | {"octopii", "msgspec", "pydantic", "sortedcontainers"}
-"""The last three do a part of Octopii's work."""
+_NOT_THE_USERS: Final = sys.stdlib_module_names | {"octopii", "mpmath", "msgspec", "pydantic", "sortedcontainers"}
+"""The last four do a part of Octopii's work."""
 
 
 def user_frames(frame: FrameType | None) -> Iterator[FrameType]:
