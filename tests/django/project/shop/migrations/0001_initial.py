@@ -8,7 +8,7 @@ class Migration(migrations.Migration):
         migrations.CreateModel(
             "Order",
             [
-                ("id", models.AutoField(primary_key=True)),
+                ("id", models.AutoField(primary_key=True, serialize=False)),
                 ("item", models.CharField(max_length=50)),
                 ("has_receipt", models.BooleanField(default=False)),
             ],
