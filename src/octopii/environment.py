@@ -71,6 +71,8 @@ class Environment:
     lock_reads: int = 0
     """How often `locks_of` has returned the locks. Only the log can repeat a command that has used them."""
     create_scratch_dir: Callable[[], str] | None = None
+    is_disk_low: Callable[[], bool] = bool
+    """Whether the node is short of disk space. That differs between members, so no result may depend on it."""
     on_warning: Callable[[str], None] | None = None
     on_slow_query: Callable[[float, float, str], None] | None = None
     """Is called by the node's thread while a query is slow; see `octopii.background.watch_query`."""

@@ -2,13 +2,19 @@
 
 import os
 import threading
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+from octopii.replica.disk.data_directory import DiskSpace
+from octopii.replica.snapshot.snapshotter import Snapshotter
+from octopii.sql import SqliteStateMachine, connect
 from octopii.sql.engine import checkpoints, free_pages
 from octopii.sql.messages import Execute, Result, Statement, Transaction, Try, decode_reply, encode
 from octopii.state_machine import environment_of
+from octopii.testing.cluster import LocalCluster
+from tests.node.cluster import wait_for_cluster_version
 from tests.sql.member import Member
 from tests.sql.test_state_machine import numbers
 
@@ -141,3 +147,18 @@ def test_the_first_transaction_sees_what_its_commit_will():
     """It is tried before any command has been applied."""
     statements = [Statement("CREATE TABLE t (a)"), Statement("SELECT rootpage FROM sqlite_schema")]
     assert Member().query(Try(Transaction(0.0, 1, statements, []))).result.rows == [(3,)]
+
+
+@pytest.mark.integration
+def test_a_low_disk_of_the_node_counts_although_the_file_has_room(monkeypatch, tmp_path):
+    """The file may be on another volume, or `disk_low_water_bytes` may be large."""
+    monkeypatch.setattr(free_pages, "ROOMY_BYTES", 0)
+    monkeypatch.setattr(Snapshotter, "tick", lambda _: None)  # a snapshot would delay the shrinking
+    with LocalCluster(SqliteStateMachine, nodes=1, directory=tmp_path) as cluster:
+        wait_for_cluster_version(cluster)
+        with closing(connect(cluster.client, autocommit=True)) as db:
+            for statement in (*TABLES, *ROWS):
+                db.execute(statement)
+            monkeypatch.setattr(DiskSpace, "is_low", True)
+            db.execute("DELETE FROM t")
+            assert db.execute("PRAGMA freelist_count").fetchall() == [(0,)]

@@ -134,6 +134,7 @@ class NodeDriver:
             state_machine.clock.octopii_environment.create_scratch_dir = self._scratch.create
         else:
             self._scratch.continue_with(directory)
+        state_machine.clock.octopii_environment.is_disk_low = lambda: directory.disk_space.is_low
         if config.accept_replay:
             _go_back_if_needed(directory, new_applier)
             applier = new_applier()

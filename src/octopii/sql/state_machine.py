@@ -242,6 +242,8 @@ class SqliteStateMachine(StateMachine):
         tally, changes = environment_of(self.clock).writes, self._writer.row_changes
         if failure is None and changes is not None and tally.sums is not None:
             tally.changed_rows += changes.total
+        if failure is None and self._writer.may_have_deleted:
+            self._shrink()
         return failure
 
     def _add_to_upload(self, part: Upload) -> Reply:
@@ -267,8 +269,8 @@ class SqliteStateMachine(StateMachine):
             self._shrink()
 
     def _shrink(self) -> None:
-        """Go on where the last delete had to stop, unless all of an upload would have to run again."""
-        if self._upload is None and self._writer.should_shrink():
+        """Return free pages to a disk that needs them, unless all of an upload would have to run again."""
+        if self._upload is None and self._writer.should_shrink(is_disk_low=environment_of(self.clock).is_disk_low()):
             self._trial.end()
             self._writer.shrink()
 

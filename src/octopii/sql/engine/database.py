@@ -141,7 +141,8 @@ class Database:
         self._can_cache = False  # the statement that runs
         self._counts_steps = False
         self._steps_left = 0
-        self._may_have_deleted = False
+        self.may_have_deleted: bool = False
+        """Whether a statement of the last transaction may have freed pages."""
         self._calls: FunctionCalls | None = None
         self.functions: Functions | None = functions
         """Those of the subclass. With None, there is no `REGEXP` and no portable mathematics either."""
@@ -304,7 +305,7 @@ class Database:
         self._inherited = _NO_COUNTERS
         self._counts_steps = counts_steps
         self._steps_left = MAX_STEPS if counts_steps else MAX_STEPS // 4
-        self.only_reads, self._may_have_deleted = True, False
+        self.only_reads, self.may_have_deleted = True, False
         if self.row_changes is not None:
             self.row_changes.total = 0
         # SQLite waits for the lock of a writer only at the beginning of a transaction.
@@ -323,8 +324,6 @@ class Database:
         """Commit the transaction; or roll it back and return the error, which is that of a deferred constraint."""
         self.commits += 1
         failure = self._control("COMMIT")
-        if failure is None and self._may_have_deleted and self.should_shrink():
-            self.shrink()
         return None if failure is None else self._end(failure.code, failure.message)
 
     def _allow_shrinking(self) -> None:
@@ -337,11 +336,13 @@ class Database:
             self._refusals.is_lifted = False
         self._may_be_empty = False
 
-    def should_shrink(self) -> bool:
+    def should_shrink(self, *, is_disk_low: bool) -> bool:
         """Whether the disk needs the free pages of the file, and `shrink` would not take over a long checkpoint."""
+        if self._checkpoints.is_copying:
+            return False
         self._refusals.is_lifted = True
         try:
-            return not self._checkpoints.is_copying and free_pages.should_shrink(self._connection)
+            return free_pages.should_shrink(self._connection, is_disk_low=is_disk_low)
         finally:
             self._refusals.is_lifted = False
 
@@ -388,7 +389,7 @@ class Database:
     def _run(self, statement: Statement) -> Result | Failure:
         word = first_word(statement.sql)
         self.is_schema_stale = self.is_schema_stale or word not in _KEEPS_SCHEMA
-        self._may_have_deleted = self._may_have_deleted or word in _MAY_DELETE
+        self.may_have_deleted = self.may_have_deleted or word in _MAY_DELETE
         if statement.counters is not None:
             self.inherit(statement.counters)
         if self._calls is not None:

@@ -30,17 +30,20 @@ def allow_shrinking(connection: apsw.Connection) -> None:
         connection.execute(f"PRAGMA auto_vacuum={_INCREMENTAL}; VACUUM").fetchall()
 
 
-def should_shrink(connection: apsw.Connection) -> bool:
-    """Whether the file has free pages that it can return, and the disk needs them."""
+def should_shrink(connection: apsw.Connection, *, is_disk_low: bool) -> bool:
+    """Whether the file has free pages that it can return, and its volume or the node needs the space.
+
+    The node's disk can be low beside a roomy file: that may be on another volume, and the node has more to store.
+    """
     with suppress(apsw.Error, OSError):
         path = connection.filename
         if connection.in_transaction:  # its deletes do not count yet, and an error here would roll it back unnoticed
             with closing(apsw.Connection(path)) as other:
-                return should_shrink(other)
+                return should_shrink(other, is_disk_low=is_disk_low)
         return (
             _ask(connection, "PRAGMA freelist_count") >= STEP_PAGES
             and _ask(connection, "PRAGMA auto_vacuum") == _INCREMENTAL
-            and shutil.disk_usage(path).free <= ROOMY_FILES * os.path.getsize(path) + ROOMY_BYTES
+            and (is_disk_low or shutil.disk_usage(path).free <= ROOMY_FILES * os.path.getsize(path) + ROOMY_BYTES)
         )
     return False
 
