@@ -4,7 +4,6 @@ import asyncio
 import datetime
 import logging
 import threading
-from collections import OrderedDict
 
 import pytest
 
@@ -116,19 +115,14 @@ def test_a_test_without_a_cluster_keeps_unique_jobs_of_different_keys():
     assert [job.key for job in enqueued_jobs(shop)] == ["a", "b"]
 
 
-def test_equal_dicts_make_the_same_unique_job():
-    """At any depth. An `OrderedDict` keeps its order, and so do the dicts of other jobs."""
+def test_a_unique_job_gets_its_dicts_in_the_order_of_the_caller():
+    """They may be the columns of a report."""
 
     @task
-    def report(plain: dict[str, int], nested, ordered: OrderedDict[str, int] | None = None) -> None: ...
+    def report(columns: dict[str, int]) -> None: ...
 
-    def encoded(work, *arguments):
-        return work._message(arguments, {}).arguments
-
-    ab, ba, unique = {"a": 1, "b": 2}, {"b": 2, "a": 1}, report.options(unique=True)
-    assert encoded(unique, ab, [{1: ab, "x": 0}]) == encoded(unique, ba, [{"x": 0, 1: ba}])
-    assert encoded(unique, ab, 0, OrderedDict(ab)) != encoded(unique, ab, 0, OrderedDict(ba))
-    assert list(report._decode_arguments(encoded(report, ba, 0))["plain"]) == ["b", "a"]
+    encoded = report.options(unique=True)._message(({"b": 2, "a": 1},), {}).arguments
+    assert list(report._decode_arguments(encoded)["columns"]) == ["b", "a"]
 
 
 def test_a_job_shows_its_postponements_and_the_limit_that_it_waits_for(cluster, caplog):

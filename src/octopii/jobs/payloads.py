@@ -23,8 +23,8 @@ class PayloadCodec:
         self._safe_classes: Final = safe_classes(self._codec)
         self.decode: Final = self._codec.decode_unsorted
 
-    def encode(self, value: object, *, sorts_dicts: bool = False) -> bytes:
-        """Encode a value as the declared type. With `sorts_dicts`, equal dicts have the same bytes."""
+    def encode(self, value: object) -> bytes:
+        """Encode a value as the declared type."""
         encoded = self._encode(copy := self.decode(self._encode(value)))
         if self._losses.has_records or self._losses.has_any:
             self._losses.check(value)
@@ -34,7 +34,7 @@ class PayloadCodec:
         is_safe = safe is None or type(value) in safe
         if not is_safe and (change := find_change(value, copy, is_replicated=ACTIVE.outbox is not None)):
             report_change(change)
-        return self._codec.encode_ordered(copy, False) if sorts_dicts and self._codec.has_dicts else encoded
+        return encoded
 
     def decode_whole(self, encoded: bytes | msgspec.Raw) -> Any:
         """Decode what another version of the code may have encoded. A field that this one lacks is an error."""

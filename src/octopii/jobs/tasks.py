@@ -254,8 +254,7 @@ class Task(Generic[P, R]):
                 f"; for {misplaced[0]}, use {self.function.__name__}.options({misplaced[0]}=...)" if misplaced else ""
             )
             raise TypeError(f"{self.function.__name__}(): {error}{hint}") from None
-        is_unique = self._options is not None and self._options.is_unique
-        arguments = _encode({name: msgspec.Raw(self._encode(name, given[name], is_unique)) for name in sorted(given)})
+        arguments = _encode({name: msgspec.Raw(self._encode(name, given[name])) for name in sorted(given)})
         return Enqueue(
             self.name,
             self.queue,
@@ -297,11 +296,11 @@ class Task(Generic[P, R]):
         value: R = self._codec("return").decode(result)
         return value
 
-    def _encode(self, name: str, value: object, sorts_dicts: bool = False) -> bytes:
+    def _encode(self, name: str, value: object) -> bytes:
         """Encode an argument or the result as its declared type. Raises `TypeError`."""
         codec, what = self._codec(name), "the result" if name == "return" else name
         try:
-            return codec.encode(value, sorts_dicts=sorts_dicts)
+            return codec.encode(value)
         except (TypeError, ValueError, OverflowError, msgspec.DecodeError) as error:
             raise TypeError(f"{self.function.__name__}(): {what} cannot be encoded: {error}") from None
 
