@@ -242,7 +242,6 @@ def test_the_authority_is_rotated(deployment: Deployment) -> None:
 @pytest.mark.parametrize("has_crashed", [False, True])
 def test_a_corrupt_log_needs_no_operator(deployment: Deployment, has_crashed: bool) -> None:
     """The node starts with a corrupt entry. It has it again afterwards, from its snapshot or from the leader."""
-    wait_until(lambda: deployment.run("member", "list", "--json").count(b'"voter"') == 3)
 
     def write(command: str) -> None:
         """Return when node 3 has applied the command. The others are a majority without it."""
@@ -251,10 +250,12 @@ def test_a_corrupt_log_needs_no_operator(deployment: Deployment, has_crashed: bo
 
     def is_applied() -> bool:
         nodes = json.loads(deployment.run("status", "--json"))["nodes"]
-        return all("error" not in node for node in nodes) and all(
-            nodes[2]["applied_index"] >= node["last_index"] for node in nodes
-        )
+        if len(nodes) < 3 or any("error" in node or node["not_ready"] for node in nodes):
+            return False
+        is_active = nodes[2]["deploy"]["state"] == "active"
+        return is_active and all(nodes[2]["applied_index"] >= node["last_index"] for node in nodes)
 
+    write("SET colour red")  # the snapshot that follows the naming of the program must not have the needle
     write("SET needle in-the-log")
     write("SET colour blue")
     if has_crashed:
