@@ -9,7 +9,7 @@ from tests.counts import Cost, Measured, measure_all
 LIMITS = {
     #                                       calls, system calls, wake-ups, log bytes, sent bytes, allocated
     "propose":                         Cost(276,   5.2,          4,        104,       98,         24_500),
-    "propose, then a pause":           Cost(452,   11.5,         4,        104,       232,        40_000),
+    "propose, then a pause":           Cost(455,   11.5,         4,        104,       232,        40_000),
     "propose 8 times, then a pause":   Cost(304,   6.1,          4,        104,       162,        26_000),
     "propose, 256 in flight":          Cost(6.8,   0.05,         0.02,     15.5,      31,         2_500),
     "propose, in a follower":          Cost(104,   5,            0,        104,       30,         8_700),

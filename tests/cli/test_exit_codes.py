@@ -34,6 +34,8 @@ CLUSTER_COMMANDS = {
     "deploy resume": [],
     "job cancel": ["--all"],
     "job list": [],
+    "job pause": ["mail"],
+    "job resume": ["mail"],
     "job retry": ["1"],
     "job show": ["1"],
     "job status": [],
@@ -67,7 +69,7 @@ CLUSTER_COMMANDS = {
 KEY = '{"key": "a", "value": "1"}\n'
 """A line for `kv import`."""
 
-WITHOUT_JSON = {"demo", "kv export", "lock", "migrate", "serve", "wal demo", "worker"}
+WITHOUT_JSON = {"demo", "dev", "kv export", "lock", "migrate", "serve", "wal demo", "worker"}
 """Commands that print no data, or only JSON."""
 
 

@@ -100,6 +100,7 @@ def test_no_value_ends_in_a_traceback(octopii_cluster, tmp_path, monkeypatch, sa
         "address": [unused],
         "replacement": ["2", unused],
         "command": ["true"],
+        "keep": ["1"],
         "method": ["examples.inventory:Inventory.count"],
         "modules": ["json"],
         "name": ["client-a"],

@@ -59,7 +59,7 @@ def words(text):
 
 def shown(cluster):
     """Return the output of `octopii status`."""
-    nodes = [status | {"address": "1:1", "lag": 0} for status in statuses(cluster)]
+    nodes = [status | {"address": "1:1", "lag": 0, "memory": {"resident": 1}} for status in statuses(cluster)]
     console = Console(width=200, file=io.StringIO())
     console.print(_page(nodes))
     return console.file.getvalue()

@@ -134,6 +134,7 @@ def snapshot_prune(
         list[Path], typer.Argument(metavar="FILE...", parser=parse_path, help="Backups, whose names sort by age.")
     ],
     keep: Annotated[int, typer.Option(metavar="COUNT", min=1, help="Number of backups to keep.")],
+    as_json: JsonOption = False,
 ) -> None:
     """Delete all but the newest backups of a cluster.
 
@@ -146,10 +147,14 @@ def snapshot_prune(
     """
     with one_line_errors():
         outdated, spared = choose_outdated(files, keep)
+    for path in outdated:
+        path.unlink()
+    if as_json:
+        print_json({"deleted": list(map(str, outdated)), "kept": {str(path): why for path, why in spared.items()}})
+        return
     for path, reason in spared.items():
         print_text(f"kept {path}: {reason}")
     for path in outdated:
-        path.unlink()
         print_text(f"deleted {path}")
 
 

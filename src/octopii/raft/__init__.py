@@ -89,6 +89,7 @@ a connected quorum (`report_quorum_connected`). Promises and leases always last 
 Sending: report failures and finished snapshots with `report_unreachable` and `report_snapshot`. `send_snapshot` sends a
 member a snapshot even if the log still has the entries it needs. `status` returns the progress of each member.
 `is_voter`, `last_index` and `seconds_since_leader` describe this node, and `accepts_leader` says whom it would follow.
+`term_at` and `entry_at` read its log, including what is not on disk yet.
 A leader numbers its rounds of heartbeats (`heartbeat_round`); it still led when `confirmed_round` began.
 
 Commit index: a leader announces each new one at once, in an append without entries. With `defer_empty_appends`, it only

@@ -320,7 +320,9 @@ class JobLists(JobCalls):
             raise TypeError(f"enqueue takes a function with @task and then its arguments, not {task!r:.100}")
         return int(_decode(await self._command(task._message(args, kwargs), None)))
 
-    async def _enqueue_many(self, task: Task[..., Any], calls: Iterable[Arguments]) -> list[int]:
+    async def _enqueue_many(
+        self, task: Task[..., Any], calls: Iterable[Arguments], timeout: Duration | None
+    ) -> list[int]:
         if not isinstance(task, Task):
             raise TypeError(f"enqueue_many takes a function with @task and then a list of tuples, not {task!r:.100}")
         if task._key:
@@ -329,7 +331,7 @@ class JobLists(JobCalls):
         for part in _split(encoded):
             command = messages.EnqueueMany(task.name, task.queue, part, task._delay, task._priority, task._options)
             try:
-                ids += _decode(await self._command(command, None))
+                ids += _decode(await self._command(command, timeout))
             except OctopiiError as error:
                 unknown = f", and perhaps the next {len(part):,}" if isinstance(error, OutcomeUnknown) else ""
                 error.add_note(f"enqueue_many has made the first {len(ids):,} of {len(encoded):,} jobs{unknown}")

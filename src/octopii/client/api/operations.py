@@ -398,14 +398,16 @@ class AsyncOperations:
         """
         return Job(self, await Jobs(self)._enqueue(task, args, kwargs), task)
 
-    async def enqueue_many(self, task: Task[..., T], calls: Iterable[Arguments], /) -> list[Job[T]]:
+    async def enqueue_many(
+        self, task: Task[..., T], calls: Iterable[Arguments], /, *, timeout: Duration | None = None
+    ) -> list[Job[T]]:
         """Make a job of a `@task` for each item of `calls`: a tuple of arguments, or a dict of them by name.
 
         Returns the jobs in that order. It checks all arguments first, and then sends up to 1,000 jobs or 256 KiB at a
         time, which are made together or not at all. It raises what `enqueue` raises, with a note that says how many
-        jobs were made before.
+        jobs were made before. `timeout` counts for each of these calls.
         """
-        return [Job(self, job, task) for job in await Jobs(self)._enqueue_many(task, calls)]
+        return [Job(self, job, task) for job in await Jobs(self)._enqueue_many(task, calls, timeout)]
 
     @property
     def jobs(self) -> Jobs:
@@ -566,14 +568,16 @@ class BlockingOperations:
         """
         return BlockingJob(self, blocking(Jobs._enqueue)(Jobs(self), task, args, kwargs), task)
 
-    def enqueue_many(self, task: Task[..., T], calls: Iterable[Arguments], /) -> list[BlockingJob[T]]:
+    def enqueue_many(
+        self, task: Task[..., T], calls: Iterable[Arguments], /, *, timeout: Duration | None = None
+    ) -> list[BlockingJob[T]]:
         """Make a job of a `@task` for each item of `calls`: a tuple of arguments, or a dict of them by name.
 
         Returns the jobs in that order. It checks all arguments first, and then sends up to 1,000 jobs or 256 KiB at a
         time, which are made together or not at all. It raises what `enqueue` raises, with a note that says how many
-        jobs were made before.
+        jobs were made before. `timeout` counts for each of these calls.
         """
-        return [BlockingJob(self, job, task) for job in blocking(Jobs._enqueue_many)(Jobs(self), task, calls)]
+        return [BlockingJob(self, job, task) for job in blocking(Jobs._enqueue_many)(Jobs(self), task, calls, timeout)]
 
     @property
     def jobs(self) -> BlockingJobs:
