@@ -11,7 +11,7 @@ import pytest
 
 from octopii import sql
 from octopii.program import describe_program
-from octopii.sql.engine import calls, database, patterns
+from octopii.sql.engine import calls, database, mathematics, patterns
 from octopii.sql.engine.mathematics import MATHEMATICAL_FUNCTIONS
 from octopii.sql.messages import Execute, Failure, Statement, decode_reply, encode
 from tests.sql.member import Member
@@ -135,6 +135,11 @@ def test_versions_of_libraries_are_part_of_the_program():
     for name in ("google-re2", "mpmath", "xxhash"):
         assert f"{name}{metadata.version(name)}" in libraries.replace("_", "")
 
+    class Extended(Library):
+        sql_libraries = ["msgspec"]
+
+    assert "xxhash" in describe_program(Extended()).runtime[1]  # the functions of its base class still use it
+
     class Incomplete(sql.SqliteStateMachine):
         sql_libraries = ["absent"]
 
@@ -191,15 +196,29 @@ def test_mathematical_functions_are_rounded_correctly():
     assert select(member, "exp(1)") == sql.portable_math("exp", 1) == math.e
     with pytest.raises(ValueError, match="no function exp with 2 arguments"):
         sql.portable_math("exp", 1, 2)
-    assert [select(member, text) for text in ("log(1000)", "log(5, 125)", "pow('2', 10)")] == [3, 3, 1024]
+    assert [select(member, text) for text in ("log(1000)", "log2(8)", "pow('2', 10)")] == [3, 3, 1024]
 
 
-def test_reads_agree_with_an_index_on_a_mathematical_function():
-    """Plain reads use SQLite's faster functions only while the schema has none. Its `log(5, 125)` is not 3."""
-    member = Member("CREATE TABLE t (a)", "INSERT INTO t VALUES (125)")
-    assert member.read("SELECT log(5, a) FROM t").rows != [(3,)]
-    member.execute("CREATE INDEX i ON t (log(5, a))")
-    assert member.read("PRAGMA integrity_check").rows == [("ok",)]
+def test_a_logarithm_with_a_base_is_a_quotient_as_in_sqlite():
+    """The exact one differs from SQLite's for most numbers, so a read would miss the rows that a write has computed."""
+    member = Member()
+    for base, x in [(5, 125), (10, 1000), (3, 7.5)]:
+        assert select(member, "log(?, ?)", base, x) == select(member, "ln(?) / ln(?)", x, base)
+
+
+@pytest.mark.parametrize(
+    ("definition", "is_portable"),
+    [
+        ("CREATE INDEX i ON t (exp(a))", True),
+        ('CREATE TABLE u (a, b AS ("EXP" /* e to the power of */ (a)))', True),
+        ("CREATE TABLE log (a DEFAULT 'sin(1)' REFERENCES power(id)); CREATE INDEX i ON \"log\" (a)", False),
+    ],
+)
+def test_reads_use_mpmath_if_the_schema_does(monkeypatch, definition, is_portable):
+    """An index has to agree with its reads. A table with the name of a function is no reason to make them slow."""
+    member = Member("CREATE TABLE t (a)", *definition.split(";"))
+    monkeypatch.setattr(mathematics, "_compute", lambda *_: 7.0)
+    assert member.read("SELECT ln(1)").rows == [(7 if is_portable else 0,)]
 
 
 def test_looking_at_a_large_schema_counts_as_no_statement(monkeypatch):

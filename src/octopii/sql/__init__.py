@@ -53,7 +53,7 @@ except ModuleNotFoundError as error:
 from octopii.sql.client.jobs import PendingJob
 from octopii.sql.connection import AsyncConnection, Connection, connect, connect_async
 from octopii.sql.cursors import AsyncCursor, Cursor
-from octopii.sql.engine.mathematics import portable_math
+from octopii.sql.engine.mathematics import MATHEMATICAL_FUNCTIONS, portable_math
 from octopii.sql.exceptions import SerializationFailure
 from octopii.sql.functions import Aggregate, Function, FunctionContext
 from octopii.sql.sessions import enqueue, enqueue_async
@@ -89,6 +89,7 @@ sqlite_version = _apsw.sqlite_lib_version()
 sqlite_version_info = tuple(int(part) for part in sqlite_version.split("."))
 
 __all__ = [
+    "MATHEMATICAL_FUNCTIONS",
     "PARSE_COLNAMES",
     "PARSE_DECLTYPES",
     "Aggregate",

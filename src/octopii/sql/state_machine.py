@@ -97,7 +97,7 @@ class SqliteStateMachine(StateMachine):
     """Functions in Python that a subclass offers to statements, from cluster version 3 on."""
 
     sql_libraries: ClassVar[Sequence[str]] = ()
-    """Names of the installed packages whose versions decide the results of these functions."""
+    """Names of the installed packages whose versions decide the results of these functions, besides those of bases."""
 
     octopii_library = LibraryVersions()
     """Counts as a part of the program, because another SQLite or library may give other results."""

@@ -17,6 +17,7 @@ from octopii.sql.engine.mathematics import MATHEMATICAL_FUNCTIONS
 from octopii.sql.engine.patterns import REGEXP
 from octopii.sql.functions import Accumulator, Aggregate, Function, FunctionContext
 from octopii.sql.messages import Value
+from octopii.sql.tokens import tokens, unquote
 
 Functions: TypeAlias = Sequence[Function | Aggregate]
 
@@ -25,9 +26,9 @@ STEPS_PER_CALL = 200
 
 _LIBRARIES: Final = {"mpmath": "mpmath", "google-re2": "re2"}  # the module of each package
 _HOST_ERRORS: Final = (OSError, MemoryError, ImportError)
-_MATHEMATICAL_CALL: Final = re.compile(
-    rf"\b(?:{'|'.join(each.name for each in MATHEMATICAL_FUNCTIONS)})\W*\(", re.IGNORECASE
-)
+_MATHEMATICAL_NAMES: Final = frozenset(each.name for each in MATHEMATICAL_FUNCTIONS)
+_MATHEMATICAL_WORD: Final = re.compile(rf"\b(?:{'|'.join(sorted(_MATHEMATICAL_NAMES))})\b")
+_BEFORE_A_TABLE: Final = frozenset({"table", "on", "references"})
 
 
 def check_functions(functions: object, libraries: object) -> None:
@@ -45,7 +46,8 @@ class LibraryVersions:
     """
 
     def __get__(self, _instance: object, owner: Any) -> str:
-        names = sorted({*_LIBRARIES, *owner.sql_libraries})
+        listed = (name for each in owner.__mro__ for name in vars(each).get("sql_libraries", ()))
+        names = sorted({*_LIBRARIES, *listed})
         return "-".join((*map(_load, names), f"sqlite{apsw.sqlite_lib_version()}"))
 
 
@@ -121,7 +123,18 @@ class FunctionCalls:
 def _schema_has_mathematics(connection: apsw.Connection) -> bool:
     """Whether an index or a column may depend on the last digit. If not, plain reads use SQLite's fast functions."""
     rows = connection.execute("SELECT CAST(sql AS BLOB) FROM sqlite_schema WHERE type IN ('table', 'index')").fetchall()
-    return any(isinstance(sql, bytes) and _MATHEMATICAL_CALL.search(sql.decode(errors="replace")) for (sql,) in rows)
+    return any(isinstance(sql, bytes) and _calls_mathematics(sql.decode(errors="replace").lower()) for (sql,) in rows)
+
+
+def _calls_mathematics(definition: str) -> bool:
+    """A table may have the name of a function, as in `CREATE TABLE log (...)`."""
+    if not _MATHEMATICAL_WORD.search(definition):  # much faster than the tokens
+        return False
+    words = list(tokens(definition))
+    return any(
+        after == "(" and unquote(name) in _MATHEMATICAL_NAMES and before not in _BEFORE_A_TABLE
+        for before, name, after in zip(words, words[1:], words[2:], strict=False)
+    )
 
 
 def _statement_error(message: str) -> apsw.Error:

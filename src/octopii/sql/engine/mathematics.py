@@ -45,11 +45,19 @@ def _is_special(*numbers: float) -> bool:
 
 
 def _logarithm(base: float, x: float) -> float | None:
-    return _compute("log", x, base) if 0 < base != 1 and x > 0 else None
+    return _compute("log", x, base) if x > 0 else None
 
 
 def _natural_logarithm(x: float) -> float | None:
     return _compute("ln", x) if x > 0 else None
+
+
+def _quotient_of_logarithms(base: float, x: float) -> float | None:
+    """SQLite rounds both logarithms before it divides. The exact result has another last digit for most numbers."""
+    dividend, divisor = _natural_logarithm(x), _natural_logarithm(base)
+    if dividend is None or not divisor:
+        return None
+    return None if math.isnan(quotient := dividend / divisor) else quotient
 
 
 def _power(x: float, y: float) -> float | None:
@@ -76,14 +84,17 @@ MATHEMATICAL_FUNCTIONS: Final = (
     *(Function(name, partial(_call, partial(_compute, name)), arguments=1) for name in _SAME_IN_MPMATH),
     Function("ln", partial(_call, _natural_logarithm), arguments=1),
     Function("log", partial(_call, _logarithm, 10), arguments=1),
-    Function("log", partial(_call, _logarithm), arguments=2),
+    Function("log", partial(_call, _quotient_of_logarithms), arguments=2),
     Function("log10", partial(_call, _logarithm, 10), arguments=1),
     Function("log2", partial(_call, _logarithm, 2), arguments=1),
     Function("pow", partial(_call, _power), arguments=2),
     Function("power", partial(_call, _power), arguments=2),
     Function("atan2", partial(_call, _arc_tangent), arguments=2),
 )
-"""IEEE 754 defines the results of the others, such as `sqrt` and `mod`, so SQLite's own will do."""
+"""The functions that writes use. With them in `sql_functions`, all reads use them too.
+
+IEEE 754 defines the results of the others, such as `sqrt` and `mod`, so SQLite's own will do.
+"""
 
 _BY_SIGNATURE: Final = {(each.name, each.arguments): each.function for each in MATHEMATICAL_FUNCTIONS}
 
