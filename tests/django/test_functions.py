@@ -2,13 +2,16 @@
 
 import itertools
 import sqlite3
+import tracemalloc
 import uuid
 from contextlib import closing
+from importlib import resources
 
 import pytest
 from django.db.backends.sqlite3._functions import register
 
 from octopii.django import DjangoSqlite
+from octopii.sql.engine import mathematics
 from octopii.sql.messages import Failure
 from tests.sql.member import Member
 
@@ -104,3 +107,37 @@ def test_a_bad_argument_fails_only_its_statement(call, words):
     reply = Member(cls=DjangoSqlite).execute(f"SELECT {call}")
     assert isinstance(reply, Failure)
     assert words in reply.message
+
+
+def test_reads_compute_as_writes_do(monkeypatch):
+    """Otherwise `filter(x=Power("y", 2.5))` misses some of the rows that `update` has written."""
+    monkeypatch.setattr(mathematics, "_compute", lambda *_: 7.0)  # unlike the C library of any host
+    member = Member("CREATE TABLE t AS SELECT power(2, 2.5) AS x", cls=DjangoSqlite)
+    assert member.read("SELECT x FROM t WHERE x = power(2, 2.5)").rows == [(7,)]
+
+
+def test_a_node_keeps_the_time_zones_that_it_started_with(monkeypatch):
+    """An upgrade of `tzdata` replaces the files while the node still counts as the old program."""
+    member = Member(cls=DjangoSqlite)
+    monkeypatch.setattr(resources, "files", None)
+    reply = member.execute("SELECT django_datetime_cast_time('2020-01-01 00:00:00', 'Asia/Kathmandu', 'UTC')")
+    assert reply.rows == [("05:45:00",)]
+
+
+def test_aggregates_do_not_keep_large_values():
+    """The texts of a large table would exhaust the memory of every member."""
+    member = Member(cls=DjangoSqlite)
+    rows = "WITH n(i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM n WHERE i < 100) SELECT {}(zeroblob(100000)) FROM n"
+    tracemalloc.start()
+    try:
+        replies = [member.execute(rows.format(name)) for name in ("any_value", "bit_or", "var_pop")]
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert [isinstance(each, Failure) for each in replies] == [False, True, True]
+    assert peak < 5_000_000
+
+
+def test_the_variance_of_large_integers():
+    """It is a whole number of more than 64 bits."""
+    assert Member(cls=DjangoSqlite).read(f"SELECT var_pop(column1) FROM (VALUES (0), ({10**10}))").rows == [(2.5e19,)]

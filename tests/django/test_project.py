@@ -58,11 +58,11 @@ class Project:
     def _command(self, line):
         return [sys.executable, *shlex.split(line)[1:]]
 
-    def run(self, line):
+    def run(self, line, *, code=0):
         """Run a command that begins with `python`, and return its output."""
         options = {"cwd": self.directory, "env": self.environment, "capture_output": True, "text": True}
         ran = subprocess.run(self._command(line), timeout=300, check=False, **options)
-        assert ran.returncode == 0, ran.stdout + ran.stderr
+        assert ran.returncode == code, ran.stdout + ran.stderr
         return ran.stdout + ran.stderr
 
     @contextlib.contextmanager
@@ -116,6 +116,16 @@ def test_a_project_moves_in_from_sqlite(project, octopii_cluster):
     project.run(f'python manage.py shell -c "from shop.tasks import *; {enqueue}"')
     with project.running(f"{WORKER} --processes 1"):
         wait_for_receipts(cluster.client, 1)
+
+
+@pytest.mark.parametrize("state_machine", [None, sql.SqliteStateMachine])
+def test_nodes_with_another_state_machine(project, octopii_cluster, state_machine):
+    """The error names the class that Django needs. With plain SQLite, only some queries would work."""
+    project.use(octopii_cluster(state_machine, nodes=1, election_timeout=1.0).addresses[1])
+    query = "from django.db import connection; connection.cursor().execute('SELECT RAND()')"
+    error = project.run(f'python manage.py shell -c "{query}"', code=1).splitlines()[-1]
+    assert "--state-machine octopii.django:DjangoSqlite" in error
+    assert "octopii.sql:" not in error
 
 
 def test_no_request_fails_and_no_job_is_lost_when_the_leader_is_killed(project, tmp_path):

@@ -6,10 +6,11 @@ Time zones come from the package `tzdata`, because the files of two hosts may di
 
 import operator
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from datetime import date, datetime, time, timedelta
 from functools import cache
 from importlib import resources
+from io import BytesIO
 from typing import Any, Final
 from zoneinfo import ZoneInfo
 
@@ -29,16 +30,18 @@ _DERIVED_PARTS: Final[dict[str, Callable[[datetime], int]]] = {
 
 
 @cache
-def _zone_names() -> frozenset[str]:
-    return frozenset(resources.files("tzdata").joinpath("zones").read_text(encoding="ascii").split())
+def load_zones() -> Mapping[str, bytes]:
+    """Return the file of each time zone. They are read at once, because an upgrade replaces them under a node."""
+    package = resources.files("tzdata")
+    names = package.joinpath("zones").read_text(encoding="ascii").split()
+    return {name: package.joinpath(f"zoneinfo/{name}").read_bytes() for name in names}
 
 
 @cache
 def _zone(name: str) -> ZoneInfo:
-    if name not in _zone_names():
+    if name not in load_zones():
         raise sql.DataError(f"there is no time zone {name!a:.100}; for a new one, upgrade tzdata on the nodes")
-    with resources.files("tzdata").joinpath(f"zoneinfo/{name}").open("rb") as file:
-        return ZoneInfo.from_file(file, name)
+    return ZoneInfo.from_file(BytesIO(load_zones()[name]), name)
 
 
 def _parse(text: Any) -> datetime | None:
@@ -62,7 +65,7 @@ def _local(text: Any, zone: str | None, stored_zone: str | None) -> datetime | N
     if moment is None or zone is None or stored_zone is None or zone == stored_zone:
         return moment
     offset = timedelta()
-    if zone not in _zone_names() and (match := _WITH_OFFSET.fullmatch(zone)):
+    if zone not in load_zones() and (match := _WITH_OFFSET.fullmatch(zone)):
         offset = int(f"{match[2]}1") * timedelta(hours=int(match[3]), minutes=int(match[4] or 0))
         zone = match[1] or "UTC"
     return moment.replace(tzinfo=_zone(stored_zone)).astimezone(_zone(zone)).replace(tzinfo=None) + offset

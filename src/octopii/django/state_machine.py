@@ -10,11 +10,11 @@ import operator
 import statistics
 import uuid
 from collections.abc import Callable
-from functools import partial, reduce
+from functools import partial
 from typing import Any, Final
 
 from octopii import sql
-from octopii.django.dates import DATE_FUNCTIONS
+from octopii.django.dates import DATE_FUNCTIONS, load_zones
 
 MAX_TEXT_CHARACTERS = 8 << 20
 """Maximum length of a text that is repeated or padded. No value is longer, and trying could exhaust every member."""
@@ -54,36 +54,48 @@ def _uuid7(context: sql.FunctionContext) -> str:
     return f"{round(context.now() * 1000):012x}7{_uuid4(context)[13:]}"
 
 
-class _Group:
-    """Computes a result from the values that are not NULL. With fewer than `minimum`, the result is NULL."""
+class _Fold:
+    """Combines the values that are not NULL."""
 
-    def __init__(self, compute: Callable[[list[Any]], Any], minimum: int = 1) -> None:
-        self._compute = compute
-        self._minimum = minimum
-        self._values: list[Any] = []
+    def __init__(self, combine: Callable[[Any, Any], Any]) -> None:
+        self._combine = combine
+        self._result: Any = None
 
     def step(self, value: Any) -> None:
         if value is not None:
-            self._values.append(value)
+            self._result = value if self._result is None else self._combine(self._result, value)
 
     def finalize(self) -> Any:
-        return self._compute(self._values) if len(self._values) >= self._minimum else None
+        return self._result
 
 
-def _statistic(compute: Callable[[list[Any]], Any], values: list[Any]) -> Any:
-    """The module `statistics` computes with exact fractions, which an infinity does not have."""
-    return compute(values) if all(map(math.isfinite, values)) else None
+class _Statistic:
+    """Computes a result from the numbers that are not NULL. With fewer than `minimum`, or an infinity, it is NULL."""
+
+    def __init__(self, compute: Callable[[list[float]], float], minimum: int) -> None:
+        self._compute = compute
+        self._minimum = minimum
+        self._numbers: list[float] = []
+        self._is_finite = True  # the module `statistics` computes with exact fractions
+
+    def step(self, value: Any) -> None:
+        if value is not None:
+            self._is_finite &= math.isfinite(value)  # raises for a text, which may be too large to keep
+            self._numbers.append(value)
+
+    def finalize(self) -> float | None:
+        return float(self._compute(self._numbers)) if self._is_finite and len(self._numbers) >= self._minimum else None
 
 
-_AGGREGATES: Final = {
-    "stddev_pop": partial(_Group, partial(_statistic, statistics.pstdev)),
-    "stddev_samp": partial(_Group, partial(_statistic, statistics.stdev), 2),
-    "var_pop": partial(_Group, partial(_statistic, statistics.pvariance)),
-    "var_samp": partial(_Group, partial(_statistic, statistics.variance), 2),
-    "any_value": partial(_Group, operator.itemgetter(0)),
-    "bit_and": partial(_Group, partial(reduce, operator.and_)),
-    "bit_or": partial(_Group, partial(reduce, operator.or_)),
-    "bit_xor": partial(_Group, partial(reduce, operator.xor)),
+_AGGREGATES: Final[dict[str, Callable[[], Any]]] = {
+    "stddev_pop": partial(_Statistic, statistics.pstdev, 1),
+    "stddev_samp": partial(_Statistic, statistics.stdev, 2),
+    "var_pop": partial(_Statistic, statistics.pvariance, 1),
+    "var_samp": partial(_Statistic, statistics.variance, 2),
+    "any_value": partial(_Fold, lambda first, _later: first),
+    "bit_and": partial(_Fold, operator.and_),
+    "bit_or": partial(_Fold, operator.or_),
+    "bit_xor": partial(_Fold, operator.xor),
 }
 
 
@@ -92,6 +104,7 @@ class DjangoSqlite(sql.SqliteStateMachine):
 
     sql_functions = (
         *DATE_FUNCTIONS,
+        *sql.MATHEMATICAL_FUNCTIONS,  # also in reads, so that a filter finds what an update has computed
         *(_strict(name, 1, partial(_hash, name)) for name in ("md5", "sha1", "sha224", "sha256", "sha384", "sha512")),
         _strict("bitxor", 2, operator.xor),
         _strict("cot", 1, _cotangent),
@@ -105,3 +118,7 @@ class DjangoSqlite(sql.SqliteStateMachine):
         *(sql.Aggregate(name, factory, arguments=1) for name, factory in _AGGREGATES.items()),
     )
     sql_libraries = ("tzdata",)
+
+    def __init__(self) -> None:
+        super().__init__()
+        load_zones()

@@ -15,9 +15,11 @@ from django.utils.asyncio import async_unsafe
 from octopii import BlockingClient, Task, sql
 from octopii.django.db.cluster import TLS_OPTIONS, find_client, shell_command
 from octopii.django.db.creation import DatabaseCreation
+from octopii.django.state_machine import DjangoSqlite
 
 _CONNECTION_OPTIONS: Final = ("timeout", "busy_timeout", "consistency", "part")
 _OPTIONS: Final = (*_CONNECTION_OPTIONS, *TLS_OPTIONS, "transaction_mode", "init_command")
+_STATE_MACHINE: Final = "octopii.django:DjangoSqlite"
 _PLACEHOLDER: Final = re.compile("%[s%]")
 
 
@@ -30,25 +32,35 @@ class Cursor(sql.Cursor):
 
     def execute(self, query: str, params: Any = None, /) -> Self:
         """Run a statement. Without parameters, a percent sign is no placeholder."""
-        with self._noticing_rollback():
+        with self._handling_errors():
             return super().execute(query) if params is None else super().execute(_convert(query, params), params)
 
     def executemany(self, query: str, param_list: Iterable[Any], /) -> Self:
         """Run a statement for each set of parameters."""
         rows = iter(param_list)
         first = next(rows, None)
-        with self._noticing_rollback():
+        with self._handling_errors():
             return super().executemany(_convert(query, first), () if first is None else chain([first], rows))
 
     @contextmanager
-    def _noticing_rollback(self) -> Iterator[None]:
+    def _handling_errors(self) -> Iterator[None]:
         """Some errors end the transaction. The rest of its block must not go on in autocommit if it catches them."""
         try:
             yield
-        except sql.Error:
+        except sql.Error as error:
             if self._database.in_atomic_block and not self.connection.in_transaction:
                 self._database.needs_rollback = True
+            _name_state_machine(error)
             raise
+
+
+def _name_state_machine(error: sql.Error) -> None:
+    """If the nodes run the wrong state machine, let the error name the one for Django."""
+    text = str(error)
+    if isinstance(error, sql.InterfaceError):
+        error.args = (text.replace("octopii.sql:SqliteStateMachine", _STATE_MACHINE),)
+    elif any(text.lower() == f"no such function: {each.name}" for each in DjangoSqlite.sql_functions):
+        error.args = (f"{text}; Django needs nodes with --state-machine {_STATE_MACHINE}, and cluster version 3",)
 
 
 def _convert(query: str, params: object) -> str:
