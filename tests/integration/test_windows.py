@@ -19,7 +19,7 @@ IMPORT_ALL = """
 import importlib, pkgutil, octopii
 from octopii import *
 for module in pkgutil.walk_packages(octopii.__path__, "octopii."):
-    if not module.name.endswith("__main__"):
+    if not module.name.endswith("__main__") and ".django." not in module.name:  # those need a project, or Django 6
         importlib.import_module(module.name)
 """
 
