@@ -2,9 +2,12 @@
 
 import asyncio
 import threading
+import time
 
 import pytest
 
+from octopii import BlockingClient
+from octopii.client import client as client_module
 from octopii.client.api import closing
 from tests.node.cluster import until
 from tests.node.test_locks import FAST
@@ -34,3 +37,14 @@ def test_closing_warns_of_a_function_that_still_runs(octopii_cluster, monkeypatc
 
     asyncio.run(main())
     assert ("code under election 'invoices' still runs" in caplog.text) != has_returned
+
+
+def test_a_blocking_client_has_no_running_loop_after_its_close(octopii_cluster, monkeypatch):
+    """uvloop crashes the process if it calls back while the interpreter ends."""
+    cluster, close_runner = octopii_cluster(None, nodes=1), asyncio.Runner.close
+    with BlockingClient(cluster.addresses[1]) as client:
+        client.read_index()
+        loop = client._driver.loop
+        monkeypatch.setattr(client_module, "CLOSE_SECONDS", 20.0)
+        monkeypatch.setattr(asyncio.Runner, "close", lambda runner: (time.sleep(0.1), close_runner(runner)))
+    assert loop.is_closed()

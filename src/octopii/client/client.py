@@ -261,6 +261,8 @@ class Client(ClientBase, AsyncOperations):
 class BlockingClient(ClientBase, BlockingOperations):
     """A client for plain threads, which may share it. Its connections run on a background thread."""
 
+    _loop_closed: "concurrent.futures.Future[None] | None" = None
+
     async def _begin_one(self, kind: CallKind, command: bytes, timeout: Duration | None) -> CommandResult:
         seconds = self._seconds(timeout)
         future: concurrent.futures.Future[CommandResult] = new_future()
@@ -321,13 +323,21 @@ class BlockingClient(ClientBase, BlockingOperations):
 
         with asyncio.Runner(loop_factory=new_event_loop) as runner:
             runner.run(main())
+        if self._loop_closed is not None:
+            self._loop_closed.set_result(None)
 
     def close(self) -> None:
         """End all calls in progress, the session and the connections. First, leave all queues and elections."""
         try:
             leave_locks_blocking(self)
         finally:
+            loop_closed = None
+            if self._driver is not None and not self._closed:
+                loop_closed = self._loop_closed = new_future()
             self._begin_close().result(3 * CLOSE_SECONDS)
+            if loop_closed is not None:  # uvloop would crash a process that ends while it still calls back
+                with suppress(TimeoutError):
+                    loop_closed.result(CLOSE_SECONDS)
 
     def _begin_close(self) -> "concurrent.futures.Future[None]":
         closed: concurrent.futures.Future[None] = new_future()
