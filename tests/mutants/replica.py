@@ -236,7 +236,7 @@ def keep_the_text(right: Function) -> Function:
 
 def admit_wiped_nodes(right: Function) -> Function:
     """The handshake does not check the storage id."""
-    return lambda _hello, _standing: None
+    return lambda _hello, _standing, _dialed: None
 
 
 def admit_other_clusters(right: Function) -> Function:
