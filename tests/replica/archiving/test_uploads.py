@@ -522,7 +522,7 @@ def test_a_generation_of_a_copy_is_neither_restored_nor_a_reason_to_prune(archiv
 
 
 @pytest.mark.parametrize("seed", range(1, 5))
-def test_a_former_leader_that_uploads_entries_of_its_successor_is_not_taken_for_a_copy(seed, monkeypatch):
+def test_a_former_leader_that_has_entries_of_its_successor_is_not_taken_for_a_copy(seed, monkeypatch):
     """It may apply them before its next tick."""
     archived = Archived(seed)
     archived.write(2)

@@ -248,12 +248,16 @@ class Uploader:
         if other := self._other_code(first):
             code, end = other.code, min(end, other.index)
         entries = node.directory.store.entries(first, min(end + 1, first + MAX_FILE_ENTRIES), MAX_FILE_BYTES)
+        if entries[-1].term > self.term:  # a former leader leaves the entries of its successor to that one
+            entries = [each for each in entries if each.term <= self.term]
+            self.final_index = self._index + len(entries)
+            if not entries:
+                return
         if entries[-1].index == end:
             self._send_at = node.clock.now + node.config.archive_interval
         author = Author(code, self._standby.standing.active.name, self._to.hash_seed)
         contents, time = LogContents(author, entries), to_milliseconds(self._pipeline.applied_time)
-        term = max(self.term, entries[-1].term)  # a former leader may have applied entries of its successor
-        upload = partial(tasks.upload_log, self._to.store, generation, contents, term=term, time=time)
+        upload = partial(tasks.upload_log, self._to.store, generation, contents, term=self.term, time=time)
         self._to.log.start(upload, partial(self._on_entries_sent, entries[-1].index))
 
     def _on_entries_sent(self, index: int, size: int) -> None:
