@@ -53,3 +53,9 @@ def test_no_job_enters_the_log_while_a_member_is_old() -> None:
     cluster.wait(call)
     assert isinstance(call.error, VersionNotActive)
     assert all(node.applier.state.built_in.jobs.capture() is None for node in cluster.nodes.values())
+
+
+@pytest.mark.integration
+def test_a_worker_with_limits_waits_for_their_cluster_version() -> None:
+    """In this run it joins during an upgrade. The simulator has to send the version, as a real client does."""
+    Simulation(seed=747, profile="upgrade").run()

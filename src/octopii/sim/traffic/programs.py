@@ -178,7 +178,7 @@ class Program:
             )
         else:
             assert isinstance(kind, MinVersion)
-            call = self.client.propose(command, for_store=kind.for_store, timeout=seconds)
+            call = self.client.propose(command, for_store=kind.for_store, min_version=kind.version, timeout=seconds)
         result = await self._result_of(call)
         assert isinstance(result, list)
         return cast(CommandResult, result[0])
