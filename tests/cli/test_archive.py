@@ -31,7 +31,7 @@ def archive(tmp_path_factory):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(driver, "FLUSH_SECONDS", 30.0)
         with BlockingNode(config, Shop()) as node:
-            node.read_index()
+            wait_until(lambda: node.status["archive"]["index"])
         for name in NAMES:
             with BlockingNode(config, Shop()) as node:
                 node.call(Shop.order, name)
@@ -201,7 +201,7 @@ def send(address: str) -> None:
 def test_a_restore_has_sql_keys_and_jobs(tmp_path):
     """A directory with other data is neither a target nor a source of it."""
     with BlockingNode(config_for(tmp_path / "old", archive=tmp_path / "archive"), SqliteStateMachine()) as node:
-        node.read_index()
+        wait_until(lambda: node.status["archive"]["index"])
     with BlockingNode(config_for(tmp_path / "old", archive=tmp_path / "archive"), SqliteStateMachine()) as node:
         with sql.connect(node.address) as connection:
             connection.execute("CREATE TABLE orders (item)")
