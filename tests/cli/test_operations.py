@@ -340,6 +340,18 @@ def test_reads_are_possible_without_a_majority(deployment: Deployment) -> None:
     assert ran.stdout == b"green", ran.stderr
 
 
+def _on_a_small_volume(tmp_path: Path, megabytes: int) -> tuple[Server, str]:
+    """Return a node, not started yet, that mounts a volume of its own, and its address."""
+    (address,) = free_addresses(1)
+    (tmp_path / "volume").mkdir()
+    arguments = ["--bind", address, "--data-dir", tmp_path / "volume" / "node", "--initial-leader"]
+    mount = f"mount -t tmpfs -o size={megabytes}m none {shlex.quote(str(tmp_path / 'volume'))}"
+    server = Server(
+        arguments, tmp_path / "node.log", prefix=["unshare", "-Urm", "sh", "-c", f'{mount} && exec "$@"', "sh"]
+    )
+    return server, address
+
+
 def _can_mount() -> bool:
     """Whether this user can mount a small file system in its own namespace."""
     try:
@@ -351,13 +363,7 @@ def _can_mount() -> bool:
 @pytest.mark.skipif(not _can_mount(), reason="needs a file system of its own: unshare and mount")
 def test_a_full_disk_is_over_when_there_is_room(tmp_path: Path) -> None:
     """On a full volume, writes raise `DiskFull` and reads work. When there is space again, writes continue."""
-    (address,) = free_addresses(1)
-    (tmp_path / "volume").mkdir()
-    arguments = ["--bind", address, "--data-dir", tmp_path / "volume" / "node", "--initial-leader"]
-    mount = f"mount -t tmpfs -o size=200m none {shlex.quote(str(tmp_path / 'volume'))}"
-    server = Server(
-        arguments, tmp_path / "node.log", prefix=["unshare", "-Urm", "sh", "-c", f'{mount} && exec "$@"', "sh"]
-    )
+    server, address = _on_a_small_volume(tmp_path, 200)
     try:
         server.start()
         assert invoke("propose", "--cluster", address, "SET colour green").stdout == b"OK"
@@ -387,13 +393,7 @@ def test_a_full_disk_is_over_when_there_is_room(tmp_path: Path) -> None:
 @pytest.mark.skipif(not _can_mount(), reason="needs a file system of its own: unshare and mount")
 def test_a_volume_that_keys_have_filled_can_be_backed_up_and_emptied(tmp_path: Path) -> None:
     """With the default settings, writes end while a snapshot still fits, and resume after deletes."""
-    (address,) = free_addresses(1)
-    (tmp_path / "volume").mkdir()
-    arguments = ["--bind", address, "--data-dir", tmp_path / "volume" / "node", "--initial-leader"]
-    mount = f"mount -t tmpfs -o size=300m none {shlex.quote(str(tmp_path / 'volume'))}"
-    server = Server(
-        arguments, tmp_path / "node.log", prefix=["unshare", "-Urm", "sh", "-c", f'{mount} && exec "$@"', "sh"]
-    )
+    server, address = _on_a_small_volume(tmp_path, 300)
     try:
         server.start()
         with BlockingClient(address) as client:

@@ -140,8 +140,7 @@ class ArchivedHistory(History):
         for name in sorted(self._programs_with_commands(self._manifest, until)):
             codes = self._codes_of(name, self.last_index if until is None else until)
             if program.code and (others := sorted(codes - {program.code, ""})):
-                needed = f"program {name}" if code_in_name(name) else f"program {name}, code" if name else "code"
-                needed += "" if code_in_name(name) else f" {others[0]}"
+                needed = _describe_program(name, others[0])
                 text = f"{entries} need {needed}, but this is code {program.code}, which may lead to another state"
                 raise ConfigError(f"{text}; {REMEDY}", field="state_machine")
             if not program.code or "" in codes:
@@ -159,4 +158,11 @@ class ArchivedHistory(History):
         codes = {each.code for each, first in self._authors.items() if each.program == name and first <= until}
         if name and codes:
             return codes
-        return codes | {self._manifest.code if name in ("", self._program_at(self._manifest)) else "unknown"}
+        has_taken_snapshot = not name or name == self._program_at(self._manifest)
+        return codes | {self._manifest.code if has_taken_snapshot else "unknown"}
+
+
+def _describe_program(name: str, code: str) -> str:
+    if not name:
+        return f"code {code}"
+    return f"program {name}" if code_in_name(name) else f"program {name}, code {code}"

@@ -128,22 +128,22 @@ class OfflineLoader:
         machine.clock.octopii_environment.create_scratch_dir = lambda: tempfile.mkdtemp(dir=self._scratch)
         return Applier(machine, timer=time.perf_counter, skip_entries=self._skip_entries)
 
+    def _open(self, source: Source, until: Until) -> contextlib.AbstractContextManager[History]:
+        if isinstance(source, Catalog):
+            return download_history(source, source.find(until), self._scratch)
+        return open_history(source)
+
     def load(self, applier: Applier, source: Source, *, until: Until, accept_replay: bool) -> Gap:
         """Give a new applier a state of a stopped node or of an archive.
 
         Raises `ConfigError` if the code may lead to another state than the cluster had, and prints lesser doubts.
         """
         info, gap = describe_program(applier.state_machine), Gap()
-        is_archived = isinstance(source, Catalog)
-        with (
-            download_history(source, source.find(until), self._scratch)
-            if isinstance(source, Catalog)
-            else open_history(source) as history
-        ):
+        with self._open(source, until) as history:
             history.check_class(info)
             index = history.index_at(until) if isinstance(until, datetime) else until
             warning = "" if accept_replay else history.check_replay(info, self.create_applier, index)
-            if is_archived or index is not None:
+            if isinstance(source, Catalog) or index is not None:
                 with progress_bar("entries") as show:
                     history.load(applier, index, show)
             else:
