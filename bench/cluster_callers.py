@@ -48,8 +48,10 @@ def rows(effort: Effort, loads: tuple[Load, ...] = LOADS) -> Iterator[Row]:
         addresses: dict[str, str] = {}
         addresses["octopii"], addresses["octopii_http"] = stack.enter_context(octopii_cluster.serving())
         addresses["octopii_blocking"] = addresses["octopii"]
-        addresses["bare"] = stack.enter_context(bare_cluster.serving())
-        peer = stack.enter_context(etcd.running()) if etcd.program() is not None else ""
+        if effort.peers:
+            addresses["bare"] = stack.enter_context(bare_cluster.serving())
+        peer = stack.enter_context(etcd.running()) if effort.peers and etcd.program() is not None else ""
+        note = etcd.NAME if peer else "Without etcd: Go is missing, or cannot build it." if effort.peers else ""
 
         def contestant(load: Load, library: str) -> Contestant:
             arguments = [library, load.call, addresses.get(library, peer), load.callers, SECONDS * effort.share]
@@ -63,5 +65,4 @@ def rows(effort: Effort, loads: tuple[Load, ...] = LOADS) -> Iterator[Row]:
                 if peer or library in addresses
             }
             figures = measure.take_turns(contestants, rounds=effort.rounds)
-            note = etcd.NAME if peer else "Without etcd: Go is missing, or cannot build it."
             yield Row(title=load.title, unit="calls/s", figures=figures, note=note)

@@ -41,10 +41,11 @@ def rows(effort: Effort) -> Iterator[Row]:
 
         contestants: dict[str, Contestant] = {
             "octopii, 2 client processes": clients([sys.executable, "-m", "bench.octopii_clients", addresses], _FULL),
-            "PySyncObj 0.3.17, no fsync": pysyncobj("0.05"),
-            "PySyncObj, tick of 1 ms": pysyncobj("0.001"),
         }
-        if (program := etcd.program()) is not None:
+        if effort.peers:
+            contestants["PySyncObj 0.3.17, no fsync"] = pysyncobj("0.05")
+            contestants["PySyncObj, tick of 1 ms"] = pysyncobj("0.001")
+        if effort.peers and (program := etcd.program()) is not None:
             command = [str(program), "put", stack.enter_context(etcd.running())]
             contestants[etcd.NAME] = clients(command, _FULL_ETCD)
         figures = measure.take_turns(contestants, rounds=effort.rounds)
@@ -53,7 +54,7 @@ def rows(effort: Effort) -> Iterator[Row]:
         unit="calls/s",
         figures=figures,
         note="PySyncObj syncs nothing; its calls come from the leader's own process. etcd is called by 2 processes "
-        "of its Go client" + ("." if program is not None else "; it is missing here, because Go cannot build it."),
+        "of its Go client, if Go can build it.",
     )
 
 

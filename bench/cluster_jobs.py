@@ -58,7 +58,7 @@ def rows(effort: Effort) -> Iterator[Row]:
             for kind in TASKS
         }
         queues: dict[str, JobQueue] = dict(ours)
-        if shutil.which("redis-server"):
+        if effort.peers and shutil.which("redis-server"):
             port = stack.enter_context(redis_server())
             queues["huey, threads"] = HueyJobs(port, "thread")
             queues["huey, processes"] = HueyJobs(port, "process")
@@ -81,7 +81,7 @@ def rates(queues: Mapping[str, JobQueue], concurrency: int, effort: Effort) -> I
             enqueued[name].append(1 / enqueue_seconds)
             run[name].append(1 / run_seconds)
     both = {name: [1 / (1 / a + 1 / b) for a, b in zip(enqueued[name], run[name], strict=True)] for name in queues}
-    note = "" if "RQ" in queues else "Install redis-server to measure RQ, huey and arq."
+    note = "" if "RQ" in queues or not effort.peers else "Install redis-server to measure RQ, huey and arq."
     yield Row(
         title=f"empty jobs, enqueued and then run, {concurrency} at a time", unit="jobs/s", figures=both, note=note
     )

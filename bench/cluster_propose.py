@@ -42,7 +42,7 @@ def rows(effort: Effort) -> Iterator[Row]:
                 for name in contestants if number > 0 else ():  # the first round warms up
                     results[name][in_flight].append(measured[name])
     peer = hashicorp_raft.NAME
-    missing = [name for name in (peer, etcd.NAME) if name not in results]
+    missing = [name for name in (peer, etcd.NAME) if effort.peers and name not in results]
     note = f"Without {' and '.join(missing)}: Go is missing, or cannot build the program." if missing else ""
     for in_flight, key, title, unit, scale in (
         (1, "p50", "p50", "ms", 1e3),
@@ -65,7 +65,7 @@ def rows(effort: Effort) -> Iterator[Row]:
         digits=1,
         figures={name: [each["p99"] / each["p50"] for each in by_number[256]] for name, by_number in results.items()},
     )
-    if effort.share == 1.0:
+    if effort == Effort():
         draw(results, "calls-in-flight.svg")
 
 
@@ -82,9 +82,11 @@ def _contestants(stack: contextlib.ExitStack, effort: Effort) -> dict[str, Calla
 
     contestants: dict[str, Callable[[int], Result]] = {
         OURS: lambda in_flight: cluster.leader().ask("propose", in_flight=in_flight, count=count(in_flight)),
-        BARE: module("bench.bare_cluster"),
-        "PySyncObj 0.3.17, no fsync": module("bench.peers.pysyncobj_cluster"),
     }
+    if not effort.peers:
+        return contestants
+    contestants[BARE] = module("bench.bare_cluster")
+    contestants["PySyncObj 0.3.17, no fsync"] = module("bench.peers.pysyncobj_cluster")
     if hashicorp_raft.program() is not None:
         leader = stack.enter_context(hashicorp_raft.running())
         contestants[hashicorp_raft.NAME] = lambda in_flight: leader.propose(in_flight=in_flight, count=count(in_flight))

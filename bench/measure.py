@@ -2,7 +2,7 @@
 
 Hosts that run benchmarks are often small and noisy, and share their disks. So results are never compared with those of
 another day. All contestants of a row run one after the other, in several rounds. The ratio of two contestants is the
-median of their ratios in each round, because a disturbance in one round affects both of them.
+quotient of their medians. The lowest and the highest ratio within one round show how far it can be trusted.
 """
 
 import contextlib
@@ -24,10 +24,11 @@ Contestant = Callable[[], float]
 
 @dataclass(frozen=True, kw_only=True)
 class Effort:
-    """How much to do: `share` scales every count, for a quick look."""
+    """How much to do: `share` scales every count, and `peers` says whether other clusters take part."""
 
     rounds: int = 5
     share: float = 1.0
+    peers: bool = True
 
     def count(self, full: int) -> int:
         """`full` scaled, and at least 1."""
@@ -48,12 +49,12 @@ class Row:
         """The median over the rounds."""
         return statistics.median(self.figures[contestant])
 
-    def ratio(self, first: str, second: str) -> float | None:
-        """The median of the rounds' ratios; None where the second is not there, or 0."""
-        if not all(self.figures.get(second, [0])) or first not in self.figures:
-            return None
-        pairs = zip(self.figures[first], self.figures[second], strict=True)
-        return statistics.median(ours / reference for ours, reference in pairs)
+    def ratio(self, first: str, second: str) -> str:
+        """The quotient of the medians, with the range of the rounds' ratios; empty where the second has a 0."""
+        if first == second or not all(self.figures[second]):
+            return ""
+        rounds = [ours / other for ours, other in zip(self.figures[first], self.figures[second], strict=True)]
+        return f"{self.median(first) / self.median(second):.2f} ({min(rounds):.2f} - {max(rounds):.2f})"
 
 
 def take_turns(contestants: Mapping[str, Contestant], *, rounds: int = 5) -> dict[str, list[float]]:

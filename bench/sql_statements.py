@@ -109,7 +109,7 @@ def rows(effort: Effort) -> Iterator[Row]:
         return Row(title=f"SQL: {title}", unit="statements/s", figures=figures)
 
     with measure.scratch_directory() as directory, contextlib.ExitStack() as stack:
-        peer = stack.enter_context(dqlite.running()) if dqlite.build() else None
+        peer = stack.enter_context(dqlite.running()) if effort.peers and dqlite.build() else None
         if peer is not None:
             peer(CREATE, 1, 1)
         address, _ = stack.enter_context(octopii_cluster.serving("--state-machine=octopii.sql:SqliteStateMachine"))
