@@ -23,6 +23,11 @@ NOT_RUN = {
 }
 """How such a command begins, and the reason. `tests/test_code_blocks.py` checks what can be checked."""
 
+IN_ONE_PROCESS = tuple(
+    f"docs/{name}.md" for name in ("jobs", "retries", "schedules", "workers", "coordination", "elections")
+)
+"""The pages whose `py` blocks continue each other. `tests/test_manual_pages.py` runs them."""
+
 _FENCE = re.compile(r"^([ >]*)(`{3,}|~{3,}) *(\S*)[^\n]*\n(.*?)^\1\2 *$", re.DOTALL | re.MULTILINE)
 
 

@@ -1,6 +1,7 @@
 """Every fenced block of every Markdown page has a test, or a reason why it cannot run.
 
 python        `tests/test_docs.py` runs it as a program
+py            `tests/test_manual_pages.py` runs it, if its page is in `IN_ONE_PROCESS`
 sh            `tests/integration/test_shell_blocks.py` runs it, except for `NOT_RUN` in `tests/documents.py`
 {directive}   `make docs` runs it
 mermaid       only the reader's browser draws it; a test below checks its names
@@ -16,7 +17,7 @@ import tomllib
 import pytest
 
 from tests.chaos.__main__ import arguments as chaos_arguments
-from tests.documents import BLOCKS, NOT_RUN, ROOT, Block, blocks, can_run, parse_blocks, runs_in_a_shell
+from tests.documents import BLOCKS, IN_ONE_PROCESS, NOT_RUN, ROOT, Block, blocks, can_run, parse_blocks, runs_in_a_shell
 
 TESTED_BY = {
     "ARCHITECTURE.md": {
@@ -28,8 +29,7 @@ TESTED_BY = {
         "from inventory import": "test_the_readme_s_three_processes_serve_its_client",
     },
     "docs/workers.md": {
-        "def lifespan": "test_the_parts_of_the_page_on_jobs_work",
-        "raise Retry": "test_the_task_of_the_manual_decides_about_its_retries",
+        "def lifespan": "test_a_worker_runs_in_a_lifespan",
         "isolation_scope": "test_sentry_gets_the_exception_and_only_the_data_of_its_job",
     },
     "docs/development.md": {"Flask(__name__)": "test_the_flask_application_of_the_page_follows_edits"},
@@ -40,15 +40,17 @@ TESTED_BY = {
     "docs/backups.md": dict.fromkeys(
         ("kv put", "--restore", "--until"), "test_the_commands_of_the_page_on_backups_work"
     ),
-    "docs/coordination.md": {"def lifespan": "test_the_parts_of_web_applications_work"},
+    "docs/coordination.md": {"holders     waiters": "test_the_page_on_coordination"},
+    "docs/elections.md": {"def lifespan": "test_the_parts_of_web_applications_work"},
     "docs/http.md": {
         "new EventSource": "test_a_page_follows_keys_through_restarts_and_gaps",
         "proxy_pass": "test_a_page_follows_keys_through_restarts_and_gaps",
         "scrape_configs": "test_prometheus_reads_what_the_page_on_http_shows",
         "histogram_quantile": "test_prometheus_reads_what_the_page_on_http_shows",
     },
-    "docs/jobs.md": dict.fromkeys(("BlockingClient()", "shop.buy(7)"), "test_the_parts_of_the_page_on_jobs_work")
-    | dict.fromkeys(("per_key=True", "unique=True"), "test_the_examples_of_limits_and_unique_jobs_work"),
+    "docs/jobs.md": {"oldest  workers": "test_the_page_on_jobs"},
+    "docs/retries.md": {"raise Retry": "test_the_task_of_the_manual_decides_about_its_retries"},
+    "docs/schedules.md": {"next run": "test_the_page_on_schedules"},
     "docs/kubernetes.md": dict.fromkeys(("issuerRef", "modules:"), "test_the_commands_of_the_page_work"),
     "docs/operations.md": {
         "certs init --dir": "test_three_nodes_are_deployed_with_tls",
@@ -89,6 +91,7 @@ def is_covered(block: Block) -> bool:
     return (
         block.language in ("python", "mermaid", "{eval-rst}", "{include}", "{toctree}")
         or block.page == "docs/reference.md"  # generated; `tests/test_reference.py` compares all of it
+        or (block.language == "py" and block.page in IN_ONE_PROCESS)
         or runs_in_a_shell(block)
         or (block.language == "sh" and not any(map(can_run, block.commands)))
         or any(words in block.text for words in TESTED_BY.get(block.page, ()))

@@ -149,27 +149,26 @@ def test_the_parts_of_web_applications_work(
         sent: asyncio.Queue[str] = asyncio.Queue()
         names.update(asyncio=asyncio, asynccontextmanager=asynccontextmanager, FastAPI=object)
         names.update(Client=lambda _addresses: cluster.async_client(), send_invoices=lambda: sent.put("invoices"))
-        exec(blocks("docs/coordination.md", "py")[0], names)
+        exec(next(block for block in blocks("docs/elections.md", "py") if "def lifespan" in block), names)
         async with names["lifespan"](None):
             assert await sent.get() == "invoices"
 
     asyncio.run(serve())
 
 
-def test_the_parts_of_the_page_on_jobs_work(
+def test_a_worker_runs_in_a_lifespan(
     octopii_cluster: Callable[..., LocalCluster],
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    """Its test passes, and the worker in a lifespan runs the job of its client."""
-    monkeypatch.setenv("OCTOPII_CLUSTER", octopii_cluster(nodes=1).addresses[1])
+    """The worker of the page on workers runs the first job of the page on jobs."""
+    monkeypatch.setenv("OCTOPII_CLUSTER", address := octopii_cluster(nodes=1).addresses[1])
     monkeypatch.setitem(sys.modules, "mailer", mailer := ModuleType("mailer"))
     exec(blocks("docs/jobs.md", "python")[0], vars(mailer))
-    caller, *_, test = blocks("docs/jobs.md", "py")
+    caller = blocks("docs/jobs.md", "py")[0].replace("127.0.0.1:5001", address) + "client.close()"
     lifespan = next(block for block in blocks("docs/workers.md", "py") if "def lifespan" in block)
-    exec(test, {})
-    names = {"asynccontextmanager": asynccontextmanager, "FastAPI": object, "mailer": mailer}
-    exec(f"from octopii import Client, Worker\n{lifespan}", names)
+    names = {"asynccontextmanager": asynccontextmanager, "FastAPI": object}
+    exec(lifespan, names)
 
     async def serve() -> None:
         async with names["lifespan"](None):

@@ -28,6 +28,7 @@ FILES = {
     "inventory.py": blocks("README.md", "python")[0],
     "theatre.py": blocks("docs/tutorial.md", "python")[0],
     "mailer.py": blocks("docs/jobs.md", "python")[0],
+    "reports.py": blocks("docs/schedules.md", "python")[0],
     "shop.py": blocks("docs/simulation.md", "python")[1],
 }
 """What the pages tell their reader to save."""
@@ -36,7 +37,6 @@ BEFORE = {
     "octopii kv put": "octopii serve --initial-leader",
     "octopii deploy pause": "octopii serve --initial-leader",
     "octopii worker": "octopii serve --initial-leader",
-    "octopii lock": "octopii serve --initial-leader --bind 10.0.0.1:7001",
     "octopii certs issue client-web": "octopii certs init",
     "octopii dev": "cp ../theatre.py .",
     "octopii snapshot export copy": "octopii serve --initial-leader --data-dir copy-of-node-1 --bind 10.0.0.1:7001",
@@ -50,7 +50,7 @@ ENDLESS = {
     "octopii dev": "listens on",
     "octopii kv watch": "config/limit",
     "curl -N": "config/colour",
-    "octopii worker": "mailer.send_receipt",
+    "octopii worker": "the worker runs",
 }
 """Commands that need a terminal of their own, and the output after which the next command may begin."""
 
@@ -84,7 +84,8 @@ def script_from_page(page: str) -> str:
         if command.startswith(("curl ", "kill ")):
             require("curl" if command.startswith("curl ") else "pgrep")
         needed = [script_line(before) for start, before in BEFORE.items() if command.startswith(start)]
-        lines += [line for line in needed if line not in lines]
+        has_node = any("octopii serve --members 127.0.0.1:5001" in line for line in lines)
+        lines += [line for line in needed if line not in lines and not (has_node and "octopii serve" in line)]
         lines.append(script_line(command))
     script, address = "\n".join(lines), re.compile(r"\b(?:127|10)\.0\.0\.\d+:\d+")
     fixed = set(address.findall(script))

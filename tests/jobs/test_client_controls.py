@@ -25,7 +25,6 @@ from octopii.jobs.table import JobTable
 from octopii.testing import enqueued_jobs
 from tests.cli.processes import invoke
 from tests.node.test_lock_mistakes import wait_until
-from tests.test_examples import blocks
 
 
 @task(name="size", queue="sizes")
@@ -183,10 +182,3 @@ def test_a_schedule_passes_its_options_to_its_jobs(cluster):
         wait_until(client.jobs.list)
     job = client.jobs.list()[0]
     assert (job.priority, round((job.expires_at - job.scheduled_at).total_seconds())) == (3, 60)
-
-
-def test_the_examples_of_limits_and_unique_jobs_work(cluster):
-    """The repeated request makes no third job."""
-    _, limited, unique, _ = blocks("docs/jobs.md", "py")
-    exec(limited + unique + unique, {"task": task, "client": cluster.client, "__name__": "shop"})
-    assert [(job.key, job.state) for job in cluster.client.jobs.list()] == [("acme", "queued"), (None, "delayed")]

@@ -1,0 +1,156 @@
+"""The `py` blocks of each page in `IN_ONE_PROCESS` run in their order, as if typed into one interpreter."""
+
+import asyncio
+import contextlib
+import re
+import sqlite3
+import sys
+from types import ModuleType
+from unittest import mock
+
+import pytest
+
+from octopii import BlockingWorker, Client, Retry, task
+from octopii.testing.cluster import LocalCluster
+from tests.cli.processes import invoke
+from tests.documents import IN_ONE_PROCESS, blocks
+from tests.node.test_lock_mistakes import wait_until
+
+pytestmark = pytest.mark.integration
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    """The node that all pages share."""
+    with LocalCluster(nodes=1, directory=tmp_path_factory.mktemp("node")) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def type_page(cluster, capsys):
+    """A function that runs the blocks of a page, and returns their names. A comment after `print` is its output."""
+    with contextlib.ExitStack() as stack:
+
+        def run(page, *, leave_out=(), after_each=lambda names: None, **names):
+            names["__name__"] = "page"
+            for text in blocks(page, "py"):
+                if not any(words in text for words in leave_out):
+                    exec(text.replace("127.0.0.1:5001", cluster.addresses[1]), names)
+                    if "client = BlockingClient(" in text:
+                        stack.enter_context(names["client"])
+                    printed = capsys.readouterr().out.splitlines()
+                    assert set(re.findall(r"print\(.*\)  # (.*)", text)) <= set(printed), text
+                    after_each(names)
+            return names
+
+        yield run
+
+
+def module_of(page, name):
+    """Return the first program of a page as a module."""
+    module = ModuleType(name)
+    exec(blocks(page, "python")[0], vars(module))
+    return module
+
+
+def shows(cluster, page, *command):
+    """Whether a command prints the lines of the page's sample output, apart from numbers and the name of the host."""
+
+    def words(text):
+        return [re.sub(r"\S+:\d+ |\d+", " ", line + " ").split() for line in text.splitlines()]
+
+    printed = words(invoke(*command, "--cluster", cluster.addresses[1]).stdout.decode())
+    return all(line in printed for line in words(blocks(page, "text")[0]))
+
+
+def test_every_page_has_a_test():
+    """A page in the list is run by a test of this file."""
+    assert [page for page in IN_ONE_PROCESS if f"test_the_page_on_{page[5:-3]}" not in globals()] == []
+
+
+def test_the_page_on_jobs(cluster, type_page, monkeypatch):
+    """The worker has only `mailer.py`. A second one runs the task that passes its id on."""
+    monkeypatch.setitem(sys.modules, "mailer", mailer := module_of("docs/jobs.md", "mailer"))
+    with BlockingWorker(cluster.client, mailer):
+        names = type_page("docs/jobs.md", payments=mock.Mock())
+        wait_until(lambda: not cluster.client.jobs.list(queue="mail", state="queued"))
+        assert shows(cluster, "docs/jobs.md", "job", "status")
+    assert [(job.key, job.state) for job in cluster.client.jobs.list(task="page.sync")] == [
+        ("acme", "queued"),
+        (None, "delayed"),
+    ]
+    with BlockingWorker(cluster.client, names["charge"]):
+        job = cluster.client.enqueue(names["charge"], 7)
+        job.result()
+    names["payments"].charge.assert_called_once_with(7, idempotency_key=str(job.id))
+
+
+def test_the_page_on_retries(cluster, type_page):
+    """The worker starts as soon as the first task is defined."""
+    with contextlib.ExitStack() as stack:
+
+        def start_worker(names):
+            if "worker" not in names:
+                names["worker"] = stack.enter_context(BlockingWorker(cluster.client, names["deliver"]))
+
+        names = type_page("docs/retries.md", after_each=start_worker, client=cluster.client, resize=mock.Mock())
+    with BlockingWorker(cluster.client, names["resize_all"]):
+        cluster.client.enqueue(names["resize_all"], ["a", "b"]).result()
+    assert names["resize"].call_count == 2
+
+
+def test_the_page_on_schedules(cluster, type_page):
+    """The cluster accepts all its schedules."""
+    names = type_page("docs/schedules.md", task=task)
+    tasks = [names[name] for name in ("take_sample", "say_good_morning", "refresh_prices")]
+    with BlockingWorker(cluster.client, module_of("docs/schedules.md", "reports"), *tasks):
+        wait_until(lambda: len(cluster.client.jobs.status().schedules) == 5)
+        assert shows(cluster, "docs/schedules.md", "job", "status")
+
+
+def test_the_page_on_workers(type_page, monkeypatch):
+    """The hook turns the error of an API into a postponement. Sentry and the lifespan have tests of their own."""
+    monkeypatch.setattr("logging.basicConfig", configure := mock.Mock())
+    names = type_page(
+        "docs/workers.md",
+        leave_out=("sentry_sdk", "lifespan"),
+        around_job=lambda hook: hook,  # a real hook would stay for all later tests
+        RateLimitError=BlockingIOError,
+    )
+    next(hook := names["wait_for_the_api"](None))
+    with pytest.raises(Retry):
+        hook.throw(BlockingIOError())
+    configure.assert_called_once()
+
+
+def test_the_page_on_coordination(cluster, type_page):
+    """The other database gets the text and the token."""
+    with contextlib.closing(sqlite3.connect(":memory:")) as database:
+        database.execute("CREATE TABLE report AS SELECT '' AS body, 0 AS token")
+        names = type_page("docs/coordination.md", database=database)
+        assert database.execute("SELECT body FROM report WHERE token > 0").fetchall() == [("all is well",)]
+    with names["client"].lock("report"):
+        assert shows(cluster, "docs/coordination.md", "locks")
+
+
+def test_the_page_on_elections(cluster, type_page):
+    """Each of its functions runs in a term, and stops at the end of it."""
+    scheduler, step = mock.Mock(), mock.Mock()
+    others = {"AsyncIOScheduler": lambda: scheduler, "send_reminders": None, "import_next_file": step}
+    names = type_page("docs/elections.md", leave_out=("lifespan",), **others)
+
+    async def lead(run, has_begun):
+        job = asyncio.create_task(run)
+        await asyncio.to_thread(wait_until, has_begun)
+        job.cancel()
+        await asyncio.wait([job])
+
+    async def main():
+        await lead(names["main"](), cluster.client.election("invoices").leader)
+        async with Client(cluster.addresses[1]) as client:
+            names["election"] = election = client.election("imports")
+            await lead(election.run(names["start_scheduler"]), lambda: scheduler.start.called)
+            await lead(election.run(names["import_files"]), lambda: step.called)
+
+    asyncio.run(main())
+    scheduler.shutdown.assert_called_once()
