@@ -16,7 +16,7 @@ SLOW_START_SECONDS = 10.0
 
 _MISFIT = (
     "the code does not fit the stored data, which is unchanged. Undo the edit, or add a migration (see "
-    "docs/deploy.md), or press Ctrl-C and start with --reset to delete the data"
+    "docs/migrations.md), or press Ctrl-C and start with --reset to delete the data"
 )
 
 
