@@ -1,6 +1,7 @@
 """What load balancers and people learn about a node: `/livez`, `/readyz` and `/v1/status`."""
 
 import asyncio
+import contextlib
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -11,6 +12,8 @@ from octopii.http import HttpServer
 from octopii.machines import KvStateMachine
 from octopii.testing.cluster import FAST_SETTINGS, LocalCluster
 from tests.http.requests import problem, request, wait_until_ready
+from tests.http.test_keys import Events
+from tests.http.test_server import Clients, read_all
 from tests.node.cluster import until
 
 StartCluster = Callable[..., LocalCluster]
@@ -68,3 +71,28 @@ def test_errors_of_the_server_are_problems(new_node: BlockingNode) -> None:
         answer = request(server.url, "/livez", method="DELETE")
         assert problem(answer)["status"] == 405
         assert "GET" in answer.headers["allow"]
+
+
+def test_the_checks_of_haproxy_are_probes(new_node: BlockingNode, octopii_cluster: StartCluster) -> None:
+    """`option httpchk` sends OPTIONS in HTTP/1.0, by default for `/`, which then stands for `/readyz`."""
+
+    def statuses(url: str) -> list[bytes]:
+        with Clients(url) as clients:
+            paths = (b"/", b"/readyz", b"/livez")
+            return [read_all(clients.connect(b"OPTIONS %b HTTP/1.0\r\n\r\n" % path)).split()[1] for path in paths]
+
+    with HttpServer(new_node) as waiting, HttpServer(octopii_cluster(KvStateMachine, nodes=1).nodes[1]) as ready:
+        wait_until_ready(ready.url)
+        assert (statuses(waiting.url), statuses(ready.url)) == ([b"503", b"503", b"200"], [b"200"] * 3)
+
+
+def test_the_status_warns_of_the_limits_of_http(octopii_cluster: StartCluster, monkeypatch) -> None:
+    """Like the node's own limits, they have a warning above 80 %."""
+    monkeypatch.setattr("octopii.http.watches.MAX_WATCHES", 1)
+    with HttpServer(octopii_cluster(KvStateMachine, nodes=1).nodes[1]) as server:
+        assert not any("http" in name for name in request(server.url, "/v1/status").json["warnings"])
+        with contextlib.closing(Events(server.url, "a")):
+            status = request(server.url, "/v1/status").json
+            assert status["limits"]["http_watches"] == {"used": 1, "max": 1}
+            assert "1 of 1 watches are in use" in status["warnings"]["limit-http_watches"]
+            assert b'octopii_warning{warning="limit-http_watches"} 1.0' in request(server.url, "/metrics").body

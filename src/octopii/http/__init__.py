@@ -10,6 +10,7 @@ admission        calls wait for their turn, and large bodies for room
 application      the paths, and what each says about the node
 asgi             carries requests of another server, for an application that is mounted
 calls            calls of a typed state machine with JSON
+conditions       honours or refuses the headers that change the meaning of a write
 connection       carries requests of `HttpServer`
 job_reader       asks the node for its queues and schedules
 keys             the keys of the built-in store

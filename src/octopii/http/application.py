@@ -7,6 +7,8 @@
     /v1/status        the status of the node as JSON, like `octopii status --json`
     /v1/jobs/status   the queues and schedules as JSON, like `octopii job status --json`
 
+The probes also answer OPTIONS, which HAProxy sends. Its default is `OPTIONS /`, so that stands for `/readyz`.
+
 These paths need no client certificate, because load balancers have none. They show no data of the state machine. The
 paths for calls are in `calls.py`, those for keys in `keys.py`, and those for watches in `watches.py`.
 """
@@ -27,13 +29,16 @@ from octopii.http.messages import Request, Response, json_response
 from octopii.http.metrics import MetricsWriter
 from octopii.http.openapi import openapi_endpoint
 from octopii.http.problems import Problem, problem_from_error
-from octopii.http.routes import Route, Router
+from octopii.http.routes import SAFE_METHODS, Route, Router
 from octopii.http.status_page import status_page
 from octopii.http.status_reader import TIMEOUT_SECONDS, StatusReader
 from octopii.http.watches import WatchEndpoint
 
 Limits: TypeAlias = dict[str, dict[str, int]]
 """What is "used" of each limit, and its "max", as in the status."""
+
+NEARLY_FULL_PART = 0.8
+"""The part of a limit above which the status has a warning, as for the limits of the node itself."""
 
 
 def app(node: OctopiiNode | BlockingNode, *, calls: bool = False) -> Starlette:
@@ -75,16 +80,16 @@ def create_router(
     keys = KeyEndpoint(asyncio_node, check_access, admission)
     return Router(
         [
-            Route("/", status_page),
-            Route("/livez", endpoints.livez),
-            Route("/readyz", endpoints.readyz),
+            Route("/", endpoints.root, SAFE_METHODS),
+            Route("/livez", endpoints.livez, SAFE_METHODS),
+            Route("/readyz", endpoints.readyz, SAFE_METHODS),
             Route("/metrics", endpoints.metrics),
             Route("/v1/status", endpoints.status),
             Route("/v1/jobs/status", endpoints.jobs),
             Route("/v1/openapi.json", openapi_endpoint(calls.methods, check_access)),
             Route("/v1/call/{name:path}", calls.call, ("POST",)),
             Route("/v1/query/{name:path}", calls.query, ("POST",)),
-            Route("/v1/kv/{key:path}", keys.key, ("GET", "HEAD", "PUT", "DELETE")),
+            Route("/v1/kv/{key:path}", keys.key, ("GET", "HEAD", "PUT", "DELETE"), has_etags=True),
             Route("/v1/watch/{key:path}", watches.watch),
         ]
     )
@@ -99,6 +104,10 @@ class NodeEndpoints:
         self._reader = StatusReader(node)
         self._jobs = JobReader(node.for_asyncio() if isinstance(node, BlockingNode) else node)
         self._metrics = MetricsWriter()
+
+    async def root(self, request: Request) -> Response:
+        """Return the status page, or tell a load balancer whether the node can serve calls."""
+        return await (self.readyz(request) if request.method == "OPTIONS" else status_page(request))
 
     async def livez(self, _request: Request) -> Response:
         """Tell whether the process should go on. A node that waits for its cluster should: a restart does not help."""
@@ -120,7 +129,7 @@ class NodeEndpoints:
 
     async def status(self, _request: Request) -> Response:
         """Return the status."""
-        return json_response(await self.read_status())
+        return json_response(self._with_http_limits(await self.read_status()))
 
     async def jobs(self, _request: Request) -> Response:
         """Return the queues and schedules."""
@@ -132,12 +141,22 @@ class NodeEndpoints:
     async def metrics(self, _request: Request) -> Response:
         """Return the metrics. A node that does not run has none, but its process does."""
         try:
-            status = await self._reader.read()
-            status = status | {"limits": status["limits"] | self._http_limits()}
+            status = self._with_http_limits(await self._reader.read())
         except (ShuttingDown, TimeoutError):
             status = None
         jobs = None if status is None else await self._jobs.read(status)
         return Response(self._metrics.write(status, jobs), (("content-type", CONTENT_TYPE_PLAIN_0_0_4),))
+
+    def _with_http_limits(self, status: dict[str, Any]) -> dict[str, Any]:
+        """Add the limits of this application, of which the node knows nothing, and their warnings."""
+        limits = self._http_limits()
+        warnings = {
+            f"limit-{name}": f"the HTTP server of node {self._node.id} is nearly full: {limit['used']:,} of "
+            f"{limit['max']:,} {name.removeprefix('http_')} are in use; spread the clients over more nodes"
+            for name, limit in limits.items()
+            if limit["used"] > NEARLY_FULL_PART * limit["max"]
+        }
+        return status | {"limits": status["limits"] | limits, "warnings": status["warnings"] | warnings}
 
     async def read_status(self) -> dict[str, Any]:
         """Return the status of the node; raises `Problem`."""

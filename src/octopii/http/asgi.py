@@ -87,6 +87,6 @@ def _request_from_scope(scope: Scope, receive: Receive) -> AsgiRequest:
         path += "".join(each for each in sent if "\udc80" <= each <= "\udcff")  # so that the router refuses them
     path = path.removeprefix(root_path) if path.startswith(f"{root_path}/") else path
     query = scope["query_string"].decode("latin-1")
-    has_body = headers.get("content-length", "0") != "0" or scope["method"] in ("POST", "PUT")
+    has_body = headers.get("content-length", "0") != "0" or scope["method"] in ("POST", "PUT", "DELETE")
     body = None if has_body else b""
     return AsgiRequest(scope["method"], path, query, headers, root_path=root_path, body=body, receive=receive)

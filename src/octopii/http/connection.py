@@ -72,6 +72,11 @@ class Connection(asyncio.BufferedProtocol):
 
     # --- for the server -----------------------------------------------------------------------------------------
 
+    @property
+    def request(self) -> Request | None:
+        """The request in progress."""
+        return self._parser.requests[0] if self._parser.requests else None
+
     def give_up(self) -> None:
         """Disconnect a client that takes too long. If it has not had a response to its request, tell it why."""
         requests = self._parser.requests
@@ -262,8 +267,8 @@ class Connection(asyncio.BufferedProtocol):
         body = response.body
         assert isinstance(body, bytes)
         head = _encode_head(response.status, response.headers, keep_alive)
-        parts = head, self._shared.date, len(body), body if with_body else b""
-        self._write(b"%bdate: %b\r\ncontent-length: %d\r\n\r\n%b" % parts)
+        length = b"" if response.status == 304 else b"content-length: %d\r\n" % len(body)
+        self._write(b"%bdate: %b\r\n%b\r\n%b" % (head, self._shared.date, length, body if with_body else b""))
         self.waiting_since, self._has_responded = time.monotonic(), True
 
     def _write(self, data: bytes) -> None:

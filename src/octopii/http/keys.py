@@ -6,24 +6,29 @@
     DELETE /v1/kv/<key>?if_revision=3                    {"deleted"}
 
 A value that is no UTF-8 text is in `value_hex` instead of `value`. A write with the header `Idempotency-Key` is
-applied once.
+applied once. `If-Match` and `If-None-Match: *` are other forms of `if_revision`, whose conflict has the status 412.
 """
 
 from collections.abc import Callable
+from http import HTTPStatus
 from typing import Annotated, Any
 
 import msgspec
 
-from octopii import OctopiiError, OctopiiNode
+from octopii import Conflict, OctopiiError, OctopiiNode
 from octopii.client.api.kv import with_idempotency_key
 from octopii.http.admission import Admission
 from octopii.http.calls import CallOptions, QueryOptions, Role, read_idempotency_key
-from octopii.http.messages import Request, Response, json_response
+from octopii.http.conditions import is_not_modified, revision_in_headers
+from octopii.http.messages import JSON_HEADERS, Request, Response, json_response
 from octopii.http.origins import check_origin
 from octopii.http.problems import Problem, problem_from_error
 from octopii.http.routes import url_options
 
 Revision = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
+
+_EMPTY_BODIES = (b"", b"{}", b"null")
+"""What libraries send as the body of a DELETE that has none."""
 
 
 class ReadOptions(QueryOptions, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -60,37 +65,49 @@ class KeyEndpoint:
         check_origin(request.headers)
         self._check_access(request, "read" if is_read else "write")
         try:
-            return json_response(await (self._read(request) if is_read else self._write(request)))
+            return await (self._read(request) if is_read else self._write(request))
         except OctopiiError as error:  # first, because `TtlTooShort` is also a `ValueError`
             raise problem_from_error(error) from None
         except (TypeError, ValueError) as error:  # before anything was sent
             raise Problem(422, str(error)) from None
 
-    async def _write(self, request: Request) -> dict[str, Any]:
-        key = read_idempotency_key(request)
+    async def _write(self, request: Request) -> Response:
+        key, headers = read_idempotency_key(request), request.headers
         kv = self._kv if key is None else with_idempotency_key(self._kv, key, principal=request.principal)
-        if request.method == "DELETE":
-            delete = url_options(DeleteOptions, request)
-            _, timeout = await self._admit(request, delete.timeout)
-            return {"deleted": await kv.delete(request.name, if_revision=delete.if_revision, timeout=timeout)}
-        put = url_options(WriteOptions, request)
-        value, timeout = await self._admit(request, put.timeout)
-        revision = await kv.put(request.name, value, if_revision=put.if_revision, ttl=put.ttl, timeout=timeout)
-        return {"revision": revision}
+        options = url_options(DeleteOptions if request.method == "DELETE" else WriteOptions, request)
+        has_precondition = "if-match" in headers or "if-none-match" in headers
+        expected = revision_in_headers(headers, options.if_revision) if has_precondition else options.if_revision
+        body, timeout = await self._admit(request, options.timeout)
+        try:
+            if isinstance(options, WriteOptions):
+                revision = await kv.put(request.name, body, if_revision=expected, ttl=options.ttl, timeout=timeout)
+                return json_response({"revision": revision})
+            if body.strip() not in _EMPTY_BODIES:
+                raise Problem(400, "a DELETE takes no body; put a condition into If-Match or ?if_revision=")
+            return json_response({"deleted": await kv.delete(request.name, if_revision=expected, timeout=timeout)})
+        except Conflict as error:
+            problem = problem_from_error(error)
+            if has_precondition:
+                problem.status = HTTPStatus.PRECONDITION_FAILED
+            raise problem from None
 
-    async def _read(self, request: Request) -> dict[str, Any]:
+    async def _read(self, request: Request) -> Response:
         key, options = request.name, url_options(ReadOptions, request)
         _, timeout = await self._admit(request, options.timeout)
         if not options.prefix:
             item = await self._kv.get(key, consistency=options.consistency, timeout=timeout)
             if item is None:
                 raise Problem(404, f"there is no key {key[:64]!r}")
-            return key_fields(key, item.value, item.revision)
+            etag = f'"{item.revision}"'
+            headers = (*JSON_HEADERS, ("etag", etag))
+            if is_not_modified(request.headers, etag):
+                return Response(b"", headers, 304)
+            return Response(msgspec.json.encode(key_fields(key, item.value, item.revision)), headers)
         page = await self._kv.get_prefix(
             key, start=options.start, limit=options.limit, consistency=options.consistency, timeout=timeout
         )
         items = [key_fields(name, item.value, item.revision) for name, item in page.items()]
-        return {"revision": page.revision, "items": items, "next": page.next}
+        return json_response({"revision": page.revision, "items": items, "next": page.next})
 
 
 def key_fields(key: str, value: bytes | None, revision: int) -> dict[str, Any]:

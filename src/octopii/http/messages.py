@@ -25,6 +25,8 @@ class Request(msgspec.Struct, eq=False):
     """The client's certificate, if `HttpServer` has verified one."""
     principal: str = ""
     """Whom idempotency keys belong to. Clients without a certificate share the node's principal."""
+    role: str = ""
+    """The role that the certificate needed for this request, and must keep until the response has been sent."""
     root_path: str = ""
     """Where the application is mounted."""
     name: str = ""

@@ -95,7 +95,13 @@ def _operation(one: JsonMethod, *, arguments: dict[str, Any], result: dict[str, 
 def _parameters(options: type) -> list[dict[str, Any]]:
     """Describe the parameters of a URL."""
     properties = msgspec.json.schema_components([options])[1][options.__name__]["properties"]
-    return [{"name": name, "in": "query", "schema": schema} for name, schema in properties.items()]
+    return [{"name": name, "in": "query", "schema": _without_null(schema)} for name, schema in properties.items()]
+
+
+def _without_null(schema: dict[str, Any]) -> dict[str, Any]:
+    """A parameter that may be None in Python can be left out of a URL, but cannot be null there."""
+    choices = [each for each in schema.get("anyOf", ()) if each != {"type": "null"}]
+    return choices[0] if len(choices) == 1 else schema
 
 
 def _responses(content: dict[str, Any]) -> dict[str, Any]:
@@ -140,13 +146,35 @@ def _object(**properties: object) -> dict[str, Any]:
     return {"type": "object", "required": list(properties), "properties": properties}
 
 
+def _header(name: str, description: str, **schema: object) -> dict[str, Any]:
+    return {"name": name, "in": "header", "schema": {"type": "string", **schema}, "description": description}
+
+
+_READ_HEADERS = [
+    _header("If-Match", "The status is 412 unless a single key has one of these ETags."),
+    _header("If-None-Match", "The status is 304 if a single key has one of these ETags."),
+]
+
+_WRITE_HEADERS = [
+    _IDEMPOTENCY_KEY,
+    _header("If-Match", "Like `if_revision`, but a conflict has the status 412.", pattern='^"[1-9][0-9]{0,17}"$'),
+    _header("If-None-Match", "Like `if_revision=0`, but a conflict has the status 412.", enum=["*"]),
+]
+
+_ETAG = {"ETag": {"schema": {"type": "string"}, "description": "The revision of a single key, in double quotes."}}
+
+
 def _key_operation(name: str, summary: str, options: type, result: dict[str, Any], **members: object) -> dict[str, Any]:
+    responses = _responses({"application/json": {"schema": result}})
+    if options is ReadOptions:
+        responses["200"]["headers"] = _ETAG
+        responses["304"] = {"description": "The key has not changed", "headers": _ETAG}
     return {
         "operationId": name,
         "summary": summary,
-        "parameters": _parameters(options) + ([] if options is ReadOptions else [_IDEMPOTENCY_KEY]),
+        "parameters": _parameters(options) + (_READ_HEADERS if options is ReadOptions else _WRITE_HEADERS),
         **members,
-        "responses": _responses({"application/json": {"schema": result}}),
+        "responses": responses,
     }
 
 

@@ -7,11 +7,15 @@ from urllib.parse import parse_qsl, quote
 
 import msgspec
 
+from octopii.http.conditions import MEANINGFUL_HEADERS, check_write_headers
 from octopii.http.messages import Endpoint, Request, Response
 from octopii.http.problems import Problem
 
 MAX_REMEMBERED_QUERIES = 64
 """Queries of URLs that stay parsed. Most clients send the same few, usually the empty one."""
+
+SAFE_METHODS = ("GET", "HEAD", "OPTIONS")
+"""The methods that change nothing."""
 
 T = TypeVar("T")
 
@@ -22,6 +26,8 @@ class Route(msgspec.Struct, frozen=True):
     path: str
     endpoint: Endpoint
     methods: tuple[str, ...] = ("GET", "HEAD")
+    has_etags: bool = False
+    """Whether the endpoint evaluates `If-Match` and `If-None-Match`. Otherwise a write with them is refused."""
 
 
 class Router:
@@ -50,6 +56,8 @@ class Router:
         if request.method not in route.methods:
             text = f"{request.root_path}{path} does not accept {request.method}"
             raise Problem(405, text, headers={"allow": ", ".join(route.methods)})
+        if request.method not in SAFE_METHODS and not MEANINGFUL_HEADERS.isdisjoint(request.headers):
+            check_write_headers(request.headers, has_etags=route.has_etags)
         return route.endpoint
 
 
@@ -72,6 +80,15 @@ def url_options(kind: type[T], request: Request) -> T:
 @functools.lru_cache(MAX_REMEMBERED_QUERIES)
 def _parse_query(kind: type, query: str) -> object:
     try:
-        return msgspec.convert(dict(parse_qsl(query, keep_blank_values=True, errors="strict")), kind, strict=False)
+        pairs = parse_qsl(query, keep_blank_values=True, errors="strict")
+        given = dict(pairs)
+        options: object = msgspec.convert(given, kind, strict=False)
     except (msgspec.ValidationError, UnicodeError) as error:
         raise Problem(422, f"the parameters of the URL: {error}") from None
+    attributes = {field.encode_name: field.name for field in msgspec.structs.fields(kind)}
+    for name, value in pairs:
+        if value != given[name]:
+            raise Problem(422, f"the parameters of the URL: {name[:64]} is given twice, with different values")
+        if name in attributes and getattr(options, attributes[name]) is None:  # msgspec reads "null" as None
+            raise Problem(422, f"the parameters of the URL: {name} is {value}; give it a value, or leave it out")
+    return options

@@ -109,6 +109,8 @@ class HttpServer:
         `tls` returns the context for a new connection. With it, `role_of_client` decides who may call the state
         machine. Without it, everyone may who reaches the port, as on the port of the node itself. `name_of_client`
         says whom the idempotency keys of a certificate belong to; by default, its common name.
+
+        `role_of_client` is asked again each second while a request lasts, so that it can end a watch.
         """
         self._host = host
         self._port = port
@@ -185,8 +187,20 @@ class HttpServer:
             raise Problem(403, text, headers={"Connection": "close"})  # a renewed one needs a new handshake
         if ROLES.index(found) < ROLES.index(role):
             raise Problem(403, f"the certificate has the role {found}, but this call needs {role}")
+        request.role = role
         if "idempotency-key" in request.headers:
             request.principal = self._name_of_client(certificate)[:MAX_NAME_CHARACTERS]
+
+    def _has_lost_access(self, request: Request | None) -> bool:
+        """Whether the certificate of a request in progress has expired, was revoked, or has got a lower role."""
+        if request is None or not request.role or request.certificate is None:
+            return False
+        try:
+            found = self._role_of_client(request.certificate)
+            return found is None or ROLES.index(found) < ROLES.index(request.role)
+        except Exception:  # the function is the user's, and the server has to go on
+            logger.exception("role_of_client has failed, so the client is disconnected")
+            return True
 
     # --- on the server's thread ---------------------------------------------------------------------------------
 
@@ -281,13 +295,15 @@ class HttpServer:
         self._place_freed.set()
 
     async def _watch(self) -> None:
-        """Disconnect clients that take too long, and keep the `Date` header right."""
+        """Disconnect clients that take too long or have lost their access, and keep the `Date` header right."""
         while True:
             self._shared.date = formatdate(usegmt=True).encode()
             now, is_crowded = time.monotonic(), self._admission.is_crowded
             for connection in list(self._connections):
                 seconds = HURRIED_CLIENT_SECONDS if is_crowded and connection.is_blocked else CLIENT_SECONDS
-                if connection.waiting_since is not None and connection.waiting_since < now - seconds:
+                if self._has_lost_access(connection.request):
+                    connection.abort()
+                elif connection.waiting_since is not None and connection.waiting_since < now - seconds:
                     connection.give_up()
             if self._shared.is_full:  # calls that make no progress must not keep probes out
                 self._admission.refuse_oldest(now - HURRIED_CLIENT_SECONDS, MAX_HURRIED_CLIENTS)

@@ -1,0 +1,64 @@
+"""Headers that change the meaning of a write are honoured or refused, but never ignored (RFC 9110, 13.1 and 14.5).
+
+The entity tag of a key is its revision in double quotes.
+"""
+
+import re
+from collections.abc import Mapping
+from typing import Final
+
+from octopii.http.problems import Problem
+
+_CONDITIONS: Final = ("If-Match", "If-None-Match")
+
+_REMEDIES: Final = {
+    "If-Unmodified-Since": "the node keeps no dates of changes; for a key, use If-Match or ?if_revision=",
+    "If": "for a key, use If-Match or ?if_revision=",
+    "Content-Range": "send the whole body in one request",
+    "Range": "a write cannot be limited to a part",
+}
+
+_ENCODINGS: Final = {"Content-Encoding": "identity", "Transfer-Encoding": "chunked"}
+"""The only value of each header that leaves the body as it is."""
+
+MEANINGFUL_HEADERS: Final = frozenset(name.lower() for name in (*_CONDITIONS, *_REMEDIES, *_ENCODINGS))
+"""A write without any of these headers needs no check."""
+
+_REVISION_TAG: Final = re.compile(r'"([1-9][0-9]{0,17})"')
+
+
+def check_write_headers(headers: Mapping[str, str], *, has_etags: bool) -> None:
+    """Raise `Problem` for a header that the route of a write would ignore."""
+    refused = _REMEDIES if has_etags else _REMEDIES | dict.fromkeys(_CONDITIONS, "only keys in /v1/kv/ have an ETag")
+    for name, remedy in refused.items():
+        if name.lower() in headers:
+            raise Problem(400, f"the header {name} is not supported here: {remedy}")
+    for name, plain in _ENCODINGS.items():
+        if (given := headers.get(name.lower(), "")).lower() not in ("", plain):
+            text = f"{name} {given[:64]!r} is not supported: send the body without that encoding"
+            raise Problem(415, text, headers={"accept-encoding": "identity"})
+
+
+def revision_in_headers(headers: Mapping[str, str], if_revision: int | None) -> int:
+    """Return the revision that `If-Match` or `If-None-Match` of a write requires; raises `Problem`."""
+    match, none_match = headers.get("if-match"), headers.get("if-none-match")
+    if (match, none_match, if_revision).count(None) != 2:
+        raise Problem(400, "a write takes only one of If-Match, If-None-Match and ?if_revision=")
+    if match is None:
+        if none_match != "*":
+            raise Problem(400, "a write supports only If-None-Match: *, which requires that the key does not exist")
+        return 0
+    if (found := _REVISION_TAG.fullmatch(match)) is None:
+        raise Problem(400, f'If-Match must be one revision in double quotes, such as "17", not {match[:64]!r}')
+    return int(found[1])
+
+
+def is_not_modified(headers: Mapping[str, str], etag: str) -> bool:
+    """Return whether the client of a read already has this version. Raises `Problem` if it requires another one."""
+    if "if-match" in headers and not _tags(headers["if-match"]) & {etag, "*"}:
+        raise Problem(412, f"the key has the ETag {etag}, which If-Match does not name")
+    return "if-none-match" in headers and bool(_tags(headers["if-none-match"]) & {etag, f"W/{etag}", "*"})
+
+
+def _tags(header: str) -> set[str]:
+    return set(header.replace(",", " ").split())
