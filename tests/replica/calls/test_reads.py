@@ -117,3 +117,16 @@ def test_the_read_index_can_be_asked_for() -> None:
         reply = cluster.reply(node, ReadIndex(1))
         assert isinstance(reply, Done)
         assert reply.index == leader.replica.raft.committed
+
+
+def test_a_leader_that_was_just_cut_off_confirms_no_read() -> None:
+    """It has asked only one follower, and the silence of the other one is no answer."""
+    cluster = Cluster(1, heartbeat_interval=0.5, election_timeout=5.0)
+    leader = cluster.wait_for_leader()
+    reader = cluster.client(at=leader.id)
+    cluster.write(reader)
+    cluster.world.run(1.2)
+    cluster.world.network.isolate(leader.id)
+    query = reader.query()
+    cluster.world.run(1.0)
+    assert not query.done
