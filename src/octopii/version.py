@@ -72,3 +72,6 @@ KEY_EXPIRY_VERSION = 3
 
 SQL_FUNCTIONS_VERSION = 3
 """The cluster version from which SQL has `REGEXP`, portable mathematical functions, and those of a subclass."""
+
+HEADERS_VERSION = 3
+"""The cluster version from which jobs and commands have headers. An older cluster drops them."""

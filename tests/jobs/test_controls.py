@@ -581,13 +581,13 @@ def test_the_formats_of_version_3_are_as_documented():
     one = Table(version=3)
     lease, limits = 1 << 62, [2, 5, 60.0, True]
     one.apply([21, lease, 15.0, "host", [["task", "mail", "", limits]], 0, 7])
-    (job,) = one.apply([26, "task", "mail", [b"\x80"], 0.0, 3, ["acme", True, 0.0, 9.0]])
-    assert one.apply([22, lease, 1, [], [], 2])[0] == [[job, "task", b"\x80", 1, 0, START, 0.0, True, 0, 0, 0]]
+    (job,) = one.apply([26, "task", "mail", [b"\x80"], 0.0, 3, ["acme", True, 0.0, 9.0], b"h"])
+    assert one.apply([22, lease, 1, [], [], 2])[0] == [[job, "task", b"\x80", 1, 0, START, 0.0, True, 0, 0, 0, b"h"]]
     one.apply([22, lease, 2, [[job, 1, "delayed", 0.0, b"", "error", "trace", "type", False, True]], [job], 0])
     one.apply([27, "mail", True])
     task = ["task", "mail", 2, True, 0, 0, 1, limits, 0]
     worker = [lease, "host", 7, [["task", "mail", "", limits]], 2, 0, [[job, "task", "acme"]]]
     old = [job, "task", b"\x80", "queued", 0.0, START, START, 3, "", 0.0, 1, 0, 0, 0, b"", "error", "trace"]
     assert encode([5, job, [task], [worker], [], [["mail", True, 0, 0, 0]]]) in one.snapshot()
-    assert encode([6, [[*old, ["acme", True, 0.0, START + 9, 0], START, "host", "type", 0, 1]]]) in one.snapshot()
+    assert encode([6, [[*old, ["acme", True, 0.0, START + 9, 0], START, "host", "type", 0, 1, b"h"]]]) in one.snapshot()
     assert encode([7, [["task", "acme", [[60.0, 1]], 1, 60.0, limits]]]) in one.snapshot()

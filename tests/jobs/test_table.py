@@ -459,7 +459,7 @@ def test_the_stored_formats_are_as_documented():
         b"",
         "error",
         "trace",
-        *(None, 0.0, "", "", 0, 0),
+        *(None, 0.0, "", "", 0, 0, b""),
     ]
     assert encode([5, job, [task], [worker], [schedule], []]) in one.snapshot()
     assert encode([6, [record]]) in one.snapshot()

@@ -38,6 +38,7 @@ from tests.wire.fuzzing import HOSTILE, mutate, rebuild
 from tests.wire.samples import (
     DECODERS,
     ENTRIES,
+    HEADER_ITEMS,
     ITEMS,
     LATER_ITEMS,
     PEER_MESSAGES,
@@ -67,7 +68,10 @@ def test_every_struct_of_the_protocol_is_among_the_samples() -> None:
         (requests.Request, REQUESTS),
         (requests.Reply, REPLIES),
         (peer_messages.PeerMessage, PEER_MESSAGES),
-        (codec.EntryItem, ITEMS + LATER_ITEMS + STORE_ITEMS + VERSION_2_ITEMS + VERDICT_ITEMS + [codec.Migrated()]),
+        (
+            codec.EntryItem,
+            ITEMS + LATER_ITEMS + STORE_ITEMS + VERSION_2_ITEMS + VERDICT_ITEMS + HEADER_ITEMS + [codec.Migrated()],
+        ),
     ):
         assert {type(sample) for sample in samples} == set(union.__args__)
 

@@ -27,7 +27,7 @@ from octopii.jobs.task_jobs import MAX_LOSSES, SUSPECT_LOSSES, QueueEntry, TaskJ
 from octopii.jobs.workers import WorkerRecord, Workers
 
 MAX_CLAIMED_BYTES = 4 * MAX_PAYLOAD_BYTES
-"""Bytes of arguments after which a claim takes no further job."""
+"""Bytes of arguments and headers after which a claim takes no further job."""
 
 VERSION_2_FIELDS = 7
 """Fields of a `ClaimedJob` under cluster version 2. Members compare results, also with those of release 1.1."""
@@ -79,7 +79,7 @@ class Attempts:
                 expired += 1
             else:
                 jobs.append(self._start(job, worker))
-                size += len(job.arguments)
+                size += len(job.arguments) + len(job.headers)
             if more := len(jobs) == wanted or size >= MAX_CLAIMED_BYTES or expired >= MAX_TIMERS_PER_ENTRY:
                 break
         for job in hidden:
@@ -121,7 +121,7 @@ class Attempts:
         states, attempt = self._states, job.attempts + 1
         claimed = ClaimedJob(
             job.id, job.task, job.arguments, attempt, job.failures, job.enqueued_at, job.scheduled_at,
-            states.has_controls, job.postponements, job.crashes, job.earlier_postponements,
+            states.has_controls, job.postponements, job.crashes, job.earlier_postponements, job.headers,
         )  # fmt: skip
         if not states.has_controls:
             states.move(job, "running", worker=worker.lease, attempts=attempt)
@@ -147,7 +147,7 @@ class Attempts:
         if state == "succeeded":
             self._index.tasks[job.task].record.succeeded += 1
             result = outcome.result if has_room or len(outcome.result) <= len(job.arguments) else b""
-            states.move(job, state, outcome.seconds, result=result, error="", traceback="", error_type="")
+            states.move(job, state, outcome.seconds, result=result, error="", traceback="", error_type="", headers=b"")
         elif not states.has_controls:
             traceback = outcome.traceback if has_room else ""
             self._fail(job, state, outcome.seconds, failures=job.failures + 1, error=outcome.error, traceback=traceback)

@@ -15,7 +15,7 @@ class JobLimits(msgspec.Struct, frozen=True, kw_only=True):
     """Maximum number of jobs, with the finished ones that are kept."""
 
     size_bytes: int = 512 << 20
-    """Maximum bytes of their arguments, results and errors."""
+    """Maximum bytes of their arguments, headers, results and errors."""
 
     traceback_bytes: int = 64 << 20
     """From cluster version 3 on, tracebacks have this room of their own. The oldest are dropped; their jobs stay."""

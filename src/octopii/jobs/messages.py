@@ -11,6 +11,7 @@ from typing import Annotated, Final, Literal, TypeAlias, get_args
 from msgspec import Meta, Struct
 
 from octopii.errors import CommandError
+from octopii.headers import Headers
 from octopii.version import JOB_CONTROLS_VERSION, JOBS_VERSION
 
 MAX_NAME_CHARACTERS = 255
@@ -102,7 +103,8 @@ class JobRecord(Struct, array_like=True, frozen=True, gc=False):
     or retried, and `losses` how often its worker has died since. `worker` is the lease of the one that runs it.
 
     The fields from `options` on are set from cluster version 3 on. `started_at` and `started_by` are the date and the
-    worker's name of the last attempt. `postponements` and `crashes` count such outcomes.
+    worker's name of the last attempt. `postponements` and `crashes` count such outcomes. A job keeps its `headers`
+    until it has succeeded.
     """
 
     id: int
@@ -128,6 +130,7 @@ class JobRecord(Struct, array_like=True, frozen=True, gc=False):
     error_type: str = ""
     postponements: int = 0
     crashes: int = 0
+    headers: bytes = b""
 
     @property
     def limit_key(self) -> str:
@@ -160,7 +163,8 @@ class EnqueueOptions(Struct, array_like=True, frozen=True, gc=False):
 class Enqueue(Struct, array_like=True, tag=20, frozen=True, gc=False):
     """Add a job, unless its task has one with this key. The result is its id.
 
-    `arguments` is a map of the arguments that the caller gave, by name. `queue` only labels the task.
+    `arguments` is a map of the arguments that the caller gave, by name. `queue` only labels the task. A job that
+    stands for this one keeps its own `headers`.
     """
 
     task: Name
@@ -170,6 +174,7 @@ class Enqueue(Struct, array_like=True, tag=20, frozen=True, gc=False):
     priority: Priority = 0
     key: Name = ""
     options: EnqueueOptions | None = None
+    headers: Headers = b""
 
     @property
     def is_unique(self) -> bool:
@@ -179,7 +184,8 @@ class Enqueue(Struct, array_like=True, tag=20, frozen=True, gc=False):
     @property
     def size_bytes(self) -> int:
         """The bytes that its job counts."""
-        return len(self.arguments) + len(self.key) + (0 if self.options is None else len(self.options.key))
+        size = len(self.arguments) + len(self.key) + len(self.headers)
+        return size if self.options is None else size + len(self.options.key)
 
 
 class EnqueueMany(Struct, array_like=True, tag=26, frozen=True):
@@ -191,6 +197,7 @@ class EnqueueMany(Struct, array_like=True, tag=26, frozen=True):
     delay: Seconds = 0.0
     priority: Priority = 0
     options: EnqueueOptions | None = None
+    headers: Headers = b""
 
 
 class TaskLimits(Struct, array_like=True, frozen=True, gc=False):
@@ -296,6 +303,7 @@ class ClaimedJob(Struct, array_like=True, frozen=True, gc=False):
     postponements: int = 0
     crashes: int = 0
     earlier_postponements: int = 0
+    headers: bytes = b""
 
     @property
     def visible_postponements(self) -> int:

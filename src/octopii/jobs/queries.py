@@ -36,7 +36,7 @@ def run_query(table: JobTable, query: JobQuery) -> object:
         return _work(table, query.worker)
     if isinstance(query, GetOutcome):
         job = table.index.jobs.get(query.job)
-        return None if job is None else job.state in FINISHED and replace(job, arguments=b"")
+        return None if job is None else job.state in FINISHED and replace(job, arguments=b"", headers=b"")
     if isinstance(query, GetJob):
         job = table.index.jobs.get(query.job)
         return None if job is None else _found(table, job)
@@ -71,7 +71,7 @@ def _list(table: JobTable, query: ListJobs) -> JobPage:
     for last in islice(ids, MAX_SCANNED_JOBS):
         job = index.jobs[last]
         if query.task in ("", job.task) and query.queue in ("", index.tasks[job.task].record.queue):
-            found.append(_found(table, replace(job, arguments=b"", result=b"", traceback="")))
+            found.append(_found(table, replace(job, arguments=b"", result=b"", traceback="", headers=b"")))
             if len(found) == query.limit:
                 break
     return JobPage(found, 0 if next(ids, None) is None else last)

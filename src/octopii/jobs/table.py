@@ -105,8 +105,8 @@ class JobTable:
         if isinstance(command, Claim):
             return self._attempts.claim(command)
         if isinstance(command, Enqueue):
-            if command.options is not None and not self.states.has_controls:
-                command = replace(command, options=None)
+            if not self.states.has_controls:
+                command = replace(command, options=None, headers=b"")
             self.check(command, reuse_error=JobKeyReused)
             return self.enqueue(command)
         result = self._apply_other(command)
@@ -206,6 +206,7 @@ class JobTable:
         job = JobRecord(
             self.last_id + 1, task.record.name, command.arguments, "delayed" if command.delay else "queued",
             states.monotonic + command.delay, states.date, states.date, command.priority, command.key, scheduled_at,
+            headers=command.headers,
         )  # fmt: skip
         if command.options is not None:
             job = self._with_options(job, command, command.options)
@@ -244,10 +245,8 @@ class JobTable:
         return due_at or self.states.date + job.at - self.states.monotonic
 
     def _enqueue_many(self, command: EnqueueMany) -> list[int]:
-        jobs = [
-            Enqueue(command.task, command.queue, each, command.delay, command.priority, options=command.options)
-            for each in command.arguments
-        ]
+        shared = command.delay, command.priority, "", command.options, command.headers
+        jobs = [Enqueue(command.task, command.queue, each, *shared) for each in command.arguments]
         size_bytes = 0
         for position, job in enumerate(jobs):
             self.check(job, position, size_bytes)

@@ -66,6 +66,7 @@ REQUIRED_ROLES: Final[dict[type[Request], ClientRole]] = {
     requests.Propose: ClientRole.WRITE,
     requests.ProposeMinVersion: ClientRole.WRITE,
     requests.ProposeConditional: ClientRole.WRITE,
+    requests.ProposeWithHeaders: ClientRole.WRITE,
     requests.OpenSessionRequest: ClientRole.WRITE,
     requests.CloseSessionRequest: ClientRole.WRITE,
     KeepAlive: ClientRole.WRITE,

@@ -18,6 +18,7 @@ import msgspec
 from msgspec import Meta
 
 from octopii.errors import MAX_ARGUMENTS_BYTES
+from octopii.headers import Headers
 from octopii.wire.frames import MalformedMessage
 
 Buffer = bytes | bytearray | memoryview
@@ -27,6 +28,12 @@ MAX_COMMANDS_PER_BATCH = 65_536
 
 MAX_ITEMS_PER_ENTRY = 65_536
 """Maximum batches and system commands in one log entry."""
+
+MAX_BATCH_HEADER_BYTES = 16 << 10
+"""Maximum `headers_size` of one batch, which fits into the overhead of a frame. That is about 180 trace contexts."""
+
+HEADERS_OVERHEAD_BYTES = 20
+"""Bytes that the headers of a call count in addition to their content: the positions at which they begin and end."""
 
 MAX_LEASES = 65_536
 """Maximum leases that one keep-alive or one log entry names."""
@@ -191,10 +198,25 @@ class ConditionalStoreBatch(StoreBatch, array_like=True, tag=17, frozen=True, kw
     fence: Number = 0
 
 
+BatchHeaders = Annotated[dict[Number, Headers], Meta(max_length=MAX_BATCH_HEADER_BYTES // HEADERS_OVERHEAD_BYTES * 2)]
+"""Headers by the position of a command in its batch. They also belong to the following commands, up to the next key."""
+
+
+def headers_size(headers: BatchHeaders) -> int:
+    """Return the bytes that the headers of a batch count."""
+    return HEADERS_OVERHEAD_BYTES // 2 * len(headers) + sum(map(len, headers.values()))
+
+
+class BatchWithHeaders(ConditionalBatch, array_like=True, tag=23, frozen=True, kw_only=True, gc=False):
+    """Commands that pass their headers on to the jobs that they enqueue. It needs cluster version 3."""
+
+    headers: BatchHeaders
+
+
 BatchWithConditions = ConditionalBatch | ConditionalStoreBatch
 """The batches that have a `key` and a `fence`."""
 
-USER_BATCHES = frozenset({CommandBatch, ConditionalBatch})
+USER_BATCHES = frozenset({CommandBatch, ConditionalBatch, BatchWithHeaders})
 """The types of batches for the user's state machine."""
 
 
@@ -383,6 +405,7 @@ EntryItem = (
     | StoreBatch
     | ConditionalBatch
     | ConditionalStoreBatch
+    | BatchWithHeaders
     | OpenSession
     | CloseSession
     | Compact

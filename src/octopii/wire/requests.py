@@ -21,6 +21,7 @@ from octopii.wire.entries import (
     MAX_LEASES,
     Address,
     ApplyFailedResult,
+    BatchHeaders,
     Buffer,
     CommandBatch,
     CommandResult,
@@ -252,6 +253,21 @@ class ProposeConditional(msgspec.Struct, array_like=True, tag=23, frozen=True, g
     conditions: Conditions
 
 
+class ProposeWithHeaders(ProposeConditional, array_like=True, tag=25, frozen=True, gc=False):
+    """The same with headers, for the user's state machine. Only a node that supports cluster version 3 can decode it.
+
+    The node drops the headers if that version is not active, or if they exceed `MAX_BATCH_HEADER_BYTES`.
+    """
+
+    headers: BatchHeaders
+
+    def without_headers(self) -> ProposeMinVersion | ProposeConditional:
+        """Return the request that a client would send without headers."""
+        if self.conditions == Conditions():
+            return ProposeMinVersion(self.request_id, self.batch, self.min_version)
+        return ProposeConditional(self.request_id, self.batch, self.min_version, self.conditions)
+
+
 class PauseRequest(msgspec.Struct, array_like=True, tag=24, frozen=True, kw_only=True, gc=False):
     """Pause the user's commands, or resume them; with `force`, even if the members run different code.
 
@@ -285,6 +301,7 @@ Request = (
     | SubscriptionRequest
     | KeepAlive
     | ProposeConditional
+    | ProposeWithHeaders
     | PauseRequest
 )
 """All requests of clients."""

@@ -158,7 +158,12 @@ class Batcher:
                 call_id = protocol.propose(commands, deadline=deadline, waiters=waiters)
             elif isinstance(kind, MinVersion):
                 call_id = protocol.propose(
-                    commands, deadline=deadline, min_version=kind.version, for_store=kind.for_store, waiters=waiters
+                    commands,
+                    deadline=deadline,
+                    min_version=kind.version,
+                    for_store=kind.for_store,
+                    waiters=waiters,
+                    headers=kind.headers,
                 )
             elif isinstance(kind, Conditional):
                 call_id = protocol.propose(
@@ -168,6 +173,7 @@ class Batcher:
                     for_store=kind.for_store,
                     conditions=kind.conditions,
                     waiters=waiters,
+                    headers=kind.headers,
                 )
             elif isinstance(kind, StoreRead):
                 call_id = protocol.query(

@@ -35,6 +35,7 @@ class MinVersion(msgspec.Struct, frozen=True, gc=False):
 
     version: int
     for_store: bool = False
+    headers: bytes = b""
 
 
 class Conditional(msgspec.Struct, frozen=True, eq=False, gc=False):
@@ -43,6 +44,7 @@ class Conditional(msgspec.Struct, frozen=True, eq=False, gc=False):
     conditions: Conditions
     version: int
     for_store: bool = False
+    headers: bytes = b""
 
 
 class StoreRead(msgspec.Struct, frozen=True, gc=False):

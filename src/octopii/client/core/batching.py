@@ -12,6 +12,7 @@ from octopii.client.core.session import (
     PendingSessionOpen,
     is_cancelled,
 )
+from octopii.wire.entries import HEADERS_OVERHEAD_BYTES, MAX_BATCH_HEADER_BYTES
 from octopii.wire.requests import (
     OpenSessionReply,
 )
@@ -53,7 +54,7 @@ class BatchBuilder:
         """Take the calls of the next batch from the queue; returns none while the window is full."""
         limits, waiting = self._limits, self._calls.waiting
         calls: list[PendingCall] = []
-        count = size = 0
+        count = size = header_bytes = 0
         while waiting:
             call = waiting[0]
             if call.waiters and any(map(is_cancelled, call.waiters)) and not self._drop_cancelled(call):
@@ -61,6 +62,10 @@ class BatchBuilder:
                 continue
             count += len(call.commands)
             size += call.size
+            if call.headers:
+                header_bytes += len(call.headers) + HEADERS_OVERHEAD_BYTES
+            if calls and header_bytes > MAX_BATCH_HEADER_BYTES:
+                break
             if calls and (
                 call.needs_own_batch
                 or calls[0].needs_own_batch

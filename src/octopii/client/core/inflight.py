@@ -33,6 +33,7 @@ from octopii.wire.requests import (
     ProposeConditional,
     ProposeMinVersion,
     ProposeReply,
+    ProposeWithHeaders,
     Query,
     QueryReply,
     Reply,
@@ -66,8 +67,10 @@ class SendRequests(msgspec.Struct, frozen=True, gc=False):
 
 
 def _with_plain_calls(request: Request) -> Request:
-    """Return a request for a node of 1.0 or 1.1, which does not check the types of callers."""
+    """Return a request for a node of 1.0 or 1.1, which neither checks the types of callers nor knows headers."""
     replace = msgspec.structs.replace
+    if type(request) is ProposeWithHeaders:
+        request = request.without_headers()
     if isinstance(request, Propose | ProposeMinVersion | ProposeConditional):
         return replace(request, batch=replace(request.batch, commands=plain_calls(request.batch.commands)))
     if isinstance(request, Query):

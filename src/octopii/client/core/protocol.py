@@ -128,6 +128,7 @@ class ClientProtocol:
         for_store: bool = False,
         conditions: Conditions | None = None,
         waiters: list[Waiter] | None = None,
+        headers: bytes = b"",
     ) -> int:
         """Replicate commands in one log entry, all or none; returns the call's id.
 
@@ -136,14 +137,14 @@ class ClientProtocol:
         are in progress, `TooLarge` for a batch that exceeds the session's window, and `ShuttingDown` after `close`.
 
         `waiters` has the future of each command, if they have callers of their own. A command whose future is cancelled
-        before it is sent is removed from both lists, and has no result.
+        before it is sent is removed from both lists, and has no result. Jobs that the commands enqueue get `headers`.
         """
         limits = self._limits
         if len(commands) > limits.session_window_calls:
             text = f"a batch of {len(commands)} commands exceeds session_window_calls = {limits.session_window_calls}"
             raise TooLarge(text, size=len(commands), limit=limits.session_window_calls)
         call = self._calls.add(commands, sum(map(len, commands)), deadline)
-        call.min_version, call.for_store, call.waiters = min_version, for_store, waiters
+        call.min_version, call.for_store, call.waiters, call.headers = min_version, for_store, waiters, headers
         if conditions is not None:
             call.conditions, call.needs_own_batch = conditions, True
         if commands and self._calls.paused.calls and not for_store:

@@ -20,7 +20,7 @@ import msgspec
 from octopii.typed.call_marks import plain_size
 from octopii.version import CONDITIONS_VERSION
 from octopii.wire.conditions import Conditions
-from octopii.wire.entries import CommandBatch, CommandResult, StoreBatch
+from octopii.wire.entries import MAX_BATCH_HEADER_BYTES, CommandBatch, CommandResult, StoreBatch
 from octopii.wire.handshake import SharedSettings
 from octopii.wire.requests import (
     Failure,
@@ -34,6 +34,7 @@ from octopii.wire.requests import (
     ProposeConditional,
     ProposeMinVersion,
     ProposeReply,
+    ProposeWithHeaders,
     Query,
     QueryReply,
     ReadIndex,
@@ -76,6 +77,8 @@ class PendingCall(msgspec.Struct, eq=False):
     for_store: bool = False
     """Whether the commands are for the built-in store."""
     conditions: Conditions | None = None
+    headers: bytes = b""
+    """The encoded headers of all its commands."""
     waiters: list[Waiter] | None = None
     """The future of each command, if they have callers of their own."""
     needs_own_batch: bool = False
@@ -224,6 +227,7 @@ class PendingBatch(PendingSend):
     waiting: int
     min_version: int
     for_store: bool
+    has_headers: bool = False
 
     @property
     def callers(self) -> list[PendingCall]:
@@ -245,11 +249,23 @@ class PendingBatch(PendingSend):
         session = self.session
         kind = StoreBatch if self.for_store else CommandBatch
         batch = kind(session=session.id, base_sequence=self.base_sequence, acked=session.acked, commands=self.commands)
-        if (conditions := self.calls[0].conditions) is not None:
+        conditions = self.calls[0].conditions
+        if self.has_headers:
+            conditions = conditions or Conditions()
+            return ProposeWithHeaders(self.request_id, batch, self.min_version, conditions, self._headers())
+        if conditions is not None:
             return ProposeConditional(self.request_id, batch, self.min_version, conditions)
         if self.min_version > 1:
             return ProposeMinVersion(self.request_id, batch, self.min_version)
         return Propose(self.request_id, batch)
+
+    def _headers(self) -> dict[int, bytes]:
+        headers, position, previous = dict[int, bytes](), 0, b""
+        for call in self.calls:
+            if call.headers != previous:
+                headers[position] = previous = call.headers
+            position += len(call.commands)
+        return headers
 
 
 class PausedCommands:
@@ -303,6 +319,8 @@ def too_large(pending: PendingSend, settings: SharedSettings) -> Failure | None:
         return None
     largest = max(map(plain_size, commands)) if size > settings.max_command_bytes else 0
     room = settings.max_frame_bytes - REQUEST_BYTES - size
+    if type(pending) is PendingBatch and pending.has_headers:
+        room -= MAX_BATCH_HEADER_BYTES
     if largest > settings.max_command_bytes:
         count, size, name = 1, largest, "max_command_bytes"
     elif size > settings.max_batch_bytes and isinstance(pending, PendingBatch):
@@ -363,6 +381,8 @@ class ClientSession:
             call.pending_send = batch
             batch.commands += call.commands
             batch.size += call.size
+            if call.headers:
+                batch.has_headers = True
         self.open_batches[batch.base_sequence] = batch
         self._next_sequence += len(batch.commands)
         self._bytes += batch.size

@@ -3,6 +3,8 @@
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from octopii.environment import Environment
 from octopii.errors import CommandError
 from octopii.jobs.messages import KEY_REUSED, Enqueue
@@ -27,11 +29,13 @@ class CommandJobs(Outbox):
         self._keys: dict[tuple[str, str], int] = {}  # the position of the first job, by task and idempotency key
         self._tasks: dict[str, int] = {}  # the same for the tasks that the table lacks
         self._sizes = [0]  # the bytes before each position
+        self.headers: bytes = b""
+        """Those of the running command, which its jobs get."""
 
     def add(self, call: TaskCall) -> None:
         """Add a job. Raises `CommandError` if the cluster cannot take it."""
         try:
-            self._add(call)
+            self._add(TaskCall(call.task, replace(call.message, headers=self.headers)) if self.headers else call)
         except CommandError:
             self.refusals += 1
             raise

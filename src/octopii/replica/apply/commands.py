@@ -33,6 +33,7 @@ from octopii.state_machine import StateMachine, unwrap
 from octopii.version import TRANSACTIONS_VERSION
 from octopii.wire.entries import (
     ApplyFailedResult,
+    BatchWithHeaders,
     CommandBatch,
     CommandErrorResult,
     CommandResult,
@@ -126,6 +127,9 @@ class CommandRunner:
             return
         keys, now_ns = state.built_in.idempotency, state.time.monotonic
         conditional = batch if type(batch) is ConditionalBatch or type(batch) is ConditionalStoreBatch else None
+        headers = None
+        if type(batch) is BatchWithHeaders:
+            conditional, headers = batch, {position + first: each for first, each in batch.headers.items()}
         if conditional is not None and (
             instead := check_conditions(conditional, state.built_in, now_ns, state.program)
         ):
@@ -141,7 +145,7 @@ class CommandRunner:
             )
         else:
             self.last_command_index, state.is_initial = entry.index, False
-            full_results = self._run_commands(entry, batch.commands, position, self._apply_command, report)
+            full_results = self._run_commands(entry, batch.commands, position, self._apply_command, report, headers)
         if state.failure is not None:
             return
         report.commands += len(full_results)
@@ -170,8 +174,15 @@ class CommandRunner:
         return not state.paused_at and (state.gate.is_open or state.gate.admits(index))
 
     def _run_commands(
-        self, entry: Entry, commands: list[bytes], position: int, apply: Callable[[bytes], bytes], report: ApplyReport
+        self,
+        entry: Entry,
+        commands: list[bytes],
+        position: int,
+        apply: Callable[[bytes], bytes],
+        report: ApplyReport,
+        headers: dict[int, bytes] | None = None,
     ) -> list[CommandResult]:
+        """Run commands from `position` in their entry on. The keys of `headers` are such positions, too."""
         state = self._state
         results: list[CommandResult] = []
         append, at, timer = results.append, state.driver.enter_command, self._timer
@@ -181,6 +192,8 @@ class CommandRunner:
         for command in commands:
             at(position)
             running.command = command
+            if headers and position in headers:
+                self.outbox.headers = headers[position]
             position += 1
             try:
                 if is_typed and command[:MARK_BYTES] == REFUSED and (logged := state.program.refusal(command)):
@@ -214,7 +227,7 @@ class CommandRunner:
             before = now
         if enqueued:  # by a command that has stopped this replica
             self.outbox.discard()
-        running.command = None
+        running.command, self.outbox.headers = None, b""
         report.seconds += before - began
         return results
 

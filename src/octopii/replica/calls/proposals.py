@@ -37,6 +37,7 @@ from octopii.wire.entries import (
     ActivateClusterVersion,
     AwaitVerdict,
     BatchWithConditions,
+    BatchWithHeaders,
     CloseSession,
     CommandBatch,
     Compact,
@@ -50,6 +51,7 @@ from octopii.wire.entries import (
     ReplicatedTime,
     StoreBatch,
     encode_entry,
+    headers_size,
 )
 from octopii.wire.handshake import SharedSettings
 from octopii.wire.peer_messages import ForwardedProposals, ForwardRefused
@@ -347,7 +349,7 @@ class ProposalQueue:
                 items[position] = self._limited(item)
             elif self._guard is not None and type(item) is CommandBatch:
                 items[position] = _guarded(item, self._guard)
-            elif type(item) is ConditionalBatch:
+            elif type(item) is ConditionalBatch or type(item) is BatchWithHeaders:
                 items[position] = self._limited(item if self._guard is None else _guarded(item, self._guard))
         if self._compactions and any(type(item) is Compact for item in items):
             self._compactions_packed += self._compactions
@@ -699,6 +701,8 @@ def _guarded(batch: CommandBatch, guard: Callable[[list[bytes]], list[bytes]]) -
 
 def _batch_overhead(batch: CommandBatch) -> int:
     conditions = CONDITIONS_BYTES if type(batch) is ConditionalBatch or type(batch) is ConditionalStoreBatch else 0
+    if type(batch) is BatchWithHeaders:
+        conditions = CONDITIONS_BYTES + headers_size(batch.headers)
     return ITEM_OVERHEAD_BYTES + conditions + COMMAND_OVERHEAD_BYTES * len(batch.commands)
 
 

@@ -121,6 +121,8 @@ class JobLedger:
                 raise Violation("results", f"{old} has become {job}")
             if job.state == "succeeded" and job.result != encode(job.attempts):
                 raise Violation("results", f"the result of attempt {_decode(job.result)} is recorded for {job}")
+            if old is not None and job.state != "succeeded" and job.headers != old.headers:
+                raise Violation("headers", f"{old} has become {job}")
             if job.task == LIMITED and job.state == "running" and (old is None or old.attempts < job.attempts):
                 self._check_start(job, jobs)
         waiting = Counter((job.limit_key, job.arguments) for job in jobs.values() if _is_mergeable(job))
@@ -437,6 +439,7 @@ class JobPrograms:
                 key = rng.choice(("", "", "", f"key {rng.randrange(4)}"))
                 task, arguments = "mail" if key else rng.choice(("mail", "resize")), encode(key or rng.random())
                 command = messages.Enqueue(task, "default", arguments, rng.choice((0, 0, 0.5)), rng.randrange(2), key)
+                command = msgspec.structs.replace(command, headers=encode({"call": str(len(last))}))
                 last.append(_decode(await calls._command(command, None)))
                 self.ledger.on_acknowledged(last[-1])
                 self.counts["jobs"] += 1
