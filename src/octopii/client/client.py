@@ -155,7 +155,7 @@ class ClientBase:
             self._driver = None
 
     def _create_driver(self) -> ClientDriver:
-        driver = ClientDriver(self._settings, self._typed_router)
+        driver = ClientDriver(self._settings, self._typed_router, self._lock_users)
         if self._parent_drivers:
             driver.cluster_id = self._parent_drivers[-1].cluster_id  # a client never switches to another cluster
         return driver

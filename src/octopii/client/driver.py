@@ -15,6 +15,7 @@ from octopii.client.api.batcher import (
     Command,
 )
 from octopii.client.api.calls import Operation, Unrouted
+from octopii.client.api.lock_users import LockUsers
 from octopii.client.api.routing import HeldCommands, Router
 from octopii.client.core.endpoints import Connect, Disconnect, address_from_name
 from octopii.client.core.failures import format_reasons
@@ -114,7 +115,7 @@ class _RemoteNode:
 class ClientDriver:
     """Runs a `ClientProtocol` on an event loop."""
 
-    def __init__(self, settings: ClientSettings, router: Router) -> None:
+    def __init__(self, settings: ClientSettings, router: Router, lock_users: LockUsers) -> None:
         self.settings = settings
         self.loop: Final = asyncio.get_running_loop()
         self.protocol: Final = ClientProtocol(
@@ -130,6 +131,7 @@ class ClientDriver:
             max_pending=limits.max_pending_calls,
         )
         self._router = router
+        self._lock_users = lock_users
         self._held = HeldCommands(router, begin=self.begin, release=self._batcher.push, clock=boot_time)
         self._turn_due = False
         self._timer: asyncio.TimerHandle | None = None
@@ -255,6 +257,8 @@ class ClientDriver:
             self._session_to_close.node = node.connection.address
             self._warned = False
             self._router.reset()
+            if hello.settings is not None:
+                self._lock_users.on_election_timeout(hello.settings.election_timeout)
             self.protocol.connected(node.address, node_id=hello.node_id, now=boot_time(), settings=hello.settings)
             self._wake()
 

@@ -67,6 +67,7 @@ class NodeBase:
             state_machine = KvStateMachine()
         self._thread = NodeThread(config, state_machine, skip_entries=skip_entries, renamed_from=renamed_from)
         self._lock_users = LockUsers()
+        self._lock_users.on_election_timeout(config.election_timeout)
         self._typed_router = router(describe_classes(state_machine, renamed_from=renamed_from))
 
     def __repr__(self) -> str:

@@ -73,6 +73,14 @@ memory."""
 DEFAULT_GROUP = 1
 """Number of the only Raft group."""
 
+MINIMUM_TTL_ELECTIONS = 10
+"""Election timeouts that the shortest lease lasts. Its client has time to find a new leader and renew it."""
+
+
+def minimum_ttl_ns(election_timeout: float) -> int:
+    """Return the shortest time to live that a leader with this setting allows."""
+    return int(MINIMUM_TTL_ELECTIONS * election_timeout * 1e9)
+
 
 class ConnectionKind(enum.IntEnum):
     """What a connection is for."""

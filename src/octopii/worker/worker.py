@@ -17,7 +17,7 @@ import msgspec
 from octopii.client.api.closing import POLL_SECONDS
 from octopii.client.api.jobs import JobCalls
 from octopii.client.api.leases import LeaseHandle, check_max_blocked, check_ttl
-from octopii.client.api.locks import DEFAULT_TTL, default_holder
+from octopii.client.api.locks import default_holder, find_default_ttl
 from octopii.client.api.threads import new_event_loop, uses_gevent
 from octopii.client.client import BlockingClient, Client
 from octopii.errors import (
@@ -106,7 +106,6 @@ class Worker:
         self._concurrency = concurrency
         self._grace = grace
         self._max_blocked = check_max_blocked(max_blocked)
-        self._has_default_ttl = ttl is None
         self._calls = JobCalls(client)
         self._attempts: dict[int, Attempt] = {}  # by job, until their code has ended
         self._claims = Claims()
@@ -115,7 +114,7 @@ class Worker:
         self._may_give_up = True  # not in the background, where nobody would notice that it has ended
         self._error: Exception | None = None  # why it has given up
         self._lease: LeaseHandle | None = None
-        self._ttl = DEFAULT_TTL if ttl is None else check_ttl(ttl)
+        self._ttl = None if ttl is None else check_ttl(ttl)
         self._rank = 0
         self._changed = asyncio.Event()
         self._stopping = asyncio.Event()
@@ -247,8 +246,10 @@ class Worker:
     async def _join(self) -> LeaseHandle:
         """Register under a new lease."""
         tasks = [task._declaration() for task in self.tasks]
+        calls = self._calls._calls
+        ttl = self._ttl or await find_default_ttl(calls, None)
         while True:
-            lease = LeaseHandle(self._calls._calls, self._ttl, None, max_blocked=self._max_blocked)
+            lease = LeaseHandle(calls, ttl, None, max_blocked=self._max_blocked)
             lease._subject = "the lease of the worker"
             lease._hold()
             previous = 0 if self._lease is None else self._lease.id
@@ -259,9 +260,9 @@ class Worker:
                 rank = msgspec.msgpack.decode(await self._calls._command(command, None))
             except BaseException as error:
                 lease._release()
-                if not isinstance(error, TtlTooShort) or not self._has_default_ttl:
+                if not isinstance(error, TtlTooShort) or self._ttl is not None:
                     raise
-                self._ttl = error.minimum
+                ttl = calls._lock_users.minimum_ttl = error.minimum
                 continue
             limits = "".join(
                 f"; {each.name} has {text}" for each in self.tasks if (text := describe_limits(each._limits))

@@ -4,7 +4,6 @@ import pytest
 
 from octopii.client.core.endpoints import Connect
 from octopii.errors import LeaseEnded
-from octopii.replica.calls.proposals import MINIMUM_TTL_ELECTIONS
 from octopii.replica.status import limits
 from octopii.sim.filesystem import survive_none
 from octopii.sim.world.client import LIMITS, STICKY_LIMITS, ClientCall, SimulatedClient
@@ -12,6 +11,7 @@ from octopii.store import store as store_module
 from octopii.store.messages import FIRST_CLIENT_LEASE, EndLeases, GetPrefix, KeyChange, NewLease, Write, encode
 from octopii.store.store import Changes, Compacted
 from octopii.wire.entries import ExpireLeases
+from octopii.wire.handshake import MINIMUM_TTL_ELECTIONS
 from octopii.wire.requests import Done, KeepAlive
 from tests.replica.clusters import Cluster, Node
 

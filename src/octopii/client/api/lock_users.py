@@ -8,6 +8,7 @@ from collections.abc import Collection
 from typing import Protocol
 
 from octopii.fork import leave_at_fork
+from octopii.wire.handshake import minimum_ttl_ns
 
 
 class Attempt(Protocol):
@@ -44,7 +45,13 @@ class LockUsers:
         """Whoever removes an attempt, the waiter or `withdraw`, decides what becomes of it."""
         self.leading: set[Leadership] = set()
         self.is_closing: bool = False
+        self.minimum_ttl: float | None = None
+        """The shortest ttl that the cluster allows, as last heard; None before the first connection."""
         leave_at_fork(self)
+
+    def on_election_timeout(self, seconds: float) -> None:
+        """Note the setting of the node in use. The leader's decides, but members usually have the same."""
+        self.minimum_ttl = minimum_ttl_ns(seconds) / 1e9
 
     def leave_to_parent(self) -> None:
         """Forget everything in a forked process, which must not end the leases of its parent."""

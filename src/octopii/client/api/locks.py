@@ -16,9 +16,9 @@ import math
 import os
 import socket
 import threading
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, TypeVar
 
 from octopii.client.api.calls import Calls, Operation, blocking, result_bytes, unsubscribe
 from octopii.client.api.closing import note_task
@@ -47,6 +47,7 @@ from octopii.store.messages import (
     RESERVED,
     Attempt,
     GetHolders,
+    GetKey,
     GetTurn,
     Holder,
     KeyChange,
@@ -63,6 +64,8 @@ from octopii.store.messages import (
 from octopii.units import Duration
 
 logger: Final = get_logger("octopii.client")
+
+T = TypeVar("T")
 
 DEFAULT_TTL = 15.0
 """Default seconds after which a lock is free if its holder is gone; more if the cluster's minimum is higher."""
@@ -91,6 +94,13 @@ def check_name(name: str) -> str:
 def default_holder() -> str:
     """Return who this process is, for the others."""
     return f"{socket.gethostname()}:{os.getpid()}"
+
+
+async def find_default_ttl(calls: Calls, timeout: Duration | None) -> float:
+    """Return `DEFAULT_TTL`, or the cluster's minimum if that is higher. Raises as a query does."""
+    if calls._lock_users.minimum_ttl is None:  # any call connects, and the handshake tells the minimum
+        await StoreCalls(calls)._query(GetKey("ttl"), "stale", timeout)
+    return max(DEFAULT_TTL, calls._lock_users.minimum_ttl or 0.0)
 
 
 class LockHandle(StoreCalls):
@@ -202,6 +212,8 @@ class LockHandle(StoreCalls):
         """Return the lease and the token of the attempt that has got the lock."""
         deadline = math.inf if self._timeout is None else self._clock() + self._timeout
         waiting = self._calls._lock_users.waiting
+        if self._has_default_ttl:
+            self._ttl = await self._try_until(deadline, lambda seconds: find_default_ttl(self._calls, seconds))
         while True:
             lease = self._new_lease()
             lease._subject, lease._max_blocked = self._subject, self._ttl  # a waiter that hangs must not get the lock
@@ -218,7 +230,7 @@ class LockHandle(StoreCalls):
                 lease.end_soon()
                 if not self._has_default_ttl:
                     raise
-                self._ttl = error.minimum
+                self._ttl = self._calls._lock_users.minimum_ttl = error.minimum
                 continue
             except BaseException:
                 lease.end_soon()
@@ -252,13 +264,20 @@ class LockHandle(StoreCalls):
         lease._hold()
         key, value = self._key(lease), encode(Attempt(self._limit, self._holder))
         command = Write([KeyChange(key, value, lease.id)], [KeyRead(key, 0)], [], [NewLease(lease.id, self._ttl)])
+        try:
+            entered = await self._try_until(deadline, lambda seconds: self._propose(command, seconds))
+        except Conflict as error:
+            return error.revision, False  # an earlier try was applied
+        return entered.revision, entered.is_granted
+
+    def _seconds_for_try(self, deadline: float) -> float | None:
+        return None if deadline == math.inf else max(TRY_SECONDS, deadline - self._clock())
+
+    async def _try_until(self, deadline: float, call: Callable[[float | None], Awaitable[T]]) -> T:
+        """Repeat a call, which takes its timeout, while the cluster is unavailable. Raises `LockUnavailable`."""
         while True:
             try:
-                seconds = None if deadline == math.inf else max(TRY_SECONDS, deadline - self._clock())
-                entered = await self._propose(command, seconds)
-                return entered.revision, entered.is_granted
-            except Conflict as error:
-                return error.revision, False  # an earlier try was applied
+                return await call(self._seconds_for_try(deadline))
             except NoCluster:
                 raise
             except (NoLeader, OutcomeUnknown) as error:

@@ -53,7 +53,7 @@ from octopii.wire.entries import (
     encode_entry,
     headers_size,
 )
-from octopii.wire.handshake import SharedSettings
+from octopii.wire.handshake import SharedSettings, minimum_ttl_ns
 from octopii.wire.peer_messages import ForwardedProposals, ForwardRefused
 from octopii.wire.requests import (
     CACHED_RESULTS,
@@ -77,9 +77,6 @@ CONDITIONS_BYTES = 80
 
 COMMAND_OVERHEAD_BYTES = 5
 """Bytes that each command counts in addition to its content."""
-
-MINIMUM_TTL_ELECTIONS = 10
-"""Election timeouts that the shortest lease lasts. Its client has time to find a new leader and renew it."""
 
 LARGE_BATCH_BYTES = 4096
 """From this size on, a batch that its client repeats is not sent to other nodes again while it is on its way. On a slow
@@ -181,7 +178,7 @@ class ProposalQueue:
         self._request_numbers = request_numbers
         self._guard = guard
         self._shortage = shortage or Shortage(node)
-        self._minimum_ttl_ns = int(MINIMUM_TTL_ELECTIONS * node.config.election_timeout * 1e9)
+        self._minimum_ttl_ns = minimum_ttl_ns(node.config.election_timeout)
         self.queue: list[tuple[EntryItem, int]] = []
         """Items that are accepted, but neither in the log nor forwarded yet; each with its size."""
         self._queue_bytes = 0

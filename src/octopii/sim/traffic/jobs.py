@@ -44,7 +44,6 @@ from octopii.jobs.queries import run_query
 from octopii.jobs.task_jobs import MAX_LOSSES, SUSPECT_LOSSES
 from octopii.jobs.tasks import Task
 from octopii.jobs.ticks import IntervalTicks
-from octopii.replica.calls.proposals import MINIMUM_TTL_ELECTIONS
 from octopii.sim.checks.invariants import Violation
 from octopii.sim.traffic.programs import Program
 from octopii.sim.world.client import SimulatedClient
@@ -52,6 +51,7 @@ from octopii.sim.world.node import World
 from octopii.store.built_in import BuiltInState
 from octopii.store.messages import FIRST_CLIENT_LEASE, encode
 from octopii.version import JOB_CONTROLS_VERSION
+from octopii.wire.handshake import MINIMUM_TTL_ELECTIONS
 from octopii.worker.claims import Claims
 from octopii.worker.scheduler import RETRY_SECONDS, next_tick
 

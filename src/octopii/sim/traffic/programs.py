@@ -26,7 +26,6 @@ from octopii.client.api.leases import LeaseHandle
 from octopii.client.api.lock_users import LockUsers
 from octopii.client.api.locks import LockHandle
 from octopii.errors import IdempotencyKeyReused, OctopiiError
-from octopii.replica.calls.proposals import MINIMUM_TTL_ELECTIONS
 from octopii.sim.checks.invariants import Violation
 from octopii.sim.world.client import ClientCall, SimulatedClient
 from octopii.sim.world.node import World
@@ -34,6 +33,7 @@ from octopii.store.messages import FIRST_CLIENT_LEASE, RESERVED
 from octopii.store.store import Changes, Store
 from octopii.units import Duration, to_seconds
 from octopii.wire.entries import CommandResult
+from octopii.wire.handshake import MINIMUM_TTL_ELECTIONS
 
 T = TypeVar("T")
 

@@ -16,7 +16,7 @@ import weakref
 from collections.abc import AsyncGenerator
 from contextlib import suppress
 from functools import cache
-from typing import Any, Final
+from typing import Final
 
 from octopii import BlockingClient, BlockingNode, Client
 from octopii.client.api.calls import Calls, blocking
@@ -26,7 +26,6 @@ from octopii.client.driver import CLOSE_SECONDS
 from octopii.errors import LockTimeout, LockUnavailable, OctopiiError
 from octopii.fork import call_after_fork
 from octopii.sql.messages import TURN
-from octopii.units import Duration
 
 EXIT_SECONDS = 2.0
 """Maximum seconds that releasing a turn adds to the exit of a program."""
@@ -129,8 +128,8 @@ class Turn(LockHandle):
     def _new_lease(self) -> LeaseHandle:
         return LeaseHandle(self._calls, self._ttl, self._call_timeout)
 
-    async def _propose(self, command: Any, timeout: Duration | None) -> Any:
-        return await super()._propose(command, self._call_timeout)
+    def _seconds_for_try(self, deadline: float) -> float | None:
+        return self._call_timeout
 
     async def _wait_for_turn(self, lease: LeaseHandle, deadline: float) -> bool:
         return True
