@@ -20,10 +20,12 @@ openapi          the description of calls, keys and watches
 origins          refuses pages of other sites
 parser           bytes to requests, within limits
 problems         errors as `application/problem+json`
+results          keeps results and large responses within a limited amount of memory
 routes           finds the endpoint of a request
 server           `HttpServer`: a thread with its own event loop, so that clients do not slow down the node
 status_page      the page for people
 status_reader    asks the node for its status, however many clients ask
+stop_signals     tells the watches of a mounted application that their server stops
 watches          changes of keys as server-sent events
 """
 

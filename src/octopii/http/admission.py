@@ -1,12 +1,14 @@
 """Lets calls wait for their turn, so that any number of clients needs a limited amount of memory.
 
 A call with a large body first waits for room, and only then is the body read. With its body, it waits for a turn. It
-keeps both until its response has been sent. So clients that are slow to send hold up no small call.
+keeps both until its response has been sent. So clients that are slow to send hold up no small call. Large responses
+have room of their own; `results.py` says when they take it.
 """
 
 import asyncio
 import time
 from collections import OrderedDict
+from collections.abc import Callable
 from functools import partial
 from itertools import islice
 
@@ -25,12 +27,20 @@ MAX_BODIES_BYTES = 32 << 20
 SMALL_BODY_BYTES = 16 << 10
 """Size up to which a body is read without waiting for room."""
 
+MAX_RESPONSES_BYTES = 64 << 20
+"""Maximum size of all large responses that clients have not read yet: an eighth of what the Helm chart requests."""
+
+SMALL_RESPONSE_BYTES = 64 << 10
+"""Size up to which a response is sent without waiting for room. The turns limit these to 16 MiB."""
+
 
 class Quota:
     """A semaphore whose users take different amounts, in the order of their arrival."""
 
     def __init__(self, amount: int) -> None:
+        self.capacity = amount
         self.free = amount
+        """Negative while somebody has more than was free."""
         self.waiting: OrderedDict[asyncio.Future[bool], tuple[int, float]] = OrderedDict()
         """What each wants, and since when. The result of the future is whether it was granted."""
 
@@ -82,22 +92,73 @@ class Quota:
         self.give_back(0)  # the next one may want less
 
 
+class Room:
+    """The room that one response holds. `before_waiting` gives up what others need in the meantime."""
+
+    def __init__(self, quota: Quota, before_waiting: Callable[[], None] = lambda: None) -> None:
+        self._quota = quota
+        self._before_waiting = before_waiting
+        self.size = 0
+
+    def is_free(self, size: int) -> bool:
+        """Whether a response of this size need not wait."""
+        return min(size, self._quota.capacity) <= self._quota.free and not self._quota.waiting
+
+    async def wait_for(self, size: int, timeout: float) -> float:
+        """Wait for room, or for all of it if that is less, and return what is left of the timeout; raises `Problem`."""
+        assert not self.size
+        if not self.is_free(size):
+            self._before_waiting()
+        size = min(size, self._quota.capacity)
+        timeout = await self._quota.take(size, timeout)
+        self.size = size
+        return timeout
+
+    def resize(self, size: int = 0) -> None:
+        """Hold this much from now on, whether it is free or not."""
+        held, self.size = self.size, size
+        if held != size:
+            self._quota.give_back(held - size)
+
+
 class Admission:
     """The turns and the room of one application."""
 
     def __init__(self) -> None:
         self._turns = Quota(MAX_CALLS)
         self._room = Quota(MAX_BODIES_BYTES)
+        self._responses = Quota(MAX_RESPONSES_BYTES)
 
     @property
     def is_crowded(self) -> bool:
         """Whether calls wait for a turn."""
         return bool(self._turns.waiting)
 
+    @property
+    def is_short_of_room(self) -> bool:
+        """Whether responses wait for room."""
+        return bool(self._responses.waiting)
+
+    def room_for_response(self, request: Request) -> Room:
+        """Return empty room, which is given back at the end of the request.
+
+        A call that has to wait for room gives up its turn for good, so that large responses hold up no small call.
+        """
+
+        def give_up_turn() -> None:
+            if self._turns.give_back in request.on_end:
+                request.on_end.remove(self._turns.give_back)
+                self._turns.give_back()
+
+        room = Room(self._responses, give_up_turn)
+        request.on_end.append(room.resize)
+        return room
+
     def refuse_oldest(self, before: float, count: int) -> None:
         """Refuse up to `count` calls that wait for a turn, and as many that wait for room, since before a time."""
         self._turns.refuse_oldest(before, count)
         self._room.refuse_oldest(before, count)
+        self._responses.refuse_oldest(before, count)
 
     async def admit(self, request: Request, timeout: float) -> tuple[bytes, float]:
         """Wait for the body and for a turn. Return the body and what is left of the timeout; raises `Problem`."""

@@ -74,7 +74,7 @@ def create_router(
 ) -> Router:
     """Return the routes. `check_access(request, role)` raises `Problem` for clients that may not make a call."""
     asyncio_node = node.for_asyncio() if isinstance(node, BlockingNode) else node
-    watches = WatchEndpoint(asyncio_node, check_access)
+    watches = WatchEndpoint(asyncio_node, check_access, admission)
     endpoints = NodeEndpoints(node, lambda: {"http_watches": watches.usage} | server_limits())
     calls = CallEndpoints(asyncio_node, check_access, admission)
     keys = KeyEndpoint(asyncio_node, check_access, admission)

@@ -1,16 +1,22 @@
 """Carries requests and responses between an ASGI server and the routes, for an application that is mounted."""
 
+import asyncio
 import contextlib
+from collections.abc import Callable
 from urllib.parse import unquote
 
 import msgspec
 from starlette import datastructures, requests, responses, routing
 from starlette.applications import Starlette
-from starlette.types import Receive, Scope, Send
+from starlette.types import Message, Receive, Scope, Send
 
-from octopii.http.messages import Request
+from octopii.http.messages import PART_BYTES, Request, in_parts
 from octopii.http.problems import Problem
 from octopii.http.routes import Router
+from octopii.http.stop_signals import notice_stop
+
+READER_SECONDS = 20.0
+"""Seconds that a client may take to read a part of a response. uvicorn has no such limit, and the room is shared."""
 
 
 class AsgiRequest(Request, kw_only=True):
@@ -32,6 +38,10 @@ class AsgiRequest(Request, kw_only=True):
             return None
         self.body, self.received = bytes(self.received), bytearray()
         return self.body
+
+    def notice_stop(self) -> Callable[[], bool]:
+        """See `Request`."""
+        return notice_stop()
 
 
 def asgi_application(router: Router) -> Starlette:
@@ -71,11 +81,28 @@ class _AsgiEndpoint(responses.Response):
             except Problem as problem:
                 response = problem.response()
             body, status, headers = response.body, response.status, dict(response.headers)
-            if isinstance(body, bytes):
-                await responses.Response(body, status, headers)(scope, receive, send)
-            else:
+            if not isinstance(body, bytes):
                 at_end.push_async_callback(body.aclose)
-                await responses.StreamingResponse(body, status, headers)(scope, receive, send)
+                await _send_parts(responses.StreamingResponse(body, status, headers), scope, receive, send)
+            elif len(body) > PART_BYTES:
+                headers["content-length"] = str(len(body))
+                await _send_parts(responses.StreamingResponse(in_parts(body), status, headers), scope, receive, send)
+            else:
+                await responses.Response(body, status, headers)(scope, receive, send)
+
+
+async def _send_parts(response: responses.StreamingResponse, scope: Scope, receive: Receive, send: Send) -> None:
+    """Give up on a client that reads nothing. The server closes the connection of a response that is incomplete."""
+
+    async def send_in_time(message: Message) -> None:
+        patience.reschedule(asyncio.get_running_loop().time() + READER_SECONDS)
+        await send(message)
+        if not patience.expired():
+            patience.reschedule(None)
+
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(None) as patience:
+            await response(scope, receive, send_in_time)
 
 
 def _request_from_scope(scope: Scope, receive: Receive) -> AsgiRequest:

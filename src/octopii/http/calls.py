@@ -23,6 +23,7 @@ from octopii.http.admission import Admission
 from octopii.http.messages import Request, Response, json_response
 from octopii.http.origins import check_origin
 from octopii.http.problems import Problem, problem_from_error
+from octopii.http.results import ResultSource
 from octopii.http.routes import url_options
 from octopii.typed.encoding.none_defaults import or_none
 from octopii.typed.json.exact_json import canonical, parse_json
@@ -61,6 +62,7 @@ class JsonMethod:
         """Raises `TypeError` if JSON cannot represent a type of the method, such as a dict with tuples as keys."""
         self.method: Final = method
         self.with_options: Final = functools.lru_cache(MAX_REMEMBERED_OPTIONS)(method.options)
+        self.source: Final = ResultSource(is_repeatable=method.is_query)
         self.options: Final = QueryOptions if method.is_query else CallOptions
         parameters = list(inspect.signature(method.function).parameters.values())[1:]
         types = method.parameters | {
@@ -154,20 +156,26 @@ class CallEndpoints:
         options = msgspec.structs.asdict(url_options(found.options, request))
         if request.headers.get("content-type", "").partition(";")[0].strip().lower() != "application/json":
             raise Problem(415, "send the arguments as a JSON object, with Content-Type: application/json")
-        body, options["timeout"] = await self._admission.admit(request, options["timeout"])
-        method = found.with_options(**options)
+        body, timeout = await self._admission.admit(request, options.pop("timeout"))
         try:
-            arguments = found.decode(body)
-            if key is not None:
-                method = method.options(idempotency_key=key)
-                method = with_request(method, canonical(parse_json(body)), principal=request.principal)
-            given = {name: value for name, value in arguments.items() if value is not msgspec.UNSET}
-            result = await self._node.call(method, **given)
-        except TypeError as error:  # before anything was sent
+            given = {name: value for name, value in found.decode(body).items() if value is not msgspec.UNSET}
+        except TypeError as error:
             raise Problem(422, str(error)) from None
-        except OctopiiError as error:
-            raise problem_from_error(error) from None
-        return json_response(found.output.dump(result))
+
+        async def compute(timeout: float) -> Response:
+            method = found.with_options(timeout=timeout, **options)
+            try:
+                if key is not None:
+                    method = method.options(idempotency_key=key)
+                    method = with_request(method, canonical(parse_json(body)), principal=request.principal)
+                result = await self._node.call(method, **given)
+            except TypeError as error:  # before anything was sent
+                raise Problem(422, str(error)) from None
+            except OctopiiError as error:
+                raise problem_from_error(error) from None
+            return json_response(found.output.dump(result))
+
+        return await found.source.respond(compute, self._admission.room_for_response(request), timeout)
 
     def _find(self, name: str, *, is_query: bool) -> JsonMethod:
         kind = "query" if is_query else "command"

@@ -17,7 +17,7 @@ from typing import Final, cast
 import msgspec
 
 from octopii.http.admission import SMALL_BODY_BYTES
-from octopii.http.messages import Endpoint, Headers, Request, Response, Stream
+from octopii.http.messages import PART_BYTES, Endpoint, Headers, Request, Response, Stream, in_parts
 from octopii.http.parser import ParsedRequest, RequestParser
 from octopii.http.problems import Problem, internal_problem
 from octopii.log_text import get_logger
@@ -233,10 +233,14 @@ class Connection(asyncio.BufferedProtocol):
                     response = _response_from_error(error, request)
                 request.is_answered, request.received = True, None
                 keep_alive = self._may_keep_alive(request, response)
-                if isinstance(response.body, bytes):
+                if not isinstance(response.body, bytes):
+                    await self._stream(request, response, response.body, keep_alive=keep_alive)
+                elif len(response.body) <= PART_BYTES or request.method == "HEAD":
                     self._send(response, keep_alive=keep_alive, with_body=request.method != "HEAD")
                 else:
-                    await self._stream(request, response, response.body, keep_alive=keep_alive)
+                    self._send(response, keep_alive=keep_alive, with_body=False)
+                    await self._send_large_body(response.body)
+                del response  # or an idle connection would keep it
                 while self.is_blocked:
                     await self._next_news()
             finally:
@@ -270,6 +274,16 @@ class Connection(asyncio.BufferedProtocol):
         length = b"" if response.status == 304 else b"content-length: %d\r\n" % len(body)
         self._write(b"%bdate: %b\r\n%b\r\n%b" % (head, self._shared.date, length, body if with_body else b""))
         self.waiting_since, self._has_responded = time.monotonic(), True
+
+    async def _send_large_body(self, body: bytes) -> None:
+        """The client's time begins anew with each part, so a slow link gets the whole body."""
+        async for part in in_parts(body):
+            if self._transport.is_closing():
+                return
+            self._write(part)
+            self.waiting_since = time.monotonic()
+            while self.is_blocked:
+                await self._next_news()
 
     def _write(self, data: bytes) -> None:
         if not self._transport.is_closing():

@@ -10,19 +10,21 @@ applied once. `If-Match` and `If-None-Match: *` are other forms of `if_revision`
 """
 
 from collections.abc import Callable
+from functools import partial
 from http import HTTPStatus
 from typing import Annotated, Any
 
 import msgspec
 
 from octopii import Conflict, OctopiiError, OctopiiNode
-from octopii.client.api.kv import with_idempotency_key
-from octopii.http.admission import Admission
+from octopii.client.api.kv import read_first_page, with_idempotency_key
+from octopii.http.admission import Admission, Quota
 from octopii.http.calls import CallOptions, QueryOptions, Role, read_idempotency_key
 from octopii.http.conditions import is_not_modified, revision_in_headers
 from octopii.http.messages import JSON_HEADERS, Request, Response, json_response
 from octopii.http.origins import check_origin
 from octopii.http.problems import Problem, problem_from_error
+from octopii.http.results import PAGE_BYTES, ResultSource
 from octopii.http.routes import url_options
 
 Revision = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
@@ -58,6 +60,9 @@ class KeyEndpoint:
         self._kv = node.kv
         self._check_access = check_access
         self._admit = admission.admit
+        self._room_for_response = admission.room_for_response
+        # Stale reads have their own, because they must not wait behind reads that wait for a leader.
+        self._readers = {is_stale: KeyReader(node) for is_stale in (False, True)}
 
     async def key(self, request: Request) -> Response:
         """Serve `/v1/kv/`."""
@@ -92,22 +97,53 @@ class KeyEndpoint:
             raise problem from None
 
     async def _read(self, request: Request) -> Response:
-        key, options = request.name, url_options(ReadOptions, request)
+        options = url_options(ReadOptions, request)
         _, timeout = await self._admit(request, options.timeout)
-        if not options.prefix:
-            item = await self._kv.get(key, consistency=options.consistency, timeout=timeout)
-            if item is None:
-                raise Problem(404, f"there is no key {key[:64]!r}")
-            etag = f'"{item.revision}"'
-            headers = (*JSON_HEADERS, ("etag", etag))
-            if is_not_modified(request.headers, etag):
-                return Response(b"", headers, 304)
-            return Response(msgspec.json.encode(key_fields(key, item.value, item.revision)), headers)
-        page = await self._kv.get_prefix(
-            key, start=options.start, limit=options.limit, consistency=options.consistency, timeout=timeout
+        reader = self._readers[options.consistency == "stale"]
+        source, read = (reader.prefixes, reader.read_prefix) if options.prefix else (reader.values, reader.read_value)
+        return await source.respond(partial(read, request, options), self._room_for_response(request), timeout)
+
+
+class KeyReader:
+    """Computes the responses to reads."""
+
+    def __init__(self, node: OctopiiNode) -> None:
+        self._kv = node.kv
+        self.values = ResultSource()
+        self.prefixes = ResultSource(min_expected_bytes=PAGE_BYTES)
+        self._long_reads = Quota(1)
+        """Nothing limits the size of a prefix with several pages, so these are read one at a time."""
+
+    async def read_value(self, request: Request, options: ReadOptions, timeout: float) -> Response:
+        """Return one key."""
+        key = request.name
+        item = await self._kv.get(key, consistency=options.consistency, timeout=timeout)
+        if item is None:
+            return Problem(404, f"there is no key {key[:64]!r}").response()
+        etag = f'"{item.revision}"'
+        headers = (*JSON_HEADERS, ("etag", etag))
+        if is_not_modified(request.headers, etag):
+            return Response(b"", headers, 304)
+        return Response(msgspec.json.encode(key_fields(key, item.value, item.revision)), headers)
+
+    async def read_prefix(self, request: Request, options: ReadOptions, timeout: float) -> Response:
+        """Return up to `limit` keys, however many pages of the store they fill."""
+        prefix, limit, consistency = request.name, options.limit, options.consistency
+        first = last = await read_first_page(
+            self._kv, prefix, start=options.start, limit=limit, consistency=consistency, timeout=timeout
         )
-        items = [key_fields(name, item.value, item.revision) for name, item in page.items()]
-        return json_response({"revision": page.revision, "items": items, "next": page.next})
+        found = dict(first)
+        if first.next and len(first) < limit:
+            timeout = await self._long_reads.take(1, timeout)
+            try:
+                last = await self._kv.get_prefix(
+                    prefix, start=first, limit=limit - len(first), consistency=consistency, timeout=timeout
+                )
+            finally:
+                self._long_reads.give_back()
+            found.update(last)
+        items = [key_fields(name, item.value, item.revision) for name, item in found.items()]
+        return json_response({"revision": first.revision, "items": items, "next": last.next})
 
 
 def key_fields(key: str, value: bytes | None, revision: int) -> dict[str, Any]:

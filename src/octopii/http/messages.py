@@ -9,6 +9,9 @@ Headers: TypeAlias = tuple[tuple[str, str], ...]
 
 JSON_HEADERS: Final[Headers] = (("content-type", "application/json"), ("cache-control", "no-store"))
 
+PART_BYTES = 64 << 10
+"""Bytes of a body that are passed on at once. Whatever a transport or TLS is given, it copies and keeps."""
+
 
 class Request(msgspec.Struct, eq=False):
     """A request whose head has arrived."""
@@ -43,6 +46,10 @@ class Request(msgspec.Struct, eq=False):
         """
         raise NotImplementedError
 
+    def notice_stop(self) -> Callable[[], bool]:
+        """Return a function that tells whether the server waits for this response to end, which ours never does."""
+        return lambda: False
+
     def end(self) -> None:
         """Give back what the request holds."""
         while self.on_end:
@@ -68,6 +75,12 @@ class Response(msgspec.Struct, frozen=True):
 
 
 Endpoint: TypeAlias = Callable[[Request], Awaitable[Response]]
+
+
+async def in_parts(body: bytes) -> AsyncIterator[bytes]:
+    """Yield a body in parts of `PART_BYTES`."""
+    for start in range(0, len(body), PART_BYTES):
+        yield body[start : start + PART_BYTES]
 
 
 def json_response(value: object) -> Response:

@@ -43,10 +43,13 @@ DESCRIPTORS_PER_CONNECTION = 4
 """Connections take at most this fraction of the file descriptors that the process may have. The node needs the rest."""
 
 CLIENT_SECONDS = 20.0
-"""Seconds that a client may take to send a request, to read a response, or between two requests."""
+"""Seconds that a client may take to send a request, to read a part of a response, or between two requests."""
 
 HURRIED_CLIENT_SECONDS = 1.0
 """The same while other clients wait for a connection; and for reading, while calls wait for a turn."""
+
+STALLED_CLIENT_SECONDS = 5.0
+"""Seconds to read a part of a response while other responses wait for room: half of their default timeout."""
 
 MAX_HURRIED_CLIENTS = 128
 """Maximum number of clients that are disconnected at once to make room."""
@@ -298,9 +301,13 @@ class HttpServer:
         """Disconnect clients that take too long or have lost their access, and keep the `Date` header right."""
         while True:
             self._shared.date = formatdate(usegmt=True).encode()
-            now, is_crowded = time.monotonic(), self._admission.is_crowded
+            now, reading_seconds = time.monotonic(), CLIENT_SECONDS
+            if self._admission.is_crowded:
+                reading_seconds = HURRIED_CLIENT_SECONDS
+            elif self._admission.is_short_of_room:
+                reading_seconds = STALLED_CLIENT_SECONDS
             for connection in list(self._connections):
-                seconds = HURRIED_CLIENT_SECONDS if is_crowded and connection.is_blocked else CLIENT_SECONDS
+                seconds = reading_seconds if connection.is_blocked else CLIENT_SECONDS
                 if self._has_lost_access(connection.request):
                     connection.abort()
                 elif connection.waiting_since is not None and connection.waiting_since < now - seconds:

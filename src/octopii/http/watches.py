@@ -6,23 +6,28 @@ status except 200 ends it for good. Therefore:
 - While its keys do not change, a watch sends newer ids without an event, so that the last id stays within the history.
 - An `EventSource` gets an error that may pass as an event with the status 200, and comes back.
 - If changes may be lost, the watch ends with 409. With `reset`, it says so in an event, and begins again.
+
+The present items, and each large group of changes, hold room like any other large response until they are sent.
 """
 
 import asyncio
 import contextlib
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from functools import partial
 from typing import Final
 
 import msgspec
 
-from octopii import FutureRevision, OctopiiError, OctopiiNode, RevisionCompacted
-from octopii.client.api.kv import watch_with_progress
+from octopii import Change, FutureRevision, OctopiiError, OctopiiNode, RevisionCompacted
+from octopii.client.api.kv import WatchGroups, watch_with_progress
+from octopii.http.admission import Admission, Room
 from octopii.http.calls import Role
 from octopii.http.keys import Revision, key_fields
-from octopii.http.messages import Headers, Request, Response
+from octopii.http.messages import Headers, Request, Response, in_parts
 from octopii.http.origins import check_origin
 from octopii.http.problems import RETRY_AFTER_SECONDS, Problem, problem_from_error
+from octopii.http.results import MAX_COMPUTING_BYTES, Compute, ResultSource
 from octopii.http.routes import url_options
 
 MAX_WATCHES = 128
@@ -36,6 +41,12 @@ COMMENT_SECONDS = 15.0
 
 FIRST_SECONDS = 0.25
 """Time to wait for an error before the response begins: most errors are known at once, and then get their status."""
+
+ROOM_SECONDS = 60.0
+"""Time that events wait for room before the watch ends with a problem, after which its client can continue."""
+
+MAX_PRESENT_READS = 2
+"""Maximum number of prefixes whose present items are read at the same time. Each is read whole, to sort it."""
 
 HEADERS: Final[Headers] = (
     ("content-type", "text/event-stream; charset=utf-8"),
@@ -59,9 +70,12 @@ class WatchOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
 class WatchEndpoint:
     """Watches keys for HTTP clients. `check_access(request, role)` raises `Problem`."""
 
-    def __init__(self, node: OctopiiNode, check_access: Callable[[Request, Role], None]) -> None:
+    def __init__(self, node: OctopiiNode, check_access: Callable[[Request, Role], None], admission: Admission) -> None:
         self._node = node
         self._check_access = check_access
+        self._admission = admission
+        self._values = ResultSource()
+        self._prefixes = ResultSource(min_expected_bytes=MAX_COMPUTING_BYTES // MAX_PRESENT_READS)
         self._watches = 0
 
     @property
@@ -88,7 +102,9 @@ class WatchEndpoint:
             raise Problem(503, f"{MAX_WATCHES} watches are open over HTTP; try again, or on another node")
         self._watches += 1
         request.on_end.append(self._on_end)
-        stream = EventStream(self._node, request.name, options, int(last) if last else options.after)
+        options = msgspec.structs.replace(options, after=int(last)) if last else options
+        present = self._prefixes if options.prefix else self._values
+        stream = EventStream(self._node, request, options, present, self._admission.room_for_response(request))
         try:
             await stream.begin()
         except BaseException:
@@ -103,10 +119,17 @@ class WatchEndpoint:
 class EventStream:
     """The changes of a watch as server-sent events."""
 
-    def __init__(self, node: OctopiiNode, key: str, options: WatchOptions, after: int | None) -> None:
-        self._kv, self._key, self._options = node.kv, key, options
-        self._revision = after
+    def __init__(
+        self, node: OctopiiNode, request: Request, options: WatchOptions, present: ResultSource, room: Room
+    ) -> None:
+        self._kv, self._key, self._options = node.kv, request.name, options
+        self._present, self._changes, self._room = present, ResultSource(), room
+        self._is_server_stopping = request.notice_stop()
+        self._revision = options.after
         """The client has everything up to here, once it has got what was yielded. None before the present items."""
+        self._present_revision = 0
+        self._groups: WatchGroups
+        self._open_watch = contextlib.AsyncExitStack()
         self._progress: Callable[[], int] = lambda: 0
         self._events = self._all_events()
         self._next: asyncio.Future[bytes] = asyncio.ensure_future(anext(self._events))
@@ -117,6 +140,8 @@ class EventStream:
         error = self._next.exception() if self._next.done() else None
         if isinstance(error, OctopiiError):
             raise problem_from_error(error)
+        if isinstance(error, Problem):
+            raise error
         if isinstance(error, ValueError):
             raise Problem(422, str(error))
 
@@ -125,11 +150,13 @@ class EventStream:
         yield _OPENING
         sent_at = time.monotonic()
         try:
-            while True:
+            while not self._is_server_stopping():
                 await asyncio.wait([self._next], timeout=PROGRESS_SECONDS)
                 progress = self._progress()  # before looking for an event, which may be older
                 if self._next.done():
-                    yield self._next.result()
+                    async for part in in_parts(self._next.result()):
+                        yield part
+                    self._room.resize(0)
                     self._next = asyncio.ensure_future(anext(self._events))
                 elif self._revision is not None and progress > self._revision:
                     self._revision = progress
@@ -139,30 +166,34 @@ class EventStream:
                 else:
                     continue
                 sent_at = time.monotonic()
+            yield _problem_event(Problem(503, "the server is stopping; continue after the last id"))
         except OctopiiError as error:
             yield _problem_event(problem_from_error(error))
+        except Problem as problem:
+            yield _problem_event(problem)
 
     async def aclose(self) -> None:
         """End the watch."""
         self._next.cancel()
         await asyncio.gather(self._next, return_exceptions=True)
         await self._events.aclose()
+        await self._open_watch.aclose()
 
     async def _all_events(self) -> AsyncGenerator[bytes, None]:
         """Yield the events of one watch after another, for as long as the client can continue."""
         while True:
             try:
-                groups, self._progress = watch_with_progress(
-                    self._kv, self._key, self._revision, is_prefix=self._options.prefix
-                )
-                async with contextlib.aclosing(groups):
-                    async for group in groups:
-                        for change in group.changes:
-                            data = msgspec.json.encode(key_fields(change.key, change.value, change.revision))
-                            yield b"id: %d\nevent: %b\ndata: %b\n\n" % (change.revision, change.type.encode(), data)
-                        is_first, self._revision = self._revision is None, group.revision
-                        if not group.changes or (is_first and group.changes[-1].revision < group.revision):
-                            yield _PROGRESS % group.revision
+                if self._revision is None:
+                    yield await self._with_room(self._present, self._read_present)
+                    self._revision = self._present_revision
+                else:
+                    await self._watch_again()
+                async for group in self._groups:
+                    if group.changes:
+                        yield await self._with_room(self._changes, partial(_changes_response, group.changes))
+                    else:
+                        yield _PROGRESS % group.revision
+                    self._revision = group.revision
             except (RevisionCompacted, FutureRevision) as error:
                 self._progress = lambda: 0
                 if isinstance(error, RevisionCompacted) and await self._skip_unchanged():
@@ -171,6 +202,27 @@ class EventStream:
                     raise
                 self._revision = None
                 yield _RESET
+
+    async def _watch_again(self) -> None:
+        await self._open_watch.aclose()
+        self._groups, self._progress = watch_with_progress(
+            self._kv, self._key, self._revision, is_prefix=self._options.prefix
+        )
+        self._open_watch.push_async_callback(self._groups.aclose)
+
+    async def _with_room(self, source: ResultSource, compute: Compute) -> bytes:
+        events = (await source.respond(compute, self._room, ROOM_SECONDS)).body
+        assert isinstance(events, bytes)
+        return events
+
+    async def _read_present(self, _timeout: float) -> Response:
+        """Begin a watch, and return its present items as events."""
+        await self._watch_again()
+        present = await anext(self._groups)
+        self._present_revision, events = present.revision, _encode_events(present.changes)
+        if not present.changes or present.changes[-1].revision < present.revision:
+            events.append(_PROGRESS % present.revision)
+        return Response(b"".join(events), HEADERS)
 
     async def _skip_unchanged(self) -> bool:
         """Continue at the present if a single key still has the revision that the client knows; return whether so."""
@@ -181,6 +233,18 @@ class EventStream:
             return False
         self._revision = page.revision
         return True
+
+
+async def _changes_response(changes: Sequence[Change], _timeout: float) -> Response:
+    return Response(b"".join(_encode_events(changes)), HEADERS)
+
+
+def _encode_events(changes: Sequence[Change]) -> list[bytes]:
+    return [
+        b"id: %d\nevent: %b\ndata: %b\n\n"
+        % (each.revision, each.type.encode(), msgspec.json.encode(key_fields(each.key, each.value, each.revision)))
+        for each in changes
+    ]
 
 
 def _problem_event(problem: Problem) -> bytes:

@@ -11,7 +11,7 @@ without `await`.
 
 from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
 from functools import partial
-from typing import Final
+from typing import Final, TypeAlias
 
 from octopii.client.api.calls import Calls, blocking, blocking_generator
 from octopii.client.api.grants import grant_from_fence
@@ -51,6 +51,9 @@ from octopii.wire.conditions import Conditions, IdempotencyKey
 
 MAX_REVISION = (1 << 63) - 1
 """The highest revision that a message can contain."""
+
+WatchGroups: TypeAlias = AsyncGenerator[WatchedChanges, None]
+"""The changes of a watch, in groups that never end inside a transaction."""
 
 
 class Items(Mapping[str, Item]):
@@ -385,9 +388,17 @@ def with_idempotency_key(kv: KeyValueStore, key: str, *, principal: str = "") ->
     return keyed
 
 
+async def read_first_page(
+    kv: KeyValueStore, prefix: str, *, start: str, limit: int, consistency: ConsistencyName, timeout: Duration
+) -> Items:
+    """Return what `get_prefix` gets with its first read. It is for those who limit how much they read at once."""
+    _check_prefix(prefix)
+    return await kv._get_page(prefix, start, limit, consistency, timeout)
+
+
 def watch_with_progress(
     kv: KeyValueStore, key: str, after: int | None, *, is_prefix: bool
-) -> tuple[AsyncGenerator[WatchedChanges, None], Callable[[], int]]:
+) -> tuple[WatchGroups, Callable[[], int]]:
     """Return the changes of `watch` or `watch_prefix` in groups, and a function that tells how far the watch is.
 
     That revision also grows while the keys do not change. It is for those who pass a watch on to other programs.

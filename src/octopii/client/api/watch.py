@@ -40,12 +40,18 @@ async def watch_groups(
                         continue
                     present.update((change.key, change) for change in group.changes)
                     if group.revision >= needed:
-                        changes = [change for change in present.values() if change.value is not None]
+                        yield WatchedChanges(group.revision, _take_puts(present))
                         present = read_page = None
-                        yield WatchedChanges(group.revision, sorted(changes, key=lambda change: change.revision))
         except RevisionCompacted:
             if read_page is None:
                 raise  # otherwise the user has got nothing yet, and the keys are read again
+
+
+def _take_puts(present: dict[str, Change]) -> list[Change]:
+    """Return the puts in the order of their revisions, and keep none of them: a watch may last for months."""
+    puts = [change for change in present.values() if change.value is not None]
+    present.clear()
+    return sorted(puts, key=lambda change: change.revision)
 
 
 async def _read_present(watch: PendingWatch, read_page: ReadPage, present: dict[str, Change]) -> tuple[int, int]:

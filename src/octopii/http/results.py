@@ -1,0 +1,57 @@
+"""Keeps the results of calls within a limited amount of memory, although their size is not known in advance.
+
+Two things are limited. While the node computes results, each `ResultSource` runs only as many calls as their expected
+sizes allow; that does not depend on the speed of any client. While a large response is sent, it holds room of the
+`Admission`. A read that finds no room drops its result, waits, and reads again. A command cannot be repeated, so it
+waits beforehand, for as much room as the recent results of its method needed.
+
+Small responses never wait for room. One that is larger than all the room is sent alone.
+"""
+
+from collections.abc import Awaitable, Callable
+
+from octopii.http.admission import SMALL_RESPONSE_BYTES, Quota, Room
+from octopii.http.messages import Response
+
+MAX_COMPUTING_BYTES = 32 << 20
+"""Maximum expected size of the results that one source computes at the same time."""
+
+PAGE_BYTES = 4 << 20
+"""The size of a page of keys in the store. It is also expected of a source that has not had a result yet."""
+
+Compute = Callable[[float], Awaitable[Response]]
+"""Makes a call with a timeout, and returns its response, whose body is bytes. Raises whatever the call raises."""
+
+
+class ResultSource:
+    """One kind of call, such as a method, or reads of prefixes."""
+
+    def __init__(self, *, is_repeatable: bool = True, min_expected_bytes: int = 0) -> None:
+        self._is_repeatable = is_repeatable
+        self._min_expected_bytes = min_expected_bytes
+        self._recent_bytes: int | None = None
+        """The size of the largest recent result. It shrinks by an eighth with each smaller one."""
+        self._computing = Quota(MAX_COMPUTING_BYTES)
+
+    async def respond(self, compute: Compute, room: Room, timeout: float) -> Response:
+        """Return a response, for which `room` has been taken if it is large. Raises `Problem` after the timeout."""
+        while True:
+            recent = PAGE_BYTES if self._recent_bytes is None else self._recent_bytes
+            expected = min(max(recent, self._min_expected_bytes), MAX_COMPUTING_BYTES)
+            timeout = await self._computing.take(expected, timeout)
+            try:
+                if not self._is_repeatable and (self._recent_bytes or 0) > SMALL_RESPONSE_BYTES:
+                    timeout = await room.wait_for(self._recent_bytes or 0, timeout)
+                response = await compute(timeout)
+            finally:
+                self._computing.give_back(expected)
+            assert isinstance(response.body, bytes)
+            size = len(response.body)
+            self._recent_bytes = max(size, (self._recent_bytes or 0) * 7 // 8)
+            if size <= SMALL_RESPONSE_BYTES and not room.size:
+                return response
+            if room.size or not self._is_repeatable or room.is_free(size):
+                room.resize(size)  # this may exceed the limit, and others then wait longer
+                return response
+            del response
+            timeout = await room.wait_for(size, timeout)

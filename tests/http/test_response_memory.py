@@ -1,0 +1,143 @@
+"""Large responses share a limited amount of memory, and arrive whole."""
+
+import contextlib
+import http.client
+import json
+import socket
+import tracemalloc
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from urllib.parse import urlsplit
+
+import pytest
+
+from octopii import BlockingNode, TypedStateMachine, command, query
+from octopii.http import HttpServer, admission, asgi, server
+from tests.http.requests import problem, request
+from tests.http.test_carriers import mounted
+from tests.http.test_keys import Events
+from tests.http.test_server import Clients
+
+SIZE = 400_000
+JSON = {"Content-Type": "application/json"}
+
+
+class Reports(TypedStateMachine):
+    """Has large results."""
+
+    printed: int = 0
+
+    @command
+    def print(self) -> str:
+        """Return a report, and count that."""
+        self.printed += 1
+        return "x" * SIZE
+
+    @query
+    def read(self, size: int = SIZE) -> str:
+        """Return a report."""
+        return "x" * size
+
+    @query
+    def count(self) -> int:
+        """Return how many reports were printed."""
+        return self.printed
+
+
+@pytest.fixture
+def node(octopii_cluster) -> BlockingNode:
+    """A single node with a large value and a small one."""
+    node = octopii_cluster(Reports, nodes=1).nodes[1]
+    node.kv.put("large/a", "x" * SIZE)
+    node.kv.put("small", "1")
+    return node
+
+
+@pytest.fixture
+def url(node: BlockingNode, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+    """A server with room for less than one large response, and two turns. It is patient with those who do not read."""
+    monkeypatch.setattr(admission, "MAX_RESPONSES_BYTES", SIZE // 2)
+    monkeypatch.setattr(admission, "MAX_CALLS", 2)
+    for name in ("CLIENT_SECONDS", "HURRIED_CLIENT_SECONDS", "STALLED_CLIENT_SECONDS"):
+        monkeypatch.setattr(server, name, 100.0)
+    with HttpServer(node) as running:
+        yield running.url
+
+
+def stall(clients: Clients, path: str) -> socket.socket:
+    """Ask for a large response, and read only until it has begun."""
+    client = clients.connect(f"GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode(), buffer=1024)
+    while b"xxxx" not in (part := client.recv(1000)):
+        assert part
+    return client
+
+
+@pytest.mark.parametrize("holder", ["/v1/kv/large/a", "/v1/watch/large/?prefix=true", "/v1/watch/large/a?after={}"])
+def test_large_responses_wait_for_room_and_small_ones_do_not(node: BlockingNode, url: str, holder: str) -> None:
+    """Those who wait hold no turn, and get their whole response when the slow client has left."""
+    with Clients(url) as clients, ThreadPoolExecutor(3) as threads:
+        slow = stall(clients, holder.format(node.kv.get("large/a").revision - 1))
+        value, page, result = (
+            threads.submit(request, url, "/v1/kv/large/a?timeout=60"),
+            threads.submit(request, url, "/v1/kv/large/?prefix=true&timeout=60"),
+            threads.submit(request, url, "/v1/query/read?timeout=60", method="POST", body=b"{}", headers=JSON),
+        )
+        with contextlib.closing(Events(url, "large/a")) as events:
+            assert request(url, "/v1/kv/small").json["value"] == "1"
+            assert request(url, "/v1/query/read", method="POST", body=b'{"size": 1}', headers=JSON).json == "x"
+            assert not any(each.done() for each in (value, page, result))
+            slow.close()
+            found = [json.loads(events.next()["data"]), value.result().json, *page.result().json["items"]]
+        assert [each["value"] for each in found] + [result.result().json] == ["x" * SIZE] * 4
+
+
+def test_a_command_waits_for_room_before_it_is_applied(node: BlockingNode, url: str) -> None:
+    """Its result cannot be computed again, so its 503 has to come first."""
+    assert request(url, "/v1/call/print", method="POST", body=b"{}", headers=JSON).json == "x" * SIZE
+    with Clients(url) as clients:
+        stall(clients, "/v1/kv/large/a")
+        refused = problem(request(url, "/v1/call/print?timeout=1", method="POST", body=b"{}", headers=JSON))
+    assert (refused["status"], refused["outcome"], node.call(Reports.count)) == (503, "not_applied", 1)
+    assert request(url, "/v1/call/print", method="POST", body=b"{}", headers=JSON).json == "x" * SIZE
+
+
+def test_a_client_that_does_not_read_loses_its_room(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """That happens only when another response waits for it."""
+    monkeypatch.setattr(server, "WATCH_SECONDS", 0.02)
+    with Clients(url) as clients:
+        stall(clients, "/v1/kv/large/a")
+        monkeypatch.setattr(server, "STALLED_CLIENT_SECONDS", 0.02)
+        assert request(url, "/v1/kv/large/a?timeout=60").json["value"] == "x" * SIZE
+
+
+@pytest.mark.integration
+def test_a_mounted_application_takes_its_room_back(node: BlockingNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    """uvicorn buffers whatever it is given, and waits for a reader without a limit."""
+    monkeypatch.setattr(admission, "MAX_RESPONSES_BYTES", SIZE)
+    monkeypatch.setattr(asgi, "READER_SECONDS", 3.0)
+    for number in range(12):  # more than the buffers of the operating system take
+        node.kv.put(f"large/{number}", "x" * SIZE)
+    with mounted(node) as url, Clients(url) as clients:
+        slow = stall(clients, "/in/v1/kv/large/?prefix=true")
+        assert len(request(url, "v1/kv/large/?prefix=true&timeout=60").json["items"]) == 13
+        assert sum(map(len, iter(lambda: slow.recv(1 << 16), b""))) < 12 * SIZE
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("path", ["/v1/kv/large/?prefix=true&timeout=60", "/v1/watch/large/?prefix=true"])
+def test_clients_that_stay_keep_no_copy(node: BlockingNode, url: str, path: str) -> None:
+    """A prefix of several pages arrives whole, and neither an idle connection nor a quiet watch keeps it in memory."""
+    for number in range(12):
+        node.kv.put(f"large/{number}", "x" * SIZE)
+    with contextlib.ExitStack() as opened:
+        tracemalloc.start()
+        opened.callback(tracemalloc.stop)
+        for _ in range(8):
+            connection = opened.enter_context(contextlib.closing(http.client.HTTPConnection(urlsplit(url).netloc)))
+            connection.request("GET", path)
+            response, left = connection.getresponse(), 13 * SIZE
+            while left > 0:
+                part = response.read1(1 << 16)
+                assert part
+                left -= part.count(b"x")
+        assert tracemalloc.get_traced_memory()[0] < 3 * 13 * SIZE
