@@ -1,4 +1,4 @@
-# Alerts for the job `octopii` of prometheus.yml. docs/http.md describes the metrics, docs/operations.md what to do.
+# Alerts for the job `octopii` of prometheus.yml. docs/http.md describes the metrics, docs/troubleshooting.md what to do.
 
 groups:
   - name: octopii
@@ -36,7 +36,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} does not respond. Of three nodes, no second one may fail."
-          action: Start the node. If its host is lost, see "Replace a node".
+          action: Start the node. If its host is lost, see "Replace a node" in docs/operations.md.
       - alert: OctopiiWarning
         # The next two rules cover the warnings that this one leaves out.
         expr: octopii_warning{warning!~"disks|memory|store|jobs|limit-.*"} == 1

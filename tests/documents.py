@@ -28,6 +28,11 @@ IN_ONE_PROCESS = tuple(
 )
 """The pages whose `py` blocks continue each other. `tests/test_manual_pages.py` runs them."""
 
+RECIPES = tuple(
+    f"docs/{name}.md" for name in ("operations", "certificates", "monitoring", "restore", "node-ids", "troubleshooting")
+)
+"""The pages about a cluster on three hosts. `tests/cli/test_operations.py` runs their commands."""
+
 _FENCE = re.compile(r"^([ >]*)(`{3,}|~{3,}) *(\S*)[^\n]*\n(.*?)^\1\2 *$", re.DOTALL | re.MULTILINE)
 
 
@@ -73,5 +78,5 @@ def can_run(command: str) -> bool:
 
 def runs_in_a_shell(block: Block) -> bool:
     """Whether `tests/integration/test_shell_blocks.py` runs it. The pages in `own_tests` need more than a shell."""
-    own_tests = ("docs/operations.md", "docs/backups.md", "docs/django.md")
+    own_tests = (*RECIPES, "docs/backups.md", "docs/django.md")
     return block.page not in own_tests and any(map(can_run, block.commands))

@@ -54,20 +54,30 @@ TESTED_BY = {
     "docs/kubernetes.md": dict.fromkeys(("issuerRef", "modules:"), "test_the_commands_of_the_page_work"),
     "docs/operations.md": {
         "certs init --dir": "test_three_nodes_are_deployed_with_tls",
-        "both.pem": "test_the_authority_is_rotated",
-        "[peers]": "test_the_settings_file_is_one",
+        "members = [": "test_three_nodes_are_deployed_with_tls",
         "export OCTOPII_CLUSTER": "test_three_nodes_are_deployed_with_tls",
-        "INFO node 1": "test_the_log_output_on_the_page_has_the_words_of_the_code",
         "sed -i": "test_planned_work_goes_by_the_recipes",
-        "certs renew": "test_planned_work_goes_by_the_recipes",
+        "host 3\nsystemctl start": "test_a_lost_disk_and_a_lost_host_are_replaced",
+        "member remove": "test_a_lost_disk_and_a_lost_host_are_replaced",
+    },
+    "docs/certificates.md": {"both.pem": "test_the_authority_is_rotated"}
+    | dict.fromkeys(("certs show", "node-9", "certs renew", "certs revoke"), "test_planned_work_goes_by_the_recipes"),
+    "docs/monitoring.md": {
+        "octopii status": "test_three_nodes_are_deployed_with_tls",
+        "disk free": "test_three_nodes_are_deployed_with_tls",
+        "INFO node 1": "test_the_log_output_on_the_page_has_the_words_of_the_code",
+    },
+    "docs/restore.md": dict.fromkeys(
+        ("snapshot save", "--restore /backup/octopii-monday", "octopii history", "--until"), "test_a_backup_is_restored"
+    )
+    | {"--restore /backup/survivor": "test_a_new_cluster_continues_with_the_data_of_the_last_node"},
+    "docs/node-ids.md": {
+        "[peers]": "test_the_settings_file_is_one",
         "member replace": "test_a_node_is_replaced",
         "member add": "test_a_node_is_added_and_another_one_leaves",
         "member leave": "test_a_node_is_added_and_another_one_leaves",
-        "snapshot save": "test_a_backup_is_restored",
-        "old-node-3": "test_a_backup_is_restored",
-        "snapshot export": "test_a_new_cluster_continues_with_the_data_of_the_last_node",
-        "--skip-entry": "test_a_command_that_stops_a_replica_can_be_skipped",
     },
+    "docs/troubleshooting.md": {"--skip-entry": "test_a_command_that_stops_a_replica_can_be_skipped"},
     "docs/deploy.md": dict.fromkeys(
         ("stands by on node 3", "is holding commands", "stands by on node 1"), "test_the_page_shows_a_real_deploy"
     ),
@@ -155,6 +165,6 @@ def test_the_picture_of_the_layers_has_every_package() -> None:
 def test_the_log_output_on_the_page_has_the_words_of_the_code() -> None:
     """The words between the numbers of each line are in the code of the replica."""
     code = "".join(path.read_text(encoding="utf-8") for path in ROOT.glob("src/octopii/replica/**/*.py"))
-    (output,) = blocks("docs/operations.md", "text")
+    (output,) = blocks("docs/monitoring.md", "text")[1:]
     parts = [part.strip() for line in output.splitlines() for part in re.split(r"[\d.:;]+", line.split(": ", 1)[1])]
     assert [part for part in parts if part not in code] == []

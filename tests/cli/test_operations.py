@@ -1,4 +1,4 @@
-"""The commands and files in docs/operations.md work, with real processes and other addresses."""
+"""The commands and files of the pages in `RECIPES` work, with real processes and other addresses."""
 
 import contextlib
 import json
@@ -11,7 +11,6 @@ import socket
 import subprocess
 import tempfile
 import time
-import tomllib
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -23,23 +22,36 @@ from octopii import BlockingClient, Config, DiskFull
 from octopii.cli.common import DEFAULT_MACHINE
 from octopii.cli.exit_codes import FINAL
 from tests.cli.processes import OCTOPII, TIMEOUT_SECONDS, Server, invoke, octopii, one_line
+from tests.documents import ROOT
 from tests.node.cluster import free_addresses
 from tests.node.test_lock_mistakes import wait_until
 
 pytestmark = pytest.mark.integration
 
-PAGE = (Path(__file__).resolve().parent.parent.parent / "docs" / "operations.md").read_text(encoding="utf-8")
+with_fixed_ids = pytest.mark.parametrize("deployment", ["node-ids"], indirect=True)
 
 
-def blocks(section: str, language: str) -> list[str]:
-    """Return the code blocks of one section."""
-    text = PAGE.split(f"\n## {section}\n", 1)[1].split("\n## ", 1)[0]
+def blocks(page: str, section: str, language: str) -> list[str]:
+    """Return the code blocks of one section of a page, or with an empty name those before its first section."""
+    sections = (ROOT / f"docs/{page}.md").read_text(encoding="utf-8").split("\n## ")
+    (text,) = [each for each in sections if each.startswith(f"{section}\n")] if section else sections[:1]
     return re.findall(rf"^```{language}\n(.*?)^```$", text, re.DOTALL | re.MULTILINE)
+
+
+def settings_of(page: str) -> str:
+    """Return the settings file of host 1."""
+    (text,) = blocks(page, "Deploy three nodes" if page == "operations" else "", "toml")
+    return text
+
+
+def on_loopback(text: str) -> str:
+    """Give each host of the pages its own loopback address, so that it needs its own certificate."""
+    return text.replace("10.0.0.", "127.0.0.")
 
 
 def block_with(words: str) -> str:
     """Return the only block of commands that contains these words, for a deployment."""
-    (block,) = [block for block in blocks("Deploy three nodes", "sh") if words in block]
+    (block,) = [block for block in blocks("operations", "Deploy three nodes", "sh") if words in block]
     return block
 
 
@@ -47,55 +59,73 @@ def block_with(words: str) -> str:
 def certificates(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """What the page's commands for certificates create; all deployments copy it."""
     directory = tmp_path_factory.mktemp("certificates")
-    for line in block_with("certs init").splitlines():
+    for line in on_loopback(block_with("certs init")).splitlines():
         ran = invoke(*shlex.split(line)[1:], cwd=directory)
         assert ran.returncode == 0, ran.stderr
     return directory
 
 
 class Deployment:
-    """The three hosts of the page as processes on this host, with TLS."""
+    """The hosts of the pages as processes, with TLS. `host-N` stands for /etc/octopii and /var/lib/octopii."""
 
-    def __init__(self, directory: Path, certificates: Path) -> None:
+    def __init__(self, directory: Path, certificates: Path, page: str) -> None:
         self.directory = directory
-        self.addresses = dict(enumerate(free_addresses(4), 1))
+        self.page = page
+        self.addresses = {
+            host: f"127.0.0.{host}:{address.rpartition(':')[2]}" for host, address in enumerate(free_addresses(4), 1)
+        }
         self.servers: dict[int, Server] = {}
         shutil.copytree(certificates, directory, dirs_exist_ok=True)
         exports = dict(re.findall(r"(OCTOPII_\w+)=(\S+)", block_with("export ")))
         self.environment = {name: self.here(value) for name, value in exports.items()}
 
-    def here(self, text: str) -> str:
-        """Replace the addresses and directories of the page by those of the test."""
+    def here(self, text: str, host: int = 1) -> str:
+        """Replace the addresses and directories of the pages by those of the test."""
         for number, address in self.addresses.items():
             text = text.replace(f"10.0.0.{number}:5001", address)
-        text = text.replace("/etc/octopii/", f"{self.directory}/certs/").replace(
-            "/var/lib/octopii/", f"{self.directory}/"
-        )
+        text = re.sub("/etc/octopii/|/var/lib/octopii/", f"{self.directory}/host-{host}/", on_loopback(text))
         return text.replace("/backup/", f"{self.directory}/")
 
-    def settings(self, node_id: int, *, founders: bool = True) -> Path:
-        """Return the settings file of the page, as it is on another host."""
-        (text,) = blocks("Deploy three nodes", "toml")
-        settings = tomllib.loads(self.here(text))
-        peers = {number: address for number, address in self.addresses.items() if number != node_id and number < 4}
-        lines = [
-            f"node_id = {node_id}",
-            f'bind_addr = "{self.addresses[node_id]}"',
-            f'data_dir = "{settings["data_dir"].replace("node-1", f"node-{node_id}")}"',
-            f"is_initial_leader = {str(founders and node_id == 1).lower()}",
-            f'tls_ca_file = "{settings["tls_ca_file"]}"',
-            *(
-                f'{name} = "{settings[name].replace("node-1", f"node-{node_id}")}"'
-                for name in ("tls_certificate_file", "tls_key_file")
-            ),
-            "[peers]",
-            *(f'{peer} = "{address}"' for peer, address in peers.items()),
-        ]
-        path = self.directory / f"node-{node_id}.toml"
-        if not path.exists():  # otherwise a recipe may have changed it
-            path.write_text("\n".join(lines))
-            (self.directory / f"host-{node_id}").mkdir()
+    def settings(self, host: int) -> Path:
+        """Return the settings file of a host. The first call sets the host up as the page says."""
+        path = self.directory / f"host-{host}" / "node.toml"
+        if path.exists():  # a recipe may have changed it
+            return path
+        text = settings_of(self.page).replace('bind_addr = "10.0.0.1', f'bind_addr = "10.0.0.{host}')
+        if self.page == "node-ids" and host > 1:
+            text = text.replace("node_id = 1", f"node_id = {host}").replace("is_initial_leader = true", "")
+            text = re.sub(rf"(?m)^{host} = .*", "", text) + '1 = "10.0.0.1:5001"'
+        elif host == 4:
+            text = text.replace("10.0.0.3", "10.0.0.4")
+        if host == 4:
+            self.run("certs", "issue", "node-4", "--host", "127.0.0.4")
+        path.parent.mkdir()
+        path.write_text(self.here(text, host))
+        shutil.copy(self.directory / "certs/ca.pem", path.parent)
+        self.install_certificate(host, "certs")
         return path
+
+    def install_certificate(self, host: int, source: str) -> None:
+        """Copy the certificate and the key of a host to it."""
+        for ending in ("pem", "key"):
+            shutil.copy(
+                self.directory / f"{source}/node-{host}.{ending}", self.directory / f"host-{host}/node.{ending}"
+            )
+
+    def lose(self, host: int) -> None:
+        """Kill a node, and delete its data."""
+        self.servers[host].close()
+        shutil.rmtree(self.directory / f"host-{host}/data")
+
+    def voters(self) -> list[tuple[int, str]]:
+        """Return the id and the address of each voter."""
+        members = json.loads(self.run("member", "list", "--json"))
+        return [(member["id"], member["address"]) for member in members if member["role"] == "voter"]
+
+    def is_ready(self) -> bool:
+        """Whether three nodes have joined, and can serve."""
+        nodes = json.loads(self.run("status", "--json"))["nodes"]
+        return len(nodes) == 3 and not any("error" in node or node["not_ready"] for node in nodes)
 
     def start(self, node_id: int, *extra: object) -> None:
         """Start a node."""
@@ -111,10 +141,10 @@ class Deployment:
         assert ran.returncode == 0, ran.stderr
         return ran.stdout
 
-    def follow(self, section: str) -> None:
+    def follow(self, page: str, section: str, *, entry: int = 0) -> None:
         """Run the commands of a recipe as they are. A comment names the host; `systemctl` controls the node there."""
         host = 1
-        for line in "".join(blocks(section, "sh")).splitlines():
+        for line in "".join(blocks(page, section, "sh")).splitlines():
             if line.startswith("# On host "):
                 host = int(line.removeprefix("# On host ").split(",")[0])
             elif line in ("systemctl start octopii", "systemctl restart octopii"):
@@ -123,11 +153,8 @@ class Deployment:
             elif line.startswith("systemctl "):
                 self.control(host, line.split()[1])
             else:
-                settings = {"node.toml": f"node-{host}.toml", "options": f"options-{host}", "": f"host-{host}/"}
-                for name, file in settings.items():
-                    line = line.replace(f"/etc/octopii/{name}", f"{self.directory}/{file}")
                 ran = subprocess.run(
-                    self.here(line).replace("inventory:Inventory", DEFAULT_MACHINE),
+                    self.here(line, host).replace("inventory:Inventory", DEFAULT_MACHINE).replace("81236", str(entry)),
                     shell=True,
                     cwd=self.directory,
                     env={**os.environ, **self.environment, "PATH": f"{OCTOPII.parent}:{os.environ['PATH']}"},
@@ -145,7 +172,7 @@ class Deployment:
                 assert server.end() == 0, server.log
             self.servers.pop(host).close()
         if action in ("start", "restart"):
-            options = self.directory / f"options-{host}"
+            options = self.directory / f"host-{host}/options"
             extra = options.read_text().partition("=")[2].split() if options.exists() else []
             self.start(host, *extra)
 
@@ -168,13 +195,14 @@ class Deployment:
 
 
 @pytest.fixture
-def deployment(tmp_path: Path, certificates: Path) -> Iterator[Deployment]:
+def deployment(tmp_path: Path, certificates: Path, request: pytest.FixtureRequest) -> Iterator[Deployment]:
     """Deploy three nodes as the page says, and store some data."""
-    deployment = Deployment(tmp_path, certificates)
+    deployment = Deployment(tmp_path, certificates, getattr(request, "param", "operations"))
     try:
         for node_id in (1, 2, 3):
             deployment.start(node_id)
-        assert deployment.run("propose", "SET colour green") == b"OK"
+        assert deployment.run("propose", "--timeout", TIMEOUT_SECONDS, "SET colour green") == b"OK"
+        wait_until(deployment.is_ready)
         yield deployment
     finally:
         deployment.close()
@@ -182,8 +210,7 @@ def deployment(tmp_path: Path, certificates: Path) -> Iterator[Deployment]:
 
 def test_the_settings_file_is_one(tmp_path: Path) -> None:
     """Every name in the TOML file is a setting, and its value is valid."""
-    (text,) = blocks("Deploy three nodes", "toml")
-    config = Config.from_toml(text)
+    config = Config.from_toml(settings_of("node-ids"))
     assert (config.node_id, config.peers, config.uses_tls) == (1, {2: "10.0.0.2:5001", 3: "10.0.0.3:5001"}, True)
 
 
@@ -192,7 +219,12 @@ def test_three_nodes_are_deployed_with_tls(deployment: Deployment) -> None:
     status = block_with("export ").splitlines()[-1].removeprefix("octopii ").split()
     nodes = json.loads(deployment.run(*status, "--json"))["nodes"]
     assert [node["id"] for node in nodes] == [1, 2, 3]
-    assert all("error" not in node for node in nodes)
+    deployment.follow("monitoring", "")
+    printed, shown = (
+        sorted(re.sub(r"[0-9a-f]{12}|[\d.:]+|[KMGT]iB", "", line).split() for line in text.splitlines()[:4])
+        for text in (deployment.run("status").decode(), *blocks("monitoring", "", "text"))
+    )
+    assert printed == shown
     cluster = deployment.environment["OCTOPII_CLUSTER"]
     plain = invoke("query", "--cluster", cluster, "--timeout", 2, "GET colour")
     assert (plain.returncode in (3, 6), plain.stdout) == (True, b""), plain.stderr
@@ -205,10 +237,11 @@ def test_three_nodes_are_deployed_with_tls(deployment: Deployment) -> None:
 
 def test_planned_work_goes_by_the_recipes(deployment: Deployment) -> None:
     """Nodes are restarted, moved and get new certificates, and the cluster has all data and accepts writes."""
-    deployment.follow("Restart and upgrade")
-    deployment.follow("Renew a certificate")
+    deployment.follow("operations", "Restart and upgrade")
+    for section in ("Issue a certificate", "Renew a certificate", "Revoke a certificate"):
+        deployment.follow("certificates", section)
     deployment.run("snapshot", "create", "--every-node")
-    deployment.follow("Move a host")
+    deployment.follow("operations", "Move a host")
     deadline = time.monotonic() + TIMEOUT_SECONDS  # node 3 listens, but it may not have reached a leader yet
     while json.loads(deployment.run("member", "list", "--json"))[2]["address"] != deployment.addresses[4]:
         assert time.monotonic() < deadline, deployment.servers[3].log
@@ -218,27 +251,32 @@ def test_planned_work_goes_by_the_recipes(deployment: Deployment) -> None:
 
 def test_the_authority_is_rotated(deployment: Deployment) -> None:
     """Running nodes accept both authorities during the rotation, and only the new one after it."""
-    used, old, new = (deployment.directory / name for name in ("certs", "old-certs", "new-certs"))
+    old, new = (deployment.directory / name for name in ("certs", "new-certs"))
     deployment.run("certs", "issue", "client-lost")
     deployment.run("certs", "revoke", "client-lost")
-    deployment.follow("Rotate the CA")
-    shutil.copytree(used, old)
+    deployment.follow("certificates", "Rotate the CA")
+
+    def trust(authorities: Path) -> None:
+        for place in (old, *deployment.directory.glob("host-*")):
+            shutil.copy(authorities, place / "ca.pem")
 
     def accepts(directory: Path) -> bool:
         files = ["--tls-cert", directory / "client-ops.pem", "--tls-key", directory / "client-ops.key"]
         ran = invoke("query", *files, "GET colour", environment=deployment.environment, cwd=deployment.directory)
         return ran.stdout == b"green"
 
-    shutil.copy(deployment.directory / "both.pem", used / "ca.pem")
+    trust(deployment.directory / "both.pem")
     assert (accepts(old), accepts(new)) == (True, True)
-    shutil.copytree(new, used, ignore=shutil.ignore_patterns("ca.*"), dirs_exist_ok=True)
+    for host in (1, 2, 3):
+        deployment.install_certificate(host, "new-certs")
     assert (accepts(old), accepts(new)) == (True, True)
-    shutil.copy(new / "ca.pem", used / "ca.pem")
+    trust(new / "ca.pem")
     assert (accepts(old), accepts(new)) == (False, True)
     with deployment.waiting_until_ready(3):
         deployment.control(3, "restart")
 
 
+@with_fixed_ids
 @pytest.mark.parametrize("has_crashed", [False, True])
 def test_a_corrupt_log_needs_no_operator(deployment: Deployment, has_crashed: bool) -> None:
     """The node starts with a corrupt entry. It has it again afterwards, from its snapshot or from the leader."""
@@ -264,7 +302,7 @@ def test_a_corrupt_log_needs_no_operator(deployment: Deployment, has_crashed: bo
         deployment.servers[3].end(signal.SIGKILL)
     else:
         deployment.control(3, "stop")
-    for path in (deployment.directory / "node-3").glob("*.wal"):
+    for path in (deployment.directory / "host-3/data").glob("*.wal"):
         path.write_bytes(path.read_bytes().replace(b"SET needle in", b"SET noodle in"))
     deployment.control(3, "start")
     for text in ("of its log is corrupt", "is no longer quarantined") if has_crashed else ("its snapshot has them",):
@@ -273,23 +311,36 @@ def test_a_corrupt_log_needs_no_operator(deployment: Deployment, has_crashed: bo
     assert deployment.run("query", "GET needle") == b"in-the-log"
 
 
+def test_a_lost_disk_and_a_lost_host_are_replaced(deployment: Deployment) -> None:
+    """Host 3 returns with an empty disk and gets a new id. Then it is lost for good, and host 4 takes its place."""
+    addresses = deployment.addresses
+    deployment.lose(3)
+    deployment.follow("operations", "Replace a node")
+    wait_until(lambda: deployment.voters() == [(1, addresses[1]), (2, addresses[2]), (4, addresses[3])])
+    deployment.lose(3)
+    deployment.follow("operations", "Replace a host under a new address")
+    assert [address for _, address in deployment.voters()] == [addresses[1], addresses[2], addresses[4]]
+    deployment.servers[2].close()  # the new node is half of what is left of the majority
+    assert deployment.run("query", "GET colour") == b"green"
+
+
+@with_fixed_ids
 def test_a_node_is_replaced(deployment: Deployment) -> None:
     """The recipe replaces node 3, which is dead, by node 4."""
     deployment.servers[3].close()
-    invoke("certs", "issue", "node-4", "--dir", "certs", cwd=deployment.directory)
     deployment.start(4)
-    deployment.follow("Replace a node")
+    deployment.follow("node-ids", "Replace a node")
     members = json.loads(deployment.run("member", "list", "--json"))
     assert [(member["id"], member["role"]) for member in members] == [(1, "voter"), (2, "voter"), (4, "voter")]
     deployment.servers[2].close()  # the new node is half of what is left of the majority
     assert deployment.run("propose", "SET after replacement") == b"OK"
 
 
+@with_fixed_ids
 def test_a_node_is_added_and_another_one_leaves(deployment: Deployment) -> None:
     """The recipe adds node 4 and removes node 3, whose process ends so that its service does not restart it."""
-    invoke("certs", "issue", "node-4", "--dir", "certs", cwd=deployment.directory)
     deployment.start(4)
-    deployment.follow("Grow and shrink")
+    deployment.follow("node-ids", "Grow and shrink")
     members = json.loads(deployment.run("member", "list", "--json"))
     assert [(member["id"], member["role"]) for member in members] == [(1, "voter"), (2, "voter"), (4, "voter")]
     process = deployment.servers[3].process
@@ -298,34 +349,38 @@ def test_a_node_is_added_and_another_one_leaves(deployment: Deployment) -> None:
     assert process.returncode in FINAL
 
 
+@with_fixed_ids
 def test_a_wiped_node_is_refused(deployment: Deployment) -> None:
     """A node that returns without its data exits with 6 and says what to do."""
-    deployment.servers[3].close()
-    directory = deployment.directory / "node-3"
-    for path in sorted(directory.rglob("*"), reverse=True):
-        path.unlink() if path.is_file() else path.rmdir()
+    deployment.lose(3)
     ran = octopii("serve", "--config", deployment.settings(3))
     assert ran.returncode == 6, ran.stderr
     assert "new id" in ran.stderr.decode()
 
 
 def test_a_backup_is_restored(deployment: Deployment) -> None:
-    """The recipe saves a snapshot, and creates a new cluster from it."""
-    deployment.follow("Back up and restore")
+    """The recipes export an earlier state, save a snapshot, and create a new cluster from the snapshot."""
+    entry = max(node["applied_index"] for node in json.loads(deployment.run("status", "--json"))["nodes"])
+    deployment.run("snapshot", "create", "--every-node")  # so host 1 has that entry
+    deployment.follow("restore", "Look inside, and undo a mistake", entry=entry)
+    assert (deployment.directory / "before").exists()
+    deployment.follow("restore", "Save a backup")
+    deployment.follow("restore", "Restore a backup")
     assert deployment.run("query", "GET colour") == b"green"
 
 
 def test_a_new_cluster_continues_with_the_data_of_the_last_node(deployment: Deployment) -> None:
     """Two of three nodes are lost. The recipe creates a new cluster, and empty nodes join it."""
     for lost in (2, 3):
-        deployment.servers[lost].close()
-        shutil.rmtree(deployment.directory / f"node-{lost}")
-    deployment.follow("Loss of a majority")
+        deployment.lose(lost)
+    deployment.follow("restore", "Loss of a majority")
     deployment.start(2)
-    assert deployment.run("query", "GET colour") == b"green"
+    deployment.start(3)
+    assert deployment.run("query", "--timeout", TIMEOUT_SECONDS, "GET colour") == b"green"
     assert deployment.run("propose", "SET colour blue") == b"OK"
 
 
+@with_fixed_ids
 def test_reads_are_possible_without_a_majority(deployment: Deployment) -> None:
     """With one of three nodes, writes fail and stale reads work."""
     deployment.servers[2].close()
@@ -444,7 +499,7 @@ def test_a_command_that_stops_a_replica_can_be_skipped(tmp_path: Path) -> None:
     finally:
         server.close()
     (tmp_path / "node.toml").write_text(f'bind_addr = "{address}"\ndata_dir = "node"\n')
-    (recipe,) = blocks("A command stops every replica", "sh")
+    (recipe,) = blocks("troubleshooting", "A command stops every replica", "sh")
     recipe = recipe.replace("/etc/octopii/", "").replace("inventory:Inventory", "greedy:Greedy").replace("81237", index)
     server = Server(shlex.split(recipe.removeprefix("octopii serve")), tmp_path / "node.log", cwd=tmp_path)
     try:

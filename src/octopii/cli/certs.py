@@ -114,7 +114,7 @@ def issue(
     ] = None,
     host: Annotated[
         list[str] | None,
-        typer.Option(metavar="HOST", help="Name or IP address of the node, for its HTTP clients; may be repeated."),
+        typer.Option(metavar="HOST", help="The node's host, as members and HTTP clients name it; may be repeated."),
     ] = None,
     days: DaysOption = CERTIFICATE_DAYS,
     as_json: JsonOption = False,

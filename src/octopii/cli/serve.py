@@ -122,13 +122,13 @@ ArchiveOption = Annotated[
 ]
 SkipEntryOption = Annotated[
     list[int] | None,
-    typer.Option(metavar="INDEX", help="Skip this log entry when applying; see docs/operations.md."),
+    typer.Option(metavar="INDEX", help="Skip this log entry when applying; see docs/troubleshooting.md."),
 ]
 OnDivergenceOption = Annotated[
     Literal["halt", "resync"] | None,
     typer.Option(
         metavar="ACTION",
-        help="halt or resync: what to do if this node's state differs from the majority's; see docs/operations.md.",
+        help="halt or resync: what to do if this node's state differs from the majority; see docs/troubleshooting.md.",
         show_default="halt",
     ),
 ]

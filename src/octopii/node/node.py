@@ -54,7 +54,7 @@ class NodeBase:
         """`state_machine`: leave it out if you use only keys, locks and elections. The node then has the default of
         `octopii serve`, an empty `KvStateMachine`, so both can form a cluster and open each other's data.
 
-        `skip_entries`: log entries whose commands fail instead of being applied; see docs/operations.md.
+        `skip_entries`: log entries whose commands fail instead of being applied; see docs/troubleshooting.md.
 
         `renamed_from`: name that the state machine's class had when the data directory was written.
 

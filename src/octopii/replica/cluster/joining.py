@@ -315,5 +315,5 @@ class Joining:
             return f"{self._cluster_witness} belongs to a cluster that lists this node; start this node with that list"
         return (
             f"{self._cluster_witness} has data, but this node finds no leader that could admit it. Start the other "
-            "members. If a majority has lost its data, see 'Loss of a majority' in docs/operations.md"
+            "members. If a majority has lost its data, see 'Loss of a majority' in docs/restore.md"
         )
