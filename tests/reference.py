@@ -17,7 +17,7 @@ from typer.testing import CliRunner
 from octopii import config, errors
 from octopii.cli.app import app
 from octopii.cli.exit_codes import EXCEPTIONS, MEANINGS
-from octopii.errors import NotApplied, OctopiiError, OutcomeUnknown, Rejected
+from octopii.errors import NotApplied, OctopiiError, OutcomeUnknown, Rejected, ResultNotKept
 from octopii.replica.status.report import format_fsync_schedule
 
 PAGE = Path(__file__).resolve().parent.parent / "docs" / "reference.md"
@@ -25,7 +25,8 @@ PAGE = Path(__file__).resolve().parent.parent / "docs" / "reference.md"
 HEAD = """\
 # Reference
 
-This page lists all commands, exit codes, errors and settings. [Operations](operations.md) explains when to use them.
+This page lists all [settings](#settings), [errors](#errors-of-a-call), [commands](#commands) and
+[exit codes](#exit-status). [Operations](operations.md) explains when to use them.
 `python -m tests.reference` generates the page from the code; do not edit it by hand.
 """
 
@@ -39,18 +40,43 @@ command lists one of them again only if its default differs.
 _OPTION = re.compile(r"\n  (--[a-z-]+) .*(?:\n {3,}.*)*")
 
 ERRORS_HEAD = """\
-A call returns its result, or raises `NotApplied`, `OutcomeUnknown` or `Rejected`, or a subclass. If a node refuses the
-client after the call was sent, the call may have been applied. It then raises `ConnectionLost`, with the refusal as its
-`__cause__`.
+[Connect a client](clients.md#errors) explains the groups of errors, and what to do about each. The column
+"retryable" shows the class attribute of that name. All of these classes are in `octopii.errors`.
 
 """
+
+OTHER_ERRORS_HEAD = """\
+These errors come from locks, jobs, settings and the write-ahead log. SQL raises
+[the exceptions of `sqlite3`](sql.md#errors).
+
+"""
+
+SETTINGS_HEAD = """\
+These are the fields of `Config`. The TOML file of `octopii serve --config` uses the same names, and
+[Input](input.md) shows how to write durations and sizes.
+"""
+
+MAIN_SETTINGS = (
+    "members",
+    "bind_addr",
+    "data_dir",
+    "tls_ca_file",
+    "tls_certificate_file",
+    "tls_key_file",
+    "allow_bootstrap",
+    "archive",
+    "max_memory",
+    "election_timeout",
+)
+"""The settings that everyone who runs a cluster in production has to decide on."""
 
 
 def page() -> str:
     """The whole page."""
     shared = [option[0] for option in _OPTION.finditer(_help_of(["propose"])) if option[1] in CONNECTION_OPTIONS]
-    parts = [HEAD, "## Commands\n", COMMANDS_HEAD, f"```text{''.join(shared)}\n```\n", *_commands([], shared)]
-    parts += ["## Exit status\n", _exit_codes(), "## Errors of a call\n", _errors(), "## Settings\n", _settings()]
+    parts = [HEAD, "## Settings\n", _settings(), *_errors()]
+    parts += ["## Commands\n", COMMANDS_HEAD, f"```text{''.join(shared)}\n```\n", *_commands([], shared)]
+    parts += ["## Exit status\n", _exit_codes()]
     return "\n".join(parts)
 
 
@@ -96,15 +122,29 @@ def _exit_codes() -> str:
 # --- errors -----------------------------------------------------------------------------------------------------
 
 
-def _errors() -> str:
-    """The exceptions that a call may raise, each below its parent."""
-    rows = [("exception", "is a", "meaning")]
-    waiting: list[type[OctopiiError]] = [Rejected, OutcomeUnknown, NotApplied]
-    while waiting:
-        kind = waiting.pop()
-        rows.append((f"`{kind.__name__}`", f"`{kind.__bases__[0].__name__}`", " ".join((kind.__doc__ or "").split())))
-        waiting += [child for child in reversed(kind.__subclasses__()) if child.__module__ == errors.__name__]
-    return ERRORS_HEAD + _table(rows)
+def _errors() -> list[str]:
+    """A section for the exceptions that a call may raise, and one for all others."""
+    of_calls = _with_subclasses([NotApplied, OutcomeUnknown, Rejected, ResultNotKept])
+    others = [kind for kind in _with_subclasses([OctopiiError]) if kind not in of_calls]
+    return [
+        *("## Errors of a call\n", ERRORS_HEAD + _error_table(of_calls)),
+        *("## Other errors\n", OTHER_ERRORS_HEAD + _error_table(others)),
+    ]
+
+
+def _with_subclasses(kinds: Sequence[type[OctopiiError]]) -> list[type[OctopiiError]]:
+    """The public ones of these exceptions and of their subclasses, each below its parent."""
+    public = [kind for kind in kinds if kind.__module__ == errors.__name__]
+    return [each for kind in public for each in (kind, *_with_subclasses(kind.__subclasses__()))]
+
+
+def _error_table(kinds: Sequence[type[OctopiiError]]) -> str:
+    rows = [("exception", "is a", "retryable", "meaning")]
+    for kind in kinds:
+        bases = ", ".join(f"`{base.__name__}`" for base in kind.__bases__)
+        meaning = " ".join((kind.__doc__ or "").split())
+        rows.append((f"`{kind.__name__}`", bases, "yes" if kind.retryable else "no", meaning))
+    return _table(rows)
 
 
 # --- settings ---------------------------------------------------------------------------------------------------
@@ -114,14 +154,22 @@ def _settings() -> str:
     """Every field of `Config` with its range, default and the text below it."""
     hints = typing.get_type_hints(config.Config, include_extras=True)
     defaults = {field.name: _field_default(field) for field in msgspec.structs.fields(config.Config)}
-    lines = [
-        "These are the fields of `Config`. The TOML file of `octopii serve --config` uses the same names; there, "
-        '`peers` is a table (`[peers]`, then `2 = "host:port"`).\n'
-    ]
-    rows = [("setting", "default", "from, to", "meaning")]
-    for name, text in _field_texts().items():
-        rows.append((f"`{name}`", defaults[name], _range(hints[name]), text))
-    return "\n".join([*lines, _table(rows)])
+    texts = _field_texts()
+    others = [name for name in texts if name not in MAIN_SETTINGS]
+    groups = {
+        "Ten settings to decide on": MAIN_SETTINGS,
+        "Further settings": [name for name in others if not _is_limit(name)],
+        "Limits": [name for name in others if _is_limit(name)],
+    }
+    parts = [SETTINGS_HEAD]
+    for title, names in groups.items():
+        rows = [(f"`{name}`", defaults[name], _range(hints[name]), texts[name]) for name in names]
+        parts += [f"### {title}\n", _table([("setting", "default", "from, to", "meaning"), *rows])]
+    return "\n".join([*parts, 'In a TOML file, `peers` is a table: write `[peers]`, and below it `2 = "host:port"`.\n'])
+
+
+def _is_limit(name: str) -> bool:
+    return name.startswith(("max_", "session_window_")) or name.endswith(("_queue_bytes", "_cache_bytes"))
 
 
 def _field_texts() -> dict[str, str]:

@@ -1,7 +1,7 @@
-"""All exceptions that users of Octopii can get, grouped by what happened to the command.
+"""The exceptions of calls, nodes and the log, grouped by what happened to the command. SQL has those of `sqlite3`.
 
     OctopiiError
-      NotApplied        the command was not applied and never will be: it is safe to retry
+      NotApplied        the command was not applied and never will be
         RefusedError    a node refused the connection of this client or node, or refused to start
       OutcomeUnknown    the command may or may not have been applied
       Rejected          the state machine returned an error
@@ -16,7 +16,8 @@ A proposal or query raises a `NotApplied`, an `OutcomeUnknown` or a `Rejected`. 
 call was sent, the call may have been applied: it raises `ConnectionLost`, with the `RefusedError` as its `__cause__`.
 Only a call with an idempotency key can also raise `ResultNotKept`.
 
-Each exception has its details as typed attributes, so that programs need not parse the message.
+`retryable` says whether it is safe and useful to repeat the call. Each exception has its details as typed
+attributes, so that programs need not parse the message.
 """
 
 from collections.abc import Iterable, Mapping
@@ -38,9 +39,15 @@ def _restore_exception(kind: type[Exception], args: tuple[Any, ...], attributes:
 
 
 class OctopiiError(Exception):
-    """Base class of all exceptions that this package raises.
+    """Base class of Octopii's exceptions.
 
     Two of them are equal if they have the same type, message and attributes.
+    """
+
+    retryable: bool = False
+    """Whether repeating the call unchanged is safe, and may succeed after a wait.
+
+    It is false if the outcome is unknown, and if somebody first has to change the call or repair something.
     """
 
     __reduce__ = reduce_exception
@@ -63,7 +70,9 @@ class OpenedBeforeFork(OctopiiError):
 
 
 class NotApplied(OctopiiError):
-    """The call was not applied and never will be. It is safe to retry."""
+    """The call was not applied and never will be, so repeating it does no harm."""
+
+    retryable = True
 
 
 class NoLeader(NotApplied):
@@ -87,6 +96,8 @@ class NoLeader(NotApplied):
 class NoCluster(NoLeader):
     """The node is not a member of a cluster, and no cluster is being created. The message says what to do."""
 
+    retryable = False
+
 
 class Overloaded(NotApplied):
     """A limit of the node is reached; `limit` is the name of the setting.
@@ -100,11 +111,20 @@ class Overloaded(NotApplied):
         self.retry_after = retry_after
 
 
+class ClusterPaused(Overloaded):
+    """A deploy held all commands back until the call's timeout had passed. `limit` is "paused"."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__(message, limit="paused")
+
+
 class MemoryFull(Overloaded):
     """A member has reached its `max_memory`. Delete data or raise the setting; the cluster then continues by itself.
 
     `has_cleanup` says that the refused batch also had clean-up commands, which would pass by themselves.
     """
+
+    retryable = False
 
     def __init__(self, message: str, *, has_cleanup: bool = False) -> None:
         super().__init__(message, limit="max_memory")
@@ -113,6 +133,8 @@ class MemoryFull(Overloaded):
 
 class TooLarge(NotApplied):
     """A command or batch exceeds the size limit; `size` and `limit` are in bytes."""
+
+    retryable = False
 
     def __init__(self, message: str, *, size: int, limit: int) -> None:
         super().__init__(message)
@@ -126,13 +148,36 @@ class DiskFull(NotApplied):
     `has_cleanup` says that the refused batch also had clean-up commands, which would pass by themselves.
     """
 
+    retryable = False
+
     def __init__(self, *args: object, has_cleanup: bool = False) -> None:
         super().__init__(*args)
         self.has_cleanup = has_cleanup
 
 
 class ShuttingDown(NotApplied):
-    """The node is shutting down or has stopped."""
+    """The client or node that you called has been closed, or has stopped."""
+
+    retryable = False
+
+
+class NodeUnavailable(ShuttingDown):
+    """A node refused the call for now: it is stopping, stands by in a deploy, or is checking or replacing its state."""
+
+    retryable = True
+
+
+class NodeHalted(ShuttingDown):
+    """A node has stopped applying commands, and needs an operator. The message has the cause and the remedy.
+
+    An embedded node raises this at once. A client first tries the other nodes until its timeout.
+    """
+
+
+class ClusterHalted(NotApplied):
+    """All reachable voters have stopped applying commands, and need an operator. The message has the remedy."""
+
+    retryable = False
 
 
 class VersionNotActive(NotApplied):
@@ -149,7 +194,9 @@ MAX_IDEMPOTENCY_KEY_CHARACTERS = 255
 
 
 class IdempotencyKeyReused(NotApplied):
-    """An earlier call had the same idempotency key, but another command or other arguments. A retry does not help."""
+    """An earlier call had the same idempotency key, but another command or other arguments."""
+
+    retryable = False
 
 
 # --- the outcome is unknown -------------------------------------------------------------------------------------
@@ -218,6 +265,8 @@ class QueueEmpty(CommandError):
     TEXT = "no tasks available"
     """The text of every instance. Any `CommandError` with this text reaches its caller as a `QueueEmpty`."""
 
+    retryable = True
+
     def __str__(self) -> str:
         return self.TEXT
 
@@ -268,6 +317,8 @@ class LockLost(OctopiiError):
 class LockNotHeld(LockLost, NotApplied):
     """A write with `fence` was not applied, because that lock was lost or released before it."""
 
+    retryable = False
+
 
 class LeadershipLost(LockLost, RuntimeError):
     """The term of an election in which this code began is over, or is ending. The code has to stop."""
@@ -295,7 +346,9 @@ class JobCancelled(OctopiiError):
 
 
 class JobNotFinished(OctopiiError, TimeoutError):
-    """A job has not finished while its caller waited. It goes on."""
+    """A job has not finished while its caller waited. The job continues, and you can wait for it again."""
+
+    retryable = True
 
     def __init__(self, message: str, *, job_id: int) -> None:
         super().__init__(message)
@@ -377,8 +430,10 @@ class ConfigError(OctopiiError):
 class RefusedError(NotApplied):
     """A node refused the connection of this client or node, or refused to start. The call was not applied.
 
-    It is safe to retry, but a retry succeeds only after the cause has been fixed.
+    A retry succeeds only after the cause has been fixed.
     """
+
+    retryable = False
 
 
 class WrongCluster(RefusedError):

@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from octopii import BlockingClient, Client, Config, ConfigError, MemoryFull, ShuttingDown
+from octopii import BlockingClient, Client, Config, ConfigError, MemoryFull, NodeHalted
 from octopii.http import HttpServer
 from octopii.machines import KvStateMachine
 from octopii.node import process_memory
@@ -164,12 +164,13 @@ def test_a_halted_node_does_not_hold_its_own_calls(octopii_cluster):
     wait_until(lambda: any(node.status["failure"] for node in cluster.nodes.values()))
     (halted,) = (node for node in cluster.nodes.values() if node.status["failure"])
     for call in (halted.propose, halted.query):
-        with pytest.raises(ShuttingDown, match="has stopped applying"):
+        with pytest.raises(NodeHalted, match="has stopped applying"):
             call(b"GET a", timeout=float("inf"))
     with HttpServer(halted, port=0) as server:
         for method, body in (("PUT", b"1"), ("GET", None)):
             response = request(server.url, "/v1/kv/a?timeout=60", method=method, body=body)
             assert (response.status, b"has stopped applying" in response.body) == (503, True)
+            assert b'"retryable":false,"error":"ShuttingDown","reason":"NodeHalted"' in response.body
 
 
 @pytest.mark.integration

@@ -31,6 +31,7 @@ from octopii.errors import (
     ConfigError,
     LogInUse,
     NoCluster,
+    NodeHalted,
     NoLeader,
     OctopiiError,
     TooLarge,
@@ -46,6 +47,7 @@ if TYPE_CHECKING:
 _ADVICE: tuple[tuple[type[OctopiiError], str], ...] = (
     (NoCluster, ""),  # its text says what to do
     (NoLeader, "check with octopii status that a majority of the nodes is running and that --cluster names them"),
+    (NodeHalted, "no other node served the call; octopii status shows the state of each"),
     (CallTimeout, "the command may have been applied; check before you repeat it, or increase --timeout"),
     (WrongCluster, "check --cluster: all addresses have to belong to the same cluster"),
     (BadCertificate, "check --tls-ca, --tls-cert and --tls-key, and the name in the certificate"),

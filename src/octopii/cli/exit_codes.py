@@ -49,7 +49,8 @@ MEANINGS: Final = {
     "`job`: a job does not exist, or its state does not allow the change. `check`: the class has a problem. "
     "Otherwise an error without a code of its own",
     EXIT_USAGE: "the command line or a setting is wrong; nothing was done",
-    EXIT_NOT_APPLIED: "the call was not applied and never will be; it is safe to retry. `lock`: the lock is held",
+    EXIT_NOT_APPLIED: "the call was not applied and never will be, so repeating it does no harm. That includes "
+    "a paused or halted cluster, which the message names. `lock`: the lock is held",
     EXIT_UNKNOWN: "the call may or may not have been applied",
     EXIT_REJECTED: "the state machine returned an error",
     EXIT_REFUSED: "a node refused: wrong certificate, role or cluster, or a removed or wiped node",

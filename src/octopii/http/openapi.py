@@ -42,7 +42,9 @@ _PROBLEM = {
             "description": "not_applied: it is safe to repeat the call. rejected: the state machine returned an error. "
             "outcome_unknown: the call may have been applied, so repeat it only with the same Idempotency-Key.",
         },
+        "retryable": {"type": "boolean", "description": "Whether the same request is safe, and may succeed later."},
         "error": {"type": "string", "description": "The name of the exception in Python."},
+        "reason": {"type": "string", "description": "For some errors, a subclass of it, such as ClusterPaused."},
     },
 }
 

@@ -6,7 +6,8 @@ Each has the member `outcome`, which says what a program may do next:
     rejected           the state machine returned an error
     outcome_unknown    the call may or may not have been applied: repeat it only with the same Idempotency-Key
 
-`error` is the name of the exception that a Python program would get.
+`retryable` says whether repeating the request unchanged is safe, and may succeed after a wait. `error` is the name of
+an exception class that a Python program could catch; for some errors, `reason` names the exact subclass.
 """
 
 import math
@@ -17,15 +18,20 @@ from typing import Literal
 import msgspec
 
 from octopii import (
+    ClusterHalted,
+    ClusterPaused,
     DiskFull,
     IdempotencyKeyReused,
     MemoryFull,
+    NodeHalted,
+    NodeUnavailable,
     NotApplied,
     OctopiiError,
     OutcomeUnknown,
     Overloaded,
     Rejected,
     ResultNotKept,
+    ShuttingDown,
     TooLarge,
     VersionNotActive,
 )
@@ -35,6 +41,8 @@ Outcome = Literal["not_applied", "rejected", "outcome_unknown"]
 
 RETRY_AFTER_SECONDS = 1
 """When to repeat a request that a node could not serve: an election takes about this long."""
+
+_TRANSIENT_STATUSES = (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE)
 
 _STATUSES: tuple[tuple[type[OctopiiError], HTTPStatus], ...] = (
     (Rejected, HTTPStatus.CONFLICT),
@@ -50,6 +58,9 @@ _STATUSES: tuple[tuple[type[OctopiiError], HTTPStatus], ...] = (
     (OctopiiError, HTTPStatus.BAD_GATEWAY),
 )
 """Status for each group of exceptions; the first match counts."""
+
+_REASONS = (ClusterHalted, ClusterPaused, NodeHalted, NodeUnavailable)
+"""For these, `error` names the base class, because programs written for release 1.1 compare it with that name."""
 
 
 class Problem(Exception):
@@ -70,12 +81,13 @@ class Problem(Exception):
         self.outcome: Outcome = outcome
         self.headers: dict[str, str] = dict(headers or {})
         self.members = members
+        self.retryable: bool = outcome == "not_applied" and status in _TRANSIENT_STATUSES
         self.retry_after: float | None = RETRY_AFTER_SECONDS if status == HTTPStatus.SERVICE_UNAVAILABLE else None
 
     def encode(self) -> bytes:
         """Return the problem as JSON."""
         known = {"title": self.status.phrase, "status": self.status.value, "detail": self.detail}
-        return msgspec.json.encode({**known, "outcome": self.outcome, **self.members})
+        return msgspec.json.encode({**known, "outcome": self.outcome, "retryable": self.retryable, **self.members})
 
     def response(self) -> Response:
         """Return the response."""
@@ -98,6 +110,9 @@ def problem_from_error(error: OctopiiError) -> Problem:
     )
     name, wait = type(error).__name__, error.retry_after if isinstance(error, Overloaded) else None
     problem = Problem(status, str(error) or name, outcome=outcome, error=name)
+    if type(error) in _REASONS:
+        problem.members.update(error=type(error).__bases__[0].__name__, reason=name)
+    problem.retryable = error.retryable or type(error) is ShuttingDown  # the address outlasts the node that has stopped
     if wait is not None or (isinstance(error, Overloaded) and error.limit == "max_idempotency_keys"):
         problem.retry_after = wait  # it may be hours, and is not known before cluster version 3
     return problem

@@ -5,6 +5,7 @@ from typing import Final
 
 import apsw
 
+from octopii.errors import OctopiiError
 from octopii.jobs.messages import KEY_REUSED
 from octopii.sql.messages import JOBS_REFUSED, Failure, Reply, Result
 from octopii.version import SQL_JOBS_VERSION, SQL_PART_VERSION
@@ -12,6 +13,8 @@ from octopii.version import SQL_JOBS_VERSION, SQL_PART_VERSION
 
 class SerializationFailure(sqlite3.OperationalError):
     """Another transaction has changed what this one has read, and nothing was committed. Repeat the transaction."""
+
+    retryable = True
 
 
 _ERRORS: Final[dict[int, type[sqlite3.Error]]] = {
@@ -31,7 +34,15 @@ def error_from_failure(failure: Failure) -> sqlite3.Error:
     names = apsw.mapping_extended_result_codes if failure.code > 0xFF else apsw.mapping_result_codes
     error.sqlite_errorcode = failure.code
     error.sqlite_errorname = str(names.get(failure.code))
+    vars(error)["retryable"] = failure.code & 0xFF == apsw.SQLITE_BUSY
     return error
+
+
+def error_from_call(error: OctopiiError, text: str) -> sqlite3.OperationalError:
+    """Return the exception for a call to the cluster that has failed with `error`."""
+    converted = sqlite3.OperationalError(text)
+    vars(converted)["retryable"] = error.retryable  # no subclass: programs see exactly the classes of `sqlite3`
+    return converted
 
 
 def result_from_reply(reply: Reply) -> Result:

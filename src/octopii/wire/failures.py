@@ -4,12 +4,16 @@ from octopii.errors import (
     ApplyFailed,
     BadCertificate,
     CallTimeout,
+    ClusterHalted,
+    ClusterPaused,
     CommandError,
     ConfigError,
     ConnectionLost,
     DiskFull,
     MemoryFull,
     NoCluster,
+    NodeHalted,
+    NodeUnavailable,
     NoLeader,
     NotApplied,
     OctopiiError,
@@ -27,12 +31,7 @@ from octopii.errors import (
     WrongCluster,
 )
 from octopii.wire.entries import truncate_text
-from octopii.wire.requests import HALTED, MEMORY_FULL, Failure, FailureKind
-
-
-class NodeHalted(ShuttingDown):
-    """The refusal of a node that needs an operator. Callers get a plain `ShuttingDown`, but do not wait for it."""
-
+from octopii.wire.requests import HALTED, MEMORY_FULL, PAUSED, Failure, FailureKind
 
 _KIND_BY_ERROR: dict[type[OctopiiError], FailureKind] = {
     NoCluster: FailureKind.NO_CLUSTER,
@@ -85,7 +84,7 @@ def failure_from_error(error: OctopiiError, request_id: int, *, leader: int = 0,
         detail = error.field or ""
     elif isinstance(error, PermissionDenied):
         detail = error.needed
-    elif isinstance(error, NodeHalted):
+    elif isinstance(error, NodeHalted | ClusterHalted):
         detail = HALTED
     if isinstance(error, MemoryFull | DiskFull):
         size = int(error.has_cleanup)
@@ -110,6 +109,12 @@ def error_from_failure(failure: Failure) -> OctopiiError:
         return DiskFull(text, has_cleanup=failure.size > 0)
     if kind is FailureKind.OVERLOADED and failure.detail == MEMORY_FULL:
         return MemoryFull(text, has_cleanup=failure.size > 0)
+    if kind is FailureKind.OVERLOADED and failure.detail == PAUSED:
+        return ClusterPaused(text)
+    if kind is FailureKind.SHUTTING_DOWN:
+        return NodeHalted(text) if failure.detail == HALTED else NodeUnavailable(text)
+    if kind is FailureKind.NOT_APPLIED and failure.detail == HALTED:
+        return ClusterHalted(text)
     if kind is FailureKind.OVERLOADED:
         return Overloaded(text, limit=failure.detail)
     if kind is FailureKind.TOO_LARGE:

@@ -279,6 +279,8 @@ def decode_refusal(payload: Buffer) -> Refusal:
 class OtherProcessConnected(RefusedError):
     """Another process of the dialing node is still connected and alive. Dial again later."""
 
+    retryable = True
+
 
 class WaitsForId(OtherProcessConnected):
     """The dialed node has a member list, and no id yet. That is part of every admission. Dial again later."""
@@ -290,6 +292,8 @@ class OtherId(RefusedError):
 
 class NodeBusy(RefusedError):
     """The node has as many connections as it may have. Dial again later, or another node."""
+
+    retryable = True
 
 
 _ERROR_BY_REFUSAL: dict[RefusalKind, type[RefusedError]] = {

@@ -42,7 +42,7 @@ MEMORY_FULL = "max_memory"
 """The limit of an `Overloaded` that is a `MemoryFull`. Older clients could not read a kind of its own."""
 
 HALTED = "halted"
-"""The detail of a `ShuttingDown` from a node that has stopped applying, and will not go on by itself."""
+"""The detail that makes SHUTTING_DOWN a `NodeHalted`, and NOT_APPLIED a `ClusterHalted`. Older clients ignore it."""
 
 PAUSED = "paused"
 """The limit that `Overloaded` names while the user's commands are paused."""

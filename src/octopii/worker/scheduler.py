@@ -97,9 +97,9 @@ class Scheduler:
                 tick = next_tick(self._task, self._ticks, record, self._date + age)
             try:
                 date = msgspec.msgpack.decode(await self._calls._command(tick, None))
-            except (ShuttingDown, WrongCluster):
-                raise
             except (NotApplied, OutcomeUnknown) as error:
+                if isinstance(error, ShuttingDown | WrongCluster) and not error.retryable:
+                    raise
                 if isinstance(error, VersionNotActive) and not self._has_warned:
                     self._has_warned = True
                     logger.error("the schedule of %s makes no jobs for now: %s", self._task.name, error)

@@ -230,11 +230,11 @@ class Worker:
             try:
                 lease, last_error = await self._join(), ""
                 await self._work(lease)
-            except (ShuttingDown, RefusedError, TooLarge) as error:
-                if not isinstance(error, ShuttingDown) or not self._stopping.is_set():
-                    logger.error("the worker has ended: %s", error)
-                raise
             except (LeaseEnded, NotApplied, OutcomeUnknown) as error:
+                if isinstance(error, ShuttingDown | RefusedError | TooLarge) and not error.retryable:
+                    if not isinstance(error, ShuttingDown) or not self._stopping.is_set():
+                        logger.error("the worker has ended: %s", error)
+                    raise
                 if str(error) != last_error:
                     state = "takes no jobs for now" if isinstance(error, VersionNotActive) else "goes on after an error"
                     logger.warning(f"the worker {state}: %s", last_error := str(error))
@@ -324,9 +324,11 @@ class Worker:
                 continue
             try:
                 claimed = await self._claim(list(self._attempts), self._room)
-            except (ShuttingDown, RefusedError, TooLarge, VersionNotActive):
+            except VersionNotActive:
                 raise
-            except (NotApplied, OutcomeUnknown):
+            except (NotApplied, OutcomeUnknown) as error:
+                if isinstance(error, ShuttingDown | RefusedError | TooLarge) and not error.retryable:
+                    raise
                 await asyncio.sleep(RETRY_SECONDS)
                 continue
             lease.check()

@@ -5,7 +5,7 @@ import logging
 
 import pytest
 
-from octopii.errors import NotApplied, OutcomeUnknown
+from octopii.errors import ClusterHalted, OutcomeUnknown
 from octopii.sim import SimulatedClient
 from octopii.sim.filesystem import survive_none
 from octopii.wire import requests
@@ -180,7 +180,7 @@ def test_callers_hear_soon_that_all_have_stopped() -> None:
         asked, query = client.propose(b"good", timeout=60.0), client.query(timeout=60.0)
         cluster.wait(asked, query, limit=2.0)
         for each in (asked, query):
-            assert type(each.error) is NotApplied
+            assert type(each.error) is ClusterHalted
             assert f"--skip-entry {index}" in str(each.error)
 
 

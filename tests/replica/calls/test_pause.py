@@ -1,6 +1,6 @@
 """While commands are paused, their callers wait, and all members can change their code at one log index."""
 
-from octopii import NotApplied, Overloaded, VersionNotActive
+from octopii import ClusterPaused, NotApplied, VersionNotActive
 from octopii.store import messages
 from octopii.wire.requests import CompactRequest, Done, PauseRequest
 from tests.replica.deploys import deploy, result, running, warnings
@@ -65,7 +65,7 @@ def test_a_caller_that_cannot_wait_is_told_why_and_nothing_is_applied():
         calls.append(cluster.clients[0].propose(WITHDRAW, timeout=0.1))
         cluster.world.run(0.02)
     cluster.wait(*calls)
-    assert [type(each.error) for each in calls] == [Overloaded] * 2
+    assert [type(each.error) for each in calls] == [ClusterPaused] * 2
     assert "paused for a deploy" in str(calls[1].error)
     set_pause(cluster, False)
     cluster.world.run(1.0)

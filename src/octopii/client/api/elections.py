@@ -187,7 +187,7 @@ class ElectionHandle(StoreCalls):
     def _on_error(self, error: Exception) -> None:
         """Return if another campaign may succeed. Otherwise log the error and raise it: often nobody awaits `run`."""
         cause = error.__cause__ if isinstance(error, LockLost) else error
-        if isinstance(cause, ShuttingDown):
+        if isinstance(cause, ShuttingDown) and not cause.retryable:
             raise cause
         if isinstance(error, RefusedError) or not isinstance(error, LockLost | NotApplied | OutcomeUnknown | StoreFull):
             logger.error("the election %r has ended for this instance: %s", self.name, error)

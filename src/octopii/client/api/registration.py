@@ -83,12 +83,12 @@ class RegistrationHandle(StoreCalls):
                 continue
             try:
                 await self._register(on_lost)
-            except ShuttingDown:
-                return
             except WrongCluster as error:
                 logger.error("the key %r cannot be registered again: %s", self.key, error)
                 return
             except OctopiiError as error:
+                if type(error) is ShuttingDown:  # the client is closed; the subclasses are refusals of a node
+                    return
                 if last_error != type(error).__name__:
                     logger.warning("the key %r is not registered, and the client keeps trying: %s", self.key, error)
                 last_error = type(error).__name__

@@ -127,6 +127,7 @@ class RetryPolicy:
         """Handle the failure of a request, as the table says."""
         kind, endpoints = failure.kind, self._inflight.endpoints
         is_pinned = not self._limits.connection.follow_leader
+        is_halted = kind is FailureKind.SHUTTING_DOWN and failure.detail == HALTED
         if kind in _LOST_KINDS and not pending.is_idempotent:
             self._fail_callers(pending, failure)
         elif kind in _LOST_KINDS:
@@ -134,7 +135,7 @@ class RetryPolicy:
             # A node that lost its leader or its leadership, and knows no other leader, may be partitioned.
             endpoints.on_refusal(now, try_other_node=not failure.leader and not is_pinned)
             self.retry([pending])
-        elif (is_pinned and (kind in _REFUSED_KINDS or failure.detail == HALTED)) or (
+        elif (is_pinned and (kind in _REFUSED_KINDS or is_halted)) or (
             kind in _FINAL_KINDS and not isinstance(pending, PendingRequest | PendingSubscription)
         ):
             self._fail_refused(pending, failure)

@@ -20,7 +20,7 @@ from typing import Final
 import msgspec
 
 from octopii.config import Config
-from octopii.errors import NotApplied, OctopiiError, Overloaded, TooLarge
+from octopii.errors import ClusterPaused, NotApplied, OctopiiError, Overloaded, TooLarge
 from octopii.program import plain_calls, plain_size
 from octopii.raft import ProposalDropped
 from octopii.replica.apply.sessions import BatchVerdict
@@ -57,7 +57,6 @@ from octopii.wire.handshake import SharedSettings, minimum_ttl_ns
 from octopii.wire.peer_messages import ForwardedProposals, ForwardRefused
 from octopii.wire.requests import (
     CACHED_RESULTS,
-    PAUSED,
     CloseSessionRequest,
     CompactRequest,
     Done,
@@ -279,8 +278,8 @@ class ProposalQueue:
             return refusal
         return self.session_quota.check_calls(batch.session, size) or self._check_overload(size)
 
-    def _paused_error(self) -> Overloaded:
-        return Overloaded(PAUSED_TEXT if self.is_paused else HELD_TEXT, limit=PAUSED)
+    def _paused_error(self) -> ClusterPaused:
+        return ClusterPaused(PAUSED_TEXT if self.is_paused else HELD_TEXT)
 
     def _check_overload(self, size: int) -> Overloaded | None:
         config = self._node.config

@@ -4,9 +4,18 @@ from collections.abc import Callable
 
 import msgspec
 
-from octopii.errors import DiskFull, NoCluster, NoLeader, NotApplied, OctopiiError, RemovedNode, ShuttingDown
+from octopii.errors import (
+    ClusterHalted,
+    DiskFull,
+    NoCluster,
+    NodeHalted,
+    NoLeader,
+    OctopiiError,
+    RemovedNode,
+    ShuttingDown,
+)
 from octopii.replica.apply.work import LocalFailure
-from octopii.wire.failures import NodeHalted, failure_from_error
+from octopii.wire.failures import failure_from_error
 from octopii.wire.handshake import SharedSettings
 from octopii.wire.requests import Failure
 
@@ -136,7 +145,7 @@ class Availability:
         """Stop taking part because the leader has another history. Clients try another node."""
         if self.exclusion is None:
             self.has_other_history = True
-            self.exclude(ShuttingDown(text))
+            self.exclude(NodeHalted(text))
 
     @property
     def was_removed(self) -> bool:
@@ -169,7 +178,7 @@ class Availability:
             f"the cluster has halted: no reachable member applies commands; {text}" if whole_cluster else ""
         )
         refusal = NodeHalted(text) if self._is_halt_final else ShuttingDown(text)
-        self._halt = NotApplied(self.cluster_halt) if whole_cluster else refusal
+        self._halt = ClusterHalted(self.cluster_halt) if whole_cluster else refusal
         self._update()
 
     def check_cluster(self, *, all_halted: bool, reaches_majority: bool) -> None:

@@ -12,7 +12,7 @@ from octopii.client.core.pins import Pin
 from octopii.errors import ApplyFailed, CommandError, OctopiiError, OutcomeUnknown, QueryNotSupported, TooLarge
 from octopii.sql.client.results import query_alone
 from octopii.sql.client.turn import Turn
-from octopii.sql.exceptions import error_from_failure, error_from_refused_jobs, wrong_state_machine
+from octopii.sql.exceptions import error_from_call, error_from_failure, error_from_refused_jobs, wrong_state_machine
 from octopii.sql.messages import (
     FOR_STATEMENT,
     Applied,
@@ -109,7 +109,7 @@ class Channel:
 
     def _refusal(self, error: OctopiiError, text: str) -> sqlite3.OperationalError:
         if not isinstance(error, TooLarge):
-            return sqlite3.OperationalError(text)
+            return error_from_call(error, text)
         self.max_bytes = min(self.max_bytes, error.limit)
         return Oversized(text)
 
@@ -158,7 +158,7 @@ class Channel:
             try:
                 await turn.request()
             except OctopiiError as error:
-                raise sqlite3.OperationalError(f"nothing was committed: {error.__cause__ or error}") from error
+                raise error_from_call(error, f"nothing was committed: {error.__cause__ or error}") from error
             self._turn = turn
         return self._turn
 
@@ -171,7 +171,7 @@ class Channel:
         except BaseException as error:
             await self.release_turn(error)
             if isinstance(error, OctopiiError):
-                raise sqlite3.OperationalError(f"nothing was committed: {error}") from error
+                raise error_from_call(error, f"nothing was committed: {error}") from error
             raise
 
     async def release_turn(self, error: BaseException | None = None) -> None:

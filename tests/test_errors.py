@@ -1,0 +1,144 @@
+"""Errors say whether a retry can help, and a halt or a pause has an exception of its own on every path."""
+
+import sqlite3
+import threading
+from contextlib import ExitStack, suppress
+
+import msgspec
+import pytest
+
+import octopii
+from octopii import (
+    BlockingClient,
+    BlockingWorker,
+    ClusterHalted,
+    ClusterPaused,
+    NodeHalted,
+    NodeUnavailable,
+    NotApplied,
+    OctopiiError,
+    OutcomeUnknown,
+    Overloaded,
+    ShuttingDown,
+    errors,
+    sql,
+    task,
+)
+from octopii.cli.exit_codes import exit_code_for
+from octopii.http.problems import problem_from_error
+from octopii.replica.core.availability import Availability
+from octopii.wire.failures import error_from_failure, failure_from_error
+from tests.node.test_lock_mistakes import wait_until
+from tests.reference import PAGE
+
+PUBLIC = {
+    name: kind for name, kind in vars(errors).items() if isinstance(kind, type) and issubclass(kind, OctopiiError)
+}
+BASES = {ClusterPaused: Overloaded, ClusterHalted: NotApplied, NodeHalted: ShuttingDown, NodeUnavailable: ShuttingDown}
+
+
+def test_only_errors_that_pass_by_themselves_are_retryable():
+    """A new exception inherits the attribute, so its author has to decide here. No unknown outcome is among them."""
+    retryable = {name for name, kind in PUBLIC.items() if kind.retryable}
+    assert retryable == {
+        *("NotApplied", "NoLeader", "Overloaded", "ClusterPaused", "NodeUnavailable", "VersionNotActive"),
+        *("LockTimeout", "LockUnavailable", "QueueEmpty", "JobNotFinished"),
+    }
+    assert not any(issubclass(PUBLIC[name], OutcomeUnknown) for name in retryable)
+
+
+def test_the_reference_has_every_exception_once():
+    """That includes those of locks, jobs and the log."""
+    text = PAGE.read_text(encoding="utf-8")
+    assert [name for name in PUBLIC if text.count(f"\n| `{name}` |") != 1] == []
+
+
+@pytest.mark.parametrize("kind", BASES)
+def test_a_halt_or_a_pause_keeps_its_class_and_what_older_programs_see(kind):
+    """The kind of the failure, the exit code and the members of the HTTP problem are those of the base class."""
+    error, base = kind("why"), BASES[kind]
+    earlier = Overloaded("why", limit="paused") if base is Overloaded else base("why")
+    assert getattr(octopii, kind.__name__) is kind
+    assert error_from_failure(failure_from_error(error, 1)) == error
+    assert failure_from_error(error, 1).kind is failure_from_error(earlier, 1).kind
+    assert exit_code_for(error) == exit_code_for(earlier)
+    problem, before = (msgspec.json.decode(problem_from_error(each).encode()) for each in (error, earlier))
+    assert problem == before | {"reason": kind.__name__, "retryable": kind.retryable}
+
+
+def test_a_pause_reaches_clients_nodes_and_sql(octopii_cluster):
+    """All of them may retry. A wrong statement and a closed client may not."""
+    cluster = octopii_cluster(sql.SqliteStateMachine, nodes=1)
+    db = sql.connect(cluster.client, autocommit=True, timeout=60)
+    with pytest.raises(sqlite3.OperationalError, match="no such table") as wrong:
+        db.execute("INSERT INTO t VALUES (1)")
+    assert not wrong.value.retryable
+    cluster.client.pause_commands()
+    hasty = sql.connect(cluster.client, autocommit=True, timeout=0.3)
+
+    def raised(call, *arguments, **options):
+        while True:  # on a busy host, the timeout may pass while a try is on its way
+            with pytest.raises((OctopiiError, sqlite3.Error)) as caught:
+                call(*arguments, **options)
+            if "paused" in str(caught.value):
+                return caught.value
+
+    for calls in (cluster.client, cluster.leader):
+        assert type(raised(calls.propose, b"", timeout=0.3)) is ClusterPaused
+    error = raised(hasty.execute, "CREATE TABLE t (a)")
+    assert (type(error), error.retryable, type(error.__cause__)) == (sqlite3.OperationalError, True, ClusterPaused)
+    cluster.client.close()
+    with pytest.raises(ShuttingDown) as closed:
+        cluster.client.propose(b"")
+    assert not closed.value.retryable
+
+
+def test_a_locked_database_and_a_conflict_are_retryable(octopii_cluster):
+    """Another writer causes both."""
+    client = octopii_cluster(sql.SqliteStateMachine, nodes=1).client
+    holder = sql.connect(client, transactions="locking")
+    holder.executescript("CREATE TABLE t (a)")
+    holder.execute("INSERT INTO t VALUES (1)")
+    with pytest.raises(sqlite3.OperationalError, match="database is locked") as locked:
+        sql.connect(client, autocommit=True, busy_timeout=0.05).execute("INSERT INTO t VALUES (2)")
+    holder.close()
+    assert locked.value.retryable
+    assert sql.SerializationFailure.retryable
+
+
+@pytest.mark.integration
+def test_workers_elections_and_registrations_outlast_an_unavailable_node(octopii_cluster, monkeypatch, caplog):
+    """Its refusal is a `ShuttingDown`, but does not mean that their own client was closed."""
+    nodes, create = [], Availability.__init__
+
+    def create_and_keep(self, *arguments, **options):
+        create(self, *arguments, **options)
+        nodes.append(self)
+
+    monkeypatch.setattr(Availability, "__init__", create_and_keep)
+    cluster = octopii_cluster(nodes=1, election_timeout=0.2)
+    double, leads = task(name="double")(_double), threading.Event()
+
+    def campaign():
+        with suppress(ShuttingDown):
+            client.election("boss").run(leads.set)
+
+    with BlockingClient(cluster.addresses[1], timeout=0.5) as client, ExitStack() as stack:
+        while True:  # the short timeout may pass on a busy host
+            with suppress(OctopiiError):
+                stack.enter_context(client.kv.register("me", "", ttl=2))
+                break
+        nodes[0].refusal = nodes[0].write_refusal = ShuttingDown("node 1 is catching up")
+        (candidate := threading.Thread(target=campaign)).start()
+        with BlockingWorker(client, double):
+            for words in ("the worker goes on after an error", "the client keeps trying"):
+                wait_until(lambda words=words: f"{words}: node 1 is catching up" in caplog.text)
+            nodes[0].refusal = nodes[0].write_refusal = None
+            assert cluster.client.enqueue(double, 2).result(60) == 4
+            assert leads.wait(60)
+            wait_until(lambda: cluster.client.kv.get("me") is not None)
+    candidate.join()
+
+
+def _double(number: int) -> int:
+    return 2 * number
