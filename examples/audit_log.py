@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator
 from octopii import Client, Config, OctopiiNode
 from octopii.machines import EventLogStateMachine
 
-addresses = {1: "127.0.0.1:5101", 2: "127.0.0.1:5102", 3: "127.0.0.1:5103"}
+addresses = ["127.0.0.1:5101", "127.0.0.1:5102", "127.0.0.1:5103"]
 page_size = 50
 
 
@@ -41,20 +41,18 @@ async def main() -> None:
         nodes = [
             OctopiiNode(
                 Config(
-                    node_id=node_id,
+                    members=addresses,
                     bind_addr=address,
-                    peers={peer: peer_address for peer, peer_address in addresses.items() if peer != node_id},
-                    data_dir=f"{directory}/node-{node_id}",
-                    is_initial_leader=node_id == 1,
+                    data_dir=f"{directory}/node-{number}",
                     election_timeout=0.5,
                 ),
                 EventLogStateMachine(),
             )
-            for node_id, address in addresses.items()
+            for number, address in enumerate(addresses, start=1)
         ]
         for node in nodes:
             await stack.enter_async_context(node)
-        client = await stack.enter_async_context(Client(list(addresses.values())))
+        client = await stack.enter_async_context(Client(addresses))
 
         await asyncio.gather(*(log(node, user, 40) for node, user in zip(nodes, ("ann", "bob", "eve"), strict=True)))
         print("logged 120 events")

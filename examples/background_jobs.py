@@ -39,7 +39,7 @@ class Shop(TypedStateMachine, transactional=True):
 async def main() -> None:
     """Run a node and a worker in one process."""
     with tempfile.TemporaryDirectory() as directory:  # use a permanent directory in production
-        config = Config(bind_addr="127.0.0.1:0", data_dir=directory, is_initial_leader=True)
+        config = Config(members=["127.0.0.1:5121"], bind_addr="127.0.0.1:5121", data_dir=directory)
         async with OctopiiNode(config, Shop()) as node, Worker(node, send_receipt):
             for order in (1, 2):
                 try:

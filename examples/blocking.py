@@ -5,7 +5,7 @@ from octopii import Config, OctopiiRuntime, OutcomeUnknown
 
 def main() -> None:
     """Start a node, write a value and read it."""
-    config = Config(bind_addr="127.0.0.1:5011", data_dir="settings-data", is_initial_leader=True)
+    config = Config(members=["127.0.0.1:5011"], bind_addr="127.0.0.1:5011", data_dir="settings-data")
     with OctopiiRuntime() as runtime, runtime.node(config) as node:
         try:
             node.kv.put("colour", "green", timeout=5.0)

@@ -13,7 +13,7 @@ import tempfile
 
 from octopii import CommandError, Config, OctopiiNode, TypedStateMachine, command, query
 
-addresses = {1: "127.0.0.1:5091", 2: "127.0.0.1:5092", 3: "127.0.0.1:5093"}
+addresses = ["127.0.0.1:5091", "127.0.0.1:5092", "127.0.0.1:5093"]
 
 
 class Conflict(CommandError):
@@ -71,15 +71,13 @@ async def main() -> None:
         nodes = [
             OctopiiNode(
                 Config(
-                    node_id=node_id,
+                    members=addresses,
                     bind_addr=address,
-                    peers={peer: peer_address for peer, peer_address in addresses.items() if peer != node_id},
-                    data_dir=f"{directory}/node-{node_id}",
-                    is_initial_leader=node_id == 1,
+                    data_dir=f"{directory}/node-{number}",
                 ),
                 Settings(),
             )
-            for node_id, address in addresses.items()
+            for number, address in enumerate(addresses, start=1)
         ]
         for node in nodes:
             await stack.enter_async_context(node)

@@ -38,7 +38,7 @@ class Inventory(TypedStateMachine, transactional=True):
 
 async def main() -> None:
     """Start a node, change the inventory and read it."""
-    config = Config(bind_addr="127.0.0.1:5051", data_dir="inventory-data", is_initial_leader=True)
+    config = Config(members=["127.0.0.1:5051"], bind_addr="127.0.0.1:5051", data_dir="inventory-data")
     async with OctopiiNode(config, Inventory()) as node:
         # When a call returns, the command is on disk on a majority of nodes and has been applied exactly once.
         before = await node.call(Inventory.add, "apples", count=3)

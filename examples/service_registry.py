@@ -13,14 +13,14 @@ import tempfile
 from octopii import Client, Config, OctopiiNode
 from octopii.machines import RegistryStateMachine
 
-addresses = {1: "127.0.0.1:5081", 2: "127.0.0.1:5082", 3: "127.0.0.1:5083"}
+addresses = ["127.0.0.1:5081", "127.0.0.1:5082", "127.0.0.1:5083"]
 expiry_seconds = 1.5
 heartbeat_seconds = 0.3
 
 
 async def serve(name: str, address: str, port: int, zone: str) -> None:
     """Register a service and send heartbeats until cancelled; registers again if the service has expired."""
-    async with Client(list(addresses.values())) as client:
+    async with Client(addresses) as client:
         is_registered = False
         while True:
             if not is_registered:
@@ -51,20 +51,18 @@ async def main() -> None:
         nodes = [
             OctopiiNode(
                 Config(
-                    node_id=node_id,
+                    members=addresses,
                     bind_addr=address,
-                    peers={peer: peer_address for peer, peer_address in addresses.items() if peer != node_id},
-                    data_dir=f"{directory}/node-{node_id}",
-                    is_initial_leader=node_id == 1,
+                    data_dir=f"{directory}/node-{number}",
                     compact_interval=0.5,  # seconds between two checks for expired services
                 ),
                 RegistryStateMachine(expiry_seconds=expiry_seconds),
             )
-            for node_id, address in addresses.items()
+            for number, address in enumerate(addresses, start=1)
         ]
         for node in nodes:
             await stack.enter_async_context(node)
-        client = await stack.enter_async_context(Client(list(addresses.values())))
+        client = await stack.enter_async_context(Client(addresses))
 
         web = asyncio.create_task(serve("web", "10.0.0.1", 80, zone="a"))
         database = asyncio.create_task(serve("database", "10.0.0.2", 5432, zone="b"))

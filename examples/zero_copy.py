@@ -86,7 +86,7 @@ class Documents(StateMachine):
 
 async def main() -> None:
     """Write data, take a snapshot, then restart the node from it."""
-    config = Config(bind_addr="127.0.0.1:5111", data_dir="zero-copy-data", is_initial_leader=True)
+    config = Config(members=["127.0.0.1:5111"], bind_addr="127.0.0.1:5111", data_dir="zero-copy-data")
     for fill in (True, False):
         state_machine = CompositeStateMachine({"grid": Grid, "documents": Documents})
         async with OctopiiNode(config, state_machine) as node:

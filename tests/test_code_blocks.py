@@ -32,6 +32,9 @@ TESTED_BY = {
         "def lifespan": "test_a_worker_runs_in_a_lifespan",
         "isolation_scope": "test_sentry_gets_the_exception_and_only_the_data_of_its_job",
     },
+    "docs/clients.md": dict.fromkeys(
+        ('"greeting", "hello"', "timeout=30", "tls_ca_file"), "test_the_clients_of_the_page_on_clients_connect"
+    ),
     "docs/development.md": {"Flask(__name__)": "test_the_flask_application_of_the_page_follows_edits"},
     "docs/django.md": dict.fromkeys(
         ("INSTALLED_APPS", "manage.py migrate", "dbshell", "django.tasks import", "@octopii.task"),

@@ -16,8 +16,9 @@ from typing import Any
 
 import pytest
 
+from octopii import BlockingNode, Config
 from octopii.testing.cluster import LocalCluster
-from tests.cli.processes import OCTOPII, TIMEOUT_SECONDS, Server, octopii
+from tests.cli.processes import OCTOPII, TIMEOUT_SECONDS, Server, invoke, octopii
 from tests.documents import ROOT, blocks
 from tests.sampling import representatives
 
@@ -176,6 +177,32 @@ def test_a_worker_runs_in_a_lifespan(
 
     asyncio.run(serve())
     assert capsys.readouterr().out == "sent the receipt of order 7\n"
+
+
+@pytest.mark.integration
+def test_the_clients_of_the_page_on_clients_connect(
+    octopii_cluster: Callable[..., LocalCluster], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its first program and its timeouts work, and so does TLS with the files that its command creates."""
+    first, timeouts, tls = blocks("docs/clients.md", "py")
+    names: dict[str, Any] = {"__name__": "inventory"}
+    exec(blocks("README.md", "python")[0], names)
+    names["addresses"] = octopii_cluster(names["Inventory"], nodes=1).addresses[1]
+    exec(re.sub(r'"127[^"]*"', "addresses", first), names)
+    exec(timeouts.replace('"500ms"', '"60s"').replace("timeout=2", "timeout=60"), names)
+    with names["client"] as client:
+        assert client.kv.get("greeting").value == b"hello"
+
+    monkeypatch.chdir(tmp_path)
+    for command in ("octopii certs init", "octopii certs issue node-1", *blocks("docs/clients.md", "sh")):
+        invoke(*command.split()[1:])
+    files = {"tls_ca_file": "certs/ca.pem", "tls_certificate_file": "certs/node-1.pem"}
+    config = Config(bind_addr="127.0.0.1:0", is_initial_leader=True, tls_key_file="certs/node-1.key", **files)
+    with BlockingNode(config) as node:
+        names["addresses"] = node.address
+        exec(tls, names)
+        with names["client"] as client:
+            assert client.kv.put("greeting", "hello") > 0
 
 
 def test_the_executable_is_where_the_tests_look() -> None:

@@ -170,10 +170,7 @@ class DemoCluster:
         self.status_pages: list[str] = [f"http://{page}/" for page in pages]
         self.nodes: dict[int, DemoNode] = {}
         for node_id, address in addresses.items():
-            command = ["serve", "--node-id", str(node_id), "--bind", address]
-            for peer, its_address in addresses.items():
-                if peer != node_id:
-                    command += ["--peer", f"{peer}={its_address}"]
+            command = ["serve", "--members", ",".join(addresses.values()), "--bind", address]
             command += [
                 "--data-dir",
                 str(directory / f"node-{node_id}"),
@@ -182,7 +179,7 @@ class DemoCluster:
                 "--config",
                 str(config),
             ]
-            command += ["--log-format", "json", *(["--initial-leader"] if node_id == 1 else [])]
+            command += ["--log-format", "json"]
             command += ["--http", pages[node_id - 1]] if pages else []
             log_file = directory / f"node-{node_id}.log"
             self.nodes[node_id] = DemoNode(

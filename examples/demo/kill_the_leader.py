@@ -164,7 +164,7 @@ class Demo:
     async def _start(self, others: list[asyncio.Task[None]]) -> None:
         self._say("Three nodes start, each in its own process:", "bold")
         for node in self._cluster.nodes.values():
-            self._say(f"        octopii {' '.join(node.command[:9])} ... --state-machine {STATE_MACHINE}", "dim")
+            self._say(f"        octopii {' '.join(node.command[:5])} ... --state-machine {STATE_MACHINE}", "dim")
             await self._cluster.start(node.id)
         others.append(asyncio.create_task(self._watch()))
         leader = await self._until(lambda: self._cluster.leader, "no leader was elected")

@@ -26,6 +26,7 @@ PAGE_SECONDS = 300
 
 FILES = {
     "inventory.py": blocks("README.md", "python")[0],
+    "mail.py": blocks("README.md", "python")[1],
     "theatre.py": blocks("docs/tutorial.md", "python")[0],
     "mailer.py": blocks("docs/jobs.md", "python")[0],
     "reports.py": blocks("docs/schedules.md", "python")[0],
@@ -80,10 +81,11 @@ def script_line(command: str) -> str:
 def script_from_page(page: str) -> str:
     """Return the commands of a page as a script, with free ports."""
     lines = [PRELUDE]
+    granted = {} if page == "README.md" else BEFORE  # the reader of the README has nothing else
     for command in (each for block in BLOCKS if block.page == page for each in block.commands if can_run(each)):
         if command.startswith(("curl ", "kill ")):
             require("curl" if command.startswith("curl ") else "pgrep")
-        needed = [script_line(before) for start, before in BEFORE.items() if command.startswith(start)]
+        needed = [script_line(before) for start, before in granted.items() if command.startswith(start)]
         has_node = any("octopii serve --members 127.0.0.1:5001" in line for line in lines)
         lines += [line for line in needed if line not in lines and not (has_node and "octopii serve" in line)]
         lines.append(script_line(command))
