@@ -1,0 +1,85 @@
+"""The `octopii` commands that stand inside a sentence exist, and go to a cluster that their page has started.
+
+Most of them are only named, as in "`octopii status` warns", or need the situation that the sentence describes. So they
+are checked against the parser of the real command line instead of being run.
+"""
+
+import re
+import shlex
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+import typer.main
+
+from octopii.cli.app import app
+from tests.documents import DOCUMENTS, ROOT, parse_blocks
+
+DEFAULT_ADDRESS = "127.0.0.1:5001"
+_ADDRESS = re.compile(r"\b\d+\.\d+\.\d+\.\d+:\d+")
+
+
+def inline_commands(text: str) -> list[list[str]]:
+    """Return the words after `octopii` of each command in backticks, up to a pipe or a program that it starts."""
+    spans = re.findall(r"`([^`]+)`", re.sub(r"(?ms)^ *```.*?^ *```", "", text))
+    found = [match[1] for span in spans if (match := re.search(r"(?s)(?:^|\| )octopii\s+(.+)", span))]
+    return [shlex.split(re.split(r"\s(?:--|\\?\||[<>])\s", command)[0]) for command in found]
+
+
+def find_command(words: list[str]) -> tuple[Any, list[str]]:
+    """Return the subcommand that the words name, or None if there is no such subcommand, and the remaining words."""
+    command: Any = typer.main.get_command(app)
+    while words and hasattr(command, "get_command") and not words[0].startswith(("-", "...")):
+        command, words = command.get_command(typer.Context(command), words[0]), words[1:]
+    return command, words
+
+
+def started_addresses(text: str) -> set[str]:
+    """Return the addresses of the nodes that the page starts in its shell blocks, or nothing if it names a cluster."""
+    commands = [command for block in parse_blocks("", text) for command in block.commands]
+    if any(command.startswith("export OCTOPII_CLUSTER=") for command in commands):
+        return set()
+    nodes = [command for command in commands if command.startswith("octopii serve")]
+    return {(re.findall(r"--bind (\S+)", command) or [DEFAULT_ADDRESS])[0] for command in nodes}
+
+
+def problems(text: str) -> Iterator[str]:
+    """Yield what would go wrong if a reader typed the inline commands of a page."""
+    started = started_addresses(text)
+    for words in inline_commands(text):
+        typed = shlex.join(["octopii", *words])
+        command, rest = find_command(words)
+        if command is None:
+            yield f"{typed}: no such command"
+            continue
+        known = {"--help", *(name for each in command.params for name in (*each.opts, *each.secondary_opts))}
+        options = [word.split("=")[0] for word in rest if re.match(r"--?[a-z]", word)]
+        yield from (f"{typed}: no option {option}" for option in options if option not in known)
+        is_complete = rest and not any(word.isupper() or word == "..." for word in rest) and rest[0] not in options
+        if started and is_complete and "--cluster" in known:
+            cluster = rest[rest.index("--cluster") + 1] if "--cluster" in rest[:-1] else DEFAULT_ADDRESS
+            if not started & set(_ADDRESS.findall(cluster)):
+                yield f"{typed}: goes to {cluster}, but the page's nodes are at {', '.join(sorted(started))}"
+
+
+def test_the_inline_commands_of_all_pages_can_be_typed() -> None:
+    """The changelog and the upgrade pages may also name commands of earlier releases, which all still exist."""
+    texts = {str(page.relative_to(ROOT)): page.read_text(encoding="utf-8") for page in DOCUMENTS}
+    assert sum(len(inline_commands(text)) for text in texts.values()) > 100
+    assert [f"{page}: {problem}" for page, text in texts.items() for problem in problems(text)] == []
+
+
+@pytest.mark.parametrize(
+    ("command", "problem"),
+    [
+        ("octopii job lists", "no such command"),
+        ("octopii status\n--jason", "no option --jason"),
+        ("cat a | octopii sqll", "no such command"),
+        ("octopii worker mail", "goes to 127.0.0.1:5001"),
+        ("octopii kv get a --cluster 127.0.0.1:7002", "goes to 127.0.0.1:7002"),
+    ],
+)
+def test_a_wrong_command_is_noticed(command: str, problem: str) -> None:
+    """The page starts one node, on another port than the default."""
+    (found,) = problems(f"```sh\noctopii serve --bind 127.0.0.1:7001\n```\nRun `{command}`, then `octopii status`.")
+    assert problem in found
