@@ -52,6 +52,9 @@ CHANGED_ROWS_VERSION = 3
 JOB_CONTROLS_VERSION = 3
 """The cluster version from which jobs can be limited, unique, dated, postponed and paused, and can expire."""
 
+WAITING_CLAIMS_VERSION = 3
+"""The cluster version from which the entry that adds a job can give it to an idle worker."""
+
 TTL_ENDS_VERSION = 3
 """The cluster version from which the store knows when a key's ttl ends. A leader of 1.1 may let the time jump ahead."""
 

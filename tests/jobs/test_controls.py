@@ -58,7 +58,7 @@ def test_max_running_holds_across_workers():
     assert take(one, first, 10, done(jobs[0])) == jobs[2:3]
     assert work(one, second) == asleep
     one.leave(first)
-    assert work(one, second) == Work(True, asleep.arrivals + 1, 0)
+    assert work(one, second) == Work(True, asleep.arrivals + 1, 0, 0)
     assert len(take(one, second, running=jobs[1:2])) == 1
 
 
@@ -447,7 +447,7 @@ def test_one_busy_worker_makes_room_for_a_job_that_has_to_run_alone():
     assert (take(one, first, running=own[first]), take(one, second, 1, running=own[second])) == ([], fresh[:1])
     asleep, backup = work(one, first), one.snapshot()
     assert take(one, second, 10, *map(done, own[second]), done(fresh[0])) == [suspect]
-    assert work(one, first) == Work(True, asleep.arrivals + 1, 0)
+    assert work(one, first) == Work(True, asleep.arrivals + 1, 0, 0)
     one.load(backup)
     assert take(one, first, 10, done(own[first][0])) == [suspect]
     assert take(one, first, running=[suspect]) == []
@@ -505,7 +505,7 @@ def test_no_worker_stays_free_for_a_job_that_is_paused():
     assert take(one, worker, running=[long]) == []
     asleep = work(one, worker)
     one.apply(PauseQueue("mail", True))
-    assert work(one, worker) == Work(True, asleep.arrivals + 1, 0)
+    assert work(one, worker) == Work(True, asleep.arrivals + 1, 0, 0)
     assert take(one, worker, running=[long]) == [fresh]
 
 
@@ -534,7 +534,7 @@ def test_a_paused_queue_starts_no_job():
     assert take(one, worker) == [moved]
     asleep = work(one, worker)
     assert one.apply(PauseQueue("default", False))
-    assert work(one, worker) == Work(True, asleep.arrivals + 1, 0)
+    assert work(one, worker) == Work(True, asleep.arrivals + 1, 0, 0)
     assert take(one, worker, running=[moved]) == [job]
 
 
@@ -586,7 +586,7 @@ def test_the_formats_of_version_3_are_as_documented():
     one.apply([22, lease, 2, [[job, 1, "delayed", 0.0, b"", "error", "trace", "type", False, True]], [job], 0])
     one.apply([27, "mail", True])
     task = ["task", "mail", 2, True, 0, 0, 1, limits, 0]
-    worker = [lease, "host", 7, [["task", "mail", "", limits]], 2, 0, [[job, "task", "acme"]]]
+    worker = [lease, "host", 7, [["task", "mail", "", limits]], 2, 0, [[job, "task", "acme"]], []]
     old = [job, "task", b"\x80", "queued", 0.0, START, START, 3, "", 0.0, 1, 0, 0, 0, b"", "error", "trace"]
     assert encode([5, job, [task], [worker], [], [["mail", True, 0, 0, 0]]]) in one.snapshot()
     assert encode([6, [[*old, ["acme", True, 0.0, START + 9, 0], START, "host", "type", 0, 1, b"h"]]]) in one.snapshot()

@@ -28,6 +28,7 @@ def test_every_job_finishes_once() -> None:
     assert counts["lost replies"]
     assert counts["limited jobs"] > 5
     assert counts["merged requests"]
+    assert counts["handed jobs"]
 
 
 @pytest.mark.integration

@@ -439,7 +439,7 @@ def test_the_stored_formats_are_as_documented():
     assert one.apply([23, "task", "daily", 0.0, START + 5, 0.0, False, False]) == START
     assert (one.apply([25, job]), one.apply([24, job])) == (True, True)
     task = ["task", "mail", 2, False, 0, 1, 1, [0, 0, 1.0, False], 0]
-    worker = [lease, "host", 7, [["task", "mail", "daily", None]], 2, 0, []]
+    worker = [lease, "host", 7, [["task", "mail", "daily", None]], 2, 0, [], []]
     schedule = ["task", "daily", START, START + 5, 0.0, 0, 0, 0.0]
     record = [
         job,

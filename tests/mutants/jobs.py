@@ -118,6 +118,22 @@ def never_merge(right: Function) -> Function:
     return wrong
 
 
+def hand_over_in_silence(right: Function) -> Function:
+    """A worker does not notice that its waiting claim has got jobs, unless the reply arrives."""
+    return lambda claims, work: right(claims, replace(work, handed=work.handed and 0))
+
+
+def keep_sequence_number(right: Function) -> Function:
+    """A worker uses the number of a waiting claim again after it has started the jobs, and so gets them twice."""
+
+    def wrong(claims: Any) -> Any:
+        claimed = right(claims)
+        claims._sequence -= 1
+        return claimed
+
+    return wrong
+
+
 def _mutant(name: str, target: str, build: Build, profile: str = "network") -> Mutant:
     return Mutant(name, 26, f"octopii.{target}", build, profile=profile, simulation=with_jobs)
 
@@ -131,6 +147,8 @@ JOB_MUTANTS = [
     _mutant("jobs: second attempt beside the first", ATTEMPTS + "_take", give_running_jobs),
     _mutant("jobs: arrival wakes nobody", "jobs.states:JobStates.add", wake_only_for_the_first),
     _mutant("jobs: news forgotten at a reply", "worker.claims:Claims.on_reply", forget_news),
+    _mutant("jobs: handed over in silence", "worker.claims:Claims.on_work", hand_over_in_silence),
+    _mutant("jobs: handed over twice", "worker.claims:Claims.take_handed", keep_sequence_number),
     _mutant("jobs: never due", "replica.cluster.maintenance:LeaderMaintenance.wake_jobs", lambda _: lambda *_: None),
     _mutant("jobs: max_running exceeded", "jobs.task_jobs:TaskJobs.count_running", forget_running_jobs),
     _mutant("jobs: rate exceeded", "jobs.task_jobs:TaskJobs.count_start", lambda _: lambda *_: None),

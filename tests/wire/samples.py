@@ -64,6 +64,7 @@ VERDICT_ITEMS: list[codec.EntryItem] = [
     codec.AwaitVerdict(),
     codec.LeaderVerdict(9, 2, "c0de", b"d" * 8, {"ids/1": {0: 2**64 - 1}}),
 ]
+CLAIM_ITEMS: list[codec.EntryItem] = [codec.RunClaims([codec.WaitingClaim(1 << 62, 7, 8)])]
 HEADER_ITEMS: list[codec.EntryItem] = [
     codec.BatchWithHeaders(session=7, base_sequence=3, acked=2, commands=[b"a", b"b"], headers={1: b"\x81\xa1a\xa1b"})
 ]
@@ -108,6 +109,7 @@ REQUESTS: list[requests.Request] = [
     requests.ProposeConditional(20, GROUP, 1, Conditions(IdempotencyKey("order-1", "client-web", b"r" * 8))),
     requests.ProposeConditional(20, STORE_GROUP, 1, Conditions(IdempotencyKey("order-1"))),
     requests.PauseRequest(request_id=21, is_paused=False, force=True, timeout_ns=5),
+    requests.WaitForJobs(23, codec.WaitingClaim(1 << 62, 7, 8), b"t" * 16),
     requests.ProposeWithHeaders(22, GROUP, 1, Conditions(), {0: b"\x81\xa1a\xa1b", 1: b""}),
 ]
 REPLIES: list[requests.Reply] = [
@@ -126,6 +128,7 @@ REPLIES: list[requests.Reply] = [
     subscriptions.SubscriptionsAlive(),
     subscriptions.MemberAddresses(["a:1", "b:1"]),
     requests.SubscriptionEnded(5, FAILURE),
+    requests.JobsReply(23, b"claimed"),
 ]
 PEER_MESSAGES: list[peer_messages.PeerMessage] = [
     peer_messages.ForwardedProposals(1, ITEMS),
@@ -193,7 +196,7 @@ DECODERS: dict[str, tuple[Callable[[Any], bytes], Callable[[bytes], Any], list[A
         codec.decode_entry,
         [
             EntryPayload(ReplicatedTime(86_400_000_000_000, 1_700_000_000_000_000_000), each)
-            for each in (ITEMS, LATER_ITEMS, STORE_ITEMS, VERSION_2_ITEMS, VERDICT_ITEMS, HEADER_ITEMS)
+            for each in (ITEMS, LATER_ITEMS, STORE_ITEMS, VERSION_2_ITEMS, VERDICT_ITEMS, HEADER_ITEMS, CLAIM_ITEMS)
         ],
     ),
     "members": (codec.encode_members, codec.decode_members, [[INFO, MemberInfo(1, "")], [INFO]]),

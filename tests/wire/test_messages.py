@@ -36,6 +36,7 @@ from octopii.wire.frames import FrameDecoder, FrameType, MalformedMessage, Unexp
 from octopii.wire.requests import Failure, FailureKind
 from tests.wire.fuzzing import HOSTILE, mutate, rebuild
 from tests.wire.samples import (
+    CLAIM_ITEMS,
     DECODERS,
     ENTRIES,
     HEADER_ITEMS,
@@ -70,7 +71,16 @@ def test_every_struct_of_the_protocol_is_among_the_samples() -> None:
         (peer_messages.PeerMessage, PEER_MESSAGES),
         (
             codec.EntryItem,
-            ITEMS + LATER_ITEMS + STORE_ITEMS + VERSION_2_ITEMS + VERDICT_ITEMS + HEADER_ITEMS + [codec.Migrated()],
+            [
+                *ITEMS,
+                *LATER_ITEMS,
+                *STORE_ITEMS,
+                *VERSION_2_ITEMS,
+                *VERDICT_ITEMS,
+                *HEADER_ITEMS,
+                *CLAIM_ITEMS,
+                codec.Migrated(),
+            ],
         ),
     ):
         assert {type(sample) for sample in samples} == set(union.__args__)

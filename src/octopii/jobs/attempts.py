@@ -13,8 +13,10 @@ from octopii.errors import CommandError, LeaseEnded
 from octopii.jobs.limits import MAX_TIMERS_PER_ENTRY
 from octopii.jobs.messages import (
     KEEP_FAILED_SECONDS,
+    MAX_CONCURRENCY,
     MAX_CRASHES,
     MAX_PAYLOAD_BYTES,
+    WORK_SUBJECT,
     Claim,
     Claimed,
     ClaimedJob,
@@ -47,23 +49,47 @@ class Attempts:
         worker = self._workers.records.get(claim.worker)
         if worker is None:
             raise LeaseEnded("the lease of the worker has ended", lease=claim.worker)
-        if claim.sequence <= worker.sequence:
+        handed = worker.handed if claim.sequence == worker.sequence else ()
+        if claim.sequence <= worker.sequence and not handed:
             raise CommandError("a later claim of this worker was applied already")
-        worker.sequence = claim.sequence
+        worker.sequence, worker.handed = claim.sequence, ()
         refused = [outcome.job for outcome in claim.outcomes if not self._record(outcome)]
         own, running = index.by_worker[worker.lease], set(claim.running)
-        for job in sorted(own - running):
+        unseen = [job for job in handed if job in own][: claim.wanted] if handed else []
+        for job in sorted(own.difference(running, unseen)):
             states.move(index.jobs[job], "queued")
         revoked = sorted(running - own)
         if states.has_controls and (revoked or worker.stopped):
             self._workers.note_stopped(worker, revoked)
         states.displace()
-        jobs, more = self._take(worker, claim.wanted, revoked) if claim.wanted else ([], True)
-        states.wake_workers()
+        wanted = claim.wanted - len(unseen)
+        jobs, more = self._take(worker, wanted, revoked) if wanted else ([], True)
+        if unseen:
+            jobs[:0] = [self._claimed(index.jobs[job]) for job in unseen]
+        self._end_claim(worker, more=more)
+        return Claimed(jobs, more, refused, revoked)
+
+    def claim_waiting(self, lease: int, sequence: int, wanted: int) -> Claimed | None:
+        """Apply a claim that has waited at the leader; None if it is obsolete.
+
+        It records nothing, and gives nothing back. Unless it gets a job, its sequence number stays unused.
+        """
+        worker = self._workers.records.get(lease)
+        if worker is None or sequence <= worker.sequence or not 0 < wanted <= MAX_CONCURRENCY:
+            return None
+        jobs, more = self._take(worker, wanted, [job.id for job in worker.stopped])
+        if jobs:
+            worker.sequence, worker.handed = sequence, tuple([job.id for job in jobs])
+            self._states.on_change(WORK_SUBJECT)  # the worker has to learn of it even if the reply is lost
+        self._end_claim(worker, more=more)
+        return Claimed(jobs, more, [], [])
+
+    def _end_claim(self, worker: WorkerRecord, *, more: bool) -> None:
+        if self._states.changed_tasks:
+            self._states.wake_workers()
         if not more:
             for declared in worker.tasks:
-                index.tasks[declared.name].record.is_drained = True
-        return Claimed(jobs, more, refused, revoked)
+                self._index.tasks[declared.name].record.is_drained = True
 
     # --- taking jobs --------------------------------------------------------------------------------------------------
 
@@ -119,20 +145,23 @@ class Attempts:
 
     def _start(self, job: JobRecord, worker: WorkerRecord) -> ClaimedJob | tuple[Any, ...]:
         states, attempt = self._states, job.attempts + 1
-        claimed = ClaimedJob(
-            job.id, job.task, job.arguments, attempt, job.failures, job.enqueued_at, job.scheduled_at,
-            states.has_controls, job.postponements, job.crashes, job.earlier_postponements, job.headers,
-        )  # fmt: skip
         if not states.has_controls:
-            states.move(job, "running", worker=worker.lease, attempts=attempt)
-            return astuple(claimed)[:VERSION_2_FIELDS]
-        states.move(
+            job = states.move(job, "running", worker=worker.lease, attempts=attempt)
+            return astuple(self._claimed(job))[:VERSION_2_FIELDS]
+        job = states.move(
             job, "running", worker=worker.lease, attempts=attempt, started_at=states.date, started_by=worker.name
         )
         task = self._index.tasks[job.task]
         if task.record.limits.rate:
             task.count_start(job.limit_key, states.monotonic)
-        return claimed
+        return self._claimed(job)
+
+    def _claimed(self, job: JobRecord) -> ClaimedJob:
+        """Return what the worker of a running job needs."""
+        return ClaimedJob(
+            job.id, job.task, job.arguments, job.attempts, job.failures, job.enqueued_at, job.scheduled_at,
+            self._states.has_controls, job.postponements, job.crashes, job.earlier_postponements, job.headers,
+        )  # fmt: skip
 
     # --- outcomes -----------------------------------------------------------------------------------------------------
 

@@ -273,6 +273,9 @@ class Claim(Struct, array_like=True, tag=22, frozen=True):
     `running` has all jobs that the worker still runs. It gets none of these again, and gives all others back. So a lost
     reply strands no job. `sequence` increases with each claim of a worker; one that was overtaken is ignored.
 
+    A claim that has waited at the leader has the same number as the worker's next one. If it has got jobs first, that
+    next one returns them again, as far as they are `wanted`.
+
     A job whose code goes on after its timeout or its cancellation stays in `running` until the code has ended, and then
     the worker has to claim again. From cluster version 3 on, such a job holds back the next tick of its schedule, and
     counts for `max_running`.
@@ -443,12 +446,14 @@ class Work(Struct, array_like=True, frozen=True, gc=False):
     """Whether jobs wait for a worker, and two counters, so that no change is hidden by a later one.
 
     `arrivals` increases with a job that is the only one, or the first after a claim has found too few. `revocations`
-    increases when a job is taken from the worker.
+    increases when a job is taken from the worker. `handed` is the sequence number of the worker's last claim if that
+    one has waited at the leader, or else 0; None before cluster version 3, where claims cannot wait.
     """
 
     has_jobs: bool
     arrivals: int
     revocations: int
+    handed: int | None = None
 
 
 class GetSchedule(Struct, array_like=True, tag=24, frozen=True, gc=False):

@@ -54,7 +54,8 @@ def _work(table: JobTable, lease: int) -> Work | None:
         return None
     tasks = [table.index.tasks[declared.name] for declared in worker.tasks]
     has_jobs = any(map(table.index.can_start, tasks))
-    return Work(has_jobs, sum(task.record.arrivals for task in tasks), worker.revocations)
+    handed = (worker.sequence if worker.handed else 0) if table.states.has_controls else None
+    return Work(has_jobs, sum(task.record.arrivals for task in tasks), worker.revocations, handed)
 
 
 def _found(table: JobTable, job: JobRecord) -> FoundJob:

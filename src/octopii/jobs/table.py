@@ -71,7 +71,7 @@ class JobTable:
         self.states: Final = JobStates(limits, on_change, self.index, Queues(limits.tasks, saved.queues))
         self.schedules: Final = Schedules(lambda task: on_change(f"schedule {task}"), saved.schedules)
         self.workers: Final = Workers(self.states, self.schedules, saved.workers)
-        self._attempts = Attempts(self.states, self.workers)
+        self.attempts: Final = Attempts(self.states, self.workers)
 
     @property
     def usage(self) -> JobUsage:
@@ -103,7 +103,7 @@ class JobTable:
     def apply(self, command: JobCommand) -> object:
         """Apply a command, and return its result. Raises `CommandError`, and then has changed nothing."""
         if isinstance(command, Claim):
-            return self._attempts.claim(command)
+            return self.attempts.claim(command)
         if isinstance(command, Enqueue):
             if not self.states.has_controls:
                 command = replace(command, options=None, headers=b"")

@@ -26,7 +26,7 @@ class StoppedJob(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class WorkerRecord(msgspec.Struct, array_like=True):
-    """A worker; see `AddWorker`, `Claim` and `Work`."""
+    """A worker; see `AddWorker`, `Claim` and `Work`. `handed` has the jobs of its last claim, if that has waited."""
 
     lease: int
     name: str
@@ -35,6 +35,7 @@ class WorkerRecord(msgspec.Struct, array_like=True):
     sequence: int = 0
     revocations: int = 0
     stopped: tuple[StoppedJob, ...] = ()
+    handed: tuple[int, ...] = ()
 
 
 class Workers:

@@ -186,6 +186,7 @@ class Replica:
     def on_inbound_disconnected(self, peer: int, incarnation: bytes) -> None:
         """The connection that a peer's process had opened has ended; no more messages of that process follow."""
         self.cluster.peers.on_inbound_disconnected(peer, incarnation)
+        self.calls.claims.on_peer_disconnected(peer)
         self._forget_deploy_of(peer)
 
     def _forget_deploy_of(self, peer: int) -> None:
@@ -302,6 +303,7 @@ class Replica:
         elif isinstance(message, peer_messages.ForwardedReply):
             self.cluster.admin.handle_forwarded_reply(peer, message)
             self.cluster.relay.handle_reply(peer, message.reply)
+            self.calls.claims.handle_forwarded_reply(peer, message.reply)
         elif isinstance(message, peer_messages.RelayedRequest):
             self.request(self._relayed.origin_of(peer, message), message.request, message.principal)
         elif isinstance(message, peer_messages.RelayedReply):
@@ -405,6 +407,8 @@ class Replica:
             self.snapshots.downloads.serve(origin, request)
         elif isinstance(request, SubscriptionRequest):
             self.calls.subscriptions.handle_request(origin, request)
+        elif isinstance(request, requests.WaitForJobs):
+            self.calls.claims.handle_request(origin, request)
         elif isinstance(request, KeepAlive):
             (self.cluster.leases.keep_alive if self.leadership.is_leader else self.cluster.admin.forward)(
                 origin, request
@@ -434,6 +438,7 @@ class Replica:
     def on_client_disconnected(self, origin: Origin) -> None:
         """The connection of a client has ended. Its calls in progress may still be applied."""
         self.calls.subscriptions.on_client_disconnected(origin)
+        self.calls.claims.on_client_disconnected(origin)
 
     # --- the apply thread and the disk --------------------------------------------------------------------------------
 
@@ -475,6 +480,8 @@ class Replica:
         self.core.replicated_clock.continue_from(result.time)
         if result.awaited is not None or result.judgements:
             self.integrity.verdicts.on_applied(result)
+        if result.claims:
+            self.calls.claims.on_applied(result)
         self.calls.proposals.on_applied(result)
         if result.active_version > self.calls.upgrades.active_version:
             self.calls.upgrades.on_activated(result.active_version)

@@ -103,6 +103,11 @@ class BuiltInState(StateMachine):
         except CommandError as error:
             raise (error if type(error) is CommandError else rejection(error)) from None
 
+    def run_claim(self, worker: int, sequence: int, wanted: int) -> bytes | None:
+        """Apply a claim that has waited. Returns its `Claimed`; empty if it has found no job; None if obsolete."""
+        claimed = self.change_jobs().attempts.claim_waiting(worker, sequence, wanted)
+        return None if claimed is None else encode(claimed) if claimed.jobs else b""
+
     def change_jobs(self) -> JobTable:
         """Return the jobs, for a change by the present entry. Raises `CommandError` under cluster version 1."""
         if self.version < JOBS_VERSION:

@@ -70,6 +70,7 @@ REQUIRED_ROLES: Final[dict[type[Request], ClientRole]] = {
     requests.OpenSessionRequest: ClientRole.WRITE,
     requests.CloseSessionRequest: ClientRole.WRITE,
     KeepAlive: ClientRole.WRITE,
+    requests.WaitForJobs: ClientRole.WRITE,
     requests.ChangeMembership: ClientRole.ADMIN,
     requests.ChangeAddress: ClientRole.ADMIN,
     requests.TransferLeader: ClientRole.ADMIN,

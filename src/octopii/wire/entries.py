@@ -378,6 +378,20 @@ class LeaderVerdict(msgspec.Struct, array_like=True, tag=22, frozen=True, gc=Fal
     writes: FieldDigests
 
 
+class WaitingClaim(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The claim of an idle worker, which has this lease, for up to `wanted` jobs. See `Claim` for the `sequence`."""
+
+    worker: Number
+    sequence: Number
+    wanted: Number
+
+
+class RunClaims(msgspec.Struct, array_like=True, tag=24, frozen=True, gc=False):
+    """Give jobs to workers whose claims have waited at the leader. It needs cluster version 3."""
+
+    claims: Annotated[list[WaitingClaim], Meta(max_length=MAX_LEASES)]
+
+
 SystemCommand = (
     OpenSession
     | CloseSession
@@ -397,6 +411,7 @@ SystemCommand = (
     | SwitchProgram
     | AwaitVerdict
     | LeaderVerdict
+    | RunClaims
 )
 """Commands of Octopii itself, as opposed to those of the user's state machine."""
 
@@ -424,6 +439,7 @@ EntryItem = (
     | SwitchProgram
     | AwaitVerdict
     | LeaderVerdict
+    | RunClaims
 )
 """One item of a log entry."""
 

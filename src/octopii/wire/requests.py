@@ -30,6 +30,7 @@ from octopii.wire.entries import (
     Number,
     StoreBatch,
     Text,
+    WaitingClaim,
     checked_decode,
 )
 from octopii.wire.frames import DEFAULT_MAX_FRAME_BYTES, FrameType, encode_frame
@@ -280,6 +281,25 @@ class PauseRequest(msgspec.Struct, array_like=True, tag=24, frozen=True, kw_only
     timeout_ns: Number = 0
 
 
+WAIT_SECONDS = 1.0
+"""Seconds for which a node keeps a `WaitForJobs`. A worker that has been frozen for longer gets no job."""
+
+MAX_WAITING_TASKS = 10_000
+"""Maximum tasks that a `WaitForJobs` names: as many as a cluster has."""
+
+
+class WaitForJobs(msgspec.Struct, array_like=True, tag=26, frozen=True, gc=False):
+    """Run a claim in the next entry that enqueues a job of these `tasks`, which are as `hash_names` returns them.
+
+    It replaces the worker's last such request, and only withdraws that one if no job is wanted. The reply is
+    `JobsReply`, or else `Done` or a failure, which do not rule out that the claim has run. It needs cluster version 3.
+    """
+
+    request_id: Number
+    claim: WaitingClaim
+    tasks: Annotated[bytes, Meta(max_length=8 * MAX_WAITING_TASKS)]
+
+
 Request = (
     Propose
     | OpenSessionRequest
@@ -303,6 +323,7 @@ Request = (
     | ProposeConditional
     | ProposeWithHeaders
     | PauseRequest
+    | WaitForJobs
 )
 """All requests of clients."""
 
@@ -397,6 +418,13 @@ class SubscriptionEnded(msgspec.Struct, array_like=True, tag=12, frozen=True, gc
     failure: Failure
 
 
+class JobsReply(msgspec.Struct, array_like=True, tag=13, frozen=True, gc=False):
+    """The claim of a `WaitForJobs` has got jobs. `claimed` is encoded like the result of any claim."""
+
+    request_id: Number
+    claimed: bytes
+
+
 Reply = (
     ProposeReply
     | OpenSessionReply
@@ -410,6 +438,7 @@ Reply = (
     | SubscriptionsAlive
     | MemberAddresses
     | SubscriptionEnded
+    | JobsReply
 )
 """All replies to clients."""
 

@@ -10,6 +10,7 @@ import math
 import threading
 from collections.abc import Callable, Iterable
 from contextlib import aclosing, suppress
+from functools import partial
 from typing import Any, Final, Self
 
 import msgspec
@@ -44,9 +45,10 @@ from octopii.jobs.messages import (
 from octopii.jobs.options import describe_limits
 from octopii.jobs.tasks import Task
 from octopii.log_text import get_logger
-from octopii.net.clock import boot_time
+from octopii.net.clock import MIN_TIMER_SECONDS, boot_time
 from octopii.node.node import BlockingNode, OctopiiNode
 from octopii.units import Duration, to_seconds
+from octopii.wire.requests import WaitForJobs
 from octopii.worker.attempts import Attempt
 from octopii.worker.claims import Claims
 from octopii.worker.discovery import TaskSource, find_tasks, select_queues
@@ -149,6 +151,7 @@ class Worker:
         finally:
             stopping.cancel()
             self._stopping.set()
+            self._changed.set()  # withdraws the waiting claim
             await self._finish(serving)
 
     def stop(self) -> None:
@@ -269,7 +272,7 @@ class Worker:
             )
             logger.info("the worker runs up to %d jobs of %d tasks%s", self._concurrency, len(tasks), limits)
             self._lease, self._rank = lease, rank
-            self._claims.on_lease(lease.id)
+            self._claims.on_lease(lease.id, list(self._tasks))
             self._pool.on_lease(lease.ttl)
             return lease
 
@@ -319,22 +322,44 @@ class Worker:
         while True:
             self._changed.clear()
             self._check_stuck_jobs()
-            if not self._claims.is_due(self._room):
-                await self._changed.wait()
+            room = self._room
+            if self._claims.handed is not None:
+                claimed = self._claims.take_handed()
+            elif not self._claims.is_due(room):
+                await self._wait_for_change(room)
                 continue
-            try:
-                claimed = await self._claim(list(self._attempts), self._room)
-            except VersionNotActive:
-                raise
-            except (NotApplied, OutcomeUnknown) as error:
-                if isinstance(error, ShuttingDown | RefusedError | TooLarge) and not error.retryable:
+            else:
+                try:
+                    claimed = await self._claim(list(self._attempts), room)
+                except VersionNotActive:
                     raise
-                await asyncio.sleep(RETRY_SECONDS)
-                continue
+                except (NotApplied, OutcomeUnknown) as error:
+                    if isinstance(error, ShuttingDown | RefusedError | TooLarge) and not error.retryable:
+                        raise
+                    await asyncio.sleep(RETRY_SECONDS)
+                    continue
             lease.check()
             self._start(claimed)
             if len(claimed.jobs) > 1:
                 await self._gather(claimed)
+
+    async def _wait_for_change(self, room: int) -> None:
+        """Keep a claim waiting at the leader meanwhile. This loop renews it, so a worker that hangs gets no job."""
+        claims, now = self._claims, boot_time()
+        if (request := claims.maybe_wait(room, now, is_busy=bool(self._attempts))) is not None:
+            self._calls._wait_for_jobs(request, partial(self._on_wait_ended, request))
+        if claims.next_wait == math.inf:
+            await self._changed.wait()
+            return
+        timer = asyncio.get_running_loop().call_later(max(claims.next_wait - now, MIN_TIMER_SECONDS), self._changed.set)
+        try:
+            await self._changed.wait()
+        finally:
+            timer.cancel()
+
+    def _on_wait_ended(self, request: WaitForJobs, reply: object) -> None:
+        self._claims.on_wait_ended(request, reply, boot_time())
+        self._changed.set()
 
     def _check_stuck_jobs(self) -> None:
         """Take no jobs while too many go on that were told to stop: each has a thread, and whatever that holds."""

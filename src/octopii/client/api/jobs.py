@@ -10,7 +10,7 @@ import datetime
 import functools
 import math
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any, Final, Generic, TypeAlias, TypeVar, cast, overload
 
@@ -56,6 +56,7 @@ from octopii.typed import ConsistencyName
 from octopii.typed.method import check_idempotency_key
 from octopii.units import Duration
 from octopii.version import JOB_CONTROLS_VERSION, JOBS_VERSION
+from octopii.wire.requests import WAIT_SECONDS, WaitForJobs
 
 logger: Final = get_logger("octopii.worker")
 
@@ -166,6 +167,14 @@ class JobCalls(StoreCalls):
             if isinstance(decoded, messages.JobKeyReused) or (is_untyped and str(error).startswith(KEY_REUSED)):
                 raise IdempotencyKeyReused(str(error)) from None
             raise decoded from None
+
+    def _wait_for_jobs(self, request: WaitForJobs, on_end: Callable[[object], None]) -> None:
+        """Send a claim ahead. `on_end` gets the reply or an error. The request is not repeated."""
+        operation = Operation[None](
+            lambda protocol, now: protocol.request(request, deadline=now + 2 * WAIT_SECONDS, is_limited=False),
+            lambda _: None,
+        )
+        self._calls._start(operation, on_end)
 
     async def _read(
         self,

@@ -26,11 +26,12 @@ from octopii.store.messages import WatchedChanges
 from octopii.wire.entries import CommandResult
 from octopii.wire.requests import (
     Done,
+    JobsReply,
     SnapshotPart,
     StatusReply,
 )
 
-CallResult: TypeAlias = list[CommandResult] | WatchedChanges | Done | StatusReply | SnapshotPart
+CallResult: TypeAlias = list[CommandResult] | WatchedChanges | Done | StatusReply | SnapshotPart | JobsReply
 """Result of a call: the results of `propose` or `query`, or the reply to `request`."""
 
 

@@ -64,6 +64,7 @@ from octopii.wire.requests import (
     Consistency,
     Done,
     Failure,
+    JobsReply,
     OpenSessionReply,
     ProposeReply,
     Query,
@@ -91,6 +92,7 @@ __all__ = [
 ]
 
 Action: TypeAlias = Connect | Disconnect | SendRequests | FinishedCalls | FailedCall
+_OtherReply: TypeAlias = Done | StatusReply | SnapshotPart | JobsReply
 
 
 class ClientProtocol:
@@ -428,7 +430,7 @@ class ClientProtocol:
                 if len(reply.results) != len(pending.template.commands):
                     return False
                 self._calls.resolve(pending.call, reply.results)
-            elif isinstance(reply, Done | StatusReply | SnapshotPart) and not isinstance(pending.template, Query):
+            elif isinstance(reply, _OtherReply) and not isinstance(pending.template, Query):
                 self._calls.resolve(pending.call, reply)
             else:
                 return False

@@ -41,6 +41,7 @@ from octopii.wire.entries import (
     ConditionalStoreBatch,
     DeclaredErrorResult,
     StoreBatch,
+    WaitingClaim,
 )
 from octopii.wire.requests import TOO_LARGE
 
@@ -68,6 +69,7 @@ class ApplyReport(msgspec.Struct):
     slow: list[tuple[int, int, float]] = msgspec.field(default_factory=list)
     digests: list[Comparison] = msgspec.field(default_factory=list)
     judgements: tuple[Judgement, ...] = ()
+    claims: tuple[tuple[WaitingClaim, bytes | None], ...] = ()
     members_changed: bool = False
     entry_bytes: int = 0
     commands: int = 0

@@ -70,6 +70,7 @@ class EntryRunner:
             active_version=state.active_version,
             digests=report.digests,
             judgements=report.judgements,
+            claims=report.claims,
             awaited=state.writes.awaited[-1] if state.writes.awaited else None,
             failure=state.failure,
             errors=state.errors.take_due(),
@@ -176,6 +177,8 @@ class EntryRunner:
         elif isinstance(item, codec.ExpireLeases):
             if item.term == entry.term:  # otherwise a former leader decided it, and clients may have renewed them since
                 state.built_in.end_leases(item.leases)
+        elif isinstance(item, codec.RunClaims):
+            self._run_claims(item.claims)
         elif isinstance(item, codec.SetPause):
             state.paused_at = (state.paused_at or entry.index) if item.is_paused else 0
             report.has_pause_entry = True
@@ -191,6 +194,13 @@ class EntryRunner:
         else:
             state.members.bind_storage(item.node_id, item.storage_id)
             report.members_changed = True
+
+    def _run_claims(self, claims: list[codec.WaitingClaim]) -> None:
+        """Give jobs to idle workers. Replicas compare what they get, like the result of any claim."""
+        for claim in claims:
+            claimed = self._state.built_in.run_claim(claim.worker, claim.sequence, claim.wanted)
+            self._state.add_results([claimed or b""])
+            self._report.claims += ((claim, claimed),)
 
     def _activate(self, index: int, version: int) -> None:
         state = self._state

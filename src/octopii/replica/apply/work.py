@@ -22,7 +22,7 @@ from octopii.state_machine import SnapshotChunks
 from octopii.store.idempotency import IdempotencyUsage
 from octopii.store.messages import Change
 from octopii.store.store import StoreUsage
-from octopii.wire.entries import CommandResult, EntryPayload, MemberInfo, ReplicatedTime
+from octopii.wire.entries import CommandResult, EntryPayload, MemberInfo, ReplicatedTime, WaitingClaim
 
 
 class StateMachineError(msgspec.Struct, frozen=True):
@@ -265,6 +265,7 @@ class ApplyResult(msgspec.Struct, frozen=True):
     - `has_pause_entry` tells whether one of these entries has paused or resumed them.
     - `standing` tells whether the state is that of the active program.
     - `judgements` has the verdicts among the entries, and `awaited` the digests at the newest entry that awaits one.
+    - `claims` has the waiting claims among the entries, each with the result of `BuiltInState.run_claim`.
     """
 
     index: int
@@ -302,6 +303,7 @@ class ApplyResult(msgspec.Struct, frozen=True):
     standing: Standing = UNNAMED
     judgements: Sequence[Judgement] = ()
     awaited: Comparison | None = None
+    claims: Sequence[tuple[WaitingClaim, bytes | None]] = ()
 
 
 class QueryResult(msgspec.Struct, frozen=True):

@@ -10,6 +10,7 @@ from octopii.replica.calls.reads import QueryQueue
 from octopii.replica.calls.shortage import Shortage
 from octopii.replica.calls.subscriptions import Subscriptions
 from octopii.replica.calls.upgrades import ClusterUpgrades, UpgradeCoordinator
+from octopii.replica.calls.waiting_claims import WaitingClaims
 from octopii.replica.core.group import Core
 from octopii.wire import peer_messages
 
@@ -23,7 +24,8 @@ class CallGroup:
             lambda: self.upgrades.active_version, lambda: self.cluster_upgrades.active_version
         )
         self.shortage: Final = Shortage(node)
-        self.proposals: Final = ProposalQueue(node, numbers, guard=guard, shortage=self.shortage)
+        self.claims: Final = WaitingClaims(node, numbers, lambda: self.cluster_upgrades.active_version)
+        self.proposals: Final = ProposalQueue(node, numbers, guard=guard, shortage=self.shortage, claims=self.claims)
         self.proposer: Final = EntryProposer(node, self.proposals, core.writer, core.pipeline, core.replicated_clock)
         self.upgrades: UpgradeCoordinator = UpgradeCoordinator(node, self.proposals, program.command_version)
         self.cluster_upgrades: ClusterUpgrades = ClusterUpgrades(node, self.proposals)
@@ -37,6 +39,8 @@ class CallGroup:
         self.queries.tick()
         if self.subscriptions.by_client:
             self.subscriptions.tick()
+        if self.claims.by_worker or self.claims.forwarded:
+            self.claims.tick()
         self.upgrades.tick()
         if not self.cluster_upgrades.is_idle:
             self.cluster_upgrades.tick()
@@ -49,12 +53,14 @@ class CallGroup:
 
     def on_peer_disconnected(self, peer: int) -> None:
         """Forget the versions of a member, because it may come back with another program."""
+        self.claims.on_peer_disconnected(peer)
         self.shortage.on_peer_disconnected(peer)
         self.upgrades.on_peer_disconnected(peer)
         self.cluster_upgrades.on_peer_disconnected(peer)
 
     def on_leadership_change(self) -> None:
         """Another node leads, or none, or the term is a new one."""
+        self.claims.end_all()
         self.queries.on_leadership_change()
         self.upgrades.on_leadership_change()
         self.cluster_upgrades.on_leadership_change()
@@ -68,6 +74,7 @@ class CallGroup:
     def end_in_flight(self, reason: str) -> None:
         """The node has begun to refuse calls: end the commands and subscriptions that it has accepted."""
         self.proposals.fail_in_flight(reason)
+        self.claims.end_all()
         self.subscriptions.end_refused()
 
     def refuse_queued(self, error: OctopiiError) -> None:

@@ -26,6 +26,7 @@ from octopii.raft import ProposalDropped
 from octopii.replica.apply.sessions import BatchVerdict
 from octopii.replica.apply.work import ApplyResult, BatchResult, OpenedSession
 from octopii.replica.calls.shortage import Shortage
+from octopii.replica.calls.waiting_claims import WaitingClaims
 from octopii.replica.core.actions import Origin
 from octopii.replica.core.apply_pipeline import ApplyPipeline, ProposedEntry
 from octopii.replica.core.local_node import LocalNode
@@ -171,11 +172,13 @@ class ProposalQueue:
         request_numbers: Iterator[int],
         guard: Callable[[list[bytes]], list[bytes]] | None = None,
         shortage: Shortage | None = None,
+        claims: WaitingClaims | None = None,
     ) -> None:
         """`guard` checks and rewrites commands before they enter the log."""
         self._node = node
         self._request_numbers = request_numbers
         self._guard = guard
+        self._claims = claims
         self._shortage = shortage or Shortage(node)
         self._minimum_ttl_ns = minimum_ttl_ns(node.config.election_timeout)
         self.queue: list[tuple[EntryItem, int]] = []
@@ -350,8 +353,11 @@ class ProposalQueue:
         if self._compactions and any(type(item) is Compact for item in items):
             self._compactions_packed += self._compactions
             self._compactions = []
-        if self.needs_verdicts and any(type(item) is not LeaderVerdict for item in items):
-            items.append(AwaitVerdict())
+        if self.needs_verdicts:  # results have to wait for it, so no claim is released
+            if any(type(item) is not LeaderVerdict for item in items):
+                items.append(AwaitVerdict())
+        elif self._claims is not None and self._claims.by_worker and (released := self._claims.release(items)):
+            items.append(released)
         return EntryPayload(time, items)
 
     def _limited(self, item: EntryItem) -> EntryItem:

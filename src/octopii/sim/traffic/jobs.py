@@ -5,7 +5,7 @@ The workers decide with the code of real ones when to claim, and which tick to s
     jobs        an acknowledged one is never lost, exists once, and finishes when the faults have ended
     attempts    each is given to one worker, and not while that still runs an earlier one
     results     only that of the newest attempt is recorded, and it never changes
-    wake-ups    no worker with room sleeps beside a job that it could take, unless the news is on its way
+    wake-ups    no worker with room sleeps beside a job that it could take or has got, unless the news is on its way
     ticks       each makes one job at most, and none before its date
     limits      no more jobs run at a time, or start in a period, than the limits of their task allow
     unique      no two equal unique jobs wait, and no request is merged into a job that had started
@@ -52,6 +52,7 @@ from octopii.store.built_in import BuiltInState
 from octopii.store.messages import FIRST_CLIENT_LEASE, encode
 from octopii.version import JOB_CONTROLS_VERSION
 from octopii.wire.handshake import MINIMUM_TTL_ELECTIONS
+from octopii.wire.requests import JobsReply, WaitForJobs
 from octopii.worker.claims import Claims
 from octopii.worker.scheduler import RETRY_SECONDS, next_tick
 
@@ -171,11 +172,16 @@ class JobLedger:
             raise Violation("attempts", f"attempt {job.attempt} of job {job.id} runs beside another one")
         self._attempts.add((job.id, job.attempt))
 
-    def on_sleep(self, lease: int, seen: Work | None, running: set[int]) -> None:
+    def on_sleep(self, lease: int, seen: Work | None, running: set[int], *, is_waiting: bool) -> None:
         """A worker with room has no reason to claim. `seen` is the last result of its observed query."""
-        if self.built_in is None or seen is None or run_query(self.built_in.jobs, messages.GetWork(lease)) != seen:
+        if self.built_in is None or seen is None:
             return
         table = self.built_in.jobs
+        work = run_query(table, messages.GetWork(lease))
+        if work not in (seen, msgspec.structs.replace(seen, handed=0)):  # an ordinary claim resets that unannounced
+            return
+        if not is_waiting and (unknown := table.index.by_worker[lease] - running):
+            raise Violation("wake-ups", f"job {min(unknown)} was given to a worker that does not know of it")
         tasks = {declared.name for declared in table.workers.records[lease].tasks}
         jobs = [job for job in table.index.jobs.values() if job.task in tasks and job.state in ("queued", "running")]
         if any(job.losses >= MAX_LOSSES for job in jobs):
@@ -208,7 +214,7 @@ class SimulatedWorker:
         self._running: dict[int, bool] = {}  # whether the outcome of each job still counts
         self._lease: LeaseHandle | None = None
         self._seen: Work | None = None
-        self._rank = 0
+        self._rank = self._open_waits = 0
         self._programs: list[Program] = []
 
     def start(self) -> None:
@@ -262,7 +268,7 @@ class SimulatedWorker:
                 raise
             await add(tasks)
         self._lease, self._seen = lease, None
-        self._claims.on_lease(lease.id)
+        self._claims.on_lease(lease.id, [*self._tasks, LIMITED])
         self._launch(partial(self._observe, lease))
 
     async def _observe(self, lease: LeaseHandle, program: Program) -> None:
@@ -285,9 +291,17 @@ class SimulatedWorker:
             if not lease._is_renewed:
                 raise lease.error
             room = self._concurrency - sum(self._running.values())
+            if self._claims.handed is not None:
+                for job in self._claims.take_handed().jobs:
+                    owner.counts["handed jobs"] += 1
+                    self._begin(job)
+                continue
             if not self._claims.is_due(room):
                 if room:
-                    owner.ledger.on_sleep(lease.id, self._seen, set(self._running))
+                    owner.ledger.on_sleep(lease.id, self._seen, set(self._running), is_waiting=self._open_waits > 0)
+                if request := self._claims.maybe_wait(room, self._world.now, is_busy=bool(self._running)):
+                    self._open_waits += 1
+                    JobCalls(program)._wait_for_jobs(request, partial(self._on_wait_ended, request))
                 await program.sleep(STEP_SECONDS)
                 continue
             claim = self._claims.begin(list(self._running), room)
@@ -304,6 +318,13 @@ class SimulatedWorker:
             self._running.update((job, False) for job in claimed.revoked if job in self._running)
             for job in claimed.jobs:
                 self._begin(job)
+
+    def _on_wait_ended(self, request: WaitForJobs, reply: object) -> None:
+        if isinstance(reply, JobsReply) and self._owner.is_active and self._rng.random() < 0.2:
+            self._owner.counts["lost replies with jobs"] += 1
+            reply = None
+        self._open_waits -= 1
+        self._claims.on_wait_ended(request, reply, self._world.now)
 
     def _begin(self, job: ClaimedJob) -> None:
         self._owner.ledger.on_claimed(job, is_running=job.id in self._running)

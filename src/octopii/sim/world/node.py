@@ -591,7 +591,11 @@ class SimulatedNode:
         """The connection of a client has ended."""
         self.reply_to.pop(origin, None)
         self.on_end.pop(origin, None)
-        if self.up and origin in self.replica.calls.subscriptions.by_client:
+        if not self.up:
+            return
+        calls = self.replica.calls
+        claims = [*calls.claims.by_worker.values(), *calls.claims.forwarded.values()]
+        if origin in calls.subscriptions.by_client or any(each.origin == origin for each in claims):
             self.later(0.0, lambda: self.enter(lambda: self.replica.on_client_disconnected(origin)))
 
     def _send(self, peer: int, messages: list[NodeMessage]) -> None:

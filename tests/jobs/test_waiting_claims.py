@@ -1,0 +1,194 @@
+"""How a claim that has waited at the leader fits in between the ordinary claims of its worker."""
+
+import asyncio
+import math
+
+import msgspec
+import pytest
+
+from octopii import Worker, current_job, task
+from octopii.errors import CommandError, Overloaded
+from octopii.jobs.messages import CancelJob, Claimed, GetWork, Outcome, RetryJob, Work
+from octopii.store.messages import encode
+from octopii.wire.requests import Done, JobsReply
+from octopii.worker.claims import BUSY_SECONDS, FULL_SECONDS, RENEW_SECONDS, Claims
+from tests.jobs.tables import Table
+from tests.node.cluster import until
+
+
+class Pair:
+    """A table, and the claims of one worker that has found no job."""
+
+    def __init__(self, version: int = 3) -> None:
+        self.table, self.claims = Table(version=version), Claims()
+        self.lease = self.table.join()
+        self.claims.on_lease(self.lease, ["task"])
+        self.claim()
+        self.observe()
+
+    def observe(self) -> None:
+        """Tell the worker the result of its observed query."""
+        self.claims.on_work(self.table.query(GetWork(self.lease), Work))
+
+    def claim(self, room: int = 2, running=()) -> list[tuple[int, int]]:
+        """Apply the next claim, and return its jobs with their attempts."""
+        claim = self.claims.begin(list(running), room)
+        self.claims.on_reply(claim, claimed := self.table.apply(claim, Claimed))
+        return [(job.id, job.attempt) for job in claimed.jobs]
+
+    def wait(self, room: int = 2, now: float = 0.0, *, is_busy: bool = False):
+        """Return the request that the worker sends now, or None."""
+        return self.claims.maybe_wait(room, now, is_busy=is_busy)
+
+    def run(self, request) -> bytes | None:
+        """Apply the claim of a request."""
+        return self.table.built_in.run_claim(*msgspec.structs.astuple(request.claim))
+
+
+def test_the_jobs_of_a_waiting_claim_need_no_other():
+    """They belong to the worker, whose next claim records their outcomes."""
+    pair = Pair()
+    request, job = pair.wait(), pair.table.enqueue()
+    pair.claims.on_wait_ended(request, JobsReply(0, pair.run(request)), 0.0)
+    assert [each.id for each in pair.claims.take_handed().jobs] == [job]
+    pair.observe()
+    assert not pair.claims.is_due(1)
+    assert pair.run(request) is None
+    pair.claims.outcomes.append(Outcome(job, 1, "succeeded", 60.0))
+    assert pair.claim() == []
+    assert pair.table.job(job).state == "succeeded"
+
+
+@pytest.mark.parametrize("reply_first", [True, False])
+def test_a_claim_that_crosses_the_reply_returns_the_same_attempts(reply_first):
+    """So no job begins with its second attempt, or twice; also after a snapshot."""
+    pair = Pair()
+    request, first = pair.wait(), pair.table.enqueue()
+    reply = JobsReply(0, pair.run(request))
+    second, _third = pair.table.enqueue(), pair.table.enqueue()
+    pair.table.load(pair.table.snapshot())
+    if reply_first:
+        pair.claims.on_wait_ended(request, reply, 0.0)
+    claim = pair.claims.begin([], 2)
+    if not reply_first:
+        pair.claims.on_wait_ended(request, reply, 0.0)
+    assert pair.claims.handed is None
+    assert [(job.id, job.attempt) for job in pair.table.apply(claim, Claimed).jobs] == [(first, 1), (second, 1)]
+    with pytest.raises(CommandError, match="a later claim"):
+        pair.table.apply(claim)
+
+
+def test_an_overtaken_claim_takes_nothing():
+    """Nor does that of a worker that is gone."""
+    pair = Pair()
+    request = pair.wait()
+    pair.claim()
+    job = pair.table.enqueue()
+    assert pair.run(request) is None
+    request = pair.wait()
+    pair.table.leave(pair.lease)
+    assert pair.run(request) is None
+    assert pair.table.job(job).attempts == 0
+
+
+def test_a_lost_reply_makes_a_claim_due():
+    """But not while the reply may still come."""
+    pair = Pair()
+    request, job = pair.wait(), pair.table.enqueue()
+    pair.table.built_in.take_changed_subjects()
+    pair.run(request)
+    assert pair.table.built_in.take_changed_subjects() == ["work"]
+    pair.observe()
+    assert not pair.claims.is_due(2)
+    assert pair.wait(now=60.0) is None
+    pair.claims.on_wait_ended(request, Done(0), 0.0)
+    assert pair.claims.is_due(2)
+    assert pair.claim() == [(job, 1)]
+
+
+def test_a_worker_that_leaves_gives_back_what_it_has_not_seen():
+    """The job is queued at once, and has lost no worker."""
+    pair = Pair()
+    request, job = pair.wait(), pair.table.enqueue()
+    pair.run(request)
+    assert pair.claim(room=0) == []
+    pair.table.leave(pair.lease)
+    assert (pair.table.job(job).state, pair.table.job(job).losses) == ("queued", 0)
+
+
+def test_a_waiting_claim_gets_no_job_whose_code_still_runs():
+    """The job was cancelled and retried meanwhile."""
+    pair = Pair()
+    job = pair.table.enqueue()
+    pair.claim()
+    request = pair.wait()
+    pair.table.apply(CancelJob(job))
+    pair.table.apply(RetryJob(job))
+    assert pair.run(request) == b""
+
+
+def test_when_a_worker_lets_a_claim_wait():
+    """It renews the claim, follows its room, and pauses while it is busy or the leader is full."""
+    pair = Pair()
+    assert pair.wait(is_busy=True) is None
+    assert pair.wait(now=BUSY_SECONDS, is_busy=True).claim.wanted == 2
+    assert pair.wait(now=0.1) is None
+    assert pair.wait(1, now=0.1).claim.wanted == 1
+    request = pair.wait(1, now=0.1 + RENEW_SECONDS)
+    assert request.claim.wanted == 1
+    pair.claims.on_wait_ended(request, Overloaded("full", limit="max_waiting_claims"), 1.0)
+    assert pair.wait(now=FULL_SECONDS) is None
+    assert pair.wait(now=FULL_SECONDS + 1.0).claim.wanted == 2
+    assert pair.wait(0, now=FULL_SECONDS + 1.0).claim.wanted == 0
+    assert (pair.wait(0, now=60.0), pair.claims.next_wait) == (None, math.inf)
+
+
+def test_no_claim_waits_for_an_older_cluster():
+    """Nodes of 1.1 send a shorter `Work`, and could not decode the request."""
+    pair = Pair(version=2)
+    assert pair.wait() is None
+    pair.claims.on_work(msgspec.msgpack.decode(encode([False, 0, 0]), type=Work))
+    assert pair.wait() is None
+
+
+@pytest.mark.parametrize("where", ["client", pytest.param("follower", marks=pytest.mark.integration)])
+def test_a_job_starts_in_the_entry_of_its_enqueue(octopii_cluster, monkeypatch, where):
+    """A real worker begins it without a claim, and withdraws its waiting claim when it is told to stop."""
+    monkeypatch.setattr("octopii.replica.calls.waiting_claims.WAIT_SECONDS", 600.0)  # the host may be slow
+    monkeypatch.setattr("octopii.client.api.jobs.WAIT_SECONDS", 600.0)
+    cluster, claims, begin = octopii_cluster(None, nodes=1 if where == "client" else 3), [], Claims.begin
+    monkeypatch.setattr(Claims, "begin", lambda *arguments: claims.append(1) or begin(*arguments))
+    attempts = []
+
+    def waiting():
+        return cluster.leader._thread.driver.replica.calls.claims.by_worker
+
+    async def main():
+        may_end = asyncio.Event()
+
+        @task
+        async def note() -> None:
+            attempts.append(current_job().attempt)
+            await may_end.wait()
+
+        follower = next((node for node in cluster.nodes.values() if node is not cluster.leader), None)
+        async with (
+            cluster.async_client() as client,
+            Worker(follower.for_asyncio() if follower else client, note) as worker,
+        ):
+            for count in (1, 2, 3):
+                await until(waiting, "the claim waits")
+                before = len(claims)
+                await client.enqueue(note)
+                await until(lambda count=count: len(attempts) == count, "the job has begun")
+                assert len(claims) == before
+            await until(waiting, "the claim waits")
+            worker.stop()
+            await until(lambda: not waiting(), "the claim is withdrawn")
+            late = await client.enqueue(note)
+            may_end.set()
+        return late.id
+
+    late = asyncio.run(main())
+    assert attempts == [1, 1, 1]
+    assert cluster.client.jobs.get(late).info().attempts == 0
