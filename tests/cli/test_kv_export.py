@@ -79,7 +79,8 @@ def test_a_wrong_line_is_named_and_not_imported(node):
     """A wrong ttl never makes a key permanent."""
     wrong = [b'"ttl": ' + ttl for ttl in (b"0", b"-1", b'"60"', b"true", b"NaN", b"1e-9", b"1e99", b"9" * 30)]
     for field in (*wrong, b'"format": 3', b'"key": 5', b'"key": ""', b'"value": "caf\xe9"'):
-        ran = kv(node, "import", data=b'\n{"key": "a", "value": "1", %s}\n' % field)
+        others = [each for each in (b'"key": "a"', b'"value": "1"') if each[:5] != field[:5]]
+        ran = kv(node, "import", data=b"\n{%s}\n" % b", ".join([*others, field]))
         assert (ran.returncode in (2, 5), "line 2" in one_line(ran)) == (True, True), field
     assert not node.kv.get_prefix("")
 
@@ -92,3 +93,31 @@ def test_a_prefix_without_keys_is_reported(node):
     assert (ran.returncode, ran.stdout) == (0, b"")
     assert b"no key begins with 'keys.jsonl'" in ran.stderr
     assert kv(node, "export", "a").stderr == b""
+
+
+WRONG_LINES = {
+    '{"key": "a"}': 'has neither "value" nor "value_hex"',
+    '{"key": "a", "value": null}': 'has neither "value" nor "value_hex"',
+    '{"value": "1"}': 'has no "key"',
+    '{"key": 5, "value": "1"}': '"key" must be a string, not 5',
+    '{"key": "a", "value": {"b": true}}': '"value" must be a string, not {"b": true}',
+    '{"key": "a", "value_hex": 12}': '"value_hex" must be a string, not 12',
+    '{"key": "a", "value_hex": "abc"}': "pairs of hexadecimal digits",
+    '{"key": "a", "value": "1", "value_hex": "32"}': '"value" and "value_hex" differ',
+    '{"key": "a", "value": "1", "key": "b", "value": "2"}': "'key' twice",
+    '{"key": "a", "value": "\\ud800"}': "half of a surrogate pair",
+    '{"key": "a", "value": "1", "format": "3"}': 'has format "3"',
+    '{"key": "a", "value": "1", "ttl": %s}' % ("9" * 5000): "a number with too many digits",
+    '[{"key": "a", "value": "1"}]': "is not a JSON object",
+    '{"key": "a", "value": "1"},': "is not valid JSON at column 27",
+    "a=1": "is not valid JSON at column 1",
+}
+
+
+def test_a_wrong_line_gets_its_cause(node):
+    """The message has the terms of the file, not the name of an exception."""
+    for line, cause in WRONG_LINES.items():
+        ran = kv(node, "import", data=f"\n{line}\n".encode())
+        assert (ran.returncode, "line 2" in one_line(ran), cause in one_line(ran)) == (2, True, True), ran.stderr
+    assert "line 2" in one_line(kv(node, "import", data="\n{}".encode("utf-16")[:-1]))
+    assert not node.kv.get_prefix("")

@@ -7,7 +7,7 @@ import os
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from typing import Annotated, Final, cast
+from typing import Annotated, Any, Final, cast
 
 import typer
 
@@ -40,6 +40,8 @@ MAX_LINE_CHARACTERS = 8 * MAX_VALUE_BYTES
 """Maximum length of a line for `import`. JSON needs up to six characters for a byte."""
 
 _MAX_WARNINGS = 10
+_KNOWN_FORMATS: Final = frozenset(form % number for number in range(EXPORT_FORMAT + 1) for form in ("%d", "%d.0"))
+_LINE_FORM = 'each line must be one object, such as {"key": "a", "value": "1"}'
 _IMPORTED_FIELDS: Final = frozenset({"key", "value", "value_hex", "ttl", "format", "revision"})
 
 kv: Final = typer.Typer(
@@ -96,6 +98,7 @@ def _input_lines() -> Iterator[str]:
     is_utf8 = data.peek(3).startswith(codecs.BOM_UTF8) or sys.stdin.encoding == "ascii"
     encoding = "utf-16" if is_utf16 else "utf-8" if is_utf8 else sys.stdin.encoding
     with io.TextIOWrapper(data, encoding, "surrogateescape") as lines:
+        number = 0
         try:
             for number, line in enumerate(iter(lambda: lines.readline(MAX_LINE_CHARACTERS + 1), ""), 1):
                 if len(line) > MAX_LINE_CHARACTERS:
@@ -103,7 +106,7 @@ def _input_lines() -> Iterator[str]:
                     raise ConfigError(text)
                 yield line.removeprefix("\ufeff")
         except UnicodeDecodeError as error:
-            raise ConfigError(f"the input is cut off or corrupt: {error}") from None
+            raise ConfigError(f"the input is cut off or corrupt in line {number + 1} or later: {error}") from None
 
 
 def _from_json(line: str, number: int, ignored: set[str]) -> tuple[str, bytes, float | None]:
@@ -111,23 +114,69 @@ def _from_json(line: str, number: int, ignored: set[str]) -> tuple[str, bytes, f
 
     The first unknown fields get a warning, unless they are `ignored` already.
     """
+    fields = _parse_line(line, number)
+    version = fields.get("format")
+    if version is not None and str(version) not in _KNOWN_FORMATS:
+        shown = json.dumps(version)
+        raise ConfigError(f"line {number} has format {shown:.100}; import it with the release that wrote it")
+    for name in sorted(fields.keys() - _IMPORTED_FIELDS - ignored)[: _MAX_WARNINGS - len(ignored)]:
+        ignored.add(name)
+        print(f"warning: line {number} has the unknown field {name!r:.100}, which is ignored", file=sys.stderr)
+    key, value, digits = (_string_field(fields, name, number) for name in ("key", "value", "value_hex"))
+    if key is None:
+        raise ConfigError(f'line {number} has no "key"; {_LINE_FORM}')
+    if value is None and digits is None:
+        raise ConfigError(f'line {number} has neither "value" nor "value_hex"; for an empty value, write "value": ""')
+    try:
+        data = bytes.fromhex(digits or "")
+    except ValueError:
+        raise ConfigError(f'line {number}: "value_hex" must be pairs of hexadecimal digits, such as "00ff"') from None
+    if value is not None and data and data != value.encode():
+        raise ConfigError(f'line {number}: "value" and "value_hex" differ; keep only one of them')
+    return key, data if value is None else value.encode(), fields.get("ttl")
+
+
+def _parse_line(line: str, number: int) -> dict[str, Any]:
+    """Return the object in a line; raises `ConfigError`."""
+    repeated: list[str] = []
+
+    def to_dict(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+        found = dict(pairs)
+        repeated.extend(name for name, value in pairs if value is not found[name] and value != found[name])
+        return found
+
     try:
         line.encode()
-        fields = json.loads(line)
-        if isinstance(fields.get("format"), int) and fields["format"] > EXPORT_FORMAT:
-            fail(f"line {number} has format {fields['format']!r}; import it with the release that wrote it", EXIT_USAGE)
-        key, value = fields["key"], fields.get("value")
-        for name in sorted(fields.keys() - _IMPORTED_FIELDS - ignored)[: _MAX_WARNINGS - len(ignored)]:
-            ignored.add(name)
-            print(f"warning: line {number} has the unknown field {name!r:.100}, which is ignored", file=sys.stderr)
-        return key, bytes.fromhex(fields["value_hex"]) if value is None else value.encode(), fields.get("ttl")
+        fields = json.loads(line.rstrip("\r\n"), object_pairs_hook=to_dict)
     except UnicodeError:
         raise ConfigError(f"line {number} is not valid text; save the file as UTF-8") from None
     except RecursionError:
         raise ConfigError(f"line {number} is nested too deeply; a value has to be a string") from None
-    except (ValueError, KeyError, TypeError, AttributeError) as error:
-        text = f'line {number} is not an object such as {{"key": "a", "value": "1"}}: {error!r}'
-        raise ConfigError(text) from None
+    except json.JSONDecodeError as error:
+        remedy = "save the file as UTF-8" if "\0" in line else _LINE_FORM
+        cause = error.msg.removesuffix(" at").removesuffix(" starting")
+        raise ConfigError(f"line {number} is not valid JSON at column {error.colno} ({cause}); {remedy}") from None
+    except ValueError:
+        raise ConfigError(f"line {number} has a number with too many digits") from None
+    if not isinstance(fields, dict):
+        raise ConfigError(f"line {number} is not a JSON object; {_LINE_FORM}")
+    if repeated:
+        raise ConfigError(f"line {number} has the field {repeated[0]!r:.100} twice; {_LINE_FORM}")
+    return fields
+
+
+def _string_field(fields: Mapping[str, Any], name: str, number: int) -> str | None:
+    """Return a field of a line, or None if it is missing or null; raises `ConfigError`."""
+    found = fields.get(name)
+    if found is None:
+        return None
+    if not isinstance(found, str):
+        raise ConfigError(f'line {number}: "{name}" must be a string, not {json.dumps(found):.100}; put it in quotes')
+    try:
+        found.encode()
+    except UnicodeError:
+        raise ConfigError(f'line {number}: "{name}" has half of a surrogate pair, which is not valid text') from None
+    return found
 
 
 def _checked(text: str, *, is_prefix: bool = False) -> str:
