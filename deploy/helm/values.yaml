@@ -96,6 +96,8 @@ workers:
   concurrency: 8
   # Time for running jobs to finish when a worker stops.
   graceSeconds: 25
+  # Time for which a new worker must stay up before it replaces an old one. Keep it above the time of your imports.
+  minReadySeconds: 30
   extraArgs: []
   # Needed with `tls.secretName`.
   tlsSecretName: ""

@@ -179,6 +179,27 @@ def test_a_pod_has_the_time_to_stop(tmp_path: Path, config: str) -> None:
     assert f"terminationGracePeriodSeconds: {7 + grace_seconds(Config.from_toml(config)):g}\n" in ran.stdout, ran.stderr
 
 
+def rendered(tmp_path: Path, values: dict[str, Any], kind: str) -> list[dict[str, Any]]:
+    """Return the specifications of the objects of one kind."""
+    ran = run_helm(tmp_path, "template", "--kube-version=1.30.0", CHART, values=MINIMAL | values)
+    return [each["spec"] for each in yaml.safe_load_all(ran.stdout) if each and each["kind"] == kind]
+
+
+@pytest.mark.parametrize(("given", "seconds"), [({}, 30), ({"minReadySeconds": None}, 30), ({"minReadySeconds": 0}, 0)])
+def test_a_worker_is_replaced_only_by_one_that_stays_up(tmp_path: Path, given: dict[str, Any], seconds: int) -> None:
+    """That also applies to many workers, and to reused values of an older chart, which lack the setting."""
+    values = {"workers": {"enabled": True, "modules": ["shop"], "replicaCount": 8, **given}}
+    (workers,) = rendered(tmp_path, values, "Deployment")
+    assert (workers["minReadySeconds"], workers["strategy"]["rollingUpdate"]["maxUnavailable"]) == (seconds, 0)
+
+
+def test_the_nodes_are_reached_in_both_families_of_addresses(tmp_path: Path) -> None:
+    """`tests/node/test_wildcard.py` shows that this address serves both, and works without IPv6."""
+    (nodes,) = rendered(tmp_path, {}, "StatefulSet")
+    assert {"--bind=[::]:5001", "--http=[::]:8001"} <= set(nodes["template"]["spec"]["containers"][0]["args"])
+    assert [each["ipFamilyPolicy"] for each in rendered(tmp_path, {}, "Service")] == ["PreferDualStack"] * 2
+
+
 def test_the_nodes_get_the_archive_and_its_keys(tmp_path: Path) -> None:
     """The secret is added to those that the user has named."""
     values = {

@@ -54,6 +54,8 @@ def test_a_node_finds_its_entry(on_host, hostname, settings, position):
 def test_the_command_line_listens_on_the_port_of_the_entry(on_host):
     """So a pod needs nothing but the list."""
     assert on_host("b", members=["a:1", "b:2"], may_choose_bind=True).bind_addr == "0.0.0.0:2"
+    members = ["[fd00::1]:1", "[fd00::2]:2"]
+    assert on_host("b", members=members, bind_addr=members[1], may_choose_bind=True).bind_addr == "[::]:2"
 
 
 @pytest.mark.parametrize(

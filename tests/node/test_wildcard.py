@@ -1,10 +1,19 @@
 """A node that listens on all interfaces, and does not know its own address."""
 
 import asyncio
+import contextlib
+import errno
+import socket
 from pathlib import Path
+from urllib.parse import urlsplit
 
-from octopii import BlockingNode, Config
+import pytest
+
+from octopii import BlockingClient, BlockingNode, Config
+from octopii.http import HttpServer
+from octopii.net.connection import format_peer_address
 from octopii.testing.cluster import FAST_SETTINGS, TIMEOUT
+from tests.http.requests import request
 from tests.node.cluster import free_addresses, until
 
 
@@ -23,3 +32,41 @@ def test_a_new_member_finds_a_leader_that_announces_a_wildcard(tmp_path: Path) -
         one.add_learner(2, addresses[2], timeout=TIMEOUT)
         asyncio.run(until(lambda: two.status["caught_up"], "the new member has replied to the leader"))
         assert two.status["leader_address"] == addresses[1]
+
+
+@pytest.mark.parametrize("has_ipv6", [True, False])
+def test_the_wildcard_of_ipv6_serves_every_family_of_the_host(tmp_path: Path, monkeypatch, has_ipv6: bool) -> None:
+    """That applies to the node and its HTTP server. So the Helm chart has one address for all kinds of networks."""
+    if has_ipv6 and not _has_ipv6_loopback():
+        pytest.skip("this host has no IPv6")
+
+    class Ipv4Socket(socket.socket):
+        def __init__(self, family: int = -1, *arguments, **named) -> None:
+            if family == socket.AF_INET6:
+                raise OSError(errno.EAFNOSUPPORT, "Address family not supported by protocol")
+            super().__init__(family, *arguments, **named)
+
+    if not has_ipv6:
+        monkeypatch.setattr(socket, "socket", Ipv4Socket)
+    (address,) = free_addresses(1)
+    port = address.rpartition(":")[2]
+    settings = {"bind_addr": f"[::]:{port}", "advertise_addr": address, "insecure": True, **FAST_SETTINGS}
+    with (
+        BlockingNode(Config(data_dir=tmp_path, is_initial_leader=True, **settings)) as node,
+        HttpServer(node, "::") as server,
+    ):
+        for host in ("127.0.0.1", "[::1]") if has_ipv6 else ("127.0.0.1",):
+            with BlockingClient(f"{host}:{port}") as client:
+                client.kv.put("host", host, timeout=TIMEOUT)
+            assert request(f"http://{host}:{urlsplit(server.url).port}", "/v1/kv/host").json["value"] == host
+
+
+def _has_ipv6_loopback() -> bool:
+    with contextlib.suppress(OSError), socket.create_server(("::1", 0), family=socket.AF_INET6):
+        return True
+    return False
+
+
+def test_a_peer_has_one_address_whatever_it_has_connected_to() -> None:
+    """A socket for both families reports an address of IPv4 as one of IPv6, which a host without IPv6 cannot dial."""
+    assert format_peer_address(("::ffff:10.0.0.1", 7, 0, 0)) == format_peer_address(("10.0.0.1", 7)) == "10.0.0.1:7"

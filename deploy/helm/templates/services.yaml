@@ -8,6 +8,7 @@ metadata:
   annotations: {{- toYaml . | nindent 4 }}
   {{- end }}
 spec:
+  ipFamilyPolicy: PreferDualStack
   selector: {{- include "octopii.selectorLabels" (list . "node") | nindent 4 }}
   ports:
     - {name: octopii, port: 5001, targetPort: octopii, appProtocol: tcp}
@@ -21,6 +22,7 @@ metadata:
   labels: {{- include "octopii.labels" (list . "node") | nindent 4 }}
 spec:
   clusterIP: None
+  ipFamilyPolicy: PreferDualStack
   # A node becomes ready only after the others have found it by its name.
   publishNotReadyAddresses: true
   selector: {{- include "octopii.selectorLabels" (list . "node") | nindent 4 }}

@@ -51,8 +51,9 @@ spec:
           {{- include "octopii.container" (list . $node) | nindent 10 }}
           command: [octopii, serve]
           args:
-            - --bind=0.0.0.0:5001
-            - --http=0.0.0.0:8001
+            # IPv6 and IPv4, or only IPv4 on a host without IPv6.
+            - --bind=[::]:5001
+            - --http=[::]:8001
             - --data-dir=/var/lib/octopii/node
             - --config=/etc/octopii/config/node.toml
             - --log-format={{ .Values.logFormat }}

@@ -8,6 +8,12 @@ metadata:
   labels: {{- include "octopii.labels" (list . "worker") | nindent 4 }}
 spec:
   replicas: {{ int $workers.replicaCount }}
+  # A container counts as ready as soon as it runs, even if it is about to fail on an import. So an old worker stops only
+  # after a new one has stayed up for a while. Values that are reused from an older chart lack the setting.
+  minReadySeconds: {{ hasKey $workers "minReadySeconds" | ternary $workers.minReadySeconds 30 | int }}
+  strategy:
+    type: RollingUpdate
+    rollingUpdate: {maxUnavailable: 0, maxSurge: 25%}
   selector:
     matchLabels: {{- include "octopii.selectorLabels" (list . "worker") | nindent 6 }}
   template:

@@ -140,7 +140,8 @@ class HttpServer:
 
     def start(self) -> None:
         """Listen, and serve requests from now on. Raises `OSError` if the address cannot be used."""
-        family, _, _, _, address = socket.getaddrinfo(self._host, self._port, type=socket.SOCK_STREAM)[0]
+        host = "0.0.0.0" if self._host == "::" and not socket.has_dualstack_ipv6() else self._host
+        family, _, _, _, address = socket.getaddrinfo(host, self._port, type=socket.SOCK_STREAM)[0]
         self._listener = socket.create_server(
             address[:2], family=family, backlog=MAX_WAITING_CONNECTIONS, dualstack_ipv6=address[0] == "::"
         )

@@ -297,7 +297,10 @@ class Connection(asyncio.Protocol):
 
 def format_peer_address(name: object) -> str:
     """Return "host:port" for the address of a socket's peer."""
-    return f"{name[0]}:{name[1]}" if isinstance(name, tuple) else str(name)
+    if not isinstance(name, tuple):
+        return str(name)
+    host = name[0].removeprefix("::ffff:") if "." in name[0] else name[0]  # IPv4, on a socket for both families
+    return f"{host}:{name[1]}"
 
 
 def principal_from(certificate: PeerCertificate | None, address: str) -> str:
@@ -370,7 +373,12 @@ def _is_ip_address(host: str) -> bool:
 
 
 async def open_listeners(host: str, port: int, *, queue: int) -> list[socket.socket]:
-    """Listen on all addresses of a host. Raises `OSError`. `queue` connections may wait to be accepted."""
+    """Listen on all addresses of a host. Raises `OSError`. `queue` connections may wait to be accepted.
+
+    "::" stands for all addresses of IPv6 and IPv4, also on a host that has only IPv4.
+    """
+    if host == "::" and not socket.has_dualstack_ipv6():
+        host = "0.0.0.0"
     found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     listeners: list[socket.socket] = []
     try:

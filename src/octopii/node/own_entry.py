@@ -21,11 +21,12 @@ def with_own_entry(config: Config, *, may_choose_bind: bool = False) -> Config:
     position, (host, port) = config.members.index(name) + 1, parse_address(name)
     bind = config.bind_addr
     if config.advertise_addr is None:
+        anywhere = f"[::]:{port}" if ":" in host else f"0.0.0.0:{port}"
         if may_choose_bind:
-            bind = name if is_loopback(host) else f"0.0.0.0:{port}"
+            bind = name if is_loopback(host) else anywhere
         elif name != bind and is_loopback(parse_address(bind)[0]) and not is_loopback(host):
             raise ConfigError(
-                f"this node is {name}, but others cannot reach it at {bind}: set bind_addr (--bind) to 0.0.0.0:{port}",
+                f"this node is {name}, but others cannot reach it at {bind}: set bind_addr (--bind) to {anywhere}",
                 field="bind_addr",
             )
     data_dir = config.data_dir if config.data_dir is not None else _default_directory(config, position)
