@@ -1,5 +1,6 @@
 """Large responses share a limited amount of memory, and arrive whole."""
 
+import asyncio
 import contextlib
 import http.client
 import json
@@ -13,6 +14,10 @@ import pytest
 
 from octopii import BlockingNode, TypedStateMachine, command, query
 from octopii.http import HttpServer, admission, asgi, server
+from octopii.http.admission import Quota, Room
+from octopii.http.messages import Response
+from octopii.http.problems import Problem
+from octopii.http.results import ResultSource
 from tests.http.requests import problem, request
 from tests.http.test_carriers import mounted
 from tests.http.test_keys import Events
@@ -141,3 +146,31 @@ def test_clients_that_stay_keep_no_copy(node: BlockingNode, url: str, path: str)
                 assert part
                 left -= part.count(b"x")
         assert tracemalloc.get_traced_memory()[0] < 3 * 13 * SIZE
+
+
+@pytest.mark.parametrize(("size", "at_once"), [(1, 32), (16 << 20, 2), (None, 32)])
+def test_as_many_calls_run_at_once_as_their_results_allow(size: int | None, at_once: int) -> None:
+    """Before the first result, eight do. Those that have waited for it go by its size. A rejection counts as small."""
+
+    async def play() -> list[int]:
+        source, body, running, counts = ResultSource(), bytes(size or 0), [], []
+
+        async def compute(_timeout: float) -> Response:
+            running.append(asyncio.Event())
+            await running[-1].wait()
+            if size is None:
+                raise Problem(409, "sold out", outcome="rejected")
+            return Response(body, ())
+
+        calls = [asyncio.create_task(source.respond(compute, Room(Quota(1 << 40)), 60)) for _ in range(40)]
+        while not all(each.done() for each in calls):
+            for _ in range(100):
+                await asyncio.sleep(0)
+            counts.append(len(running))
+            while running:
+                running.pop().set()
+        await asyncio.gather(*calls, return_exceptions=True)
+        return counts
+
+    counts = asyncio.run(play())
+    assert (counts[0], max(counts[1:])) == (8, at_once)

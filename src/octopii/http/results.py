@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable
 
 from octopii.http.admission import SMALL_RESPONSE_BYTES, Quota, Room
 from octopii.http.messages import Response
+from octopii.http.problems import Problem
 
 MAX_COMPUTING_BYTES = 32 << 20
 """Maximum expected size of the results that one source computes at the same time."""
@@ -29,25 +30,34 @@ class ResultSource:
     def __init__(self, *, is_repeatable: bool = True, min_expected_bytes: int = 0) -> None:
         self._is_repeatable = is_repeatable
         self._min_expected_bytes = min_expected_bytes
-        self._recent_bytes: int | None = None
+        self._expected_bytes = max(PAGE_BYTES, min_expected_bytes)
+        self._recent_bytes = 0
         """The size of the largest recent result. It shrinks by an eighth with each smaller one."""
         self._computing = Quota(MAX_COMPUTING_BYTES)
 
     async def respond(self, compute: Compute, room: Room, timeout: float) -> Response:
         """Return a response, for which `room` has been taken if it is large. Raises `Problem` after the timeout."""
         while True:
-            recent = PAGE_BYTES if self._recent_bytes is None else self._recent_bytes
-            expected = min(max(recent, self._min_expected_bytes), MAX_COMPUTING_BYTES)
+            expected = self._expected_bytes
             timeout = await self._computing.take(expected, timeout)
+            if expected > self._expected_bytes:  # smaller results have arrived while this call has waited
+                self._computing.give_back(expected - self._expected_bytes)
+                expected = self._expected_bytes
+            elif expected < self._expected_bytes // 2:  # much larger ones have, so it waits again
+                self._computing.give_back(expected)
+                continue
             try:
-                if not self._is_repeatable and (self._recent_bytes or 0) > SMALL_RESPONSE_BYTES:
-                    timeout = await room.wait_for(self._recent_bytes or 0, timeout)
+                if not self._is_repeatable and self._recent_bytes > SMALL_RESPONSE_BYTES:
+                    timeout = await room.wait_for(self._recent_bytes, timeout)
                 response = await compute(timeout)
+                assert isinstance(response.body, bytes)
+                self._note(size := len(response.body))
+            except Problem as problem:
+                if problem.outcome == "rejected":
+                    self._note(0)
+                raise
             finally:
                 self._computing.give_back(expected)
-            assert isinstance(response.body, bytes)
-            size = len(response.body)
-            self._recent_bytes = max(size, (self._recent_bytes or 0) * 7 // 8)
             if size <= SMALL_RESPONSE_BYTES and not room.size:
                 return response
             if room.size or not self._is_repeatable or room.is_free(size):
@@ -55,3 +65,7 @@ class ResultSource:
                 return response
             del response
             timeout = await room.wait_for(size, timeout)
+
+    def _note(self, size: int) -> None:
+        self._recent_bytes = max(size, self._recent_bytes * 7 // 8)
+        self._expected_bytes = min(max(self._recent_bytes, self._min_expected_bytes), MAX_COMPUTING_BYTES)
