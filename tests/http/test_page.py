@@ -22,7 +22,7 @@ def test_the_page_has_the_limits_of_the_code() -> None:
     """Each number in the table of limits is the constant."""
     limits = PAGE.read_text(encoding="utf-8").partition("## Limits")[2]
     numbers = [int(row.replace(",", "")) for row in re.findall(r"^\| [^|]+ \| ([\d,]+)", limits, re.MULTILINE)]
-    assert numbers[:7] == [
+    assert numbers[:8] == [
         server.MAX_CONNECTIONS,
         server.CLIENT_SECONDS,
         parser.MAX_HEAD_BYTES >> 10,
@@ -30,6 +30,7 @@ def test_the_page_has_the_limits_of_the_code() -> None:
         admission.MAX_BODIES_BYTES >> 20,
         admission.MAX_CALLS,
         watches.MAX_WATCHES,
+        admission.MAX_RESPONSES_BYTES >> 20,
     ]
 
 
