@@ -78,3 +78,6 @@ SQL_FUNCTIONS_VERSION = 3
 
 HEADERS_VERSION = 3
 """The cluster version from which jobs and commands have headers. An older cluster drops them."""
+
+SPARE_CONNECTIONS_VERSION = 3
+"""Members that support this cluster version close the spare connection of a client when another client needs room."""

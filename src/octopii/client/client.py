@@ -14,7 +14,7 @@ import threading
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 import msgspec
 
@@ -25,7 +25,7 @@ from octopii.client.api.batcher import (
     set_results,
     wait_for_result,
 )
-from octopii.client.api.calls import CallKind, Operation
+from octopii.client.api.calls import CallKind, Operation, StoreRead
 from octopii.client.api.closing import leave_locks, leave_locks_blocking
 from octopii.client.api.lock_users import LockUsers
 from octopii.client.api.operations import AsyncOperations, BlockingOperations, check_timeout
@@ -33,6 +33,7 @@ from octopii.client.api.routing import Router
 from octopii.client.api.threads import new_event_loop, new_future, start_native_thread
 from octopii.client.core.lease_keeper import HeldLease
 from octopii.client.core.protocol import ClientLimits, ClientProtocol
+from octopii.client.direct import DirectQueries
 from octopii.client.driver import (
     CLOSE_SECONDS,
     ClientDriver,
@@ -48,7 +49,7 @@ from octopii.paths import resolve_path
 from octopii.units import Duration, to_seconds
 from octopii.wire.access import NameMapping
 from octopii.wire.entries import CommandResult
-from octopii.wire.requests import Done, KeepAlive
+from octopii.wire.requests import Consistency, Done, KeepAlive
 
 T = TypeVar("T")
 
@@ -92,6 +93,7 @@ class _SameLoopSink:
 
 _SAME_LOOP_SINK = _SameLoopSink()
 _THREAD_SINK = ThreadSink()
+_QUERY_KINDS: Final = (Consistency, StoreRead)
 
 
 class ClientBase:
@@ -259,12 +261,29 @@ class Client(ClientBase, AsyncOperations):
 
 
 class BlockingClient(ClientBase, BlockingOperations):
-    """A client for plain threads, which may share it. Its connections run on a background thread."""
+    """A client for plain threads, which may share it. Its connections run on a background thread.
+
+    While it makes many queries, it opens a second connection, on which a caller sends them without that thread.
+    """
 
     _loop_closed: "concurrent.futures.Future[None] | None" = None
 
+    _direct: DirectQueries | None = None
+    """Exists while `_driver` does."""
+
+    def leave_to_parent(self) -> None:
+        """In a forked process, also give up the spare connection."""
+        super().leave_to_parent()
+        direct, self._direct = self._direct, None
+        if direct is not None:
+            direct.leave_to_parent()
+
     async def _begin_one(self, kind: CallKind, command: bytes, timeout: Duration | None) -> CommandResult:
         seconds = self._seconds(timeout)
+        if isinstance(kind, _QUERY_KINDS) and self._direct is not None and not self._closed:
+            result = self._direct.query(kind, command, seconds)
+            if result is not None:
+                return result
         future: concurrent.futures.Future[CommandResult] = new_future()
         self._submit(lambda driver: driver.push((kind, seconds, _THREAD_SINK, command, future)))
         return wait_for_result(future, seconds, grace=CLOSE_SECONDS, where="the client's thread")
@@ -313,6 +332,7 @@ class BlockingClient(ClientBase, BlockingOperations):
             self._check_usable()
             if self._driver is None:
                 self._driver = start_native_thread(self._run_thread, "octopii-client")
+                self._direct = DirectQueries(self._driver, self._submit)
             self._driver.loop.call_soon_threadsafe(start, self._driver)
 
     def _run_thread(self, ready: Callable[[ClientDriver], None]) -> None:
@@ -351,6 +371,8 @@ class BlockingClient(ClientBase, BlockingOperations):
         with self._lock:
             driver = None if self._closed else self._driver
             self._closed = True
+        if self._direct is not None:
+            self._direct.close()
         if driver is None:
             closed.set_result(None)
         else:

@@ -67,7 +67,7 @@ def _encode_frame(request: Request) -> bytes:
     return encode_frame(_REQUEST, encode_request(request))
 
 
-class _RemoteNode:
+class RemoteNode:
     """A node that the client is connected to, or that it dials."""
 
     def __init__(self, driver: "ClientDriver", address: str) -> None:
@@ -121,7 +121,7 @@ class ClientDriver:
         self.protocol: Final = ClientProtocol(
             settings.addresses, rng=random.Random(secrets.randbits(128)), limits=settings.limits, warn=logger.warning
         )
-        self._nodes: dict[str, _RemoteNode] = {}
+        self._nodes: dict[str, RemoteNode] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._resolve: dict[int, Callable[[object], None]] = {}
         limits = settings.limits
@@ -136,7 +136,7 @@ class ClientDriver:
         self._turn_due = False
         self._timer: asyncio.TimerHandle | None = None
         self._wake_at = math.inf  # of that timer
-        self.opened: Final[set[_RemoteNode]] = set()
+        self.opened: Final[set[RemoteNode]] = set()
         """The nodes with a connection, also one that is being closed: with TLS, that takes a round trip."""
         self._is_closing = False
         self._unfinished: set[int] = set()  # calls that `close` waits for
@@ -176,6 +176,10 @@ class ClientDriver:
         """Drop a call whose caller has stopped waiting. None stands for one that could not be started."""
         if call_id is not None and self._resolve.pop(call_id, None) is not None:
             self.protocol.cancel(call_id)
+
+    def settled_node(self) -> RemoteNode | None:
+        """Return the node in use, unless the client has doubts about it. Any thread may call this."""
+        return self._nodes.get(self.protocol.settled_connection)
 
     def _wake(self) -> None:
         if not self._turn_due:
@@ -243,14 +247,14 @@ class ClientDriver:
     # --- connections --------------------------------------------------------------------------------------------
 
     async def _dial(self, address: str) -> None:
-        node = _RemoteNode(self, address)
+        node = RemoteNode(self, address)
         self._nodes[address] = node
         try:
             await dial(address_from_name(address), node.connection, tls=self.settings.tls, timeout=DIAL_SECONDS)
         except (OSError, ValueError) as error:
             self.disconnected(node, convert_tls_error(error))
 
-    def connected(self, node: _RemoteNode, hello: Hello) -> None:
+    def connected(self, node: RemoteNode, hello: Hello) -> None:
         """Handle a finished handshake: the node accepts requests."""
         if self._nodes.get(node.address) is node:
             self.cluster_id = self._session_to_close.cluster_id = self.cluster_id or hello.cluster_id
@@ -262,7 +266,7 @@ class ClientDriver:
             self.protocol.connected(node.address, node_id=hello.node_id, now=boot_time(), settings=hello.settings)
             self._wake()
 
-    def disconnected(self, node: _RemoteNode, error: BaseException | None) -> None:
+    def disconnected(self, node: RemoteNode, error: BaseException | None) -> None:
         """Handle a connection that broke, was refused, or could not be opened."""
         if self._nodes.get(node.address) is node:
             del self._nodes[node.address]
@@ -274,7 +278,7 @@ class ClientDriver:
             self.protocol.disconnected(node.address, now=boot_time(), reason=reason, refusal=refusal)
             self._wake()
 
-    def on_replies(self, node: _RemoteNode, replies: list[Reply]) -> None:
+    def on_replies(self, node: RemoteNode, replies: list[Reply]) -> None:
         """Handle replies from a node."""
         now = boot_time()
         for reply in replies:

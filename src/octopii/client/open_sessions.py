@@ -8,8 +8,6 @@ A forked process closes no sessions, because they belong to its parent.
 """
 
 import atexit
-import socket
-import ssl
 import time
 from contextlib import suppress
 
@@ -17,9 +15,9 @@ import msgspec
 
 from octopii.errors import OctopiiError
 from octopii.fork import call_after_fork
-from octopii.net.tls import TlsContext, peer_certificate
+from octopii.net.blocking import BlockingConnection
+from octopii.net.tls import TlsContext
 from octopii.wire.frames import FrameType, WireError, encode_frame
-from octopii.wire.handshake import client_handshake
 from octopii.wire.requests import CloseSessionRequest, Done, decode_reply, encode_request
 
 EXIT_SECONDS = 0.5
@@ -27,8 +25,6 @@ EXIT_SECONDS = 0.5
 
 MAX_OPEN_SESSIONS = 1000
 """Maximum number of sessions to close at exit. Beyond it, the oldest are left to expire."""
-
-RECEIVE_BYTES = 65_536
 
 
 class SessionToClose(msgspec.Struct, eq=False, gc=False):
@@ -72,40 +68,18 @@ def close_all() -> None:
 def _end(sessions: list[SessionToClose], deadline: float) -> None:
     """Close sessions on one node; raises `OSError`, also at the deadline, or an error if the replies are bad."""
     first = sessions[0]
-    host, _, port = first.node.rpartition(":")
-    with (
-        socket.create_connection((host, int(port)), timeout=_seconds_until(deadline)) as plain,
-        plain if first.tls is None else first.tls.current().wrap_socket(plain) as connection,
-    ):
-        certificate = peer_certificate(connection) if isinstance(connection, ssl.SSLSocket) else None
-        handshake = client_handshake(first.cluster_id, uses_tls=first.tls is not None, certificate=certificate)
-        connection.sendall(handshake.start())
-        while handshake.peer is None:
-            connection.sendall(handshake.receive(_receive(connection, deadline)))
-            if handshake.error is not None:
-                raise handshake.error
+    connection = BlockingConnection(first.node, first.tls)
+    try:
+        connection.connect(first.cluster_id, seconds=deadline - time.monotonic())
         requests = [CloseSessionRequest(number, one.session or 0) for number, one in enumerate(sessions, 1)]
-        connection.sendall(b"".join(encode_frame(FrameType.REQUEST, encode_request(request)) for request in requests))
+        connection.socket.sendall(b"".join(encode_frame(FrameType.REQUEST, encode_request(each)) for each in requests))
         missing, data = len(sessions), b""
         while missing:  # closing a socket with unread replies resets the connection, and the node may miss a request
-            frames = handshake.decoder.feed(data)
+            frames = connection.decoder.feed(data)
             missing -= sum(isinstance(decode_reply(payload), Done) for _, payload in frames)
-            data = _receive(connection, deadline) if missing else b""
-
-
-def _receive(connection: socket.socket, deadline: float) -> bytes:
-    connection.settimeout(_seconds_until(deadline))
-    data = connection.recv(RECEIVE_BYTES)
-    if not data:
-        raise ConnectionResetError("the node closed the connection")
-    return data
-
-
-def _seconds_until(deadline: float) -> float:
-    seconds = deadline - time.monotonic()
-    if seconds <= 0:
-        raise TimeoutError("the time for closing sessions is over")
-    return seconds
+            data = connection.receive() if missing else b""
+    finally:
+        connection.socket.close()
 
 
 atexit.register(close_all)

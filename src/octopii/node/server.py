@@ -171,6 +171,7 @@ class Server:
         self._handshakes_of: dict[str, dict[Connection, None]] = {}  # by host, the oldest first
         self._clients: dict[Connection, _Client] = {}
         self._clients_of: dict[str, dict[Connection, None]] = {}  # by principal, the oldest first
+        self._spare: dict[Connection, None] = {}  # those of `_clients` that their clients can do without
         self._is_member = is_member
         self._buffers = BufferLimit(
             config.max_batch_bytes, size_of=self._buffered_bytes, is_member=is_member, disconnect=self._disconnect
@@ -281,7 +282,7 @@ class Server:
             is_full = len(self._admitted) - len(self._clients) >= MAX_NODE_CONNECTIONS
             if not is_full or self._is_member(hello.node_id):
                 return None
-        elif len(self._clients) < self._max_clients or self._make_room_for_client(principal):
+        elif len(self._clients) < self._max_clients or (not hello.is_spare and self._make_room_for_client(principal)):
             return None
         self.refused_connections += 1
         what = f"{MAX_NODE_CONNECTIONS} connections of nodes" if hello.is_node else f"{self._max_clients} clients"
@@ -289,7 +290,14 @@ class Server:
         return Refusal(RefusalKind.BUSY, text, self._config.node_id)
 
     def _make_room_for_client(self, principal: str) -> bool:
-        """Disconnect the newest client of the principal with the most, if it then still has as many as this one."""
+        """Close a spare connection. Without one, disconnect the newest client of the principal with the most.
+
+        Returns False if that principal would then have fewer than this one.
+        """
+        if self._spare:
+            self._forget_client(oldest := next(iter(self._spare)))
+            oldest.abort()
+            return True
         most = max(self._clients_of.values(), key=len)
         if len(most) < len(self._clients_of.get(principal, ())) + 2:
             return False
@@ -303,6 +311,7 @@ class Server:
         connection.abort()
 
     def _forget_client(self, connection: Connection) -> None:
+        self._spare.pop(connection, None)
         if self._clients.pop(connection, None) is not None:
             _remove_from_group(self._clients_of, connection.principal, connection)
 
@@ -326,6 +335,8 @@ class Server:
             connection.set_user_timeout(UNREAD_REPLY_SECONDS)
             self._clients[connection] = _Client()
             self._clients_of.setdefault(connection.principal, {})[connection] = None
+            if peer.is_spare:
+                self._spare[connection] = None
             self._handler.on_client_connected(connection)
 
     def on_frames(self, connection: Connection, frames: Frames) -> None:
@@ -470,8 +481,8 @@ class Server:
         return list(self._admitted)
 
     def count_clients(self) -> tuple[int, int]:
-        """Return the number of clients, and their limit."""
-        return len(self._clients), self._max_clients
+        """Return the number of clients without their spare connections, and their limit."""
+        return len(self._clients) - len(self._spare), self._max_clients
 
     def count_connections(self) -> dict[str, int]:
         """Return the number of connections by kind, and of those that were refused at a limit."""

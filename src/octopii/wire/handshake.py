@@ -185,6 +185,7 @@ class Hello(msgspec.Struct, array_like=True, frozen=True, kw_only=True, gc=False
     - `member_ids` are the members that a node knows; empty if not stated.
     - `class_names` has, in a `JOIN`, a hash of the name of the node's state machine, and of its previous name if any.
     - `committed` reveals a member with another history.
+    - `is_spare` is set on a client's second connection, which a node closes when it needs the room.
     """
 
     kind: ConnectionKind
@@ -205,6 +206,7 @@ class Hello(msgspec.Struct, array_like=True, frozen=True, kw_only=True, gc=False
     member_ids: Annotated[tuple[Number, ...], Meta(max_length=MAX_MEMBERS)] = ()
     class_names: Annotated[bytes, Meta(max_length=2 * NAME_HASH_BYTES)] = b""
     committed: CommitPoint = CommitPoint()
+    is_spare: bool = False
 
     @property
     def is_node(self) -> bool:
@@ -643,7 +645,9 @@ class Handshake:
         return b"" if self._dialer else encode_frame(FrameType.WELCOME, encode_hello(self._hello))
 
 
-def client_handshake(cluster_id: bytes, *, uses_tls: bool, certificate: PeerCertificate | None) -> Handshake:
+def client_handshake(
+    cluster_id: bytes, *, uses_tls: bool, certificate: PeerCertificate | None, is_spare: bool = False
+) -> Handshake:
     """Create the client's side of a handshake.
 
     If `cluster_id` is set, a node of another cluster is refused. `uses_tls` is set if the connection uses TLS, and
@@ -654,4 +658,4 @@ def client_handshake(cluster_id: bytes, *, uses_tls: bool, certificate: PeerCert
     def check(hello: Hello) -> Refusal | None:
         return check_hello(hello, local, certificate=certificate)
 
-    return Handshake(Hello(kind=ConnectionKind.CLIENT, cluster_id=cluster_id), check, dialer=True)
+    return Handshake(Hello(kind=ConnectionKind.CLIENT, cluster_id=cluster_id, is_spare=is_spare), check, dialer=True)

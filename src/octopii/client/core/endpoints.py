@@ -155,6 +155,12 @@ class EndpointSelector:
         return None if self.current is None else address_from_name(self.current)
 
     @property
+    def settled(self) -> str:
+        """The connection `current` if `on_success` would change nothing, and no search is on; otherwise empty."""
+        has_doubts = self._failures or self._refusals or self._untried_count or self.unanswered_since < math.inf
+        return "" if has_doubts else self.current or ""
+
+    @property
     def dialled(self) -> list[str]:
         """The address that is being dialled, as a list of at most one."""
         return [] if self._connecting is None else [self._connecting.address]

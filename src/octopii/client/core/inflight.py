@@ -55,6 +55,9 @@ _Results: TypeAlias = ProposeReply | QueryReply
 HEARTBEATS_OF_SILENCE = 4
 """Heartbeat intervals that a node may at least be silent. With long intervals, it seldom sends signs of life."""
 
+FIRST_ADOPTED_ID = 1 << 62
+"""Request ids from here on belong to queries on a spare connection. No client sends so many other requests."""
+
 
 # --- requests in flight -----------------------------------------------------------------------------------------
 
@@ -147,9 +150,13 @@ class InflightRequests:
         self.unsent.pop(pending, None)
         if pending.request_id:
             del self._outstanding[pending.request_id]
-            pending.request_id = 0
+            is_adopted, pending.request_id = pending.request_id >= FIRST_ADOPTED_ID, 0
             endpoints = self.endpoints
-            if pending.is_idempotent and pending.address == endpoints.current:
+            if is_adopted:  # its connection is closed, so the node cannot show that it was only slow
+                in_flight = (*self._outstanding.values(), *self.subscriptions.values())
+                if all(each.address != pending.address for each in in_flight):
+                    self._silent_since.pop(pending.address, None)
+            elif pending.is_idempotent and pending.address == endpoints.current:
                 endpoints.unanswered_since = min(endpoints.unanswered_since, pending.sent_at)
 
     def unsubscribe(self, pending: PendingSubscription) -> None:
@@ -205,6 +212,16 @@ class InflightRequests:
             return _with_plain_calls(pending.request())
         return pending.request()
 
+    def adopt(self, pending: PendingSend, request_id: int, address: str, now: float) -> None:
+        """Count a query on a spare connection as sent to `address`; queue it if another node is in use by now."""
+        assert request_id >= FIRST_ADOPTED_ID
+        if address != self.endpoints.current:
+            self.submit(pending)
+            return
+        pending.request_id, pending.address, pending.sent_at = request_id, address, now
+        self._outstanding[request_id] = pending
+        self._silent_since.setdefault(address, now)
+
     def send_without_reply(self, request: Request) -> None:
         """Send a request to the node in use, and ignore the reply."""
         assert self.endpoints.current is not None
@@ -233,6 +250,14 @@ class InflightRequests:
         """Close a connection that is silent or sends wrong replies."""
         self.endpoints.abandon(address, now)
         return self._mark_lost(address)
+
+    def lose(self, request_id: int) -> list[PendingSend]:
+        """Handle the end of the spare connection of a query."""
+        pending = self._outstanding.pop(request_id, None)
+        if pending is None:
+            return []
+        pending.mark_lost()
+        return [pending]
 
     def on_alive(self, address: str, now: float, *, is_progress: bool) -> None:
         """Handle a sign of life of the node, or of a transfer that takes its time."""

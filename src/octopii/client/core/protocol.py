@@ -189,6 +189,21 @@ class ClientProtocol:
         self._inflight.submit(call.pending_send)
         return call.id
 
+    def adopt(self, request: Query, address: str, *, now: float, deadline: float) -> int:
+        """Take over a query that was sent to the node at `address` on a spare connection; returns the call's id.
+
+        Its request id is `FIRST_ADOPTED_ID` or more. Report its replies as coming from `address`, and the end of that
+        connection with `resend`. Raises as `query` does.
+        """
+        call = self._calls.add([], sum(map(len, request.commands)), deadline, False)
+        call.pending_send = PendingRequest(call=call, template=request)
+        self._inflight.adopt(call.pending_send, request.request_id, address, now)
+        return call.id
+
+    def resend(self, request_id: int) -> None:
+        """Send an adopted query again, unless that has happened, or its call has ended."""
+        self._retries.retry(self._inflight.lose(request_id))
+
     def next_result(self, subscription: PendingSubscription, *, deadline: float) -> int:
         """Get the next result of a subscription, which the first such call begins; returns the call's id.
 
@@ -359,6 +374,11 @@ class ClientProtocol:
     def connected_to(self) -> str | None:
         """Address of the node in use, or None."""
         return self._inflight.endpoints.address_in_use
+
+    @property
+    def settled_connection(self) -> str:
+        """Name of the connection in use, if nothing has failed since its last reply; otherwise empty."""
+        return self._inflight.endpoints.settled
 
     @property
     def session_id(self) -> int | None:

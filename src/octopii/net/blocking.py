@@ -1,0 +1,61 @@
+"""A client's connection on a blocking socket, for code that has no event loop."""
+
+import socket
+import time
+
+from octopii.net.tls import TlsContext, peer_certificate
+from octopii.wire.frames import FrameDecoder
+from octopii.wire.handshake import Hello, client_handshake
+
+RECEIVE_BYTES = 65_536
+
+
+class BlockingConnection:
+    """Its owner closes `socket`, also if `connect` fails."""
+
+    decoder: FrameDecoder
+    """After `connect`, that for the received data."""
+
+    def __init__(self, address: str, tls: TlsContext | None) -> None:
+        """`address` is an IP address with a port. A host name would need a lookup, which has no timeout."""
+        host, _, port = address.rpartition(":")
+        self._address = host, int(port)
+        self.socket: socket.socket = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
+        self._tls = tls
+        self._deadline = 0.0
+
+    def connect(self, cluster_id: bytes, *, seconds: float, is_spare: bool = False) -> Hello:
+        """Do the handshakes, and return the node's hello. Raises `OSError`, also after `seconds`, or the refusal."""
+        self._deadline = time.monotonic() + seconds
+        self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self._limit_time()
+        self.socket.connect(self._address)
+        certificate = None
+        if self._tls is not None:
+            self.socket = secure = self._tls.current().wrap_socket(self.socket, do_handshake_on_connect=False)
+            self._limit_time()
+            secure.do_handshake()
+            certificate = peer_certificate(secure)
+        uses_tls = self._tls is not None
+        handshake = client_handshake(cluster_id, uses_tls=uses_tls, certificate=certificate, is_spare=is_spare)
+        self.socket.sendall(handshake.start())
+        while handshake.peer is None:
+            self.socket.sendall(handshake.receive(self.receive()))
+            if handshake.error is not None:
+                raise handshake.error
+        self.decoder = handshake.decoder
+        return handshake.peer
+
+    def receive(self) -> bytes:
+        """Return the next data. Raises `OSError` at the end of the connection, or of the time given to `connect`."""
+        self._limit_time()
+        data = self.socket.recv(RECEIVE_BYTES)
+        if not data:
+            raise ConnectionResetError("the node closed the connection")
+        return data
+
+    def _limit_time(self) -> None:
+        seconds = self._deadline - time.monotonic()
+        if seconds <= 0:
+            raise TimeoutError("the time for this connection is over")
+        self.socket.settimeout(seconds)
