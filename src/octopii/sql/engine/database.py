@@ -52,6 +52,12 @@ WAL_FILE_BYTES = 64 << 20
 BUSY_MILLISECONDS = 30_000
 """How long a connection waits for a lock. A reader on another thread may hold one for a moment."""
 
+MAX_KNOWN_READS = 100
+"""Maximum statements that `read_again` knows; as many as the connection keeps prepared."""
+
+MAX_KNOWN_READ_CHARACTERS = 16 << 10
+"""Maximum length of each."""
+
 # First words of statements.
 _CHANGES_ROWS = frozenset({"insert", "update", "delete", "replace", "with"})
 _MAY_DELETE = frozenset({"delete", "drop", "with"})
@@ -168,6 +174,7 @@ class Database:
         except apsw.Error as error:
             raise OSError(f"SQLite cannot open {self._path}: {error}") from error
         self._foreign_keys = False
+        self._known_reads: dict[str, Result] = {}  # by text, the oldest first; each without its rows
         self._may_be_empty = self.row_changes is not None  # a change of the schema leads to a new connection
         self.is_schema_stale = False
 
@@ -385,6 +392,41 @@ class Database:
             return Failure(apsw.SQLITE_INTERRUPT, "interrupted")
         finally:
             watch.end()
+
+    def remember_read(self, statement: Statement, result: Result) -> None:
+        """Let `read_again` run the statement that has just had this result, if SQLite says that it only reads."""
+        if self.only_reads and self._can_cache and len(statement.parameters) == 1:
+            if len(statement.sql) <= MAX_KNOWN_READ_CHARACTERS:
+                self._known_reads[statement.sql] = Result(result.columns)
+            if len(self._known_reads) > MAX_KNOWN_READS:
+                del self._known_reads[next(iter(self._known_reads))]
+
+    def read_again(self, statement: Statement, *, time: float, seed: int) -> Result | None:
+        """Run a statement of `remember_read` as a transaction of its own, under the `watch`. None may be open.
+
+        This saves BEGIN, ROLLBACK, and the checks that depend only on the text. Returns None for any other statement,
+        and in place of an error or a result above `MAX_RESULT_BYTES`. Use `begin` and `run` then.
+        """
+        sql, connection, watch = statement.sql, self._connection, self.watch
+        known = self._known_reads.get(sql)
+        if known is None or watch is None or self.is_schema_stale or len(statement.parameters) != 1:
+            return None
+        self.resume(time)
+        self.inherit(statement.counters or _NO_COUNTERS)
+        self._seed, self._generator, self._steps_left = seed, None, MAX_STEPS // 4
+        if self._calls is not None:
+            self._calls.steps = 0
+        cursor, rows = connection.cursor(), None
+        try:
+            if watch.begin(statement, connection.interrupt):
+                self._refusals.begin(sql, "select", statement.parameters[0])
+                rows = collect_rows(cursor.execute(sql, statement.parameters[0]), None)
+        except (apsw.Error, ResultTooLarge, TypeError, OverflowError, ValueError, KeyError):
+            del self._known_reads[sql]
+        finally:
+            cursor.close(True)
+            watch.end()
+        return Result(known.columns, rows, -1, connection.last_insert_rowid()) if isinstance(rows, list) else None
 
     def _run(self, statement: Statement) -> Result | Failure:
         word = first_word(statement.sql)

@@ -11,6 +11,8 @@ happens to a slow one depends on what it is:
 
     anything else                     is interrupted at its caller's deadline.
 
+A `Read` whose statement has run before needs no trial (`Database.read_again`). The same limits stop it.
+
 A background read sees the state that is committed when it starts. That is never older than the state in which it began.
 
 A transaction whose reads went to the background keeps no connection. The node remembers after which commit it ran, and
@@ -41,6 +43,7 @@ from octopii.sql.messages import (
     NeedsTry,
     NeedsWrite,
     Reply,
+    Result,
     Statement,
     Transaction,
     Try,
@@ -196,15 +199,20 @@ class Reader:
 
     def read(self, statement: Statement, clock: Clock, *, time: float, seed: int) -> bytes | BackgroundQuery:
         """Run the statement of a `Read` at `time` (UTC seconds), with random numbers from `seed`."""
-        function = partial(self._read, Transaction(time, seed, [statement], []))
-        return self._begin(function, statement, clock, is_replicated=False)
+        return self._begin(partial(self._read, statement, time, seed), statement, clock, is_replicated=False)
 
-    def _read(self, transaction: Transaction, database: Database) -> Reply:
+    def _read(self, statement: Statement, time: float, seed: int, database: Database) -> Reply:
         is_quick = database is self._quick.get(False)  # then nothing is committed meanwhile
+        if is_quick and (known := database.read_again(statement, time=time, seed=seed)) is not None:
+            return known
         try:
-            result = Trial(database, None if is_quick else lambda: True).execute(transaction)
+            result = Trial(database, None if is_quick else lambda: True).execute(
+                Transaction(time, seed, [statement], [])
+            )
         finally:
             database.roll_back()
+        if is_quick and type(result) is Result:
+            database.remember_read(statement, result)
         is_write = isinstance(result, Failure) and result.code & 0xFF == apsw.SQLITE_READONLY
         return NeedsWrite() if is_write else result
 
