@@ -24,6 +24,11 @@ CREATE = "CREATE TABLE item (id INTEGER PRIMARY KEY, name TEXT)"
 INSERT = "INSERT INTO item (name) VALUES (?)"
 SELECT = "SELECT name FROM item WHERE id = ?"
 VALUES = {INSERT: ("x" * 100,), SELECT: (1,)}
+LEASE_NOTE = (
+    "A read with a lease sees every acknowledged write, as long as the speeds of the hosts' clocks differ by no more "
+    "than lease_drift_max. A read of dqlite sees a committed state, but may miss acknowledged writes: its "
+    "documentation calls transactions serializable, and not linearizable."
+)
 
 
 @contextlib.contextmanager
@@ -104,9 +109,9 @@ def rows(effort: Effort) -> Iterator[Row]:
     """Single inserts, transactions and reads."""
     many, few = effort.count(30) * IN_FLIGHT, effort.count(5) * 100
 
-    def row(title: str, contestants: dict[str, Contestant]) -> Row:
+    def row(title: str, contestants: dict[str, Contestant], note: str = "") -> Row:
         figures = measure.take_turns(contestants, rounds=effort.rounds)
-        return Row(title=f"SQL: {title}", unit="statements/s", figures=figures)
+        return Row(title=f"SQL: {title}", unit="statements/s", figures=figures, note=note)
 
     with measure.scratch_directory() as directory, contextlib.ExitStack() as stack:
         peer = stack.enter_context(dqlite.running()) if effort.peers and dqlite.build() else None
@@ -117,6 +122,8 @@ def rows(effort: Effort) -> Iterator[Row]:
         db.execute(CREATE)
         locking = sql.connect(address, transactions="locking", isolation_level=None, timeout=60)
         stack.callback(locking.close)
+        leased = sql.connect(address, transactions="locking", isolation_level=None, consistency="lease", timeout=60)
+        stack.callback(leased.close)
         bare = stack.enter_context(_plain(f"{directory}/bare.db", synchronous="off"))
         plain = stack.enter_context(_plain(f"{directory}/plain.db", synchronous="full"))
 
@@ -140,4 +147,9 @@ def rows(effort: Effort) -> Iterator[Row]:
             writers = {f"octopii, {mode}": partial(_writers, address, mode, few * 2, size) for mode in MODES}
             yield row(f"transactions of {size}, {WRITERS} writers", writers)
         concurrent = {f"octopii, {IN_FLIGHT} in flight": partial(_in_flight, address, "locking", SELECT, many)}
-        yield row("reads by primary key", {**on_one_connection(SELECT, 1), **concurrent})
+        reads = on_one_connection(SELECT, 1)
+        unconfirmed = {dqlite.NAME: reads.pop(dqlite.NAME)} if peer is not None else {}
+        note = "A majority confirms each read of Octopii, which sees every acknowledged write whatever the clocks do."
+        yield row("linearizable reads by primary key", {**reads, **concurrent}, note)
+        with_lease = {"octopii, lease": partial(_one_by_one, leased, SELECT, few, 1)}
+        yield row("reads by primary key that ask no follower", {**with_lease, **unconfirmed}, LEASE_NOTE)
