@@ -32,10 +32,11 @@ _INSERTS: Final = frozenset({"insert", "replace", "with"})
 
 
 def _encode_parameters(sql: str, values: Values) -> Parameters:
-    if isinstance(values, Mapping):
-        return _encode_mapping(sql, values)
-    if isinstance(values, str | bytes) or not isinstance(values, Sequence):
-        raise sqlite3.ProgrammingError("parameters are of unsupported type")
+    if type(values) is not tuple and type(values) is not list:  # the checks for abstract classes are slow
+        if isinstance(values, Mapping):
+            return _encode_mapping(sql, values)
+        if isinstance(values, str | bytes) or not isinstance(values, Sequence):
+            raise sqlite3.ProgrammingError("parameters are of unsupported type")
     return [_encode_value(value, position) for position, value in enumerate(values, 1)]
 
 
