@@ -55,7 +55,7 @@ QUICK := tests/raft tests/walrus tests/wire tests/store tests/typed tests/machin
 DEPENDENT := tests/cli/test_help.py tests/cli/test_kv.py tests/cli/test_certs.py tests/cli/test_terminal.py \
 	tests/cli/sql/test_rows.py tests/http/test_calls.py tests/http/test_keys.py tests/http/test_metrics.py \
 	tests/sql/test_functions.py \
-	tests/django/test_functions.py \
+	tests/django/test_functions.py tests/test_otel.py \
 	tests/sql/test_determinism.py tests/sql/test_dialect.py tests/wire/test_format.py tests/wire/test_decoders.py \
 	tests/jobs/test_schedules.py tests/typed/test_large_containers.py tests/node/test_unreachable.py \
 	tests/node/test_certificate_files.py tests/http/test_server.py tests/http/test_carriers.py::test_both_carry_the_same \
@@ -157,8 +157,8 @@ $(FLOORS)/.ready: $(VENV)/.ready tests/floors.py
 	$(BIN)/python -m venv --clear --without-pip $(FLOORS)
 	$(BIN)/python -m tests.floors > $(FLOORS)/constraints.txt
 	$(install_floors) setuptools
-	$(install_floors) --no-build-isolation -e '.[django,http,sql]' hypothesis pytest pytest-randomly pytest-timeout \
-		pytest-xdist pyyaml
+	$(install_floors) --no-build-isolation -e '.[django,http,otel,sql]' hypothesis opentelemetry-sdk pytest \
+		pytest-randomly pytest-timeout pytest-xdist pyyaml
 	@touch $@
 
 # The oldest Typer imports names that today's Click deprecates.

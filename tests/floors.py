@@ -10,7 +10,7 @@ from typing import Any
 
 ROOT = Path(__file__).resolve().parent.parent
 
-USERS_EXTRAS = ("http", "sql", "django")
+USERS_EXTRAS = ("http", "sql", "django", "otel")
 """The other extras are tools of this project, which runs them only in their pinned versions."""
 
 
@@ -35,7 +35,9 @@ def floors(pyproject: dict[str, Any]) -> dict[str, str]:
 def constraints(pyproject: dict[str, Any], pinned: str) -> list[str]:
     """Return the lines of a constraints file, in which the minimum versions replace the pinned ones."""
     lowest = floors(pyproject)
+    lowest["opentelemetry-sdk"] = lowest["opentelemetry-api"]  # it names the exact versions of its other packages
     others = [line for line in pinned.splitlines() if _name(line) and _name(line) not in lowest]
+    others = [line for line in others if not line.startswith("opentelemetry-")]
     return [*(f"{name}=={version}" for name, version in lowest.items()), *others]
 
 

@@ -89,6 +89,10 @@ TESTED_BY = {
         "seed 0, profile": "test_the_story_in_the_page_on_simulation_is_such_as_its_program_tells",
         "def test_the_shop": "test_the_test_of_the_shop_passes",
     },
+    "docs/tracing.md": {"otel.instrument": "test_the_first_example_of_the_manual_uses_the_global_provider"}
+    | dict.fromkeys(
+        ("POST /orders", "uvicorn shop"), "test_opentelemetry_instrument_traces_greenlets_and_child_processes"
+    ),
     "docs/tutorial.md": {
         "import pytest": "test_the_tutorial_can_be_typed",
         "seats belong to bob": "test_the_tutorial_can_be_typed",

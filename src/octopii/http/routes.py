@@ -10,6 +10,7 @@ import msgspec
 from octopii.http.conditions import MEANINGFUL_HEADERS, check_write_headers
 from octopii.http.messages import Endpoint, Request, Response
 from octopii.http.problems import Problem
+from octopii.tracing import TRACING, Tracer
 
 MAX_REMEMBERED_QUERIES = 64
 """Queries of URLs that stay parsed. Most clients send the same few, usually the empty one."""
@@ -58,7 +59,13 @@ class Router:
             raise Problem(405, text, headers={"allow": ", ".join(route.methods)})
         if request.method not in SAFE_METHODS and not MEANINGFUL_HEADERS.isdisjoint(request.headers):
             check_write_headers(request.headers, has_etags=route.has_etags)
-        return route.endpoint
+        tracer = TRACING.tracer
+        return route.endpoint if tracer is None else functools.partial(_serve_in_trace, tracer, route.endpoint)
+
+
+async def _serve_in_trace(tracer: Tracer, endpoint: Endpoint, request: Request) -> Response:
+    with tracer.continue_trace(request.headers):
+        return await endpoint(request)
 
 
 def _with_other_end(path: str) -> str:

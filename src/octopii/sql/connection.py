@@ -82,11 +82,11 @@ class Connection(TransactionRunner):
         Raises `SerializationFailure` if it has to be repeated. If an `OperationalError` says that the outcome is
         unknown, the transaction may have been committed, once.
         """
-        blocking(TransactionRunner._commit)(self)
+        blocking(TransactionRunner._commit)(self, has_span=True)
 
     def rollback(self) -> None:
         """Drop the transaction."""
-        blocking(TransactionRunner._roll_back)(self)
+        blocking(TransactionRunner._roll_back)(self, has_span=True)
 
     def close(self) -> None:
         """Drop the transaction and close the connection."""
@@ -143,11 +143,11 @@ class AsyncConnection(TransactionRunner):
 
     async def commit(self) -> None:
         """Commit the transaction, as `Connection.commit` does."""
-        await self._commit()
+        await self._commit(has_span=True)
 
     async def rollback(self) -> None:
         """Drop the transaction."""
-        await self._roll_back()
+        await self._roll_back(has_span=True)
 
     async def close(self) -> None:
         """Drop the transaction and close the connection."""
@@ -166,7 +166,7 @@ class AsyncConnection(TransactionRunner):
     ) -> None:
         """Commit, or roll back after an exception; then close the connection, which belongs to its event loop."""
         try:
-            await (self._commit() if kind is None else self._roll_back())
+            await (self._commit(has_span=True) if kind is None else self._roll_back(has_span=True))
         finally:
             await self.close()
 

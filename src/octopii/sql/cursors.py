@@ -2,7 +2,7 @@
 
 import re
 import sqlite3
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence, Sized
 from contextlib import closing
 from functools import partial
 from itertools import islice
@@ -12,6 +12,7 @@ from octopii.client.api.calls import blocking
 from octopii.sql.client.converters import column_name, row_converter
 from octopii.sql.client.open_transaction import OpenTransaction
 from octopii.sql.client.results import PageReader
+from octopii.sql.client.spans import describe_statement
 from octopii.sql.client.transactions import RowFactory, TransactionRunner
 from octopii.sql.messages import (
     PagedResult,
@@ -20,6 +21,7 @@ from octopii.sql.messages import (
     Row,
 )
 from octopii.sql.tokens import first_word, split_statements
+from octopii.tracing import TRACING, in_span
 
 Values: TypeAlias = Sequence[Any] | Mapping[str, Any]
 """Values for the placeholders of a statement: `?` by position, or `:name` by name."""
@@ -127,7 +129,11 @@ class CursorState:
     ) -> None:
         self._clear(runner)
         async with runner._mutex:
-            result, transaction = await runner._run(sql, parameters, is_script=is_script)
+            if (tracer := TRACING.tracer) is None or is_script:
+                result, transaction = await runner._run(sql, parameters, is_script=is_script)
+            else:
+                with tracer.statement(*describe_statement(sql)):
+                    result, transaction = await runner._run(sql, parameters)
             pin = runner._channel.pin
             self._count_rows(sql, result, transaction)
         if result.columns is not None:
@@ -152,7 +158,13 @@ class CursorState:
 
     async def _execute_many(self, runner: TransactionRunner, sql: str, values: Iterable[Values]) -> None:
         self._clear(runner)
-        if (last := await runner._run_many(sql, map(partial(_encode_parameters, sql), values))) is None:
+        rows = map(partial(_encode_parameters, sql), values)
+        if (tracer := TRACING.tracer) is None:
+            last = await runner._run_many(sql, rows)
+        else:
+            with tracer.statement(*describe_statement(sql), len(values) if isinstance(values, Sized) else 1):
+                last = await runner._run_many(sql, rows)
+        if last is None:
             self.rowcount = 0
         else:
             self._count_rows(sql, *last)
@@ -161,7 +173,8 @@ class CursorState:
         self._clear(runner)
         run = partial(self._execute, runner, parameters=[[]], is_script=True)
         async with runner._mutex:
-            await runner._run_script(split_statements(script), run)
+            work = runner._run_script(split_statements(script), run)
+            await (work if (tracer := TRACING.tracer) is None else in_span(tracer.statement("SCRIPT"), work))
 
     def _set_rows(self, rows: list[Row]) -> None:
         self._rows = iter(rows)

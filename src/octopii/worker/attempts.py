@@ -16,9 +16,11 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, Final
 
+from octopii.errors import JobCancelled
 from octopii.interpreter import coroutine_frames, module_name, stack, thread_frame, traceback_after
 from octopii.jobs.messages import ClaimedJob, Outcome
 from octopii.jobs.tasks import CURRENT_JOB, RunningJob, Task
+from octopii.tracing import TRACING, Span
 from octopii.worker.django_connections import close_old_connections, own_connections
 from octopii.worker.hooked_call import HookedCall
 from octopii.worker.outcomes import outcome_from_error, outcome_from_timeout
@@ -40,6 +42,7 @@ class Attempt(ABC):
         self._on_end = on_end
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
+        self._span: Span | None = None
         self.is_stopped: bool = False
         """Whether its outcome no longer counts."""
         self.has_outcome: bool = False
@@ -60,6 +63,8 @@ class Attempt(ABC):
         """Handle the end of its code."""
         if self._timer is not None:
             self._timer.cancel()
+        if self._span is not None:
+            self._end_span(outcome)
         if outcome is not None and not self.is_stopped:
             self.has_outcome = True
             self._on_outcome(outcome)
@@ -68,8 +73,27 @@ class Attempt(ABC):
     def time_out(self, stack: str) -> None:
         """Fail, because the timeout has passed while the code stood here."""
         if not self.is_stopped:
-            self._on_outcome(outcome_from_timeout(self.job, self._task, stack))
+            outcome = outcome_from_timeout(self.job, self._task, stack)
+            self._end_span(outcome)
+            self._on_outcome(outcome)
             self.stop("its timeout has passed")
+
+    def _begin_span(self, context: contextvars.Context, began_ns: int | None = None) -> None:
+        """Begin the span of the attempt, as the current one in this context."""
+        if (tracer := TRACING.tracer) is not None:
+            job, queue, attempt = self.job, self._task.queue, self.job.visible_attempt
+            self._span = context.run(tracer.process, job.task, queue, job.id, attempt, job.headers, began_ns)
+
+    def _end_span(self, outcome: Outcome | None) -> None:
+        """End the span with the attempt, whose code may never end. Without an outcome, the attempt was stopped."""
+        span, self._span = self._span, None
+        if span is None:
+            return
+        if outcome is None:
+            span.fail(f"{JobCancelled.__module__}.{JobCancelled.__name__}")
+        elif outcome.state != "succeeded" and not outcome.is_postponed:
+            span.fail(outcome.error_type)
+        span.end()
 
 
 class LocalAttempt(Attempt):
@@ -86,6 +110,8 @@ class LocalAttempt(Attempt):
         self._call = HookedCall(task, job.arguments, self._running)
         self._context = contextvars.copy_context()
         self._context.run(CURRENT_JOB.set, self._running)
+        if TRACING.tracer is not None:
+            self._begin_span(self._context)
         self._coroutine: asyncio.Task[None] | None = None
         self._is_awaited = False
         self._thread = 0
@@ -105,6 +131,7 @@ class LocalAttempt(Attempt):
         """Tell the code to end."""
         if not self.is_stopped:
             self.is_stopped, self._running._stop_reason = True, reason
+            self._end_span(None)
             if self._coroutine is not None and self._is_awaited:  # before that, hooks that are open would never end
                 self._coroutine.cancel()
 

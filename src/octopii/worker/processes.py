@@ -9,6 +9,7 @@ Linux then kills the group by itself, so that this needs no code in the child, w
 """
 
 import asyncio
+import contextvars
 import io
 import os
 import signal
@@ -16,6 +17,7 @@ import socket
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Callable, Collection
 from contextlib import ExitStack, suppress
 from typing import Any, Final, TypeAlias
@@ -75,6 +77,7 @@ class ProcessAttempt(Attempt):
     """An attempt in a child process."""
 
     has_begun = False
+    _began_ns = 0  # while the span of the attempt is the child's
 
     def start(self, child: "ChildProcess") -> None:
         """Send the job to an idle child."""
@@ -84,14 +87,26 @@ class ProcessAttempt(Attempt):
 
     def on_began(self) -> None:
         """The child runs the job."""
-        self.has_begun = True
+        self.has_begun, self._began_ns = True, time.time_ns()
         if self._task.timeout is not None:
             self._timer = self._loop.call_later(self._task.timeout + OVERDUE_SECONDS, self.time_out, "")
 
     def on_exit(self, status: int) -> None:
         """The child has died before the job's end."""
+        self._take_over_span()
         is_crash = self.has_begun and not self.is_stopped
         self.end(outcome_from_crash(self.job, self._task, _describe_exit(status)) if is_crash else None)
+
+    def time_out(self, stack: str) -> None:
+        """Fail, and kill the child."""
+        self._take_over_span()
+        super().time_out(stack)
+
+    def _take_over_span(self) -> None:
+        """Begin the span again in this process, because that of the child dies with it."""
+        began_ns, self._began_ns = self._began_ns, 0
+        if began_ns and not self.is_stopped and not self.has_outcome:
+            self._begin_span(contextvars.copy_context(), began_ns)
 
     @property
     def can_be_ended(self) -> bool:
@@ -101,6 +116,8 @@ class ProcessAttempt(Attempt):
     def stop(self, reason: str) -> None:
         """Kill the child."""
         if not self.is_stopped:
+            self._take_over_span()
+            self._end_span(None)
             self.is_stopped = True
             self._child.kill()
 

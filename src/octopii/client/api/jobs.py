@@ -15,6 +15,7 @@ from contextlib import suppress
 from typing import Any, Final, Generic, TypeAlias, TypeVar, cast, overload
 
 import msgspec
+from msgspec.structs import replace
 
 from octopii.client.api.calls import Calls, MinVersion, Operation, blocking, result_bytes, unsubscribe
 from octopii.client.api.leases import check_wait
@@ -52,6 +53,7 @@ from octopii.jobs.tasks import CURRENT_JOB, Task
 from octopii.log_text import get_logger
 from octopii.net.clock import boot_time
 from octopii.store.messages import decode_error, encode
+from octopii.tracing import TRACING, traced
 from octopii.typed import ConsistencyName
 from octopii.typed.method import check_idempotency_key
 from octopii.units import Duration
@@ -208,7 +210,8 @@ class JobHandle(JobCalls, Generic[R]):
         Raises `JobFailed` once its retries are used up, `JobCancelled` also if it has expired, `JobNotFinished` after
         the timeout, and `JobNotFound` if it is no longer kept.
         """
-        job = await self._wait(timeout)
+        wait = self._wait(timeout)
+        job = await (wait if TRACING.tracer is None else traced("job.result", wait))
         if job.state == "failed":
             text = f"job {job.id} of {job.task} has failed: {job.error}"
             failure = JobFailed(text, job_id=job.id, error=job.error, traceback=job.traceback)
@@ -276,18 +279,21 @@ class JobHandle(JobCalls, Generic[R]):
 
     async def _info(self, *, timeout: Duration | None = None) -> JobInfo:
         """Return the present state of the job. Raises `JobNotFound`."""
-        found = await self._read(messages.GetJob(self.id), FoundJob | None, timeout)
+        read = self._read(messages.GetJob(self.id), FoundJob | None, timeout)
+        found = await (read if TRACING.tracer is None else traced("job.info", read))
         if found is None:
             raise self._not_found()
         return _job_info(found)
 
     async def _cancel(self, *, timeout: Duration | None = None) -> bool:
         """Cancel the job; returns False if it has succeeded or was cancelled. One that runs stops as at its timeout."""
-        return bool(_decode(await self._command(messages.CancelJob(self.id), timeout)))
+        send = self._command(messages.CancelJob(self.id), timeout)
+        return bool(_decode(await (send if TRACING.tracer is None else traced("job.cancel", send))))
 
     async def _retry(self, *, timeout: Duration | None = None) -> bool:
         """Queue the job again, with all its retries; returns False unless it has failed or was cancelled."""
-        return bool(_decode(await self._command(messages.RetryJob(self.id), timeout)))
+        send = self._command(messages.RetryJob(self.id), timeout)
+        return bool(_decode(await (send if TRACING.tracer is None else traced("job.retry", send))))
 
     def _not_found(self) -> JobNotFound:
         return JobNotFound(f"there is no job {self.id}; finished jobs are deleted after some time")
@@ -327,7 +333,13 @@ class JobLists(JobCalls):
     async def _enqueue(self, task: Task[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> int:
         if not isinstance(task, Task):
             raise TypeError(f"enqueue takes a function with @task and then its arguments, not {task!r:.100}")
-        return int(_decode(await self._command(task._message(args, kwargs), None)))
+        command = task._message(args, kwargs)
+        if (tracer := TRACING.tracer) is None:
+            return int(_decode(await self._command(command, None)))
+        with tracer.enqueue(task.name, task.queue) as span:
+            job_id = int(_decode(await self._command(replace(command, headers=span.headers), None)))
+            span.set_job(job_id)
+            return job_id
 
     async def _enqueue_many(
         self, task: Task[..., Any], calls: Iterable[Arguments], timeout: Duration | None
@@ -340,7 +352,11 @@ class JobLists(JobCalls):
         for part in _split(encoded):
             command = messages.EnqueueMany(task.name, task.queue, part, task._delay, task._priority, task._options)
             try:
-                ids += _decode(await self._command(command, timeout))
+                if (tracer := TRACING.tracer) is None:
+                    ids += _decode(await self._command(command, timeout))
+                    continue
+                with tracer.enqueue(task.name, task.queue, count=len(part)) as span:
+                    ids += _decode(await self._command(replace(command, headers=span.headers), timeout))
             except OctopiiError as error:
                 unknown = f", and perhaps the next {len(part):,}" if isinstance(error, OutcomeUnknown) else ""
                 error.add_note(f"enqueue_many has made the first {len(ids):,} of {len(encoded):,} jobs{unknown}")
@@ -349,10 +365,9 @@ class JobLists(JobCalls):
 
     async def _find(self, task: str | Task[..., Any], key: str, timeout: Duration | None) -> int | None:
         name = task.name if isinstance(task, Task) else check_name("task", task)
+        read = self._read(messages.FindJob(name, check_idempotency_key(key)), int | None, timeout)
         try:
-            found: int | None = await self._read(
-                messages.FindJob(name, check_idempotency_key(key)), int | None, timeout
-            )
+            found: int | None = await (read if TRACING.tracer is None else traced("jobs.find", read))
         except VersionNotActive:
             text = "the node runs Octopii 1.1 or older, which cannot find a job by its key; upgrade all nodes"
             raise VersionNotActive(text, needed=JOB_CONTROLS_VERSION, active=JOBS_VERSION) from None

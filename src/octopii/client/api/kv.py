@@ -44,6 +44,7 @@ from octopii.store.messages import (
     decode_page,
     decode_written,
 )
+from octopii.tracing import TRACING, traced
 from octopii.typed import ConsistencyName
 from octopii.typed.method import Fence, check_fence
 from octopii.units import Duration
@@ -101,12 +102,14 @@ class KeyReads(StoreCalls):
         return decode_written(await self._query(message, "linearizable", timeout))
 
     async def _get(self, key: str, consistency: ConsistencyName, timeout: Duration | None) -> Item | None:
-        return decode_item(await self._query(GetKey(_check_key(key)), consistency, timeout))
+        read = self._query(GetKey(_check_key(key)), consistency, timeout)
+        return decode_item(await (read if TRACING.tracer is None else traced("kv.get", read)))
 
     async def _get_page(
         self, prefix: str, start: str, limit: int, consistency: ConsistencyName, timeout: Duration | None
     ) -> Items:
-        page = decode_page(await self._query(GetPrefix(prefix, start, limit), consistency, timeout))
+        read = self._query(GetPrefix(prefix, start, limit), consistency, timeout)
+        page = decode_page(await (read if TRACING.tracer is None else traced("kv.get_prefix", read)))
         return Items(page.items, page.revision, page.next)
 
     def _watch(
@@ -195,10 +198,9 @@ class Transaction(TransactionChanges):
         if self.revision and not (changes or keys or prefixes):
             return  # the block has called this itself
         message = Write(changes, keys, prefixes) if changes else CheckReads(keys, prefixes)
-        if self._fence is None:
-            written = await self._send(message, self._timeout)
-        else:
-            written = await self._send_fenced(message, self._fence, self._timeout)
+        fence, timeout = self._fence, self._timeout
+        send = self._send(message, timeout) if fence is None else self._send_fenced(message, fence, timeout)
+        written = await (send if TRACING.tracer is None else traced("kv.commit", send))
         self.revision = written.revision
 
     async def __aenter__(self) -> "Transaction":
@@ -254,7 +256,8 @@ class KeyValueStore(KeyReads):
         With `fence`, a lock or an election, the call raises `LockNotHeld` unless that is still held when it is applied.
         """
         write = Write([_create_put(key, value, ttl, lease)], _key_reads(key, if_revision))
-        written = await (self._propose(write, timeout) if fence is None else self._send_fenced(write, fence, timeout))
+        send = self._propose(write, timeout) if fence is None else self._send_fenced(write, fence, timeout)
+        written = await (send if TRACING.tracer is None else traced("kv.put", send))
         return written.revision
 
     async def delete(
@@ -262,7 +265,8 @@ class KeyValueStore(KeyReads):
     ) -> bool:
         """Delete a key; returns whether it existed. `if_revision` and `fence` work as for `put`."""
         write = Write([KeyChange(_check_key(key), None)], _key_reads(key, if_revision))
-        written = await (self._propose(write, timeout) if fence is None else self._send_fenced(write, fence, timeout))
+        send = self._propose(write, timeout) if fence is None else self._send_fenced(write, fence, timeout)
+        written = await (send if TRACING.tracer is None else traced("kv.delete", send))
         return bool(written.changed)
 
     def register(self, key: str, value: bytes | str, *, ttl: Duration, timeout: Duration | None = None) -> Registration:

@@ -61,6 +61,7 @@ from octopii.store.messages import (
     encode,
     queue_name,
 )
+from octopii.tracing import TRACING, traced
 from octopii.units import Duration
 
 logger: Final = get_logger("octopii.client")
@@ -358,7 +359,8 @@ class OwnedLock(LockHandle):
         raise NotImplementedError
 
     async def _acquire_owned(self, *, is_block: bool) -> Grant:
-        grant = await self._acquire()
+        wait = self._acquire()
+        grant = await (wait if TRACING.tracer is None else traced(f"{self._kind}.acquire", wait))
         grant.lease._consequence = "and another client may get it"
         record_holding(self, self._owner(), grant, is_block=is_block)
         return grant
@@ -371,6 +373,11 @@ class OwnedLock(LockHandle):
         """
         await self._acquire_owned(is_block=False)
         return True
+
+    async def _release(self) -> None:
+        """Let the next client have the lock. Raises `RuntimeError` if it is not held, and nothing else."""
+        end = self._take_lease()._end()
+        await (end if TRACING.tracer is None else traced(f"{self._kind}.release", end))
 
     def _take_lease(self) -> LeaseHandle:
         forget_holding(self)
@@ -412,7 +419,7 @@ class Lock(OwnedLock):
     """
 
     acquire: Final = OwnedLock._acquire_plain
-    release: Final = LockHandle._release
+    release: Final = OwnedLock._release
 
     _task: "asyncio.Task[Any] | None" = None
     _cancelling = 0  # requests to cancel the task that were there before the block
@@ -464,7 +471,7 @@ class BlockingLock(OwnedLock):
     """The same for plain threads: `with client.lock("report") as lock`. Long code under it calls `lock.check()`."""
 
     acquire: Final = blocking(OwnedLock._acquire_plain)
-    release: Final = blocking(LockHandle._release)
+    release: Final = blocking(OwnedLock._release)
 
     def _owner(self) -> object:
         return os.getpid(), threading.get_ident()  # a forked process inherits the id of its thread

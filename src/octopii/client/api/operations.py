@@ -35,6 +35,7 @@ from octopii.client.api.lock_users import LockUsers
 from octopii.client.api.locks import BlockingLock, Lock
 from octopii.client.api.loop_watcher import Renew, watch_loop
 from octopii.client.api.routing import READ_CLASSES, Router, find_active_prefix, is_misrouted
+from octopii.client.api.spans import call_in_span
 from octopii.client.api.threads import thread_starter
 from octopii.client.core.protocol import unwrap_result
 from octopii.client.core.subscriptions import PendingObservation
@@ -42,6 +43,7 @@ from octopii.compat.names import add_old_names, min_version_from_since
 from octopii.errors import ApplyFailed, CallTimeout, CommandError, OctopiiError, QueryNotSupported
 from octopii.jobs.tasks import Task
 from octopii.state_machine import as_bytes
+from octopii.tracing import TRACING, Span, Tracer
 from octopii.typed import ConsistencyName, Method
 from octopii.typed.method import Fence, check_idempotency_key, key_source
 from octopii.units import Duration, to_seconds
@@ -93,7 +95,7 @@ def proposal_kind(min_version: int) -> MinVersion | None:
 
 
 def propose_batch_operation(
-    commands: Sequence[bytes | str], min_version: int, grant: Grant | None = None
+    commands: Sequence[bytes | str], min_version: int, grant: Grant | None = None, headers: bytes = b""
 ) -> Operation[list[bytes | CommandError | ApplyFailed]]:
     """Replicate commands in one log entry."""
     batch = [as_bytes(command) for command in commands]
@@ -107,7 +109,7 @@ def propose_batch_operation(
 
     return Operation(
         lambda protocol, deadline: protocol.propose(
-            batch, deadline=deadline, min_version=min_version, conditions=conditions
+            batch, deadline=deadline, min_version=min_version, conditions=conditions, headers=headers
         ),
         convert,
     )
@@ -139,6 +141,11 @@ def call_kind(method: Method[..., Any], data: bytes) -> tuple[CallKind, Grant | 
         )
         return _conditional(key, method.fence, method.since)
     return MinVersion(method.since) if method.since > 1 else None, None
+
+
+def _method_span(tracer: Tracer, method: Method[..., Any]) -> Span:
+    name = method.name if method.owner is None else f"{method.owner.__name__}.{method.name}"
+    return tracer.call("query" if method.is_query else "call", name)
 
 
 def typed_result(method: Method[..., T], result: CommandResult) -> T:
@@ -252,7 +259,10 @@ class AsyncOperations:
         if idempotency_key is not None or fence is not None:
             key = None if idempotency_key is None else IdempotencyKey(check_idempotency_key(idempotency_key))
             kind, grant = _conditional(key, fence, min_version)
-        result = await self._begin_one(kind, data, timeout)
+        if (tracer := TRACING.tracer) is None:
+            result = await self._begin_one(kind, data, timeout)
+        else:
+            result = await call_in_span(tracer.call("propose"), self, kind, data, timeout)
         if grant is not None:
             grant.check_result(result)
         return result if type(result) is bytes else result_bytes(result)
@@ -270,14 +280,21 @@ class AsyncOperations:
         if since is not None:
             min_version = min_version_from_since(since, min_version)
         grant = None if fence is None else grant_from_fence(fence)
-        return await self._run(propose_batch_operation(commands, min_version, grant), timeout)
+        if (tracer := TRACING.tracer) is None:
+            return await self._run(propose_batch_operation(commands, min_version, grant), timeout)
+        with tracer.call("propose_batch") as span:
+            return await self._run(propose_batch_operation(commands, min_version, grant, span.headers), timeout)
 
     async def query(
         self, command: bytes | str, *, consistency: ConsistencyName = "linearizable", timeout: Duration | None = None
     ) -> bytes:
         """Query the state machine, from any node. Raises `QueryNotSupported`, `CommandError` or a `NotApplied`."""
         data = command if type(command) is bytes else as_bytes(command)
-        result = await self._begin_one(query_kind(consistency), data, timeout)
+        kind = query_kind(consistency)
+        if (tracer := TRACING.tracer) is None:
+            result = await self._begin_one(kind, data, timeout)
+        else:
+            result = await call_in_span(tracer.call("query"), self, kind, data, timeout)
         return result if type(result) is bytes else result_bytes(result)
 
     async def call(self, method: Method[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -296,14 +313,21 @@ class AsyncOperations:
         prefix = router.prefixes.get((method.owner, method.name, method.prefix))  # saves a function call
         if prefix is None and (prefix := router.find(method)) is None:
             kind, prefix = Unrouted(kind, functools.partial(router.find, method)), b""
-        result = await self._begin_one(kind, prefix + data, method.timeout)
+        if (tracer := TRACING.tracer) is None:
+            result = await self._begin_one(kind, prefix + data, method.timeout)
+        else:
+            result = await call_in_span(_method_span(tracer, method), self, kind, prefix + data, method.timeout)
         repeated_with = None
         while type(result) is not bytes and is_misrouted(method, result):  # more than once only across a switch
             active = await find_active_prefix(self, method)
             if active is None or active == repeated_with:
                 break
             repeated_with = active
-            result = await self._begin_one(call_kind(method, data)[0], active + data, method.timeout)
+            again = call_kind(method, data)[0], active + data, method.timeout
+            if tracer is None:
+                result = await self._begin_one(*again)
+            else:
+                result = await call_in_span(_method_span(tracer, method), self, *again)
         if grant is not None:
             grant.check_result(result)
         return typed_result(method, result)

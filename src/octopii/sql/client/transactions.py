@@ -11,6 +11,7 @@ from itertools import chain, pairwise
 from typing import Any, Final, Literal, TypeAlias
 
 import apsw
+from msgspec.structs import replace
 
 from octopii import BlockingClient, BlockingNode
 from octopii.client.api.calls import Calls
@@ -58,6 +59,7 @@ from octopii.sql.messages import (
     encode,
 )
 from octopii.sql.tokens import first_word
+from octopii.tracing import TRACING, in_span
 from octopii.typed import ConsistencyName
 from octopii.units import Duration, to_seconds
 
@@ -579,6 +581,15 @@ class TransactionRunner:
         SQLAlchemy sends no BEGIN before a savepoint, and still expects to roll back what it has released. So with
         `outlasts_savepoints`, only a commit ends a transaction that a savepoint has begun.
         """
+        if (tracer := TRACING.tracer) is None:
+            return await self._add_job(message, outlasts_savepoints=outlasts_savepoints)
+        with tracer.enqueue(message.task, message.queue, in_transaction=True) as span:
+            job = await self._add_job(replace(message, headers=span.headers), outlasts_savepoints=outlasts_savepoints)
+            if job.id is not None:
+                span.set_job(job.id)
+            return job
+
+    async def _add_job(self, message: Enqueue, *, outlasts_savepoints: bool) -> PendingJob:
         async with self._mutex:
             await self._catch_up()
             if (transaction := self._transaction or self._maybe_begin("insert")) is None:
@@ -603,11 +614,13 @@ class TransactionRunner:
         self._transaction = OpenTransaction(takes_turn=self._is_locking)
         self._transaction.is_begun_in_sqlite3 = True
 
-    async def _commit(self) -> None:
+    async def _commit(self, *, has_span: bool = False) -> None:
+        """Commit the open transaction. It `has_span` unless this is a part of a statement, which has its own."""
         async with self._mutex:
             await self._catch_up()
             if self._transaction is not None:
-                await self._commit_open(self._transaction)
+                work, tracer = self._commit_open(self._transaction), TRACING.tracer if has_span else None
+                await (work if tracer is None else in_span(tracer.statement("COMMIT"), work))
 
     async def _commit_open(self, transaction: OpenTransaction) -> None:
         transaction.check_not_sending()
@@ -651,10 +664,11 @@ class TransactionRunner:
             transaction.jobs.on_committed(reply.job_ids)
         return None
 
-    async def _roll_back(self) -> None:
+    async def _roll_back(self, *, has_span: bool = False) -> None:
         async with self._mutex:
             await self._catch_up()
-            await self._end()
+            tracer = TRACING.tracer if has_span and self._transaction is not None else None
+            await (self._end() if tracer is None else in_span(tracer.statement("ROLLBACK"), self._end()))
 
     async def _end(self, error: BaseException | None = None) -> None:
         transaction, self._transaction = self._transaction, None

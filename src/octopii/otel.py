@@ -1,0 +1,159 @@
+"""Tracing with OpenTelemetry: a request, its calls, its SQL statements and its jobs form one trace.
+
+    import octopii.otel
+
+    octopii.otel.instrument()
+
+It needs `octopii[otel]`. Under `opentelemetry-instrument`, a program needs neither line. Spans follow the semantic
+conventions for databases and messaging. They have no arguments, keys, values or messages of exceptions.
+"""
+
+import contextlib
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Final
+
+from octopii.headers import decode_headers, encode_headers
+from octopii.log_text import get_logger
+from octopii.tracing import TRACING, Span
+from octopii.version import __version__
+
+try:
+    from opentelemetry import context, propagate, trace
+    from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
+except ModuleNotFoundError as error:
+    error.add_note("octopii.otel needs OpenTelemetry: pip install 'octopii[otel]'")
+    raise
+
+__all__ = ["OctopiiInstrumentor", "instrument", "uninstrument"]
+
+logger: Final = get_logger("octopii.otel")
+
+_JOB_PROPAGATOR: Final = TraceContextTextMapPropagator()
+"""The program's own propagators would add baggage, which the cluster would then store with every job."""
+
+
+def instrument(*, tracer_provider: trace.TracerProvider | None = None) -> None:
+    """Trace the calls, SQL statements and jobs of this process, also those of clients and workers that exist already.
+
+    The default is the global provider, which may be set later. A second call replaces the first.
+    """
+    TRACING.tracer = _Tracer(trace.get_tracer("octopii", __version__, tracer_provider))
+
+
+def uninstrument() -> None:
+    """Begin no further spans."""
+    TRACING.tracer = None
+
+
+class OctopiiInstrumentor:
+    """What `opentelemetry-instrument` loads. It has the methods of OpenTelemetry's own instrumentors."""
+
+    def instrumentation_dependencies(self) -> Sequence[str]:
+        """Return the packages that it needs besides Octopii, which are none."""
+        return ()
+
+    def instrument(self, *, tracer_provider: trace.TracerProvider | None = None, **_options: object) -> None:
+        """Call `octopii.otel.instrument`."""
+        instrument(tracer_provider=tracer_provider)
+
+    def uninstrument(self, **_options: object) -> None:
+        """Call `octopii.otel.uninstrument`."""
+        uninstrument()
+
+
+class _Span(Span):
+    def __init__(self, span: trace.Span) -> None:
+        self.span: Final = span
+
+    @property
+    def headers(self) -> bytes:
+        carrier: dict[str, str] = {}
+        _JOB_PROPAGATOR.inject(carrier, trace.set_span_in_context(self.span))
+        return encode_headers(carrier)
+
+    def set_job(self, job_id: int) -> None:
+        self.span.set_attribute("messaging.message.id", str(job_id))
+
+    def fail(self, error_type: str, code: int | None = None) -> None:
+        self.span.set_status(trace.StatusCode.ERROR)  # without a description, which could quote an argument
+        self.span.set_attribute("error.type", error_type)
+        if code is not None:
+            self.span.set_attribute("db.response.status_code", str(code))
+
+    def end(self) -> None:
+        try:
+            self.span.end()
+        except Exception:  # of a span processor; the caller has to get its result, and the job its outcome
+            logger.exception("a span could not be ended")
+
+
+class _Tracer:
+    """Implements `octopii.tracing.Tracer`. Only the span of a job becomes the current one: no other has children."""
+
+    def __init__(self, tracer: trace.Tracer) -> None:
+        self._tracer = tracer
+
+    def _start(self, name: str, kind: trace.SpanKind, attributes: Mapping[str, str | int], **options: Any) -> _Span:
+        try:
+            return _Span(self._tracer.start_span(name, kind=kind, attributes=attributes, **options))
+        except Exception:  # of a sampler or a span processor
+            logger.exception("a span could not be started")
+            return _Span(trace.INVALID_SPAN)
+
+    def call(self, operation: str, method: str = "") -> Span:
+        attributes = {"db.system.name": "octopii", "db.operation.name": operation}
+        if method:
+            attributes["db.stored_procedure.name"] = method
+        return self._start(f"{operation} {method}" if method else operation, trace.SpanKind.CLIENT, attributes)
+
+    def statement(self, summary: str, text: str = "", count: int = 1) -> Span:
+        attributes: dict[str, str | int] = {"db.system.name": "sqlite"}
+        if summary:
+            attributes["db.query.summary"] = summary
+        if text:
+            attributes["db.query.text"] = text
+        if count > 1:
+            attributes["db.operation.batch.size"] = count
+        return self._start(summary or "sqlite", trace.SpanKind.CLIENT, attributes)
+
+    def enqueue(self, task: str, queue: str, *, count: int | None = None, in_transaction: bool = False) -> Span:
+        attributes = _job_attributes("enqueue", "create" if in_transaction else "send", task, queue)
+        if count is not None:
+            attributes["messaging.batch.message_count"] = count
+        return self._start(f"enqueue {task}", trace.SpanKind.PRODUCER, attributes)
+
+    def process(self, task: str, queue: str, job_id: int, attempt: int, headers: bytes, began_ns: int | None) -> Span:
+        attributes = _job_attributes("process", "process", task, queue)
+        attributes |= {"messaging.message.id": str(job_id), "octopii.job.attempt": attempt}
+        # The context is a new one: a job has nothing to do with the code that has started its worker.
+        parent = _JOB_PROPAGATOR.extract(decode_headers(headers), context.Context())
+        origin = trace.get_current_span(parent).get_span_context()
+        links = [trace.Link(origin)] if origin.is_valid else []
+        context.attach(parent)  # an empty argument of `start_span` would stand for the current context
+        span = self._start(f"process {task}", trace.SpanKind.CONSUMER, attributes, links=links, start_time=began_ns)
+        context.attach(trace.set_span_in_context(span.span))
+        return span
+
+    @contextlib.contextmanager
+    def continue_trace(self, http_headers: Mapping[str, str]) -> Iterator[None]:
+        named = propagate.extract({name: value.replace("\n", ",") for name, value in http_headers.items()})
+        caller, current = (trace.get_current_span(each).get_span_context() for each in (named, None))
+        if not caller.is_valid or caller.trace_id == current.trace_id:  # the application around has continued it
+            yield
+            return
+        token = context.attach(named)
+        try:
+            yield
+        finally:
+            context.detach(token)
+
+
+def _job_attributes(operation: str, operation_type: str, task: str, queue: str) -> dict[str, str | int]:
+    """The destination of a job is its task, because that is what a worker subscribes to."""
+    return {
+        "messaging.system": "octopii",
+        "messaging.operation.name": operation,
+        "messaging.operation.type": operation_type,
+        "messaging.destination.name": task,
+        "octopii.job.queue": queue,
+    }

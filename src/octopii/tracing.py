@@ -1,0 +1,87 @@
+"""The hooks through which `octopii.otel` learns of calls, statements and jobs.
+
+Each public operation looks at `TRACING.tracer` itself, so that it makes no further function call while tracing is off.
+What Octopii sends on its own, such as renewals and claims, does not pass these operations, and has no spans. A tracer
+gets names, and never a value or the message of an exception.
+"""
+
+from collections.abc import Awaitable, Mapping
+from contextlib import AbstractContextManager
+from typing import Final, Protocol, TypeVar
+
+from octopii.log_text import type_name
+
+T = TypeVar("T")
+
+
+class Span:
+    """One operation. A `with` block ends it, and marks it as failed if the block raises an exception."""
+
+    @property
+    def headers(self) -> bytes:
+        """The encoded headers that make a job a child of this span."""
+        raise NotImplementedError
+
+    def set_job(self, job_id: int) -> None:
+        """Name the job that the operation has made."""
+        raise NotImplementedError
+
+    def fail(self, error_type: str, code: int | None = None) -> None:
+        """Mark the span as failed. `code` is the one of SQLite."""
+        raise NotImplementedError
+
+    def end(self) -> None:
+        """End the span."""
+        raise NotImplementedError
+
+    def __enter__(self) -> "Span":
+        return self
+
+    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        if error is not None:
+            self.fail(type_name(error), getattr(error, "sqlite_errorcode", None))
+        self.end()
+
+
+class Tracer(Protocol):
+    """Begins spans. Those of calls, statements and new jobs are children of the caller's current span."""
+
+    def call(self, operation: str, method: str = "") -> Span:
+        """Begin the span of a call. `method` names that of a typed state machine."""
+        ...
+
+    def statement(self, summary: str, text: str = "", count: int = 1) -> Span:
+        """Begin the span of an SQL statement that runs `count` times. `text` has no literals."""
+        ...
+
+    def enqueue(self, task: str, queue: str, *, count: int | None = None, in_transaction: bool = False) -> Span:
+        """Begin the span that makes one job, or `count` jobs."""
+        ...
+
+    def process(self, task: str, queue: str, job_id: int, attempt: int, headers: bytes, began_ns: int | None) -> Span:
+        """Begin the span of an attempt, below the one in `headers`. It stays current in the caller's context."""
+        ...
+
+    def continue_trace(self, http_headers: Mapping[str, str]) -> AbstractContextManager[None]:
+        """Return a block in which spans belong to the trace that an HTTP request names."""
+        ...
+
+
+class _Tracing:
+    def __init__(self) -> None:
+        self.tracer: Tracer | None = None
+
+
+TRACING: Final = _Tracing()
+
+
+async def in_span(span: Span, work: Awaitable[T]) -> T:
+    """Await something, and then end its span."""
+    with span:
+        return await work
+
+
+def traced(operation: str, work: Awaitable[T]) -> Awaitable[T]:
+    """Return the same in the span of a call."""
+    tracer = TRACING.tracer
+    return work if tracer is None else in_span(tracer.call(operation), work)
