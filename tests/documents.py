@@ -24,7 +24,7 @@ NOT_RUN = {
 """How such a command begins, and the reason. `tests/test_code_blocks.py` checks what can be checked."""
 
 IN_ONE_PROCESS = tuple(
-    f"docs/{name}.md" for name in ("jobs", "retries", "schedules", "workers", "coordination", "elections")
+    f"docs/{name}.md" for name in ("jobs", "retries", "schedules", "workers", "coordination", "elections", "status")
 )
 """The pages whose `py` blocks continue each other. `tests/test_manual_pages.py` runs them."""
 

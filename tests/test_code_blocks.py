@@ -16,6 +16,7 @@ import tomllib
 
 import pytest
 
+from octopii import Config
 from tests.chaos.__main__ import arguments as chaos_arguments
 from tests.documents import BLOCKS, IN_ONE_PROCESS, NOT_RUN, ROOT, Block, blocks, can_run, parse_blocks, runs_in_a_shell
 
@@ -85,6 +86,7 @@ TESTED_BY = {
         ("stands by on node 3", "is holding commands", "stands by on node 1"), "test_the_page_shows_a_real_deploy"
     ),
     "docs/deployment-models.md": {"# flags.py": "test_the_parts_of_web_applications_work"},
+    "docs/security.md": {"tls_clients =": "test_the_settings_for_another_authority_are_valid"},
     "docs/simulation.md": {
         "seed 0, profile": "test_the_story_in_the_page_on_simulation_is_such_as_its_program_tells",
         "def test_the_shop": "test_the_test_of_the_shop_passes",
@@ -175,3 +177,10 @@ def test_the_log_output_on_the_page_has_the_words_of_the_code() -> None:
     (output,) = blocks("docs/monitoring.md", "text")[1:]
     parts = [part.strip() for line in output.splitlines() for part in re.split(r"[\d.:;]+", line.split(": ", 1)[1])]
     assert [part for part in parts if part not in code] == []
+
+
+def test_the_settings_for_another_authority_are_valid() -> None:
+    """A node with TLS accepts them."""
+    files = "".join(f'tls_{name}_file = "{name}.pem"\n' for name in ("ca", "certificate", "key"))
+    config = Config.from_toml(files + blocks("docs/security.md", "toml")[0])
+    assert (list(config.tls_node_names), config.tls_clients["app.shop"]) == (["*.octopii.shop.svc"], "write")

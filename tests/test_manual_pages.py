@@ -36,7 +36,7 @@ def type_page(cluster, capsys):
             for text in blocks(page, "py"):
                 if not any(words in text for words in leave_out):
                     exec(text.replace("127.0.0.1:5001", cluster.addresses[1]), names)
-                    if "client = BlockingClient(" in text:
+                    if "\nclient = BlockingClient(" in text:
                         stack.enter_context(names["client"])
                     printed = capsys.readouterr().out.splitlines()
                     assert set(re.findall(r"print\(.*\)  # (.*)", text)) <= set(printed), text
@@ -154,3 +154,8 @@ def test_the_page_on_elections(cluster, type_page):
 
     asyncio.run(main())
     scheduler.shutdown.assert_called_once()
+
+
+def test_the_page_on_status(type_page):
+    """The status comes from the shared node."""
+    assert type_page("docs/status.md")["status"]["id"] == 1

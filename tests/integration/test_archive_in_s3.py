@@ -159,7 +159,8 @@ def test_the_commands_of_the_page_on_backups_work(server, tmp_path, monkeypatch)
     """The keys are those of the test's server, and the times those of its one write."""
     (address,), url = free_addresses(1), f"s3://{BUCKET}/page"
     page = [each for block in BLOCKS if block.page == "docs/backups.md" for each in block.commands]
-    _, serve, put, restore, history, export = (shlex.split(each.replace("s3://bucket/shop", url))[1:] for each in page)
+    page = [each.replace("s3://bucket/shop", url).replace("127.0.0.1:5001", address) for each in page]
+    _, serve, put, restore, history, export = (shlex.split(each)[1:] for each in page)
     monkeypatch.setenv("OCTOPII_CLUSTER", address)
     monkeypatch.chdir(tmp_path)
     with contextlib.closing(Server([*serve[1:], "--bind", address], tmp_path / "log")) as node:

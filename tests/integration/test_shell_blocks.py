@@ -36,9 +36,9 @@ FILES = {
 
 BEFORE = {
     "octopii kv put": "octopii serve --initial-leader",
+    "octopii status --json": "octopii serve --initial-leader",
     "octopii deploy pause": "octopii serve --initial-leader",
     "octopii worker": "octopii serve --initial-leader",
-    "octopii certs issue client-web": "octopii certs init",
     "octopii dev": "cp ../theatre.py .",
     "octopii snapshot export copy": "octopii serve --initial-leader --data-dir copy-of-node-1 --bind 10.0.0.1:7001",
     "octopii snapshot export copy-of-node-1": "octopii kv put colour green --cluster 10.0.0.1:7001",
