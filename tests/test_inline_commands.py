@@ -35,7 +35,7 @@ def find_command(words: list[str]) -> tuple[Any, list[str]]:
 
 
 def started_addresses(text: str) -> set[str]:
-    """Return the addresses of the nodes that the page starts in its shell blocks, or nothing if it names a cluster."""
+    """Return the addresses of the nodes that the page starts in its shell blocks, unless it sets OCTOPII_CLUSTER."""
     commands = [command for block in parse_blocks("", text) for command in block.commands]
     if any(command.startswith("export OCTOPII_CLUSTER=") for command in commands):
         return set()
@@ -63,7 +63,7 @@ def problems(text: str) -> Iterator[str]:
 
 
 def test_the_inline_commands_of_all_pages_can_be_typed() -> None:
-    """The changelog and the upgrade pages may also name commands of earlier releases, which all still exist."""
+    """Their subcommands and options exist, and their addresses are those of the page's nodes."""
     texts = {str(page.relative_to(ROOT)): page.read_text(encoding="utf-8") for page in DOCUMENTS}
     assert sum(len(inline_commands(text)) for text in texts.values()) > 100
     assert [f"{page}: {problem}" for page, text in texts.items() for problem in problems(text)] == []
