@@ -131,7 +131,7 @@ def test_workers_elections_and_registrations_outlast_an_unavailable_node(octopii
         nodes[0].refusal = nodes[0].write_refusal = ShuttingDown("node 1 is catching up")
         (candidate := threading.Thread(target=campaign)).start()
         with BlockingWorker(client, double):
-            for words in ("the worker goes on after an error", "the client keeps trying"):
+            for words in ("worker goes on after an error", "'boss' goes on after an error", "the client keeps trying"):
                 wait_until(lambda words=words: f"{words}: node 1 is catching up" in caplog.text)
             nodes[0].refusal = nodes[0].write_refusal = None
             assert cluster.client.enqueue(double, 2).result(60) == 4
