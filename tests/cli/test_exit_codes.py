@@ -39,6 +39,7 @@ CLUSTER_COMMANDS = {
     "job retry": ["1"],
     "job show": ["1"],
     "job status": [],
+    "job workers": [],
     "kv delete": ["a"],
     "kv export": [],
     "kv get": ["a"],

@@ -221,3 +221,20 @@ def test_text_of_jobs_stays_text(jobs):
         assert shown.replace("\n", "").isprintable(), words
     assert len(jobs.text("list").splitlines()) == 2
     assert jobs.records("show", failed)[0]["arguments"] == {"text": HOSTILE}
+
+
+def test_workers_are_listed_page_by_page(octopii_cluster, monkeypatch):
+    """A queue selects among them. A node of 1.1, which rejects the tag of the query, is named as the cause."""
+    commands = Commands(octopii_cluster(None, nodes=1))
+    monkeypatch.setattr("octopii.jobs.queries.MAX_LISTED_WORKERS", 1)
+    assert commands.text("workers").startswith("there are no workers")
+    with BlockingWorker(commands.client, echo, refuse), BlockingWorker(commands.client, refuse):
+        wait_until(lambda: sum(queue.workers for queue in commands.client.jobs.status().queues) == 3)
+        assert sorted(each["queues"] for each in commands.records("workers")) == [["default"], ["default", "mail"]]
+        heading, row = commands.text("workers", "--queue", "mail").splitlines()
+    assert (heading.split(), row.split()[1:]) == (
+        ["worker", "tasks", "running", "queues"],
+        ["2", "0", "default,", "mail"],
+    )
+    monkeypatch.setattr(job_command, "BrowseWorkers", lambda *fields: (99, *fields))
+    assert "1.1 or older" in str(commands.run("workers").stderr)

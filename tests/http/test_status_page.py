@@ -2,18 +2,20 @@
 
 import asyncio
 import re
+import tomllib
+from pathlib import Path
 
 from octopii.http.messages import Request
-from octopii.http.status_page import HEADERS, PAGE, status_page
+from octopii.http.status_page import HEADERS, PAGE, SCRIPTS, STYLES, status_page
 
-MAX_PAGE_BYTES = 60_000
+MAX_PAGE_BYTES = 80_000
 
 
 def test_the_page_is_one_small_file() -> None:
-    """It has less than 60 kB, and names no address that a browser would load."""
+    """It has less than 80 kB, and names no address that a browser would load."""
     assert len(PAGE.encode()) < MAX_PAGE_BYTES
-    loaded = re.findall(r"""(?:src|href|url|import|action)\s*[=(]\s*["']?([^"')\s>]+)""", PAGE)
-    assert [address for address in loaded if not address.startswith("data:")] == []
+    loaded = re.findall(r"""(?:src=|href=|url\(|import\(|action=)\s*["']?([^"')\s>]+)""", PAGE)
+    assert [address for address in loaded if not address.startswith(("data:", "#/"))] == []
 
 
 def test_the_policy_permits_nothing_but_the_page_itself() -> None:
@@ -26,3 +28,15 @@ def test_the_policy_permits_nothing_but_the_page_itself() -> None:
     assert policy["connect-src"] == "'self'"
     assert headers["content-type"].startswith("text/html")
     assert HEADERS.items() <= {name.title(): value for name, value in headers.items()}.items()
+
+
+def test_every_file_is_in_the_page_and_in_the_wheel() -> None:
+    """The pattern of pyproject.toml finds exactly the files that the page is made of."""
+    root = Path(__file__).parents[2]
+    patterns = tomllib.loads((root / "pyproject.toml").read_text("utf-8"))["tool"]["setuptools"]["package-data"][
+        "octopii"
+    ]
+    packed = {
+        path.name for each in patterns for path in (root / "src/octopii").glob(each) if path.parent.name == "page"
+    }
+    assert packed == {"index.html", *STYLES, *SCRIPTS}

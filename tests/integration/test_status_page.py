@@ -149,7 +149,7 @@ def test_the_page_shows_queues_and_schedules(browser: Any, tmp_path: Path) -> No
         with BlockingWorker(client, mail, nightly):
             with pytest.raises(JobFailed):
                 client.enqueue(mail).result(30)
-            expect(mail_row.locator("td")).to_have_text(["0", "\N{EN DASH}", "1", "0", "1", "1"], timeout=20_000)
+            expect(mail_row.locator("td")).to_have_text(["0", "\N{EN DASH}", "1", "0", "0", "1", "1"], timeout=20_000)
             expect(schedule).to_contain_text(re.compile(r"\(Europe/Berlin\)in \d+ .*Jan 1.*01:00 UTC"), timeout=20_000)
             page.screenshot(path=tmp_path / "jobs.png", full_page=True)
         expect(schedule).to_contain_text("No worker", timeout=20_000)
@@ -163,7 +163,7 @@ def test_the_page_shows_queues_and_schedules(browser: Any, tmp_path: Path) -> No
         expect(page.locator("h1")).to_have_text("No majority", timeout=20_000)
         page.reload()
         cells = page.locator("#queues tr", has_text=markup).locator("td")
-        expect(cells).to_have_text(["3", re.compile(r"^\d+ s$"), "0", "0", "0", "0"], timeout=20_000)
+        expect(cells).to_have_text(["3", re.compile(r"^\d+ s$"), "0", "0", "0", "0", "0"], timeout=20_000)
         assert page.evaluate("document.documentElement.scrollWidth") == PHONE["width"]
         page.screenshot(path=tmp_path / "jobs-phone.png", full_page=True)
         page.route("**/v1/jobs/status", lambda route: route.fulfill(status=503, json={"detail": "it hangs"}))

@@ -12,8 +12,12 @@ from octopii.store.built_in import BuiltInState
 from octopii.store.messages import (
     FIRST_CLIENT_LEASE,
     MAX_KEY_CHARACTERS,
+    MAX_LISTED_LOCKS,
+    MAX_LISTED_NAME_CHARACTERS,
+    MAX_LISTED_PER_LOCK,
     MAX_VALUE_BYTES,
     Attempt,
+    BrowseLocks,
     Change,
     CheckReads,
     EndLeases,
@@ -24,6 +28,7 @@ from octopii.store.messages import (
     Holder,
     KeyChange,
     KeyRead,
+    LockPage,
     NewLease,
     PrefixRead,
     Turn,
@@ -448,6 +453,25 @@ def test_a_release_concerns_only_the_next_attempt() -> None:
     store.end_leases([LEASE + 1])
     assert not store.store.has_lease(LEASE + 1)
     assert store.take_changed_subjects() == [queue_name("lock", "report"), keys[1], keys[3]]
+
+
+def test_locks_come_in_pages_with_their_first_holders_and_waiters() -> None:
+    """Clients are in the order of their arrival, and long names are cut. Keys of users and free locks do not appear."""
+    store = BuiltInState()
+    numbers = range(MAX_LISTED_PER_LOCK + 3, 0, -1)
+    tokens = [enter(store, number, 2)[1] for number in numbers]
+    names = [f"report{at:02}" for at in range(MAX_LISTED_LOCKS + 1)]
+    keys = [attempt_key(queue_name("lock", name), 1) for name in names]
+    write(store, dict.fromkeys([*keys, "user"], encode(Attempt(1, "x" * 1000))))
+    write(store, {keys.pop(): None})
+    first = msgspec.msgpack.decode(store.query(encode(BrowseLocks())), type=LockPage)
+    last = msgspec.msgpack.decode(store.query(encode(BrowseLocks(first.next))), type=LockPage)
+    assert [each.name for each in first.locks + last.locks] == ["report", *names[:-1]]
+    assert (len(first.locks), first.count, last.next) == (MAX_LISTED_LOCKS, MAX_LISTED_LOCKS + 1, "")
+    crowded = first.locks[0]
+    assert (crowded.limit, crowded.holder_count, crowded.waiter_count) == (2, 2, MAX_LISTED_PER_LOCK + 1)
+    assert [each.token for each in crowded.holders + crowded.waiters] == tokens[:-1]
+    assert last.locks[0].holders[0].name == "x" * MAX_LISTED_NAME_CHARACTERS
 
 
 def test_an_attempt_with_any_value_is_applied() -> None:

@@ -1,4 +1,4 @@
-"""`octopii job`: shows jobs, queues and schedules, retries and cancels jobs, and pauses queues."""
+"""`octopii job`: shows jobs, queues, workers and schedules, retries and cancels jobs, and pauses queues."""
 
 import asyncio
 import datetime
@@ -13,9 +13,10 @@ from octopii.cli.common import Cluster, JsonOption, cluster_command, fail, print
 from octopii.cli.exit_codes import EXIT_FAILED, EXIT_USAGE
 from octopii.cli.json_values import json_from_value
 from octopii.cli.terminal import one_line, print_error, print_text
+from octopii.client.api.browsing import Browser
 from octopii.client.api.jobs import JobInfo, Jobs, QueueInfo, ScheduleInfo
 from octopii.errors import JobNotFound
-from octopii.jobs.messages import MAX_LISTED_JOBS, MAX_NAME_CHARACTERS, STATES, JobState
+from octopii.jobs.messages import MAX_LISTED_JOBS, MAX_NAME_CHARACTERS, STATES, BrowseWorkers, FoundWorker, JobState
 
 MAX_ID = (1 << 63) - 1
 
@@ -225,6 +226,40 @@ def _describe(info: JobInfo) -> str:
     if info.traceback:
         lines += ["", *(f"  {line}" for line in info.traceback.rstrip().split("\n"))]
     return "\n".join(lines)
+
+
+@job.command()
+@cluster_command()
+def workers(
+    cluster: Cluster,
+    queue: Annotated[
+        str | None, typer.Option(metavar="NAME", parser=_parse_name, help="Only workers of this queue.")
+    ] = None,
+    as_json: JsonOption = False,
+) -> None:
+    """List the workers, with their queues and how many jobs they run. With --json, each line is one worker."""
+    columns = Columns("worker", "tasks", "running", "queues", numbers=(1, 2))
+
+    async def run() -> None:
+        async with cluster.connect_async() as client:
+            after: int | None = 0
+            while after is not None:
+                page = await Browser(client).workers(BrowseWorkers(queue or "", after))
+                if as_json:
+                    print("".join(f"{json_from_value(each)}\n" for each in page.workers), end="")
+                elif page.count:
+                    columns.print(list(map(_worker_row, page.workers)))
+                else:
+                    print("there are no workers; start one with octopii worker")
+                after = page.next or None
+
+    asyncio.run(run())
+
+
+def _worker_row(worker: FoundWorker) -> list[str]:
+    more = worker.queue_count - len(worker.queues)
+    queues = ", ".join(worker.queues) + (f" and {more:,} more" if more else "")
+    return [worker.name, f"{worker.task_count:,}", f"{worker.job_count:,}", queues]
 
 
 # --- changing ---------------------------------------------------------------------------------------------------------

@@ -23,9 +23,11 @@ problems         errors as `application/problem+json`
 results          keeps results and large responses within a limited amount of memory
 routes           finds the endpoint of a request
 server           `HttpServer`: a thread with its own event loop, so that clients do not slow down the node
-status_page      the page for people
+status_page      the page for people, from the files in `page/`
 status_reader    asks the node for its status, however many clients ask
 stop_signals     tells the watches of a mounted application that their server stops
+view_messages    what the routes of `views` take and return
+views            jobs, workers, locks and keys as JSON, and the actions of the status page
 watches          changes of keys as server-sent events
 """
 

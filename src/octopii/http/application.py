@@ -10,7 +10,8 @@
 The probes also answer OPTIONS, which HAProxy sends. Its default is `OPTIONS /`, so that stands for `/readyz`.
 
 These paths need no client certificate, because load balancers have none. They show no data of the state machine. The
-paths for calls are in `calls.py`, those for keys in `keys.py`, and those for watches in `watches.py`.
+paths for calls are in `calls.py`, those for keys in `keys.py`, those for watches in `watches.py`, and those behind the
+views of the status page in `views.py`.
 """
 
 from collections.abc import Callable, Mapping
@@ -32,6 +33,7 @@ from octopii.http.problems import Problem, problem_from_error
 from octopii.http.routes import SAFE_METHODS, Route, Router
 from octopii.http.status_page import status_page
 from octopii.http.status_reader import TIMEOUT_SECONDS, StatusReader
+from octopii.http.views import ViewEndpoints
 from octopii.http.watches import WatchEndpoint
 
 Limits: TypeAlias = dict[str, dict[str, int]]
@@ -91,6 +93,7 @@ def create_router(
             Route("/v1/query/{name:path}", calls.query, ("POST",)),
             Route("/v1/kv/{key:path}", keys.key, ("GET", "HEAD", "PUT", "DELETE"), has_etags=True),
             Route("/v1/watch/{key:path}", watches.watch),
+            *ViewEndpoints(asyncio_node, check_access, admission).routes(),
         ]
     )
 

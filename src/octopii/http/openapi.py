@@ -1,8 +1,9 @@
-"""`/v1/openapi.json` describes the calls of the state machine, and keys and watches (OpenAPI 3.1).
+"""`/v1/openapi.json` describes the calls of the state machine, keys, watches and the status page's views (OpenAPI 3.1).
 
 The schemas of calls come from the annotations of the methods.
 """
 
+import functools
 import inspect
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final
@@ -11,8 +12,11 @@ from urllib.parse import quote
 import msgspec
 
 from octopii.http.calls import JsonMethod, Role
+from octopii.http.job_reader import JobReport
 from octopii.http.keys import DeleteOptions, ReadOptions, WriteOptions
 from octopii.http.messages import Request, Response, json_response
+from octopii.http.view_messages import JobId
+from octopii.http.views import VIEWS
 from octopii.http.watches import WatchOptions
 from octopii.typed.json.json_types import json_schemas
 from octopii.typed.method import MAX_IDEMPOTENCY_KEY_CHARACTERS
@@ -68,6 +72,7 @@ def openapi_document(methods: Mapping[str, JsonMethod], *, server: str) -> dict[
         kind = "query" if one.method.is_query else "call"
         operation = _operation(one, arguments=next(described), result=next(described))
         paths[f"/v1/{kind}/{quote(one.method.prefix, safe=':')}{quote(one.method.name, safe='')}"] = {"post": operation}
+    view_paths, view_components = _describe_views()
     owners = {one.method.owner.__name__ for one in chosen if one.method.owner is not None}
     document = {
         "openapi": "3.1.0",
@@ -76,8 +81,8 @@ def openapi_document(methods: Mapping[str, JsonMethod], *, server: str) -> dict[
             "version": str(max((one.method.since for one in chosen), default=1)),
         },
         "servers": [{"url": server}],
-        "paths": {**paths, **_KEY_PATHS},
-        "components": {"schemas": {**components, "octopii.Problem": _PROBLEM, "octopii.Key": _KEY}},
+        "paths": {**paths, **_KEY_PATHS, **view_paths},
+        "components": {"schemas": {**components, **view_components, "octopii.Problem": _PROBLEM, "octopii.Key": _KEY}},
     }
     bounded: dict[str, Any] = _with_integer_bounds(document)
     return bounded
@@ -125,6 +130,41 @@ def _with_integer_bounds(schema: Any) -> Any:
     if schema.get("type") == "integer":
         bounded = {"minimum": -(1 << 63), "maximum": (1 << 64) - 1, **bounded}
     return bounded
+
+
+# --- the status page --------------------------------------------------------------------------------------------------
+
+
+@functools.cache
+def _describe_views() -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the paths that the status page uses, and their components."""
+    types = [JobReport, JobId, *{each: None for view in VIEWS for each in (view.body, view.result) if each}]
+    found, components = msgspec.json.schema_components(types, ref_template="#/components/schemas/octopii.{name}")
+    schemas = dict(zip(types, found, strict=True))
+
+    def operation(name: str, summary: str | None, result: dict[str, Any]) -> dict[str, Any]:
+        responses = _responses({"application/json": {"schema": result}})
+        return {"operationId": name, "summary": summary, "responses": responses}
+
+    paths: dict[str, Any] = {
+        "/v1/status": {"get": operation("get_status", "Return the status of this node.", {"type": "object"})},
+        "/v1/jobs/status": {"get": operation("get_job_status", "Return the queues and schedules.", schemas[JobReport])},
+    }
+    for view in VIEWS:
+        described = operation(view.run.__name__, view.run.__doc__, schemas[view.result])
+        described |= {
+            "description": f"With TLS, this needs the role {view.role}.",
+            "parameters": _parameters(view.options),
+        }
+        if "{id:path}" in view.path:
+            described["parameters"].append({"name": "id", "in": "path", "required": True, "schema": schemas[JobId]})
+        if view.body is not None:
+            described["requestBody"] = {
+                "required": True,
+                "content": {"application/json": {"schema": schemas[view.body]}},
+            }
+        paths[view.path.replace(":path", "")] = {"get" if view.body is None else "post": described}
+    return paths, {f"octopii.{name}": schema for name, schema in components.items()}
 
 
 # --- keys -------------------------------------------------------------------------------------------------------------

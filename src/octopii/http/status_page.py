@@ -1,6 +1,6 @@
-"""The status page: one HTML file, which loads nothing but `v1/status` and `v1/jobs/status` from the same server.
+"""The status page: the files in `page/`, joined into one document that loads nothing but JSON from the same server.
 
-The content security policy permits exactly the script and the style in the file, by their hashes. So text from a node,
+The content security policy permits exactly the script and the style in it, by their hashes. So text from a node,
 such as a warning, can never run as a script.
 """
 
@@ -12,7 +12,23 @@ from typing import Final
 
 from octopii.http.messages import Request, Response
 
-PAGE: Final = files("octopii.http").joinpath("status_page.html").read_text(encoding="utf-8")
+STYLES: Final = ("overview.css", "views.css")
+SCRIPTS: Final = (
+    "text.js", "elements.js", "requests.js", "charts.js", "overview.js", "actions.js", "view_parts.js", "job_views.js",
+    "store_views.js", "navigation.js",
+)  # fmt: skip
+"""The scripts share one scope. The last one starts the page."""
+
+
+def _read(*names: str) -> str:
+    return "\n".join(files("octopii.http").joinpath("page", name).read_text(encoding="utf-8") for name in names)
+
+
+PAGE: Final = (
+    _read("index.html")
+    .replace("<style>", f"<style>\n{_read(*STYLES)}")
+    .replace("<script>", f'<script>\n"use strict";\n{_read(*SCRIPTS)}')
+)
 
 
 def _hash(tag: str) -> str:

@@ -516,7 +516,76 @@ class StatusRecord(Struct, array_like=True, frozen=True):
     queues: list[QueueRecord] = []
 
 
-JobQuery: TypeAlias = GetJob | FindJob | GetOutcome | ListJobs | GetWork | GetSchedule | GetJobStatus
+# --- queries for browsing, which release 1.1 lacks --------------------------------------------------------------------
+
+
+class BrowseJobIds(Struct, array_like=True, tag=30, frozen=True, gc=False):
+    """Get the ids of matching jobs below `before`, or from the newest on if that is 0. The result is `JobIds`."""
+
+    state: JobState | None = None
+    queue: str = ""
+    task: str = ""
+    before: Id = 0
+
+
+class JobIds(Struct, array_like=True, frozen=True):
+    """Ids, the newest first. `next` is the `before` of the next page, or 0. A page may be empty and have a `next`."""
+
+    ids: list[int]
+    next: int
+
+
+class BrowseJobs(BrowseJobIds, array_like=True, tag=31, frozen=True, gc=False):
+    """The same for jobs, without arguments, results and tracebacks. The result is a `CountedJobPage`."""
+
+    limit: Annotated[int, Meta(ge=1, le=MAX_LISTED_JOBS)] = MAX_LISTED_JOBS
+
+
+class CountedJobPage(Struct, array_like=True, frozen=True):
+    """Jobs as in `JobIds`, how many of the queue and the task are in each state, and whether the queue is paused."""
+
+    jobs: list[FoundJob]
+    next: int
+    counts: dict[JobState, int]
+    is_paused: bool
+
+
+class FilterJobs(Struct, array_like=True, tag=32, frozen=True):
+    """Get a list of those of the `ids` whose jobs are in this state."""
+
+    ids: Annotated[list[Id], Meta(max_length=MAX_LISTED_JOBS)]
+    state: JobState
+
+
+class BrowseWorkers(Struct, array_like=True, tag=33, frozen=True, gc=False):
+    """Get the workers of a queue, or of all, with ranks above `after`. The result is a `WorkerPage`."""
+
+    queue: str = ""
+    after: Id = 0
+
+
+class FoundWorker(Struct, array_like=True, frozen=True):
+    """A worker, with the first of its queues, its tasks and its running jobs, and the whole number of each."""
+
+    name: str
+    queues: list[str]
+    queue_count: int
+    tasks: list[str]
+    task_count: int
+    jobs: list[int]
+    job_count: int
+
+
+class WorkerPage(Struct, array_like=True, frozen=True):
+    """Workers in the order of their start. `next` is the `after` of the next page, or 0. `count` is for all pages."""
+
+    workers: list[FoundWorker]
+    next: int
+    count: int
+
+
+BrowsingQuery: TypeAlias = BrowseJobIds | BrowseJobs | FilterJobs | BrowseWorkers
+JobQuery: TypeAlias = GetJob | FindJob | GetOutcome | ListJobs | GetWork | GetSchedule | GetJobStatus | BrowsingQuery
 
 WORK_SUBJECT: Final = "work"
 """The subject of all `GetWork` queries. Subjects of locks begin with a zero byte."""

@@ -1,7 +1,7 @@
 """The attempts to get one lock, semaphore or election."""
 
 from collections import OrderedDict
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from itertools import chain
 
 from octopii.store.messages import decode_attempt
@@ -25,6 +25,21 @@ class LockQueue:
 
     def __iter__(self) -> Iterator[str]:
         return chain(self._holders, self._waiters)
+
+    @property
+    def limit(self) -> int:
+        """How many may hold the lock at once."""
+        return self._limit
+
+    @property
+    def holders(self) -> Collection[str]:
+        """The attempts that hold the lock."""
+        return self._holders
+
+    @property
+    def waiters(self) -> Collection[str]:
+        """All other attempts, in their order."""
+        return self._waiters
 
     def holds(self, key: str) -> bool:
         """Whether an attempt is one of the first."""

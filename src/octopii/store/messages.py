@@ -41,6 +41,13 @@ MAX_PAGE_KEYS = 10_000
 MAX_PAGE_BYTES = 4 << 20
 """Maximum bytes of keys and values that one read of a prefix returns, but at least one key."""
 
+MAX_LISTED_LOCKS = 50
+MAX_LISTED_PER_LOCK = 10
+"""Maximum locks in a `LockPage`, and maximum holders, and waiters, that it names for each."""
+
+MAX_LISTED_NAME_CHARACTERS = 255
+"""Length to which it cuts their names. The name of a candidate is its value, which may be large."""
+
 MAX_TTL_SECONDS = 10 * 365 * 86_400
 """Maximum time to live of a lease."""
 
@@ -227,10 +234,36 @@ class PageWithTtls(Page, array_like=True, frozen=True, gc=False):
     ttls: dict[str, float]
 
 
+class BrowseLocks(msgspec.Struct, array_like=True, tag=7, frozen=True, gc=False):
+    """Get the locks, semaphores and elections from `start` on. The result is a `LockPage`. Release 1.1 lacks it."""
+
+    start: str = ""
+
+
+class FoundLock(msgspec.Struct, array_like=True, frozen=True):
+    """A lock in use, with the first of its holders and of its waiters, and the whole number of each."""
+
+    kind: str
+    name: str
+    limit: int
+    holders: list[Holder]
+    holder_count: int
+    waiters: list[Holder]
+    waiter_count: int
+
+
+class LockPage(msgspec.Struct, array_like=True, frozen=True):
+    """Locks, sorted by kind and name. `next` is the `start` of the next page, or empty. `count` is for all pages."""
+
+    locks: list[FoundLock]
+    next: str
+    count: int
+
+
 # --- encoding ---------------------------------------------------------------------------------------------------------
 
 Command = Write | EndLeases | JobCommand
-KeyQuery = GetKey | GetPrefix | CheckReads | GetTurn | GetHolders | GetPrefixWithTtls
+KeyQuery = GetKey | GetPrefix | CheckReads | GetTurn | GetHolders | GetPrefixWithTtls | BrowseLocks
 Query = KeyQuery | JobQuery
 
 encode: Final = msgspec.msgpack.Encoder().encode
@@ -244,6 +277,7 @@ decode_page: Final = msgspec.msgpack.Decoder(Page).decode
 decode_page_with_ttls: Final = msgspec.msgpack.Decoder(PageWithTtls).decode
 decode_turn: Final = msgspec.msgpack.Decoder(Turn).decode
 decode_holders: Final = msgspec.msgpack.Decoder(list[Holder]).decode
+decode_lock_page: Final = msgspec.msgpack.Decoder(LockPage).decode
 decode_attempt: Final = msgspec.msgpack.Decoder(Attempt).decode
 decode_watched: Final = msgspec.msgpack.Decoder(WatchedChanges).decode
 

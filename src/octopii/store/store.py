@@ -1,7 +1,7 @@
 """`Store`: keys, leases, and a bounded history of changes."""
 
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 
 import msgspec
@@ -15,14 +15,19 @@ from octopii.store.messages import (
     MAX_CHANGES,
     MAX_KEY_CHARACTERS,
     MAX_LEASE_KEYS,
+    MAX_LISTED_LOCKS,
+    MAX_LISTED_NAME_CHARACTERS,
+    MAX_LISTED_PER_LOCK,
     MAX_PAGE_BYTES,
     MAX_PAGE_KEYS,
     MAX_TTL_SECONDS,
     MAX_VALUE_BYTES,
     RESERVED,
+    BrowseLocks,
     Change,
     CheckReads,
     Entered,
+    FoundLock,
     GetHolders,
     GetKey,
     GetPrefixWithTtls,
@@ -32,6 +37,7 @@ from octopii.store.messages import (
     KeyChange,
     KeyQuery,
     KeyRead,
+    LockPage,
     NewLease,
     Page,
     PageWithTtls,
@@ -464,14 +470,32 @@ class Store:
         if isinstance(query, GetTurn):
             return encode(self._turn(query))
         if isinstance(query, GetHolders):
-            keys = islice(self._queues.get(query.queue, ()), query.limit)
-            items = [self._items[key] for key in keys]
-            return encode([Holder(decode_attempt(item.value).holder, item.created) for item in items])
+            return encode(self._first_clients(self._queues.get(query.queue, ()), query.limit))
+        if isinstance(query, BrowseLocks):
+            return encode(self._browse_locks(query.start))
         page = self.read_prefix(query.prefix, query.start, query.limit)
         if isinstance(query, GetPrefixWithTtls):
             ttls = {key: self._leases[item.lease].ttl for key, item in page.items.items() if item.lease}
             return encode(PageWithTtls(page.revision, page.items, page.next, ttls))
         return encode(page)
+
+    def _first_clients(self, attempts: Iterable[str], limit: int, characters: int | None = None) -> list[Holder]:
+        items = [self._items[key] for key in islice(attempts, limit)]
+        return [Holder(decode_attempt(item.value).holder[:characters], item.created) for item in items]
+
+    def _browse_locks(self, start: str) -> LockPage:
+        """Return a page of locks. The time depends neither on their number nor on that of their waiters."""
+        locks = list[FoundLock]()
+        while (key := next(self._below(RESERVED, start), "")) and len(locks) < MAX_LISTED_LOCKS:
+            name = _queue_of(key)
+            queue, (kind, _, own_name) = self._queues[name], name.removeprefix(RESERVED).partition(RESERVED)
+            holders = self._first_clients(queue.holders, MAX_LISTED_PER_LOCK, MAX_LISTED_NAME_CHARACTERS)
+            waiters = self._first_clients(queue.waiters, MAX_LISTED_PER_LOCK, MAX_LISTED_NAME_CHARACTERS)
+            locks.append(
+                FoundLock(kind, own_name, queue.limit, holders, len(queue.holders), waiters, len(queue.waiters))
+            )
+            start = name + chr(ord(RESERVED) + 1)  # past all its attempts
+        return LockPage(locks, key and start, len(self._queues))
 
     def _turn(self, query: GetTurn) -> Turn:
         """Whether an attempt is among the first of its queue. All that are in it have to agree on their number."""

@@ -49,6 +49,7 @@ from octopii.jobs.messages import (
     LimitName,
 )
 from octopii.jobs.options import check_name
+from octopii.jobs.payloads import decode_untyped
 from octopii.jobs.tasks import CURRENT_JOB, Task
 from octopii.log_text import get_logger
 from octopii.net.clock import boot_time
@@ -228,7 +229,7 @@ class JobHandle(JobCalls, Generic[R]):
         if not job.result:
             raise OctopiiError(f"job {job.id} has succeeded, but the job queue was too full to keep its result")
         try:
-            return cast(R, _decode(job.result)) if self._task is None else self._task._decode_result(job.result)
+            return cast(R, decode_untyped(job.result)) if self._task is None else self._task._decode_result(job.result)
         except msgspec.DecodeError as error:
             text = f"job {job.id} has succeeded, but its result does not have the declared type: {error}"
             raise OctopiiError(text) from None
@@ -283,7 +284,7 @@ class JobHandle(JobCalls, Generic[R]):
         found = await (read if TRACING.tracer is None else traced("job.info", read))
         if found is None:
             raise self._not_found()
-        return _job_info(found)
+        return job_info(found)
 
     async def _cancel(self, *, timeout: Duration | None = None) -> bool:
         """Cancel the job; returns False if it has succeeded or was cancelled. One that runs stops as at its timeout."""
@@ -407,7 +408,7 @@ class JobLists(JobCalls):
             page = await self._read(
                 messages.ListJobs(state, queue or "", name or "", after, left), messages.JobPage, timeout
             )
-            found += map(_job_info, page.jobs)
+            found += map(job_info, page.jobs)
             if not (after := page.next) or len(found) == limit:
                 return found
 
@@ -532,7 +533,8 @@ def _date(seconds: float) -> datetime.datetime:
     return datetime.datetime.fromtimestamp(seconds, datetime.UTC)
 
 
-def _job_info(found: FoundJob) -> JobInfo:
+def job_info(found: FoundJob) -> JobInfo:
+    """Return a job as users see it."""
     job = found.record
     return JobInfo(
         id=job.id,
@@ -548,8 +550,8 @@ def _job_info(found: FoundJob) -> JobInfo:
         due_at=_date(found.due_at) if found.due_at else None,
         worker=found.worker or None,
         workers=found.workers,
-        arguments=_decode(job.arguments) if job.arguments else None,
-        result=_decode(job.result) if job.result else None,
+        arguments=decode_untyped(job.arguments) if job.arguments else None,
+        result=decode_untyped(job.result) if job.result else None,
         error=job.error or None,
         traceback=job.traceback or None,
         started_at=_date(job.started_at) if job.started_at else None,

@@ -1,0 +1,62 @@
+"""Reads jobs, workers and locks one page at a time, for the status page and the command line.
+
+Each read is one query, for which the node does a bounded amount of work however much the cluster holds.
+"""
+
+from typing import TypeVar
+
+import msgspec
+
+from octopii.client.api.calls import Calls
+from octopii.client.api.store_calls import StoreCalls
+from octopii.errors import CommandError, VersionNotActive
+from octopii.jobs.messages import (
+    BrowseJobIds,
+    BrowseJobs,
+    BrowseWorkers,
+    CountedJobPage,
+    FilterJobs,
+    JobIds,
+    WorkerPage,
+)
+from octopii.store.messages import BrowseLocks, LockPage, Query
+from octopii.version import JOB_CONTROLS_VERSION, JOBS_VERSION
+
+T = TypeVar("T")
+
+
+class Browser(StoreCalls):
+    """The linearizable reads of a client or a node for asyncio. The queries describe their results."""
+
+    def __init__(self, calls: Calls, timeout: float | None = None) -> None:
+        super().__init__(calls)
+        self._timeout = timeout
+
+    async def jobs(self, query: BrowseJobs) -> CountedJobPage:
+        """Return a page of jobs."""
+        return await self._read(query, CountedJobPage)
+
+    async def job_ids(self, query: BrowseJobIds) -> JobIds:
+        """Return a page of the ids of jobs."""
+        return await self._read(query, JobIds)
+
+    async def filter_jobs(self, query: FilterJobs) -> list[int]:
+        """Return the ids of those jobs that are in a state."""
+        return await self._read(query, list[int])
+
+    async def workers(self, query: BrowseWorkers) -> WorkerPage:
+        """Return a page of workers."""
+        return await self._read(query, WorkerPage)
+
+    async def locks(self, start: str) -> LockPage:
+        """Return a page of locks, semaphores and elections."""
+        return await self._read(BrowseLocks(start), LockPage)
+
+    async def _read(self, query: Query, kind: type[T]) -> T:
+        try:
+            return msgspec.msgpack.decode(await self._query(query, "linearizable", self._timeout), type=kind)
+        except CommandError as error:
+            if not str(error).startswith("not a query of the store: Invalid value"):
+                raise
+            text = "the node runs Octopii 1.1 or older, which cannot list this; upgrade all nodes"
+            raise VersionNotActive(text, needed=JOB_CONTROLS_VERSION, active=JOBS_VERSION) from None

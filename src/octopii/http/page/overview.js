@@ -1,0 +1,187 @@
+// The overview: what `v1/status` and `v1/jobs/status` say, which anyone may read.
+
+const INTERVAL = 1000, STATUS_SECONDS = 2, LATE_SAMPLES = 3, OLD_JOBS_SECONDS = 5, NAMED_TASKS = 3, OTHER_QUEUES = "(others)";
+let samples = [], heardAt = 0, failure = "", jobs; // `jobs` is null if the node has not reported them
+
+// --- the cluster ------------------------------------------------------------------------------------------------
+
+function members(status) {
+  const end = samples[Math.max(0, samples.length - 1 - LATE_SAMPLES)].last_index;
+  return Object.entries(status.members).map(([id, member]) => {
+    const lag = member.lag ?? 0, away = !member.connected;
+    const late = !away && lag > 0 && status.last_index - lag < end;
+    return {id: Number(id), ...member, lag, away, late, leads: Number(id) === status.leader && !away, standsBy: standsBy(status, member)};
+  });
+}
+
+const standsBy = (status, member) => Boolean(status.deploy.active_program && member.program && member.program !== status.deploy.active_program);
+
+// How far a deploy is; null if all members run the active program.
+function describeRollout(status, all) {
+  const {state, active_program: active, held_for: next} = status.deploy, others = all.filter(member => standsBy(status, member));
+  if (!others.length) return null;
+  if (state === "waiting") return ["The deploy waits", `No member with the active program ${active} answers.`];
+  if (next && next !== active) return ["Switching the program", `Commands wait while ${next} loads the state.`];
+  const running = all.filter(member => member.program === active).length;
+  return ["A deploy is in progress", `The active program ${active} runs on ${running} of ${all.length} nodes. Standbys pass their calls on.`];
+}
+
+// The value of --cluster, so that a copied command reaches this cluster and no other.
+const clusterAddresses = () => Object.values(samples.at(-1)?.members ?? {}).map(member => member.address).join(",");
+
+function describe(status, all) {
+  const leader = all.find(member => member.leads), away = all.filter(member => member.away);
+  const late = all.filter(member => member.late), voters = all.filter(member => member.role === "voter");
+  const reached = voters.filter(member => !member.away).length;
+  const names = list => list.map(member => member.id).join(" and ");
+  if (status.refused) return ["This node was refused", status.refused];
+  if (status.cluster_halted) return ["The cluster has halted", "No member applies commands."];
+  if (!all.length) return ["No cluster yet", "This node waits for the other initial members."];
+  if (2 * reached <= voters.length)
+    return ["No majority", `Only ${reached} of ${voters.length} voters can be reached. Start the others to continue.`];
+  if (!leader) return ["Electing a leader", away.length ? `Node ${names(away)} does not respond.` : "This takes about a second."];
+  const leads = `Node ${leader.id} leads.`, rollout = describeRollout(status, all);
+  if (rollout && !status.failure) return rollout;
+  if (away.length)
+    return [`Node ${names(away)} ${away.length > 1 ? "do" : "does"} not respond`, `${leads} The cluster continues with ${reached} of ${voters.length} voters.`];
+  if (late.length) return [`Node ${names(late)} ${late.length > 1 ? "are" : "is"} behind`, `${leads} The cluster works; catching up takes a moment.`];
+  if (status.failure) return [`Node ${status.id} has stopped`, "It does not apply commands. The other nodes continue."];
+  if (Object.keys(status.warnings).length) return [`Node ${status.id} needs attention`, leads];
+  return [["The node is running", "Both nodes are in sync"][all.length - 1] ?? `All ${all.length} nodes are in sync`, leads];
+}
+
+// The text of a warning says what happened, then what to do.
+function warning([key, text]) {
+  const at = text.search(/[;:] (?!.*[;] )/), bad = ["apply", "cluster", "refused", "deploy"].includes(key);
+  const title = at > 0 ? text.slice(0, at) : text, rest = at > 0 ? text.slice(at + 2) : "";
+  return alertBox(sentence(title), sentence(rest), bad ? "warning bad" : "warning");
+}
+
+function row(member) {
+  const place = [member.address];
+  if (!member.away && member.round_trip_seconds) place.push(`${duration(member.round_trip_seconds).join(" ")} away`);
+  if (member.standsBy) place.push(member.program);
+  const sent = member.snapshot_transfer;
+  if (sent) place.push(`receives a snapshot, ${Math.floor(100 * Math.max(0, sent.confirmed_bytes) / Math.max(1, sent.total_bytes))} %`);
+  const isBehind = member.late || (member.away && member.lag), lag = isBehind ? `${plural(member.lag, "entry", "entries")} behind` : "in sync";
+  const role = element("span", "role", member.away ? "No response" : member.leads ? "" : member.standsBy ? "Standby" : member.role === "voter" ? "Follower" : "Learner");
+  if (member.leads) role.append(element("i", "", "Leader"));
+  const made = element("li", `member${member.away ? " away" : member.late ? " late" : ""}`, "",
+    element("span", "dot"), element("span", "who", `Node ${member.id}`), element("span", "address", place.join(" · ")),
+    role, element("span", "lag", member.away && !isBehind ? "" : lag));
+  made.dataset.node = member.id;
+  return made;
+}
+
+function details(status) {
+  const pending = status.pending.commands + status.pending.queries;
+  return facts([
+    ["Version", status.version], ["Term", count(status.term)], ["Applied entries", count(status.applied_index)],
+    ["Clients", count(status.connections.clients ?? 0)], ["Calls in progress", count(pending)],
+    ["Log", bytes(status.log_bytes)], ["Snapshot", status.snapshot.index ? bytes(status.snapshot.bytes) : "none yet"],
+    ["Free disk space", bytes(status.disk.free)],
+  ]);
+}
+
+// --- jobs -------------------------------------------------------------------------------------------------------
+
+function amount(value, view, parameters, needsAttention = false) {
+  const made = link(count(value), view, parameters);
+  const label = `${count(value)} ${parameters.state ? `${parameters.state} jobs` : view} of ${parameters.queue ?? "all queues"}`;
+  return cell(withAttributes(made, {"aria-label": label}), needsAttention ? "attention" : value ? "" : "none");
+}
+
+function fill(id, headings, rows, note) {
+  const section = $(id), card = section.querySelector(".card");
+  patch(card, [table(headings, rows)]);
+  card.hidden = !rows.length;
+  section.hidden = !rows.length && !note;
+  section.querySelector(".aside").textContent = note;
+}
+
+function queueRow({name, counts, oldest_age, workers, unknown_tasks, is_paused}) {
+  const queue = name === OTHER_QUEUES ? undefined : name;
+  const jobsIn = state => amount(counts[state], "jobs", {state, queue}, state === "failed" && counts.failed > 0);
+  return [
+    name, rowName(link(oneLine(name), "jobs", {queue}), is_paused ? element("i", "badge delayed", "Paused") : ""),
+    jobsIn("queued"), counts.queued ? cell(period(oldest_age)) : cell("–", "none"),
+    jobsIn("delayed"), jobsIn("running"), jobsIn("succeeded"), jobsIn("failed"),
+    amount(workers, "workers", {queue}, unknown_tasks.length > 0),
+  ];
+}
+
+function moment(text, describe) {
+  const date = new Date(text);
+  return cell(describe((date - Date.now()) / 1000), "", dates.format(date));
+}
+
+function scheduleRow({task, definition, next_run, last_run, skipped}) {
+  return [
+    task, rowName(link(oneLine(task), "jobs", {task}), definition),
+    next_run ? moment(next_run, seconds => seconds < .5 ? "due" : `in ${period(seconds)}`) : cell("No worker", "attention"),
+    last_run ? moment(last_run, seconds => `${period(Math.max(0, -seconds))} ago`) : cell("–", "none"),
+    cell(count(skipped), skipped ? "" : "none"),
+  ];
+}
+
+function showJobs(status) {
+  const {queues = [], schedules = [], omitted_schedules = 0, age = 0} = jobs ?? {};
+  const note = jobs === null ? `Node ${status.id} does not report its jobs at the moment.`
+    : age > OLD_JOBS_SECONDS ? `Node ${status.id} reported these numbers ${period(age)} ago.` : "";
+  fill("queues", ["Queue", "Queued", "Oldest", "Delayed", "Running", "Succeeded", "Failed", "Workers"], queues.map(queueRow), note);
+  fill("schedules", ["Task", "Next run", "Last run", "Skipped"], schedules.map(scheduleRow),
+    omitted_schedules ? `And ${count(omitted_schedules)} more: octopii job status lists all.` : "");
+}
+
+function jobWarnings() {
+  const tasks = (jobs?.queues ?? []).flatMap(queue => queue.unknown_tasks), more = tasks.length - NAMED_TASKS;
+  if (!tasks.length) return [];
+  const names = tasks.slice(0, NAMED_TASKS).join(", ") + (more > 0 ? ` and ${count(more)} more` : "");
+  return [alertBox(`Jobs wait, but no worker has ${names}.`, "Start one with octopii worker.")];
+}
+
+// --- the page ---------------------------------------------------------------------------------------------------
+
+function showOverview() {
+  const status = samples[samples.length - 1], silent = Math.round((Date.now() - heardAt) / 1000);
+  document.body.classList.toggle("stale", Boolean(failure && status));
+  if (failure) {
+    $("headline").textContent = status ? `Node ${status.id} does not respond` : "No response";
+    $("summary").textContent = status ? `${failure} This is its state ${plural(silent, "second", "seconds")} ago.` : failure;
+    if (!$("overview").hidden) document.title = `⚠ ${$("headline").textContent}`;
+    return;
+  }
+  const all = members(status), [headline, summary] = describe(status, all), warnings = Object.entries(status.warnings);
+  const isWell = !warnings.length && !jobWarnings().length && all.every(member => !member.away) && status.leader;
+  if (!$("overview").hidden) document.title = `${isWell ? "" : "⚠ "}${headline} · Octopii`;
+  patch($("headline"), [new Text(headline)]);
+  patch($("summary"), [new Text(summary)]);
+  $("source").textContent = `as seen by node ${status.id}`;
+  patch($("warnings"), [...warnings.map(warning), ...jobWarnings()]);
+  patch($("members"), all.map(row));
+  showJobs(status);
+  $("details-of").textContent = `Node ${status.id}`;
+  patch($("details"), details(status));
+  const perSecond = rates(), recent = perSecond.slice(-3);
+  const rate = recent.reduce((sum, value) => sum + value, 0) / Math.max(1, recent.length);
+  draw("rate", samples.length > 1 ? rounded(rate) : "–", samples.length > 1 ? "per second" : "", "applied by the cluster", {"commands per second": perSecond}, linear(perSecond));
+  drawDuration("latency", "command", `none sent to node ${status.id}`);
+  drawDuration("sync", "sync", "no writes");
+}
+
+async function poll() {
+  const began = Date.now();
+  try {
+    const found = await request("v1/status", {seconds: STATUS_SECONDS});
+    jobs = found.store.uses_jobs ? await request("v1/jobs/status", {seconds: STATUS_SECONDS}).catch(() => null) : undefined;
+    found.at = began / 1000;
+    if (samples.length && samples[samples.length - 1].statistics.applied_commands > found.statistics.applied_commands) samples = [];
+    samples = [...samples, found].filter(sample => sample.at <= found.at && sample.at > found.at - SPAN_SECONDS - 2);
+    heardAt = began;
+    failure = "";
+  } catch (error) {
+    failure = error.message;
+  }
+  showOverview();
+  setTimeout(poll, Math.max(100, INTERVAL - (Date.now() - began)));
+}

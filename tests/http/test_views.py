@@ -1,0 +1,211 @@
+"""The JSON routes behind the views of the status page."""
+
+import json
+import re
+import ssl
+from pathlib import Path
+from urllib.parse import urlencode
+
+import msgspec
+import pytest
+from starlette.applications import Starlette
+
+import octopii.http
+from octopii import BlockingWorker, Config, JobFailed, NoLeader, task
+from octopii.cli.http import http_server
+from octopii.client.api.jobs import Job
+from octopii.http import HttpServer, admission
+from octopii.http.view_messages import PAGE_ITEMS
+from octopii.http.views import VIEWS
+from octopii.jobs import queries
+from octopii.jobs.messages import MAX_LISTED_JOBS
+from octopii.store.messages import MAX_LISTED_LOCKS, MAX_LISTED_PER_LOCK
+from octopii.wire.access import ClientRole
+from tests.http.requests import problem, request
+from tests.http.test_carriers import serving
+from tests.node.certificates import Certificates
+
+JSON = {"Content-Type": "application/json"}
+
+
+class Place(msgspec.Struct, frozen=True):
+    """A record that can be the key of a dict."""
+
+    name: str
+
+
+@task(name="shop.refuse", queue="mail")
+def refuse(value) -> None:
+    """Fail."""
+    raise ValueError("no stamp")
+
+
+@task(name="shop.count")
+def count(stock: dict[Place, int], unit: str) -> dict[Place, int]:
+    """Return what a plain dict cannot hold."""
+    return stock
+
+
+@pytest.fixture
+def node(octopii_cluster):
+    """A single node."""
+    return octopii_cluster(None, nodes=1).nodes[1]
+
+
+@pytest.fixture
+def url(node):
+    """The URL of its server."""
+    with HttpServer(node) as server:
+        yield server.url
+
+
+def get(url, path, **parameters):
+    """Return the response to a read."""
+    return request(url, f"v1/{path}?{urlencode(parameters)}")
+
+
+def post(url, path, **body):
+    """Return the response to an action."""
+    return request(url, f"v1/{path}", method="POST", body=json.dumps(body).encode(), headers=JSON)
+
+
+def statuses(url, headers=None, tls=None):
+    """Return the statuses of all reads, and those of all actions."""
+    found = {"read": set(), "write": set()}
+    for view in VIEWS:
+        path, body = (
+            view.path[1:].replace("{id:path}", "1"),
+            b'{"ids": []}' if "jobs" in view.path else b'{"queue": "a"}',
+        )
+        sent = {"method": "POST", "body": body} if view.body else {}
+        found[view.role].add(request(url, path, headers=JSON | (headers or {}), tls=tls, **sent).status)
+    return found["read"], found["write"]
+
+
+def test_a_job_is_listed_and_shown_with_any_arguments(node, url):
+    """Large numbers, NaN, bytes and records as keys arrive as `octopii job show` prints them."""
+    with BlockingWorker(node, refuse, count):
+        job = node.enqueue(refuse, [2**63 + 1, float("nan"), b"\xff", {1: 2}])
+        with pytest.raises(JobFailed):
+            job.result(30)
+        odd = node.enqueue(count, {Place("attic"): 3}, "kg")
+        odd.result(30)
+        (worker,) = get(url, "workers", queue="mail").json["workers"]
+    assert (worker["queues"], worker["tasks"]) == (["default", "mail"], ["shop.count", "shop.refuse"])
+    listed = get(url, "jobs", state="failed", queue="mail").json
+    assert [(each["id"], each["error"], each["arguments"]) for each in listed["jobs"]] == [
+        (job.id, "ValueError: no stamp", None)
+    ]
+    assert get(url, "jobs/ids").json == {"ids": [odd.id, job.id], "next": 0}
+    shown = get(url, f"job/{job.id}").json
+    assert shown["arguments"] == json.loads(shown["arguments_text"]) == {"value": [2**63 + 1, "NaN", "/w==", {"1": 2}]}
+    assert (shown["attempts"], shown["worker"]) == (1, worker["name"])
+    assert "in refuse" in shown["traceback"]
+    shown = get(url, f"job/{odd.id}").json
+    assert shown["arguments"] == {"stock": [[{"name": "attic"}, 3]], "unit": "kg"}
+    assert shown["result"] == [[{"name": "attic"}, 3]]
+
+
+def test_actions_change_only_the_named_jobs_in_the_named_state(node, url, monkeypatch):
+    """A job that is gone or has moved on is left alone. An error in between says how many jobs were changed."""
+    first, second, other = (node.enqueue(refuse, at) for at in range(3))
+    assert post(url, "jobs/cancel", ids=[first.id, first.id, 1]).json == {"changed": 1}
+    assert post(url, "jobs/retry", ids=[first.id], state="failed").json == {"changed": 0}
+    assert post(url, "jobs/cancel", ids=[second.id], state="running").json == {"changed": 0}
+    assert post(url, "jobs/retry", ids=[first.id, second.id], state="cancelled").json == {"changed": 1}
+    assert [post(url, "queues/pause", queue="mail").json["changed"] for _ in range(2)] == [True, False]
+    assert get(url, "jobs", queue="mail").json["is_paused"]
+    assert post(url, "queues/resume", queue="mail").json == {"changed": True}
+    assert not first.info().is_paused
+
+    async def cancel_all_but_one(job, **options):
+        if job.id == second.id:
+            raise NoLeader("no leader")
+        return await cancel(job, **options)
+
+    cancel = Job.cancel
+    monkeypatch.setattr(Job, "cancel", cancel_all_but_one)
+    failures = [problem(post(url, "jobs/cancel", ids=[first.id, second.id])) for _ in range(2)]
+    assert [(each["changed"], each["outcome"]) for each in failures] == [(1, "outcome_unknown"), (0, "not_applied")]
+    assert [each.info().state for each in (first, second, other)] == ["cancelled", "queued", "queued"]
+
+
+def test_keys_and_locks_are_listed_and_mistakes_are_named(node, url):
+    """Values are cut to their beginning, and locks are no keys."""
+    for key, value in {"a/1": "\u00e4" * 300, "a/2": b"\xff\x00", "b": ""}.items():
+        node.kv.put(key, value)
+    with node.lock("nightly") as lock:
+        (found,) = get(url, "locks").json["locks"]
+        assert (found["kind"], found["name"], found["holders"][0]["token"]) == ("lock", "nightly", lock.token)
+        page = get(url, "keys", limit=2).json
+    shown = [(each["preview"], each["encoding"], each["size_bytes"], each["is_whole"]) for each in page["keys"]]
+    assert (shown, page["next"]) == ([("\u00e4" * 200, "text", 600, False), ("ff00", "hex", 2, True)], "b")
+    assert [each["key"] for each in get(url, "keys", prefix="a/", start="a/2").json["keys"]] == ["a/2"]
+    for at in range(9):
+        node.kv.put(f"large/{at}", bytes(512 << 10))
+    assert get(url, "keys", prefix="large/").json["next"] == "large/7"  # one read of the store
+    for status, text, answer in (
+        (404, "there is no job 1", get(url, "job/1")),
+        (404, "not the id", get(url, "job/-1")),
+        (422, "queue", get(url, "jobs", queue="")),
+        (422, "state", get(url, "jobs/ids", state="null")),
+        (422, "belong to locks", get(url, "keys", prefix="\0")),
+        (422, "printable", post(url, "queues/pause", queue="\n")),
+        (422, "queue", post(url, "jobs/cancel", ids=[], queue="mail")),
+        (422, "ids", post(url, "jobs/cancel", ids=[1] * (MAX_LISTED_JOBS + 1))),
+        (400, "not valid JSON", request(url, "v1/jobs/retry", method="POST", body=b"{", headers=JSON)),
+        (400, "Idempotency-Key", request(url, "v1/jobs/retry", method="POST", headers=JSON | {"Idempotency-Key": "a"})),
+        (415, "Content-Type", request(url, "v1/jobs/retry", method="POST", body=b'{"ids": []}')),
+        (405, "GET", get(url, "jobs/retry")),
+    ):
+        assert (answer.status, text in problem(answer)["detail"]) == (status, True), answer
+
+
+def test_every_view_is_a_call(node, url, monkeypatch):
+    """Each is described, refuses other sites, needs `calls=True` where it is mounted, and waits for a turn."""
+    assert statuses(url) == ({200, 404}, {200})
+    assert statuses(url, {"Origin": "http://other.test"}) == statuses(url, {"Host": "other.test:1"}) == ({403}, {403})
+    paths = request(url, "v1/openapi.json").json["paths"]
+    assert {view.path.replace(":path", "") for view in VIEWS} | {"/v1/status", "/v1/jobs/status"} < set(paths)
+    program = Starlette()
+    octopii.http.mount(program, "/off", node)
+    octopii.http.mount(program, "/on", node, calls=True)
+    with serving(program) as top:
+        assert (statuses(f"{top}off/"), statuses(f"{top}on/")) == (({403}, {403}), ({200, 404}, {200}))
+
+    async def refuse_turn(*_arguments, **_options):
+        raise admission.Problem(503, "no turn")
+
+    monkeypatch.setattr(admission.Admission, "admit", refuse_turn)
+    assert statuses(url) == ({503}, {503})
+
+
+def test_with_tls_details_need_the_role_read_and_actions_write(node, tmp_path):
+    """Without a certificate, a client gets only the status."""
+    certificates = Certificates(tmp_path / "certificates")
+    with http_server(node, Config(**certificates.node(1)), "127.0.0.1:0") as server:
+        for name, role, expected in (
+            ("", None, ({403}, {403})),
+            ("client-reader", "read", ({200, 404}, {403})),
+            ("client-writer", "write", ({200, 404}, {200})),
+        ):
+            context = ssl.create_default_context(cafile=certificates.ca)
+            context.check_hostname = False
+            if name:
+                context.load_cert_chain(*certificates.issue(name, role=ClientRole[role.upper()]))
+            assert statuses(server.url, tls=context) == expected
+            assert request(server.url, "v1/access", tls=context).json.get("role") == role
+            assert request(server.url, "v1/jobs/status", tls=context).status == 200
+
+
+def test_the_manual_has_the_routes_and_limits_of_the_code():
+    """Its table names every view."""
+    text = " ".join((Path(__file__).parents[2] / "docs/status-page.md").read_text(encoding="utf-8").split())
+    routes = {f"{'POST' if view.body else 'GET'} {view.path.replace(':path', '')}" for view in VIEWS}
+    assert set(re.findall(r"`((?:GET|POST) \S+)`", text)) == routes
+    assert f"Lists have {PAGE_ITEMS} rows" in text
+    assert queries.MAX_LISTED_WORKERS == MAX_LISTED_LOCKS == PAGE_ITEMS
+    assert f"first {queries.MAX_LISTED_PER_WORKER} queues" in text
+    assert f"first {MAX_LISTED_PER_LOCK} holders" in text
+    assert f"up to {MAX_LISTED_JOBS:,} jobs" in text
+    assert f"no more than {queries.MAX_SCANNED_JOBS:,} jobs" in text
