@@ -70,7 +70,7 @@ def test_what_a_write_cannot_honour_is_refused(node: BlockingNode, url: str) -> 
     """That applies to keys and to calls. The error names the header or the parameter."""
     revision = node.kv.put("a", "old")
     tag = f'"{revision}"'
-    wrong_tags = [("If-Match", (each, 400)) for each in ("", "*", "null", '"0"', f"W/{tag}", f'{tag}, "9"')]
+    wrong_tags = [("If-Match", (each, 400)) for each in ("*", f'{tag}, "9"')]
     headers = [*REFUSED_HEADERS.items(), *wrong_tags, ("If-None-Match", (tag, 400))]
     for method, path, body in (("PUT", "kv/a", b"new"), ("DELETE", "kv/a", None), ("POST", "call/add", b"{}")):
         for name, (value, status) in headers:
@@ -80,8 +80,10 @@ def test_what_a_write_cannot_honour_is_refused(node: BlockingNode, url: str) -> 
     for method in ("PUT", "DELETE"):
         for value in ("null", "NULL", "", "undefined", f"0&if_revision={revision}"):
             assert "if_revision" in problem(request(url, f"v1/kv/a?if_revision={value}", method=method))["detail"]
+        for foreign in ("", "null", '"0"', f"W/{tag}", str(revision)):
+            assert request(url, "v1/kv/a", method=method, headers={"If-Match": foreign}).status == 412
         for query, sent in (("?if_revision=0", {"If-Match": tag}), ("", {"If-Match": tag, "If-None-Match": "*"})):
-            assert request(url, f"v1/kv/a{query}", method=method, headers=sent).status == 400
+            assert request(url, f"v1/kv/a{query}", method=method, headers=sent).status == 412
     for body in (b'{"if_revision": 0}', iter([b"if_revision=0"])):
         assert request(url, "v1/kv/a", method="DELETE", body=body).status == 400
     assert [request(url, f"v1/kv/a?ttl={each}", method="PUT").status for each in ("null", "nan", "")] == [422] * 3

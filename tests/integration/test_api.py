@@ -18,6 +18,14 @@ pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("processors")]
 SEED = "1"
 EXAMPLES_PER_OPERATION = "60"
 
+SETTINGS = """
+[checks.positive_data_acceptance]
+expected-statuses = ["2xx", "3xx", "401", "403", "404", "409", "412", "429", "5xx"]
+[checks.negative_data_rejection]
+expected-statuses = ["400", "401", "403", "404", "405", "406", "409", "412", "415", "422", "428", "429", "5xx"]
+"""
+"""The fuzzer's own lists of answers to valid and invalid requests, and 412 for a condition that fails."""
+
 HOOKS = """
 import uuid
 import schemathesis
@@ -73,6 +81,7 @@ def test_a_fuzzer_finds_no_server_error(octopii_cluster: Callable[..., LocalClus
         options = ["--seed", SEED, "--max-examples", EXAMPLES_PER_OPERATION, "--no-color"]
         options += ["--exclude-path-regex", "^/v1/watch/"]  # such a response never ends
         (tmp_path / "hooks.py").write_text(HOOKS)
+        (tmp_path / "schemathesis.toml").write_text(SETTINGS)
         environment = os.environ | {"SCHEMATHESIS_HOOKS": "hooks"}
         ran = subprocess.run(
             [*fuzzer, *options], cwd=tmp_path, env=environment, capture_output=True, text=True, check=False

@@ -41,16 +41,19 @@ def check_write_headers(headers: Mapping[str, str], *, has_etags: bool) -> None:
 
 def revision_in_headers(headers: Mapping[str, str], if_revision: int | None) -> int:
     """Return the revision that `If-Match` or `If-None-Match` of a write requires; raises `Problem`."""
-    match, none_match = headers.get("if-match"), headers.get("if-none-match")
-    if (match, none_match, if_revision).count(None) != 2:
-        raise Problem(400, "a write takes only one of If-Match, If-None-Match and ?if_revision=")
-    if match is None:
+    required = set() if if_revision is None else {if_revision}
+    if (none_match := headers.get("if-none-match")) is not None:
         if none_match != "*":
             raise Problem(400, "a write supports only If-None-Match: *, which requires that the key does not exist")
-        return 0
-    if (found := _REVISION_TAG.fullmatch(match)) is None:
-        raise Problem(400, f'If-Match must be one revision in double quotes, such as "17", not {match[:64]!r}')
-    return int(found[1])
+        required.add(0)
+    if (match := headers.get("if-match")) is not None:
+        if (found := _REVISION_TAG.fullmatch(match)) is None:
+            status = 400 if any(each in match for each in "*,\n") else 412  # no key has any other single tag
+            raise Problem(status, f'If-Match must be one revision in double quotes, such as "17", not {match[:64]!r}')
+        required.add(int(found[1]))
+    if len(required) > 1:
+        raise Problem(412, "If-Match, If-None-Match and ?if_revision= contradict each other; send only one of them")
+    return required.pop()
 
 
 def is_not_modified(headers: Mapping[str, str], etag: str) -> bool:

@@ -199,7 +199,7 @@ _READ_HEADERS = [
 
 _WRITE_HEADERS = [
     _IDEMPOTENCY_KEY,
-    _header("If-Match", "Like `if_revision`, but a conflict has the status 412.", pattern='^"[1-9][0-9]{0,17}"$'),
+    _header("If-Match", "One ETag. Like `if_revision`, but a conflict has the status 412.", pattern="^[^*,]*$"),
     _header("If-None-Match", "Like `if_revision=0`, but a conflict has the status 412.", enum=["*"]),
 ]
 
