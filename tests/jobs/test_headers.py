@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from octopii import CommandError, StoreFull
+from octopii import Client, ClientLimits, CommandError, StoreFull
 from octopii.client.api.calls import MinVersion, Operation, blocking
 from octopii.client.api.jobs import JobCalls
 from octopii.headers import MAX_HEADER_BYTES, decode_headers, encode_headers
@@ -162,3 +162,15 @@ def test_a_node_drops_the_headers_of_a_batch_that_has_too_many(octopii_cluster, 
     found = stored_headers(client)
     assert len(found) == 33
     assert all(bool(headers) == name.startswith("kept") for name, headers in found.items())
+
+
+def test_commands_with_headers_wait_for_room_as_others_do(octopii_cluster):
+    """Each is a call of its own inside the client. Neither they nor other calls may raise `Overloaded` for that."""
+    address = octopii_cluster(Raw, nodes=1).addresses[1]
+
+    async def main():
+        async with Client(address, timeout=60, limits=ClientLimits(max_pending_calls=4)) as client:
+            commands = [client._begin_one(MinVersion(1, headers=b"%d" % each), b"", None) for each in range(20)]
+            return await asyncio.gather(client.read_index(), *commands, client.read_index())
+
+    assert asyncio.run(main())[1:-1] == [b"done"] * 20

@@ -56,6 +56,8 @@ class PendingCalls:
         self._inflight = inflight
         self._leases = leases
         self.by_id: dict[int, PendingCall] = {}
+        self.uncounted: int = 0
+        """The calls without `is_counted`."""
         self.pending_bytes: int = 0
         self.next_id: int = 1
         self.first_deadline: float = math.inf
@@ -72,7 +74,7 @@ class PendingCalls:
         limits = self._limits
         if self.closed:
             raise ShuttingDown(self.closed)
-        if is_limited and len(self.by_id) >= limits.max_pending_calls:
+        if is_limited and len(self.by_id) - self.uncounted >= limits.max_pending_calls:
             raise Overloaded(f"{len(self.by_id)} calls are in progress", limit="max_pending_calls")
         if self.by_id and self.pending_bytes + size > limits.max_pending_bytes:
             raise Overloaded(f"calls with {self.pending_bytes} bytes are in progress", limit="max_pending_bytes")
@@ -88,6 +90,7 @@ class PendingCalls:
         """End a call with its result, unless it has ended."""
         if self.by_id.pop(call.id, None) is not None:
             self.pending_bytes -= call.size
+            self.uncounted -= not call.is_counted
             if call.id in self._leases.rounds:
                 self._leases.on_answer(call.id)
             else:
@@ -104,6 +107,7 @@ class PendingCalls:
         """Remove a call. A request without remaining callers is not resent."""
         del self.by_id[call.id]
         self.pending_bytes -= call.size
+        self.uncounted -= not call.is_counted
         pending = call.pending_send
         if isinstance(pending, PendingSubscription):
             pending.waiter = None  # the subscription goes on: its user may ask for the next result

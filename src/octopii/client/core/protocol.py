@@ -147,6 +147,9 @@ class ClientProtocol:
             raise TooLarge(text, size=len(commands), limit=limits.session_window_calls)
         call = self._calls.add(commands, sum(map(len, commands)), deadline)
         call.min_version, call.for_store, call.waiters, call.headers = min_version, for_store, waiters, headers
+        if headers and waiters is not None:
+            call.is_counted = False
+            self._calls.uncounted += 1
         if conditions is not None:
             call.conditions, call.needs_own_batch = conditions, True
         if commands and self._calls.paused.calls and not for_store:
