@@ -15,6 +15,7 @@ import pytest
 
 from octopii import BlockingClient, CallTimeout, CommandError, OctopiiError, Rejected, ShuttingDown, TooLarge
 from octopii.client import direct
+from octopii.client.core.limits import ClientLimits, ConnectionSettings
 from octopii.machines import KvStateMachine
 from octopii.testing.cluster import LocalCluster
 from tests.node.certificates import Certificates
@@ -81,8 +82,9 @@ def machine(shared: tuple[LocalCluster, Echo], monkeypatch: pytest.MonkeyPatch) 
 
 @pytest.fixture
 def client(cluster: LocalCluster) -> Iterator[BlockingClient]:
-    """A client with a spare connection."""
-    with BlockingClient(cluster.addresses[1], timeout=TIMEOUT) as client:
+    """A client with a spare connection, which does not take a busy host for a failure."""
+    limits = ClientLimits(request_timeout=TIMEOUT, connection=ConnectionSettings(silence_timeout=TIMEOUT))
+    with BlockingClient(cluster.addresses[1], timeout=TIMEOUT, limits=limits) as client:
         warm_up(client)
         assert has_spare(client)
         yield client
