@@ -109,7 +109,7 @@ def test_a_job_is_listed_and_shown_with_any_arguments(node, url):
 def test_actions_change_only_the_named_jobs_in_the_named_state(node, url, monkeypatch):
     """A job that is gone or has moved on is left alone. An error in between says how many jobs were changed."""
     first, second, other = (node.enqueue(refuse, at) for at in range(3))
-    assert post(url, "jobs/cancel", ids=[first.id, first.id, 1]).json == {"changed": 1}
+    assert post(url, "jobs/cancel", ids=[first.id, first.id, 1.0]).json == {"changed": 1}
     assert post(url, "jobs/retry", ids=[first.id], state="failed").json == {"changed": 0}
     assert post(url, "jobs/cancel", ids=[second.id], state="running").json == {"changed": 0}
     assert post(url, "jobs/retry", ids=[first.id, second.id], state="cancelled").json == {"changed": 1}
@@ -126,7 +126,10 @@ def test_actions_change_only_the_named_jobs_in_the_named_state(node, url, monkey
     cancel = Job.cancel
     monkeypatch.setattr(Job, "cancel", cancel_all_but_one)
     failures = [problem(post(url, "jobs/cancel", ids=[first.id, second.id])) for _ in range(2)]
-    assert [(each["changed"], each["outcome"]) for each in failures] == [(1, "outcome_unknown"), (0, "not_applied")]
+    assert [(each["changed"], each["outcome"], each["retryable"]) for each in failures] == [
+        (1, "outcome_unknown", False),
+        (0, "not_applied", True),
+    ]
     assert [each.info().state for each in (first, second, other)] == ["cancelled", "queued", "queued"]
 
 

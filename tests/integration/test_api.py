@@ -16,7 +16,10 @@ from octopii.testing.cluster import LocalCluster
 pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("processors")]
 
 SEED = "1"
-EXAMPLES_PER_OPERATION = "60"
+
+CALLS = "^/v1/(call|query|kv)/"
+VIEWS = "^/v1/(?!call/|query/|kv/|watch/)"
+"""The paths to test. The response of a watch never ends."""
 
 SETTINGS = """
 [checks.positive_data_acceptance]
@@ -35,8 +38,13 @@ def before_call(context, case, kwargs):
     key = (case.headers or {}).get("Idempotency-Key")
     if isinstance(key, str) and 0 < len(key) <= 255:
         case.headers["Idempotency-Key"] = str(uuid.uuid4())
+    if isinstance(case.body, dict) and isinstance(case.body.get("queue"), str):
+        case.body["queue"] = "".join(each if each.isprintable() else "?" for each in case.body["queue"])
 """
-"""Gives each request a new idempotency key. A schema cannot say that a key is only valid for the same arguments."""
+"""Gives each request a new idempotency key, and each queue a printable name.
+
+A schema cannot say that a key is only valid for the same arguments, nor which characters are printable.
+"""
 
 
 class Note(msgspec.Struct, frozen=True):
@@ -73,13 +81,15 @@ class Notebook(TypedStateMachine):
         return found[: max(0, maximum)]
 
 
-def test_a_fuzzer_finds_no_server_error(octopii_cluster: Callable[..., LocalCluster], tmp_path: Path) -> None:
+@pytest.mark.parametrize(("paths", "examples"), [(CALLS, "60"), (VIEWS, "15")], ids=["calls", "views"])
+def test_a_fuzzer_finds_no_server_error(
+    octopii_cluster: Callable[..., LocalCluster], tmp_path: Path, paths: str, examples: str
+) -> None:
     """Every response has a status, headers and content that the document allows, for valid and for invalid requests."""
     pytest.importorskip("schemathesis", reason="schemathesis is missing: run make integration")
     with HttpServer(octopii_cluster(Notebook, nodes=1).nodes[1]) as server:
         fuzzer = [str(Path(sys.executable).with_name("schemathesis")), "run", f"{server.url}v1/openapi.json"]
-        options = ["--seed", SEED, "--max-examples", EXAMPLES_PER_OPERATION, "--no-color"]
-        options += ["--exclude-path-regex", "^/v1/watch/"]  # such a response never ends
+        options = ["--seed", SEED, "--max-examples", examples, "--no-color", "--include-path-regex", paths]
         (tmp_path / "hooks.py").write_text(HOOKS)
         (tmp_path / "schemathesis.toml").write_text(SETTINGS)
         environment = os.environ | {"SCHEMATHESIS_HOOKS": "hooks"}

@@ -26,6 +26,8 @@ from octopii.http.problems import Problem, problem_from_error
 from octopii.http.results import PAGE_BYTES, ResultSource
 from octopii.http.routes import Route, url_options
 from octopii.jobs.messages import BrowseJobIds, BrowseJobs, BrowseWorkers, FilterJobs
+from octopii.typed.json.exact_json import parse_json
+from octopii.typed.json.json_types import JsonType
 from octopii.typed.json.plain_values import plain_value
 
 MAX_INDENTED_CHARACTERS = 2000
@@ -121,7 +123,7 @@ async def _change_jobs(call: ViewCall, change: Callable[..., Awaitable[bool]]) -
     problem = next((each for each in problems if each.outcome == "outcome_unknown"), problems[0])
     problem.members["changed"] = changed
     if changed:  # "not_applied" would promise that nothing was changed
-        problem.outcome = "outcome_unknown"
+        problem.outcome, problem.retryable = "outcome_unknown", False
     raise problem
 
 
@@ -250,8 +252,8 @@ def _check_headers_of_action(request: Request) -> None:
 
 def _decode_body(data: bytes, kind: type) -> object:
     try:
-        return msgspec.json.decode(data, type=kind)
+        return JsonType(kind, is_input=True).convert(parse_json(data))
     except msgspec.ValidationError as error:
         raise Problem(422, f"the body: {error}") from None
-    except (ValueError, RecursionError) as error:
+    except msgspec.DecodeError as error:
         raise Problem(400, f"the body is not valid JSON: {error}") from None
