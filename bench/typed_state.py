@@ -3,6 +3,7 @@
 import gc
 import heapq
 import time
+import tracemalloc
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -68,6 +69,7 @@ COMMANDS = {
     "remove and add a key": Case(dict[int, int], _NUMBERS, "self.it[size + n] = self.it.pop(n)"),
     "change a dataclass in a dict": Case(dict[int, Job], _BY_ID, "self.it[n % size].tries += 1"),
     "store a dataclass in a dict": Case(dict[int, Job], _BY_ID, "self.it[size + n] = Job(n)"),
+    "replace a dataclass in a dict": Case(dict[int, Job], _BY_ID, "self.it[n % size] = Job(n)"),
     "deque: append, popleft": Case(deque[Job], f"deque({_JOBS})", "self.it.append(Job(n)); self.it.popleft()"),
     "room.messages.append": Case(dict[int, Room], _ROOMS, "self.it[0].messages.append('hello')"),
     "move a room to another key": Case(dict[int, Room], _ROOMS, "self.it[n + 1] = self.it.pop(n)"),
@@ -92,6 +94,40 @@ def rows(effort: Effort) -> Iterator[Row]:
     for title, case in SCANS.items():
         yield _row(f"a query scans {title}", case, sizes[:1], 1, effort, is_query=True)
     yield _row("change every dataclass, then sort", SORT, (effort.count(10_000),), 1, effort)
+    yield from _restore_rows(sizes[0], effort)
+
+
+def snapshot_of_jobs(size: int) -> tuple[Any, memoryview]:
+    """Return a class with a dict of dataclasses, and a snapshot with `size` of them."""
+    body = {"__annotations__": {"it": dict[int, Job]}}
+    cls = type(TypedStateMachine)("State", (TypedStateMachine,), body, transactional=True)
+    state = cls()
+    state.it = {n: Job(n) for n in range(size)}
+    return cls, memoryview(b"".join(state.snapshot()()))
+
+
+def restored_bytes(cls: Any, data: memoryview) -> int:
+    """Return what a new instance allocates to hold a snapshot."""
+    state = cls()
+    tracemalloc.start()
+    try:
+        state.restore(data)
+        return tracemalloc.get_traced_memory()[0]
+    finally:
+        tracemalloc.stop()
+
+
+def _restore_rows(size: int, effort: Effort) -> Iterator[Row]:
+    cls, data = snapshot_of_jobs(size)
+
+    def restore() -> float:
+        state, began = cls(), time.process_time()
+        state.restore(data)
+        return time.process_time() - began
+
+    figures = measure.take_turns({"typed": restore}, rounds=effort.rounds)
+    yield Row(title=f"restore {size:,} dataclasses", unit="s", digits=2, figures=figures)
+    yield Row(title="memory of a dataclass", unit="bytes", figures={"typed": [restored_bytes(cls, data) / size]})
 
 
 def _row(title: str, case: Case, sizes: tuple[int, ...], calls: int, effort: Effort, *, is_query: bool = False) -> Row:

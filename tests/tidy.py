@@ -41,7 +41,7 @@ WORLD_EXCEPTIONS: dict[str, frozenset[str]] = {
     # Typed state starts no threads. It keeps other threads from writing, and from reading half a write.
     **{
         f"src/octopii/typed/tracking/{name}.py": frozenset({"threading"})
-        for name in ("dicts", "frozen", "nodes", "records", "sets", "state")
+        for name in ("compact", "dicts", "frozen", "nodes", "records", "sets", "state")
     },
     "src/octopii/fork.py": frozenset({"os"}),
     "src/octopii/machines/asynchronous.py": frozenset({"asyncio"}),  # an event loop of its own, run to its end

@@ -6,7 +6,9 @@ import tracemalloc
 
 import pytest
 
-from bench.typed_state import COMMANDS, SCANS, SORT
+from bench.typed_state import COMMANDS, SCANS, SORT, restored_bytes, snapshot_of_jobs
+from octopii import TypedStateMachine
+from tests.typed import stores
 
 
 def cost(case, size, **options):
@@ -48,11 +50,49 @@ def test_a_small_change_costs_the_same_in_a_large_state(name):
 
 @pytest.mark.parametrize(
     ("name", "limit"),
-    [("count in a dict", 88), ("change a dataclass in a dict", 87), ("store a dataclass in a dict", 280)],
+    [("count in a dict", 88), ("change a dataclass in a dict", 87), ("store a dataclass in a dict", 154)],
 )
 def test_the_most_frequent_commands_stay_cheap(name, limit):
     """The limits are lines of Python. Lower one when you have improved it."""
     assert cost(COMMANDS[name], 100)[0] <= limit
+
+
+def calls(function, *arguments):
+    """Return how many Python functions run."""
+    events, before = [], sys.getprofile()
+    gc.disable()
+    sys.setprofile(lambda _frame, event, _: events.append(event))
+    try:
+        function(*arguments)
+    finally:
+        sys.setprofile(before)
+        gc.enable()
+    return events.count("call")
+
+
+@pytest.mark.parametrize(
+    ("record", "limit"),
+    [
+        (stores.Item(1, "a"), 23),
+        (stores.Slotted(1, True), 24),
+        (stores.Struct(1, [stores.Item(1), stores.Item(2)]), 53),
+        (stores.Model(count=1), 79),
+    ],
+    ids=["dataclass", "slots", "struct with a list", "model"],
+)
+def test_replacing_a_record_needs_few_calls(record, limit):
+    """Each kind of record takes a quick commit; the general one needs 60 to 150."""
+    body = {"__annotations__": {"it": dict[int, type(record)]}}
+    state = type(TypedStateMachine)("State", (TypedStateMachine,), body, transactional=True)()
+    counts = [calls(state._as_command, lambda _: state.it.__setitem__(1, record), None) for _ in range(2)]
+    assert counts[-1] <= limit
+
+
+def test_a_restore_makes_no_call_for_each_record_and_needs_little_memory():
+    """With a node of its own, a dataclass with two numbers in a dict would take more than 500 bytes."""
+    cls, data = snapshot_of_jobs(5000)
+    assert calls(cls().restore, data) < 250
+    assert restored_bytes(cls, data) / 5000 < 365
 
 
 @pytest.mark.parametrize("name", SCANS)

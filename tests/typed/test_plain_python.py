@@ -177,7 +177,7 @@ FAULTS = {
     "a nested command keeps its changes to new values": (pending.Savepoints, "save", lambda *_: []),
     "snapshots read the present values": (frozen.FrozenTree, "resolve", lambda _, value: value),
     "the hash of a container ignores its items": (nodes.Node, "_compute_hash", lambda _: 0),
-    "removed values stay registered": (commit, "detach", lambda _: None),
+    "removed values stay registered": (commit, "detach", lambda *_: None),
 }
 
 

@@ -59,7 +59,7 @@ from octopii.typed.snapshot import (
     without_shapes,
 )
 from octopii.typed.tracking import constants, heaps
-from octopii.typed.tracking.nodes import encode, find_node
+from octopii.typed.tracking.nodes import Node, detach, encode, find_node
 from octopii.typed.tracking.state import TrackedState
 from octopii.typed.transactional import declare, is_declared
 from octopii.typed.version1.state import Version1State
@@ -189,9 +189,9 @@ class TypedStateMachine(StateMachine, metaclass=_Checked):
     def _as_command(self, function: Callable[[Any], Any], argument: Any) -> Any:
         """Run a function that may change the state."""
         clock, outbox = self.clock, ACTIVE.outbox
-        if self._tracker.is_version_1 is not (clock.octopii_environment.cluster_version == 1):
+        if self._tracker.is_version_1 is not ((version := clock.octopii_environment.cluster_version) == 1):
             follow_cluster_version(self)
-        if clock.octopii_environment.cluster_version < NONE_DEFAULTS_VERSION and not REFUSES_NONE.get():
+        if version < NONE_DEFAULTS_VERSION and not REFUSES_NONE.get():
             return run_refusing_none(self._as_command, function, argument)
         if outbox is None:  # no replica runs this
             own = clock.octopii_environment
@@ -389,17 +389,24 @@ def _load(state_machine: TypedStateMachine, blocks: Iterable[SnapshotBlock]) -> 
     by_field: dict[str, list[SnapshotBlock]] = {}
     for block in blocks:
         by_field.setdefault(block.field, []).append(block)
-    values = {
-        name: read_field(own, fields[name].declared_type, vars(state_machine).get(name), is_version_1=is_version_1)
-        for name, own in by_field.items()
-    }
-    if values.keys() != fields.keys():
-        # Fields that this version has added get the values of a new instance.
-        args, kwargs = state_machine._init_arguments
-        new = cls(*args, **kwargs)
-        values |= {
-            name: copy.deepcopy(getattr(new, name)) for name in fields if name not in values and name in vars(new)
-        }
+    values: dict[str, Any] = {}
+    try:
+        for name, own in by_field.items():
+            adopt = functools.partial(old.adopt_parts, name) if isinstance(old, TrackedState) else None
+            values[name] = read_field(
+                own, fields[name].declared_type, vars(state_machine).get(name), is_version_1=is_version_1, adopt=adopt
+            )
+        if values.keys() != fields.keys():
+            # Fields that this version has added get the values of a new instance.
+            args, kwargs = state_machine._init_arguments
+            new = cls(*args, **kwargs)
+            values |= {
+                name: copy.deepcopy(getattr(new, name)) for name in fields if name not in values and name in vars(new)
+            }
+    except BaseException:
+        if isinstance(old, TrackedState):
+            detach([value for value in values.values() if isinstance(value, Node)], old)
+        raise
     if is_version_1 != old.is_version_1:
         state_machine._tracker = Version1State(state_machine, fields) if is_version_1 else _new_state(state_machine)
         state_machine._tracker.is_writable = old.is_writable

@@ -234,8 +234,19 @@ class CheckedParts(msgspec.Struct):
     parts: Iterator[Any]
 
 
-def read_field(blocks: list[SnapshotBlock], declared_type: DeclaredType, old: Any, *, is_version_1: bool) -> Any:
-    """Return the value that replaces `old`, or `CheckedParts`. Raises `ValueError` if the blocks do not match."""
+def read_field(
+    blocks: list[SnapshotBlock],
+    declared_type: DeclaredType,
+    old: Any,
+    *,
+    is_version_1: bool,
+    adopt: Callable[[Any, Iterator[Any]], Any] | None = None,
+) -> Any:
+    """Return the value that replaces `old`, or `CheckedParts`. Raises `ValueError` if the blocks do not match.
+
+    If `old` is an empty container, there is nothing to free first. Then each block is decoded only once, and the result
+    is that of `adopt(empty, parts)`.
+    """
     value, has_paths = None, any(block.path for block in blocks)
     if declared_type.container is None:
         if len(blocks) > 1 or has_paths:
@@ -243,6 +254,10 @@ def read_field(blocks: list[SnapshotBlock], declared_type: DeclaredType, old: An
     else:
         value = declared_type.empty(maxlen := getattr(old, "maxlen", None))
         if not (is_version_1 or has_paths) and maxlen is None:
+            if adopt is not None and not old:
+                return adopt(
+                    value, (_complete(check_block(each, declared_type), each, declared_type) for each in blocks)
+                )
             for block in blocks:
                 check_block(block, declared_type)
             return CheckedParts(value, (_decode(block, declared_type) for block in blocks))
@@ -273,21 +288,24 @@ def _add_block(block: SnapshotBlock, root: Any, declared_type: DeclaredType, *, 
 
 
 def _decode(block: SnapshotBlock, declared_type: DeclaredType) -> Any:
-    """Decode a block. Fields that its records lack get their defaults, as the next snapshot will restore them."""
+    return _complete(declared_type.block_codec.decode(block.payload), block, declared_type)
+
+
+def _complete(part: Any, block: SnapshotBlock, declared_type: DeclaredType) -> Any:
+    """Give defaults to the fields that a decoded block lacks, as the next snapshot will restore them."""
     codec = declared_type.block_codec
-    part = codec.decode(block.payload)
     with contextlib.suppress(TypeError, ValueError, OverflowError):  # an invalid default: the next snapshot reports it
         if len(complete := codec.encode(part)) != len(block.payload):
             return codec.decode(complete)
     return part
 
 
-def check_block(block: SnapshotBlock, declared_type: DeclaredType) -> None:
-    """Decode a block and drop the result. Raises `ValueError` if its values do not match the type of the field."""
+def check_block(block: SnapshotBlock, declared_type: DeclaredType) -> Any:
+    """Return what a block decodes to. Raises `ValueError` if its values do not match the type of the field."""
     try:
         for raw in block.path:
             _, declared_type = _step(block, declared_type, raw)
-        declared_type.block_codec.decode(block.payload)
+        return declared_type.block_codec.decode(block.payload)
     except msgspec.DecodeError as error:
         raise ValueError(f"the snapshot's field {block.field!r} does not match its type: {error}") from None
 

@@ -14,7 +14,7 @@ from typing import Any, Final
 import msgspec
 
 from octopii.typed.encoding.hints import Hint, without_requirement
-from octopii.typed.encoding.pydantic_models import field_hints, is_model
+from octopii.typed.encoding.pydantic_models import field_hints, is_model, is_pydantic_dataclass
 from octopii.typed.encoding.records import record_from_class
 from octopii.typed.encoding.sorted_sets import SortedSet
 
@@ -41,6 +41,10 @@ class Layout:
     def read(self, record: Any) -> Values:
         """Return a shallow copy of the values."""
         return dict.copy(record)
+
+    def read_fields(self, record: Any) -> Values:
+        """Do the same, but leave out `bookkeeping` if that is faster."""
+        return self.read(record)
 
     def write(self, record: Any, values: Values) -> None:
         """Replace all values."""
@@ -117,6 +121,18 @@ class ObjectLayout(Layout):
         else:
             self.names = tuple(field.name for field in cls.__attrs_attrs__)
 
+    @property
+    def is_plain_dict(self) -> bool:
+        """Whether the objects can be changed, and their attributes are just the items of their `__dict__`."""
+        if self._slots or self.is_frozen or is_pydantic_dataclass(self.cls):  # pydantic replaces the `__dict__`
+            return False
+        return self.has_dict and self.cls.__getattribute__ is object.__getattribute__
+
+    @property
+    def field_slots(self) -> dict[str, Any] | None:
+        """The descriptors of the fields, if each has a slot and the objects can have no other attributes."""
+        return self._slots if not self.has_dict and self._slots.keys() == set(self.names) else None
+
     def read(self, record: Any) -> Values:
         """Return a shallow copy of all attributes."""
         values = dict.copy(record.__dict__) if self.has_dict else {}
@@ -129,6 +145,11 @@ class ObjectLayout(Layout):
             if _FIELDS_SET in values:  # pydantic changes this set from native code, so it is never shared
                 values[_FIELDS_SET] = _FieldNames(values[_FIELDS_SET])
         return values
+
+    def read_fields(self, record: Any) -> Values:
+        """Do the same, but leave out `bookkeeping` if that is faster."""
+        is_in_dict = self.has_dict and len(self._slots) == len(self.bookkeeping)
+        return dict.copy(record.__dict__) if is_in_dict else self.read(record)
 
     def write(self, record: Any, values: Values) -> None:
         """Replace all attributes."""
@@ -144,9 +165,13 @@ class ObjectLayout(Layout):
         else:
             dict.__setitem__(record.__dict__, name, value)
 
+    def blank(self, like: Any) -> Any:
+        """Return a new object, without calling its `__init__`. All of its attributes still have to be set."""
+        return like.__copy__() if self._is_struct else object.__new__(self.cls)
+
     def create(self, like: Any, values: Values) -> Any:
-        """Return a new object, without calling its `__init__`."""
-        record = like.__copy__() if self._is_struct else object.__new__(self.cls)
+        """Return a new object with these attributes."""
+        record = self.blank(like)
         if self._slots:
             self.write(record, values)
         elif values:

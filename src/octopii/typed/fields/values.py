@@ -91,6 +91,12 @@ class DeclaredType:
         self.get_values: Any = None
         """For an object that consists of several immutable fields: the function that returns their values."""
         self.immutable_fields: dict[Any, DeclaredType] = {}
+        self.is_compact = False
+        """Whether it is such an object, and its `__dict__` can be its node; see tracking/compact.py."""
+        self.other_fields: dict[Any, tuple[Any, ...]] = {}
+        """For each field of a compact record, the names of all others."""
+        self.admit: Any = None
+        """The function that takes a new value into the state, once tracking/admission.py has made it."""
         self.is_mutable = self.has_sets = self.has_children = self.is_rechecked = True
         self._family: list[DeclaredType] = outer[0]._family if outer else []  # all types of the field
         self._family.append(self)
@@ -106,6 +112,17 @@ class DeclaredType:
                 is_rechecked = any(each._has_rules for each in self._family)
                 for each in self._family:
                     each.is_rechecked = is_rechecked
+                    each.is_compact = each.is_compact and not is_rechecked
+
+    @property
+    def field_type(self) -> "DeclaredType":
+        """The type of the state's field that this one is a part of."""
+        return self._family[0]
+
+    @property
+    def level(self) -> int:
+        """How many types enclose this one."""
+        return len(self._outer)
 
     @property
     def _has_rules(self) -> bool:
@@ -173,6 +190,8 @@ class DeclaredType:
             self.has_children = bool(self.mutable_fields)
             if type(layout) is ObjectLayout and len(hints) > 1 and not self.has_children and not self.has_post_init:
                 self.get_values = attrgetter(*hints)
+                self.is_compact = layout.is_plain_dict
+                self.other_fields = {name: tuple(each for each in hints if each != name) for name in hints}
 
     def _inner(self, hint: Any, label: str = "", takes_none: bool = False) -> "DeclaredType":
         outer = (*self._outer, self)
@@ -253,6 +272,10 @@ class DeclaredType:
             report_change(f"{self.where}: {change}")
         return found
 
+    def converts_silently(self, value: Any) -> bool:
+        """Whether `convert` is sure to give no warning for this value, and to run no `__post_init__`."""
+        return self._safe_classes is None or type(value) in self._safe_classes
+
     def refusal(self, value: object, reason: str) -> TypeError:
         """Return the error for a value that does not match."""
         if self.has_post_init and type(value) is self.cls:
@@ -298,14 +321,20 @@ def _is_same(found: Any, value: Any) -> bool:
     return msgspec.msgpack.encode(found) == msgspec.msgpack.encode(value)
 
 
+def optional_of(hint: Any) -> Any:
+    """Return `T` for the hint `T | None`, and None for any other."""
+    is_union = typing.get_origin(hint) in (typing.Union, types.UnionType)
+    return typing.get_args(hint)[0] if is_union and typing.get_args(hint)[1:] == (type(None),) else None
+
+
 def _quick_conversion(hint: Any, by_codec: Callable[[Any], Any]) -> Callable[[Any], Any]:
     """Convert plain types without the codec where possible. Most values need no conversion."""
     if hint is int:
         return lambda value: value if type(value) is int and -(1 << 63) <= value < 1 << 64 else by_codec(value)
     if hint is str:  # text that is not ASCII may contain lone surrogates, which UTF-8 cannot encode
         return lambda value: value if type(value) is str and value.isascii() else by_codec(value)
-    if typing.get_origin(hint) in (typing.Union, types.UnionType) and typing.get_args(hint)[1:] == (type(None),):
-        convert = _quick_conversion(typing.get_args(hint)[0], by_codec)
+    if (inner := optional_of(hint)) is not None:
+        convert = _quick_conversion(inner, by_codec)
         return lambda value: None if value is None else convert(value)
     if hint in (float, bytes, bool, Decimal, UUID, date) or (isinstance(hint, EnumType) and not issubclass(hint, Flag)):
         return lambda value: value if type(value) is hint else by_codec(value)

@@ -13,6 +13,11 @@ A mutable value that a command stores is *pending*: it stays the command's own o
 the command ends, a `Commit` (commit.py) checks the changed part of the tree. Only then it replaces pending values with
 tracked copies. A value that has merely moved keeps its node.
 
+Two shortcuts make the usual case cheaper, and change nothing else:
+
+    quick_commit.py   ends a command that has only stored, moved or removed items, with the functions of admission.py
+    compact.py        lets the `__dict__` of a simple dataclass be its node
+
 Between two commands:
 
 1. The state is exactly what a snapshot would restore, and no mutable object is in it twice.

@@ -2,15 +2,20 @@
 
 import copy
 from collections.abc import Callable, Container, Iterable
+from itertools import repeat
+from operator import and_, attrgetter
 from typing import Any, Final
+
+from xxhash import xxh3_64_intdigest
 
 from octopii.typed.encoding.layouts import Layout, TupleLayout, find_layout
 from octopii.typed.encoding.sorted_sets import SCALARS
 from octopii.typed.fields.values import UNCHECKED, DeclaredType, plain_class
+from octopii.typed.tracking.compact import make_compact
 from octopii.typed.tracking.dicts import TrackedCounter, TrackedDefaultDict, TrackedDict, TrackedOrderedDict
-from octopii.typed.tracking.nodes import HASH_MASK, Node, Tracker, find_node
+from octopii.typed.tracking.nodes import HASH_MASK, RECORDS, Node, Tracker, detach, encode, find_node, sum_hashes
 from octopii.typed.tracking.pending import slots
-from octopii.typed.tracking.records import RecordNode, track_objects
+from octopii.typed.tracking.records import RecordNode, intercept_writes
 from octopii.typed.tracking.sequences import TrackedDeque, TrackedList
 from octopii.typed.tracking.sets import TrackedSet
 
@@ -46,7 +51,7 @@ class Adoption:
     def adopt(self, value: Any, declared_type: DeclaredType, parent: Node | None, key: Any) -> Any:
         """Return the tracked form of `value`, which nothing else may refer to."""
         if declared_type.get_values and parent is not None:
-            track_objects([(key, value)], declared_type, parent)
+            _track_objects([(key, value)], declared_type, parent)
             return value
         value = self._wrap(value, declared_type, parent, key if parent is None or parent._has_keys else None)
         self._adopt_children()
@@ -55,16 +60,24 @@ class Adoption:
     def adopt_parts(self, empty: Any, parts: Iterable[Any], declared_type: DeclaredType, parent: Node, key: Any) -> Any:
         """Return a tracked container like `empty`, with the items of these dicts or lists.
 
-        Each part reuses the memory that the plain form of the one before has left.
+        Each part reuses the memory that the plain form of the one before has left. If `parts` raises an error, nothing
+        stays tracked.
         """
         node = CONTAINERS[plain_class(empty)]._wrap(empty)
         node._attach(self._tracker, declared_type, parent, key)
-        for part in parts:
-            if declared_type.has_children:
-                self._adopt_items(node, slots(part), part.__setitem__)
-                self._adopt_children()
-            node._fill(part)
-        node._hash = node._compute_hash() & HASH_MASK
+        has_objects, total = declared_type.has_children and declared_type.item.get_values, 0
+        try:
+            for part in parts:
+                if has_objects:
+                    total += _restore_objects(part, declared_type.item, node)
+                elif declared_type.has_children:
+                    self._adopt_items(node, slots(part), part.__setitem__)
+                    self._adopt_children()
+                node._fill(part)
+        except BaseException:
+            detach([node], self._tracker)
+            raise
+        node._hash = (total if has_objects else node._compute_hash()) & HASH_MASK
         return node
 
     def overwrite(self, record: Any, value: Any) -> None:
@@ -89,7 +102,7 @@ class Adoption:
     def _adopt_items(self, node: Node, items: Iterable[tuple[Any, Any]], replace: Callable[[Any, Any], None]) -> None:
         item_type, has_keys = node._type.item, node._has_keys
         if item_type is not None and item_type.get_values and not item_type.is_rechecked:
-            track_objects(items, item_type, node)
+            _track_objects(items, item_type, node)
             return
         for name, item in list(items):
             tracked = self._wrap(item, item_type or node._type_at(name), node, name if has_keys else None)
@@ -112,6 +125,9 @@ class Adoption:
             value = copy.deepcopy(value)  # a default that several records share
         if type(value) is not declared_type.cls and plain_class(value) is not declared_type.cls:
             return self._wrap_unchecked(value, parent, key)  # a default that does not match its annotation
+        if declared_type.is_compact and parent is not None:
+            _track_objects([(key, value)], declared_type, parent)
+            return value
         declared_type = _fitting(value, declared_type)
         return self._create(value, declared_type.layout, declared_type, parent, key)
 
@@ -149,6 +165,50 @@ class Adoption:
             items[index] = self._wrap(items[index], node._type_at(index), node, index)
         node.__init__(layout.create(value, items), layout)
         return node._value
+
+
+def _track_objects(slots: Iterable[tuple[Any, Any]], declared_type: DeclaredType, parent: Node) -> None:
+    """Give nodes to objects that have `get_values`, in their places."""
+    new, names, get_values = [], declared_type.immutable_fields, declared_type.get_values
+    for key, value in slots:
+        place = key if parent._has_keys else None
+        if (node := find_node(value)) is not None:  # it has moved here
+            node._type, node._parent, node._key = declared_type, parent, place
+        else:
+            new.append(
+                (place, value, sum(map(xxh3_64_intdigest, map(encode, zip(names, get_values(value))))) & HASH_MASK)
+            )
+    _give_nodes(new, declared_type, parent)
+
+
+def _restore_objects(part: Any, declared_type: DeclaredType, parent: Node) -> int:
+    """Do the same for a dict or list that has just been decoded. Returns the sum of its terms in the parent's hash.
+
+    This is most of the time of a restore. So it hashes field by field, without a line of Python for each object.
+    """
+    keys, values = (part, part.values()) if parent._has_keys else (repeat(None), part)
+    terms = [
+        map(xxh3_64_intdigest, map(encode, zip(repeat(name), map(attrgetter(name), values))))
+        for name in declared_type.immutable_fields
+    ]
+    hashes = list(map(and_, map(sum, zip(*terms)), repeat(HASH_MASK)))
+    _give_nodes(zip(keys, values, hashes), declared_type, parent)
+    return sum_hashes(zip(keys, hashes))
+
+
+def _give_nodes(objects: Iterable[tuple[Any, Any, int]], declared_type: Any, parent: Node) -> None:
+    layout, tracker = declared_type.layout, parent._tracker
+    intercept_writes(layout)
+    if declared_type.is_compact:
+        make_compact(objects, declared_type, parent)
+        return
+    for key, value, own_hash in objects:
+        node = RECORDS[id(value)] = object.__new__(RecordNode)
+        node._value, node._layout, node._hash = value, layout, own_hash
+        node._tracker, node._change = tracker, None
+        node._type, node._parent, node._key = declared_type, parent, key
+        if layout.has_dict:
+            node._guard_attributes()
 
 
 def _fitting(value: Any, declared_type: DeclaredType) -> DeclaredType:

@@ -182,7 +182,7 @@ class Commit(Converter):
             if is_record:
                 node._add_hash(node._compute_hash() - node._hash)
         if self._removed:
-            detach([node for key, node in self._removed.items() if key not in self._moved])
+            detach([node for key, node in self._removed.items() if key not in self._moved], self._tracker)
 
     def _take_out_removed(self) -> None:
         """Subtract the removed values from the hashes of containers. From then on, their changes reach no parent."""

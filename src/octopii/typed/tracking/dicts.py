@@ -77,12 +77,12 @@ class DictNode(Container, dict[Any, Any]):
         return self.items()
 
     def _difference(self, before: dict[Any, Any]) -> tuple[Slots, Slots]:
-        removed, added = [], []
+        removed, added, exact_key = [], [], self._type.exact_key
         for key, old in before.items():
             if old is not MISSING:
                 removed.append((key, old))
             if key in self:
-                added.append((stored_key(self, key), self[key]))
+                added.append((key if type(key) is exact_key else stored_key(self, key), self[key]))
         return removed, added
 
     def _replace(self, key: Any, value: Any) -> None:
@@ -96,10 +96,12 @@ class DictNode(Container, dict[Any, Any]):
     # --- all writes go through these ---
 
     def _record(self, key: Any, old: Any, new: Any) -> None:
-        change = self._touch(is_flat := self._type.is_flat)
+        change = self._touch((is_flat := self._type.is_flat) or not self._tracker.changed)
         if is_flat:
             added = 0 if new is MISSING else xxh3_64_intdigest(encode((key, new)))
             self._add_hash(added if old is MISSING else added - xxh3_64_intdigest(encode((key, old))))
+        elif change is None:
+            self._tracker.dict_writes.append((self, key, old, new))
         elif change.before is None:
             change.before = {key: old}
         else:

@@ -57,12 +57,16 @@ class Tracker:
         """For each write, a function that undoes it, and its arguments."""
         self.changed: list[Node] = []
         """The nodes that have a `Change`."""
+        self.dict_writes: list[tuple[Any, Any, Any, Any]] = []
+        """While `changed` is empty, a write to a dict gets no `Change`, but an entry here: dict, key, old and new."""
         self.displaced: dict[int, tuple[Any, set[Any]]] = {}
         """During an undo: dicts, with the keys that are not in their old places yet."""
         self.writes: dict[str, int] = {}
         """By field, how its hash has changed."""
         self.snapshots: list[weakref.ref[Any]] = []
         """The `FrozenTree` of each snapshot that is being written."""
+        self.compact_records = 0
+        """How many records have a compact node, and so are not in `RECORDS`."""
 
     def store(self, value: Any, declared_type: DeclaredType) -> Any:
         """Return what to store for a value of a mutable type."""
@@ -81,9 +85,17 @@ class Tracker:
         """Save the contents of a node for the snapshots that are being written."""
         for reference in self.snapshots:
             if (snapshot := reference()) is not None:
-                snapshot.preserve(node)
+                snapshot.preserve(node._lasting())
             else:
                 self.snapshots = [each for each in self.snapshots if each() is not None]
+
+    def mark_dict_writes(self) -> None:
+        """Give the `dict_writes` the changes that they would have got at once."""
+        writes, self.dict_writes = self.dict_writes, []
+        for node, key, old, _ in writes:
+            change = node._mark()
+            change.before = change.before or {}
+            change.before.setdefault(key, old)
 
     def undo(self, length: int = 0) -> None:
         """Undo all writes but the first `length`."""
@@ -143,6 +155,7 @@ class Node:
     _type: DeclaredType
     _value: Any
     _has_keys = True
+    _is_compact = False
 
     def _attach(self: Any, tracker: Tracker, declared_type: DeclaredType, parent: "Node | None", key: Any) -> None:
         self._tracker, self._type = tracker, declared_type
@@ -151,6 +164,10 @@ class Node:
 
     def _detach(self) -> None:
         self._attach(DETACHED, UNCHECKED, None, None)
+
+    def _lasting(self) -> "Node":
+        """Return a node of the same value that a snapshot may keep, even after the value has left the state."""
+        return self
 
     def _touch(self, is_final: bool = False) -> Any:
         """Prepare for a write, or raise an error. Unless the write `is_final`, returns the node's `Change`."""
@@ -163,11 +180,17 @@ class Node:
             return self._change
         if tracker.root is None:
             return Change()
+        if tracker.dict_writes:
+            tracker.mark_dict_writes()
+        return self._mark()
+
+    def _mark(self) -> Any:
+        """Give a `Change` to this node and to all above it, and return its own."""
         node: Any = self
         children: list[Node] = []
         while node is not None and node._change is None:
             node._change = Change(children)
-            tracker.changed.append(node)
+            self._tracker.changed.append(node)
             node, children = node._parent, [node]
         if node is not None:
             node._change.children += children
@@ -285,20 +308,25 @@ class Container(Node):
 
 
 RECORDS: Final[dict[int, Any]] = {}
-"""The nodes of all records that are in a state, by the `id` of the record."""
-
-find_record: Final = RECORDS.get
-"""`RECORDS.get`, which a module that imports `RECORDS` would bind anew for each call."""
+"""The nodes of all records that are in a state, by the `id` of the record. Compact nodes are not listed."""
 
 
 def find_node(value: Any) -> Any:
     """Return the node of a value, or None."""
-    return value if type(value) in _CONTAINER_CLASSES else RECORDS.get(id(value))
+    cls = type(value)
+    if cls in _CONTAINER_CLASSES:
+        return value
+    node = RECORDS.get(id(value))
+    if node is None and cls.__dictoffset__:
+        attributes = getattr(value, "__dict__", None)
+        if isinstance(attributes, Node) and attributes._value is value:
+            return attributes  # a compact node
+    return node
 
 
 def summarize(value: Any) -> Any:
     """Return what stands for a value in the hash of its parent: its own hash, or itself if it is immutable."""
-    node = value if type(value) in _CONTAINER_CLASSES else RECORDS.get(id(value))
+    node = find_node(value)
     return value if node is None else node._hash
 
 
@@ -315,12 +343,16 @@ def sum_hashes_in_steps(values: Iterable[Any], count: int) -> int:
     return sum(sum_hashes(islice(rest, HASH_STEP_ITEMS)) for _ in range(0, count, HASH_STEP_ITEMS))
 
 
-def detach(nodes: list[Node]) -> None:
+def detach(nodes: list[Node], tracker: Tracker) -> None:
     """Turn values that have left the state, and all that they contain, into untracked ones."""
     while nodes:
         node = nodes.pop()
-        if node._tracker.snapshots:
-            node._tracker.preserve(node)
+        if node._is_compact:
+            if node._value is None:  # it was listed twice
+                continue
+            tracker.compact_records -= 1
+        if tracker.snapshots:
+            tracker.preserve(node)
         if node._type.has_children:
             nodes += children(node)
         node._detach()

@@ -19,7 +19,6 @@ from octopii.typed.tracking import nodes
 from octopii.typed.tracking.dicts import DictNode
 from octopii.typed.tracking.nodes import (
     DETACHED,
-    HASH_MASK,
     MISSING,
     NODE_SLOTS,
     RECORDS,
@@ -27,7 +26,6 @@ from octopii.typed.tracking.nodes import (
     Slots,
     Step,
     encode,
-    find_record,
     sum_hashes,
     summarize,
 )
@@ -43,7 +41,7 @@ class RecordNode(Node):
         self._layout = layout
         if type(layout) is ObjectLayout:
             self._value = value
-            _intercept_writes(layout)
+            intercept_writes(layout)
             if layout.has_dict:
                 self._guard_attributes()
         elif layout.is_frozen:
@@ -66,7 +64,7 @@ class RecordNode(Node):
         self._attach(DETACHED, UNCHECKED, None, None)
         RECORDS.pop(id(self._value), None)
         guarded = getattr(self._value, "__dict__", self._value)
-        if type(guarded) in (_GuardedDict, _GuardedBytes):
+        if isinstance(guarded, (GuardedDict, _GuardedBytes)):
             guarded.record = None
 
     def _write_final(self: Any, name: str, old: Any, new: Any) -> None:
@@ -136,7 +134,7 @@ class RecordNode(Node):
         declared_type = self._type
         if declared_type.fields is None:
             return xxh3_64_intdigest(declared_type.codec.encode(self._value))
-        values = self._layout.read(self._value)
+        values = self._layout.read_fields(self._value)
         if len(values) > len(declared_type.fields):
             values = {name: value for name, value in values.items() if name in declared_type.fields}
         for name in declared_type.mutable_fields:
@@ -144,27 +142,11 @@ class RecordNode(Node):
         return sum_hashes(values.items())
 
 
-def track_objects(slots: Iterable[tuple[Any, Any]], declared_type: Any, parent: Node) -> None:
-    """Give nodes to objects that have `get_values`, in their places. This loop is most of the time of a restore."""
-    layout, names, get_values = declared_type.layout, declared_type.fields, declared_type.get_values
-    tracker, has_keys = parent._tracker, parent._has_keys
-    _intercept_writes(layout)
-    for key, value in slots:
-        if (node := find_record(id(value))) is None:  # otherwise it has moved here
-            node = RECORDS[id(value)] = object.__new__(RecordNode)
-            node._value, node._layout = value, layout
-            node._tracker, node._change = tracker, None
-            node._hash = sum(map(xxh3_64_intdigest, map(encode, zip(names, get_values(value))))) & HASH_MASK
-            if layout.has_dict:
-                node._guard_attributes()
-        node._type, node._parent, node._key = declared_type, parent, key if has_keys else None
-
-
 _intercepted: weakref.WeakSet[type] = weakref.WeakSet()
 
 
 @functools.lru_cache
-def _intercept_writes(layout: ObjectLayout) -> None:
+def intercept_writes(layout: ObjectLayout) -> None:
     """Give a class the `__setattr__` and `__delattr__` that look for the node of an object.
 
     Cloudpickle copies a class of `__main__` with these two functions and all that they refer to, and assigns the copies
@@ -178,10 +160,19 @@ def _intercept_writes(layout: ObjectLayout) -> None:
     is_inherited = "__setattr__" not in vars(cls)
     # Whether assigning a field runs no code of the user or of a library.
     is_plain = has_builtin_setattr(cls)
+    may_be_compact = layout.is_plain_dict
 
     @functools.wraps(set_attribute)
     def set_tracked(self: Any, name: str, value: Any) -> None:
-        record = nodes.RECORDS.get(id(self))
+        record: Any
+        if may_be_compact and type(self) is cls:  # as `find_node`, but faster
+            if type(record := self.__dict__) is dict:  # it is in no state, as while it is being created
+                set_attribute(self, name, value)
+                return
+            if getattr(record, "_value", None) is not self:
+                record = nodes.RECORDS.get(id(self))
+        else:
+            record = nodes.RECORDS.get(id(self)) if type(self) is cls else nodes.find_node(self)
         if record is not None:
             field = record._type.immutable_fields.get(name) if is_plain and type(self) is cls else None
             if field is not None and (record._change is None or record._change.before is None):
@@ -199,11 +190,11 @@ def _intercept_writes(layout: ObjectLayout) -> None:
             raise AttributeError(f"immutable type: {type(self).__name__!r}")
         else:
             super(cls, self).__setattr__(name, value)
-        if record is not None and has_dict and type(self.__dict__) is not _GuardedDict:
-            record._guard_attributes()  # pydantic replaces the `__dict__`
+        if record is not None and has_dict and not isinstance(self.__dict__, GuardedDict):
+            nodes.RECORDS[id(self)]._guard_attributes()  # pydantic replaces the `__dict__`
 
     def delete_tracked(self: Any, name: str) -> None:
-        if (record := nodes.RECORDS.get(id(self))) is not None:
+        if (record := nodes.find_node(self)) is not None:
             if is_cached_property(cls, name):
                 return
             record._before_write()
@@ -212,13 +203,14 @@ def _intercept_writes(layout: ObjectLayout) -> None:
     replace_attribute_methods(cls, set_tracked, delete_tracked)
 
 
-class _GuardedDict(dict[Any, Any]):
-    """A TypedDict of the state, or the `__dict__` of a record."""
+class GuardedDict(dict[Any, Any]):
+    """A dict that announces its writes to the node `record`, unless that is None."""
 
-    __slots__ = ("record",)
-    record: RecordNode | None
+    __slots__ = ()
+    record: Any
 
     def __new__(cls, *args: Any, **kwargs: Any) -> Any:
+        """Return a plain dict."""
         return dict(*args, **kwargs)
 
     def __reduce_ex__(self, protocol: Any) -> Any:
@@ -236,6 +228,12 @@ class _GuardedDict(dict[Any, Any]):
     __ior__: Any = DictNode.__ior__
 
 
+class _GuardedDict(GuardedDict):
+    """A TypedDict of the state, or the `__dict__` of a record."""
+
+    __slots__ = ("record",)
+
+
 class _GuardedBytes(bytearray):
     """A bytearray of the state."""
 
@@ -249,6 +247,11 @@ class _GuardedBytes(bytearray):
         return bytearray, (bytes(self),)
 
 
+def disguise(cls: type, plain: type) -> None:
+    """Let a subclass of a built-in type pass for that type, in checks and in the texts of errors."""
+    PLAIN_CLASSES[cls], cls.__name__ = plain, plain.__name__
+
+
 def _guard(cls: type, names: str) -> None:
     """Let these methods of a built-in type announce their writes."""
 
@@ -260,12 +263,13 @@ def _guard(cls: type, names: str) -> None:
 
         return call
 
-    PLAIN_CLASSES[cls] = plain = cls.__mro__[1]
-    cls.__name__ = plain.__name__
+    plain = cls.__mro__[1]
     for name in names.split():
         if hasattr(plain, name):
             setattr(cls, name, guarded(getattr(plain, name)))
 
 
-_guard(_GuardedDict, "__delitem__ clear pop popitem")
+disguise(_GuardedDict, dict)
+disguise(_GuardedBytes, bytearray)
+_guard(GuardedDict, "__delitem__ clear pop popitem")
 _guard(_GuardedBytes, "__setitem__ __delitem__ __iadd__ __imul__ append clear extend insert pop remove resize reverse")

@@ -35,6 +35,7 @@ from octopii.typed.tracking.nodes import (
     encode,
     find_node,
 )
+from octopii.typed.tracking.quick_commit import commit_quickly
 from octopii.typed.transactional import is_active, is_declared
 from octopii.version import UNCHANGED_VALUES_VERSION
 
@@ -122,13 +123,14 @@ class TrackedState(Tracker):
 
     def close(self) -> None:
         """Let go of all values."""
+        self.mark_dict_writes()
         nodes = list(children(self.root))
         for node in self.changed:  # what was removed, but not committed
             if node._change.before is not None:
                 removed = (find_node(value) for _, value in node._difference(node._change.before)[0])
                 nodes += [each for each in removed if each is not None]
         self._reset()
-        detach(nodes)
+        detach(nodes, self)
         self.root._value.clear()
 
     # --- writes -----------------------------------------------------------------------------------------------------
@@ -203,7 +205,7 @@ class TrackedState(Tracker):
             self._on_failure(error)
             raise
         else:
-            if self.changed or self._pending:
+            if self.changed or self._pending or self.dict_writes:
                 self.commit()
             else:
                 self.journal.clear()
@@ -275,10 +277,10 @@ class TrackedState(Tracker):
     def commit(self) -> None:
         """Make the writes so far final. Raises `TypeError` for an invalid value, which does not stay in the state."""
         try:
-            if not self.changed:
-                return
-            commit = Commit(self, self.complain, {})
             try:
+                if commit_quickly(self):
+                    return
+                commit = Commit(self, self.complain, {})
                 commit.check()
             except BaseException:
                 self._keep_valid_values()
@@ -291,6 +293,7 @@ class TrackedState(Tracker):
 
     def _keep_valid_values(self) -> None:
         """Commit pending values as they were stored if they have become invalid since. Failing that, undo all."""
+        self.mark_dict_writes()
         substitutes = {}
         for value, declared_type, valid in self._last_valid:
             try:
@@ -312,7 +315,7 @@ class TrackedState(Tracker):
             node._change = None
         if self.cleanup:
             self._clean_up()
-        self._savepoints = None
+        self._savepoints, self.dict_writes = None, []
         self.changed, self.journal, self._pending, self._last_valid, self._failure = [], [], [], [], None
 
     def _clean_up(self) -> None:
@@ -349,8 +352,12 @@ class TrackedState(Tracker):
             parts.append(list(blocks) if declared_type.untracked else blocks)
         return chain(*parts)
 
+    def adopt_parts(self, name: str, empty: Any, parts: Iterable[Any]) -> Any:
+        """Return a tracked container for a field, and change nothing yet. Pass it to `restore`, or else to `detach`."""
+        return Adoption(self).adopt_parts(empty, parts, self.root.types[name], self.root, name)
+
     def restore(self, values: dict[str, Any]) -> None:
-        """Replace all fields with values that have been decoded, or with `CheckedParts`."""
+        """Replace all fields with decoded values, with `CheckedParts`, or with results of `adopt_parts`."""
         self.close()
         self._clear_cached_properties()
         emptied = {name: value.empty for name, value in values.items() if type(value) is CheckedParts}
@@ -358,8 +365,8 @@ class TrackedState(Tracker):
         for name, value in values.items():
             declared_type = self.root.types[name]
             if type(value) is CheckedParts:
-                value = Adoption(self).adopt_parts(value.empty, value.parts, declared_type, self.root, name)
-            elif declared_type.is_mutable:
+                value = self.adopt_parts(name, value.empty, value.parts)
+            elif declared_type.is_mutable and not isinstance(value, Node):
                 value = Adoption(self).adopt(value, declared_type, self.root, name)
             self.root._replace(name, value)
         self._update_views()
@@ -375,9 +382,10 @@ def count_items() -> int:
 
     These are the mutable records at any depth, or the items of the fields if those are more.
     """
-    states = (reference() for reference in _STATES.valuerefs())
-    values = (value for state in states if state is not None for value in state.root._value.copy().values())
-    return max(len(RECORDS), sum(len(value) for value in values if isinstance(value, dict | list | set | deque)))
+    states = [state for reference in _STATES.valuerefs() if (state := reference()) is not None]
+    values = (value for state in states for value in state.root._value.copy().values())
+    records = len(RECORDS) + sum(state.compact_records for state in states)
+    return max(records, sum(len(value) for value in values if isinstance(value, dict | list | set | deque)))
 
 
 def _new_context() -> Context:

@@ -1,0 +1,119 @@
+"""The end of a command that has only stored, moved and removed items of containers.
+
+It is a shortcut through `Commit`, with no rules of its own. It accepts only commands that `Commit` accepts without a
+warning, and leaves the same state and hashes. At the first doubt it gives up, before it has changed anything, and
+`Commit` runs instead. So every error and every warning comes from there, and it does not matter which of the two a
+replica takes. tests/typed/test_quick_commit.py compares them.
+"""
+
+from typing import Any
+
+from xxhash import xxh3_64_intdigest
+
+from octopii.typed.tracking.admission import Unusual, admission
+from octopii.typed.tracking.nodes import MISSING, Tracker, detach, encode, find_node
+
+
+def commit_quickly(tracker: Tracker) -> bool:
+    """Commit and return True. Otherwise the state is as it was, and `tracker.changed` is complete."""
+    if tracker.dict_writes:
+        if _commit_dict_writes(tracker):
+            return True
+        tracker.mark_dict_writes()
+    for node in tracker.changed:
+        change, declared_type = node._change, node._type
+        if change.before is not None and (node is tracker.root or declared_type.layout is not None):
+            return False  # a field of the state or of a record has been assigned
+        if change.has_unchecked_items or (declared_type.is_rechecked and node is not tracker.root):
+            return False
+    return not tracker.changed or _commit_containers(tracker)
+
+
+def _commit_dict_writes(tracker: Tracker) -> bool:
+    """Commit the most frequent case: each key is written once, nothing moves, and what goes has no mutable parts."""
+    writes = tracker.dict_writes
+    if writes[0][3] is MISSING and len(writes) > 1:  # a move begins like this
+        return False
+    copies: dict[int, Any] = {}
+    work = []
+    try:
+        for node, key, old, new in writes:
+            if node.get(key, MISSING) is not new:
+                raise Unusual
+            difference, child = 0, None
+            if old is not MISSING:
+                if (child := find_node(old)) is None or child._type.has_children:
+                    raise Unusual
+                difference -= xxh3_64_intdigest(encode((key, child._hash)))
+            if new is not MISSING:
+                item_type = node._type.item
+                new, summary = (item_type.admit or admission(item_type))(new, node, key, copies)
+                difference += xxh3_64_intdigest(encode((key, summary)))
+            work.append((node, key, new, difference, child))
+    except Exception:  # noqa: BLE001  (if it is an error of the user, `Commit` finds it too)
+        _drop(copies, tracker)
+        return False
+
+    for node, key, new, difference, child in work:
+        if new is not MISSING:
+            node._replace(key, new)
+        node._add_hash(difference)
+        if child is not None:
+            detach([child], tracker)
+    return True
+
+
+def _commit_containers(tracker: Tracker) -> bool:
+    """Commit any writes to dicts and sequences, unless a value that goes or moves has a change itself."""
+    removed: dict[int, Any] = {}  # the nodes that have left their place, by the `id` of their value
+    containers = []  # each with its new values, and what the removals do to its hash
+    for node in tracker.changed:
+        if node._change.before is None:  # only something below it has changed
+            continue
+        gone, added = node._difference(node._change.before)
+        difference = 0
+        for key, value in gone:
+            if (child := find_node(value)) is None or child._change is not None:
+                return False
+            removed[id(value)] = child
+            difference -= xxh3_64_intdigest(encode((key if node._has_keys else None, child._hash)))
+        if gone or added:
+            containers.append((node, added, difference))
+
+    copies: dict[int, Any] = {}
+    moves, work = [], []
+    try:
+        for node, added, difference in containers:
+            item_type = node._type.item
+            for at, (key, value) in enumerate(added):
+                place = key if node._has_keys else None
+                if removed and id(value) in removed:
+                    child = removed.pop(id(value))
+                    if child._type.hint != item_type.hint or item_type.field_type.is_recursive:
+                        raise Unusual
+                    moves.append((child, item_type, node, place))
+                    summary = child._hash
+                else:
+                    value, summary = (item_type.admit or admission(item_type))(value, node, place, copies)
+                    added[at] = key, value
+                difference += xxh3_64_intdigest(encode((place, summary)))
+            work.append((node, added, difference))
+    except Exception:  # noqa: BLE001  (if it is an error of the user, `Commit` finds it too)
+        _drop(copies, tracker)
+        return False
+
+    for child, item_type, node, place in moves:
+        child._type, child._parent, child._key = item_type, node, place
+    for node, added, difference in work:
+        for key, value in added:
+            node._replace(key, value)
+        node._add_hash(difference)
+    if removed:
+        detach(list(removed.values()), tracker)
+    return True
+
+
+def _drop(copies: dict[int, Any], tracker: Tracker) -> None:
+    for copy in copies.values():
+        tracker.compact_records -= copy._is_compact
+        copy._detach()
