@@ -21,12 +21,16 @@ from unittest import mock
 import msgspec
 
 from octopii import Client, Config, NoFsync, OctopiiNode, SyncEach
+from octopii.jobs.messages import Claim, Enqueue, Outcome
 from octopii.machines import KvStateMachine
 from octopii.node import process_memory
 from octopii.replica.core.apply_pipeline import GROUP_SECONDS
 from octopii.replica.core.deferred_appends import DEFER_SECONDS
 from octopii.replica.integrity.replay import CHECKPOINT_SECONDS
+from octopii.store.messages import encode
+from octopii.version import CLUSTER_VERSION
 from octopii.walrus import Log, Walrus
+from tests.jobs.tables import Table
 from tests.stepping import Process, Scheduler, SteppedLoop
 
 REPEATS = 20
@@ -210,12 +214,30 @@ def _topic_bytes(log: Walrus | Log, topic: str) -> int:
     return log.stats(topic).bytes
 
 
+def measure_jobs() -> Iterator[tuple[str, Measured]]:
+    """Count what a job without options costs in the table, from its enqueue to its outcome, if 8 share a claim."""
+    table, process = Table(version=CLUSTER_VERSION), Process()
+    worker, sequences = table.join(), itertools.count(1)
+
+    def apply(command: Enqueue | Claim) -> None:
+        process.run(partial(table.built_in.apply, encode(command)))
+
+    def run() -> None:
+        for _ in range(8):
+            apply(Enqueue("task", "default", b""))
+        apply(Claim(worker, next(sequences), [], [], 8))
+        outcomes = [Outcome(job, 1, "succeeded", 60.0) for job in table.built_in.jobs.index.by_worker[worker]]
+        apply(Claim(worker, next(sequences), outcomes, [], 8))
+
+    yield "job, in the table", _measure(process, lambda: 0, run, 8)
+
+
 def measure_all() -> dict[str, Measured]:
     """Measure every row."""
     # The memory of this process and of its host must not decide when a node measures it.
     steady = dict.fromkeys(("NEAR_PART", "GROWTH_BYTES", "SYSTEM_GROWTH", "SYSTEM_SECONDS"), math.inf)
     with tempfile.TemporaryDirectory() as directory, mock.patch.multiple(process_memory, **steady):
-        return dict([*measure_cluster(Path(directory)), *measure_walrus(Path(directory))])
+        return dict([*measure_cluster(Path(directory)), *measure_walrus(Path(directory)), *measure_jobs()])
 
 
 def main() -> None:

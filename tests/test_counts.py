@@ -20,6 +20,7 @@ LIMITS = {
     "client's propose, in the leader": Cost(252,   7,            2,        104,       114,        24_500),
     "client's put, in the leader":     Cost(258,   7,            0,        128,       147,        21_000),
     "client's propose, in the client": Cost(72,    2,            0,        104,       45,         11_000),
+    "job, in the table":               Cost(61,    0,            0,        0,         0,          5_000),
     "Walrus append, SyncEach":         Cost(28,    1.1,          0,        144,       0,          4_400),
     "Walrus append, NoFsync":          Cost(1,     0,            0,        144,       0,          1_200),
     "Walrus batch append, 100 B":      Cost(0.19,  0.005,        0,        109,       0,          160),

@@ -96,7 +96,7 @@ class Attempts:
     def _take(self, worker: WorkerRecord, wanted: int, revoked: list[int]) -> tuple[list[Any], bool]:
         """Start jobs, but none whose code the worker still runs. Also returns whether there may be more."""
         index = self._index
-        hidden = [job for job in map(index.jobs.get, revoked) if job is not None and job.state == "queued"]
+        hidden = [job for job in map(index.jobs.get, revoked) if job and job.state == "queued"] if revoked else ()
         for job in hidden:
             index.tasks[job.task].pull(job)
         jobs, size, expired, more = list[Any](), 0, 0, False
@@ -119,7 +119,8 @@ class Attempts:
             return
         tasks = [index.tasks[declared.name] for declared in worker.tasks]
         tasks = [task for task in tasks if task.counts["queued"] and not task.is_paused]
-        for task in tasks:
+        with_suspects = [task for task in tasks if task.has_suspects]
+        for task in with_suspects:
             if task.isolated and (entry := index.first_with_room(task, task.isolated)):
                 if not own:
                     yield index.jobs[entry[2]]
@@ -127,7 +128,7 @@ class Attempts:
                 if worker.lease == min(task.workers):  # this one worker lets its jobs end, and the others go on
                     return
         heap = [entry for task in tasks if (entry := task.first())]
-        if suspect := self._first_suspect(tasks, own):
+        if with_suspects and (suspect := self._first_suspect(tasks, own)):
             heap.append(suspect)
         heapq.heapify(heap)
         while heap:
@@ -158,9 +159,10 @@ class Attempts:
 
     def _claimed(self, job: JobRecord) -> ClaimedJob:
         """Return what the worker of a running job needs."""
+        earlier = 0 if job.options is None else job.options.earlier_postponements
         return ClaimedJob(
             job.id, job.task, job.arguments, job.attempts, job.failures, job.enqueued_at, job.scheduled_at,
-            self._states.has_controls, job.postponements, job.crashes, job.earlier_postponements, job.headers,
+            self._states.has_controls, job.postponements, job.crashes, earlier, job.headers,
         )  # fmt: skip
 
     # --- outcomes -----------------------------------------------------------------------------------------------------
@@ -171,14 +173,13 @@ class Attempts:
         job = self._index.jobs.get(outcome.job)
         if job is None or job.state != "running" or job.attempts != outcome.attempt:
             return False
-        has_room = states.used_bytes <= states.limits.size_bytes
         state: JobState = "queued" if outcome.state == "delayed" and not outcome.seconds else outcome.state
         if state == "succeeded":
             self._index.tasks[job.task].record.succeeded += 1
-            result = outcome.result if has_room or len(outcome.result) <= len(job.arguments) else b""
+            result = outcome.result if len(outcome.result) <= len(job.arguments) or self._has_room() else b""
             states.move(job, state, outcome.seconds, result=result, error="", traceback="", error_type="", headers=b"")
         elif not states.has_controls:
-            traceback = outcome.traceback if has_room else ""
+            traceback = outcome.traceback if self._has_room() else ""
             self._fail(job, state, outcome.seconds, failures=job.failures + 1, error=outcome.error, traceback=traceback)
         elif outcome.is_postponed and state != "failed":
             states.move(job, state, outcome.seconds, postponements=job.postponements + 1)
@@ -191,6 +192,9 @@ class Attempts:
             else:
                 self._fail(job, "failed", KEEP_FAILED_SECONDS, crashes=job.crashes + 1, **error)
         return True
+
+    def _has_room(self) -> bool:
+        return self._states.used_bytes <= self._states.limits.size_bytes
 
     def _fail(self, job: JobRecord, state: JobState, seconds: float, **changes: object) -> None:
         totals = self._index.tasks[job.task].record

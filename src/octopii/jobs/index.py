@@ -37,8 +37,10 @@ class JobIndex:
         self.tracebacks: Final[SortedList[tuple[float, int]]] = SortedList()
         """The date and id of each other job that has a traceback."""
         self.size_bytes: int = 0
+        self.displaceable_jobs: int = 0
         self.displaceable_bytes: int = 0
         self.traceback_bytes: int = 0
+        self._delays = 0  # the `timers` of jobs that have not finished
         for window in windows:
             self.tasks[window.task].put_window(window)
         for job in jobs:
@@ -61,7 +63,7 @@ class JobIndex:
     @property
     def has_delays(self) -> bool:
         """Whether any timer is for more than the deletion of a finished job."""
-        return bool(self.rate_timers) or len(self.timers) > sum(len(self.by_state[state]) for state in FINISHED)
+        return bool(self._delays or self.rate_timers)
 
     def add(self, job: JobRecord) -> None:
         """Add a job."""
@@ -82,11 +84,16 @@ class JobIndex:
             task.push(job)
         elif job.state == "running":
             self.by_worker.setdefault(job.worker, set()).add(job.id)
-            task.count_running(job.limit_key, 1)
+            if job.options is None:
+                task.running_plain += 1
+            else:
+                task.count_running(job.options.key, 1)
         elif options is None or not options.due_at:
             self.timers.add((job.at, job.id))
+            self._delays += job.state == "delayed"
         if not job.key and job.state in ("succeeded", "cancelled"):
             self.displaceable.add((job.changed_at, job.id))
+            self.displaceable_jobs += 1
             self.displaceable_bytes += size
         elif job.traceback:
             self.tracebacks.add((job.changed_at, job.id))
@@ -111,11 +118,16 @@ class JobIndex:
             task.pull(job)
         elif job.state == "running":
             self.by_worker[job.worker].remove(job.id)
-            task.count_running(job.limit_key, -1)
+            if job.options is None:
+                task.running_plain -= 1
+            else:
+                task.count_running(job.options.key, -1)
         elif options is None or not options.due_at:
             self.timers.remove((job.at, job.id))
+            self._delays -= job.state == "delayed"
         if not job.key and job.state in ("succeeded", "cancelled"):
             self.displaceable.remove((job.changed_at, job.id))
+            self.displaceable_jobs -= 1
             self.displaceable_bytes -= size
         elif job.traceback:
             self.tracebacks.remove((job.changed_at, job.id))

@@ -140,10 +140,10 @@ class JobStates:
         index, limits = self.index, self.limits
         if self.has_controls and index.traceback_bytes > limits.traceback_bytes:
             self._drop_tracebacks()
-        while index.displaceable and (
-            len(index.displaceable) > limits.displaceable_jobs
+        while index.displaceable_jobs and (
+            index.displaceable_jobs > limits.displaceable_jobs
             or len(index.jobs) > limits.jobs
-            or self.used_bytes + index.displaceable_bytes > limits.size_bytes
+            or (index.size_bytes > limits.size_bytes and self.used_bytes + index.displaceable_bytes > limits.size_bytes)
         ):
             self.delete(index.jobs[index.displaceable[0][1]])
 

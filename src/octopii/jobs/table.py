@@ -78,7 +78,7 @@ class JobTable:
         """How much the table holds."""
         index = self.index
         return JobUsage(
-            len(index.jobs) - len(index.displaceable),
+            len(index.jobs) - index.displaceable_jobs,
             self.states.used_bytes,
             self._limits,
             index.next_timer,
@@ -158,7 +158,7 @@ class JobTable:
             if key and has_windows and key not in task.windows and len(index.rate_timers) >= limits.rate_keys:
                 text = f"the rates of tasks count {limits.rate_keys:,} keys, which is the maximum; use shorter periods"
                 raise StoreFull(text, limit="rate_keys")
-        if len(index.jobs) - len(index.displaceable) + jobs >= limits.jobs:
+        if len(index.jobs) - index.displaceable_jobs + jobs >= limits.jobs:
             raise self._full(f"it has {limits.jobs:,} jobs", "jobs")
         if self.states.used_bytes + size_bytes + new.size_bytes > limits.size_bytes:
             raise self._full(f"its jobs have {limits.size_bytes:,} bytes", "job_bytes")

@@ -62,6 +62,8 @@ class TaskJobs:
         self.suspects: Final[SortedList[QueueEntry]] = SortedList()
         self.isolated: Final[SortedList[QueueEntry]] = SortedList()
         """The queued jobs with `SUSPECT_LOSSES`, and those with `MAX_LOSSES`."""
+        self.has_suspects: bool = False
+        """Whether either of these two has a job. Asking a sorted list costs a call."""
         self.counts: Final[Counter[JobState]] = Counter()
         self.keys: Final[dict[str, int]] = {}
         """The jobs by idempotency key."""
@@ -77,6 +79,8 @@ class TaskJobs:
         self._heads: dict[str, tuple[QueueEntry, SortedList[QueueEntry]]] = {}  # by key, with the list that has it
         self._running: dict[str, int] = {}  # by key, with the jobs whose code goes on after their attempt
         self._running_total = 0
+        self.running_plain: int = 0
+        """The running jobs without options. They need no `count_running`, because they have no key."""
         self._isolated_keys: dict[str, int] = {}  # how many of `isolated` have each key
 
     # --- queued jobs --------------------------------------------------------------------------------------------------
@@ -87,8 +91,10 @@ class TaskJobs:
         if job.losses >= MAX_LOSSES:
             self.isolated.add(entry)
             self._count_key(self._isolated_keys, job.limit_key, 1)
+            self.has_suspects = True
         elif job.losses >= SUSPECT_LOSSES:
             self.suspects.add(entry)
+            self.has_suspects = True
         elif job.options is None or not job.options.key:
             self.queued.add(entry)
         else:
@@ -101,8 +107,10 @@ class TaskJobs:
         if job.losses >= MAX_LOSSES:
             self.isolated.remove(entry)
             self._count_key(self._isolated_keys, job.limit_key, -1)
+            self.has_suspects = bool(self.suspects or self.isolated)
         elif job.losses >= SUSPECT_LOSSES:
             self.suspects.remove(entry)
+            self.has_suspects = bool(self.suspects or self.isolated)
         elif job.options is None or not job.options.key:
             self.queued.remove(entry)
         else:
@@ -112,7 +120,7 @@ class TaskJobs:
     def first(self) -> QueueEntry | None:
         """Return the first job that the limits allow to start, apart from suspects."""
         has_room = not self.is_limited or self.has_room("")
-        entry: QueueEntry | None = self.queued[0] if has_room and self.queued else None
+        entry: QueueEntry | None = next(iter(self.queued), None) if has_room else None
         if self._heads and self.open_heads and (has_room or self.record.limits.per_key):
             entry = self.open_heads[0] if entry is None else min(entry, self.open_heads[0])
         return entry
@@ -141,7 +149,10 @@ class TaskJobs:
         """
         limits = self.record.limits
         kept = not is_isolated and (key in self._isolated_keys if limits.per_key else bool(self._isolated_keys))
-        if 0 < limits.max_running <= kept + (self._running.get(key, 0) if limits.per_key else self._running_total):
+        running = self._running.get(key, 0) if limits.per_key else self._running_total
+        if not (limits.per_key and key):
+            running += self.running_plain
+        if 0 < limits.max_running <= kept + running:
             return "max_running"
         window = self.windows.get(key if limits.per_key else "")
         count, rate = (0, limits.rate) if window is None else (window.count, window.limits.rate)

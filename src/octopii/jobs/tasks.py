@@ -136,6 +136,9 @@ class Task(Generic[P, R]):
         self.catch_up: bool = check_flag("catch_up", options.get("catch_up", True))
         self.overlap: bool = check_flag("overlap", options.get("overlap", False))
         self._signature = resolve_signature(function)
+        self._async_function = function if inspect.iscoroutinefunction(function) else None
+        self._names = frozenset(self._signature.parameters)
+        self._positional = [each for each in self._signature.parameters.values() if each.kind is each.POSITIONAL_ONLY]
         self._ticks = create_ticks(options)
         self._tick_priority = check_integer("priority", options.get("priority", 0), -MAX_PRIORITY, MAX_PRIORITY)
         self._tick_expires = (
@@ -269,7 +272,7 @@ class Task(Generic[P, R]):
         """Return the arguments of a job by name. Raises `TypeError` if they do not fit this version of the function."""
         try:
             encoded = _decode_arguments(arguments)
-            if unknown := encoded.keys() - self._signature.parameters.keys():
+            if unknown := encoded.keys() - self._names:
                 raise TypeError(f"{self.function.__name__}() has no parameter {min(unknown)!r}, but the job has one")
             return {name: self._codec(name).decode_whole(value) for name, value in encoded.items()}
         except msgspec.DecodeError as error:
@@ -278,11 +281,10 @@ class Task(Generic[P, R]):
     def _call(self, arguments: bytes) -> Any:
         """Call the function with the arguments of a job."""
         values = self._decode_arguments(arguments)
-        positional = [
-            values.pop(name, parameter.default)
-            for name, parameter in self._signature.parameters.items()
-            if parameter.kind is parameter.POSITIONAL_ONLY
-            and (name in values or parameter.default is not parameter.empty)
+        positional = self._positional and [
+            values.pop(each.name, each.default)
+            for each in self._positional
+            if each.name in values or each.default is not each.empty
         ]
         function: Callable[..., Any] = self.function
         return function(*positional, **values)

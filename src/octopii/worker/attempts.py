@@ -21,7 +21,7 @@ from octopii.interpreter import coroutine_frames, module_name, stack, thread_fra
 from octopii.jobs.messages import ClaimedJob, Outcome
 from octopii.jobs.tasks import CURRENT_JOB, RunningJob, Task
 from octopii.tracing import TRACING, Span
-from octopii.worker.django_connections import close_old_connections, own_connections
+from octopii.worker.django_connections import close_old_connections, with_own_connections
 from octopii.worker.hooked_call import HookedCall
 from octopii.worker.outcomes import outcome_from_error, outcome_from_timeout
 
@@ -115,7 +115,7 @@ class LocalAttempt(Attempt):
         self._coroutine: asyncio.Task[None] | None = None
         self._is_awaited = False
         self._thread = 0
-        if inspect.iscoroutinefunction(task.function):
+        if task.function is task._async_function:  # a test may have replaced it; a thread can begin any function
             self._await(None)
         else:
             run_on_thread(self._run_on_thread)
@@ -167,23 +167,22 @@ class LocalAttempt(Attempt):
             self._is_awaited = True
             if rest is None and self.is_stopped:
                 return
-            async with own_connections():
-                try:
-                    result = await (rest or self._call.run())
-                except BaseException as error:  # even `SystemExit` ends only the job
-                    is_cancelled = self._coroutine is not None and self._coroutine.cancelling()
-                    is_signal = (
-                        isinstance(error, KeyboardInterrupt) and threading.current_thread() is threading.main_thread()
-                    )
-                    if is_signal or (isinstance(error, asyncio.CancelledError) and is_cancelled):
-                        self._exit_if_forked(error)
-                        raise  # the program may be ending, and then the job is not to blame
-                    outcomes.append(self._failure(error))
-                else:
-                    outcomes.append(self._success(result))
+            try:
+                result = await (rest or self._call.run())
+            except BaseException as error:  # even `SystemExit` ends only the job
+                is_cancelled = self._coroutine is not None and self._coroutine.cancelling()
+                is_signal = (
+                    isinstance(error, KeyboardInterrupt) and threading.current_thread() is threading.main_thread()
+                )
+                if is_signal or (isinstance(error, asyncio.CancelledError) and is_cancelled):
+                    self._exit_if_forked(error)
+                    raise  # the program may be ending, and then the job is not to blame
+                outcomes.append(self._failure(error))
+            else:
+                outcomes.append(self._success(result))
 
         outcomes: list[Outcome | None] = []
-        self._thread, self._coroutine = 0, self._loop.create_task(run(), context=self._context)
+        self._thread, self._coroutine = 0, self._loop.create_task(with_own_connections(run), context=self._context)
         self._coroutine.add_done_callback(lambda _: self.end(outcomes[0] if outcomes else None))
 
     def _on_timeout(self) -> None:

@@ -5,8 +5,7 @@ the database has dropped would fail every later job. Nothing here imports Django
 """
 
 import sys
-from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from collections.abc import Callable, Coroutine
 from importlib import import_module
 from typing import Any, Final
 
@@ -21,21 +20,20 @@ def close_old_connections() -> None:
         _close(database.close_old_connections)
 
 
-def own_connections() -> AbstractAsyncContextManager[None]:
+def with_own_connections(run: Callable[[], Coroutine[Any, Any, None]]) -> Coroutine[Any, Any, None]:
     """Give the queries of a coroutine a thread of their own, as under ASGI, and close its connections at the end.
 
     Otherwise all coroutines would share one connection, which no job could close without harming the others.
     """
     database = _database()
-    return nullcontext() if database is None else _own_thread(database)
+    return run() if database is None else _on_own_thread(database, run)
 
 
-@asynccontextmanager
-async def _own_thread(database: Any) -> AsyncIterator[None]:
+async def _on_own_thread(database: Any, run: Callable[[], Coroutine[Any, Any, None]]) -> None:
     asgiref = import_module("asgiref.sync")
     async with asgiref.ThreadSensitiveContext():
         try:
-            yield
+            await run()
         finally:
             await asgiref.sync_to_async(_close)(database.connections.close_all)
 

@@ -48,9 +48,10 @@ class HookedCall:
 
     async def _finish(self, awaitable: Awaitable[Any]) -> Any:
         try:
-            if self._job._stop_reason and inspect.iscoroutine(awaitable):  # on its way from a thread to the loop
-                awaitable.close()
-            self._job.check()
+            if self._job._stop_reason:  # on its way from a thread to the loop
+                if inspect.iscoroutine(awaitable):
+                    awaitable.close()
+                self._job.check()
             result = await awaitable
         except BaseException as error:
             self._leave(error)
