@@ -170,4 +170,5 @@ def test_a_job_that_kills_its_workers_fails_alone(site):
     with pytest.raises(JobFailed, match="WorkerLost: 3 workers have died"):
         killer.result(TIMEOUT_SECONDS)
     assert [job.result(TIMEOUT_SECONDS) for job in innocent] == [(0, 3), (1, 3)]
+    wait_until(lambda: "the worker runs up to" in worker.log, TIMEOUT_SECONDS)  # before that, a signal kills it
     assert (killer.info().attempts, worker.end()) == (3, 0)
