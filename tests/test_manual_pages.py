@@ -53,14 +53,15 @@ def module_of(page, name):
     return module
 
 
-def shows(cluster, page, *command):
-    """Whether a command prints the lines of the page's sample output, apart from numbers and the name of the host."""
+def assert_shows(cluster, page, *command):
+    """A command prints the lines of the page's sample output, apart from numbers and the name of the host."""
 
     def words(text):
         return [re.sub(r"\S+:\d+ |\d+", " ", line + " ").split() for line in text.splitlines()]
 
-    printed = words(invoke(*command, "--cluster", cluster.addresses[1]).stdout.decode())
-    return all(line in printed for line in words(blocks(page, "text")[0]))
+    ran = invoke(*command, "--cluster", cluster.addresses[1])
+    printed = words(ran.stdout.decode())
+    assert [line for line in words(blocks(page, "text")[0]) if line not in printed] == [], ran
 
 
 def test_every_page_has_a_test():
@@ -74,7 +75,7 @@ def test_the_page_on_jobs(cluster, type_page, monkeypatch):
     with BlockingWorker(cluster.client, mailer):
         names = type_page("docs/jobs.md", payments=mock.Mock())
         wait_until(lambda: not cluster.client.jobs.list(queue="mail", state="queued"))
-        assert shows(cluster, "docs/jobs.md", "job", "status")
+        assert_shows(cluster, "docs/jobs.md", "job", "status")
     assert [(job.key, job.state) for job in cluster.client.jobs.list(task="page.sync")] == [
         ("acme", "queued"),
         (None, "delayed"),
@@ -104,8 +105,8 @@ def test_the_page_on_schedules(cluster, type_page):
     names = type_page("docs/schedules.md", task=task)
     tasks = [names[name] for name in ("take_sample", "say_good_morning", "refresh_prices")]
     with BlockingWorker(cluster.client, module_of("docs/schedules.md", "reports"), *tasks):
-        wait_until(lambda: len(cluster.client.jobs.status().schedules) == 5)
-        assert shows(cluster, "docs/schedules.md", "job", "status")
+        wait_until(lambda: sum(each.next_run is not None for each in cluster.client.jobs.status().schedules) == 5)
+        assert_shows(cluster, "docs/schedules.md", "job", "status")
 
 
 def test_the_page_on_workers(type_page, monkeypatch):
@@ -130,7 +131,7 @@ def test_the_page_on_coordination(cluster, type_page):
         names = type_page("docs/coordination.md", database=database)
         assert database.execute("SELECT body FROM report WHERE token > 0").fetchall() == [("all is well",)]
     with names["client"].lock("report"):
-        assert shows(cluster, "docs/coordination.md", "locks")
+        assert_shows(cluster, "docs/coordination.md", "locks")
 
 
 def test_the_page_on_elections(cluster, type_page):
