@@ -75,8 +75,8 @@ def calls(function, *arguments):
     [
         (stores.Item(1, "a"), 23),
         (stores.Slotted(1, True), 24),
-        (stores.Struct(1, [stores.Item(1), stores.Item(2)]), 53),
-        (stores.Model(count=1), 79),
+        (stores.Struct(1, [stores.Item(1), stores.Item(2)]), 47),
+        (stores.Model(count=1), 73),
     ],
     ids=["dataclass", "slots", "struct with a list", "model"],
 )

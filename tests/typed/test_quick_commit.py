@@ -196,3 +196,14 @@ def test_a_state_that_is_dropped_frees_its_records_without_a_collection():
         assert last() is None
     finally:
         gc.enable()
+
+
+def test_a_generated_function_goes_with_its_declared_type():
+    """No table keeps it, and with it the class of the user, alive."""
+    cls = dataclasses.make_dataclass("Brief", [("a", int), ("b", int)])
+    declared_type, tracker = DeclaredType(cls, "it"), machine()._tracker
+    admission.admission(declared_type)(cls(1, 2), tracker.root, "it", {})
+    function = weakref.ref(declared_type.admit)
+    del declared_type
+    gc.collect()
+    assert function() is None

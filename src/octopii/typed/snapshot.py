@@ -293,6 +293,8 @@ def _decode(block: SnapshotBlock, declared_type: DeclaredType) -> Any:
 
 def _complete(part: Any, block: SnapshotBlock, declared_type: DeclaredType) -> Any:
     """Give defaults to the fields that a decoded block lacks, as the next snapshot will restore them."""
+    if not declared_type.may_add_values:
+        return part
     codec = declared_type.block_codec
     with contextlib.suppress(TypeError, ValueError, OverflowError):  # an invalid default: the next snapshot reports it
         if len(complete := codec.encode(part)) != len(block.payload):

@@ -18,6 +18,7 @@ from msgspec import UNSET
 
 from octopii.typed.encoding.hints import class_hints, without_read_only
 from octopii.typed.encoding.none_defaults import includes_none
+from octopii.typed.encoding.sorted_sets import SCALARS
 
 # ruff: noqa: D102
 
@@ -212,15 +213,17 @@ def default_filler(classes: list[Any]) -> Callable[[Any], Any] | None:
     def fill(value: Any) -> Any:
         values, seen = [value], set()
         for each in values:  # it grows
-            if (cls := type(each)) in fields and id(each) not in seen:  # `__post_init__` may have made a cycle
-                seen.add(id(each))
+            if (cls := type(each)) in fields:
                 for name in defaults.get(cls, ()):
                     if name not in each.__dict__:
                         each.__dict__[name] = getattr(cls, name)
-                for name in fields[cls]:
-                    values.append(getattr(each, name, None))
+                if fields[cls] and id(each) not in seen:  # `__post_init__` may have made a cycle
+                    seen.add(id(each))
+                    for name in fields[cls]:
+                        values.append(getattr(each, name, None))
             elif cls is dict:
-                values += each
+                if not SCALARS.issuperset(map(type, each)):
+                    values += each
                 values += each.values()
             elif cls is list or isinstance(each, tuple):
                 values += each

@@ -232,6 +232,15 @@ class DeclaredType:
         return whole
 
     @cached_property
+    def may_add_values(self) -> bool:
+        """Whether decoding may give a value something that was not in the data, such as the default of a field."""
+        return self.is_rechecked or any(
+            isinstance(node, declared.CustomType | declared.NamedTupleType)
+            or not all(field.required for field in getattr(node, "fields", ()))
+            for node in self.codec.types
+        )
+
+    @cached_property
     def untracked(self) -> str:
         """If values of this type can be changed without a call of their methods, the reason and the remedy."""
         for node in self.codec.types:

@@ -2,8 +2,9 @@
 
 import copy
 from collections.abc import Callable, Container, Iterable
+from functools import partial, reduce
 from itertools import repeat
-from operator import and_, attrgetter
+from operator import add, and_, attrgetter
 from typing import Any, Final
 
 from xxhash import xxh3_64_intdigest
@@ -187,11 +188,11 @@ def _restore_objects(part: Any, declared_type: DeclaredType, parent: Node) -> in
     This is most of the time of a restore. So it hashes field by field, without a line of Python for each object.
     """
     keys, values = (part, part.values()) if parent._has_keys else (repeat(None), part)
-    terms = [
+    terms: list[Any] = [
         map(xxh3_64_intdigest, map(encode, zip(repeat(name), map(attrgetter(name), values))))
         for name in declared_type.immutable_fields
     ]
-    hashes = list(map(and_, map(sum, zip(*terms)), repeat(HASH_MASK)))
+    hashes = list(map(and_, reduce(partial(map, add), terms), repeat(HASH_MASK)))
     _give_nodes(zip(keys, values, hashes), declared_type, parent)
     return sum_hashes(zip(keys, hashes))
 

@@ -30,7 +30,7 @@ def commit_quickly(tracker: Tracker) -> bool:
 
 
 def _commit_dict_writes(tracker: Tracker) -> bool:
-    """Commit the most frequent case: each key is written once, nothing moves, and what goes has no mutable parts."""
+    """Commit the most frequent case: each key is written once, nothing moves, and what goes has not been written to."""
     writes = tracker.dict_writes
     if writes[0][3] is MISSING and len(writes) > 1:  # a move begins like this
         return False
@@ -42,8 +42,8 @@ def _commit_dict_writes(tracker: Tracker) -> bool:
                 raise Unusual
             difference, child = 0, None
             if old is not MISSING:
-                if (child := find_node(old)) is None or child._type.has_children:
-                    raise Unusual
+                if (child := find_node(old)) is None or (child._type.has_children and len(writes) > 1):
+                    raise Unusual  # another write may be within it
                 difference -= xxh3_64_intdigest(encode((key, child._hash)))
             if new is not MISSING:
                 item_type = node._type.item

@@ -165,16 +165,16 @@ def intercept_writes(layout: ObjectLayout) -> None:
     @functools.wraps(set_attribute)
     def set_tracked(self: Any, name: str, value: Any) -> None:
         record: Any
-        if may_be_compact and type(self) is cls:  # as `find_node`, but faster
+        if (is_own := type(self) is cls) and may_be_compact:  # as `find_node`, but faster
             if type(record := self.__dict__) is dict:  # it is in no state, as while it is being created
                 set_attribute(self, name, value)
                 return
             if getattr(record, "_value", None) is not self:
                 record = nodes.RECORDS.get(id(self))
         else:
-            record = nodes.RECORDS.get(id(self)) if type(self) is cls else nodes.find_node(self)
+            record = nodes.RECORDS.get(id(self)) if is_own else nodes.find_node(self)
         if record is not None:
-            field = record._type.immutable_fields.get(name) if is_plain and type(self) is cls else None
+            field = record._type.immutable_fields.get(name) if is_plain and is_own else None
             if field is not None and (record._change is None or record._change.before is None):
                 try:
                     is_valid = field.convert(value) is value

@@ -194,11 +194,11 @@ class TrackedState(Tracker):
         environment = clock.octopii_environment
         if environment.transactional is not self._in_effect:  # it is replaced, never changed
             self.is_transactional, self._in_effect = is_active(self.root.owner()), environment.transactional
-        self.writes = {} if environment.writes.sums is None else environment.writes.sums
+        self.writes = {} if (sums := environment.writes.sums) is None else sums
         self.is_running = self.is_writable = True
         self.thread = get_ident()
         try:
-            result = _new_context().run(function, argument)
+            result = (_prepared(context) if (context := copy_context()) else context).run(function, argument)
             if self._failure is not None:
                 raise self._failure
         except BaseException as error:
@@ -268,7 +268,7 @@ class TrackedState(Tracker):
         before = self.is_writable, self.thread
         self.is_writable, self.thread = False, get_ident()
         try:
-            return _new_context().run(function, *arguments)
+            return (_prepared(context) if (context := copy_context()) else context).run(function, *arguments)
         finally:
             self.is_writable, self.thread = before
             if self.cleanup and not self.thread:
@@ -388,11 +388,9 @@ def count_items() -> int:
     return max(records, sum(len(value) for value in values if isinstance(value, dict | list | set | deque)))
 
 
-def _new_context() -> Context:
-    """Return a copy of the context variables, in which `decimal` begins with its `DefaultContext`."""
-    context = copy_context()
-    if context:  # otherwise `decimal` does that at its first use
-        context.run(setcontext, DefaultContext)
+def _prepared(context: Context) -> Context:
+    """Let `decimal` begin with its `DefaultContext`. In an empty context, it does that by itself at its first use."""
+    context.run(setcontext, DefaultContext)
     return context
 
 
