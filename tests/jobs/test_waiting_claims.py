@@ -8,11 +8,12 @@ import pytest
 
 from octopii import Worker, current_job, task
 from octopii.errors import CommandError, Overloaded
-from octopii.jobs.messages import CancelJob, Claimed, GetWork, Outcome, RetryJob, Work
+from octopii.jobs.messages import CancelJob, Claimed, GetWork, Outcome, RetryJob, TaskLimits, Work
 from octopii.store.messages import encode
 from octopii.wire.requests import Done, JobsReply
 from octopii.worker.claims import BUSY_SECONDS, FULL_SECONDS, RENEW_SECONDS, Claims
 from tests.jobs.tables import Table
+from tests.jobs.test_controls import add, take
 from tests.node.cluster import until
 
 
@@ -107,13 +108,76 @@ def test_a_lost_reply_makes_a_claim_due():
 
 
 def test_a_worker_that_leaves_gives_back_what_it_has_not_seen():
-    """The job is queued at once, and has lost no worker."""
+    """The job is as it was, with its place in the queue and without an attempt; also after a snapshot."""
     pair = Pair()
-    request, job = pair.wait(), pair.table.enqueue()
+    request, job = pair.wait(1), pair.table.enqueue()
+    before = pair.table.job(job)
+    pair.table.wait(1.0)
     pair.run(request)
+    later = pair.table.enqueue()
+    pair.table.load(pair.table.snapshot())
+    pair.table.wait(1.0)
     assert pair.claim(room=0) == []
     pair.table.leave(pair.lease)
-    assert (pair.table.job(job).state, pair.table.job(job).losses) == ("queued", 0)
+    assert pair.table.job(job) == before
+    assert take(pair.table, pair.table.join()) == [job, later]
+
+
+def test_a_worker_whose_room_has_shrunk_starts_no_more_than_fit():
+    """A child process has died, or the worker stops. The other jobs keep their first attempt."""
+    pair = Pair()
+    request, first, second = pair.wait(), pair.table.enqueue(), pair.table.enqueue()
+    pair.claims.on_wait_ended(request, JobsReply(0, pair.run(request)), 0.0)
+    assert pair.claims.handed_jobs_fit(2)
+    assert not pair.claims.handed_jobs_fit(1)
+    assert pair.claims.is_due(0)
+    assert pair.claim(room=1) == [(first, 1)]
+    assert pair.claim(running=[first]) == [(second, 1)]
+
+
+def test_a_job_that_no_worker_has_seen_still_merges_and_expires():
+    """Both end with the first attempt."""
+    pair = Pair()
+    request, job = pair.wait(), add(pair.table, is_unique=True, expires=5.0)
+    pair.run(request)
+    pair.claim(room=0)
+    assert add(pair.table, is_unique=True, expires=5.0) == job
+    pair.table.wait(6.0)
+    assert pair.table.job(job).error_type == "Expired"
+
+
+def test_a_unique_job_that_returns_unseen_runs_beside_a_newer_one():
+    """Callers have both ids, and further requests go to the newer job."""
+    pair = Pair()
+    request, first = pair.wait(), add(pair.table, is_unique=True)
+    pair.run(request)
+    second = add(pair.table, is_unique=True)
+    pair.claim(room=0)
+    assert add(pair.table, is_unique=True) == second
+    assert pair.claim() == [(first, 1), (second, 1)]
+
+
+def test_a_job_that_the_worker_may_have_begun_keeps_its_attempt():
+    """Only a claim with the number of the waiting one proves that the worker has ignored the reply."""
+    pair = Pair()
+    request, job = pair.wait(), pair.table.enqueue()
+    pair.claims.on_wait_ended(request, JobsReply(0, pair.run(request)), 0.0)
+    pair.claims.take_handed()
+    assert pair.claim() == [(job, 2)]
+
+
+@pytest.mark.parametrize("limits", [TaskLimits(max_running=2), TaskLimits(rate=2, period=60.0)])
+def test_waiting_claims_keep_the_limits_of_a_task(limits):
+    """Those of several workers count together, and jobs that a claim returns again count once."""
+    table = Table(version=3)
+    one, other = table.join(limits=limits), table.join(limits=limits)
+    first = table.enqueue()
+    assert table.built_in.run_claim(one, 1, 5)
+    assert take(table, one) == [first]
+    second, third = table.enqueue(), table.enqueue()
+    assert table.built_in.run_claim(other, 1, 5)
+    assert table.built_in.run_claim(one, 2, 5) == b""
+    assert [table.job(job).state for job in (first, second, third)] == ["running", "running", "queued"]
 
 
 def test_a_waiting_claim_gets_no_job_whose_code_still_runs():
@@ -192,3 +256,42 @@ def test_a_job_starts_in_the_entry_of_its_enqueue(octopii_cluster, monkeypatch, 
     late = asyncio.run(main())
     assert attempts == [1, 1, 1]
     assert cluster.client.jobs.get(late).info().attempts == 0
+
+
+def test_a_job_that_reaches_a_stopping_worker_keeps_its_first_attempt(octopii_cluster, monkeypatch):
+    """The worker is told to stop as the reply with the job arrives, while it runs another job."""
+    monkeypatch.setattr("octopii.replica.calls.waiting_claims.WAIT_SECONDS", 600.0)  # the host may be slow
+    monkeypatch.setattr("octopii.client.api.jobs.WAIT_SECONDS", 600.0)
+    monkeypatch.setattr("octopii.worker.claims.RENEW_SECONDS", 600.0)
+    cluster, begun, handed = octopii_cluster(None, nodes=1), [], []
+
+    async def main():
+        may_end, on_wait_ended = asyncio.Event(), Claims.on_wait_ended
+
+        @task
+        async def note() -> None:
+            begun.append(current_job().id)
+            await may_end.wait()
+
+        def stop_at_jobs(claims, request, reply, now):
+            on_wait_ended(claims, request, reply, now)
+            if isinstance(reply, JobsReply) and request.claim.wanted == 1:
+                handed.append(reply)
+                worker.stop()
+
+        def has_room_for_one():
+            waiting = cluster.leader._thread.driver.replica.calls.claims.by_worker
+            return [each.request.claim.wanted for each in list(waiting.values())] == [1]
+
+        monkeypatch.setattr(Claims, "on_wait_ended", stop_at_jobs)
+        async with cluster.async_client() as client, Worker(client, note, concurrency=2) as worker:
+            first = await client.enqueue(note)
+            await until(lambda: begun and has_room_for_one(), "the claim waits")
+            late = await client.enqueue(note)
+            await until(lambda: handed, "the reply has arrived")
+            may_end.set()
+        assert begun == [first.id]
+        return late.id
+
+    info = cluster.client.jobs.get(asyncio.run(main())).info()
+    assert (info.state, info.attempts, info.started_at) == ("queued", 0, None)

@@ -51,7 +51,7 @@ def strand_jobs(right: Function) -> Function:
 
 def give_running_jobs(right: Function) -> Function:
     """A worker gets a job whose thread it still has."""
-    return lambda attempts, worker, wanted, _revoked: right(attempts, worker, wanted, [])
+    return lambda attempts, worker, wanted, _revoked, *rest: right(attempts, worker, wanted, [], *rest)
 
 
 def wake_only_for_the_first(right: Function) -> Function:

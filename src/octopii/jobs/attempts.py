@@ -1,13 +1,14 @@
 """`Attempts`: applies the claims of workers, which record outcomes and take jobs.
 
-Each claim of a job is an attempt with a new number, and only the outcome of the newest attempt counts, once.
+Each claim of a job is an attempt with a new number, and only the outcome of the newest attempt counts, once. A
+number is used again only if its worker has shown that it will never begin that attempt.
 """
 
 import heapq
 from collections.abc import Iterator
 from typing import Any
 
-from msgspec.structs import astuple
+from msgspec.structs import asdict, astuple, replace
 
 from octopii.errors import CommandError, LeaseEnded
 from octopii.jobs.limits import MAX_TIMERS_PER_ENTRY
@@ -26,7 +27,7 @@ from octopii.jobs.messages import (
 )
 from octopii.jobs.states import JobStates
 from octopii.jobs.task_jobs import MAX_LOSSES, SUSPECT_LOSSES, QueueEntry, TaskJobs
-from octopii.jobs.workers import WorkerRecord, Workers
+from octopii.jobs.workers import HandedJob, WorkerRecord, Workers
 
 MAX_CLAIMED_BYTES = 4 * MAX_PAYLOAD_BYTES
 """Bytes of arguments and headers after which a claim takes no further job."""
@@ -55,7 +56,7 @@ class Attempts:
         worker.sequence, worker.handed = claim.sequence, ()
         refused = [outcome.job for outcome in claim.outcomes if not self._record(outcome)]
         own, running = index.by_worker[worker.lease], set(claim.running)
-        unseen = [job for job in handed if job in own][: claim.wanted] if handed else []
+        unseen = self._keep_handed(handed, own, claim.wanted) if handed else []
         for job in sorted(own.difference(running, unseen)):
             states.move(index.jobs[job], "queued")
         revoked = sorted(running - own)
@@ -77,12 +78,31 @@ class Attempts:
         worker = self._workers.records.get(lease)
         if worker is None or sequence <= worker.sequence or not 0 < wanted <= MAX_CONCURRENCY:
             return None
-        jobs, more = self._take(worker, wanted, [job.id for job in worker.stopped])
+        earlier: list[HandedJob] = []
+        jobs, more = self._take(worker, wanted, [job.id for job in worker.stopped], earlier)
         if jobs:
-            worker.sequence, worker.handed = sequence, tuple([job.id for job in jobs])
+            worker.sequence, worker.handed = sequence, tuple(earlier)
             self._states.on_change(WORK_SUBJECT)  # the worker has to learn of it even if the reply is lost
         self._end_claim(worker, more=more)
         return Claimed(jobs, more, [], [])
+
+    def _keep_handed(self, handed: tuple[HandedJob, ...], own: set[int], wanted: int) -> list[int]:
+        """Return the `wanted` jobs of a reply that the worker has ignored, and undo the start of the others."""
+        unseen = [each for each in handed if each.id in own]
+        for earlier in unseen[wanted:]:
+            self._undo_start(earlier)
+        return [each.id for each in unseen[:wanted]]
+
+    def _undo_start(self, earlier: HandedJob) -> None:
+        """Give a job its place in the queue and its attempt back. The start still counts for the task's rate."""
+        job = self._index.jobs[earlier.id]
+        options, waiting = job.options, self._index.tasks[job.task].unique
+        if options is not None and options.is_unique and (options.key, job.arguments) in waiting:
+            options = replace(options, is_unique=False)  # an equal job was enqueued meanwhile, and takes the requests
+        self._index.remove(job)
+        self._states.add(
+            replace(job, state="queued", worker=0, attempts=job.attempts - 1, options=options, **asdict(earlier))
+        )
 
     def _end_claim(self, worker: WorkerRecord, *, more: bool) -> None:
         if self._states.changed_tasks:
@@ -93,8 +113,13 @@ class Attempts:
 
     # --- taking jobs --------------------------------------------------------------------------------------------------
 
-    def _take(self, worker: WorkerRecord, wanted: int, revoked: list[int]) -> tuple[list[Any], bool]:
-        """Start jobs, but none whose code the worker still runs. Also returns whether there may be more."""
+    def _take(
+        self, worker: WorkerRecord, wanted: int, revoked: list[int], earlier: list[HandedJob] | None = None
+    ) -> tuple[list[Any], bool]:
+        """Start jobs, but none whose code the worker still runs. Also returns whether there may be more.
+
+        `earlier` gets what is needed to undo each start.
+        """
         index = self._index
         hidden = [job for job in map(index.jobs.get, revoked) if job and job.state == "queued"] if revoked else ()
         for job in hidden:
@@ -104,6 +129,8 @@ class Attempts:
             if job.options is not None and self._states.maybe_expire(job):
                 expired += 1
             else:
+                if earlier is not None:
+                    earlier.append(HandedJob(job.id, job.at, job.changed_at, job.started_at, job.started_by))
                 jobs.append(self._start(job, worker))
                 size += len(job.arguments) + len(job.headers)
             if more := len(jobs) == wanted or size >= MAX_CLAIMED_BYTES or expired >= MAX_TIMERS_PER_ENTRY:

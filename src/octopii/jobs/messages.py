@@ -274,7 +274,7 @@ class Claim(Struct, array_like=True, tag=22, frozen=True):
     reply strands no job. `sequence` increases with each claim of a worker; one that was overtaken is ignored.
 
     A claim that has waited at the leader has the same number as the worker's next one. If it has got jobs first, that
-    next one returns them again, as far as they are `wanted`.
+    next one returns them again, as far as they are `wanted`. The others are queued as if no worker had taken them.
 
     A job whose code goes on after its timeout or its cancellation stays in `running` until the code has ended, and then
     the worker has to claim again. From cluster version 3 on, such a job holds back the next tick of its schedule, and

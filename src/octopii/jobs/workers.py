@@ -25,6 +25,16 @@ class StoppedJob(msgspec.Struct, array_like=True, frozen=True, gc=False):
     key: str
 
 
+class HandedJob(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """A job that a waiting claim has got, with the fields that it had before. Its worker may never begin it."""
+
+    id: int
+    at: float
+    changed_at: float
+    started_at: float
+    started_by: str
+
+
 class WorkerRecord(msgspec.Struct, array_like=True):
     """A worker; see `AddWorker`, `Claim` and `Work`. `handed` has the jobs of its last claim, if that has waited."""
 
@@ -35,7 +45,7 @@ class WorkerRecord(msgspec.Struct, array_like=True):
     sequence: int = 0
     revocations: int = 0
     stopped: tuple[StoppedJob, ...] = ()
-    handed: tuple[int, ...] = ()
+    handed: tuple[HandedJob, ...] = ()
 
 
 class Workers:

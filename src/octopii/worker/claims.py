@@ -9,6 +9,7 @@ the sequence number of the next claim, so the worker never has to wait for its e
     it gets jobs, and the reply arrives    The worker starts them, and the number is used up.
     the next claim is applied first        The waiting one is obsolete.
     it gets jobs before the next claim     The worker ignores the reply, and the next claim returns the same attempts.
+    it gets more jobs than fit by now      The same. The jobs beyond that claim's room keep their attempt.
     it gets jobs, and the reply is lost    `Work.handed` shows that, and makes the next claim due.
 """
 
@@ -77,7 +78,7 @@ class Claims:
 
     def is_due(self, room: int) -> bool:
         """Whether a worker with room for this many jobs has a reason to claim."""
-        if self.outcomes or self.has_news or self._is_unanswered or (self._may_find_jobs and room):
+        if self.outcomes or self.has_news or self._is_unanswered or self.handed or (self._may_find_jobs and room):
             return True
         return not self._open_waits and (self._last_handed or 0) > self._sequence
 
@@ -127,6 +128,10 @@ class Claims:
             self._full_until, self._waits_for, self.next_wait = now + FULL_SECONDS, 0, math.inf
         elif isinstance(reply, JobsReply) and is_current:
             self.handed = _decode_claimed(reply.claimed)
+
+    def handed_jobs_fit(self, room: int) -> bool:
+        """Whether to call `take_handed`. A worker has less room if it stops, or has lost a child process."""
+        return self.handed is not None and len(self.handed.jobs) <= room
 
     def take_handed(self) -> Claimed:
         """Return `handed`, whose jobs the worker has to start now."""

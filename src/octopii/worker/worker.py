@@ -323,7 +323,7 @@ class Worker:
             self._changed.clear()
             self._check_stuck_jobs()
             room = self._room
-            if self._claims.handed is not None:
+            if self._claims.handed_jobs_fit(room):
                 claimed = self._claims.take_handed()
             elif not self._claims.is_due(room):
                 await self._wait_for_change(room)

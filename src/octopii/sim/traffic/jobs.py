@@ -291,7 +291,7 @@ class SimulatedWorker:
             if not lease._is_renewed:
                 raise lease.error
             room = self._concurrency - sum(self._running.values())
-            if self._claims.handed is not None:
+            if self._claims.handed_jobs_fit(room):
                 for job in self._claims.take_handed().jobs:
                     owner.counts["handed jobs"] += 1
                     self._begin(job)
