@@ -36,6 +36,7 @@ def constraints(pyproject: dict[str, Any], pinned: str) -> list[str]:
     """Return the lines of a constraints file, in which the minimum versions replace the pinned ones."""
     lowest = floors(pyproject)
     lowest["opentelemetry-sdk"] = lowest["opentelemetry-api"]  # it names the exact versions of its other packages
+    lowest["importlib-metadata"] = "8.5.0"  # the newest that the oldest `opentelemetry-api` accepts
     others = [line for line in pinned.splitlines() if _name(line) and _name(line) not in lowest]
     others = [line for line in others if not line.startswith("opentelemetry-")]
     return [*(f"{name}=={version}" for name, version in lowest.items()), *others]
