@@ -164,13 +164,18 @@ def test_a_node_drops_the_headers_of_a_batch_that_has_too_many(octopii_cluster, 
     assert all(bool(headers) == name.startswith("kept") for name, headers in found.items())
 
 
-def test_commands_with_headers_wait_for_room_as_others_do(octopii_cluster):
+@pytest.mark.parametrize("difference", ["headers", "key", "timeout"])
+def test_single_calls_that_share_no_batch_wait_for_room_as_others_do(octopii_cluster, difference):
     """Each is a call of its own inside the client. Neither they nor other calls may raise `Overloaded` for that."""
     address = octopii_cluster(Raw, nodes=1).addresses[1]
 
     async def main():
         async with Client(address, timeout=60, limits=ClientLimits(max_pending_calls=4)) as client:
-            commands = [client._begin_one(MinVersion(1, headers=b"%d" % each), b"", None) for each in range(20)]
-            return await asyncio.gather(client.read_index(), *commands, client.read_index())
+            send = {
+                "headers": lambda each: client._begin_one(MinVersion(1, headers=b"%d" % each), b"", None),
+                "key": lambda each: client.propose(b"", idempotency_key=str(each)),
+                "timeout": lambda each: client.kv.get("missing", timeout=60 + each),
+            }[difference]
+            return await asyncio.gather(client.read_index(), *map(send, range(20)), client.read_index())
 
-    assert asyncio.run(main())[1:-1] == [b"done"] * 20
+    assert asyncio.run(main())[1:-1] == [None if difference == "timeout" else b"done"] * 20

@@ -177,11 +177,11 @@ class Batcher:
                 )
             elif isinstance(kind, StoreRead):
                 call_id = protocol.query(
-                    batch.commands, consistency=kind.consistency, deadline=deadline, for_store=True
+                    commands, consistency=kind.consistency, deadline=deadline, for_store=True, is_limited=False
                 )
             else:
                 assert not isinstance(kind, Unrouted)
-                call_id = protocol.query(batch.commands, consistency=kind, deadline=deadline)
+                call_id = protocol.query(commands, consistency=kind, deadline=deadline, is_limited=False)
         except OctopiiError as error:
             deliver_results(batch.sink, batch.waiters, error)
             return

@@ -58,7 +58,8 @@ class ClientLimits(msgspec.Struct, frozen=True, kw_only=True, repr_omit_defaults
     """Limits of one client. The defaults fit those of a node's `Config`."""
 
     max_pending_calls: int = 65_536
-    """Maximum number of calls in progress; further ones raise `Overloaded`."""
+    """Maximum number of single commands and queries in progress; further ones wait. As many other calls, such as
+    batches, may be in progress beside them; further ones raise `Overloaded`."""
 
     max_pending_bytes: int = 64 << 20
     """Maximum bytes of commands of calls in progress."""

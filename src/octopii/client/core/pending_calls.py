@@ -56,8 +56,7 @@ class PendingCalls:
         self._inflight = inflight
         self._leases = leases
         self.by_id: dict[int, PendingCall] = {}
-        self.uncounted: int = 0
-        """The calls without `is_counted`."""
+        self._limited = 0  # the calls with `is_limited`
         self.pending_bytes: int = 0
         self.next_id: int = 1
         self.first_deadline: float = math.inf
@@ -74,11 +73,13 @@ class PendingCalls:
         limits = self._limits
         if self.closed:
             raise ShuttingDown(self.closed)
-        if is_limited and len(self.by_id) - self.uncounted >= limits.max_pending_calls:
-            raise Overloaded(f"{len(self.by_id)} calls are in progress", limit="max_pending_calls")
+        if is_limited and self._limited >= limits.max_pending_calls:
+            raise Overloaded(f"{self._limited} calls are in progress", limit="max_pending_calls")
         if self.by_id and self.pending_bytes + size > limits.max_pending_bytes:
             raise Overloaded(f"calls with {self.pending_bytes} bytes are in progress", limit="max_pending_bytes")
         call = PendingCall(self.next_id, deadline, commands, size)
+        call.is_limited = is_limited
+        self._limited += is_limited
         self.next_id += 1
         self.by_id[call.id] = call
         self.pending_bytes += size
@@ -90,7 +91,7 @@ class PendingCalls:
         """End a call with its result, unless it has ended."""
         if self.by_id.pop(call.id, None) is not None:
             self.pending_bytes -= call.size
-            self.uncounted -= not call.is_counted
+            self._limited -= call.is_limited
             if call.id in self._leases.rounds:
                 self._leases.on_answer(call.id)
             else:
@@ -107,7 +108,7 @@ class PendingCalls:
         """Remove a call. A request without remaining callers is not resent."""
         del self.by_id[call.id]
         self.pending_bytes -= call.size
-        self.uncounted -= not call.is_counted
+        self._limited -= call.is_limited
         pending = call.pending_send
         if isinstance(pending, PendingSubscription):
             pending.waiter = None  # the subscription goes on: its user may ask for the next result

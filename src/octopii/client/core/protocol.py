@@ -139,17 +139,15 @@ class ClientProtocol:
         are in progress, `TooLarge` for a batch that exceeds the session's window, and `ShuttingDown` after `close`.
 
         `waiters` has the future of each command, if they have callers of their own. A command whose future is cancelled
-        before it is sent is removed from both lists, and has no result. Jobs that the commands enqueue get `headers`.
+        before it is sent is removed from both lists, and has no result. Such a call is not limited; see `request`.
+        Jobs that the commands enqueue get `headers`.
         """
         limits = self._limits
         if len(commands) > limits.session_window_calls:
             text = f"a batch of {len(commands)} commands exceeds session_window_calls = {limits.session_window_calls}"
             raise TooLarge(text, size=len(commands), limit=limits.session_window_calls)
-        call = self._calls.add(commands, sum(map(len, commands)), deadline)
+        call = self._calls.add(commands, sum(map(len, commands)), deadline, waiters is None)
         call.min_version, call.for_store, call.waiters, call.headers = min_version, for_store, waiters, headers
-        if headers and waiters is not None:
-            call.is_counted = False
-            self._calls.uncounted += 1
         if conditions is not None:
             call.conditions, call.needs_own_batch = conditions, True
         if commands and self._calls.paused.calls and not for_store:
@@ -167,6 +165,7 @@ class ClientProtocol:
         consistency: Consistency,
         deadline: float,
         for_store: bool = False,
+        is_limited: bool = True,
         pin: Pin | None = None,
     ) -> int:
         """Query the state machine, or the built-in store, all commands on the same state; returns the call's id.
@@ -175,14 +174,14 @@ class ClientProtocol:
         """
         kind = StoreQuery if for_store else Query
         request = kind(request_id=0, consistency=consistency, commands=commands)
-        return self.request(request, deadline=deadline, size=sum(map(len, commands)), pin=pin)
+        return self.request(request, deadline=deadline, size=sum(map(len, commands)), is_limited=is_limited, pin=pin)
 
     def request(
         self, request: Request, *, deadline: float, size: int = 0, is_limited: bool = True, pin: Pin | None = None
     ) -> int:
         """Send any other request, with a new request id; returns the call's id. Raises as `query` does.
 
-        A request that is not limited is sent even if too many calls are in progress.
+        A request that is not limited is sent even if too many calls are in progress, and does not count among them.
         """
         call = self._calls.add([], size, deadline, is_limited)
         if pin is None:

@@ -79,9 +79,8 @@ class PendingCall(msgspec.Struct, eq=False):
     conditions: Conditions | None = None
     headers: bytes = b""
     """The encoded headers of all its commands."""
-    is_counted: bool = True
-    """Whether it counts for `max_pending_calls`. A single command with headers does not: without them, it would share
-    a call with thousands, and whoever passes `waiters` limits the number of commands."""
+    is_limited: bool = True
+    """Whether it counts for `max_pending_calls`. Otherwise, whoever makes such calls limits their number."""
     waiters: list[Waiter] | None = None
     """The future of each command, if they have callers of their own."""
     needs_own_batch: bool = False
