@@ -1,6 +1,7 @@
 """Traces of calls, SQL statements and jobs, with real nodes and workers and the real SDK."""
 
 import asyncio
+import contextlib
 import sqlite3
 import threading
 import urllib.request
@@ -17,6 +18,7 @@ from octopii import (
     Conflict,
     JobCancelled,
     JobFailed,
+    JobNotFinished,
     Retry,
     TypedStateMachine,
     Worker,
@@ -34,6 +36,9 @@ from octopii.sql.client.spans import MAX_TRACED_CHARACTERS, describe_statement
 from octopii.testing.cluster import LocalCluster
 from octopii.tracing import TRACING
 from tests.documents import blocks
+from tests.http.test_keys import Events
+from tests.http.test_views import get, post
+from tests.http.test_watches import forget_history
 from tests.jobs.test_commands import Raw, note
 from tests.node.test_lock_mistakes import wait_until
 from tests.spans import Spans, recording, spans  # noqa: F401  (a fixture)
@@ -356,6 +361,31 @@ def test_a_call_over_http_continues_the_trace_of_its_caller(cluster, spans):
     assert [span.context.trace_id == 7 for span in spans.named("process mail")].count(True) == 1
 
 
+def test_the_status_page_and_a_resumed_watch_make_no_spans(octopii_cluster):
+    """Each would be a trace of its own. Neither does the look at a job that has not finished in time."""
+    node = octopii_cluster(None, nodes=1).nodes[1]
+    job, revision = node.enqueue(mail, "a"), node.kv.put("a", "")
+    newest = forget_history(node)
+    with HttpServer(node) as server, recording() as spans:
+        with pytest.raises(JobNotFinished):
+            job.result(0)
+        assert get(server.url, f"job/{job.id}").status == get(server.url, "keys").status == 200
+        assert [post(server.url, f"jobs/{each}", ids=[job.id]).status for each in ("cancel", "retry")] == [200] * 2
+        with contextlib.closing(Events(server.url, f"a?after={revision}")) as events:
+            assert events.next() == {"id": str(newest)}
+    assert spans.paths() == ["job.result !octopii.errors.JobNotFinished"]
+
+
+def test_a_statement_that_sqlite_may_not_have_understood_has_no_text(cluster, spans):
+    """A value that was pasted into it without the right quotes looks like names."""
+    with sql.connect(cluster.client, autocommit=True) as db:
+        for value in ("'James' hunter2'", "hunter2", "hunter2@example.com", "1), (1"):
+            with pytest.raises(sqlite3.Error):
+                db.execute(f"INSERT INTO card VALUES ({value})")
+    texts = [span.attributes.get("db.query.text") for span in spans.named("INSERT card")]
+    assert texts == [None, None, None, "INSERT INTO card VALUES (?), (?)"]
+
+
 @pytest.mark.parametrize(
     ("statement", "summary", "text"),
     [
@@ -370,6 +400,13 @@ def test_a_call_over_http_continues_the_trace_of_its_caller(cluster, spans):
         ("SELECT * FROM (SELECT 1 FROM [t])", "SELECT t", "SELECT * FROM (SELECT ? FROM [t])"),
         ("SELECT 'O'Brien', 'O'Hara'", "SELECT", "SELECT ? ..."),
         ("SELECT 'open", "SELECT", "SELECT ?"),
+        ("ALTER TABLE t ADD a DEFAULT bob", "ALTER t", "ALTER TABLE t ADD a DEFAULT ?"),
+        ("CREATE TABLE t (a DEFAULT [b], c DEFAULT NULL)", "CREATE t", "CREATE TABLE t (a DEFAULT ?, c DEFAULT NULL)"),
+        ("INSERT INTO t DEFAULT VALUES", "INSERT t", "INSERT INTO t DEFAULT VALUES"),
+        ("PRAGMA key = bob", "PRAGMA", "PRAGMA key = ?"),
+        ('VACUUM INTO "bob"', "VACUUM", "VACUUM INTO ?"),
+        ('UPDATE t SET a=b ORDER BY a, "bob"=b', "UPDATE t", "UPDATE t SET a=b ORDER BY a, ?=b"),
+        ("CREATE TRIGGER a UPDATE ON t", "CREATE", "CREATE TRIGGER a UPDATE ON t"),
         ("hunter2", "", ""),
         ("", "", ""),
     ],

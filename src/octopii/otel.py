@@ -28,6 +28,9 @@ __all__ = ["OctopiiInstrumentor", "instrument", "uninstrument"]
 
 logger: Final = get_logger("octopii.otel")
 
+_SQLITE_CONSTRAINT: Final = 19
+"""The low byte of the code of each violated constraint."""
+
 _JOB_PROPAGATOR: Final = TraceContextTextMapPropagator()
 """The program's own propagators would add baggage, which the cluster would then store with every job."""
 
@@ -64,6 +67,8 @@ class OctopiiInstrumentor:
 class _Span(Span):
     def __init__(self, span: trace.Span) -> None:
         self.span: Final = span
+        self.query_text = ""
+        """It is recorded at the end, once SQLite has understood it. In a wrong statement, values look like names."""
 
     @property
     def headers(self) -> bytes:
@@ -79,8 +84,12 @@ class _Span(Span):
         self.span.set_attribute("error.type", error_type)
         if code is not None:
             self.span.set_attribute("db.response.status_code", str(code))
+        if code is None or code & 0xFF != _SQLITE_CONSTRAINT:
+            self.query_text = ""
 
     def end(self) -> None:
+        if self.query_text:
+            self.span.set_attribute("db.query.text", self.query_text)
         try:
             self.span.end()
         except Exception:  # of a span processor; the caller has to get its result, and the job its outcome
@@ -110,11 +119,11 @@ class _Tracer:
         attributes: dict[str, str | int] = {"db.system.name": "sqlite"}
         if summary:
             attributes["db.query.summary"] = summary
-        if text:
-            attributes["db.query.text"] = text
         if count > 1:
             attributes["db.operation.batch.size"] = count
-        return self._start(summary or "sqlite", trace.SpanKind.CLIENT, attributes)
+        span = self._start(summary or "sqlite", trace.SpanKind.CLIENT, attributes)
+        span.query_text = text
+        return span
 
     def enqueue(self, task: str, queue: str, *, count: int | None = None, in_transaction: bool = False) -> Span:
         attributes = _job_attributes("enqueue", "create" if in_transaction else "send", task, queue)

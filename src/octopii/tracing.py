@@ -7,6 +7,7 @@ gets names, and never a value or the message of an exception.
 
 from collections.abc import Awaitable, Mapping
 from contextlib import AbstractContextManager
+from contextvars import ContextVar
 from typing import Final, Protocol, TypeVar
 
 from octopii.log_text import type_name
@@ -74,6 +75,8 @@ class _Tracing:
 
 TRACING: Final = _Tracing()
 
+_IS_UNTRACED: Final = ContextVar("octopii_is_untraced", default=False)
+
 
 async def in_span(span: Span, work: Awaitable[T]) -> T:
     """Await something, and then end its span."""
@@ -84,4 +87,13 @@ async def in_span(span: Span, work: Awaitable[T]) -> T:
 def traced(operation: str, work: Awaitable[T]) -> Awaitable[T]:
     """Return the same in the span of a call."""
     tracer = TRACING.tracer
-    return work if tracer is None else in_span(tracer.call(operation), work)
+    return work if tracer is None or _IS_UNTRACED.get() else in_span(tracer.call(operation), work)
+
+
+async def untraced(work: Awaitable[T]) -> T:
+    """Await something in which `traced` begins no spans. It is for Octopii's own use of public operations."""
+    token = _IS_UNTRACED.set(True)
+    try:
+        return await work
+    finally:
+        _IS_UNTRACED.reset(token)

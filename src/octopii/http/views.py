@@ -26,6 +26,7 @@ from octopii.http.problems import Problem, problem_from_error
 from octopii.http.results import PAGE_BYTES, ResultSource
 from octopii.http.routes import Route, url_options
 from octopii.jobs.messages import BrowseJobIds, BrowseJobs, BrowseWorkers, FilterJobs
+from octopii.tracing import untraced
 from octopii.typed.json.exact_json import parse_json
 from octopii.typed.json.json_types import JsonType
 from octopii.typed.json.plain_values import plain_value
@@ -234,7 +235,7 @@ class ViewEndpoints:
         async def compute(timeout: float) -> Response:
             call = ViewCall(self._node, request.name, options, body, timeout, partial(self._check_access, request))
             try:
-                return json_response(await view.run(call))
+                return json_response(await untraced(view.run(call)))
             except OctopiiError as error:
                 raise problem_from_error(error) from None
             except ValueError as error:  # a name or a prefix, before anything was sent

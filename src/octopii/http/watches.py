@@ -29,6 +29,7 @@ from octopii.http.origins import check_origin
 from octopii.http.problems import RETRY_AFTER_SECONDS, Problem, problem_from_error
 from octopii.http.results import MAX_COMPUTING_BYTES, Compute, ResultSource
 from octopii.http.routes import url_options
+from octopii.tracing import untraced
 
 MAX_WATCHES = 128
 """Maximum number of watches over HTTP, so that they leave connections for calls and probes."""
@@ -228,7 +229,7 @@ class EventStream:
         """Continue at the present if a single key still has the revision that the client knows; return whether so."""
         if self._options.prefix or self._revision is None:
             return False
-        page = await self._kv.get_prefix(self._key, limit=1)
+        page = await untraced(self._kv.get_prefix(self._key, limit=1))
         if self._key not in page or page[self._key].revision > self._revision:
             return False
         self._revision = page.revision

@@ -54,7 +54,7 @@ from octopii.jobs.tasks import CURRENT_JOB, Task
 from octopii.log_text import get_logger
 from octopii.net.clock import boot_time
 from octopii.store.messages import decode_error, encode
-from octopii.tracing import TRACING, traced
+from octopii.tracing import TRACING, traced, untraced
 from octopii.typed import ConsistencyName
 from octopii.typed.method import check_idempotency_key
 from octopii.units import Duration
@@ -263,7 +263,7 @@ class JobHandle(JobCalls, Generic[R]):
     async def _reason(self) -> str:
         """Say why the job has not finished."""
         try:
-            job = await self._info(timeout=TRY_SECONDS)
+            job = await untraced(self._info(timeout=TRY_SECONDS))
         except OctopiiError as error:
             return f", or the cluster is unavailable: {error}"
         if job.is_paused and job.state == "queued":

@@ -24,7 +24,8 @@ _VERBS: Final = re.compile(
 _BEFORE_TABLE: Final = frozenset({"from", "into", "update", "table"})
 _AROUND_TABLE: Final = frozenset({"if", "not", "exists", "or", "abort", "fail", "ignore", "replace", "rollback", "."})
 _BEFORE_NAME: Final = frozenset({".", "join", "as", "index", "references"})
-_CLAUSES: Final = frozenset({"into", "set", "values", "select", "from", "where", "returning", "on"})
+_CLAUSES: Final = frozenset({"into", "set", "values", "select", "from", "where", "returning", "on", "order"})
+_AFTER_DEFAULT: Final = frozenset({"values", "null", "current_date", "current_time", "current_timestamp"})
 _NUMBER: Final = re.compile(r"\.?\d(?:[eE][+-]|[\w.])*+")
 
 
@@ -46,15 +47,25 @@ def _describe(sql: str) -> tuple[str, str]:
             return "", ""
         is_assigned = clause == "set" and not depth and previous in ("set", ",") and following == "="
         is_name = awaits_table or previous in _BEFORE_NAME or following == "." or clause == "into" or is_assigned
-        if token[0] == "'" or word in ("true", "false") or (token[0] == '"' and not is_name):
+        if token[0] == "'" or (token[0] == '"' and not is_name) or _is_bare_value(verb, previous, word):
             token = "?"
         elif awaits_table and not table and word not in _AROUND_TABLE and following != ".":
             table = "" if word in ("(", "?") else unquote(token)
-        awaits_table = word in _BEFORE_TABLE or (awaits_table and (word in _AROUND_TABLE or following == "."))
+        awaits_table = awaits_table and (word in _AROUND_TABLE or following == ".")
+        awaits_table |= word in _BEFORE_TABLE and following.lower() not in ("on", "of")  # as in a trigger
         parts.append(gap + token)
         clause, depth = (word, 0) if word in _CLAUSES else (clause, depth + (word == "(") - (word == ")"))
         previous = word
     return f"{verb.upper()} {table}".strip()[:MAX_SUMMARY_CHARACTERS], "".join(parts).strip()
+
+
+def _is_bare_value(verb: str, previous: str, word: str) -> bool:
+    """Whether a word is a value although it looks like a name, as in `DEFAULT alice`."""
+    if (verb, previous) in (("pragma", "="), ("vacuum", "into")):
+        return True
+    if previous == "default":
+        return word not in _AFTER_DEFAULT and (word[0].isalpha() or word[0] in "_[`")
+    return word in ("true", "false")
 
 
 def _tokens(sql: str) -> Iterator[tuple[str, str]]:
