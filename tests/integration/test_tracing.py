@@ -14,7 +14,7 @@ from msgspec.msgpack import decode, encode
 from octopii import BlockingClient, BlockingWorker, sql, task
 from tests.cli.processes import TIMEOUT_SECONDS, WorkerProcess
 from tests.documents import blocks
-from tests.integration.test_upgrade import assert_agreement, releases, servers, start  # noqa: F401  (a fixture)
+from tests.integration.test_upgrade import assert_agreement, servers, start, unpack
 from tests.spans import paths, spans  # noqa: F401  (a fixture)
 
 # ruff: noqa: F811
@@ -26,7 +26,7 @@ PICTURE, COMMANDS = blocks("docs/tracing.md", "text")
 
 SHOP = """
 import os, time
-from octopii import sql, task
+from octopii import current_job, sql, task
 
 @task
 def send_receipt(order: int) -> None:
@@ -36,7 +36,8 @@ def send_receipt(order: int) -> None:
 
 @task
 async def crash() -> None:
-    os._exit(1)
+    if current_job().attempt == 1:
+        os._exit(1)
 
 @task(timeout=0.01)
 def hang() -> None:
@@ -58,8 +59,8 @@ def serve(order):
 
 with BlockingClient(timeout=60) as client:
     with trace.get_tracer("shop").start_as_current_span("faults"):
-        client.enqueue(shop.crash.options(priority=1))  # first, so that no other spans die with the child
-        client.enqueue(shop.hang.options(priority=1))
+        client.enqueue(shop.hang.options(priority=2))  # first, so that no other spans die with the child
+        client.enqueue(shop.crash.options(priority=1))
     gevent.joinall([gevent.spawn(serve, order) for order in range(3)], raise_error=True)
 """
 
@@ -107,8 +108,9 @@ def test_opentelemetry_instrument_traces_greenlets_and_child_processes(octopii_c
     worker = WorkerProcess(arguments, tmp_path / "worker.log", cwd=tmp_path, prefix=[INSTRUMENT])
     worker.start()
     try:
-        for job in cluster.client.jobs.list(task="shop.send_receipt"):
-            cluster.client.jobs.get(job.id).result(120)
+        for job in cluster.client.jobs.list():
+            if job.task != "shop.hang":
+                cluster.client.jobs.get(job.id).result(120)
     finally:
         worker.process.send_signal(signal.SIGTERM)
         worker.process.wait(TIMEOUT_SECONDS)
@@ -116,15 +118,16 @@ def test_opentelemetry_instrument_traces_greenlets_and_child_processes(octopii_c
         [
             *pictured_paths() * 3,
             *("faults", "faults > enqueue shop.crash", "faults > enqueue shop.hang"),
-            *["faults > enqueue shop.crash > process shop.crash !ChildProcessError"] * 3,
+            "faults > enqueue shop.crash > process shop.crash !ChildProcessError",
+            "faults > enqueue shop.crash > process shop.crash",
             "faults > enqueue shop.hang > process shop.hang !TimeoutError",
         ]
     )
 
 
-def test_jobs_run_in_traces_of_their_own_until_the_cluster_is_upgraded(tmp_path, releases, spans):
+def test_jobs_run_in_traces_of_their_own_until_the_cluster_is_upgraded(tmp_path, tmp_path_factory, spans):
     """Nodes of either release take traced calls meanwhile, and agree."""
-    old = releases["1.1"]
+    old = unpack("1.1", tmp_path_factory.mktemp("release"))
     (tmp_path / "tally.py").write_text((Path(old["PYTHONPATH"]) / "tally.py").read_text())
     new, nothing = {"PYTHONPATH": str(tmp_path)}, task(lambda: None, name="nothing")
 
@@ -134,10 +137,10 @@ def test_jobs_run_in_traces_of_their_own_until_the_cluster_is_upgraded(tmp_path,
             add = encode(["add", [name]])
             assert [decode(own.propose(add, idempotency_key=key)) for key in (None, name)] == [1, 2]
 
-    with servers(tmp_path / "nodes") as cluster, BlockingClient(cluster.cluster, timeout=60) as client:
-        for node_id, release in ((1, old), (2, new), (3, new)):
+    with servers(tmp_path / "nodes", 2) as cluster, BlockingClient(cluster.cluster, timeout=60) as client:
+        for node_id, release in ((1, old), (2, new)):
             start(cluster, node_id, release)
-        for node_id, address in enumerate(cluster.cluster.split(",")[:2], 1):
+        for node_id, address in enumerate(cluster.cluster.split(","), 1):
             client.transfer_leader(node_id)
             serve(f"leader {node_id}", address)
         assert_agreement(cluster, client, version=2)

@@ -15,7 +15,7 @@ from msgspec.msgpack import decode, encode
 
 from octopii import BlockingClient, __version__
 from octopii.version import CLUSTER_VERSION
-from tests.cli.processes import Servers, octopii
+from tests.cli.processes import Servers, invoke, octopii
 from tests.releases.stored import wait_until
 
 pytestmark = pytest.mark.integration
@@ -39,18 +39,20 @@ class Tally(TypedStateMachine{keyword}):
 @pytest.fixture(scope="module")
 def releases(tmp_path_factory):
     """The environment that selects each release, with the module `tally`. Only the present one has the keyword."""
+    return {name: unpack(name, tmp_path_factory.mktemp("release")) for name in (*COMMITS, "present")}
+
+
+def unpack(name, directory):
+    """Put a release and the module `tally` into a directory, and return the environment that selects them."""
     if not (ROOT / ".git").exists():
         pytest.skip("needs the history of the project: run it in a clone")
-    found = {}
-    for name in (*COMMITS, "present"):
-        directory = tmp_path_factory.mktemp("release")
-        found[name] = {"PYTHONPATH": str(directory)}
-        (directory / "tally.py").write_text(PROGRAM.format(keyword="" if name in COMMITS else ", transactional=True"))
-        if name in COMMITS:
-            archive = subprocess.check_output(["git", "archive", f"{COMMITS[name]}:src"], cwd=ROOT)
-            subprocess.run(["tar", "-x", "-C", directory], input=archive, check=True)
-            assert python(found[name], "import octopii; print(octopii.__file__)").startswith(str(directory))
-    return found
+    release = {"PYTHONPATH": str(directory)}
+    (directory / "tally.py").write_text(PROGRAM.format(keyword="" if name in COMMITS else ", transactional=True"))
+    if name in COMMITS:
+        archive = subprocess.check_output(["git", "archive", f"{COMMITS[name]}:src"], cwd=ROOT)
+        subprocess.run(["tar", "-x", "-C", directory], input=archive, check=True)
+        assert python(release, "import octopii; print(octopii.__file__)").startswith(str(directory))
+    return release
 
 
 def python(release, code):
@@ -80,7 +82,7 @@ def start(cluster, node_id, release):
 
 def statuses(cluster):
     """Return the status of each node."""
-    return json.loads(octopii("status", "--json", "--cluster", cluster.cluster).stdout)["nodes"]
+    return json.loads(invoke("status", "--json", "--cluster", cluster.cluster).stdout)["nodes"]
 
 
 def add(release, address):
@@ -91,7 +93,7 @@ def add(release, address):
 
 def assert_agreement(cluster, client, *, version):
     """All nodes have this cluster version, and the same digests."""
-    wait_until(lambda: [each.get("cluster_version") for each in statuses(cluster)] == [version] * 3)
+    wait_until(lambda: [each.get("cluster_version") for each in statuses(cluster)] == [version] * len(cluster.servers))
     index = client.read_index()
     client.kv.put("compare", "now")
     wait_until(lambda: all(each["digest"]["agreed_index"] > index for each in statuses(cluster)))
