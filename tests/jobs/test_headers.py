@@ -1,6 +1,7 @@
 """The headers of jobs and commands: their way through the table, the log and a client's batches, and their limits."""
 
 import asyncio
+import itertools
 
 import pytest
 
@@ -10,6 +11,8 @@ from octopii.client.api.jobs import JobCalls
 from octopii.headers import MAX_HEADER_BYTES, decode_headers, encode_headers
 from octopii.jobs.messages import Enqueue, EnqueueMany, EnqueueOptions, FoundJob, GetJob, Outcome, RetryJob
 from octopii.jobs.table import NO_ARGUMENTS
+from octopii.sim import Simulation
+from octopii.sim.world.client import SimulatedClient
 from octopii.wire import entries
 from octopii.wire.conditions import Conditions, IdempotencyKey
 from octopii.wire.entries import MAX_BATCH_HEADER_BYTES
@@ -179,3 +182,17 @@ def test_single_calls_that_share_no_batch_wait_for_room_as_others_do(octopii_clu
             return await asyncio.gather(client.read_index(), *map(send, range(20)), client.read_index())
 
     assert asyncio.run(main())[1:-1] == [None if difference == "timeout" else b"done"] * 20
+
+
+@pytest.mark.integration
+def test_commands_with_headers_are_applied_once_under_faults(monkeypatch):
+    """Two of three calls have them, while the nodes are upgraded."""
+    propose, numbers = SimulatedClient.propose, itertools.count()
+
+    def with_headers(client, *commands, for_store=False, **options):
+        headers = b"%d" % number if (number := next(numbers)) % 3 and not for_store else b""
+        return propose(client, *commands, for_store=for_store, headers=headers, **options)
+
+    monkeypatch.setattr(SimulatedClient, "propose", with_headers)
+    assert Simulation(seed=1, profile="upgrade", members=3).run().verdict == "linearizable"
+    assert next(numbers) > 3

@@ -16,7 +16,16 @@ from octopii.client.core.session import PendingBatch
 from octopii.compat.aliases import AcceptsOldFields
 from octopii.errors import OctopiiError
 from octopii.wire.entries import CommandBatch
-from octopii.wire.requests import Consistency, LeaderHint, Propose, ProposeMinVersion, QueryReply, Reply, Request
+from octopii.wire.requests import (
+    Consistency,
+    LeaderHint,
+    Propose,
+    ProposeMinVersion,
+    ProposeWithHeaders,
+    QueryReply,
+    Reply,
+    Request,
+)
 
 if TYPE_CHECKING:
     from octopii.sim.world.node import SimulatedNode, World
@@ -104,11 +113,20 @@ class SimulatedClient:
     # --- calls --------------------------------------------------------------------------------------------------
 
     def propose(
-        self, *commands: bytes, min_version: int = 1, for_store: bool = False, timeout: float = 10.0
+        self,
+        *commands: bytes,
+        min_version: int = 1,
+        for_store: bool = False,
+        headers: bytes = b"",
+        timeout: float = 10.0,
     ) -> ClientCall:
         """Propose commands that need at least version `min_version` of the state machine, or of the built-in store."""
         call_id = self.protocol.propose(
-            list(commands), deadline=self.world.now + timeout, min_version=min_version, for_store=for_store
+            list(commands),
+            deadline=self.world.now + timeout,
+            min_version=min_version,
+            for_store=for_store,
+            headers=headers,
         )
         return self._track(call_id, list(commands))
 
@@ -250,7 +268,7 @@ class SimulatedClient:
     def _send(self, address: str, requests: list[Request]) -> None:
         connection = self._connections.get(address)
         for request in requests:
-            if isinstance(request, Propose | ProposeMinVersion):
+            if isinstance(request, Propose | ProposeMinVersion | ProposeWithHeaders):
                 self._record_numbers(request.batch)
 
         def arrive() -> None:
