@@ -38,7 +38,8 @@ def test_the_first_steps_work(tmp_path: Path) -> None:
     examples = re.findall(r"^ +octopii (.*)$", octopii("--help").stdout.decode(), re.MULTILINE)
     serve, propose, query = map(shlex.split, examples)
     environment = {"OCTOPII_CLUSTER": address}
-    server = Server([*serve[1:], "--bind", address], tmp_path / "log", cwd=tmp_path)
+    options = [word.replace("127.0.0.1:5001", address) for word in serve[1:]]
+    server = Server([*options, "--bind", address], tmp_path / "log", cwd=tmp_path)
     try:
         server.start()
         assert octopii(*propose, environment=environment).returncode == 0

@@ -113,7 +113,7 @@ app: Final = typer.Typer(
 
     \b
     Try it, with the key-value store that is included:
-      octopii serve --initial-leader
+      octopii serve --members 127.0.0.1:5001
     and in another terminal:
       octopii kv put color blue
       octopii kv get color

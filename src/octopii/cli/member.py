@@ -82,10 +82,15 @@ def member_add(
 ) -> None:
     """Add a node, wait until it has caught up, and make it a voter.
 
+    With a member list, you need this command only for a permanent learner, because a new node joins by itself.
+
     \b
-    Example: start the new node without peers, and add it.
+    Example: add a fourth voter to a cluster with a member list.
+      octopii serve --bind 127.0.0.1:5004 \\
+        --members 127.0.0.1:5001,127.0.0.1:5002,127.0.0.1:5003,127.0.0.1:5004
+    Example: start a node with a fixed id, and add it as a learner.
       octopii serve --node-id 4 --bind 127.0.0.1:5004
-      octopii member add 4 127.0.0.1:5004
+      octopii member add 4 127.0.0.1:5004 --learner
     """
     with cluster.connect(longest_call=_CALL_SECONDS) as client:
         change = _Change(client, cluster.timeout)
@@ -125,8 +130,15 @@ def member_replace(
 
     The new node is added and catches up. Then it gets the vote of the old one, which is removed in the same step.
 
+    This command is for nodes with fixed ids. With a member list, start an empty node under the lost member's address.
+    If the address changes, remove the lost member first.
+
     \b
-    Example: start the new node without peers, and let it replace node 3.
+    Example: with a member list, replace a lost member by a node with another address.
+      octopii member remove 127.0.0.1:5003
+      octopii serve --bind 127.0.0.1:5004 \\
+        --members 127.0.0.1:5001,127.0.0.1:5002,127.0.0.1:5004
+    Example: with fixed ids, start the new node without peers, and let it replace node 3.
       octopii serve --node-id 4 --bind 127.0.0.1:5004
       octopii member replace 3 --with 4 127.0.0.1:5004
     """

@@ -185,7 +185,7 @@ def serve(
 
     \b
     A cluster of one node:
-      octopii serve --initial-leader
+      octopii serve --members 127.0.0.1:5001
     The first of three nodes; the others differ in --bind, or in their host name:
       octopii serve --bind 127.0.0.1:5001 \\
         --members 127.0.0.1:5001,127.0.0.1:5002,127.0.0.1:5003

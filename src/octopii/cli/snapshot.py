@@ -111,7 +111,7 @@ def snapshot_save(
     \b
     Example: save the state, and start a new cluster from it.
       octopii snapshot save backup.snapshot
-      octopii serve --initial-leader --restore backup.snapshot --data-dir new
+      octopii serve --members 127.0.0.1:5001 --restore backup.snapshot --data-dir new
     """
     with cluster.connect() as client:
         try:
@@ -186,7 +186,7 @@ def snapshot_export(
       octopii snapshot export s3://bucket/shop before.backup --until 2027-03-01T14:05:00Z
     Example: start a new cluster with what node 2 has.
       octopii snapshot export octopii-2 backup.snapshot
-      octopii serve --initial-leader --restore backup.snapshot --data-dir new
+      octopii serve --members 127.0.0.1:5001 --restore backup.snapshot --data-dir new
     """
     if file.exists():
         fail(f"{file} already exists; choose another name", EXIT_USAGE)
