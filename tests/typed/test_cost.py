@@ -8,6 +8,7 @@ import pytest
 
 from bench.typed_state import COMMANDS, SCANS, SORT, restored_bytes, snapshot_of_jobs
 from octopii import TypedStateMachine
+from octopii.typed.encoding.layouts import ObjectLayout
 from tests.typed import stores
 
 
@@ -88,11 +89,17 @@ def test_replacing_a_record_needs_few_calls(record, limit):
     assert counts[-1] <= limit
 
 
-def test_a_restore_makes_no_call_for_each_record_and_needs_little_memory():
-    """With a node of its own, a dataclass with two numbers in a dict would take more than 500 bytes."""
+def test_a_restore_makes_no_call_for_each_record():
+    """This holds for dataclasses with immutable fields in a dict."""
     cls, data = snapshot_of_jobs(5000)
     assert calls(cls().restore, data) < 250
-    assert restored_bytes(cls, data) / 5000 < 365
+
+
+def test_a_compact_node_saves_three_tenths_of_a_small_record(monkeypatch):
+    """The sizes depend on the version of Python: in 3.11 they are 350 and 520 bytes, with the entry of the dict."""
+    compact = restored_bytes(*snapshot_of_jobs(2500))
+    monkeypatch.setattr(ObjectLayout, "is_plain_dict", False)
+    assert compact < 0.71 * restored_bytes(*snapshot_of_jobs(2500))
 
 
 @pytest.mark.parametrize("name", SCANS)
