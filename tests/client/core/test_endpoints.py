@@ -8,8 +8,8 @@ from octopii.client.core.endpoints import Connect, EndpointSelector
 from octopii.client.core.limits import ConnectionSettings
 from octopii.client.core.protocol import ClientLimits, ClientProtocol, FailedCall, SendRequests
 from octopii.errors import BadCertificate, ConnectionLost, NoLeader, NotApplied, WrongCluster
-from octopii.wire.requests import Consistency, Failure, FailureKind, LeaderHint
-from tests.client.model_cluster import Faults, cluster, silent
+from octopii.wire.requests import Consistency, Failure, FailureKind, LeaderHint, Propose
+from tests.client.model_cluster import Faults, cluster, proposals, silent
 
 
 @pytest.mark.parametrize("seed", range(6))
@@ -274,3 +274,19 @@ def test_failures_during_a_connection_do_not_count_after_it() -> None:
     endpoints.on_leader_hint(1, used, 200.0)
     endpoints.on_disconnected(used, 200.0)
     assert not endpoints.tried_all
+
+
+@pytest.mark.parametrize("follow_leader", [True, False])
+@pytest.mark.parametrize("kind", [FailureKind.SHUTTING_DOWN, FailureKind.NO_LEADER])
+def test_a_leader_that_keeps_refusing_is_asked_at_short_intervals(kind: FailureKind, follow_leader: bool) -> None:
+    """Without a delay, a try would always be in flight at the deadline, and the outcome would be unknown."""
+    model = silent(limits=ClientLimits(connection=ConnectionSettings(follow_leader=follow_leader)), nodes=1)
+    calls = [model.protocol.propose([b"x"], deadline=1.0 + at / 100) for at in range(100)]
+    refused = None
+    for step in range(1, 2100):
+        model.run(step / 1000)
+        if model.sent and (last := model.sent[-1][1]) is not refused and isinstance(last, Propose):
+            refused = last
+            model.fail(kind, leader=1)
+    assert 20 < len(proposals(model)) < 80
+    assert sum(isinstance(model.outcomes[call], NotApplied) for call in calls) > 70  # a try takes 10 ms here

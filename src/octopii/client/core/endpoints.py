@@ -215,15 +215,20 @@ class EndpointSelector:
         if try_other_node or self._refusals % REFUSALS_BEFORE_MOVING == 0:
             self._look_for_other_node(now)
 
-    def on_leader_hint(self, leader: int, address: str, now: float) -> None:
-        """Handle a leader hint: stay if this node leads, otherwise dial the leader. Stop waiting if the node leads."""
+    def on_leader_hint(self, leader: int, address: str, now: float, *, is_refusal: bool = False) -> None:
+        """Handle a leader hint: stay if this node leads, otherwise dial the leader. Stop waiting if the node leads.
+
+        If hints keep coming with refusals, a short wait remains. Otherwise a try would always be in flight, and a call
+        that times out could not tell that it was not applied.
+        """
         if not leader:
             return
         endpoint = self._endpoints.get(self.current) if self.current is not None else None
         if endpoint is not None and (
             endpoint.node_id == leader or endpoint.address == address or not self._settings.follow_leader
         ):
-            self.backoff_until = now
+            wait = self._settings.reconnect_delay_min if is_refusal and self._refusals > 1 else 0.0
+            self.backoff_until = now + wait
             return
         if not address or self._avoided.get(address, 0.0) > now or self._connecting is not None:
             return

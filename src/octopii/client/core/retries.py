@@ -143,7 +143,7 @@ class RetryPolicy:
             self.last_refusal = failure
             endpoints.on_refusal(now, try_other_node=kind is not FailureKind.NO_LEADER and not failure.leader)
             if failure.leader_address:
-                endpoints.on_leader_hint(failure.leader, failure.leader_address, now)
+                endpoints.on_leader_hint(failure.leader, failure.leader_address, now, is_refusal=True)
             self._retry_refused(pending, failure)
         elif isinstance(pending, PendingBatch):
             self._handle_batch_failure(pending, failure, now)
