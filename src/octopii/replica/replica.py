@@ -52,7 +52,7 @@ from itertools import count
 from typing import Final
 
 from octopii.config import Config
-from octopii.errors import OctopiiError, RefusedError, RemovedNode, ShuttingDown, VersionNotActive, WalrusError
+from octopii.errors import OctopiiError, RefusedError, RemovedNode, ShuttingDown, WalrusError
 from octopii.raft import Message, MessageType, RawNode, Ready, SoftState
 from octopii.replica.apply.work import (
     ApplyResult,
@@ -417,11 +417,7 @@ class Replica:
             isinstance(request, requests.PauseRequest)
             and self.calls.cluster_upgrades.active_version < TRANSACTIONS_VERSION
         ):
-            text = "commands can only be paused once all members run Octopii 1.1 or newer; upgrade them first"
-            error = VersionNotActive(
-                text, needed=TRANSACTIONS_VERSION, active=self.calls.cluster_upgrades.active_version
-            )
-            refusal = error if self.cluster.catch_up.is_done else self.leadership.no_leader()
+            refusal = self.calls.cluster_upgrades.refusal("a pause of commands", TRANSACTIONS_VERSION)
             self.outbox.reply(origin, self.leadership.failure(refusal, request.request_id))
         else:
             self.cluster.admin.handle_request(origin, request)

@@ -1,5 +1,7 @@
 """While commands are paused, their callers wait, and all members can change their code at one log index."""
 
+import pytest
+
 from octopii import ClusterPaused, NotApplied, VersionNotActive
 from octopii.store import messages
 from octopii.wire.requests import CompactRequest, Done, PauseRequest
@@ -106,3 +108,25 @@ def test_a_cluster_with_members_of_1_0_cannot_be_paused():
     cluster = running(OLD, OLD, cluster_version=1)
     result(cluster, WITHDRAW)
     assert isinstance(set_pause(cluster, True), VersionNotActive)
+
+
+@pytest.mark.parametrize("members", [1, 3])
+def test_a_new_cluster_can_be_paused_before_its_first_command(members):
+    """Its cluster version is not active yet, but nobody has to upgrade anything."""
+    cluster = running(*[OLD] * members)
+    for node in cluster.nodes.values():
+        node.slow_apply = 0.3
+    assert isinstance(set_pause(cluster, True), Done)
+
+
+def test_a_command_of_the_store_outlasts_a_slow_activation():
+    """Jobs need a cluster version too, and the node's own wait for it is short."""
+    cluster = started(1)
+    node, client = cluster.leader, cluster.clients[0]
+    node.kill()
+    node.slow_apply = 4.0
+    node.start()
+    write = messages.encode(messages.Write([messages.KeyChange("key", b"value")]))
+    call = client.propose(write, for_store=True, min_version=2, timeout=60.0)
+    cluster.wait(call, limit=60.0)
+    assert call.error is None

@@ -245,11 +245,16 @@ class ClusterUpgrades(UpgradeCoordinator):
             self._inherited_index = 0
 
     def _refusal(self, request: Propose, min_version: int) -> OctopiiError:
-        """A node that has just started does not know the version yet. Its client has to try again, not give up."""
         if not isinstance(request.batch, BatchWithConditions):
-            return super()._refusal(request, min_version)
+            return self.refusal("the command", min_version)
+        return self.refusal("an idempotency key" if request.batch.key else "a fence", min_version)
+
+    def refusal(self, what: str, min_version: int) -> OctopiiError:
+        """Return the error for something that needs a version which is not active here.
+
+        A node or cluster that has just started does not know the version yet. Its client has to try again, not give up.
+        """
         node = self._node
-        what = "an idempotency key" if request.batch.key else "a fence"
         text = (
             f"{what} needs cluster version {min_version}, which becomes active when all members run a "
             f"release of Octopii that has it{self._lagging_members(min_version)}"
