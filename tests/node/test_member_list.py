@@ -58,6 +58,13 @@ def test_the_command_line_listens_on_the_port_of_the_entry(on_host):
     assert on_host("b", members=members, bind_addr=members[1], may_choose_bind=True).bind_addr == "[::]:2"
 
 
+def test_a_list_of_one_loopback_address_needs_no_bind(on_host):
+    """The only entry on another host is more likely a member that the node was meant to join."""
+    assert on_host("laptop", members=LOCAL[:1], may_choose_bind=True).bind_addr == LOCAL[0]
+    with pytest.raises(ConfigError, match="is none of the members"):
+        on_host("laptop", members=["a:1"], may_choose_bind=True)
+
+
 @pytest.mark.parametrize(
     ("hostname", "settings", "words"),
     [

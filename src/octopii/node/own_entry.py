@@ -34,7 +34,10 @@ def with_own_entry(config: Config, *, may_choose_bind: bool = False) -> Config:
 
 
 def find_entry(config: Config, hostname: str, *, ignores_bind: bool = False) -> str:
-    """Return the entry that is `advertise_addr`, or else `bind_addr`, or else has this host's name."""
+    """Return the entry that is `advertise_addr`, or else `bind_addr`, or else has this host's name.
+
+    With `ignores_bind`, a list that is one loopback address can only mean this node.
+    """
     listed = ", ".join(config.members)
     if config.advertise_addr is not None:
         if config.advertise_addr not in config.members:
@@ -47,7 +50,8 @@ def find_entry(config: Config, hostname: str, *, ignores_bind: bool = False) -> 
     named = [name for name, (host, _) in entries.items() if _is_same_host(host.lower(), hostname.lower())]
     local = [name for name, (host, port) in entries.items() if is_loopback(host) and port == bind_port]
     if ignores_bind:
-        found = named or bound
+        is_alone = len(entries) == 1 and is_loopback(entries[config.members[0]][0])
+        found = list(entries) if is_alone else named or bound
     else:
         found = bound or named or (local if is_loopback(bind_host) or bind_host in _ANY_HOST else [])
         if len(found) > 1:
