@@ -17,7 +17,6 @@ from octopii import (
     NodeUnavailable,
     NotApplied,
     OctopiiError,
-    OutcomeUnknown,
     Overloaded,
     ShuttingDown,
     errors,
@@ -25,10 +24,16 @@ from octopii import (
     task,
 )
 from octopii.cli.exit_codes import exit_code_for
+from octopii.client.api import jobs
+from octopii.client.api.calls import has_ended
 from octopii.client.core.retries import RetryPolicy
 from octopii.http.problems import problem_from_error
+from octopii.jobs.messages import Claim, Tick
 from octopii.replica.core.availability import Availability
+from octopii.sql.client.channel import Channel
+from octopii.sql.exceptions import error_from_call
 from octopii.wire.failures import error_from_failure, failure_from_error
+from octopii.worker import scheduler, worker
 from tests.node.test_lock_mistakes import wait_until
 from tests.reference import PAGE
 
@@ -39,13 +44,13 @@ BASES = {ClusterPaused: Overloaded, ClusterHalted: NotApplied, NodeHalted: Shutt
 
 
 def test_only_errors_that_pass_by_themselves_are_retryable():
-    """A new exception inherits the attribute, so its author has to decide here. No unknown outcome is among them."""
+    """A new exception inherits the attribute, so its author has to decide here. None of them was applied."""
     retryable = {name for name, kind in PUBLIC.items() if kind.retryable}
     assert retryable == {
         *("NotApplied", "NoLeader", "Overloaded", "ClusterPaused", "NodeUnavailable", "VersionNotActive"),
-        *("LockTimeout", "LockUnavailable", "QueueEmpty", "JobNotFinished"),
+        *("LockTimeout", "LockUnavailable"),
     }
-    assert not any(issubclass(PUBLIC[name], OutcomeUnknown) for name in retryable)
+    assert all(issubclass(PUBLIC[name], NotApplied) for name in retryable)
 
 
 def test_the_reference_has_every_exception_once():
@@ -107,8 +112,80 @@ def test_a_locked_database_and_a_conflict_are_retryable(octopii_cluster):
     assert sql.SerializationFailure.retryable
 
 
+def refuse_after(monkeypatch, owner, name, calls, error):
+    """Let an async method succeed `calls` times, and then raise `error`."""
+    method, left = getattr(owner, name), iter(range(calls))
+
+    async def refusing(*arguments):
+        if next(left, None) is None:
+            raise error
+        return await method(*arguments)
+
+    monkeypatch.setattr(owner, name, refusing)
+
+
+def test_a_call_that_was_applied_in_part_is_not_retryable(octopii_cluster, monkeypatch):
+    """Repeating `enqueue_many` or a script would apply the first parts again."""
+    client = octopii_cluster(sql.SqliteStateMachine, nodes=1).client
+    monkeypatch.setattr(jobs, "MAX_ENQUEUED_JOBS", 1)
+    for applied in (0, 1):
+        with monkeypatch.context() as patch:
+            refuse_after(patch, jobs.JobCalls, "_command", applied, ClusterPaused("paused"))
+            with pytest.raises(ClusterPaused) as caught:
+                client.enqueue_many(task(name="double")(_double), [(1,), (2,)])
+        assert caught.value.retryable == (not applied)
+
+    db, insert = sql.connect(client, transactions="locking"), "INSERT INTO t VALUES (1);"
+    db.executescript("CREATE TABLE t (a)")
+    for before, script, applied in [
+        ("", insert * 2, 0),
+        ("", insert * 2, 1),
+        ("", f"BEGIN; {insert * 2} COMMIT", 0),
+        ("", f"BEGIN; {insert} COMMIT; " * 2, 1),
+        (insert, insert, 1),  # a script commits the open transaction first
+    ]:
+        db.execute(before)
+        with monkeypatch.context() as patch:
+            refuse_after(patch, Channel, "_propose", applied, error_from_call(ClusterPaused(""), "paused"))
+            with pytest.raises(sqlite3.OperationalError, match="paused") as caught:
+                db.executescript(script)
+        assert caught.value.retryable == (not applied), script
+        assert hasattr(caught.value, "__notes__") == bool(applied)
+
+
+@pytest.mark.parametrize("kind", [NodeUnavailable, NodeHalted])
+def test_claims_and_ticks_outlast_a_timeout_of_refusals(octopii_cluster, monkeypatch, caplog, kind):
+    """The worker keeps its lease, and so its running jobs."""
+    send, refused = jobs.JobCalls._command, set()
+
+    async def refuse_once(self, command, timeout):
+        if type(command) in {Claim, Tick} - refused:
+            refused.add(type(command))
+            raise kind("node 1 refuses")
+        return await send(self, command, timeout)
+
+    monkeypatch.setattr(jobs.JobCalls, "_command", refuse_once)
+    monkeypatch.setattr(scheduler, "RETRY_SECONDS", 0.01)
+    monkeypatch.setattr(worker, "RETRY_SECONDS", 0.01)
+    client, double = octopii_cluster(nodes=1).client, task(name="double")(_double)
+    job = client.enqueue(double, 2)
+    with BlockingWorker(client, double, task(name="tick", every=0.1)(_tick)):
+        assert job.result(60) == 4
+        wait_until(lambda: client.jobs.list(task="tick"))
+    assert refused == {Claim, Tick}
+    assert "node 1 refuses" not in caplog.text
+
+
+def test_a_halt_ends_the_calls_of_an_embedded_node_only(octopii_cluster):
+    """A client has other nodes."""
+    cluster = octopii_cluster(nodes=1)
+    assert has_ended(cluster.leader, NodeHalted("why"))
+    assert not has_ended(cluster.client, NodeHalted("why"))
+
+
 @pytest.mark.integration
-def test_workers_elections_and_registrations_outlast_an_unavailable_node(octopii_cluster, monkeypatch, caplog):
+@pytest.mark.parametrize("kind", [NodeUnavailable, NodeHalted])
+def test_workers_elections_and_registrations_outlast_an_unavailable_node(octopii_cluster, monkeypatch, caplog, kind):
     """Its refusal is a `ShuttingDown`, but does not mean that their own client was closed."""
     nodes, create = [], Availability.__init__
 
@@ -129,8 +206,8 @@ def test_workers_elections_and_registrations_outlast_an_unavailable_node(octopii
             with suppress(OctopiiError):
                 stack.enter_context(client.kv.register("me", "", ttl=2))
                 break
-        # A client that reconnects after a refusal may lose a reply, and would then raise `CallTimeout` instead.
-        monkeypatch.setattr(RetryPolicy, "timeout_error", lambda *_call: NodeUnavailable("node 1 is catching up"))
+        # If a try is in flight at the deadline, the client raises `CallTimeout` instead.
+        monkeypatch.setattr(RetryPolicy, "timeout_error", lambda *_call: kind("node 1 is catching up"))
         nodes[0].refusal = nodes[0].write_refusal = ShuttingDown("node 1 is catching up")
         (candidate := threading.Thread(target=campaign)).start()
         with BlockingWorker(client, double):
@@ -145,3 +222,7 @@ def test_workers_elections_and_registrations_outlast_an_unavailable_node(octopii
 
 def _double(number: int) -> int:
     return 2 * number
+
+
+def _tick() -> None:
+    pass

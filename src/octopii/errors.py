@@ -47,7 +47,8 @@ class OctopiiError(Exception):
     retryable: bool = False
     """Whether repeating the call unchanged is safe, and may succeed after a wait.
 
-    It is false if the outcome is unknown, and if somebody first has to change the call or repair something.
+    It is false if any part of the call may have been applied, and if somebody first has to change the call or repair
+    something.
     """
 
     __reduce__ = reduce_exception
@@ -265,8 +266,6 @@ class QueueEmpty(CommandError):
     TEXT = "no tasks available"
     """The text of every instance. Any `CommandError` with this text reaches its caller as a `QueueEmpty`."""
 
-    retryable = True
-
     def __str__(self) -> str:
         return self.TEXT
 
@@ -347,8 +346,6 @@ class JobCancelled(OctopiiError):
 
 class JobNotFinished(OctopiiError, TimeoutError):
     """A job has not finished while its caller waited. The job continues, and you can wait for it again."""
-
-    retryable = True
 
     def __init__(self, message: str, *, job_id: int) -> None:
         super().__init__(message)

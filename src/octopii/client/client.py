@@ -99,6 +99,8 @@ _QUERY_KINDS: Final = (Consistency, StoreRead)
 class ClientBase:
     """The common part of `Client` and `BlockingClient`: settings, and the driver that the first call creates."""
 
+    _is_embedded = False
+
     def __init__(
         self,
         addresses: Sequence[str] | str | None = None,

@@ -43,6 +43,8 @@ class _NoClasses(Router):
 class NodeBase:
     """The common part of `OctopiiNode` and `BlockingNode`: what a node knows without asking other nodes."""
 
+    _is_embedded = True
+
     def __init__(
         self,
         config: Config,

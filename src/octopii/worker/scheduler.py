@@ -7,8 +7,9 @@ from typing import Any, Final
 
 import msgspec
 
+from octopii.client.api.calls import has_ended
 from octopii.client.api.jobs import JobCalls
-from octopii.errors import NotApplied, OutcomeUnknown, ShuttingDown, VersionNotActive, WrongCluster
+from octopii.errors import NotApplied, OutcomeUnknown, VersionNotActive, WrongCluster
 from octopii.jobs.messages import GetSchedule, ScheduleRecord, Tick
 from octopii.jobs.tasks import Task
 from octopii.jobs.ticks import Ticks
@@ -98,7 +99,7 @@ class Scheduler:
             try:
                 date = msgspec.msgpack.decode(await self._calls._command(tick, None))
             except (NotApplied, OutcomeUnknown) as error:
-                if isinstance(error, ShuttingDown | WrongCluster) and not error.retryable:
+                if isinstance(error, WrongCluster) or has_ended(self._calls._calls, error):
                     raise
                 if isinstance(error, VersionNotActive) and not self._has_warned:
                     self._has_warned = True

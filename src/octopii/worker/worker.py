@@ -15,6 +15,7 @@ from typing import Any, Final, Self
 
 import msgspec
 
+from octopii.client.api.calls import has_ended
 from octopii.client.api.closing import POLL_SECONDS
 from octopii.client.api.jobs import JobCalls
 from octopii.client.api.leases import LeaseHandle, check_max_blocked, check_ttl
@@ -234,7 +235,7 @@ class Worker:
                 lease, last_error = await self._join(), ""
                 await self._work(lease)
             except (LeaseEnded, NotApplied, OutcomeUnknown) as error:
-                if isinstance(error, ShuttingDown | RefusedError | TooLarge) and not error.retryable:
+                if self._is_fatal(error):
                     if not isinstance(error, ShuttingDown) or not self._stopping.is_set():
                         logger.error("the worker has ended: %s", error)
                     raise
@@ -245,6 +246,10 @@ class Worker:
             except Exception as error:
                 logger.error("the worker has ended: %s", error)
                 raise
+
+    def _is_fatal(self, error: OctopiiError) -> bool:
+        is_refused = isinstance(error, RefusedError | TooLarge) and not error.retryable
+        return is_refused or has_ended(self._calls._calls, error)
 
     async def _join(self) -> LeaseHandle:
         """Register under a new lease."""
@@ -334,7 +339,7 @@ class Worker:
                 except VersionNotActive:
                     raise
                 except (NotApplied, OutcomeUnknown) as error:
-                    if isinstance(error, ShuttingDown | RefusedError | TooLarge) and not error.retryable:
+                    if self._is_fatal(error):
                         raise
                     await asyncio.sleep(RETRY_SECONDS)
                     continue

@@ -3,6 +3,7 @@
 import msgspec
 import pytest
 
+from octopii.replica.cluster import admin
 from octopii.wire.requests import (
     ChangeAddress,
     ChangeMembership,
@@ -78,3 +79,16 @@ def test_a_read_index_waits_for_a_leader_as_long_as_its_caller() -> None:
     cluster.world.network.restore_all_links()
     cluster.world.run_until(lambda: bool(patient), what="the read index arrives")
     assert isinstance(patient[0], Done), patient
+
+
+def test_a_change_that_cannot_be_waited_for_has_an_unknown_outcome(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The leader has proposed it by then, so the reply must not say that it was not applied."""
+    monkeypatch.setattr(admin, "MAX_WAITING_REQUESTS", 0)
+    cluster = Cluster(31)
+    cluster.write(cluster.client())
+    leader = cluster.wait_for_leader()
+    reply = cluster.reply(leader, CHANGES[0])
+    cluster.world.run(2.0)
+    assert 4 in leader.replica.membership.members.by_id
+    assert isinstance(reply, Failure)
+    assert reply.kind is FailureKind.CONNECTION_LOST

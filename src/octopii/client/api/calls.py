@@ -14,7 +14,7 @@ import msgspec
 from octopii.client.api.lock_users import LockUsers
 from octopii.client.core.protocol import ClientProtocol, unwrap_result
 from octopii.client.core.subscriptions import PendingSubscription
-from octopii.errors import OctopiiError, ShuttingDown
+from octopii.errors import NodeHalted, OctopiiError, ShuttingDown
 from octopii.units import Duration
 from octopii.wire.conditions import Conditions, error_from_condition
 from octopii.wire.entries import ApplyFailedResult, CommandResult
@@ -81,6 +81,8 @@ class Calls(Protocol):
     """What a group of calls needs of its client or node. A blocking one blocks where the others suspend."""
 
     _lock_users: LockUsers
+    _is_embedded: bool
+    """Whether the calls go to a node in this process, and never to another one."""
 
     def _hold_lease(self, lease: Any, operation: Operation[None]) -> Callable[[], None]:
         """Start the operation that renews a `LeaseHandle`, and tell that of its end. Returns as `_start` does."""
@@ -101,6 +103,13 @@ class Calls(Protocol):
         `on_end` is called with its result or exception: on the caller's event loop, or without one on another thread.
         """
         ...
+
+
+def has_ended(calls: Calls, error: OctopiiError) -> bool:
+    """Whether an error means that all later calls fail too: the client is closed, or the embedded node has stopped."""
+    if isinstance(error, NodeHalted):
+        return calls._is_embedded  # a client can use the other nodes once they are back
+    return isinstance(error, ShuttingDown) and not error.retryable
 
 
 def result_bytes(result: CommandResult) -> bytes:

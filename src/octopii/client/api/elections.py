@@ -17,7 +17,7 @@ from contextlib import aclosing
 from functools import partial
 from typing import Any, Final, NoReturn
 
-from octopii.client.api.calls import Calls, blocking, blocking_generator
+from octopii.client.api.calls import Calls, blocking, blocking_generator, has_ended
 from octopii.client.api.closing import LEAVE_SECONDS, POLL_SECONDS, leave_locks_blocking, note_task
 from octopii.client.api.grants import Grant
 from octopii.client.api.leases import LeaseHandle
@@ -187,7 +187,7 @@ class ElectionHandle(StoreCalls):
     def _on_error(self, error: Exception) -> None:
         """Return if another campaign may succeed. Otherwise log the error and raise it: often nobody awaits `run`."""
         cause = error.__cause__ if isinstance(error, LockLost) else error
-        if isinstance(cause, ShuttingDown) and not cause.retryable:
+        if isinstance(cause, ShuttingDown) and has_ended(self._calls, cause):
             raise cause
         if isinstance(error, RefusedError) or not isinstance(error, LockLost | NotApplied | OutcomeUnknown | StoreFull):
             logger.error("the election %r has ended for this instance: %s", self.name, error)

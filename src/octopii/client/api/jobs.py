@@ -361,6 +361,8 @@ class JobLists(JobCalls):
             except OctopiiError as error:
                 unknown = f", and perhaps the next {len(part):,}" if isinstance(error, OutcomeUnknown) else ""
                 error.add_note(f"enqueue_many has made the first {len(ids):,} of {len(encoded):,} jobs{unknown}")
+                if ids:
+                    error.retryable = False
                 raise
         return ids
 

@@ -215,6 +215,7 @@ class AsyncOperations:
 
     _typed_router: Router
     _lock_users: LockUsers
+    _is_embedded: bool
 
     _renew: Renew | None = None
     """Renews leases while the event loop is blocked; None if their renewal does not depend on it."""
@@ -529,6 +530,7 @@ class BlockingOperations:
     """The same calls for plain threads. Each blocks until its result arrives."""
 
     _lock_users: LockUsers
+    _is_embedded: bool
 
     def _hold_lease(self, lease: LeaseHandle, operation: Operation[None]) -> Callable[[], None]:
         lease._start_thread = thread_starter()

@@ -413,11 +413,11 @@ class Admin:
                 self._fail(Waiter(each.origin, each.request.request_id), FailureKind.CONNECTION_LOST, reason)
 
     def _wait(self, origin: Origin, request: TimedRequest, change: ExpectedChange) -> None:
+        waiter = Waiter(origin, request.request_id)
         if len(self._waiting) >= MAX_WAITING_REQUESTS:
-            text = f"{MAX_WAITING_REQUESTS} requests are already waiting for a change"
-            self._refuse(origin, request.request_id, Overloaded(text, limit="max_waiting_requests"))
+            text = f"the change has begun, but {MAX_WAITING_REQUESTS} requests are already waiting for one"
+            self._fail(waiter, FailureKind.CONNECTION_LOST, text)  # no refusal: it would promise that nothing changes
         else:
-            waiter = Waiter(origin, request.request_id)
             self._waiting.append(PendingChange(waiter, change, self._node.deadline(request)))
 
     def _take(self, kind: str, happened: Callable[[ExpectedChange], bool] = lambda _: True) -> list[Waiter]:

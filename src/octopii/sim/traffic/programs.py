@@ -97,6 +97,7 @@ class Program:
         self._coroutine: Coroutine[Any, Any, None] | None = None
         self._steps = 0
         self._lock_users = LockUsers()
+        self._is_embedded = False
 
     @property
     def is_idle(self) -> bool:

@@ -308,22 +308,30 @@ class TransactionRunner:
     async def _run_script(self, statements: Iterable[str], run: Callable[[str], Awaitable[None]]) -> None:
         """Pass statements to `run`, except inserts in a transaction, which share calls. `run` gets the last one."""
         self._check_open()
+        may_have_committed = self._is_locking and self._transaction is not None
         if self._is_locking:
             await self._commit()
         inserts: list[Statement] = []
         size = 0
-        for sql, following in pairwise(chain(statements, [""])):
-            transaction = self._transaction
-            is_shared = self._has_version_2 and following and len(sql) < PART_BYTES and first_word(sql) == "insert"
-            if inserts and (not is_shared or size + len(sql) > PART_BYTES or len(inserts) >= SCRIPT_STATEMENTS):
-                assert transaction is not None
-                await self._try(transaction, inserts)
-                inserts, size = [], 0
-            if is_shared and transaction is not None and not transaction.only_reads:
-                inserts.append(Statement(sql))
-                size += len(sql)
-            else:
-                await run(sql)
+        try:
+            for sql, following in pairwise(chain(statements, [""])):
+                transaction = self._transaction
+                is_shared = self._has_version_2 and following and len(sql) < PART_BYTES and first_word(sql) == "insert"
+                if inserts and (not is_shared or size + len(sql) > PART_BYTES or len(inserts) >= SCRIPT_STATEMENTS):
+                    assert transaction is not None
+                    await self._try(transaction, inserts)
+                    inserts, size = [], 0
+                if is_shared and transaction is not None and not transaction.only_reads:
+                    inserts.append(Statement(sql))
+                    size += len(sql)
+                else:
+                    await run(sql)
+                    may_have_committed = may_have_committed or self._transaction is None
+        except sqlite3.Error as error:
+            if may_have_committed and getattr(error, "retryable", False):
+                vars(error)["retryable"] = False
+                error.add_note("This concerns only the last statement or transaction: what ran before it is committed.")
+            raise
 
     def _maybe_begin(self, word: str, *, is_script: bool = False) -> OpenTransaction | None:
         """Begin a transaction if a statement with this first word does that."""
