@@ -119,14 +119,16 @@ def test_a_new_cluster_can_be_paused_before_its_first_command(members):
     assert isinstance(set_pause(cluster, True), Done)
 
 
-def test_a_command_of_the_store_outlasts_a_slow_activation():
+def test_a_command_of_the_store_waits_for_a_node_that_replays_its_log():
     """Jobs need a cluster version too, and the node's own wait for it is short."""
-    cluster = started(1)
-    node, client = cluster.leader, cluster.clients[0]
+    cluster = running(OLD)
+    result(cluster, WITHDRAW)
+    node = cluster.leader
     node.kill()
+    cluster.world.run(1.0)  # a client whose first try is lost would repeat it after any refusal
     node.slow_apply = 4.0
     node.start()
     write = messages.encode(messages.Write([messages.KeyChange("key", b"value")]))
-    call = client.propose(write, for_store=True, min_version=2, timeout=60.0)
+    call = cluster.clients[0].propose(write, for_store=True, min_version=2, timeout=60.0)
     cluster.wait(call, limit=60.0)
     assert call.error is None
