@@ -31,4 +31,4 @@ VOLUME /var/lib/octopii
 # 5001 is for nodes and clients, 8001 for the status page and Prometheus.
 EXPOSE 5001 8001
 ENTRYPOINT ["octopii"]
-CMD ["serve", "--initial-leader", "--bind", "0.0.0.0:5001", "--advertise", "127.0.0.1:5001", "--insecure"]
+CMD ["serve", "--members", "127.0.0.1:5001", "--bind", "0.0.0.0:5001", "--insecure"]
