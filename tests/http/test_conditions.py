@@ -9,6 +9,7 @@ from octopii import BlockingNode, TypedStateMachine, command
 from octopii.http import HttpServer
 from tests.http.requests import problem, request
 from tests.http.test_carriers import mounted
+from tests.http.test_keys import Events
 
 REFUSED_HEADERS = {
     "If-Unmodified-Since": ("Sat, 01 Jan 2000 00:00:00 GMT", 400),
@@ -72,7 +73,7 @@ def test_what_a_write_cannot_honour_is_refused(node: BlockingNode, url: str) -> 
     tag = f'"{revision}"'
     wrong_tags = [("If-Match", (each, 400)) for each in ("*", f'{tag}, "9"')]
     headers = [*REFUSED_HEADERS.items(), *wrong_tags, ("If-None-Match", (tag, 400))]
-    for method, path, body in (("PUT", "kv/a", b"new"), ("DELETE", "kv/a", None), ("POST", "call/add", b"{}")):
+    for method, path, body in (("PUT", "kv/a", b"new"), ("DELETE", "kv/a", b"{}"), ("POST", "call/add", b"{}")):
         for name, (value, status) in headers:
             sent = {"Content-Type": "application/json", name: value}
             found = problem(request(url, f"v1/{path}", method=method, body=body, headers=sent))
@@ -84,11 +85,24 @@ def test_what_a_write_cannot_honour_is_refused(node: BlockingNode, url: str) -> 
             assert request(url, "v1/kv/a", method=method, headers={"If-Match": foreign}).status == 412
         for query, sent in (("?if_revision=0", {"If-Match": tag}), ("", {"If-Match": tag, "If-None-Match": "*"})):
             assert request(url, f"v1/kv/a{query}", method=method, headers=sent).status == 412
-    for body in (b'{"if_revision": 0}', iter([b"if_revision=0"])):
+    for body in (b'{"if_revision": 0}', iter([b"if_revision=0"]), b'{"Revision": 1}', b'{"ifMatch": "1"}'):
         assert request(url, "v1/kv/a", method="DELETE", body=body).status == 400
-    assert [request(url, f"v1/kv/a?ttl={each}", method="PUT").status for each in ("null", "nan", "")] == [422] * 3
-    assert request(url, "v1/watch/a?after=null", method="HEAD").status == 422
+    assert [request(url, f"v1/kv/a?ttl={each}", method="PUT").status for each in ("nan", "")] == [422] * 2
     sent = {"Content-Type": "application/json", "Content-Encoding": "identity"}
     assert request(url, "v1/call/add", method="POST", body=b"{}", headers={**sent, "If-Match": tag}).status == 400
     assert request(url, "v1/call/add", method="POST", body=b"{}", headers=sent).json == 1
     assert node.kv.get("a").revision == revision
+
+
+def test_what_does_not_change_the_meaning_is_still_accepted(node: BlockingNode, url: str) -> None:
+    """Release 1.1 gave each of these requests the right result."""
+    for mistake in ("UTF-8", "utf8", "none", "application/json"):
+        sent = {"Content-Type": "application/json", "Content-Encoding": mistake}
+        assert request(url, "v1/call/add", method="POST", body=b"{}", headers=sent).status == 200
+    for body in (b"{}", b"{ }", b"[]", b'""', b"null", b'{"reason": "expired"}'):
+        assert request(url, "v1/kv/a?ttl=null", method="PUT", body=b"1").status == 200
+        assert request(url, "v1/kv/a", method="DELETE", body=body).json == {"deleted": True}
+    node.kv.put("a", "1")
+    with contextlib.closing(Events(url, "a?after=null")) as events:
+        assert events.next()["event"] == "put"
+    assert request(url, "v1/kv/a", method="DELETE", headers={"Content-Encoding": "gzip"}).json == {"deleted": True}

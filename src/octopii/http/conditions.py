@@ -18,25 +18,36 @@ _REMEDIES: Final = {
     "Range": "a write cannot be limited to a part",
 }
 
-_ENCODINGS: Final = {"Content-Encoding": "identity", "Transfer-Encoding": "chunked"}
-"""The only value of each header that leaves the body as it is."""
+_ENCODINGS: Final = {
+    "Content-Encoding": re.compile(r"|identity|none|utf-?8|\w+/[\w.+-]+"),
+    "Transfer-Encoding": re.compile(r"|chunked"),
+}
+"""The values of each header that leave the body as it is. Many programs send a charset or a media type by mistake."""
 
 MEANINGFUL_HEADERS: Final = frozenset(name.lower() for name in (*_CONDITIONS, *_REMEDIES, *_ENCODINGS))
 """A write without any of these headers needs no check."""
 
+_CONDITION_IN_BODY: Final = re.compile(rb"revision|if[-_]?(none[-_]?)?match|\betag", re.IGNORECASE)
+
 _REVISION_TAG: Final = re.compile(r'"([1-9][0-9]{0,17})"')
 
 
-def check_write_headers(headers: Mapping[str, str], *, has_etags: bool) -> None:
+def check_write_headers(headers: Mapping[str, str], *, has_etags: bool, has_body: bool) -> None:
     """Raise `Problem` for a header that the route of a write would ignore."""
     refused = _REMEDIES if has_etags else _REMEDIES | dict.fromkeys(_CONDITIONS, "only keys in /v1/kv/ have an ETag")
     for name, remedy in refused.items():
         if name.lower() in headers:
             raise Problem(400, f"the header {name} is not supported here: {remedy}")
     for name, plain in _ENCODINGS.items():
-        if (given := headers.get(name.lower(), "")).lower() not in ("", plain):
+        if has_body and not plain.fullmatch((given := headers.get(name.lower(), "")).lower()):
             text = f"{name} {given[:64]!r} is not supported: send the body without that encoding"
             raise Problem(415, text, headers={"accept-encoding": "identity"})
+
+
+def check_delete_body(body: bytes) -> None:
+    """Raise `Problem` if the body of a DELETE seems to have a condition. Any other body is ignored."""
+    if _CONDITION_IN_BODY.search(body):
+        raise Problem(400, "the body of a DELETE is not read; put its condition into If-Match or ?if_revision=")
 
 
 def revision_in_headers(headers: Mapping[str, str], if_revision: int | None) -> int:

@@ -20,7 +20,7 @@ from octopii import Conflict, OctopiiError, OctopiiNode
 from octopii.client.api.kv import read_first_page, with_idempotency_key
 from octopii.http.admission import Admission, Quota
 from octopii.http.calls import CallOptions, QueryOptions, Role, read_idempotency_key
-from octopii.http.conditions import is_not_modified, revision_in_headers
+from octopii.http.conditions import check_delete_body, is_not_modified, revision_in_headers
 from octopii.http.messages import JSON_HEADERS, Request, Response, json_response
 from octopii.http.origins import check_origin
 from octopii.http.problems import Problem, problem_from_error
@@ -28,9 +28,6 @@ from octopii.http.results import PAGE_BYTES, ResultSource
 from octopii.http.routes import url_options
 
 Revision = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
-
-_EMPTY_BODIES = (b"", b"{}", b"null")
-"""What libraries send as the body of a DELETE that has none."""
 
 
 class ReadOptions(QueryOptions, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -87,8 +84,7 @@ class KeyEndpoint:
             if isinstance(options, WriteOptions):
                 revision = await kv.put(request.name, body, if_revision=expected, ttl=options.ttl, timeout=timeout)
                 return json_response({"revision": revision})
-            if body.strip() not in _EMPTY_BODIES:
-                raise Problem(400, "a DELETE takes no body; put a condition into If-Match or ?if_revision=")
+            check_delete_body(body)
             return json_response({"deleted": await kv.delete(request.name, if_revision=expected, timeout=timeout)})
         except Conflict as error:
             problem = problem_from_error(error)

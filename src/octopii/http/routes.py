@@ -58,7 +58,7 @@ class Router:
             text = f"{request.root_path}{path} does not accept {request.method}"
             raise Problem(405, text, headers={"allow": ", ".join(route.methods)})
         if request.method not in SAFE_METHODS and not MEANINGFUL_HEADERS.isdisjoint(request.headers):
-            check_write_headers(request.headers, has_etags=route.has_etags)
+            check_write_headers(request.headers, has_etags=route.has_etags, has_body=_has_body(request))
         tracer = TRACING.tracer
         return route.endpoint if tracer is None else functools.partial(_serve_in_trace, tracer, route.endpoint)
 
@@ -66,6 +66,12 @@ class Router:
 async def _serve_in_trace(tracer: Tracer, endpoint: Endpoint, request: Request) -> Response:
     with tracer.continue_trace(request.headers):
         return await endpoint(request)
+
+
+def _has_body(request: Request) -> bool:
+    """In HTTP/2, no header has to announce a body, so only a DELETE is taken to have none."""
+    is_announced = request.headers.get("content-length", "0") != "0" or "transfer-encoding" in request.headers
+    return is_announced or request.method != "DELETE"
 
 
 def _with_other_end(path: str) -> str:
@@ -92,10 +98,9 @@ def _parse_query(kind: type, query: str) -> object:
         options: object = msgspec.convert(given, kind, strict=False)
     except (msgspec.ValidationError, UnicodeError) as error:
         raise Problem(422, f"the parameters of the URL: {error}") from None
-    attributes = {field.encode_name: field.name for field in msgspec.structs.fields(kind)}
     for name, value in pairs:
         if value != given[name]:
             raise Problem(422, f"the parameters of the URL: {name[:64]} is given twice, with different values")
-        if name in attributes and getattr(options, attributes[name]) is None:  # msgspec reads "null" as None
+        if name == "if_revision" and value.lower() == "null":  # msgspec reads it as None, which drops the condition
             raise Problem(422, f"the parameters of the URL: {name} is {value}; give it a value, or leave it out")
     return options
