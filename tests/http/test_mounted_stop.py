@@ -67,3 +67,15 @@ def test_the_handlers_of_the_program_keep_their_effect() -> None:
     finally:
         for number, handler in former.items():
             signal.signal(number, handler)
+
+
+def test_pythons_own_handler_of_ctrl_c_stays() -> None:
+    """No server stops through it, and `asyncio.run` handles Ctrl-C only if it finds this very handler."""
+    former = {signal.SIGTERM: signal.getsignal(signal.SIGTERM)}
+    former[signal.SIGINT] = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        notice_stop()
+        assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
+    finally:
+        for number, handler in former.items():
+            signal.signal(number, handler)

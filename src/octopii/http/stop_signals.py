@@ -39,7 +39,7 @@ def notice_stop() -> Callable[[], bool]:
         handler = signal.getsignal(number)
         if isinstance(handler, _NotingHandler):
             handlers.append(handler)
-        elif callable(handler):
+        elif callable(handler) and handler is not signal.default_int_handler:
             with contextlib.suppress(ValueError):  # not the main thread
                 signal.signal(number, noting := _NotingHandler(handler))
                 handlers.append(noting)
