@@ -6,16 +6,17 @@ import http.client
 import json
 import socket
 import tracemalloc
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from urllib.parse import urlsplit
 
 import pytest
 
 from octopii import BlockingNode, TypedStateMachine, command, query
-from octopii.http import HttpServer, admission, asgi, server
-from octopii.http.admission import Quota, Room
-from octopii.http.messages import Response
+from octopii.http import HttpServer, admission, asgi, keys, server
+from octopii.http.admission import Admission, Quota, Room
+from octopii.http.application import create_router
+from octopii.http.messages import Request, Response
 from octopii.http.problems import Problem
 from octopii.http.results import ResultSource
 from tests.http.requests import problem, request
@@ -174,3 +175,75 @@ def test_as_many_calls_run_at_once_as_their_results_allow(size: int | None, at_o
 
     counts = asyncio.run(play())
     assert (counts[0], max(counts[1:])) == (8, at_once)
+
+
+class Routes:
+    """The routes of a node, without a server."""
+
+    def __init__(self, node: BlockingNode) -> None:
+        self._router = create_router(node, lambda _request, _role: None, Admission())
+
+    async def send(self, method: str, target: str, body: bytes = b"{}") -> Response:
+        """Return the response; raises `Problem`."""
+        path, _, query = target.partition("?")
+        sent = Request(method, path, query, {"content-type": "application/json"}, body=body)
+        try:
+            return await self._router.find(sent)(sent)
+        finally:
+            sent.end()
+
+    @contextlib.asynccontextmanager
+    async def in_progress(self, count: int, method: str, target: str) -> AsyncIterator[None]:
+        """Begin some requests, and let them run until they wait."""
+        tasks = [asyncio.create_task(self.send(method, target)) for _ in range(count)]
+        for _ in range(20):
+            await asyncio.sleep(0)
+        try:
+            yield
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+
+
+async def never(*_arguments: object, **_options: object) -> None:
+    """Stand in for a read that takes long."""
+    await asyncio.Event().wait()
+
+
+def test_reads_of_prefixes_that_wait_for_each_other_hold_up_no_write(
+    node: BlockingNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Only eight are computed at once. The others must not keep all the turns."""
+    monkeypatch.setattr(keys, "read_first_page", never)
+
+    async def play() -> None:
+        routes = Routes(node)
+        async with routes.in_progress(admission.MAX_CALLS + 50, "GET", "/v1/kv/large/?prefix=true&timeout=60"):
+            await routes.send("PUT", "/v1/kv/small", b"2")
+
+    asyncio.run(play())
+    assert node.kv.get("small").value == b"2"
+
+
+def test_a_stale_query_does_not_wait_behind_queries_that_need_a_leader(octopii_cluster) -> None:
+    """Before its first result, a method runs only eight calls at once."""
+    cluster = octopii_cluster(Reports, nodes=3)
+    node = cluster.nodes[1]
+    node.call(Reports.count)
+    cluster.kill(2)
+    cluster.kill(3)
+
+    async def play() -> Response:
+        routes = Routes(node)
+        async with routes.in_progress(20, "POST", "/v1/query/count?timeout=60"):
+            return await routes.send("POST", "/v1/query/count?consistency=stale")
+
+    assert asyncio.run(play()).body == b"0"
+
+
+def test_a_watch_checks_its_key_before_it_waits(node: BlockingNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Afterwards its status would be 200, and an `EventSource` would come back for ever."""
+    monkeypatch.setattr(ResultSource, "respond", never)
+    with HttpServer(node) as running:
+        assert request(running.url, "/v1/watch/%00a?prefix=true", method="HEAD").status == 422

@@ -31,7 +31,7 @@ MAX_RESPONSES_BYTES = 64 << 20
 """Maximum size of all large responses that clients have not read yet: an eighth of what the Helm chart requests."""
 
 SMALL_RESPONSE_BYTES = 64 << 10
-"""Size up to which a response is sent without waiting for room. The turns limit these to 16 MiB."""
+"""Size up to which a response is sent without waiting for room. A connection has one of these at a time."""
 
 
 class Quota:
@@ -44,9 +44,13 @@ class Quota:
         self.waiting: OrderedDict[asyncio.Future[bool], tuple[int, float]] = OrderedDict()
         """What each wants, and since when. The result of the future is whether it was granted."""
 
+    def is_free(self, amount: int) -> bool:
+        """Whether `take` would not wait."""
+        return amount <= self.free and not self.waiting
+
     async def take(self, amount: int, timeout: float) -> float:
         """Wait for an amount, and return what is left of the timeout; raises `Problem`."""
-        if amount <= self.free and not self.waiting:
+        if self.is_free(amount):
             self.free -= amount
             return timeout
         loop, began = asyncio.get_running_loop(), time.monotonic()
@@ -97,18 +101,18 @@ class Room:
 
     def __init__(self, quota: Quota, before_waiting: Callable[[], None] = lambda: None) -> None:
         self._quota = quota
-        self._before_waiting = before_waiting
+        self.before_waiting = before_waiting
         self.size = 0
 
     def is_free(self, size: int) -> bool:
         """Whether a response of this size need not wait."""
-        return min(size, self._quota.capacity) <= self._quota.free and not self._quota.waiting
+        return self._quota.is_free(min(size, self._quota.capacity))
 
     async def wait_for(self, size: int, timeout: float) -> float:
         """Wait for room, or for all of it if that is less, and return what is left of the timeout; raises `Problem`."""
         assert not self.size
         if not self.is_free(size):
-            self._before_waiting()
+            self.before_waiting()
         size = min(size, self._quota.capacity)
         timeout = await self._quota.take(size, timeout)
         self.size = size

@@ -62,7 +62,8 @@ class JsonMethod:
         """Raises `TypeError` if JSON cannot represent a type of the method, such as a dict with tuples as keys."""
         self.method: Final = method
         self.with_options: Final = functools.lru_cache(MAX_REMEMBERED_OPTIONS)(method.options)
-        self.source: Final = ResultSource(is_repeatable=method.is_query)
+        self.sources: Final = {is_stale: ResultSource(is_repeatable=method.is_query) for is_stale in (False, True)}
+        """Stale queries have their own, because they must not wait behind queries that wait for a leader."""
         self.options: Final = QueryOptions if method.is_query else CallOptions
         parameters = list(inspect.signature(method.function).parameters.values())[1:]
         types = method.parameters | {
@@ -175,7 +176,8 @@ class CallEndpoints:
                 raise problem_from_error(error) from None
             return json_response(found.output.dump(result))
 
-        return await found.source.respond(compute, self._admission.room_for_response(request), timeout)
+        source = found.sources[options.get("consistency") == "stale"]
+        return await source.respond(compute, self._admission.room_for_response(request), timeout)
 
     def _find(self, name: str, *, is_query: bool) -> JsonMethod:
         kind = "query" if is_query else "command"

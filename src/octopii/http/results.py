@@ -39,6 +39,8 @@ class ResultSource:
         """Return a response, for which `room` has been taken if it is large. Raises `Problem` after the timeout."""
         while True:
             expected = self._expected_bytes
+            if not self._computing.is_free(expected) and self._is_known_to_be_large():
+                room.before_waiting()
             timeout = await self._computing.take(expected, timeout)
             if expected > self._expected_bytes:  # smaller results have arrived while this call has waited
                 self._computing.give_back(expected - self._expected_bytes)
@@ -65,6 +67,9 @@ class ResultSource:
                 return response
             del response
             timeout = await room.wait_for(size, timeout)
+
+    def _is_known_to_be_large(self) -> bool:
+        return max(self._recent_bytes, self._min_expected_bytes) > SMALL_RESPONSE_BYTES
 
     def _note(self, size: int) -> None:
         self._recent_bytes = max(size, self._recent_bytes * 7 // 8)

@@ -184,11 +184,10 @@ class EventStream:
         """Yield the events of one watch after another, for as long as the client can continue."""
         while True:
             try:
+                await self._watch_again()  # this checks the key, so that its error does not wait for room
                 if self._revision is None:
                     yield await self._with_room(self._present, self._read_present)
                     self._revision = self._present_revision
-                else:
-                    await self._watch_again()
                 async for group in self._groups:
                     if group.changes:
                         yield await self._with_room(self._changes, partial(_changes_response, group.changes))
