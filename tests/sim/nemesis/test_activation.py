@@ -21,7 +21,7 @@ def test_the_upgrade_of_the_default_state_machine_raises_the_cluster_version(fir
     assert Simulation(KvStateMachine, seed=seed, profile="upgrade", members=3).run().verdict == "linearizable"
     before, found, _ = caplog.text.partition(f"is activating cluster version {CLUSTER_VERSION}")
     assert found
-    assert "has replayed its log" in before
+    assert before.count("has caught up with the cluster") > 3  # each process logs that once
 
 
 def test_the_keyword_takes_effect_at_the_same_command_in_every_replay():
