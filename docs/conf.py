@@ -21,6 +21,9 @@ html_theme = "furo"
 html_title = f"Octopii {release}"
 html_show_copyright = False
 html_copy_source = False
+html_static_path = ["site.css", "site.js"]
+html_css_files = ["site.css"]
+html_js_files = ["site.js"]
 
 myst_heading_anchors = 4  # the anchors that repository hosts give to headings, so that links work in both places
 myst_fence_as_directive = ["mermaid"]
