@@ -158,6 +158,19 @@ def test_jobs_are_retried_and_cancelled(jobs):
     assert jobs.text("cancel", "--state", "failed") == "cancelled 2 jobs\n"
 
 
+def test_a_job_that_leaves_the_selected_state_is_left_alone(jobs, monkeypatch):
+    """Someone cancels a failed job after it was listed, so it must not run again."""
+    failed, retry = jobs.fail("no"), Job.retry
+
+    async def retry_late(job, **options):
+        await job.cancel()
+        return await retry(job, **options)
+
+    monkeypatch.setattr(Job, "retry", retry_late)
+    assert jobs.records("retry", "--all") == [{"retried": 0}]
+    assert jobs.ids("--state", "cancelled") == [failed]
+
+
 @pytest.mark.parametrize(
     ("words", "text"),
     [
@@ -201,10 +214,10 @@ def test_an_error_halfway_says_what_was_done(jobs, monkeypatch):
     """The exit status is that of the error."""
     ids, real = jobs.fill(3), Job.cancel
 
-    async def cancel(self):
+    async def cancel(self, **options):
         if self.id == ids[2]:
             raise NoLeader("no leader")
-        return await real(self)
+        return await real(self, **options)
 
     monkeypatch.setattr(Job, "cancel", cancel)
     assert "no leader" in one_line(jobs.run("cancel", ids[2]))

@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from octopii import BlockingNode, TypedStateMachine, command, query
+from octopii import BlockingNode, TypedStateMachine, command, query, task
 from octopii.http import HttpServer, admission, asgi, keys, server
 from octopii.http.admission import Admission, Quota, Room
 from octopii.http.application import create_router
@@ -95,6 +95,19 @@ def test_large_responses_wait_for_room_and_small_ones_do_not(node: BlockingNode,
             slow.close()
             found = [json.loads(events.next()["data"]), value.result().json, *page.result().json["items"]]
         assert [each["value"] for each in found] + [result.result().json] == ["x" * SIZE] * 4
+
+
+def test_the_views_of_the_status_page_share_that_room(node: BlockingNode, url: str) -> None:
+    """A large value or job waits for a client that does not read. Lists and actions are small, and go on."""
+    job = node.enqueue(task(name="shop.print")(lambda text: None), "x" * (SIZE // 2))
+    large = (f"/v1/keys?prefix=large/&preview={SIZE}&", f"/v1/job/{job.id}?")
+    with Clients(url) as clients:
+        stall(clients, large[0] + "limit=1")
+        assert [request(url, path + "timeout=1").status for path in large] == [503, 503]
+        assert [request(url, path).status for path in ("/v1/keys", "/v1/jobs")] == [200, 200]
+        body = json.dumps({"ids": [job.id]}).encode()
+        assert request(url, "/v1/jobs/cancel", method="POST", body=body, headers=JSON).json == {"changed": 1}
+    assert [request(url, path + "timeout=60").status for path in large] == [200, 200]
 
 
 def test_a_command_waits_for_room_before_it_is_applied(node: BlockingNode, url: str) -> None:
@@ -201,8 +214,8 @@ class Routes:
         try:
             yield
         finally:
-            for task in tasks:
-                task.cancel()
+            for each in tasks:
+                each.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
 
 

@@ -1,5 +1,6 @@
 """The JSON routes behind the views of the status page."""
 
+import asyncio
 import json
 import re
 import ssl
@@ -131,6 +132,25 @@ def test_actions_change_only_the_named_jobs_in_the_named_state(node, url, monkey
         (0, "not_applied", True),
     ]
     assert [each.info().state for each in (first, second, other)] == ["cancelled", "queued", "queued"]
+
+
+def test_a_job_that_moves_on_while_the_action_is_under_way_is_left_alone(node, url, monkeypatch):
+    """The command itself checks the state, so nothing can come between the check and the change."""
+    job, cancel = node.enqueue(refuse, 1), Job.cancel
+
+    def run_job():
+        with BlockingWorker(node, refuse), pytest.raises(JobFailed):
+            job.result(30)
+
+    async def cancel_late(job, **options):
+        await asyncio.to_thread(run_job)
+        return await cancel(job, **options)
+
+    monkeypatch.setattr(Job, "cancel", cancel_late)
+    assert post(url, "jobs/cancel", ids=[job.id], state="queued").json == {"changed": 0}
+    assert job.info().state == "failed"
+    with pytest.raises(ValueError, match="if_state has to be one of"):
+        job.retry(if_state="broken")
 
 
 def test_keys_and_locks_are_listed_and_mistakes_are_named(node, url):

@@ -11,7 +11,6 @@ from octopii.jobs.messages import (
     CountedJobPage,
     Enqueue,
     EnqueueMany,
-    FilterJobs,
     JobIds,
     PauseQueue,
     WorkerPage,
@@ -72,7 +71,6 @@ def test_pages_have_every_job_once_and_the_newest_first():
     page = table.query(BrowseJobs("delayed", "default", limit=1), CountedJobPage)
     assert (page.counts["queued"], page.counts["delayed"], page.is_paused) == (50, 50, True)
     assert page.jobs[0].record.arguments == b""
-    assert table.query(FilterJobs([*ids[:4], 1], "delayed")) == [ids[1], ids[3]]
 
 
 def test_workers_come_in_pages_with_their_first_tasks_and_jobs():

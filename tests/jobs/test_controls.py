@@ -591,3 +591,15 @@ def test_the_formats_of_version_3_are_as_documented():
     assert encode([5, job, [task], [worker], [], [["mail", True, 0, 0, 0]]]) in one.snapshot()
     assert encode([6, [[*old, ["acme", True, 0.0, START + 9, 0], START, "host", "type", 0, 1, b"h"]]]) in one.snapshot()
     assert encode([7, [["task", "acme", [[60.0, 1]], 1, 60.0, limits]]]) in one.snapshot()
+
+
+@pytest.mark.parametrize("version", [2, 3])
+def test_a_job_is_cancelled_or_retried_only_in_the_named_state(version):
+    """Release 1.1 does not see the state, so it counts only from cluster version 3 on."""
+    one = Table(version=version)
+    job = one.enqueue()
+    one.claim(one.join(), 1)
+    assert one.apply(CancelJob(job, "queued")) == (version == 2)
+    assert one.apply(CancelJob(job, "running")) == (version == 3)
+    assert one.apply(RetryJob(job, "failed")) == (version == 2)
+    assert one.apply(RetryJob(job, "cancelled")) == (version == 3)

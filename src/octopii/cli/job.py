@@ -14,8 +14,8 @@ from octopii.cli.exit_codes import EXIT_FAILED, EXIT_USAGE
 from octopii.cli.json_values import json_from_value
 from octopii.cli.terminal import one_line, print_error, print_text
 from octopii.client.api.browsing import Browser
-from octopii.client.api.jobs import JobInfo, Jobs, QueueInfo, ScheduleInfo
-from octopii.errors import JobNotFound
+from octopii.client.api.jobs import Job, JobInfo, Jobs, QueueInfo, ScheduleInfo
+from octopii.errors import JobNotFound, VersionNotActive
 from octopii.jobs.messages import MAX_LISTED_JOBS, MAX_NAME_CHARACTERS, STATES, BrowseWorkers, FoundWorker, JobState
 
 MAX_ID = (1 << 63) - 1
@@ -349,12 +349,13 @@ def _check_selection(action: Action, ids: list[int] | None, chosen: Filter, *, e
 def _change(cluster: Cluster, action: Action, chosen: list[int] | Filter, *, as_json: bool) -> None:
     """Retry or cancel jobs, and print how many; also if an error ends it halfway."""
     changed, done = 0, _PARTICIPLES[action]
+    state = chosen.state if isinstance(chosen, Filter) else None
 
     async def change(jobs: Jobs, job_id: int) -> None:
         nonlocal changed
         one = jobs.get(job_id)
         try:
-            if await (one.retry() if action == "retry" else one.cancel()):
+            if await _change_one(one, action, state):
                 changed += 1
             elif isinstance(chosen, list):
                 print_error(f"job {job_id} cannot be {done}: its state is {(await one.info()).state}")
@@ -383,6 +384,16 @@ def _change(cluster: Cluster, action: Action, chosen: list[int] | Filter, *, as_
         raise typer.Exit(EXIT_FAILED)
     if isinstance(chosen, Filter) and not changed and not as_json:
         chosen.report_no_match()
+
+
+async def _change_one(one: Job[object], action: Action, state: JobState | None) -> bool:
+    change = one.retry if action == "retry" else one.cancel
+    try:
+        return await change(if_state=state)
+    except VersionNotActive:
+        if state is None:
+            raise
+        return await change()  # a cluster with members of 1.1 can only go by the list
 
 
 async def _id_pages(jobs: Jobs, action: Action, chosen: list[int] | Filter) -> AsyncIterator[list[int]]:

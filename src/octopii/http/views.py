@@ -25,7 +25,7 @@ from octopii.http.origins import check_origin
 from octopii.http.problems import Problem, problem_from_error
 from octopii.http.results import PAGE_BYTES, ResultSource
 from octopii.http.routes import Route, url_options
-from octopii.jobs.messages import BrowseJobIds, BrowseJobs, BrowseWorkers, FilterJobs
+from octopii.jobs.messages import BrowseJobIds, BrowseJobs, BrowseWorkers
 from octopii.tracing import untraced
 from octopii.typed.json.exact_json import parse_json
 from octopii.typed.json.json_types import JsonType
@@ -108,10 +108,8 @@ async def cancel_jobs(call: ViewCall) -> messages.ChangedJobs:
 
 
 async def _change_jobs(call: ViewCall, change: Callable[..., Awaitable[bool]]) -> messages.ChangedJobs:
-    ids = list(dict.fromkeys(call.body.ids))
-    if call.body.state:
-        ids = await call.browser.filter_jobs(FilterJobs(ids, call.body.state))
-    changes = (change(call.node.jobs.get(each), timeout=call.timeout) for each in ids)
+    ids, state = dict.fromkeys(call.body.ids), call.body.state or None
+    changes = (change(call.node.jobs.get(each), if_state=state, timeout=call.timeout) for each in ids)
     results = await asyncio.gather(*changes, return_exceptions=True)
     changed, problems = results.count(True), list[Problem]()
     for result in results:

@@ -351,15 +351,20 @@ class Tick(Struct, array_like=True, tag=23, frozen=True, gc=False):
 
 
 class CancelJob(Struct, array_like=True, tag=24, frozen=True, gc=False):
-    """Cancel a job, unless it has succeeded or was cancelled. The result says whether this has cancelled it."""
+    """Cancel a job, unless it has succeeded or was cancelled. The result says whether this has cancelled it.
+
+    With `if_state`, which needs cluster version 3, a job in another state is left alone.
+    """
 
     job: Id
+    if_state: JobState | None = None
 
 
 class RetryJob(Struct, array_like=True, tag=25, frozen=True, gc=False):
-    """Queue a job again that has failed or was cancelled. The result says whether it had."""
+    """Queue a job again that has failed or was cancelled. The result says whether it was queued; see `CancelJob`."""
 
     job: Id
+    if_state: JobState | None = None
 
 
 class PauseQueue(Struct, array_like=True, tag=27, frozen=True, gc=False):
@@ -380,6 +385,8 @@ def needed_version(command: JobCommand) -> int:
         is_new = any(each.limits not in (None, NO_LIMITS) for each in command.tasks)
     elif isinstance(command, Tick):
         is_new = bool(command.priority or command.expires)
+    elif isinstance(command, CancelJob | RetryJob):
+        is_new = command.if_state is not None
     else:
         is_new = isinstance(command, EnqueueMany | PauseQueue)
     return JOB_CONTROLS_VERSION if is_new else JOBS_VERSION
@@ -550,13 +557,6 @@ class CountedJobPage(Struct, array_like=True, frozen=True):
     is_paused: bool
 
 
-class FilterJobs(Struct, array_like=True, tag=32, frozen=True):
-    """Get a list of those of the `ids` whose jobs are in this state."""
-
-    ids: Annotated[list[Id], Meta(max_length=MAX_LISTED_JOBS)]
-    state: JobState
-
-
 class BrowseWorkers(Struct, array_like=True, tag=33, frozen=True, gc=False):
     """Get the workers of a queue, or of all, with ranks above `after`. The result is a `WorkerPage`."""
 
@@ -584,7 +584,7 @@ class WorkerPage(Struct, array_like=True, frozen=True):
     count: int
 
 
-BrowsingQuery: TypeAlias = BrowseJobIds | BrowseJobs | FilterJobs | BrowseWorkers
+BrowsingQuery: TypeAlias = BrowseJobIds | BrowseJobs | BrowseWorkers
 JobQuery: TypeAlias = GetJob | FindJob | GetOutcome | ListJobs | GetWork | GetSchedule | GetJobStatus | BrowsingQuery
 
 WORK_SUBJECT: Final = "work"

@@ -14,7 +14,6 @@ from octopii.jobs.messages import (
     BrowseWorkers,
     BrowsingQuery,
     CountedJobPage,
-    FilterJobs,
     FindJob,
     FoundJob,
     FoundWorker,
@@ -130,8 +129,6 @@ def _browse(table: JobTable, query: BrowsingQuery) -> object:
     jobs = table.index.jobs
     if isinstance(query, BrowseWorkers):
         return _workers(table, query)
-    if isinstance(query, FilterJobs):
-        return [each for each in query.ids if each in jobs and jobs[each].state == query.state]
     tasks = _matching_tasks(table, query.queue, query.task)
     counts = {state: sum(task.counts[state] for task in tasks.values()) for state in STATES}
     limit = query.limit if isinstance(query, BrowseJobs) else MAX_SCANNED_JOBS

@@ -126,6 +126,8 @@ class JobTable:
         job = self.index.jobs.get(command.job)
         if job is None:
             raise JobNotFound(f"there is no job {command.job}; finished jobs are deleted after some time")
+        if self.states.has_controls and command.if_state not in (None, job.state):
+            return False
         return self._cancel(job) if isinstance(command, CancelJob) else self._retry(job)
 
     # --- checks -------------------------------------------------------------------------------------------------------

@@ -15,7 +15,6 @@ from octopii.jobs.messages import (
     BrowseJobs,
     BrowseWorkers,
     CountedJobPage,
-    FilterJobs,
     JobIds,
     WorkerPage,
 )
@@ -39,10 +38,6 @@ class Browser(StoreCalls):
     async def job_ids(self, query: BrowseJobIds) -> JobIds:
         """Return a page of the ids of jobs."""
         return await self._read(query, JobIds)
-
-    async def filter_jobs(self, query: FilterJobs) -> list[int]:
-        """Return the ids of those jobs that are in a state."""
-        return await self._read(query, list[int])
 
     async def workers(self, query: BrowseWorkers) -> WorkerPage:
         """Return a page of workers."""

@@ -76,6 +76,8 @@ _NEW_FEATURES: Final[dict[type, str]] = {
     messages.AddWorker: "a worker for a task with max_running or rate",
     messages.Tick: "a schedule with priority or expires",
     messages.PauseQueue: "pausing a queue",
+    messages.CancelJob: "cancelling a job only in a certain state",
+    messages.RetryJob: "retrying a job only in a certain state",
 }
 _decode: Final = msgspec.msgpack.decode
 _decode_outcome: Final = msgspec.msgpack.Decoder(JobRecord | bool | None).decode
@@ -286,14 +288,22 @@ class JobHandle(JobCalls, Generic[R]):
             raise self._not_found()
         return job_info(found)
 
-    async def _cancel(self, *, timeout: Duration | None = None) -> bool:
-        """Cancel the job; returns False if it has succeeded or was cancelled. One that runs stops as at its timeout."""
-        send = self._command(messages.CancelJob(self.id), timeout)
+    async def _cancel(self, *, if_state: JobState | None = None, timeout: Duration | None = None) -> bool:
+        """Cancel the job; returns False if it has succeeded or was cancelled. One that runs stops as at its timeout.
+
+        With `if_state`, a job in any other state is left alone, and the result is False.
+        """
+        _check_state("if_state", if_state)
+        send = self._command(messages.CancelJob(self.id, if_state), timeout)
         return bool(_decode(await (send if TRACING.tracer is None else traced("job.cancel", send))))
 
-    async def _retry(self, *, timeout: Duration | None = None) -> bool:
-        """Queue the job again, with all its retries; returns False unless it has failed or was cancelled."""
-        send = self._command(messages.RetryJob(self.id), timeout)
+    async def _retry(self, *, if_state: JobState | None = None, timeout: Duration | None = None) -> bool:
+        """Queue the job again, with all its retries; returns False unless it has failed or was cancelled.
+
+        With `if_state`, a job in any other state is left alone, and the result is False.
+        """
+        _check_state("if_state", if_state)
+        send = self._command(messages.RetryJob(self.id, if_state), timeout)
         return bool(_decode(await (send if TRACING.tracer is None else traced("job.retry", send))))
 
     def _not_found(self) -> JobNotFound:
@@ -400,8 +410,7 @@ class JobLists(JobCalls):
         timeout: Duration | None = None,
     ) -> list[JobInfo]:
         """Return jobs in the order in which they were made, at most `limit`. `after` is an id to go on from."""
-        if state is not None and state not in STATES:
-            raise ValueError(f"state has to be one of {', '.join(STATES)}, not {state!r}")
+        _check_state("state", state)
         if limit is not None and (type(limit) is not int or limit < 1):
             raise ValueError(f"limit has to be a whole number from 1 on, or None, not {limit!r}")
         name, found = task.name if isinstance(task, Task) else task, list[JobInfo]()
@@ -507,6 +516,11 @@ def _split(arguments: list[bytes]) -> Iterator[list[bytes]]:
         size += len(each)
     if part:
         yield part
+
+
+def _check_state(name: str, state: JobState | None) -> None:
+    if state is not None and state not in STATES:
+        raise ValueError(f"{name} has to be one of {', '.join(STATES)}, not {state!r}")
 
 
 def _check_wait(timeout: Duration | None) -> None:
