@@ -96,9 +96,9 @@ def test_a_failed_job_is_found_and_retried_and_text_stays_text(node, page):
         check_view()
         page.locator("#view tbody th a").click()
         page.reload()
-        arguments, error, traceback = (page.locator("#view pre").nth(at) for at in range(3))
+        arguments, traceback = (page.locator("#view pre").nth(at) for at in range(2))
         expect(traceback).to_contain_text("</pre><script>alert(2)</script>\\u202e")
-        expect(error).to_contain_text(NAME)
+        expect(page.locator("#view .warning")).to_contain_text(NAME)
         assert json.loads(arguments.text_content()) == {"text": TEXT, "number": 2**63 - 1}
         expect(page.locator("dl.thirds")).to_contain_text(f"Attempts1Worker{job.info().worker}")
         check_view()
@@ -163,6 +163,21 @@ def test_all_that_match_are_those_that_were_counted(node, page, monkeypatch):
             assert late.info().is_paused == is_paused
 
 
+def test_a_double_click_confirms_nothing_and_long_arguments_hide_nothing(node, page):
+    """The second click may land on the button that the first one has brought up."""
+    job = node.enqueue(mail, "x" * 200_000)
+    with HttpServer(node) as server:
+        page.goto(f"{server.url}#/job?id={job.id}")
+        button(page, f"Cancel job {job.id}").click()
+        assert page.evaluate("document.documentElement.scrollHeight < 3 * innerHeight")
+        button(page, "Cancel job").hover()
+        page.mouse.down(click_count=2)
+        page.mouse.up(click_count=2)
+        assert page.locator("#question").text_content() == f"Cancel job {job.id}?"
+        button(page, "Cancel job").dblclick()
+        expect(page.locator("#notice")).to_have_text("Cancelled 1 job.")
+
+
 def test_a_refresh_keeps_what_the_user_does_and_errors_are_words(node, page):
     """Typed text, the focus and a selection stay. The view comes back by itself after an error."""
     first = node.enqueue(mail)
@@ -192,7 +207,9 @@ def test_a_refresh_keeps_what_the_user_does_and_errors_are_words(node, page):
         for status, where, text in (
             (504, "#notice", "It timed out. Cancelled 0 jobs. More jobs may have changed, so check the list."),
             (403, "dialog", f"octopii job cancel {first.id} --cluster"),
+            (501, "dialog", f"octopii job cancel {first.id} --cluster"),
         ):
+            page.keyboard.press("Escape")
             page.route(
                 "**/cancel", lambda route, _, code=status: route.fulfill(status=code, json={"detail": "it timed out"})
             )

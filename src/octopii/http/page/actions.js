@@ -65,7 +65,8 @@ async function changeJobs(verb, ids, state, isOpen) {
     try {
       changed += (await request(`v1/jobs/${verb}`, {body: {ids: batch, state}})).changed;
     } catch (error) {
-      if (error.isDenied && !sent) throw error;
+      // The status 501 comes from a cluster with members of release 1.1, for which the command still works.
+      if ((error.isDenied || error.status === 501) && !sent) throw Object.assign(error, {isDenied: true});
       changed += error.problem?.changed ?? 0;
       const doubt = error.problem?.outcome === "not_applied" ? "" : " More jobs may have changed, so check the list.";
       throw new Error(`${error.message} ${done()}${doubt}`);
@@ -129,6 +130,8 @@ async function begin(action) {
   }
 }
 
+// The second click of a double click must not press a button that the first one has put under the pointer.
+dialog.addEventListener("click", event => event.detail > 1 && event.stopPropagation(), {capture: true});
 $("dismiss").onclick = () => dialog.close();
 $("notice").onclick = () => getSelection().isCollapsed && notify("");
 $("view").addEventListener("click", ({target}) => {

@@ -90,9 +90,10 @@ const jobView = {
     return read(`v1/job/${id}`);
   },
   body: (_, job) => [
-    ...whyWaiting(job), keyed("facts", element("dl", "card thirds", "", ...facts(jobFacts(job)))),
+    ...whyWaiting(job), ...job.state === "failed" ? [keyed("error", alertBox("This job has failed.", manyLines(job.error), "warning bad"))] : [],
+    keyed("facts", element("dl", "card thirds", "", ...facts(jobFacts(job)))),
     ...[["Arguments", job.arguments_text], ["Result", job.state === "succeeded" && job.result_text],
-      [job.state === "failed" ? "Error" : "Last error", job.error], ["Traceback", job.traceback]]
+      ["Last error", job.state !== "failed" && job.error], ["Traceback", job.traceback]]
       .filter(([, text]) => text).map(([title, text]) => textSection(title, text.trimEnd(), title === "Traceback")),
   ],
 };

@@ -27,8 +27,8 @@ function shortList(items, total) {
   return total ? element("ul", "", "", ...items.map(item => element("li", "", "", item)), ...more) : element("span", "none", "–");
 }
 
-// Lines that are not wrapped scroll sideways, also with the keyboard.
+// A long text scrolls, and so do lines that are not wrapped, also with the keyboard.
 function textSection(title, text, keepsLines = false) {
   const box = element("pre", keepsLines ? "card unwrapped" : "card", manyLines(text));
-  return keyed(title, element("section", "", "", element("h2", "", title), withAttributes(box, keepsLines ? {tabindex: 0} : {})));
+  return keyed(title, element("section", "", "", element("h2", "", title), withAttributes(box, {tabindex: 0})));
 }
