@@ -17,7 +17,7 @@ x-node: &node
   # Each node finds its own entry by its host name.
   command: >-
     serve --members node1:5001,node2:5001,node3:5001 --bind 0.0.0.0:5001 --data-dir /var/lib/octopii/node
-    --http 0.0.0.0:8001 --insecure
+    --http 0.0.0.0:8001 --insecure --insecure-views
   environment:
     OCTOPII_CLUSTER: node1:5001,node2:5001,node3:5001
   restart: on-failure

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import re
+import socket
 import ssl
 from pathlib import Path
 from urllib.parse import urlencode
@@ -201,6 +202,17 @@ def test_every_view_is_a_call(node, url, monkeypatch):
 
     monkeypatch.setattr(admission.Admission, "admit", refuse_turn)
     assert statuses(url) == ({503}, {503})
+
+
+@pytest.mark.parametrize(("insecure_views", "expected"), [(False, ({403}, {403})), (True, ({200, 404}, {200}))])
+def test_without_tls_other_hosts_get_the_views_only_if_that_was_chosen(node, monkeypatch, insecure_views, expected):
+    """`--insecure` opens what it opened in release 1.1, which had no arguments of jobs and no tracebacks."""
+    listen = socket.create_server
+    monkeypatch.setattr(socket, "create_server", lambda _, **options: listen(("127.0.0.1", 0), **options))
+    with http_server(node, Config(insecure=True), "0.0.0.0:0", insecure_views=insecure_views) as server:
+        assert statuses(server.url) == expected
+        assert ("--insecure-views" in get(server.url, "access").json.get("detail", "")) != insecure_views
+        assert (get(server.url, "jobs/status").status, get(server.url, "kv/a").status) == (200, 404)
 
 
 def test_with_tls_details_need_the_role_read_and_actions_write(node, tmp_path):

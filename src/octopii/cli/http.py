@@ -25,9 +25,15 @@ HttpOption = Annotated[
         metavar="HOST:PORT", help="Serve the status page, probes, metrics and calls over HTTP; see docs/http.md."
     ),
 ]
+InsecureViewsOption = Annotated[
+    bool,
+    typer.Option("--insecure-views", help="Without TLS, let other hosts see and change jobs on the status page."),
+]
 
 
-def http_server(node: BlockingNode, config: Config, address: str | None) -> "AbstractContextManager[HttpServer | None]":
+def http_server(
+    node: BlockingNode, config: Config, address: str | None, *, insecure_views: bool = False
+) -> "AbstractContextManager[HttpServer | None]":
     """Return the server for `--http`, not started yet, or nothing without the option. Raises `ConfigError`."""
     if address is None:
         return contextlib.nullcontext()
@@ -47,7 +53,7 @@ def http_server(node: BlockingNode, config: Config, address: str | None) -> "Abs
         raise ConfigError(f"--http: {error}", field="http") from None
     tls = server_context(config, verify_mode=ssl.CERT_OPTIONAL)  # load balancers and Prometheus may have no certificate
     if tls is None:
-        return HttpServer(node, host, port)
+        return HttpServer(node, host, port, insecure_views=insecure_views)
     role, name = functools.partial(_role_of_client, tls), lambda certificate: tls.identify(certificate).name
     return HttpServer(node, host, port, tls=tls.current, role_of_client=role, name_of_client=name)
 

@@ -30,7 +30,7 @@ from octopii.cli.exit_codes import (
     exit_code_for,
 )
 from octopii.cli.hash_seed import HashSeed, hold_signals, release_signals
-from octopii.cli.http import HttpOption, http_server
+from octopii.cli.http import HttpOption, InsecureViewsOption, http_server
 from octopii.cli.log_output import LogFormatOption, OwnOutput, set_up_logging
 from octopii.cli.restore import DISK_ERRORS, Restore
 from octopii.cli.systemd import ServiceNotifier
@@ -108,6 +108,9 @@ DataDirOption = Annotated[
     str | None,
     typer.Option(metavar="DIR", help="Directory of the log and the snapshots.", show_default="octopii-ID"),
 ]
+RenamedFromOption = Annotated[
+    str, typer.Option(metavar="CLASS", help="Previous name of the state machine's class, if you renamed it.")
+]
 RestoreOption = Annotated[
     str | None,
     typer.Option(
@@ -153,10 +156,9 @@ def serve(
     ] = None,
     data_dir: DataDirOption = None,
     state_machine: Annotated[str, typer.Option(metavar="MODULE:CLASS", help="The state machine.")] = DEFAULT_MACHINE,
-    renamed_from: Annotated[
-        str, typer.Option(metavar="CLASS", help="Previous name of the state machine's class, if you renamed it.")
-    ] = "",
+    renamed_from: RenamedFromOption = "",
     http: HttpOption = None,
+    insecure_views: InsecureViewsOption = False,
     initial_leader: Annotated[
         bool,
         typer.Option("--initial-leader", help="Bootstrap the cluster; if several nodes have it, the lowest id does."),
@@ -224,7 +226,9 @@ def serve(
         replay = [f"--state-machine={state_machine}", *(f"--skip-entry={each}" for each in skip_entry or ())]
         replay += ["--accept-replay"] * chosen.accept_replay
         restorer = None if restore is None else Restore(str(restore), seed.id_prefix, replay)
-        _serve(new_node, state_machine, chosen, seed, output, restore=restorer, http=http)
+        _serve(
+            new_node, state_machine, chosen, seed, output, restore=restorer, http=http, insecure_views=insecure_views
+        )
 
 
 def _serve(
@@ -236,6 +240,7 @@ def _serve(
     *,
     restore: Restore | None,
     http: str | None,
+    insecure_views: bool,
 ) -> None:
     """Load the state machine, and run nodes with it until a signal comes."""
     stop = _StopSignal()
@@ -254,7 +259,7 @@ def _serve(
         node._thread.id_prefix = seed.id_prefix
         if restore is not None and config.members:
             node._thread.restore = restore.run
-        _run(node, config, http, stop, seed, is_quiet=is_quiet)
+        _run(node, config, http, stop, seed, is_quiet=is_quiet, insecure_views=insecure_views)
         is_quiet = False
         loaded = loaded if stop.received else load_machine(state_machine)
 
@@ -307,10 +312,17 @@ def _report_missing_tls(logger: NodeLogger, config: Config) -> None:
 
 
 def _run(
-    node: BlockingNode, config: Config, http: str | None, stop: _StopSignal, seed: HashSeed, *, is_quiet: bool
+    node: BlockingNode,
+    config: Config,
+    http: str | None,
+    stop: _StopSignal,
+    seed: HashSeed,
+    *,
+    is_quiet: bool,
+    insecure_views: bool,
 ) -> None:
     """Start the node, watch it, and shut it down. The HTTP server runs all the time, so that probes get a reason."""
-    server = http_server(node, config, http)
+    server = http_server(node, config, http, insecure_views=insecure_views)
     with contextlib.ExitStack() as closing:
         try:
             started = closing.enter_context(server)

@@ -73,8 +73,12 @@ def create_router(
     check_access: Callable[[Request, Role], None],
     admission: Admission,
     server_limits: Callable[[], Limits] = dict,
+    check_view_access: Callable[[Request, Role], None] | None = None,
 ) -> Router:
-    """Return the routes. `check_access(request, role)` raises `Problem` for clients that may not make a call."""
+    """Return the routes. `check_access(request, role)` raises `Problem` for clients that may not make a call.
+
+    `check_view_access` takes its place for the views of the status page.
+    """
     asyncio_node = node.for_asyncio() if isinstance(node, BlockingNode) else node
     watches = WatchEndpoint(asyncio_node, check_access, admission)
     endpoints = NodeEndpoints(node, lambda: {"http_watches": watches.usage} | server_limits())
@@ -93,7 +97,7 @@ def create_router(
             Route("/v1/query/{name:path}", calls.query, ("POST",)),
             Route("/v1/kv/{key:path}", keys.key, ("GET", "HEAD", "PUT", "DELETE"), has_etags=True),
             Route("/v1/watch/{key:path}", watches.watch),
-            *ViewEndpoints(asyncio_node, check_access, admission).routes(),
+            *ViewEndpoints(asyncio_node, check_view_access or check_access, admission).routes(),
         ]
     )
 

@@ -19,6 +19,7 @@ from types import TracebackType
 from typing import Any, Final
 
 from octopii import BlockingNode, OctopiiNode
+from octopii.config import is_loopback
 from octopii.fork import leave_at_fork, leave_descriptor
 from octopii.http.admission import Admission
 from octopii.http.application import Limits, create_router
@@ -94,6 +95,11 @@ def _common_name(certificate: Mapping[str, Any]) -> str:
     return next((value for part in certificate.get("subject", ()) for name, value in part if name == "commonName"), "")
 
 
+def _refuse_view(_request: Request, _role: Role) -> None:
+    text = "this server has no TLS and other hosts can reach it, so it shows no details"
+    raise Problem(403, f"{text}; use TLS, or allow them for everyone with --insecure-views (insecure_views=True)")
+
+
 class HttpServer:
     """Serves the application of a node until `close`. Use it as `with HttpServer(node, port=8001) as server`."""
 
@@ -106,6 +112,7 @@ class HttpServer:
         tls: Callable[[], ssl.SSLContext] | None = None,
         role_of_client: RoleOfClient = lambda _certificate: None,
         name_of_client: Callable[[Mapping[str, Any]], str] = _common_name,
+        insecure_views: bool = False,
     ) -> None:
         """Port 0 chooses a free port. The node may be started later.
 
@@ -114,6 +121,9 @@ class HttpServer:
         says whom the idempotency keys of a certificate belong to; by default, its common name.
 
         `role_of_client` is asked again each second while a request lasts, so that it can end a watch.
+
+        Without `tls`, a server that other hosts can reach has the status page's views of jobs, workers, locks and keys
+        only with `insecure_views`.
         """
         self._host = host
         self._port = port
@@ -121,7 +131,10 @@ class HttpServer:
         self._role_of_client = role_of_client
         self._name_of_client = name_of_client
         self._admission = Admission()
-        self._shared = SharedState(create_router(node, self._check_access, self._admission, self._limits).find)
+        has_views = tls is not None or insecure_views or is_loopback(host)
+        check_view_access = self._check_access if has_views else _refuse_view
+        router = create_router(node, self._check_access, self._admission, self._limits, check_view_access)
+        self._shared = SharedState(router.find)
         self._connections: set[Connection] = set()
         self._name = f"octopii-{node.id}-http"
         self._thread: threading.Thread | None = None
