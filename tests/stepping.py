@@ -165,7 +165,9 @@ class Scheduler:
             self.listeners[port] = SteppedListener(port)
             return [self.listeners[port]]
 
-        clocks = SimpleNamespace(**vars(time) | {"monotonic": clock, "time_ns": lambda: int(self.now * 1e9)})
+        # With the real `perf_counter`, a busy host would make commands slow, and the node would log them.
+        stepped = {"monotonic": clock, "perf_counter": clock, "time_ns": lambda: int(self.now * 1e9)}
+        clocks = SimpleNamespace(**vars(time) | stepped)
         threads = SimpleNamespace(Thread=SteppedThread, Event=threading.Event)
         with (
             mock.patch.object(octopii.node.server, "open_listeners", listen),
