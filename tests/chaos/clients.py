@@ -7,10 +7,12 @@ import random
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Sequence
+from typing import cast
 
 from octopii import Client, CommandError, NotApplied, OutcomeUnknown, Rejected
 from octopii.client.core.limits import ClientLimits, ConnectionSettings
 from octopii.sim import Operation, Query
+from tests.chaos.blocking import ThreadClient
 from tests.chaos.machine import QUEUES
 from tests.chaos.store_clients import StoreClients
 
@@ -26,6 +28,9 @@ The new one has a new session. Until then the client keeps its session, even if 
 
 READERS = 0.4
 """Share of clients that only read, from a single node."""
+
+BLOCKING = 0.5
+"""Share of clients that are a `BlockingClient`, and so send most queries on a spare connection."""
 
 EPOCH_SECONDS = 20.0
 """Seconds after which new keys and counters are used, so that the history has many small parts for the checker."""
@@ -64,6 +69,8 @@ class Recorder:
         self.history: list[Operation] = []
         self.write_times: list[float] = []
         self.outcomes: Counter[str] = Counter()
+        self.direct_queries = 0
+        """How many of the results have arrived on a spare connection, without the client's thread."""
         self.wrote = asyncio.Event()
         self.generation = 0
 
@@ -143,7 +150,7 @@ class Workload:
             self._rng.shuffle(addresses)
             # Some clients only read, and from one node. Their results must be as fresh as those of any other client.
             reader = self._rng.random() < READERS
-            async with Client(addresses[:1], limits=STAYING) if reader else Client(addresses) as client:
+            async with self._client(addresses[:1], STAYING) if reader else self._client(addresses) as client:
                 failed = 0
                 for _ in range(CLIENT_LIFE_CALLS):
                     answered = await (self._read(client, who) if reader else self._call(client, who))
@@ -151,6 +158,14 @@ class Workload:
                     if self._stopping or failed == CLIENT_LIFE_FAILURES:
                         break
                     await asyncio.sleep(self._rng.expovariate(1 / pause))
+
+    def _client(self, addresses: Sequence[str], limits: ClientLimits | None = None) -> Client:
+        if self._rng.random() < BLOCKING:
+            return cast(Client, ThreadClient(addresses, limits, self._count_direct_query))
+        return Client(addresses, limits=limits)
+
+    def _count_direct_query(self) -> None:
+        self.recorder.direct_queries += 1
 
     async def _call(self, client: Client, who: int) -> bool:
         """Make a random call. Returns whether there was a result."""
@@ -193,7 +208,7 @@ class Workload:
                 await asyncio.sleep(self._rng.uniform(0.0, 2 * WATCH_PAUSE))
 
     async def _watch(self, address: str, name: str, who: int, answered: asyncio.Event) -> None:
-        async with Client([address], limits=STAYING) as client:
+        async with self._client([address], STAYING) as client:
             while True:
                 request = Query(f"counter:GET {name}".encode())
                 if await self.recorder.call(client, who, request) is not None:

@@ -19,6 +19,7 @@ class Report:
     seed: int
     minutes: float
     outcomes: Counter[str] = field(default_factory=Counter)
+    direct_queries: int = 0
     faults: list[Fault] = field(default_factory=list)
     write_times: list[float] = field(default_factory=list)
     cpu_share: float = 0.0
@@ -37,6 +38,7 @@ class Report:
             f"### {self.nodes} nodes, {self.network}, {self.minutes:.1f} minutes, seed {self.seed}",
             "",
             f"Calls: {sum(self.outcomes.values()):,} ({outcomes}).",
+            f"Queries that a blocking caller has made without its client's thread: {self.direct_queries:,}.",
             f"Faults: {len(self.faults)}. CPU time of the nodes: {self.cpu_share:.2f} cores.",
             "",
             f"Verdict: {self.verdict if self.verdict is not None else 'none'}.",

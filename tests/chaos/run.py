@@ -11,6 +11,7 @@ from pathlib import Path
 
 from octopii import Client, NotApplied, OutcomeUnknown
 from octopii.sim import Outcome, check_history
+from tests.chaos.blocking import dialling_early
 from tests.chaos.clients import Recorder, Workload
 from tests.chaos.cluster import ChaosCluster
 from tests.chaos.machine import chaos_model
@@ -48,7 +49,8 @@ async def chaos(
     with tempfile.TemporaryDirectory(prefix="octopii-chaos-", ignore_cleanup_errors=True) as directory:
         cluster = ChaosCluster(Path(directory), network, nodes)
         try:
-            await _run(cluster, report, rng, rate, say, only)
+            with dialling_early():
+                await _run(cluster, report, rng, rate, say, only)
         finally:
             if report.problems:
                 _show_logs(cluster, say)
@@ -80,6 +82,7 @@ async def _run(
     except AssertionError as error:  # NotRecovered, or a node that did not start
         report.problems.append(str(error))
     report.problems += await workload.stop()
+    report.direct_queries = recorder.direct_queries
     report.problems += await workload.store.finish()
     say(f"the lock was granted {workload.store.granted} times")
     report.minutes = (time.monotonic() - began) / 60
