@@ -1,6 +1,7 @@
 """A blocking caller sends its queries itself, and gets what it would get through the client's thread."""
 
 import os
+import signal
 import sys
 import threading
 from collections import Counter
@@ -103,7 +104,8 @@ def has_spare(client: BlockingClient) -> bool:
 
 def connections(cluster: LocalCluster) -> int:
     """Return the number of connections that clients have to node 1."""
-    return cluster.nodes[1]._thread.run_on_driver(lambda driver: driver.transport.count_connections()["clients"])
+    counts = cluster.nodes[1]._thread.run_on_driver(lambda driver: driver.transport.count_connections())
+    return counts["clients"] + counts["spare"]
 
 
 def count_calls(call: Callable[[], object]) -> Counter[str]:
@@ -201,6 +203,36 @@ def test_the_reply_to_an_interrupted_query_answers_no_other(client: BlockingClie
     assert has_spare(client)
 
 
+def test_an_error_of_a_signal_handler_ends_the_call(machine: Echo, client: BlockingClient) -> None:
+    """A program that limits its time with an alarm raises `TimeoutError`, as a socket does."""
+
+    def on_alarm(*_arguments: object) -> None:
+        raise TimeoutError("timed out")
+
+    def send_alarm() -> None:
+        wait_until(lambda: machine.waits and client._driver.protocol.pending)
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
+
+    before = signal.signal(signal.SIGUSR1, on_alarm)
+    try:
+        with ThreadPoolExecutor(1) as pool, pytest.raises(TimeoutError, match=r"^timed out$"):  # noqa: PT012
+            pool.submit(send_alarm)
+            client.query(b"WAIT")
+    finally:
+        signal.signal(signal.SIGUSR1, before)
+    machine.may_answer.set()
+    warm_up(client)
+
+
+def test_an_error_of_a_signal_handler_is_no_timeout_of_dialling(
+    cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The time for dialling is not over."""
+    monkeypatch.setattr(direct.BlockingConnection, "receive", Mock(side_effect=TimeoutError("alarm")))
+    with BlockingClient(cluster.addresses[1], timeout=TIMEOUT) as client, pytest.raises(TimeoutError, match="alarm"):
+        warm_up(client)
+
+
 def test_threads_share_one_spare_connection(client: BlockingClient, cluster: LocalCluster) -> None:
     """Each gets its own results."""
     texts = [b"%d" % number for number in range(200)]
@@ -209,15 +241,20 @@ def test_threads_share_one_spare_connection(client: BlockingClient, cluster: Loc
     assert connections(cluster) == 2
 
 
-def test_a_spare_connection_makes_room_for_another_client(client: BlockingClient, cluster: LocalCluster) -> None:
-    """It does not count towards the limit, and a full node refuses it. Its client goes on without it."""
+def test_a_spare_connection_makes_room_for_another_client(
+    client: BlockingClient, cluster: LocalCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    """It does not count towards the limit, and a full node refuses it. That is no reason to alarm an operator."""
     assert cluster.nodes[1]._thread.run_on_driver(lambda driver: driver.transport.count_clients()) == (1, 4)
+    assert [cluster.nodes[1].status["connections"][kind] for kind in ("clients", "spare")] == [1, 1]
     with ExitStack() as stack:
         others = [stack.enter_context(BlockingClient(cluster.addresses[1], timeout=TIMEOUT)) for _ in range(3)]
         assert [other.query(b"ECHO admitted") for other in others] == [b"admitted"] * 3
         for each in (client, *others):
             warm_up(each)
             assert not has_spare(each)
+    assert cluster.nodes[1].status["connections"]["refused"] == 0
+    assert "its maximum" not in caplog.text
 
 
 def test_a_connection_is_not_used_after_a_pause(client: BlockingClient, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -269,6 +306,24 @@ def test_a_spare_connection_has_tls(tmp_path: Path) -> None:
         warm_up(client)
         assert client.query(b"LARGE") == bytes(1 << 20)
         assert client._direct._connection.socket.getpeercert()
+
+
+def test_a_node_that_stops_does_not_wait_for_an_idle_spare_connection(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Nobody reads it, so the end of TLS would get no reply."""
+    monkeypatch.setattr("octopii.node.server.CLOSE_SECONDS", 3 * TIMEOUT)
+    certificates = Certificates(tmp_path / "certs")
+    with (
+        LocalCluster(
+            Echo, directory=tmp_path, nodes=1, handshake_timeout=3 * TIMEOUT, **certificates.node(1)
+        ) as cluster,
+        ThreadPoolExecutor(1) as pool,
+        BlockingClient(cluster.addresses[1], timeout=TIMEOUT, **certificates.client()) as client,
+    ):
+        warm_up(client)
+        assert has_spare(client)
+        pool.submit(cluster.nodes.pop(1).shutdown).result(TIMEOUT)
 
 
 @pytest.mark.integration

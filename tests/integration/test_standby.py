@@ -3,11 +3,13 @@
 import contextlib
 import json
 import signal
+from unittest.mock import Mock
 
 import pytest
 
 from octopii import BlockingClient, PermissionDenied, sql
 from octopii.cli.backup import download_snapshot, new_file
+from octopii.client import direct
 from octopii.wire.access import ClientRole
 from tests.cli.processes import TIMEOUT_SECONDS, invoke, octopii, one_line
 from tests.integration.rollouts import Rollout, release, wait_for
@@ -53,6 +55,19 @@ def test_a_client_needs_only_the_address_of_a_standby(cluster, identities):
         assert client.call(Shop.listed)[-2:] == ["a1", "a2"]
         wait_for(lambda: client.call(Shop.listed.options(consistency="stale"))[-2:], ["a1", "a2"])
         assert client.node_status()["id"] == STANDBY
+
+
+def test_a_standby_serves_no_spare_connection(cluster, identities, monkeypatch):
+    """Its tunnel could lead to another member than that of the ordinary connection, so stale reads could go back."""
+    monkeypatch.setattr(direct, "QUERIES_BEFORE_DIALLING", 0)
+    monkeypatch.setattr(direct, "DIAL_SECONDS", TIMEOUT_SECONDS)
+    monkeypatch.setattr(direct, "REDIAL_SECONDS", 3600.0)
+    monkeypatch.setattr(direct, "BlockingConnection", dial := Mock(wraps=direct.BlockingConnection))
+    with cluster.pinned(STANDBY, **identities["write"]) as client:
+        client.kv.put("read", "often")
+        for _ in range(5):
+            assert client.kv.get("read").value == b"often"
+        assert (client._direct._connection, dial.call_count) == (None, 1)
 
 
 def test_watches_and_observed_queries_go_through_a_standby(cluster, identities):

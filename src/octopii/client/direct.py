@@ -1,8 +1,8 @@
 """Queries that a blocking caller sends itself, which saves waking the client's thread and being woken by it.
 
 A client that makes many queries opens one *spare* connection, to the very process that its own thread talks to. So
-both ways see the same state and the same program. One caller at a time uses it; others take the ordinary way meanwhile,
-where they share requests. Commands always take the ordinary way.
+both ways see the same state and the same program; a standby, which has no state, closes it. One caller at a time uses
+it; others take the ordinary way meanwhile, where they share requests. Commands always take the ordinary way.
 
 This module decides nothing about failures. What becomes of a query depends on what arrives within `PATIENCE_SECONDS`:
 
@@ -16,6 +16,7 @@ A connection is closed if a call ends while a reply is still due on it, for exam
 
 import concurrent.futures
 import math
+import ssl
 import sys
 import threading
 from collections.abc import Callable
@@ -36,7 +37,7 @@ from octopii.net.blocking import RECEIVE_BYTES, BlockingConnection
 from octopii.net.clock import boot_time
 from octopii.version import SPARE_CONNECTIONS_VERSION
 from octopii.wire.entries import CommandResult
-from octopii.wire.frames import FrameType, encode_frame
+from octopii.wire.frames import FrameType, WireError, encode_frame
 from octopii.wire.requests import (
     Consistency,
     LeaderHint,
@@ -58,7 +59,8 @@ DIAL_SECONDS = 0.25
 """Maximum seconds that opening it adds to a call. With a network that needs longer, there is nothing to gain."""
 
 REDIAL_SECONDS = 30.0
-"""Seconds before the next try if it could not be opened, or a load balancer has led it to another node."""
+"""Seconds before the next try, unless it has had a prompt result: the node may not want it, or a load balancer may have
+led it to another node."""
 
 PATIENCE_SECONDS = 0.02
 """Seconds after which the client's thread learns of a query, and between two looks at whether it has ended the call."""
@@ -125,7 +127,7 @@ class DirectQueries:
             received = self._receive(encode_frame(_REQUEST, encode_request(request)))
             reply = received.replies[0] if received is not None and received.replies else None
             if type(reply) is QueryReply and reply.request_id == self._request_id and reply.results and not reply.more:
-                self._is_reply_due = False
+                self._is_reply_due, self._redial_at = False, now
                 return reply.results[0]
             return self._hand_over(node, request, now + seconds, received)
         finally:
@@ -142,6 +144,8 @@ class DirectQueries:
         try:
             if request:
                 connection.socket.sendall(request)
+            if not connection.wait():
+                return _NOTHING
             if not (data := connection.socket.recv(RECEIVE_BYTES)):
                 return None
             frames, replies = connection.decoder.feed(data), []
@@ -151,9 +155,13 @@ class DirectQueries:
                         replies.append(reply)
                 elif frame_type != FrameType.ALIVE:
                     return None
-        except TimeoutError as error:
-            return None if error.errno else _NOTHING  # with a number, TCP has given up
-        except (OSError, OctopiiError):
+        except ssl.SSLWantReadError:  # a part of a TLS record has arrived
+            return _Received([], True)
+        except OSError as error:
+            if error.errno is None:  # it comes from a signal handler
+                raise
+            return None
+        except WireError:
             return None
         return _Received(replies, not frames)
 
@@ -199,12 +207,14 @@ class DirectQueries:
         self._redial_at, peer = now + REDIAL_SECONDS, node.connection.peer
         assert peer is not None
         try:
-            with suppress(OSError, OctopiiError):  # the ordinary connection reports whatever matters
-                self._connection = connection = BlockingConnection(node.connection.address, self._driver.settings.tls)
-                found = connection.connect(self._driver.cluster_id, seconds=DIAL_SECONDS, is_spare=True)
-                if (found.node_id, found.incarnation) == (peer.node_id, peer.incarnation):
-                    connection.socket.settimeout(PATIENCE_SECONDS)
-                    self._node, self._redial_at = node, now
+            self._connection = connection = BlockingConnection(node.connection.address, self._driver.settings.tls)
+            found = connection.connect(self._driver.cluster_id, seconds=DIAL_SECONDS, is_spare=True)
+            if (found.node_id, found.incarnation) == (peer.node_id, peer.incarnation):
+                connection.stop_blocking(PATIENCE_SECONDS)
+                self._node = node
+        except (OSError, OctopiiError) as error:  # the ordinary connection reports whatever matters
+            if type(error) is TimeoutError and boot_time() < now + DIAL_SECONDS / 2:
+                raise  # so early, it comes from a signal handler
         finally:
             if self._node is None:
                 self._disconnect()

@@ -1,7 +1,10 @@
 """A client's connection on a blocking socket, for code that has no event loop."""
 
+import select
 import socket
 import time
+from collections.abc import Callable
+from functools import partial
 
 from octopii.net.tls import TlsContext, peer_certificate
 from octopii.wire.frames import FrameDecoder
@@ -15,6 +18,9 @@ class BlockingConnection:
 
     decoder: FrameDecoder
     """After `connect`, that for the received data."""
+
+    wait: Callable[[], object]
+    """After `stop_blocking`, waits for data or the end of the connection. Its result is false if neither has come."""
 
     def __init__(self, address: str, tls: TlsContext | None) -> None:
         """`address` is an IP address with a port. A host name would need a lookup, which has no timeout."""
@@ -53,6 +59,20 @@ class BlockingConnection:
         if not data:
             raise ConnectionResetError("the node closed the connection")
         return data
+
+    def stop_blocking(self, seconds: float) -> None:
+        """Let only `wait` block from now on, for `seconds` at most.
+
+        The timeout of a socket would raise a `TimeoutError`, which cannot be told from that of a signal handler.
+        """
+        self.socket.setblocking(False)
+        if hasattr(select, "poll"):
+            poll = select.poll()
+            poll.register(self.socket, select.POLLIN)
+            self.wait = partial(poll.poll, seconds * 1000)
+        else:  # on Windows, where `select` takes any descriptor
+            sockets = [self.socket]
+            self.wait = lambda: select.select(sockets, [], [], seconds)[0]
 
     def _limit_time(self) -> None:
         seconds = self._deadline - time.monotonic()

@@ -282,8 +282,8 @@ class Server:
             is_full = len(self._admitted) - len(self._clients) >= MAX_NODE_CONNECTIONS
             if not is_full or self._is_member(hello.node_id):
                 return None
-        elif len(self._clients) < self._max_clients or (not hello.is_spare and self._make_room_for_client(principal)):
-            return None
+        elif len(self._clients) < self._max_clients or hello.is_spare or self._make_room_for_client(principal):
+            return None  # a spare connection without room is closed in `on_admitted`, and counts as no refusal
         self.refused_connections += 1
         what = f"{MAX_NODE_CONNECTIONS} connections of nodes" if hello.is_node else f"{self._max_clients} clients"
         text = f"node {self._config.node_id} has {what}, its maximum; try another node"
@@ -327,6 +327,9 @@ class Server:
         if peer.kind is ConnectionKind.JOIN:
             connection.close()  # the answer was part of the handshake
             self._handler.on_question(peer)
+            return
+        if peer.is_spare and len(self._clients) >= self._max_clients:
+            connection.abort()
             return
         self._admitted.add(connection)
         if peer.is_node:
@@ -488,7 +491,8 @@ class Server:
         """Return the number of connections by kind, and of those that were refused at a limit."""
         clients = len(self._clients)
         return {
-            "clients": clients,
+            "clients": clients - len(self._spare),
+            "spare": len(self._spare),
             "nodes": len(self._admitted) - clients,
             "handshakes": len(self._handshaking),
             "refused": self.refused_connections,
@@ -509,6 +513,8 @@ class Server:
         self._sockets = []
         for connection in list(self._handshaking):
             self._abort_handshake(connection)
+        for connection in list(self._spare):
+            connection.abort()  # nobody reads an idle one, so the end of TLS would get no reply
         for connection in list(self._admitted):
             connection.close()
 
