@@ -202,7 +202,16 @@ def _range(hint: object) -> str:
     if not metas or metas[0].ge is None or metas[0].le is None:
         return ""
     unit = f" {metas[0].extra['unit']}" if metas[0].extra else ""
+    if unit == " bytes":
+        return f"{_size(metas[0].ge)}, {_size(metas[0].le)}"
     return f"{_number(metas[0].ge)}, {_number(metas[0].le)}{unit}"
+
+
+def _size(size: float) -> str:
+    for power, unit in ((5, "PiB"), (4, "TiB"), (3, "GiB"), (2, "MiB"), (1, "KiB")):
+        if size and size % 1024**power == 0:
+            return f"{size // 1024**power} {unit}"
+    return f"{_number(size)} B" if size else "0"
 
 
 def _number(value: float) -> str:

@@ -5,7 +5,7 @@
         RefusedError    a node refused the connection of this client or node, or refused to start
       OutcomeUnknown    the command may or may not have been applied
       Rejected          the state machine returned an error
-      ResultNotKept     a repeated call was not run again, and its first result is gone
+      ResultNotKept     the command has run, but its result is gone or cannot be read
       LockLost          code ran under a lock that was lost
       JobFailed, JobCancelled, JobNotFinished    a job has no result
       ConfigError       a setting is wrong; nothing was started
@@ -14,7 +14,7 @@
 
 A proposal or query raises a `NotApplied`, an `OutcomeUnknown` or a `Rejected`. If a node refuses the client after the
 call was sent, the call may have been applied: it raises `ConnectionLost`, with the `RefusedError` as its `__cause__`.
-Only a call with an idempotency key can also raise `ResultNotKept`.
+`ResultNotKept` is rare: it needs an idempotency key, or a caller whose class declares another result.
 
 `retryable` says whether it is safe and useful to repeat the call. Each exception has its details as typed
 attributes, so that programs need not parse the message.
@@ -220,8 +220,10 @@ class SessionExpired(OutcomeUnknown):
 
 
 class ResultNotKept(OctopiiError):
-    """An earlier call had the same idempotency key, and newer results have displaced its own. It was not run again.
+    """The command or job has run, but its result is not available. Do not repeat it.
 
+    Either an earlier call had the same idempotency key and newer results have displaced its own, or the job queue was
+    too full, or the result does not have the type that the caller's code declares.
     `was_rejected` says whether the state machine returned an error for it.
     """
 

@@ -10,9 +10,9 @@ from octopii import (
     BlockingClient,
     Client,
     CommandError,
-    OctopiiError,
     OctopiiNode,
     OctopiiRuntime,
+    ResultNotKept,
     TypedStateMachine,
     command,
     query,
@@ -130,7 +130,7 @@ def test_a_result_of_another_type_says_so(tmp_path: Path) -> None:
 
     async def play() -> None:
         async with running(tmp_path, 1, state_machine=Inventory) as cluster:
-            with pytest.raises(OctopiiError, match="add was applied, but the result does not have the declared type"):
+            with pytest.raises(ResultNotKept, match="add was applied, but the result does not have the declared type"):
                 await cluster.nodes[1].call(OtherInventory.add, "apple", 3)
             assert await cluster.nodes[1].call(Inventory.available, "apple") == 3
 

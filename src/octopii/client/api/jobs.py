@@ -32,6 +32,7 @@ from octopii.errors import (
     NoLeader,
     OctopiiError,
     OutcomeUnknown,
+    ResultNotKept,
     TooLarge,
     VersionNotActive,
 )
@@ -229,12 +230,13 @@ class JobHandle(JobCalls, Generic[R]):
             )
             raise JobCancelled(f"job {job.id} of {job.task} {what}", job_id=job.id)
         if not job.result:
-            raise OctopiiError(f"job {job.id} has succeeded, but the job queue was too full to keep its result")
+            text = f"job {job.id} has succeeded, but the job queue was too full to keep its result"
+            raise ResultNotKept(text, was_rejected=False)
         try:
             return cast(R, decode_untyped(job.result)) if self._task is None else self._task._decode_result(job.result)
         except msgspec.DecodeError as error:
             text = f"job {job.id} has succeeded, but its result does not have the declared type: {error}"
-            raise OctopiiError(text) from None
+            raise ResultNotKept(text, was_rejected=False) from None
 
     async def _wait(self, timeout: Duration | None) -> JobRecord:
         timeout = check_wait(timeout)

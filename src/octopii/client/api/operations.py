@@ -40,7 +40,7 @@ from octopii.client.api.threads import thread_starter
 from octopii.client.core.protocol import unwrap_result
 from octopii.client.core.subscriptions import PendingObservation
 from octopii.compat.names import add_old_names, min_version_from_since
-from octopii.errors import ApplyFailed, CallTimeout, CommandError, OctopiiError, QueryNotSupported
+from octopii.errors import ApplyFailed, CallTimeout, CommandError, OctopiiError, QueryNotSupported, ResultNotKept
 from octopii.jobs.tasks import Task
 from octopii.state_machine import as_bytes
 from octopii.tracing import TRACING, Span, Tracer
@@ -151,15 +151,17 @@ def _method_span(tracer: Tracer, method: Method[..., Any]) -> Span:
 def typed_result(method: Method[..., T], result: CommandResult) -> T:
     """Return the result of a typed call, or raise its exception.
 
-    Raises `OctopiiError` if another program's method with another type produced it.
+    If another program's method with another type produced it, a command raises `ResultNotKept`.
     """
     try:
         return method.decode(result if type(result) is bytes else result_bytes(result))
     except CommandError as error:
         raise method.decode_error(error) from None
     except msgspec.DecodeError as error:
-        did = "returned a result" if method.is_query else "was applied"
-        raise OctopiiError(f"{method.name} {did}, but the result does not have the declared type: {error}") from None
+        problem = f"but the result does not have the declared type: {error}"
+        if method.is_query:
+            raise OctopiiError(f"{method.name} returned a result, {problem}") from None
+        raise ResultNotKept(f"{method.name} was applied, {problem}", was_rejected=False) from None
 
 
 def _observe_typed(calls: "AsyncOperations", query: Method[..., T], data: bytes) -> AsyncGenerator[T, None]:
