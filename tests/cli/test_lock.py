@@ -69,7 +69,7 @@ def test_an_export_can_be_imported(servers: Servers) -> None:
         assert {key: item.value for key, item in client.kv.get_prefix("b/").items()} == values
     wrong = octopii("kv", "import", "--cluster", servers.cluster, data=b'{"key": "b/1", "value": "1"}\nb/2 2\n')
     assert wrong.returncode == 2
-    assert "line 2 is not an object such as" in one_line(wrong)
+    assert "line 2 is not valid JSON" in one_line(wrong)
 
 
 def lock(servers: Servers, *arguments: object) -> list[str]:

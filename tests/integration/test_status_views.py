@@ -13,7 +13,10 @@ from octopii import BlockingClient, BlockingWorker, JobFailed, task
 from octopii.http import HttpServer
 from octopii.jobs import queries
 from tests.http.test_carriers import mounted, serving
-from tests.integration.test_status_page import PHONE, browser, sync_api  # noqa: F401
+
+sync_api = pytest.importorskip("playwright.sync_api", reason="playwright is missing: run make integration")
+
+from tests.integration.test_status_page import PHONE, browser  # noqa: E402, F401
 
 pytestmark = pytest.mark.integration
 

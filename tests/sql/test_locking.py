@@ -258,13 +258,19 @@ def test_no_transaction_fails_when_leaders_are_killed(octopii_cluster, kills):
 @pytest.fixture
 def runs(monkeypatch):
     """Counts how often the node runs each statement."""
-    counts, run = Counter(), database.Database.run
+    counts, run, read_again = Counter(), database.Database.run, database.Database.read_again
 
     def count(self, statement):
         counts[statement.sql] += 1
         return run(self, statement)
 
+    def count_again(self, statement, **options):
+        if (result := read_again(self, statement, **options)) is not None:
+            counts[statement.sql] += 1
+        return result
+
     monkeypatch.setattr(database.Database, "run", count)
+    monkeypatch.setattr(database.Database, "read_again", count_again)
     return counts
 
 

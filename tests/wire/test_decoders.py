@@ -22,7 +22,8 @@ import octopii.program
 import octopii.raft
 import octopii.replica
 import octopii.wire
-from octopii.errors import CorruptLogError, OctopiiError
+from octopii.errors import CommandError, CorruptLogError, OctopiiError
+from octopii.jobs.messages import Enqueue
 from octopii.raft import (
     ChangeOperation,
     ConfState,
@@ -40,6 +41,7 @@ from octopii.replica.apply.write_digests import StateDigests
 from octopii.replica.backup import backup_file
 from octopii.replica.disk import checkpoint, identity, membership, snapshots, storage
 from octopii.sim.filesystem import MemoryFileSystem
+from octopii.store import messages as store_messages
 from octopii.typed.evolution import shapes
 from octopii.wire import entries, frames, handshake, peer_messages, peers, requests
 from octopii.wire.entries import ReplicatedTime
@@ -144,6 +146,11 @@ CASES: dict[str, Case] = {
         [backup_file.encode_header(snapshots.encode_manifest(MANIFEST))],
         CorruptLogError,
     ),
+    "store.command": (
+        store_messages.decode_command,
+        [store_messages.encode(Enqueue("mail.send", "default", b"\x80"))],
+        CommandError,
+    ),
 }
 
 FUNCTIONS: dict[Callable[..., Any], str] = {
@@ -169,6 +176,7 @@ FUNCTIONS: dict[Callable[..., Any], str] = {
     storage.decode_entry_record: "replica.entry_record",
     storage.decode_hard_state: "replica.hard_state",
     backup_file.read_header: "replica.saved_snapshot",
+    store_messages.decode_command: "store.command",
 }
 """Which case stands for which function of the package."""
 

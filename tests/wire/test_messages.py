@@ -13,10 +13,13 @@ from octopii.errors import (
     CallTimeout,
     ConfigError,
     CorruptLogError,
+    NodeHalted,
+    NodeUnavailable,
     NoLeader,
     NotApplied,
     OctopiiError,
     Overloaded,
+    ShuttingDown,
     TooLarge,
 )
 from octopii.raft.messages import (
@@ -213,7 +216,13 @@ def test_texts_are_cut_to_what_travels() -> None:
         TooLarge("large", size=10, limit=5),
         ApplyFailed("boom", exception="KeyError"),
         ConfigError("bad", field="node_id"),
-        *(kind(f"a {kind.__name__}") for kind in failures._KIND_BY_ERROR if kind.__init__ is Exception.__init__),
+        NodeUnavailable("restarting"),
+        NodeHalted("halted"),
+        *(
+            kind(f"a {kind.__name__}")
+            for kind in failures._KIND_BY_ERROR
+            if kind.__init__ is Exception.__init__ and kind is not ShuttingDown  # it arrives as one of these two
+        ),
     ],
 )
 def test_errors_survive_the_wire_with_their_fields(error: OctopiiError) -> None:
