@@ -5,6 +5,7 @@ in any test; in an asyncio test, use `async_client` for calls.
 """
 
 import asyncio
+import os
 import socket
 import threading
 import time
@@ -73,12 +74,12 @@ class LocalCluster:
         self,
         state_machine: Callable[[], StateMachine] | None = None,
         *,
-        directory: Path,
+        directory: str | os.PathLike[str],
         nodes: int = 3,
         **settings: Any,
     ) -> None:
         self._state_machine = state_machine
-        self._directory = directory
+        self._directory = Path(directory)
         self._settings = FAST_SETTINGS | settings
         self._reserved = ReservedAddresses(nodes)
         self.addresses: dict[int, str] = dict(enumerate(self._reserved.addresses, 1))
