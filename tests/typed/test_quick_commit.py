@@ -1,5 +1,6 @@
 """Quick commits and compact nodes change nothing but the cost: the general commit with full nodes is their model."""
 
+import contextlib
 import dataclasses
 import gc
 import weakref
@@ -46,11 +47,17 @@ def only_general_commits(tracker):
     return not tracker.changed
 
 
-def compare(seed):
+@contextlib.contextmanager
+def the_general_way():
     with (
         mock.patch.object(state, "commit_quickly", only_general_commits),
         mock.patch.object(DeclaredType, "is_compact", property(lambda _: False, lambda *_: None), create=True),
     ):
+        yield
+
+
+def compare(seed):
+    with the_general_way():
         expected = run(seed)
     for number, (found, wanted) in enumerate(zip(run(seed), expected, strict=True)):
         assert found == wanted, f"seed {seed}, command {number}"
@@ -64,7 +71,7 @@ def test_both_ways_give_the_same_errors_warnings_hashes_and_snapshots(seeds):
 
 
 FAULTS = {
-    "the hash keeps what was replaced": (compact.CompactNode, "_hash", property(lambda _: 0)),
+    "the hash keeps what was replaced": (compact.PairNode, "_hash", property(lambda _: 0)),
     "an invalid int is let in": (admission, "_needs_no_conversion", lambda _: "True"),
     "removed records stay tracked": (quick_commit, "detach", lambda *_: None),
     "copies stay registered after giving up": (quick_commit, "_drop", lambda *_: None),
@@ -95,6 +102,52 @@ def restored(state_machine):
     twin = type(state_machine)()
     twin.restore(memoryview(b"".join(state_machine.snapshot()())))
     return twin
+
+
+def record_class(*fields):
+    return dataclasses.make_dataclass("Record", [("count", int), *fields])
+
+
+def hashes_both_ways(cls, *steps):
+    """Return the hashes after each of these commands and a removal: with the shortcuts, and without them."""
+
+    def hashes():
+        state_machine, seen = machine(it=dict[int, cls]), []
+        for step in [lambda it: it.update({1: cls(1)}), *steps, lambda it: it.clear()]:
+            with contextlib.suppress(ZeroDivisionError):
+                state_machine._as_command(step, state_machine.it)
+            seen.append(field_hashes(state_machine))
+        return seen
+
+    with the_general_way():
+        expected = hashes()
+    return hashes(), expected
+
+
+NEXT_COMMANDS = {
+    "nothing": lambda it: None,
+    "the same field": lambda it: setattr(it[1], "count", 3),
+    "another field": lambda it: setattr(it[1], "owner", "b"),
+    "a failure": lambda it: (setattr(it[1], "count", 3), 1 / 0),
+    "vars": lambda it: vars(it[1]).update(owner="b"),
+    "a move": lambda it: it.update({2: it.pop(1)}),
+}
+
+
+@pytest.mark.parametrize("then", NEXT_COMMANDS)
+@pytest.mark.parametrize("more", [[], [("note", str, "")]], ids=["two fields", "three fields"])
+def test_a_write_that_bypasses_the_class_gives_the_hashes_of_a_full_node(more, then):
+    """Members of release 1.1 have only full nodes, and a member that differs from them halts."""
+    cls = record_class(("owner", str, "a"), *more)
+    found, expected = hashes_both_ways(cls, lambda it: object.__setattr__(it[1], "count", 2), NEXT_COMMANDS[then])
+    assert found == expected
+
+
+def test_a_write_by_force_to_a_frozen_field_gives_the_hashes_of_a_full_node():
+    """The record still has the same object, but that would now be hashed differently."""
+    cls = record_class(("point", stores.Point, stores.Point(1, 0.5)))
+    found, expected = hashes_both_ways(cls, lambda it: object.__setattr__(it[1].point, "x", 2))
+    assert found == expected
 
 
 NAMES = ["value", "copy", "node", "cls", "item", "name_0", "_value", "_hash", "record", "größe"]

@@ -93,8 +93,6 @@ class DeclaredType:
         self.immutable_fields: dict[Any, DeclaredType] = {}
         self.is_compact = False
         """Whether it is such an object, and its `__dict__` can be its node; see tracking/compact.py."""
-        self.other_fields: dict[Any, tuple[Any, ...]] = {}
-        """For each field of a compact record, the names of all others."""
         self.admit: Any = None
         """The function that takes a new value into the state, once tracking/admission.py has made it."""
         self.is_mutable = self.has_sets = self.has_children = self.is_rechecked = True
@@ -191,7 +189,6 @@ class DeclaredType:
             if type(layout) is ObjectLayout and len(hints) > 1 and not self.has_children and not self.has_post_init:
                 self.get_values = attrgetter(*hints)
                 self.is_compact = layout.is_plain_dict
-                self.other_fields = {name: tuple(each for each in hints if each != name) for name in hints}
 
     def _inner(self, hint: Any, label: str = "", takes_none: bool = False) -> "DeclaredType":
         outer = (*self._outer, self)
@@ -230,6 +227,13 @@ class DeclaredType:
         whole.fields = whole.attributes = None
         whole.mutable_fields, whole.immutable_fields, whole.has_children = {}, {}, True
         return whole
+
+    @cached_property
+    def pair(self) -> tuple[str, ...] | None:
+        """The fields of a compact record, if it has two and they hold no record, which could be changed by force."""
+        nodes = (node for field in self.immutable_fields.values() for node in field.codec.types)
+        has_records = any(isinstance(node, declared.CustomType) or hasattr(node, "fields") for node in nodes)
+        return tuple(self.immutable_fields) if len(self.immutable_fields) == 2 and not has_records else None
 
     @cached_property
     def may_add_values(self) -> bool:

@@ -180,6 +180,10 @@ _IMMUTABLE_FIELD: Final = """
         summary_{0} = convert(type_{0}, item)
         layout.put(copy, name_{0}, summary_{0})"""
 
+# What a compact node needs to know its hash.
+_KEEP_PAIR: Final = "node._first, node._second = summary_0, summary_1"
+_KEEP_HASH: Final = "node._hash, node._tracker = total, parent._tracker"
+
 _TERM: Final = "digest(encode((name_{0}, summary_{0})))"
 
 _NEEDS_NO_CONVERSION: Final[dict[type, str]] = {
@@ -214,7 +218,7 @@ def _for_record(declared_type: DeclaredType, layout: ObjectLayout) -> Admit:
     keep = "node._hash = total"
     if declared_type.is_compact:
         copy, scope["CompactNode"] = _COPY_DICT, compact_class(declared_type)
-        keep = "node._hash, node._tracker = total, parent._tracker" if scope["CompactNode"]._keeps_hash else ""
+        keep = _KEEP_PAIR if declared_type.pair else _KEEP_HASH
     elif (slots := layout.field_slots) is not None:
         copy = _COPY_SLOTS.format(slots="".join(map(_COPY_SLOT.format, range(len(fields)))))
         scope["blank"] = layout.blank

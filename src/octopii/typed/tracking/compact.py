@@ -1,8 +1,11 @@
 """The compact node of a dataclass with only immutable fields: its `__dict__`, much as a container is its own node.
 
-A `RecordNode`, its hash and its entry in `RECORDS` take about 200 bytes. A compact node needs none of them; with few
-fields it even computes its hash when asked. It can be stored, moved and removed like any node, and takes assignments of
-valid values. It never has a `Change`. For a write that needs one, it *expands*: a `RecordNode` takes over for good.
+A `RecordNode` and its entry in `RECORDS` take about 150 bytes, which a compact node saves. It can be stored, moved and
+removed like any node, and takes assignments of valid values. It never has a `Change`. For a write that needs one, it
+*expands*: a `RecordNode` takes over for good.
+
+Its hash must never come from the `__dict__`. A write such as `object.__setattr__` changes that unnoticed and leaves the
+hash of a `RecordNode` as it was, and replicas that have different kinds of nodes have to agree even then.
 """
 
 from collections.abc import Iterable
@@ -15,11 +18,8 @@ from octopii.typed.fields.values import DeclaredType
 from octopii.typed.tracking.nodes import HASH_MASK, RECORDS, Node, encode
 from octopii.typed.tracking.records import GuardedDict, RecordNode, disguise
 
-MAX_REHASHED_FIELDS = 3
-"""Fields of a record that keeps no hash. A write hashes all of them, so more would make it slower."""
-
 MAX_REHASHED_BYTES = 1024
-"""Encoded size of the other fields up to which a write hashes them again. Above it, the node expands."""
+"""Encoded size of the other field up to which a write to a `PairNode` hashes it again. Above it, the node expands."""
 
 _put: Final = dict.__setitem__
 
@@ -30,7 +30,6 @@ class CompactNode(GuardedDict, Node):
     __slots__ = ("_key", "_parent", "_type", "_value")
     _change = None
     _is_compact = True
-    _keeps_hash = False
 
     @property
     def record(self) -> Any:
@@ -42,19 +41,8 @@ class CompactNode(GuardedDict, Node):
         self._parent, self._value, self._key = node, None, None
 
     @property
-    def _tracker(self) -> Any:  # type: ignore[override]
-        return self._parent._tracker
-
-    @property
     def _layout(self) -> Any:
         return self._type.layout
-
-    @property
-    def _hash(self) -> int:  # type: ignore[override]
-        total = 0
-        for name in self._type.immutable_fields:
-            total += xxh3_64_intdigest(encode((name, self[name])))
-        return total & HASH_MASK
 
     def _slots(self) -> Iterable[tuple[Any, Any]]:
         return ()
@@ -82,32 +70,52 @@ class CompactNode(GuardedDict, Node):
     def _before_write(self, name: Any = None, value: Any = None) -> Any:
         return self._expand()._before_write(name, value)
 
+
+class PairNode(CompactNode):
+    """The compact node of a type that has a `pair`. It keeps the two values, which take less memory than their hash."""
+
+    __slots__ = ("_first", "_second")
+    _first: Any
+    _second: Any
+
+    @property
+    def _tracker(self) -> Any:  # type: ignore[override]
+        return self._parent._tracker
+
+    @property
+    def _hash(self: Any) -> int:  # type: ignore[override]
+        first, second = self._type.pair
+        total = xxh3_64_intdigest(encode((first, self._first))) + xxh3_64_intdigest(encode((second, self._second)))
+        return total & HASH_MASK
+
     def _write_final(self: Any, name: str, old: Any, new: Any) -> None:
         """Do what `RecordNode._write_final` does."""
         parent, key, tracker = self._parent, self._key, self._parent._tracker
         if not tracker.is_writable or (tracker.thread and tracker.thread != get_ident()):
             raise tracker.refusal()
-        others = size = 0
-        for other in self._type.other_fields[name]:
-            others += xxh3_64_intdigest(encoded := encode((other, self[other])))
-            size += len(encoded)
-        if size > MAX_REHASHED_BYTES or parent is tracker.root:
+        first, second = self._type.pair
+        if name == first:
+            kept, other, values = self._first, encode((second, self._second)), (new, self._second)
+        else:
+            kept, other, values = self._second, encode((first, self._first)), (self._first, new)
+        if kept is not old or len(other) > MAX_REHASHED_BYTES or parent is tracker.root:
             self._expand()._write_final(name, old, new)
             return
         if tracker.snapshots:
             tracker.preserve(self)
-        before = (others + xxh3_64_intdigest(encode((name, old)))) & HASH_MASK
-        after = (others + xxh3_64_intdigest(encode((name, new)))) & HASH_MASK
+        term = xxh3_64_intdigest(other)
+        before = (term + xxh3_64_intdigest(encode((name, old)))) & HASH_MASK
+        after = (term + xxh3_64_intdigest(encode((name, new)))) & HASH_MASK
         parent._add_hash(xxh3_64_intdigest(encode((key, after))) - xxh3_64_intdigest(encode((key, before))))
+        self._first, self._second = values
         _put(self, name, new)
         tracker.journal.append((_undo_write, self, name, old, new))
 
 
 class WideCompactNode(CompactNode):
-    """The compact node of a record with more than `MAX_REHASHED_FIELDS`. It stores its hash and its tracker."""
+    """The compact node of any other record. It stores its hash and its tracker."""
 
     __slots__ = ("_hash", "_tracker")
-    _keeps_hash = True
 
     def _write_final(self: Any, name: str, old: Any, new: Any) -> None:
         self._touch(True)
@@ -120,25 +128,27 @@ def _undo_write(node: CompactNode, name: str, old: Any, new: Any) -> None:
     node.record._write_final(name, new, old)  # it may have expanded since
 
 
-disguise(CompactNode, dict)
+disguise(PairNode, dict)
 disguise(WideCompactNode, dict)
 
 
 def compact_class(declared_type: DeclaredType) -> type[CompactNode]:
     """Return the class of the nodes for a type that `is_compact`."""
-    return WideCompactNode if len(declared_type.immutable_fields) > MAX_REHASHED_FIELDS else CompactNode
+    return PairNode if declared_type.pair else WideCompactNode
 
 
 def make_compact(records: Iterable[tuple[Any, Any, int]], declared_type: DeclaredType, parent: Node) -> None:
     """Give compact nodes to records that nothing else refers to. Each comes between its `_key` and its hash."""
     cls, count = compact_class(declared_type), 0
-    new, fill, force, keeps_hash = dict.__new__, dict.update, object.__setattr__, cls._keeps_hash
+    new, fill, force, get_values = dict.__new__, dict.update, object.__setattr__, declared_type.get_values
     for key, value, own_hash in records:
         node: Any = new(cls)
         fill(node, value.__dict__.items())  # pair by pair, which gives the smallest table
         node._value, node._type = value, declared_type
         node._parent, node._key = parent, key
-        if keeps_hash:
+        if cls is PairNode:
+            node._first, node._second = get_values(value)
+        else:
             node._hash, node._tracker = own_hash, parent._tracker
         force(value, "__dict__", node)
         count += 1
