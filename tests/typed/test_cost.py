@@ -9,6 +9,7 @@ import pytest
 from bench.typed_state import COMMANDS, SCANS, SORT, restored_bytes, snapshot_of_jobs
 from octopii import TypedStateMachine
 from octopii.typed.encoding.layouts import ObjectLayout
+from octopii.typed.tracking.nodes import RECORDS
 from tests.typed import stores
 
 
@@ -96,10 +97,15 @@ def test_a_restore_makes_no_call_for_each_record():
 
 
 def test_a_compact_node_saves_three_tenths_of_a_small_record(monkeypatch):
-    """The sizes depend on the version of Python: in 3.11 they are 366 and 520 bytes, with the entry of the dict."""
+    """The sizes depend on the version of Python: in 3.11 they are 357 and 520 bytes, with the entry of the dict."""
     compact = restored_bytes(*snapshot_of_jobs(2500))
     monkeypatch.setattr(ObjectLayout, "is_plain_dict", False)
-    assert compact < 0.71 * restored_bytes(*snapshot_of_jobs(2500))
+    cls, data = snapshot_of_jobs(2500)
+    gc.collect()
+    others = dict(RECORDS)  # room that earlier records have left in this table would hide the cost of its entries
+    RECORDS.clear()
+    RECORDS.update(others)
+    assert compact < 0.71 * restored_bytes(cls, data)
 
 
 @pytest.mark.parametrize("name", SCANS)
