@@ -1,7 +1,8 @@
 """Callers in a process of their own: `python -m bench.callers LIBRARY CALL ADDRESS CALLERS SECONDS`.
 
-Each caller has its own client and connection, and waits for each result before its next call. The process connects,
-and prints `ready`. Then it waits for a line on standard input, calls for that long, and prints the result as JSON.
+Each caller has its own client and connection, except with the library `octopii_shared`. It waits for each result
+before its next call. The process connects, and prints `ready`. Then it waits for a line on standard input, calls for
+that long, and prints the result as JSON.
 """
 
 import asyncio
@@ -144,7 +145,10 @@ async def run_async(library: str, name: str, address: str, callers: int, seconds
             latencies.append(time.perf_counter() - began)
 
     async with contextlib.AsyncExitStack() as stack:
-        clients = [await stack.enter_async_context(ASYNC[library](address)) for _ in range(callers)]
+        if library == "octopii_shared":
+            clients = [await stack.enter_async_context(octopii(address))] * callers
+        else:
+            clients = [await stack.enter_async_context(ASYNC[library](address)) for _ in range(callers)]
         await asyncio.gather(*(calls["put"](KEYS[0]) for calls in clients))
         start = await asyncio.to_thread(wait_for_start)
         await asyncio.gather(*(caller(calls[name]) for calls in clients))

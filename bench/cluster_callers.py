@@ -17,6 +17,7 @@ SECONDS = 1.5
 
 _ASYNC = {"octopii": "octopii", "etcd, aetcd": "aetcd", "etcd, etcd-client-py": "etcd_client_py"}
 _PUTS = {**_ASYNC, "bare cluster": "bare"}
+_SHARED = {"octopii, all on one client": "octopii_shared"}
 _BLOCKING = {"octopii": "octopii_blocking", "etcd, gRPC stub": "etcd_blocking"}
 _HTTP = {"octopii": "octopii_http", "etcd, gateway": "etcd_http"}
 
@@ -32,7 +33,7 @@ class Load(NamedTuple):
 
 
 LOADS = (
-    Load("put, 64 separate clients in one process", _PUTS, "put", callers=64),
+    Load("put, 64 separate clients in one process", _PUTS | _SHARED, "put", callers=64),
     Load("put, 16 processes with a blocking client each", _BLOCKING, "put", processes=16),
     Load("put, one at a time", _PUTS, "put"),
     Load("put, one at a time, blocking", _BLOCKING, "put"),
@@ -47,7 +48,7 @@ def rows(effort: Effort, loads: tuple[Load, ...] = LOADS) -> Iterator[Row]:
     with contextlib.ExitStack() as stack:
         addresses: dict[str, str] = {}
         addresses["octopii"], addresses["octopii_http"] = stack.enter_context(octopii_cluster.serving())
-        addresses["octopii_blocking"] = addresses["octopii"]
+        addresses["octopii_blocking"] = addresses["octopii_shared"] = addresses["octopii"]
         if effort.peers:
             addresses["bare"] = stack.enter_context(bare_cluster.serving())
         peer = stack.enter_context(etcd.running()) if effort.peers and etcd.program() is not None else ""
