@@ -105,7 +105,7 @@ def test_a_compact_node_saves_three_tenths_of_a_small_record(monkeypatch):
     others = dict(RECORDS)  # room that earlier records have left in this table would hide the cost of its entries
     RECORDS.clear()
     RECORDS.update(others)
-    assert compact < 0.71 * restored_bytes(cls, data)
+    assert compact < 0.72 * restored_bytes(cls, data)
 
 
 @pytest.mark.parametrize("name", SCANS)

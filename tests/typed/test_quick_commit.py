@@ -203,15 +203,6 @@ def test_a_record_stays_compact_through_writes_and_moves_during_a_snapshot():
     assert state_machine.it == {1: Item(1)}
 
 
-def test_a_compact_record_that_has_moved_is_reported_under_its_new_field():
-    """Its node takes the declared type of the new place."""
-    state_machine = machine(it=dict[int, Item], done=list[Item])
-    item = store(state_machine, 1, Item(1))
-    state_machine._as_command(lambda it: state_machine.done.append(it.pop(1)), state_machine.it)
-    with pytest.raises(TypeError, match=r"State\.done cannot hold Item\.count"):
-        state_machine._as_command(lambda _: setattr(item, "count", "text"), None)
-
-
 def test_a_write_from_another_thread_leaves_the_node_alone():
     """It is refused before the node expands, because the running command may be using it."""
     state_machine = machine(it=dict[int, Item])

@@ -44,15 +44,9 @@ PLAIN_CLASSES: Final[dict[type, type]] = {}
 """For each subclass that Octopii puts in the place of a built-in container, that container."""
 
 
-class DisguisedDict(dict[Any, Any]):
-    """Its subclasses pass for `dict` without an entry in `PLAIN_CLASSES`, which would keep them alive."""
-
-    __slots__ = ()
-
-
 def plain_class(value: object) -> type:
     """Return the class of a value as its user sees it."""
-    return dict if issubclass(cls := type(value), DisguisedDict) else PLAIN_CLASSES.get(cls, cls)
+    return PLAIN_CLASSES.get(type(value), type(value))
 
 
 class DeclaredType:
@@ -99,8 +93,6 @@ class DeclaredType:
         self.immutable_fields: dict[Any, DeclaredType] = {}
         self.is_compact = False
         """Whether it is such an object, and its `__dict__` can be its node; see tracking/compact.py."""
-        self.node_class: Any = None
-        """The class of those nodes, once it has been made."""
         self.admit: Any = None
         """The function that takes a new value into the state, once tracking/admission.py has made it."""
         self.is_mutable = self.has_sets = self.has_children = self.is_rechecked = True

@@ -130,7 +130,7 @@ def admit(value, parent, key, copies):
     if type(value) is not cls or id(value) in copies:
         raise Unusual
     {copy}
-    node._parent, node._key = parent, key
+    node._type, node._parent, node._key = declared_type, parent, key
     {fields}
     total = ({terms}) & HASH_MASK
     {keep}
@@ -155,7 +155,7 @@ _COPY_SLOTS: Final = """
     given, copy = {{}}, blank(value)
     {slots}
     node = copies[id(value)] = RECORDS[id(copy)] = new_object(RecordNode)
-    node._value, node._layout, node._type = copy, layout, declared_type
+    node._value, node._layout = copy, layout
     node._tracker, node._change = parent._tracker, None"""
 
 _COPY_SLOT: Final = """
@@ -168,7 +168,7 @@ _COPY_ANY: Final = """
         raise Unusual
     copy = layout.create(value, given)
     node = copies[id(value)] = RecordNode(copy, layout)
-    node._tracker, node._change, node._type = parent._tracker, None, declared_type"""
+    node._tracker, node._change = parent._tracker, None"""
 
 _MUTABLE_FIELD: Final = """
     item, summary_{0} = admit_{0}(given[name_{0}], node, name_{0}, copies)

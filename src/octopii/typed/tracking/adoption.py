@@ -121,7 +121,7 @@ class Adoption:
             declared_type = declared_type.with_length(len(value))
         if (node := find_node(value)) is not None:
             if id(node) in self._moved:
-                node._move(declared_type, parent, key)
+                node._type, node._parent, node._key = declared_type, parent, key
                 return value
             value = copy.deepcopy(value)  # a default that several records share
         if type(value) is not declared_type.cls and plain_class(value) is not declared_type.cls:
@@ -174,7 +174,7 @@ def _track_objects(slots: Iterable[tuple[Any, Any]], declared_type: DeclaredType
     for key, value in slots:
         place = key if parent._has_keys else None
         if (node := find_node(value)) is not None:  # it has moved here
-            node._move(declared_type, parent, place)
+            node._type, node._parent, node._key = declared_type, parent, place
         else:
             new.append(
                 (place, value, sum(map(xxh3_64_intdigest, map(encode, zip(names, get_values(value))))) & HASH_MASK)

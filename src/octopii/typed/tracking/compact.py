@@ -16,7 +16,7 @@ from xxhash import xxh3_64_intdigest
 
 from octopii.typed.fields.values import DeclaredType
 from octopii.typed.tracking.nodes import HASH_MASK, RECORDS, Node, encode
-from octopii.typed.tracking.records import GuardedDict, RecordNode
+from octopii.typed.tracking.records import GuardedDict, RecordNode, disguise
 
 MAX_REHASHED_BYTES = 1024
 """Encoded size of the other field up to which a write to a `PairNode` hashes it again. Above it, the node expands."""
@@ -27,7 +27,7 @@ _put: Final = dict.__setitem__
 class CompactNode(GuardedDict, Node):
     """Once it has expanded or left the state, it is only a guarded dict: `_value` is None, `_parent` is `record`."""
 
-    __slots__ = ("_key", "_parent", "_value")
+    __slots__ = ("_key", "_parent", "_type", "_value")
     _change = None
     _is_compact = True
 
@@ -49,9 +49,6 @@ class CompactNode(GuardedDict, Node):
 
     def _detach(self: Any) -> None:
         self._parent = self._value = self._key = None
-
-    def _move(self: Any, declared_type: DeclaredType, parent: Node, key: Any) -> None:
-        self.__class__, self._parent, self._key = compact_class(declared_type), parent, key
 
     def _lasting(self) -> Any:
         node: Any = object.__new__(RecordNode)
@@ -131,24 +128,25 @@ def _undo_write(node: CompactNode, name: str, old: Any, new: Any) -> None:
     node.record._write_final(name, new, old)  # it may have expanded since
 
 
+disguise(PairNode, dict)
+disguise(WideCompactNode, dict)
+
+
 def compact_class(declared_type: DeclaredType) -> type[CompactNode]:
-    """Return the class of the nodes for a type that `is_compact`. It holds their `_type`, which saves a slot."""
-    if declared_type.node_class is None:
-        base = PairNode if declared_type.pair else WideCompactNode
-        declared_type.node_class = type("dict", (base,), {"__slots__": (), "_type": declared_type})
-    cls: type[CompactNode] = declared_type.node_class
-    return cls
+    """Return the class of the nodes for a type that `is_compact`."""
+    return PairNode if declared_type.pair else WideCompactNode
 
 
 def make_compact(records: Iterable[tuple[Any, Any, int]], declared_type: DeclaredType, parent: Node) -> None:
     """Give compact nodes to records that nothing else refers to. Each comes between its `_key` and its hash."""
-    cls, is_pair, count = compact_class(declared_type), declared_type.pair is not None, 0
+    cls, count = compact_class(declared_type), 0
     new, fill, force, get_values = dict.__new__, dict.update, object.__setattr__, declared_type.get_values
     for key, value, own_hash in records:
         node: Any = new(cls)
         fill(node, value.__dict__.items())  # pair by pair, which gives the smallest table
-        node._value, node._parent, node._key = value, parent, key
-        if is_pair:
+        node._value, node._type = value, declared_type
+        node._parent, node._key = parent, key
+        if cls is PairNode:
             node._first, node._second = get_values(value)
         else:
             node._hash, node._tracker = own_hash, parent._tracker

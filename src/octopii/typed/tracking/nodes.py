@@ -165,10 +165,6 @@ class Node:
     def _detach(self) -> None:
         self._attach(DETACHED, UNCHECKED, None, None)
 
-    def _move(self: Any, declared_type: DeclaredType, parent: "Node", key: Any) -> None:
-        """Take a new place, whose type has the same hint."""
-        self._type, self._parent, self._key = declared_type, parent, key
-
     def _lasting(self) -> "Node":
         """Return a node of the same value that a snapshot may keep, even after the value has left the state."""
         return self

@@ -103,7 +103,7 @@ def _commit_containers(tracker: Tracker) -> bool:
         return False
 
     for child, item_type, node, place in moves:
-        child._move(item_type, node, place)
+        child._type, child._parent, child._key = item_type, node, place
     for node, added, difference in work:
         for key, value in added:
             node._replace(key, value)

@@ -14,7 +14,7 @@ from xxhash import xxh3_64_intdigest
 
 from octopii.interpreter import has_builtin_setattr, replace_attribute_methods
 from octopii.typed.encoding.layouts import Layout, ObjectLayout, Values, find_layout, is_cached_property
-from octopii.typed.fields.values import PLAIN_CLASSES, UNCHECKED, DeclaredType, DisguisedDict
+from octopii.typed.fields.values import PLAIN_CLASSES, UNCHECKED, DeclaredType
 from octopii.typed.tracking import nodes
 from octopii.typed.tracking.dicts import DictNode
 from octopii.typed.tracking.nodes import (
@@ -203,7 +203,7 @@ def intercept_writes(layout: ObjectLayout) -> None:
     replace_attribute_methods(cls, set_tracked, delete_tracked)
 
 
-class GuardedDict(DisguisedDict):
+class GuardedDict(dict[Any, Any]):
     """A dict that announces its writes to the node `record`, unless that is None."""
 
     __slots__ = ()
