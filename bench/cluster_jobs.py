@@ -16,7 +16,7 @@ import uvloop
 
 from bench import octopii_cluster
 from bench.job_queue import TIMEOUT_SECONDS, JobQueue, redis_server, working
-from bench.measure import Effort, Row
+from bench.measure import Effort, Row, wait_for_turn
 from bench.octopii_cluster import Cluster
 from bench.octopii_jobs import TASKS, OctopiiJobs
 from bench.peers.arq_jobs import ArqJobs
@@ -77,6 +77,7 @@ def rates(queues: Mapping[str, JobQueue], concurrency: int, effort: Effort) -> I
     for _ in range(effort.rounds):
         for name, queue in queues.items():
             count = max(MIN_JOBS, effort.count(SLOW_JOBS if isinstance(queue, RqJobs | ArqJobs) else JOBS))
+            wait_for_turn()
             enqueue_seconds, run_seconds = seconds_per_job(queue, count, concurrency, time.monotonic)
             enqueued[name].append(1 / enqueue_seconds)
             run[name].append(1 / run_seconds)
@@ -105,6 +106,7 @@ def delays(queues: Mapping[str, JobQueue], write: Callable[[], None], count: int
     """Single jobs for an idle worker. Each of Octopii's is followed by a write of the same client."""
     figures: Figures = {name: [] for name in (*queues, WRITE)}
     for name, queue in queues.items():
+        wait_for_turn()
         with worker(queue, CONCURRENCY):
             before, calls = queue.finished(), []
             queue.enqueue(CONCURRENCY, 1)

@@ -12,7 +12,7 @@ from typing import Any
 from bench import octopii_cluster
 from bench.cluster_clients import run_clients
 from bench.curves import draw
-from bench.measure import Effort, Row
+from bench.measure import Effort, Row, wait_for_turn
 from bench.peers import etcd, hashicorp_raft
 
 IN_FLIGHT = (1, 16, 64, 256, 1024)
@@ -38,6 +38,7 @@ def rows(effort: Effort) -> Iterator[Row]:
             for in_flight in IN_FLIGHT:
                 # The speed of a shared host drifts, so Octopii runs right between its two references.
                 order = sorted(contestants, key=lambda name: name != hashicorp_raft.NAME)
+                wait_for_turn()
                 measured = {name: contestants[name](in_flight) for name in order}
                 for name in contestants if number > 0 else ():  # the first round warms up
                     results[name][in_flight].append(measured[name])

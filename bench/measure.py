@@ -7,6 +7,7 @@ quotient of their medians. The lowest and the highest ratio within one round sho
 
 import contextlib
 import gc
+import os
 import re
 import shutil
 import statistics
@@ -17,6 +18,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 WORK = Path(__file__).resolve().parent / ".work"
+
+TURNS_VARIABLE = "BENCH_TURNS_FD"
+"""Names a socket to `bench.releases`, if that runs this process in turns with another one."""
 
 Contestant = Callable[[], float]
 """Does the work once and returns a rate (per second) or a time (seconds)."""
@@ -57,6 +61,13 @@ class Row:
         return f"{self.median(first) / self.median(second):.2f} ({min(rounds):.2f} - {max(rounds):.2f})"
 
 
+def wait_for_turn() -> None:
+    """Call this before each measurement. In a comparison of two commits, the other side runs meanwhile."""
+    if descriptor := int(os.environ.get(TURNS_VARIABLE, 0)):
+        os.write(descriptor, b".")
+        os.read(descriptor, 1)
+
+
 def take_turns(contestants: Mapping[str, Contestant], *, rounds: int = 5) -> dict[str, list[float]]:
     """Run every contestant once unmeasured and then `rounds` times, in turns; returns the figures of each."""
     for contestant in contestants.values():
@@ -65,6 +76,7 @@ def take_turns(contestants: Mapping[str, Contestant], *, rounds: int = 5) -> dic
     for _ in range(rounds):
         for name, contestant in contestants.items():
             gc.collect()
+            wait_for_turn()
             figures[name].append(contestant())
     return figures
 
