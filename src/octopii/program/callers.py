@@ -21,6 +21,9 @@ from octopii.version import CALLER_CHECKS_VERSION
 MAX_REMEMBERED_DESCRIPTIONS = 1024
 """Descriptions of callers that are not compared again: one for each method in each version of a caller."""
 
+MAX_HARMLESS_HEADS = 64
+"""Pairs of a description and a method whose calls pass without being decoded. The oldest gives way."""
+
 _REMEDY: Final = "Give the caller the types of the program that the cluster runs"
 
 
@@ -31,11 +34,8 @@ class CallerChecks:
         """`factory_fields` has, by command, the fields that `guard` requires unless their default is constant."""
         self._methods = typed_methods(state_machine)
         self._factory_fields = factory_fields
-        methods = (self._methods[name] for name in factory_fields)
-        self._heads = (
-            CHECKED,
-            *(one.prefix.encode() + msgspec.msgpack.encode((one.name, None))[:-1] for one in methods),
-        )
+        self._heads = (CHECKED, *map(self._head_of_call, factory_fields))
+        self._harmless: tuple[bytes, ...] = ()  # how checked calls begin that need no check; replaced, never changed
         self._compare: Final = functools.lru_cache(MAX_REMEMBERED_DESCRIPTIONS)(self._find_differences)
 
     def guard(self, commands: list[bytes], cluster_version: Callable[[], int]) -> list[bytes]:
@@ -47,7 +47,12 @@ class CallerChecks:
             return commands
         if cluster_version() < CALLER_CHECKS_VERSION:
             return plain_calls(commands)
-        return [self._guarded(command) for command in commands]
+        return [split_checked(each)[1] if each.startswith(self._harmless) else self._guarded(each) for each in commands]
+
+    def _head_of_call(self, name: str) -> bytes:
+        """Return the bytes that precede the arguments in a plain call of a method."""
+        method = self._methods[name]
+        return method.prefix.encode() + msgspec.msgpack.encode((method.name, None))[:-1]
 
     def _guarded(self, command: bytes) -> bytes:
         try:
@@ -70,7 +75,7 @@ class CallerChecks:
     def open_call(self, command: bytes) -> bytes:
         """Return a call without its description. Raises `CommandError` if a value of it would be misread."""
         description, plain = split_checked(command)
-        if description:
+        if description and not command.startswith(self._harmless):
             prefix, call = split_prefix(plain)
             name = prefix + (called_name(call) or "")
             if name in self._methods:
@@ -83,6 +88,9 @@ class CallerChecks:
                         f"{name} was not run, because the caller's types differ from the cluster's, and values would "
                         f"be misread: {changes_text(conflicts)}. {_REMEDY}"
                     )
+                head = self._head_of_call(name)
+                if checks is None and name not in self._factory_fields and plain.startswith(head):
+                    self._harmless = (command[: len(command) - len(plain)] + head, *self._harmless)[:MAX_HARMLESS_HEADS]
         return plain
 
     def _find_differences(self, name: str, description: bytes) -> tuple[list[str], FieldChecks | None]:

@@ -2,7 +2,8 @@
 
 import pytest
 
-from octopii.typed.call_marks import checked_head
+from octopii.program import callers
+from octopii.typed.call_marks import REFUSED, checked_head
 from octopii.typed.evolution.numbering import Numbering
 from octopii.wire.entries import CommandBatch, CommandErrorResult
 from octopii.wire.requests import OpenSessionRequest, Propose
@@ -107,3 +108,17 @@ def test_a_node_of_an_earlier_release_gets_plain_calls(through_follower):
         cluster.wait(asked := client.query(command=checked(OLD.get, "ann")))
         assert asked.result == [b"\x02"]
     assert states(cluster) == [{"ann": "CLOSED"}] * 3
+
+
+def test_only_calls_like_an_accepted_one_pass_without_being_decoded(monkeypatch):
+    """Another description is checked, and so is a method that has given way to newer ones."""
+    monkeypatch.setattr(callers, "MAX_HARMLESS_HEADS", 1)
+    decoded, called_name = [], callers.called_name
+    monkeypatch.setattr(callers, "called_name", lambda call: decoded.append(call) or called_name(call))
+    checks = callers.CallerChecks(RENUMBERED(), {})
+    put, close = (RENUMBERED.put, "ann", closed(RENUMBERED)), (RENUMBERED.close, "ann")
+    for (method, *arguments), count in ((put, 1), (put, 1), (close, 2), (put, 3)):
+        assert checks.guard([checked(method, *arguments)], lambda: 3) == [method.encode(*arguments)]
+        assert len(decoded) == count
+    for _ in range(2):
+        assert checks.guard([checked(OLD.put, "ann", closed(OLD))], lambda: 3)[0].startswith(REFUSED)
