@@ -32,16 +32,19 @@ class ResultSource:
         self._min_expected_bytes = min_expected_bytes
         self._expected_bytes = max(PAGE_BYTES, min_expected_bytes)
         self._recent_bytes = 0
-        """The size of the largest recent result. It shrinks by an eighth with each smaller one."""
+        """The size of the largest recent result. While it is large, each smaller one takes an eighth off it."""
         self._computing = Quota(MAX_COMPUTING_BYTES)
 
     async def respond(self, compute: Compute, room: Room, timeout: float) -> Response:
         """Return a response, for which `room` has been taken if it is large. Raises `Problem` after the timeout."""
         while True:
             expected = self._expected_bytes
-            if not self._computing.is_free(expected) and self._is_known_to_be_large():
-                room.before_waiting()
-            timeout = await self._computing.take(expected, timeout)
+            if self._computing.is_free(expected):
+                self._computing.free -= expected
+            else:
+                if self._is_known_to_be_large():
+                    room.before_waiting()
+                timeout = await self._computing.take(expected, timeout)
             if expected > self._expected_bytes:  # smaller results have arrived while this call has waited
                 self._computing.give_back(expected - self._expected_bytes)
                 expected = self._expected_bytes
@@ -53,7 +56,8 @@ class ResultSource:
                     timeout = await room.wait_for(self._recent_bytes, timeout)
                 response = await compute(timeout)
                 assert isinstance(response.body, bytes)
-                self._note(size := len(response.body))
+                if not 0 < (size := len(response.body)) <= self._recent_bytes <= SMALL_RESPONSE_BYTES:
+                    self._note(size)
             except Problem as problem:
                 if problem.outcome == "rejected":
                     self._note(0)
