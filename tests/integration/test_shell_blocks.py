@@ -42,6 +42,7 @@ BEFORE = {
     "octopii dev": "cp ../theatre.py .",
     "octopii snapshot export copy": "octopii serve --initial-leader --data-dir copy-of-node-1 --bind 10.0.0.1:7001",
     "octopii snapshot export copy-of-node-1": "octopii kv put colour green --cluster 10.0.0.1:7001",
+    "octopii certs issue client-web": "octopii certs init",
     "curl -N": "octopii kv put config/colour green",
 }
 """What a page takes for granted before the command that begins with these words."""

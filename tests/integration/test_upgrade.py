@@ -151,10 +151,8 @@ def test_founders_of_both_releases_use_version_1_and_both_restore_their_backup(t
             start(cluster, node_id, releases[name])
         assert add(releases["present"], cluster.cluster) == 1
         assert_agreement(cluster, client, version=1)
-        assert (
-            f"node {founders.index('1.0') + 1} runs an older release"
-            in statuses(cluster)[1]["warnings"]["transactional"]
-        )
+        cause = f"node {founders.index('1.0') + 1} runs an older release"
+        wait_until(lambda: cause in statuses(cluster)[1]["warnings"]["transactional"])  # followers may connect late
         assert octopii("snapshot", "save", backup, "--cluster", cluster.cluster).returncode == 0
     with servers(tmp_path / "restored", 1, "--restore", backup) as cluster:
         for count, name, version in ((2, "1.0", 1), (3, "present", CLUSTER_VERSION)):
