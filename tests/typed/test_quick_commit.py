@@ -150,6 +150,17 @@ def test_a_write_by_force_to_a_frozen_field_gives_the_hashes_of_a_full_node():
     assert found == expected
 
 
+def test_a_pair_that_has_expanded_frees_a_value_that_is_replaced():
+    """The compact node stays as the `__dict__` of its record, so it must not keep the values that it had."""
+    cls, payload = record_class(("payload", bytes)), bytes(2 * compact.MAX_REHASHED_BYTES)
+    state_machine = machine(it=dict[int, cls])
+    state_machine._as_command(lambda it: it.update({1: cls(1, payload)}), state_machine.it)
+    assert state_machine.it[1].payload is payload
+    state_machine._as_command(lambda it: setattr(it[1], "count", 2), state_machine.it)
+    state_machine._as_command(lambda it: setattr(it[1], "payload", b""), state_machine.it)
+    assert payload not in gc.get_referents(vars(state_machine.it[1]))
+
+
 NAMES = ["value", "copy", "node", "cls", "item", "name_0", "_value", "_hash", "record", "größe"]
 
 

@@ -88,6 +88,11 @@ class PairNode(CompactNode):
         total = xxh3_64_intdigest(encode((first, self._first))) + xxh3_64_intdigest(encode((second, self._second)))
         return total & HASH_MASK
 
+    def _expand(self) -> Any:
+        node = super()._expand()
+        del self._first, self._second  # this stays the `__dict__`, and would keep them after they are replaced
+        return node
+
     def _write_final(self: Any, name: str, old: Any, new: Any) -> None:
         """Do what `RecordNode._write_final` does."""
         parent, key, tracker = self._parent, self._key, self._parent._tracker
