@@ -195,7 +195,7 @@ _NEEDS_NO_CONVERSION: Final[dict[type, str]] = {
 }
 
 _GLOBALS: Final[dict[str, Any]] = {
-    "__name__": __name__,     "HASH_MASK": HASH_MASK, "RECORDS": RECORDS, "RecordNode": RecordNode,
+    "__name__": __name__, "HASH_MASK": HASH_MASK, "RECORDS": RECORDS, "RecordNode": RecordNode,
     "Unusual": Unusual, "convert": _convert, "digest": xxh3_64_intdigest, "encode": encode, "fill": dict.update,
     "force": object.__setattr__, "new_dict": dict.__new__, "new_object": object.__new__,
 }  # fmt: skip
