@@ -106,3 +106,9 @@ def test_what_does_not_change_the_meaning_is_still_accepted(node: BlockingNode, 
     with contextlib.closing(Events(url, "a?after=null")) as events:
         assert events.next()["event"] == "put"
     assert request(url, "v1/kv/a", method="DELETE", headers={"Content-Encoding": "gzip"}).json == {"deleted": True}
+
+
+@pytest.mark.parametrize("encoding", ["application/gzip", "application/x-gzip", "application/zstd"])
+def test_the_media_type_of_a_compression_is_refused_as_an_encoding(url: str, encoding: str) -> None:
+    """The key would get the compressed bytes."""
+    assert request(url, "v1/kv/a", method="PUT", body=b"1", headers={"Content-Encoding": encoding}).status == 415

@@ -19,7 +19,7 @@ _REMEDIES: Final = {
 }
 
 _ENCODINGS: Final = {
-    "Content-Encoding": re.compile(r"|identity|none|utf-?8|\w+/[\w.+-]+"),
+    "Content-Encoding": re.compile(r"|identity|none|utf-?8|(?!.*(zip|zstd|zlib|deflate|brotli|compress))\w+/[\w.+-]+"),
     "Transfer-Encoding": re.compile(r"|chunked"),
 }
 """The values of each header that leave the body as it is. Many programs send a charset or a media type by mistake."""
