@@ -134,8 +134,10 @@ test-all:
 	done
 
 # This and `make test-floors` include the tests marked `integration`: `make integration` has only one environment.
+# That one's Python is left out here, unless there is no other.
 test-pythons:
-	@$(MAKE) --no-print-directory test-all ARGS="-m 'not heavy' $(PORTABLE) $(NOT_PORTABLE:%=--deselect %) $(ARGS)"
+	@$(MAKE) --no-print-directory test-all PYTHONS="$(or $(filter-out %$(notdir $(PYTHON)),$(PYTHONS)),$(PYTHONS))" \
+		ARGS="-m 'not heavy' $(PORTABLE) $(NOT_PORTABLE:%=--deselect %) $(ARGS)"
 
 # Django 6, which has `django.tasks`, needs Python 3.12 or newer. The other commands run these tests with Django 5.2.
 DJANGO_PYTHON ?= $(firstword $(foreach version,$(filter-out 3.11,$(SUPPORTED)),$(call find_python,$(version))))
