@@ -21,8 +21,7 @@ import msgspec
 import pytest
 
 from octopii.errors import LogFull, LogPoisoned
-from octopii.raft import ConfState, Message, MessageType
-from octopii.raft.leader import handle_heartbeat_response
+from octopii.raft import ConfState
 from octopii.replica.apply.members import Members
 from octopii.replica.apply.sessions import BatchVerdict, Session
 from octopii.replica.apply.work import CapturedSnapshot, SnapshotFailed, SnapshotWritten
@@ -397,18 +396,6 @@ def read_before_the_index(right: Function) -> Function:
     return wrong
 
 
-def count_unasked_members(right: Function) -> Function:
-    """The members that a round has left out count as if they had answered it."""
-
-    def wrong(state: Any, **options: Any) -> None:
-        right(state, **options)
-        for member in sorted(state.reads.unasked):
-            response = Message(type=MessageType.HEARTBEAT_RESPONSE, sender=member, to=state.id, index=state.reads.round)
-            handle_heartbeat_response(state, response)
-
-    return wrong
-
-
 def read_unconfirmed(right: Function) -> Function:
     """A read does not confirm that the leader still leads."""
 
@@ -490,7 +477,6 @@ MUTANTS = [
         "votes and acknowledgements before fsync", 3, REPLICA + "core.writer:ReadyWriter.add", send_promises_at_once
     ),
     Mutant("reads before their index", 10, REPLICA + "calls.reads:QueryQueue.on_dispatched", read_before_the_index),
-    Mutant("reads confirmed by unasked members", 10, "octopii.raft.leader:broadcast_heartbeat", count_unasked_members),
     Mutant("reads unconfirmed", 10, REPLICA + "calls.reads:QueryQueue.start_round", read_unconfirmed),
     Mutant(
         "removed member does not vote", 8, REPLICA + "core.availability:Availability.was_removed", property_of(False)

@@ -559,7 +559,7 @@ def found_cluster(cluster: Cluster, words: list[str]) -> None:
     cluster.seed = int(options.pop("seed", 0))
     cluster.lockstep = bool(int(options.pop("lockstep", 0)))
     cluster.settings = {name: int(value) for name, value in options.items()}
-    for flag in ("pre_vote", "check_quorum", "defer_empty_appends", "thrifty_reads"):
+    for flag in ("pre_vote", "check_quorum", "defer_empty_appends"):
         if flag in cluster.settings:
             cluster.settings[flag] = bool(cluster.settings[flag])
     founders = ConfState(voters=voters, learners=learners)

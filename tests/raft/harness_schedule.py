@@ -195,7 +195,6 @@ class Schedule:
             "pre_vote": int(draw.random() < 0.6),
             "check_quorum": int(self.lockstep or draw.random() < 0.6),
             "defer_empty_appends": int(self.defers),
-            "thrifty_reads": int(self.defers),
             "lockstep": int(self.lockstep),
             "max_message_bytes": draw.choice([1, 100, 1 << 20]),
             "max_inflight_messages": draw.choice([1, 2, 256]),

@@ -75,8 +75,7 @@ answer reads without asking the other members. When a voter answers a heartbeat,
 leader for `election_ticks`, even if it restarts in the meantime. The leader counts this time from when it sent the
 heartbeat, less one tick and the configured clock drift. A leader that has told another node to take over has no lease
 for the rest of its term. While a node's promise holds, its `campaign` and `forget_leader` do nothing. Call
-`forget_reads` when the process of a member that asked for reads has ended. With `thrifty_reads`, a leader asks only a
-quorum for its own reads, and notes the others in `unasked_members`. Call `ask_all_members` if that quorum is late.
+`forget_reads` when the process of a member that asked for reads has ended.
 
 Leadership: `transfer_leader` lets a voter catch up and then makes it campaign. Proposals are refused in the meantime.
 The transfer is cancelled after an election timeout. `campaign` starts an election at once; `forget_leader` allows

@@ -149,7 +149,6 @@ def tick_leader(state: RaftState) -> None:
         state.transferee = 0
     if state.heartbeat_elapsed >= state.config.heartbeat_ticks:
         state.heartbeat_elapsed = 0
-        state.reads.regular_round = state.reads.round + 1
         broadcast_heartbeat(state)
 
 
@@ -226,33 +225,18 @@ def _handle_rejection(state: RaftState, message: Message, progress: Progress) ->
 # --- heartbeats, reads, lease -----------------------------------------------------------------------------------
 
 
-def broadcast_heartbeat(state: RaftState, *, only_for_reads: bool = False) -> None:
+def broadcast_heartbeat(state: RaftState) -> None:
     """Start a heartbeat round: it holds off elections, spreads the commit index and confirms reads."""
-    reads = state.reads
-    # A follower that reads needs the commit index, which the heartbeat carries.
-    asked = reads.quickest if only_for_reads and not reads.has_remote_reads else None
-    number = reads.begin_round()
+    number = state.reads.begin_round()
     state.round_sent_at[number] = state.now
     if len(state.round_sent_at) > KEPT_ROUNDS:
         del state.round_sent_at[next(iter(state.round_sent_at))]
     for node_id, progress in state.progress.items():
-        if node_id == state.id:
-            continue
-        if asked and node_id not in asked:
-            reads.unasked.add(node_id)
-        else:
+        if node_id != state.id:
             # A follower takes this commit index unchecked, so it must not exceed what is known to match.
             commit = min(progress.match, state.log.committed)
             state.send(Message(type=HEARTBEAT, to=node_id, index=number, commit=commit))
-    if not asked:  # otherwise this node alone is no quorum
-        _confirm_rounds(state)
-
-
-def ask_all_members(state: RaftState) -> None:
-    """Repeat a round that has left members out, and leave nobody out before the next regular heartbeat."""
-    if state.reads.unasked:
-        state.reads.quickest = []
-        broadcast_heartbeat(state)
+    _confirm_rounds(state)
 
 
 def handle_heartbeat_response(state: RaftState, message: Message) -> None:
@@ -289,9 +273,6 @@ def _confirm_rounds(state: RaftState) -> None:
         votes[state.id] = True
         if state.tally_votes(votes) is WON:
             state.failed_elections = 0
-            if reads.confirmed_round < reads.regular_round <= number and state.config.thrifty_reads:
-                voters = {*state.conf.voters, *state.conf.voters_outgoing}
-                reads.quickest = [node_id for node_id in votes if node_id != state.id and node_id in voters]
             # The lease starts when the round was sent, not now. A voter's promise starts when the heartbeat reaches it,
             # and its response may have been in flight for a long time. A round whose send time was dropped is too old
             # to give a lease.
@@ -308,8 +289,8 @@ def _confirm_rounds(state: RaftState) -> None:
             #
             # So these reads need a round of their own.
             if reads.has_waiting:
-                broadcast_heartbeat(state, only_for_reads=True)
-            return  # that may have called this function again, so `candidates` is stale
+                broadcast_heartbeat(state)  # calls this function again, so return instead of using stale `candidates`
+            return
 
 
 def lease_holds(state: RaftState, now: float) -> bool:
@@ -339,11 +320,8 @@ def handle_read(state: RaftState, read: PendingRead) -> None:
     read = PendingRead(read.node_id, read.context, state.log.committed)
     if state.tally_votes({state.id: True}) is WON:
         respond_to_read(state, read)
-        return
-    if read.node_id != state.id:
-        state.reads.has_remote_reads = True
-    if state.reads.add(read):
-        broadcast_heartbeat(state, only_for_reads=True)
+    elif state.reads.add(read):
+        broadcast_heartbeat(state)
 
 
 def respond_to_read(state: RaftState, read: PendingRead) -> None:

@@ -9,7 +9,6 @@ from octopii.errors import NotApplied
 from octopii.raft.candidate import campaign, may_campaign, record_vote
 from octopii.raft.follower import term_or_zero
 from octopii.raft.leader import (
-    ask_all_members,
     broadcast_append,
     force_snapshot,
     handle_read,
@@ -146,8 +145,6 @@ class RawNode:
         self._state = RaftState(self._config, self._storage)
         self.deferred_appends: Set[int] = self._state.deferred_appends
         """The members that wait for `send_deferred`."""
-        self.unasked_members: Set[int] = self._state.reads.unasked
-        """The members that the newest heartbeat round has left out; empty once it is confirmed."""
         self._number = 0
         self._own_votes: deque[tuple[int, int]] = deque()  # (Ready number, term) of own votes not on disk yet
         self._last_hard = HardState(term=self._state.term, vote=self._state.vote)
@@ -386,10 +383,6 @@ class RawNode:
             handle_read(state, PendingRead(state.id, context))
         elif state.leader:
             state.send(Message(type=READ_INDEX, to=state.leader, context=context))
-
-    def ask_all_members(self) -> None:
-        """Stop waiting for the quorum that the newest round has gone to, and ask the `unasked_members`, too."""
-        ask_all_members(self._state)
 
     def forget_reads(self, node_id: int) -> None:
         """Drop the reads of a member whose connection or process has ended."""

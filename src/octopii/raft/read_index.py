@@ -6,12 +6,7 @@ one round. Responses to older rounds confirm nothing new.
 
 Reads that arrive before the leader has committed an entry of its own term have to wait, because the leader may not know
 the newest commit index until then (paper, section 8).
-
-With `thrifty_reads`, the regular heartbeats are races, and the rounds between them go only to the winners. That decides
-who is asked, never whose responses are enough. All members still get the regular heartbeats.
 """
-
-from typing import Final
 
 import msgspec
 
@@ -33,10 +28,6 @@ class ReadQueue:
         self.round: int = 0
         self.confirmed_round: int = 0
         self.acked: dict[int, int] = {}
-        self.regular_round: int = 0  # the last one that the timer has started
-        self.quickest: list[int] = []  # the voters that confirmed it; while there are none, rounds go to all members
-        self.unasked: Final[set[int]] = set()  # the members that the newest round has left out, until it is confirmed
-        self.has_remote_reads: bool = False  # whether another node waits for the next round
         self.postponed: list[PendingRead] = []  # before the first commit of the term
         self._gathering: list[PendingRead] = []  # for the next round
         self._in_flight: list[tuple[int, list[PendingRead]]] = []
@@ -44,8 +35,7 @@ class ReadQueue:
     def reset(self) -> None:
         """Drop all reads on a new role or term; callers retry. Round numbers continue, so old responses stay old."""
         self.confirmed_round = self.round
-        self.acked, self.quickest = {}, []
-        self.unasked.clear()
+        self.acked = {}
         self.postponed, self._gathering, self._in_flight, self._pending = [], [], [], 0
 
     def forget(self, node_id: int) -> None:
@@ -84,8 +74,6 @@ class ReadQueue:
     def begin_round(self) -> int:
         """Start a round for all waiting reads; return its number."""
         self.round += 1
-        self.unasked.clear()
-        self.has_remote_reads = False
         if self._gathering:
             self._in_flight.append((self.round, self._gathering))
             self._gathering = []
@@ -94,8 +82,6 @@ class ReadQueue:
     def confirm(self, number: int) -> list[PendingRead]:
         """Return the reads of round `number` and earlier ones, which a quorum has now confirmed."""
         self.confirmed_round = max(self.confirmed_round, number)
-        if number >= self.round:
-            self.unasked.clear()
         done = [read for round_, reads in self._in_flight if round_ <= number for read in reads]
         self._in_flight = [pair for pair in self._in_flight if pair[0] > number]
         self._pending -= len(done)

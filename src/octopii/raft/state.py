@@ -65,9 +65,6 @@ class RaftConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Leave it to the caller when a member that was sent all entries gets an append without any; see
     `RawNode.send_deferred`. Under load, the next entries carry the commit index anyway. Set it on all members if
     leaders call `RawNode.defer_spare_members`: a voter then campaigns in place of one that lacks entries."""
-    thrifty_reads: bool = False
-    """Confirm a leader's own reads with only the quorum that was first to answer the last regular heartbeat. If
-    `RawNode.unasked_members` does not become empty soon, the caller has to call `RawNode.ask_all_members`."""
     tick_seconds: float = 0.1
     """Minimum length of a tick in seconds."""
     lease_drift: float = 0.1
@@ -157,7 +154,6 @@ class RaftState:
     def set_conf(self, conf: ConfState) -> None:
         """Set the membership; new members are probed from the end of the log."""
         self.conf = conf
-        self.reads.quickest = []  # they may be no quorum any more
         members, learners = member_ids(conf), learner_ids(conf)
         self.progress = {node_id: self.progress.get(node_id) or self._new_progress() for node_id in sorted(members)}
         for node_id, progress in self.progress.items():

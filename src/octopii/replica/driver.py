@@ -69,7 +69,6 @@ class ReplicaDriver:
         wake = math.inf
         for due in (
             replica.core.append_scheduler.next_wake,
-            replica.core.read_fallback.next_wake,
             replica.calls.subscriptions.next_wake,
             replica.outbox.next_wake,
         ):

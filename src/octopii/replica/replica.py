@@ -23,7 +23,7 @@ the actions that `poll` returns:
         queue actions.work for the apply thread
         start actions.sync
         poll again at once if actions.more is set
-        poll again at the first `next_wake` of `append_scheduler`, `read_fallback`, `subscriptions` and `outbox`
+        poll again at the `next_wake` of `append_scheduler`, `subscriptions` and `outbox`, unless an event comes earlier
 
 If the result of a work item is a `CapturedSnapshot`, the driver first writes it with `directory.snapshots.write`, and
 passes the result of that to `on_work_done`. It runs a `BackgroundWork` on another thread, in parallel with later work
@@ -564,8 +564,6 @@ class Replica:
         while persisted != writer.persisted_count:  # writes that need no sync count at once, and may commit entries
             if raft.deferred_appends or core.append_scheduler.next_wake is not None:
                 core.append_scheduler.send_due(self.clock.now)
-            if core.read_fallback.next_wake is not None:
-                core.read_fallback.poll(self.clock.now)
             while raft.has_ready():
                 self._handle_ready(raft.ready())
             if writer.unwritten and not writer.is_disk_full:
@@ -575,8 +573,6 @@ class Replica:
             persisted = writer.persisted_count
             if writer.running_sync is None:
                 ticket = writer.begin_sync()
-        if raft.unasked_members and core.read_fallback.next_wake is None:  # a Ready may have led to the round
-            core.read_fallback.poll(self.clock.now)
         if queries.confirmed:
             queries.on_dispatched(core.pipeline.dispatched_index)
         if subscriptions.by_client:

@@ -120,7 +120,7 @@ def test_the_read_index_can_be_asked_for() -> None:
 
 
 def test_a_leader_that_was_just_cut_off_confirms_no_read() -> None:
-    """It has asked only one follower, and the silence of the other one is no answer."""
+    """It still believes that it leads, but no quorum confirms that."""
     cluster = Cluster(1, heartbeat_interval=0.5, election_timeout=5.0)
     leader = cluster.wait_for_leader()
     reader = cluster.client(at=leader.id)

@@ -8,7 +8,6 @@ from octopii.replica.core.apply_pipeline import ApplyPipeline
 from octopii.replica.core.deferred_appends import AppendScheduler
 from octopii.replica.core.local_node import LocalNode
 from octopii.replica.core.peer_health import PeerHealthTable
-from octopii.replica.core.read_fallback import ReadFallback
 from octopii.replica.core.replicated_clock import ReplicatedClock
 from octopii.replica.core.writer import ReadyWriter
 
@@ -29,7 +28,6 @@ class Core:
         self.request_numbers: Final = request_numbers
         """Numbers for requests to other nodes. All parts share them, so that a reply matches only one request."""
         self.append_scheduler: Final = AppendScheduler(node.raft)
-        self.read_fallback: Final = ReadFallback(node.raft)
         self.writer: Final = ReadyWriter(node, on_snapshot_durable=on_snapshot_durable)
         self.health: Final = PeerHealthTable(node)
         self.replicated_clock: Final = ReplicatedClock(node)

@@ -131,7 +131,6 @@ def raft_config(config: Config, rng: random.Random, *, applied: int) -> RaftConf
         pre_vote=True,
         check_quorum=True,
         defer_empty_appends=True,
-        thrifty_reads=True,
         max_message_bytes=config.max_append_bytes,
         max_inflight_messages=config.max_inflight_appends,
         max_inflight_bytes=config.max_inflight_bytes,
