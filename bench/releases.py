@@ -10,6 +10,7 @@ import contextlib
 import dataclasses
 import json
 import os
+import random
 import socket
 import subprocess
 import sys
@@ -37,9 +38,10 @@ def rows(name: str, commit: str, effort: Effort) -> Iterator[Row]:
     """Yield a row for each figure of a benchmark, with the working tree and the commit as its contestants."""
     with checked_out(commit) as earlier, contextlib.ExitStack() as stack:
         sides = [stack.enter_context(_Side(name, source, effort)) for source in (_ROOT / "src", earlier)]
-        running = sides
+        # Strict alternation would let the same side go first in every round of an even number of contestants.
+        running, order = sides, random.Random(0)
         while running:
-            running = [side for side in reversed(running) if side.take_turn()]  # each goes first every other time
+            running = [side for side in order.sample(running, len(running)) if side.take_turn()]
         now, then = (side.rows() for side in sides)
     for ours, theirs in zip(now, then, strict=True):
         for contestant, figures in ours.figures.items():
