@@ -63,7 +63,7 @@ def test_a_command_that_stops_every_node(servers: Servers) -> None:
     lines = invoke("status", "--cluster", servers.cluster).stdout.decode().splitlines()
     assert "the cluster has halted" in lines[0]
     assert f"has stopped applying at entry {found[1]}" in lines[0]
-    assert ["stopped" in line for line in lines[2:5]] == [True] * 3
+    assert [", halted" in line for line in lines[2:5]] == [True] * 3
     ran = json.loads(invoke("status", "--cluster", servers.cluster, "--json").stdout)
     assert {node["halted_at"] for node in ran["nodes"]} == {int(found[1])}
     assert max(node["term"] for node in ran["nodes"]) < 10

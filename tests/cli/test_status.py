@@ -4,6 +4,7 @@ from typing import Any
 
 import pytest
 
+from octopii import OctopiiError, TypedStateMachine, command
 from octopii.cli.cluster_reader import ClusterReader
 from octopii.cli.status import no_leader_text, quorum_warning
 from tests.cli.processes import invoke
@@ -31,12 +32,29 @@ def test_only_working_voters_count(third: dict[str, Any]) -> None:
     assert "with --members, start it with an empty data directory" in text
 
 
+class Hungry(TypedStateMachine):
+    @command
+    def eat(self) -> None:
+        raise MemoryError("no room for dessert")
+
+
+def test_a_halted_node_is_called_halted(octopii_cluster: Any) -> None:
+    """The table has the word of the manual and of `NodeHalted`, and the warning below it has the cause."""
+    cluster = octopii_cluster(Hungry, nodes=1)
+    with pytest.raises(OctopiiError, match="no room for dessert"):
+        cluster.client.call(Hungry.eat)
+    printed = invoke("status", "--cluster", cluster.addresses[1]).stdout.decode()
+    row, below = printed.split(cluster.addresses[1])[1].split("\n", 1)
+    assert ", halted " in row
+    assert "MemoryError: no room for dessert" in " ".join(below.split())
+
+
 def test_a_halted_voter_is_not_just_started() -> None:
     """It runs already, and a plain restart halts it again. It still votes, so one working voter can serve."""
     (text,) = quorum_warning([node(1, leads=True), node(2), node(3, failure="they ran different code")])
     assert "follow the warning and restart node 3" in text
     (text,) = quorum_warning([node(1, leads=True), node(2, failure="MemoryError"), node(3, failure="MemoryError")])
-    assert text.startswith("1 of 3 voters are working, and those that have stopped applying only vote:")
+    assert text.startswith("1 of 3 voters are working, and the halted voters only vote:")
     (text,) = quorum_warning([node(1, leads=True), node(2), {"id": 3, "error": "connection refused"}])
     assert "fails, start node 3" in text
 

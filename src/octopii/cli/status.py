@@ -139,7 +139,7 @@ def quorum_warning(nodes: list[Node]) -> list[str]:
     halted = {node["id"] for node in nodes if node.get("failure") is not None} & voters
     needed = len(voters) // 2 + 1
     relies_on_halted = len(working) < needed <= len(working | halted)
-    margin = "those that have stopped applying only vote" if relies_on_halted else f"{needed} are needed"
+    margin = "the halted voters only vote" if relies_on_halted else f"{needed} are needed"
     start = "follow the warning and restart" if halted else "start"
     return [
         f"{len(working)} of {len(voters)} voters are working, and {margin}: before another "
@@ -231,7 +231,7 @@ def _table(nodes: list[Node], rates: dict[int, float] | None) -> Table:
         if "error" in node:
             table.add_row(str(node.get("id", "?")), escape_controls(node["address"]), Text("no reply", "bold red"))
             continue
-        role = node["role"].replace("_", "-") + (", stopped" if node["failure"] is not None else "")
+        role = node["role"].replace("_", "-") + (", halted" if node["failure"] is not None else "")
         role += ", standby" if is_standby(node) and node["failure"] is None else ""
         cells: list[RenderableType] = [
             str(node["id"]),

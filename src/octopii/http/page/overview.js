@@ -45,7 +45,7 @@ function describe(status, all) {
   if (away.length)
     return [`Node ${names(away)} ${away.length > 1 ? "do" : "does"} not respond`, `${leads} The cluster continues with ${reached} of ${voters.length} voters.`];
   if (late.length) return [`Node ${names(late)} ${late.length > 1 ? "are" : "is"} behind`, `${leads} The cluster works; catching up takes a moment.`];
-  if (status.failure) return [`Node ${status.id} has stopped`, "It does not apply commands. The other nodes continue."];
+  if (status.failure) return [`Node ${status.id} has halted`, "It does not apply commands. The other nodes continue."];
   if (Object.keys(status.warnings).length) return [`Node ${status.id} needs attention`, leads];
   return [["The node is running", "Both nodes are in sync"][all.length - 1] ?? `All ${all.length} nodes are in sync`, leads];
 }
