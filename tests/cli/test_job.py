@@ -171,6 +171,36 @@ def test_a_job_that_leaves_the_selected_state_is_left_alone(jobs, monkeypatch):
     assert jobs.ids("--state", "cancelled") == [failed]
 
 
+def test_a_job_that_fails_after_it_was_listed_is_not_cancelled(jobs, monkeypatch):
+    """Only --state failed selects failed jobs, whose errors someone may still need."""
+    job, cancel = jobs.client.enqueue(refuse, "no"), Job.cancel
+
+    async def cancel_late(listed, **options):
+        with BlockingWorker(jobs.client, refuse), pytest.raises(JobFailed):
+            await listed.result(30)
+        return await cancel(listed, **options)
+
+    monkeypatch.setattr(Job, "cancel", cancel_late)
+    assert jobs.records("cancel", "--all") == [{"cancelled": 0}]
+    assert jobs.ids("--state", "failed") == [job.id]
+
+
+@pytest.mark.parametrize(("selection", "count"), [("--all", 1), ("--state=delayed", 0)])
+def test_a_job_that_moves_to_another_selected_state_is_cancelled(jobs, monkeypatch, selection, count):
+    """It was listed as delayed, and is queued by the time of the change."""
+    job, real = jobs.client.enqueue(echo.options(delay=3600), 1), Jobs.list
+
+    async def list_before_it_is_queued(self, **options):
+        page = await real(self, **options)
+        if options["limit"] > 1:
+            assert (job.cancel(), job.retry()) == (True, True)
+        return page
+
+    monkeypatch.setattr(Jobs, "list", list_before_it_is_queued)
+    assert jobs.records("cancel", selection) == [{"cancelled": count}]
+    assert job.info().state == ("cancelled" if count else "queued")
+
+
 @pytest.mark.parametrize(
     ("words", "text"),
     [

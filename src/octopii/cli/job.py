@@ -74,6 +74,10 @@ class Filter(msgspec.Struct, frozen=True):
     queue: str | None
     task: str | None
 
+    def states(self, action: Action) -> tuple[JobState, ...]:
+        """Return the states in which an action changes these jobs."""
+        return (self.state,) if self.state else _DEFAULT_STATES[action]
+
     async def pages(self, jobs: Jobs, limit: float = math.inf) -> AsyncIterator[list[JobInfo]]:
         """Yield the first `limit` of these jobs, in pages that are not empty."""
         after = 0
@@ -349,13 +353,13 @@ def _check_selection(action: Action, ids: list[int] | None, chosen: Filter, *, e
 def _change(cluster: Cluster, action: Action, chosen: list[int] | Filter, *, as_json: bool) -> None:
     """Retry or cancel jobs, and print how many; also if an error ends it halfway."""
     changed, done = 0, _PARTICIPLES[action]
-    state = chosen.state if isinstance(chosen, Filter) else None
+    states = chosen.states(action) if isinstance(chosen, Filter) else ()
 
-    async def change(jobs: Jobs, job_id: int) -> None:
+    async def change(jobs: Jobs, job_id: int, listed: JobState | None) -> None:
         nonlocal changed
         one = jobs.get(job_id)
         try:
-            if await _change_one(one, action, state):
+            if await _change_one(one, action, listed, states):
                 changed += 1
             elif isinstance(chosen, list):
                 print_error(f"job {job_id} cannot be {done}: its state is {(await one.info()).state}")
@@ -365,8 +369,9 @@ def _change(cluster: Cluster, action: Action, chosen: list[int] | Filter, *, as_
 
     async def run() -> None:
         async with cluster.connect_async() as client:
-            async for ids in _id_pages(client.jobs, action, chosen):
-                for error in await asyncio.gather(*(change(client.jobs, each) for each in ids), return_exceptions=True):
+            async for page in _pages_to_change(client.jobs, action, chosen):
+                changes = (change(client.jobs, job_id, listed) for job_id, listed in page.items())
+                for error in await asyncio.gather(*changes, return_exceptions=True):
                     if error is not None:
                         raise error
 
@@ -386,26 +391,33 @@ def _change(cluster: Cluster, action: Action, chosen: list[int] | Filter, *, as_
         chosen.report_no_match()
 
 
-async def _change_one(one: Job[object], action: Action, state: JobState | None) -> bool:
+async def _change_one(one: Job[object], action: Action, listed: JobState | None, states: Sequence[JobState]) -> bool:
+    """Change a job that was named by its id, or one that was `listed` in a state and is still in one of `states`."""
     change = one.retry if action == "retry" else one.cancel
+    if listed is None:
+        return await change()
     try:
-        return await change(if_state=state)
+        while not await change(if_state=listed):
+            listed = (await one.info()).state
+            if listed not in states:
+                return False
     except VersionNotActive:
-        if state is None:
-            raise
         return await change()  # a cluster with members of 1.1 can only go by the list
+    return True
 
 
-async def _id_pages(jobs: Jobs, action: Action, chosen: list[int] | Filter) -> AsyncIterator[list[int]]:
-    """Yield the ids of the jobs to change, as many at a time as may be in flight."""
+async def _pages_to_change(
+    jobs: Jobs, action: Action, chosen: list[int] | Filter
+) -> AsyncIterator[dict[int, JobState | None]]:
+    """Yield the ids of the jobs to change, with their states if they were listed; as many as may be in flight."""
     if isinstance(chosen, list):
         ids = list(dict.fromkeys(chosen))
         for start in range(0, len(ids), MAX_LISTED_JOBS):
-            yield ids[start : start + MAX_LISTED_JOBS]
+            yield dict.fromkeys(ids[start : start + MAX_LISTED_JOBS])
         return
-    newest, states = await _newest_id(jobs), (chosen.state,) if chosen.state else _DEFAULT_STATES[action]
+    newest, states = await _newest_id(jobs), chosen.states(action)
     async for page in chosen.pages(jobs):
-        yield [info.id for info in page if info.id <= newest and info.state in states]
+        yield {info.id: info.state for info in page if info.id <= newest and info.state in states}
         if page[-1].id >= newest:
             return
 
