@@ -7,11 +7,12 @@ from dataclasses import dataclass
 
 import pytest
 
-from octopii import BlockingNode, Config, LogInUse, TypedStateMachine, command
+from octopii import BlockingNode, BlockingWorker, Config, LogInUse, TypedStateMachine, command, task
 from octopii.cli.offline import open_history
 from octopii.program import description
 from tests.cli.processes import OCTOPII, invoke, one_line
 from tests.node.cluster import free_addresses
+from tests.node.test_lock_mistakes import wait_until
 
 MACHINE = ("--state-machine", f"{__name__}:Shop")
 NAMES = ["tea", "\x1b[2J", "mistake"]
@@ -116,6 +117,28 @@ def test_the_history_of_a_crashed_node_has_the_changes_of_keys(crashed):
     listed = history(crashed[0])
     assert [one["name"] for one in listed] == ["order", "octopii.Write", "clear"]
     assert listed[1]["arguments"] == [{"key": "key", "value": "/w==", "lease": 0, "ttl": 0.0}]
+
+
+@task(cron="0 2 1 1 *")
+def sweep() -> None:
+    """Has a schedule, for which a worker sends a tick."""
+
+
+def test_the_text_leaves_out_what_workers_and_locks_send(tmp_path):
+    """The end of a lease with a user's key stays, because it deletes the key. JSON has every command, as in 1.1."""
+    with BlockingNode(config_for(tmp_path), Shop()) as node:
+        with BlockingWorker(node, sweep):
+            node.enqueue(sweep).result(30)
+            wait_until(lambda: node.jobs.status().schedules[0].next_run)
+        with node.lock("shop"):
+            node.call(Shop.clear)
+        with node.lease(60) as lease:
+            node.kv.put("open", "yes", lease=lease)
+    ran, everything = invoke("history", tmp_path), [one["name"] for one in history(tmp_path)]
+    names = [line.split()[2] for line in ran.stdout.decode().splitlines()]
+    assert names == ["octopii.Enqueue", "clear", "octopii.Write", "octopii.EndLeases"]
+    assert {"octopii.AddWorker", "octopii.Claim", "octopii.Tick"} < set(everything)
+    assert f"left out {len(everything) - len(names)} internal commands" in ran.stderr.decode()
 
 
 def test_other_code_does_not_silently_apply_the_log(crashed, tmp_path, monkeypatch):

@@ -13,9 +13,10 @@ from octopii.cli.common import JsonOption, one_line_errors
 from octopii.cli.json_values import json_from_value
 from octopii.cli.offline import Source, SourceArgument, download_history, open_history, open_source, parse_time
 from octopii.errors import CommandError, CorruptLogError
+from octopii.jobs.messages import AddWorker, Claim, Tick
 from octopii.replica.backup.history import LoggedCommand
 from octopii.replica.backup.times import format_time, to_milliseconds
-from octopii.store.messages import Write, decode_command
+from octopii.store.messages import RESERVED, EndLeases, Write, decode_command
 from octopii.typed.call_marks import REFUSED
 from octopii.typed.commands import called_name, split_prefix
 
@@ -30,12 +31,45 @@ def history(
     """List the retained commands, with index, time, name and arguments.
 
     Rejected commands are listed too, and a retried one is listed once. The last ones may not have been acknowledged.
+    Only --json lists the internal commands of workers, schedules and locks.
     """
+    internal, left_out = _InternalCommands(), 0
     with one_line_errors():
         earliest = 0 if since is None else to_milliseconds(parse_time(since, "--since"))
         for each in _commands(open_source(source), earliest):
-            if each.time >= earliest:
+            if not as_json and internal.includes(each):  # also before --since, to learn its leases
+                left_out += each.time >= earliest
+            elif each.time >= earliest:
                 _print(each, as_json=as_json)
+    if left_out:
+        commands = f"{left_out:,} internal {'command' if left_out == 1 else 'commands'}"
+        print(f"left out {commands} of workers, schedules and locks; --json lists all commands", file=sys.stderr)
+
+
+class _InternalCommands:
+    """Recognises the commands that Octopii sends by itself. It has to see all commands, in their order."""
+
+    def __init__(self) -> None:
+        self._leases: set[int] = set()  # known to have no key of a user, so their end deletes no data
+
+    def includes(self, logged: LoggedCommand) -> bool:
+        """Return whether the next command is internal."""
+        try:
+            command = decode_command(logged.command) if logged.for_store else None
+        except CommandError:
+            return False
+        if isinstance(command, Write):
+            leases = [each.lease for each in command.changes if not each.key.startswith(RESERVED)]
+            self._leases.update(each.lease for each in command.leases)
+            self._leases.difference_update(leases)
+            return not leases
+        if isinstance(command, EndLeases):
+            is_internal = self._leases.issuperset(command.leases)
+            self._leases.difference_update(command.leases)
+            return is_internal
+        if isinstance(command, AddWorker):
+            self._leases.add(command.lease)
+        return isinstance(command, AddWorker | Claim | Tick)
 
 
 def _commands(source: Source, since: int) -> Iterator[LoggedCommand]:
