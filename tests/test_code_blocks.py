@@ -40,7 +40,8 @@ TESTED_BY = {
     "docs/django.md": dict.fromkeys(
         ("INSTALLED_APPS", "manage.py migrate", "dbshell", "django.tasks import", "@octopii.task"),
         "test_a_project_moves_in_from_sqlite",
-    ),
+    )
+    | {"octopii dev": "test_octopii_dev_runs_a_project"},
     "docs/backups.md": dict.fromkeys(
         ("kv put", "--restore", "--until"), "test_the_commands_of_the_page_on_backups_work"
     ),
@@ -80,6 +81,7 @@ TESTED_BY = {
         "member replace": "test_a_node_is_replaced",
         "member add": "test_a_node_is_added_and_another_one_leaves",
         "member leave": "test_a_node_is_added_and_another_one_leaves",
+        "member remove": "test_a_node_is_added_and_another_one_leaves",
     },
     "docs/troubleshooting.md": {"--skip-entry": "test_a_command_that_stops_a_replica_can_be_skipped"},
     "docs/deploy.md": dict.fromkeys(

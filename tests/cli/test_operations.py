@@ -338,7 +338,10 @@ def test_a_node_is_replaced(deployment: Deployment) -> None:
 
 @with_fixed_ids
 def test_a_node_is_added_and_another_one_leaves(deployment: Deployment) -> None:
-    """The recipe adds node 4 and removes node 3, whose process ends so that its service does not restart it."""
+    """The recipe adds node 4 and removes node 3, whose process ends so that its service does not restart it.
+
+    Then node 4 is lost, and is removed too.
+    """
     deployment.start(4)
     deployment.follow("node-ids", "Grow and shrink")
     members = json.loads(deployment.run("member", "list", "--json"))
@@ -347,6 +350,9 @@ def test_a_node_is_added_and_another_one_leaves(deployment: Deployment) -> None:
     assert process is not None
     process.communicate(timeout=TIMEOUT_SECONDS)
     assert process.returncode in FINAL
+    deployment.servers[4].close()
+    deployment.follow("node-ids", "Remove a lost member")
+    wait_until(lambda: [node_id for node_id, _ in deployment.voters()] == [1, 2])
 
 
 @with_fixed_ids

@@ -23,6 +23,7 @@ import pytest
 from octopii import BlockingClient, sql
 from octopii.django import DjangoSqlite
 from tests.cli.processes import Servers, invoke
+from tests.cli.test_dev import Dev, get, is_reachable, wait_until
 from tests.documents import blocks
 from tests.node.cluster import free_addresses
 
@@ -30,7 +31,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
 
 HAS_TASKS = django.VERSION >= (6, 0)
 SETTINGS, DJANGO_TASKS, OWN_TASKS = blocks("docs/django.md", "py")
-MIGRATE, WORKER, RESTORE = "".join(blocks("docs/django.md", "sh")).splitlines()
+MIGRATE, WORKER, DEV, RESTORE = "".join(blocks("docs/django.md", "sh")).splitlines()
 
 CERTIFICATES = ["init", *(f"issue node-{each} --host 127.0.0.1" for each in (1, 2, 3)), "issue client-web --role write"]
 
@@ -116,6 +117,21 @@ def test_a_project_moves_in_from_sqlite(project, octopii_cluster):
     project.run(f'python manage.py shell -c "from shop.tasks import *; {enqueue}"')
     with project.running(f"{WORKER} --processes 1"):
         wait_for_receipts(cluster.client, 1)
+
+
+def test_octopii_dev_runs_a_project(project, monkeypatch):
+    """The web server and the worker find the node without `NAME`."""
+    project.use("", "del DATABASES['default']['NAME']\n")
+    monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "settings")
+    (web,) = free_addresses(1)
+    with contextlib.closing(Dev(project.directory, *shlex.split(DEV)[2:], web)) as dev:
+        dev.expect("the worker runs")
+        project.environment["OCTOPII_CLUSTER"] = dev.bind
+        project.run(f"{MIGRATE} shop")
+        wait_until(lambda: is_reachable(f"http://{web}/admin/login/"))
+        assert get(f"http://{web}/buy/1") == "1"
+        with BlockingClient(dev.bind, timeout=60) as client:
+            wait_for_receipts(client, 1)
 
 
 @pytest.mark.parametrize("state_machine", [None, sql.SqliteStateMachine])

@@ -22,6 +22,7 @@ PACKAGES = {
     "mkfs.xfs": "xfsprogs",
     "nginx": "nginx",
     "pgrep": "procps",
+    "sqlite3": "sqlite3",
     "bwrap": "bubblewrap",
     "ip": "iproute2",
     "initdb": "postgresql",

@@ -1,5 +1,6 @@
 """The `sh` blocks of each page run in one bash, in their order and in an empty directory.
 
+The complete commands inside the page's sentences run between them.
 Only the addresses, the number of seeds and the path of one program differ from the page.
 """
 
@@ -15,14 +16,22 @@ from pathlib import Path
 import pytest
 
 from tests.cli.processes import OCTOPII
-from tests.documents import BLOCKS, blocks, can_run, runs_in_a_shell
+from tests.documents import BLOCKS, DOCUMENTS, ROOT, blocks, can_run, runs_in_a_shell
 from tests.integration.software import require
 from tests.node.cluster import free_addresses
+from tests.test_inline_commands import inline_commands, is_complete
 
 pytestmark = pytest.mark.integration
 
 PAGE_SECONDS = 300
 """Time for all commands of a page. Those that simulate take longest."""
+
+
+def program(page: str, words: str) -> str:
+    """Return the only program of a page that contains these words."""
+    (text,) = [text for text in blocks(page, "python") if words in text]
+    return text
+
 
 FILES = {
     "inventory.py": blocks("README.md", "python")[0],
@@ -31,18 +40,32 @@ FILES = {
     "mailer.py": blocks("docs/jobs.md", "python")[0],
     "reports.py": blocks("docs/schedules.md", "python")[0],
     "shop.py": blocks("docs/simulation.md", "python")[1],
+    "composite/shop.py": program("docs/state-machines.md", "class Items").partition("with tempfile")[0],
+    "test_node.py": "import octopii\ndef test_it_is_empty(): assert octopii.BlockingClient().kv.get('a') is None",
+    "orders.py": program("docs/walrus.md", "except CorruptLogError"),
 }
 """What the pages tell their reader to save."""
 
+NODE = "octopii serve --initial-leader"
+"""The cluster of a page that starts none."""
+
 BEFORE = {
-    "octopii kv put": "octopii serve --initial-leader",
-    "octopii status --json": "octopii serve --initial-leader",
-    "octopii deploy pause": "octopii serve --initial-leader",
-    "octopii worker": "octopii serve --initial-leader",
-    "octopii dev": "cp ../theatre.py .",
+    "octopii kv put": NODE,
+    "octopii status --json": NODE,
+    "octopii deploy pause": NODE,
+    "octopii worker": NODE,
+    "octopii job cancel": NODE,
+    "octopii snapshot create": NODE,
+    "octopii dev --state-machine theatre": "cp ../theatre.py .",
+    "octopii propose $'SUBMIT": f"{NODE} --state-machine octopii.machines:TaskQueueStateMachine",
+    "octopii call shop:Items": f"cd composite\n{NODE} --state-machine shop:Shop --bind 127.0.0.1:5002\n"
+    "export OCTOPII_CLUSTER=127.0.0.1:5002",
+    'octopii sql ".restore': "sqlite3 old.db 'CREATE TABLE old (a)'\noctopii sql 'DROP TABLE job'",
+    "sqlite3 old.db .dump": "sqlite3 old.db 'ALTER TABLE old RENAME TO older'",
+    "octopii wal salvage": "python orders.py",
     "octopii snapshot export copy": "octopii serve --initial-leader --data-dir copy-of-node-1 --bind 10.0.0.1:7001",
     "octopii snapshot export copy-of-node-1": "octopii kv put colour green --cluster 10.0.0.1:7001",
-    "octopii certs issue client-web": "octopii certs init",
+    "octopii certs issue": "octopii certs init",
     "curl -N": "octopii kv put config/colour green",
 }
 """What a page takes for granted before the command that begins with these words."""
@@ -59,8 +82,11 @@ ENDLESS = {
 SHOWN = {"docs/coordination.md": ["backup --full"], "docs/http.md": ["3"], "docs/tutorial.md": ["ann"]}
 """Lines of output, besides the JSON that comments on the page show."""
 
+PROGRAMS = {"curl": "curl", "kill": "pgrep", "sqlite3": "sqlite3"}
+"""The program of others that a command needs, by its first word."""
+
 PRELUDE = """
-set -eux
+set -euxo pipefail
 export OCTOPII_CLUSTER=127.0.0.1:5001
 curl() { command curl --silent --show-error --fail --noproxy '*' "$@"; }
 pgrep() { command pgrep --session 0 "$@"; }  # never the nodes of others
@@ -71,24 +97,41 @@ def script_line(command: str) -> str:
     """Return what runs one command of a page."""
     if command.startswith("octopii serve") and "--bind" not in command:
         command += " --bind 127.0.0.1:5001"  # the default, which has to be replaced like all addresses
-    if command.startswith("octopii dev"):
-        command += " --bind 127.0.0.1:5001 --http 127.0.0.1:8001"
+    command = command.replace("octopii dev", "octopii dev --bind 127.0.0.1:5001 --http 127.0.0.1:8001")
     for start, output in ENDLESS.items():
-        if command.startswith(start):
-            return f"exec {{output}}< <({command} 2>&1); grep -m 1 {shlex.quote(output)} <&$output"
-    return re.sub(r"--seeds \d+", "--seeds 2", command).replace("/usr/local/bin/backup", "echo backup") + "; echo"
+        if command.startswith(start) and " -- " not in command:  # `octopii dev` ends with its application
+            line = f"exec {{output}}< <(exec {command} 2>&1); grep -m 1 {shlex.quote(output)} <&$output"
+            return line + "; dev=$!" * (start == "octopii dev")
+    if command.startswith("octopii status"):  # unlike a read, it does not wait for the first election
+        command = f"{command} || {{ octopii kv range none; {command}; }}"
+    if command.startswith("octopii sim"):
+        command = re.sub(r" --seeds \d+", "", command) + " --seeds 2"
+    return command.replace("/usr/local/bin/backup", "echo backup") + "; echo"
+
+
+def commands_of(page: str) -> list[str]:
+    """Return the commands of a page's blocks and sentences in their order. A sentence waits for the page's nodes."""
+    shell_blocks = [block for block in BLOCKS if block.page == page and runs_in_a_shell(block)]
+    found = [(block.line, command) for block in shell_blocks for command in block.commands]
+    nodes = min((line for line, command in found if command.startswith("octopii serve")), default=0)
+    sentences = {command: line for line, command in inline_commands((ROOT / page).read_text(encoding="utf-8"))}
+    found += [(max(line, nodes), command) for command, line in sentences.items() if is_complete(command)]
+    return [command for _, command in sorted(found, key=lambda each: each[0]) if can_run(command)]
 
 
 def script_from_page(page: str) -> str:
     """Return the commands of a page as a script, with free ports."""
     lines = [PRELUDE]
     granted = {} if page == "README.md" else BEFORE  # the reader of the README has nothing else
-    for command in (each for block in BLOCKS if block.page == page for each in block.commands if can_run(each)):
-        if command.startswith(("curl ", "kill ")):
-            require("curl" if command.startswith("curl ") else "pgrep")
-        needed = [script_line(before) for start, before in granted.items() if command.startswith(start)]
-        has_node = any("octopii serve --members 127.0.0.1:5001" in line for line in lines)
-        lines += [line for line in needed if line not in lines and not (has_node and "octopii serve" in line)]
+    for command in commands_of(page):
+        if needs := PROGRAMS.get(command.split()[0]):
+            require(needs)
+        needed = [each for start, before in granted.items() if command.startswith(start) for each in before.split("\n")]
+        if any("octopii serve" in line for line in lines):  # a second cluster would hide a wrong address
+            needed = [each for each in needed if each != NODE]
+        elif command.startswith("octopii serve") and any("dev=$!" in line for line in lines):
+            lines.append("kill $dev; wait $dev || true")  # and so would `octopii dev`
+        lines += [line for line in map(script_line, needed) if line not in lines]
         lines.append(script_line(command))
     script, address = "\n".join(lines), re.compile(r"\b(?:127|10)\.0\.0\.\d+:\d+")
     fixed = set(address.findall(script))
@@ -96,10 +139,20 @@ def script_from_page(page: str) -> str:
     return address.sub(lambda match: free[match[0]], script)
 
 
-@pytest.mark.parametrize("page", sorted({block.page for block in BLOCKS if runs_in_a_shell(block)}))
+def pages_to_run() -> list[str]:
+    """Return the pages with commands. Those without blocks get the same `NODE`, so one of them can stand for others."""
+    pages = [str(page.relative_to(ROOT)) for page in DOCUMENTS if page.name != "CHANGELOG.md"]  # it tells of the past
+    with_blocks = {block.page for block in BLOCKS if runs_in_a_shell(block)}
+    others = {page: set(commands_of(page)) for page in pages if page not in with_blocks}
+    needed = {page for page, own in others.items() if own and not any(own < more for more in others.values())}
+    return sorted(with_blocks | needed)
+
+
+@pytest.mark.parametrize("page", pages_to_run())
 def test_the_commands_of_a_page_can_be_typed(page: str, tmp_path: Path) -> None:
     """Each of them succeeds, and prints what the page says."""
     for name, text in {**FILES, "page.sh": script_from_page(page)}.items():
+        (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text(text, encoding="utf-8")
     environment = {**os.environ, "PATH": f"{OCTOPII.parent}:{os.environ['PATH']}"}
     with (
