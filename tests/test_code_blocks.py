@@ -63,6 +63,9 @@ TESTED_BY = {
         "export OCTOPII_CLUSTER": "test_three_nodes_are_deployed_with_tls",
         "sed -i": "test_planned_work_goes_by_the_recipes",
         "host 3\nsystemctl start": "test_a_lost_disk_and_a_lost_host_are_replaced",
+        "4   10.0.0.3:5001": "test_a_lost_disk_and_a_lost_host_are_replaced",
+        "until curl": "test_another_supervisor_waits_until_a_node_is_ready",
+        "status --cluster": "test_three_nodes_are_deployed_with_tls",
         "member remove": "test_a_lost_disk_and_a_lost_host_are_replaced",
     },
     "docs/certificates.md": {"both.pem": "test_the_authority_is_rotated"}
@@ -85,7 +88,17 @@ TESTED_BY = {
     },
     "docs/troubleshooting.md": {"--skip-entry": "test_a_command_that_stops_a_replica_can_be_skipped"},
     "docs/deploy.md": dict.fromkeys(
-        ("stands by on node 3", "is holding commands", "stands by on node 1"), "test_the_page_shows_a_real_deploy"
+        ("active on nodes 1, 2", "is holding commands", "stands by on node 1"), "test_the_page_shows_a_real_deploy"
+    )
+    | {"is not ready": "test_the_page_shows_a_real_rollout_that_has_stopped"}
+    | dict.fromkeys(
+        ("octopii check", "3\ncp inventory.py", "2\ncp inventory.py", "1\ncp inventory.py", "3\ncp previous/"),
+        "test_a_deploy_and_its_reversal_go_by_the_recipes",
+    )
+    | dict.fromkeys(("1\ncp previous/", "--accept-replay"), "test_a_cluster_without_its_old_code_recovers")
+    | dict.fromkeys(
+        ("--state-machine inventory:Inventory\n", "--renamed-from", "--program"),
+        "test_a_class_is_added_named_and_renamed",
     ),
     "docs/deployment-models.md": {"# flags.py": "test_the_parts_of_web_applications_work"},
     "docs/security.md": {"tls_clients =": "test_the_settings_for_another_authority_are_valid"},

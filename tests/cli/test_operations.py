@@ -23,6 +23,7 @@ from octopii.cli.common import DEFAULT_MACHINE
 from octopii.cli.exit_codes import FINAL
 from tests.cli.processes import OCTOPII, TIMEOUT_SECONDS, Server, invoke, octopii, one_line
 from tests.documents import ROOT
+from tests.integration.software import require
 from tests.node.cluster import free_addresses
 from tests.node.test_lock_mistakes import wait_until
 
@@ -75,6 +76,7 @@ class Deployment:
             host: f"127.0.0.{host}:{address.rpartition(':')[2]}" for host, address in enumerate(free_addresses(4), 1)
         }
         self.servers: dict[int, Server] = {}
+        self.unit_options: dict[int, list[str]] = {}
         shutil.copytree(certificates, directory, dirs_exist_ok=True)
         exports = dict(re.findall(r"(OCTOPII_\w+)=(\S+)", block_with("export ")))
         self.environment = {name: self.here(value) for name, value in exports.items()}
@@ -130,9 +132,9 @@ class Deployment:
     def start(self, node_id: int, *extra: object) -> None:
         """Start a node."""
         if node_id not in self.servers:
-            self.servers[node_id] = Server(
-                ["--config", self.settings(node_id), *extra], self.directory / f"node-{node_id}.log"
-            )
+            settings = self.settings(node_id)
+            arguments = ["--config", settings, *self.unit_options.get(node_id, ()), *extra]
+            self.servers[node_id] = Server(arguments, self.directory / f"node-{node_id}.log", cwd=settings.parent)
         self.servers[node_id].start()
 
     def run(self, *arguments: object) -> bytes:
@@ -141,10 +143,15 @@ class Deployment:
         assert ran.returncode == 0, ran.stderr
         return ran.stdout
 
-    def follow(self, page: str, section: str, *, entry: int = 0) -> None:
-        """Run the commands of a recipe as they are. A comment names the host; `systemctl` controls the node there."""
-        host = 1
-        for line in "".join(blocks(page, section, "sh")).splitlines():
+    def follow(self, page: str, section: str, *, entry: int = 0) -> str:
+        """Run all commands of a section, with the default class, and return their output."""
+        recipe = "".join(blocks(page, section, "sh"))
+        return self.type(recipe.replace("inventory:Inventory", DEFAULT_MACHINE).replace("81236", str(entry)))
+
+    def type(self, recipe: str) -> str:
+        """Run commands and return their output. A comment names the host; `systemctl` controls the node there."""
+        host, output = 1, ""
+        for line in recipe.splitlines():
             if line.startswith("# On host "):
                 host = int(line.removeprefix("# On host ").split(",")[0])
             elif line in ("systemctl start octopii", "systemctl restart octopii"):
@@ -154,7 +161,7 @@ class Deployment:
                 self.control(host, line.split()[1])
             else:
                 ran = subprocess.run(
-                    self.here(line, host).replace("inventory:Inventory", DEFAULT_MACHINE).replace("81236", str(entry)),
+                    self.here(line, host),
                     shell=True,
                     cwd=self.directory,
                     env={**os.environ, **self.environment, "PATH": f"{OCTOPII.parent}:{os.environ['PATH']}"},
@@ -163,6 +170,8 @@ class Deployment:
                     check=False,
                 )
                 assert ran.returncode == 0, (line, ran.stderr)
+                output += ran.stdout.decode()
+        return output
 
     def control(self, host: int, action: str) -> None:
         """Do what `systemctl` does with the unit in `deploy/`."""
@@ -225,6 +234,8 @@ def test_three_nodes_are_deployed_with_tls(deployment: Deployment) -> None:
         for text in (deployment.run("status").decode(), *blocks("monitoring", "", "text"))
     )
     assert printed == shown
+    through_one = deployment.follow("operations", "One address for the cluster")
+    assert [deployment.addresses[host] in through_one for host in (1, 2, 3)] == [True] * 3
     cluster = deployment.environment["OCTOPII_CLUSTER"]
     plain = invoke("query", "--cluster", cluster, "--timeout", 2, "GET colour")
     assert (plain.returncode in (3, 6), plain.stdout) == (True, b""), plain.stderr
@@ -247,6 +258,18 @@ def test_planned_work_goes_by_the_recipes(deployment: Deployment) -> None:
         assert time.monotonic() < deadline, deployment.servers[3].log
     assert deployment.run("query", "GET colour") == b"green"
     assert deployment.run("propose", "SET colour blue") == b"OK"
+
+
+def test_another_supervisor_waits_until_a_node_is_ready(deployment: Deployment) -> None:
+    """The loop needs no client certificate, and ends when the restarted node can serve."""
+    require("curl")
+    address = f"127.0.0.3:{free_addresses(1)[0].rpartition(':')[2]}"
+    deployment.unit_options[3] = ["--http", address]
+    deployment.environment["no_proxy"] = "*"
+    deployment.control(3, "restart")
+    (loop,) = blocks("operations", "Restart without systemd", "sh")
+    deployment.type(loop.replace("10.0.0.3:8001", address))
+    assert deployment.is_ready()
 
 
 def test_the_authority_is_rotated(deployment: Deployment) -> None:
@@ -317,6 +340,8 @@ def test_a_lost_disk_and_a_lost_host_are_replaced(deployment: Deployment) -> Non
     deployment.lose(3)
     deployment.follow("operations", "Replace a node")
     wait_until(lambda: deployment.voters() == [(1, addresses[1]), (2, addresses[2]), (4, addresses[3])])
+    shown = deployment.here(*blocks("operations", "Replace a node", "text")).split()
+    wait_until(lambda: deployment.run("member", "list").decode().split() == shown)
     deployment.lose(3)
     deployment.follow("operations", "Replace a host under a new address")
     assert [address for _, address in deployment.voters()] == [addresses[1], addresses[2], addresses[4]]

@@ -67,7 +67,7 @@ def shown(cluster):
 
 def test_the_page_shows_a_real_deploy(caplog):
     """The tables and the log lines of docs/deploy.md are those of a rollout, apart from numbers."""
-    first, logged, second = blocks("docs/deploy.md", "text")
+    first, second, logged, _ = blocks("docs/deploy.md", "text")
     cluster = started()
     assert restart(cluster, 3, "b")
     assert words(shown(cluster)) == words(first)
@@ -76,3 +76,12 @@ def test_the_page_shows_a_real_deploy(caplog):
     assert sorted(words(shown(cluster))) == sorted(words(second))
     found = words("\n".join(f"INFO {message}" for message in caplog.messages))
     assert [line for line in words(logged) if line not in found] == []
+
+
+def test_the_page_shows_a_real_rollout_that_has_stopped():
+    """The last sample of docs/deploy.md has the lines that three different programs cause."""
+    cluster = started()
+    assert restart(cluster, 3, "b")
+    assert not restart(cluster, 2, "c")
+    sample = re.sub(r"\b([abc])[0-9a-f]{11}-py3\.11", r"\1", blocks("docs/deploy.md", "text")[-1])
+    assert " ".join(describe_rollout(statuses(cluster))).split() == sample.split()
