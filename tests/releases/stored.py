@@ -9,13 +9,19 @@ from pathlib import Path
 from unittest import mock
 
 from octopii import Config
+from octopii.program import describe_program
+from octopii.replica.apply.applier import Applier
+from octopii.replica.backup.export import export_backup
 from octopii.replica.backup.restore import bootstrap_from_file
 from octopii.replica.cluster.peers import Peers
+from octopii.testing import ManualClock
 from octopii.testing.cluster import LocalCluster
 from octopii.walrus.filesystem import RealFileSystem
 from tests.cli.processes import invoke
 
 DATA = Path(__file__).with_name("data")
+CLUSTER_VERSIONS = {"0.1": 1, "1.0": 1, "1.1": 2}
+ENDINGS = ["stopped", "killed"]
 
 
 def unpack(release, name, ending, directory):
@@ -41,6 +47,21 @@ def unpack_for_use(release, name, ending, directory):
         for path in sorted(directory.iterdir()):
             migrate(path)
     return values
+
+
+def create_applier(create):
+    """Return an applier without a node, for a new state machine."""
+    state_machine = create()
+    state_machine.use_clock(ManualClock(0))  # for its scratch directory
+    return Applier(state_machine, timer=time.monotonic)
+
+
+def load_state(create, directory):
+    """Export a member's snapshot and log, and return the `ReplicatedState` that they lead to."""
+    applier = create_applier(create)
+    program = describe_program(applier.state.state_machine)
+    export_backup(str(directory), f"{directory}.backup", applier, program, vfs=RealFileSystem())
+    return applier.state
 
 
 def wait_until(condition):

@@ -1,28 +1,21 @@
 """What a release has stored opens with every value. `write_data.py` has written the data."""
 
-import time
-
 import pytest
 
-from octopii.program import describe_program
-from octopii.replica.apply.applier import Applier
-from octopii.replica.backup.export import export_backup
-from octopii.testing import ManualClock
+from octopii.store.snapshot import decode_snapshot
 from octopii.walrus import Walrus
-from octopii.walrus.filesystem import RealFileSystem
-from tests.releases.programs import PROGRAMS, ROUNDS, VERSION, read_log
+from tests.releases.all_programs import PROGRAMS
+from tests.releases.programs import ROUNDS, VERSION, read_log
 from tests.releases.programs_1_1 import JobsAndConditions
-from tests.releases.stored import DATA, assert_agreement, running, unpack_for_use
+from tests.releases.stored import CLUSTER_VERSIONS, DATA, ENDINGS, assert_agreement, load_state, running, unpack_for_use
 
-CLUSTER_VERSIONS = {"0.1": 1, "1.0": 1, "1.1": 2}
 RELEASES = sorted(CLUSTER_VERSIONS)
 CLUSTERS = [
-    pytest.param(release, name, marks=[pytest.mark.integration] if release == "1.1" else [])
+    pytest.param(release, name, marks=[pytest.mark.integration] if CLUSTER_VERSIONS[release] > 1 else [])
     for release in RELEASES
     for name in PROGRAMS
     if (DATA / release / f"{name}-stopped.json").exists()
 ]
-ENDINGS = ["stopped", "killed"]
 
 
 def test_all_stored_data_is_opened():
@@ -46,7 +39,7 @@ def test_log(tmp_path, release, ending):
 def test_cluster(tmp_path, release, name, ending):
     """Each member has every value, from its log, its snapshot or both, and the members agree after a new write."""
     values, program = unpack_for_use(release, name, ending, tmp_path), PROGRAMS[name]
-    with running(program.create, tmp_path) as cluster:
+    with running(program.create, tmp_path, **getattr(program, "settings", {})) as cluster:
         for node in cluster.nodes.values():
             assert program.read(node) == values
         revision = cluster.leader.kv.put("new", "value")
@@ -56,20 +49,27 @@ def test_cluster(tmp_path, release, name, ending):
 
 @pytest.mark.parametrize(("release", "name"), CLUSTERS)
 def test_replay(tmp_path, release, name):
-    """Replaying the log leads to the digests, sessions and leases that the release has put into its snapshots."""
+    """Replaying the log leads to the digests, sessions, leases and jobs that the release has put into its snapshots."""
     unpack_for_use(release, name, "stopped", tmp_path)
-    found, sessions_at = [], {}
+    first, third = (max((path.name for path in tmp_path.glob(f"node-{n}/snapshot-*")), default="") for n in (1, 3))
+    assert first < third or CLUSTER_VERSIONS[release] < 3  # or there is nothing to replay
+    found, sessions_at, program = [], {}, PROGRAMS[name]
     for directory in sorted(tmp_path.glob("node-?")):
-        state_machine = PROGRAMS[name].create()
-        state_machine.use_clock(ManualClock(0))  # for its scratch directory
-        applier = Applier(state_machine, timer=time.monotonic)
-        info = describe_program(state_machine)
-        export_backup(str(directory), f"{directory}.backup", applier, info, vfs=RealFileSystem())
-        store, sessions = applier.state.built_in.store, [session.id for session in applier.state.sessions.capture()]
-        assert applier.state.built_in.version == CLUSTER_VERSIONS[release]
-        assert list(store.leases.values()) == ([3600] * 3 if name == "sql-and-keys" else [])
-        found.append((applier.state.results_digest, store.digest(), store.revision))
-        assert sessions_at.setdefault(applier.state.index, sessions) == sessions  # the members stopped one by one
+        state = load_state(program.create, directory)
+        store, sessions = state.built_in.store, [session.id for session in state.sessions.capture()]
+        assert state.built_in.version == CLUSTER_VERSIONS[release]
+        assert list(store.leases.values()) == ([3600] * 3 if name == "sql-and-keys" else getattr(program, "leases", []))
+        found.append([state.results_digest, store.digest(), store.revision])
+        if state.built_in.version >= 3:
+            saved = decode_snapshot(memoryview(b"".join(state.built_in.snapshot()())))
+            found[-1] += [
+                saved.job_table,
+                saved.jobs,
+                saved.rate_windows,
+                store.lease_ends,
+                state.writes.save().digests,
+            ]
+        assert sessions_at.setdefault(state.index, sessions) == sessions  # the members stopped one by one
     assert found == [found[0]] * 3
 
 
@@ -83,9 +83,10 @@ def test_backup(tmp_path, release, name):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("source", [*ENDINGS, "backup"])
-def test_idempotency_keys(tmp_path, source):
+@pytest.mark.parametrize("release", [release for release in RELEASES if CLUSTER_VERSIONS[release] > 1])
+def test_idempotency_keys(tmp_path, release, source):
     """A call that is repeated after the upgrade gets its first result, and changes nothing."""
-    values = unpack_for_use("1.1", "jobs-and-conditions", "killed" if source == "killed" else "stopped", tmp_path)
+    values = unpack_for_use(release, "jobs-and-conditions", "killed" if source == "killed" else "stopped", tmp_path)
     directory, restore = tmp_path, {}
     if source == "backup":
         directory, restore = tmp_path / "restored", {"nodes": 1, "backup": tmp_path / "backup"}

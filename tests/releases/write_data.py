@@ -7,9 +7,14 @@ Each archive has a JSON file beside it, with the values that the release itself 
     node-1    no snapshot
     node-2    a snapshot after the second of three rounds of writes, and only the end of the log
     node-3    "stopped": a snapshot of everything, which is also the backup; "killed": it missed the last two rounds
+
+A program may have `settings` for its nodes. With `has_archive`, its data includes a continuous backup. With
+`first_program`, the cluster begins under that name and is deployed after the first round, so all nodes have snapshots.
 """
 
+import contextlib
 import json
+import logging
 import os
 import signal
 import socket
@@ -19,58 +24,113 @@ import tarfile
 import tempfile
 import time
 from pathlib import Path
+from unittest import mock
 
 from octopii import BlockingClient, Config, OctopiiRuntime
 from octopii.walrus import Walrus
-from tests.releases.programs import IS_0_1, PROGRAMS, ROUNDS, VERSION, read_log, write_log
+from tests.releases.all_programs import HAS_1_2, PROGRAMS
+from tests.releases.programs import IS_0_1, ROUNDS, VERSION, read_log, write_log
+
+SNAPSHOT_AT_STOP = "octopii.replica.snapshot.snapshotter.Snapshotter.begin_at_stop"
+
+CHECKPOINT_SECONDS = 3
+"""Time for the nodes to save their digests. Without these, they refuse the log after any edit of a program's module."""
 
 
-def start_nodes(runtime, program, directory):
-    """Start three nodes on free ports, and wait until all are voters."""
-    sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(3)]
-    addresses = {number: f"127.0.0.1:{each.getsockname()[1]}" for number, each in enumerate(sockets, 1)}
-    nodes = []
-    for number, address in addresses.items():
-        config = Config(
-            node_id=number,
-            bind_addr=address,
-            peers={peer: other for peer, other in addresses.items() if peer != number},
-            is_initial_leader=number == 1,
-            disk_reserve_bytes=64 << 10,
-            log_keep_entries=3,
-            **{"wal_dir" if IS_0_1 else "data_dir": directory / f"node-{number}"},
-        )
-        sockets[number - 1].close()
-        nodes.append(runtime.node(config, program.create()))
-        nodes[-1].start()
-    while any(len(node.conf_state.voters) < 3 for node in nodes):
+def create_configs(program, directory):
+    """Return the settings of three nodes on free ports, by id."""
+    with contextlib.ExitStack() as stack:
+        sockets = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(3)]
+        addresses = {number: f"127.0.0.1:{each.getsockname()[1]}" for number, each in enumerate(sockets, 1)}
+    shared = {"disk_reserve_bytes": 64 << 10, "log_keep_entries": 3, **getattr(program, "settings", {})}
+    if hasattr(program, "has_archive"):
+        shared["archive"] = directory / "archive"
+    return {
+        number: {
+            "node_id": number,
+            "bind_addr": address,
+            "peers": {peer: other for peer, other in addresses.items() if peer != number},
+            "is_initial_leader": number == 1,
+            "wal_dir" if IS_0_1 else "data_dir": directory / f"node-{number}",
+            **shared,
+        }
+        for number, address in addresses.items()
+    }
+
+
+def wait_until(condition):
+    """Return when a condition holds. Old releases cannot import the one in `stored.py`."""
+    deadline = time.monotonic() + 60
+    while not condition():
+        assert time.monotonic() < deadline
         time.sleep(0.05)
-    return nodes
+
+
+def start_node(runtime, settings, state_machine):
+    """Start one node."""
+    node = runtime.node(Config(**settings), state_machine)
+    node.start()
+    return node
+
+
+def deploy(runtime, program, configs, nodes, ending):
+    """Restart one node at a time with the final program. Node 2 gets other code under the same name."""
+    for number in (2, 3, 1) if ending == "stopped" else (2, 1):
+        nodes[number].shutdown()
+        create = program.create_with_other_code if number == 2 else program.create
+        nodes[number] = start_node(runtime, configs[number], create())
+        wait_until(lambda number=number: not nodes[number].status["not_ready"])
+    wait_until(lambda: nodes[1].status["deploy"]["active_program"] == program.settings["program"])
+    nodes[1].transfer_leader(1)
+
+
+def wait_for_archive(nodes):
+    """Wait until the leader has uploaded all entries so far."""
+    index = nodes[2].read_index()
+    wait_until(lambda: any((node.status["archive"]["index"] or 0) >= index for node in nodes.values()))
 
 
 def write_cluster(program, directory, ending):
     """Write the data of three members. One client has a session throughout, and another one for the second round."""
-    with OctopiiRuntime() as runtime:
-        first, second, third = start_nodes(runtime, program, directory)
-        lasting = BlockingClient([first.address])
+    configs = create_configs(program, directory)
+    at_first = {"program": program.first_program} if hasattr(program, "first_program") else {}
+    with contextlib.ExitStack() as until_stopped, OctopiiRuntime() as runtime:
+        nodes = {number: start_node(runtime, each | at_first, program.create()) for number, each in configs.items()}
+        wait_until(lambda: all(len(node.conf_state.voters) == 3 for node in nodes.values()))
+        if HAS_1_2:
+            wait_until(lambda: nodes[1].status["cluster_version"] >= 3)
+        if at_first:
+            wait_until(lambda: nodes[1].status["deploy"]["active_program"])
+        address = nodes[1].address
+        lasting = BlockingClient([address])
         for turn in range(1, ROUNDS + 1):
-            with BlockingClient([first.address]) as brief:
-                program.write(brief if turn == 2 else lasting, first.address, turn)
+            with BlockingClient([address]) as brief:
+                program.write(brief if turn == 2 else lasting, address, turn)
             if hasattr(program, "write_over_http"):
-                program.write_over_http(first, turn)
+                program.write_over_http(nodes[1], turn)
+            if turn == 1 and at_first:
+                deploy(runtime, program, configs, nodes, ending)
             if turn < ROUNDS:
-                second.read_index()
-                second.force_snapshot()
+                nodes[2].read_index()
+                nodes[2].force_snapshot()
             if turn == 1 and ending == "killed":
-                third.shutdown()
+                nodes.pop(3).shutdown()
+        if hasattr(program, "has_archive"):
+            wait_for_archive(nodes)
         if ending == "stopped":
-            third.read_index()
-            third.force_snapshot()
-            first.transfer_leader(3)
-            save = ["snapshot", "save", "--cluster", third.address, directory / "backup"]
+            nodes[3].read_index()
+            nodes[3].force_snapshot()
+            nodes[1].transfer_leader(3)
+            save = ["snapshot", "save", "--cluster", nodes[3].address, directory / "backup"]
             subprocess.run([sys.executable, "-m", "octopii.cli" if IS_0_1 else "octopii", *save], check=True)
-        finish(program.read(second), directory, ending)
+        values = program.read(nodes[2])
+        if HAS_1_2 and ending == "killed":
+            time.sleep(CHECKPOINT_SECONDS)
+        finish(values, directory, ending)
         lasting.close()
+        if HAS_1_2:  # a node takes a snapshot when it stops, which would leave no log to replay
+            nodes[3].shutdown()
+            until_stopped.enter_context(mock.patch(SNAPSHOT_AT_STOP, return_value=False))
 
 
 def finish(values, directory, ending):
@@ -113,6 +173,7 @@ def write_all():
 
 if __name__ == "__main__":
     if sys.argv[1:]:
+        logging.getLogger("octopii").setLevel(logging.CRITICAL)  # the programs make calls and jobs fail on purpose
         write_one(*sys.argv[1:])
     else:
         write_all()

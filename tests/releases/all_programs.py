@@ -1,0 +1,15 @@
+"""The programs that the importable release can run.
+
+New programs are added here and not in `programs.py`. Any edit of that file gives its classes another code hash, and the
+nodes of 1.1 that were killed then refuse their logs.
+"""
+
+from tests.releases import programs
+
+HAS_1_2 = not programs.VERSION.startswith(("0.", "1.0.", "1.1."))
+
+PROGRAMS = dict(programs.PROGRAMS)
+if HAS_1_2:
+    from tests.releases import programs_1_2
+
+    PROGRAMS |= programs_1_2.PROGRAMS
