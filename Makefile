@@ -13,7 +13,7 @@
 #   make chaos         real processes, and a nemesis
 #   make bench         the benchmarks, beside other systems
 #   make docs          the documentation site
-#   make dist          the wheel, tried on each Python
+#   make dist          the wheel, which runs the README on each Python
 
 # The system's Python is built with profile-guided optimisation, and one from pyenv is not, so tests take longer on it.
 # Debian's can create no environment without the package python3-venv.
@@ -201,17 +201,13 @@ format: $(VENV)/.ready
 docs: $(VENV)/.ready-docs
 	$(BIN)/python -m sphinx --quiet --fresh-env --fail-on-warning --builder html docs build/docs $(ARGS)
 
-# Each interpreter installs the wheel into an environment with nothing else, and runs it. The dependencies are not
-# pinned here: users get the newest ones.
+# Each interpreter installs the wheel outside the checkout, and runs the README there. The first one does the same with
+# the git URL of HEAD. The dependencies are not pinned here: users get the newest ones.
 dist: $(VENV)/.ready-release
 	rm -rf dist
 	$(BIN)/python -m build --no-isolation
 	$(BIN)/python -m twine check --strict dist/*
-	@set -e; for python in $(PYTHONS); do \
-		rm -rf build/bare; "$$python" -m venv build/bare; build/bare/bin/python --version; \
-		build/bare/bin/python -m pip install --quiet --disable-pip-version-check --only-binary :all: dist/*.whl; \
-		build/bare/bin/python tests/installed_wheel.py; \
-	done
+	$(BIN)/python -m tests.installed_wheel $(PYTHONS)
 
 bench: $(VENV)/.ready-bench
 	$(BIN)/python -m bench $(ARGS)

@@ -119,7 +119,7 @@ def commands_of(page: str) -> list[str]:
     return [command for _, command in sorted(found, key=lambda each: each[0]) if can_run(command)]
 
 
-def script_from_page(page: str) -> str:
+def script_from_page(page: str, *further_lines: str) -> str:
     """Return the commands of a page as a script, with free ports."""
     lines = [PRELUDE]
     granted = {} if page == "README.md" else BEFORE  # the reader of the README has nothing else
@@ -133,7 +133,7 @@ def script_from_page(page: str) -> str:
             lines.append("kill $dev; wait $dev || true")  # and so would `octopii dev`
         lines += [line for line in map(script_line, needed) if line not in lines]
         lines.append(script_line(command))
-    script, address = "\n".join(lines), re.compile(r"\b(?:127|10)\.0\.0\.\d+:\d+")
+    script, address = "\n".join([*lines, *further_lines]), re.compile(r"\b(?:127|10)\.0\.0\.\d+:\d+")
     fixed = set(address.findall(script))
     free = dict(zip(fixed, free_addresses(len(fixed)), strict=True))
     return address.sub(lambda match: free[match[0]], script)
@@ -148,17 +148,16 @@ def pages_to_run() -> list[str]:
     return sorted(with_blocks | needed)
 
 
-@pytest.mark.parametrize("page", pages_to_run())
-def test_the_commands_of_a_page_can_be_typed(page: str, tmp_path: Path) -> None:
-    """Each of them succeeds, and prints what the page says."""
-    for name, text in {**FILES, "page.sh": script_from_page(page)}.items():
-        (tmp_path / name).parent.mkdir(exist_ok=True)
-        (tmp_path / name).write_text(text, encoding="utf-8")
-    environment = {**os.environ, "PATH": f"{OCTOPII.parent}:{os.environ['PATH']}"}
+def run_script(script: str, directory: Path, programs: Path = OCTOPII.parent) -> str:
+    """Run a script beside `FILES`, with `programs` first in its PATH, and return its output. It has to succeed."""
+    for name, text in {**FILES, "page.sh": script}.items():
+        (directory / name).parent.mkdir(exist_ok=True)
+        (directory / name).write_text(text, encoding="utf-8")
+    environment = {**os.environ, "PATH": f"{programs}:{os.environ['PATH']}"}
     with (
-        (tmp_path / "output").open("wb") as output,
+        (directory / "output").open("wb") as output,
         subprocess.Popen(
-            ["bash", "page.sh"], cwd=tmp_path, env=environment, stdout=output, start_new_session=True
+            ["bash", "page.sh"], cwd=directory, env=environment, stdout=output, start_new_session=True
         ) as shell,
     ):
         try:
@@ -166,8 +165,15 @@ def test_the_commands_of_a_page_can_be_typed(page: str, tmp_path: Path) -> None:
         finally:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(shell.pid, signal.SIGKILL)
-    printed = (tmp_path / "output").read_text(encoding="utf-8")
+    printed = (directory / "output").read_text(encoding="utf-8")
     assert shell.returncode == 0, printed
+    return printed
+
+
+@pytest.mark.parametrize("page", pages_to_run())
+def test_the_commands_of_a_page_can_be_typed(page: str, tmp_path: Path) -> None:
+    """Each of them succeeds, and prints what the page says."""
+    printed = run_script(script_from_page(page), tmp_path)
     for line in [*SHOWN.get(page, ()), *re.findall(r" # (\{.*)", "".join(blocks(page, "sh")))]:
         pattern = ".*".join(map(re.escape, line.split("...")))
         assert re.search(f"^{pattern}$", printed, re.MULTILINE), (line, printed)
