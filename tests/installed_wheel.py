@@ -46,6 +46,7 @@ import http.client
 connection = http.client.HTTPConnection("127.0.0.1:8002")
 connection.request("GET", "/")
 assert b"<html" in connection.getresponse().read()
+connection.close()
 """
 
 

@@ -92,6 +92,7 @@ class DemoNode:
             stdout=asyncio.subprocess.DEVNULL,
             stderr=asyncio.subprocess.PIPE,
             env=self._environment,
+            cwd=self._log_file.parent,  # a module in the user's directory must not replace one of the demo
             start_new_session=True,  # Ctrl-C must reach only the demo, which then stops its nodes
         )
         self._reading = asyncio.create_task(self._read(self._process, on_log_line))
@@ -102,10 +103,10 @@ class DemoNode:
             async for line in process.stderr:
                 text = line.decode(errors="replace").rstrip()
                 print(text, file=log, flush=True)
-                with contextlib.suppress(ValueError):  # skip lines that are not JSON log records
-                    message = str(json.loads(text)["message"])
-                    self.last_lines = [*self.last_lines[-9:], message]
-                    on_log_line(self.id, message)
+                with contextlib.suppress(ValueError):  # the error of a node that cannot start is no JSON log record
+                    text = str(json.loads(text)["message"])
+                    on_log_line(self.id, text)
+                self.last_lines = [*self.last_lines[-9:], text]
 
     async def update_status(self) -> None:
         """Update the node's status."""
@@ -160,10 +161,12 @@ class DemoCluster:
     ) -> None:
         """With `has_status_page`, each node serves one, if octopii[http] is installed."""
         self._on_log_line = on_log_line
+        directory = directory.absolute()
         addresses = dict(enumerate(free_addresses(3), 1))
         config = directory / "settings.toml"
         config.write_text(SETTINGS, encoding="utf-8")
-        path = os.pathsep.join([str(program_directory), *filter(None, [os.environ.get("PYTHONPATH")])])
+        inherited = filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
+        path = os.pathsep.join(map(os.path.abspath, [str(program_directory), *inherited]))
         environment = {**os.environ, "PYTHONPATH": path, "PYTHONDONTWRITEBYTECODE": "1"}
         has_status_page = has_status_page and all(map(importlib.util.find_spec, HTTP_PACKAGES))
         pages = free_addresses(len(addresses)) if has_status_page else []

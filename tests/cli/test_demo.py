@@ -45,6 +45,16 @@ def start(directory: Path, *arguments: str) -> "subprocess.Popen[str]":
 
 
 @pytest.mark.heavy
+def test_the_demo_ignores_the_modules_of_the_user(tmp_path: Path) -> None:
+    """Its nodes import the demo's `orders`, even if the working directory has a module with that name."""
+    (tmp_path / "orders.py").write_text("raise SystemExit('the wrong module')")
+    words = [OCTOPII, "demo", "--seconds", "0.1", "--keep", "kept"]
+    ran = subprocess.run(words, cwd=tmp_path, capture_output=True, text=True, timeout=110, check=False)
+    assert ran.returncode == 0, ran.stdout
+    assert (tmp_path / "kept/node-1").is_dir()
+
+
+@pytest.mark.heavy
 def test_the_demo_ends_well(tmp_path: Path) -> None:
     """After the leader is killed, another node leads, the killed one catches up by a snapshot, and no order is lost."""
     demo = start(tmp_path, "--seconds", "0.5")
