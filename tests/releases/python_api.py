@@ -14,6 +14,7 @@ from inspect import Parameter
 import octopii
 
 PACKAGES = ["", ".errors", ".http", ".machines", ".raft", ".sim", ".sql", ".testing", ".typed", ".walrus"]
+PACKAGES += [".django", ".otel"]
 PROTOCOL = re.compile(r"__(a?enter|a?exit|a?iter|a?next|await|call|contains|len|[gs]etitem)__")
 
 
