@@ -194,7 +194,7 @@ def test_retry_leaves_no_trace_and_fail_is_final(octopii_cluster):
     with BlockingWorker(client, sync), pytest.raises(JobFailed, match="Fail: no such account"):
         job.result(20)
     info = job.info()
-    assert (attempts, info.attempts, info.error_type) == ([1, 1, 1, 1, 2], 2, "octopii.jobs.retries.Fail")
+    assert (attempts, info.attempts, info.error_type) == ([1, 1, 1, 1, 2], 2, "octopii.Fail")
     assert info.worker.endswith(f":{os.getpid()}")
 
 

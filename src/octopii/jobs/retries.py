@@ -31,3 +31,5 @@ class Retry(Exception):
 
 class Fail(Exception):
     """Raise it in a job to make the job fail at once, whatever retries it has left."""
+
+    __module__ = "octopii"  # a job stores this name as its `error_type`, so it must not depend on our files
