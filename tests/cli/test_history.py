@@ -141,6 +141,22 @@ def test_the_text_leaves_out_what_workers_and_locks_send(tmp_path):
     assert f"left out {len(everything) - len(names)} internal commands" in ran.stderr.decode()
 
 
+@task
+def greet(name: str) -> None:
+    """Has an argument, by which someone may look for its job."""
+
+
+def test_the_text_shows_the_arguments_of_jobs(tmp_path):
+    """JSON keeps them encoded, as in 1.1."""
+    with BlockingNode(config_for(tmp_path), Shop()) as node:
+        node.enqueue(greet, "ann")
+        node.enqueue_many(greet, [("bob",), ("cy",)])
+    one, many = invoke("history", tmp_path).stdout.decode().splitlines()
+    assert "{'name': 'ann'}" in one
+    assert "[{'name': 'bob'}, {'name': 'cy'}]" in many
+    assert history(tmp_path)[0]["arguments"][2] == "gaRuYW1lo2Fubg=="
+
+
 def test_other_code_does_not_silently_apply_the_log(crashed, tmp_path, monkeypatch):
     """Without a later snapshot it is refused. With one that has the same state, there is a warning."""
     until = ("--until", history(crashed[0])[0]["index"])

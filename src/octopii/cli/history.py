@@ -13,7 +13,8 @@ from octopii.cli.common import JsonOption, one_line_errors
 from octopii.cli.json_values import json_from_value
 from octopii.cli.offline import Source, SourceArgument, download_history, open_history, open_source, parse_time
 from octopii.errors import CommandError, CorruptLogError
-from octopii.jobs.messages import AddWorker, Claim, Tick
+from octopii.jobs.messages import AddWorker, Claim, Enqueue, EnqueueMany, Tick
+from octopii.jobs.payloads import decode_untyped
 from octopii.replica.backup.history import LoggedCommand
 from octopii.replica.backup.times import format_time, to_milliseconds
 from octopii.store.messages import RESERVED, EndLeases, Write, decode_command
@@ -108,7 +109,7 @@ def _archived_commands(archive: Catalog, since: int) -> Iterator[LoggedCommand]:
 
 
 def _print(logged: LoggedCommand, *, as_json: bool) -> None:
-    when, (name, arguments) = format_time(logged.time), _describe(logged)
+    when, (name, arguments) = format_time(logged.time), _describe(logged, as_json=as_json)
     if as_json:
         print(json_from_value({"index": logged.index, "time": when, "name": name, "arguments": arguments}))
     else:
@@ -116,12 +117,14 @@ def _print(logged: LoggedCommand, *, as_json: bool) -> None:
         print(line.encode(sys.stdout.encoding, "backslashreplace").decode(sys.stdout.encoding))
 
 
-def _describe(logged: LoggedCommand) -> tuple[str, object]:
+def _describe(logged: LoggedCommand, *, as_json: bool) -> tuple[str, object]:
     """Return name and arguments of a call. Any other command has no name, and is its own argument."""
     prefix, call = split_prefix(logged.command)
     if logged.for_store:
         with contextlib.suppress(CommandError):
             decoded = decode_command(logged.command)
+            if isinstance(decoded, Enqueue | EnqueueMany) and not as_json:  # the output of --json is stable
+                decoded = msgspec.structs.replace(decoded, arguments=_job_arguments(decoded.arguments))
             arguments = decoded.changes if isinstance(decoded, Write) else list(msgspec.structs.astuple(decoded))
             return f"octopii.{type(decoded).__name__}", arguments
     elif logged.command.startswith(REFUSED):
@@ -134,6 +137,16 @@ def _describe(logged: LoggedCommand) -> tuple[str, object]:
     elif statements := _sql_statements(call):
         return f"{prefix}sql", statements
     return "", [logged.command.decode("utf-8", "backslashreplace")]
+
+
+def _job_arguments(encoded: bytes | list[bytes]) -> object:
+    """Decode the arguments of one job or of several. Invalid ones stay bytes."""
+    if isinstance(encoded, list):
+        return list(map(_job_arguments, encoded))
+    try:
+        return decode_untyped(encoded)
+    except (ValueError, msgspec.DecodeError, RecursionError):
+        return encoded
 
 
 def _sql_statements(command: bytes) -> list[object]:
