@@ -267,3 +267,13 @@ def test_the_first_date_of_a_cluster_is_not_that_of_one_node(offset: float) -> N
     leader = cluster.wait_for_leader()
     assert leader is cluster.nodes[1]
     assert date_error(cluster, leader) == pytest.approx(0.0, abs=0.1)
+
+
+@pytest.mark.parametrize("time", [ReplicatedTime(2**63 - 1, 0), ReplicatedTime(0, 2**63 - 1)])
+def test_time_never_grows_beyond_what_members_can_decode(time: ReplicatedTime) -> None:
+    """A faulty member has reported the largest time. The status and the entries of the next leader stay valid."""
+    leader = Leader()
+    leader.replicated_clock.continue_from(time)
+    leader.run(1.0)
+    status = peer_messages.MemberStatus(wall=0, disk_low=False, time=leader.replicated_clock.read())
+    assert peer_messages.decode_peer_message(peer_messages.encode_peer_message(status)) == status

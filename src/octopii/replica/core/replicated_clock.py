@@ -27,6 +27,9 @@ from octopii.wire.peer_messages import MemberStatus
 MAX_CLOCK_AGE_ELECTIONS = 2
 """Election timeouts after which a member's wall clock counts as unknown, unless the member has sent it again."""
 
+MAX_NANOSECONDS = 2**63 - 1
+"""The value at which a clock stops, because no member could decode a larger one. Only a faulty member leads there."""
+
 MAX_STALL_ERROR_SECONDS = 1.0
 """Seconds by which a stall of this process may falsify the reported skew."""
 
@@ -77,7 +80,10 @@ class ReplicatedClock:
             utc = self._time.utc + step
         else:
             utc = max(self._time.utc + step // 2, self._voters_ahead + int(now * 1e9))
-        self._time = ReplicatedTime(self._time.monotonic + step, utc)
+        monotonic = self._time.monotonic + step
+        if monotonic > MAX_NANOSECONDS or utc > MAX_NANOSECONDS:
+            monotonic, utc = min(monotonic, MAX_NANOSECONDS), min(utc, MAX_NANOSECONDS)
+        self._time = ReplicatedTime(monotonic, utc)
 
     def continue_from(self, time: ReplicatedTime) -> None:
         """Continue from a time that was applied, or heard from the leader, if it is later."""
