@@ -158,6 +158,8 @@ with BlockingNode(config, sql.SqliteStateMachine()) as node:
     holder.commit()
     optimistic.commit()
     print(idle.execute("SELECT count(*) FROM t").fetchone()[0], len(large.fetchall()))
+    for each in (idle, optimistic, holder):
+        each.close()  # while the node runs: `idle` is still telling it to discard the large result
 """
 
 
