@@ -18,7 +18,7 @@ from octopii.machines import AsyncStateMachine, InstrumentedStateMachine, KvStat
 from octopii.node.interrupter import Interrupter, Interruption
 from octopii.replica.apply.applier import Applier
 from octopii.replica.apply.work import QueryWork
-from octopii.replica.calls.reads import is_interrupted
+from octopii.wire.requests import is_interrupted
 from tests.node.cluster import TIMEOUT
 
 LOCK = threading.Lock()

@@ -496,6 +496,11 @@ INTERRUPTED = "QueryInterrupted"
 """The name of the exception in the result of a query that has run out of time."""
 
 
+def is_interrupted(result: CommandResult) -> bool:
+    """Whether this is the result of a query that was interrupted."""
+    return type(result) is ApplyFailedResult and result.exception == INTERRUPTED
+
+
 def encode_replies(replies: list[Reply]) -> Iterator[bytes]:
     """Encode replies as frames, in order. Large ones are split."""
     for reply in replies:

@@ -10,8 +10,8 @@ from octopii.replica.apply.applier import Applier
 from octopii.replica.apply.background import run_background_work
 from octopii.replica.apply.work import BackgroundWork, LocalFailure
 from octopii.replica.calls import background
-from octopii.replica.calls.reads import QueryQueue, is_interrupted
-from octopii.wire.requests import Consistency, FailureKind, Query, QueryReply
+from octopii.replica.calls.reads import QueryQueue
+from octopii.wire.requests import Consistency, FailureKind, Query, QueryReply, is_interrupted
 from tests.replica.parts import Parts
 from tests.test_background import Echo, Echoing
 

@@ -74,6 +74,7 @@ from octopii.wire.requests import (
     SnapshotPart,
     StatusReply,
     StoreQuery,
+    is_interrupted,
 )
 from octopii.wire.subscriptions import Event
 
@@ -460,5 +461,7 @@ class ClientProtocol:
             if not isinstance(reply, Event):
                 return False
             pending.receive(reply)
+            if is_interrupted(reply.result):  # its last result; sent again, it would hold up another node
+                self._inflight.unsubscribe(pending)
             self._wake_subscriber(pending)
         return True

@@ -1,8 +1,8 @@
 """A client's subscriptions: what they ask for, and what has arrived.
 
-A subscription is sent again, to any node, until its user ends it. A call takes the next result (`next_result` of
-`ClientProtocol`). While no call waits, an observed query keeps only its newest result, and a watch keeps all changes,
-of which the node sends only as many as fit in its window.
+A subscription is sent again, to any node, until its user ends it or a node interrupts its query. A call takes the next
+result (`next_result` of `ClientProtocol`). While no call waits, an observed query keeps only its newest result, and a
+watch keeps all changes, of which the node sends only as many as fit in its window.
 """
 
 import math

@@ -19,11 +19,10 @@ from itertools import islice
 import xxhash
 
 from octopii.replica.apply.work import ObserveResult, ObserveWork
-from octopii.replica.calls.reads import is_interrupted
 from octopii.replica.calls.subscription import Subscription
 from octopii.replica.core.actions import ActionQueue
 from octopii.wire.entries import CommandResult
-from octopii.wire.requests import QueryReply, encode_result, limit_result
+from octopii.wire.requests import QueryReply, encode_result, is_interrupted, limit_result
 
 MAX_RUNS_PER_SECOND = 20
 MAX_STORE_RUNS_PER_SECOND = 500

@@ -43,9 +43,8 @@ from octopii.replica.calls.background import BackgroundQueue, PendingBackgroundQ
 from octopii.replica.core.actions import Origin
 from octopii.replica.core.apply_pipeline import ApplyPipeline
 from octopii.replica.core.local_node import REPLY_MARGIN, LocalNode
-from octopii.wire.entries import ApplyFailedResult, CommandResult
+from octopii.wire.entries import CommandResult
 from octopii.wire.requests import (
-    INTERRUPTED,
     Consistency,
     Done,
     Failure,
@@ -54,6 +53,7 @@ from octopii.wire.requests import (
     QueryReply,
     ReadIndex,
     StoreQuery,
+    is_interrupted,
 )
 
 NO_DEADLINE_SECONDS = 2.0**31
@@ -67,11 +67,6 @@ class QueryOverdue(msgspec.Struct, frozen=True):
 
     reason: str
     ends_work: bool = False
-
-
-def is_interrupted(result: CommandResult) -> bool:
-    """Whether this is the result of a query that was interrupted."""
-    return type(result) is ApplyFailedResult and result.exception == INTERRUPTED
 
 
 class PendingQuery(msgspec.Struct, frozen=True, gc=False):
