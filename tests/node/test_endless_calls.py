@@ -20,8 +20,7 @@ from tests.node.cluster import TIMEOUT, until
 RUNS: list[int] = []
 """For each run of `pages`, the thread."""
 GATE = threading.Event()
-IMPATIENT = ClientLimits(request_timeout=1.0)
-"""A node that is silent for this long counts as frozen. A busy host must not look like that."""
+IMPATIENT = ClientLimits(request_timeout=0.25)
 DEADLINE_SECONDS = 5.0
 """The timeout of an endless query. The node has the last tenth of it to reply, even on a busy host."""
 
@@ -210,9 +209,9 @@ def test_a_client_leaves_a_frozen_node_that_runs_its_query(tmp_path: Path) -> No
     async def play() -> None:
         async with Client(list(cluster.addresses.values()), limits=IMPATIENT) as client:
             await client.call(Book.publish)
-            slow = asyncio.ensure_future(client.call(pages(TIMEOUT), 3.0))
+            slow = asyncio.ensure_future(client.call(pages(TIMEOUT), 1.0))
             await until(lambda: bool(RUNS), "the query runs")
-            await asyncio.wait([slow], timeout=1.2)
+            await asyncio.wait([slow], timeout=0.4)
             [name] = [thread.name for thread in threading.enumerate() if thread.ident == RUNS[0]]
             cluster.pause(int(name.split("-")[1]))
             assert await slow == 7
