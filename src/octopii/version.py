@@ -1,6 +1,6 @@
 """The versions of the package, and of what it replicates."""
 
-__version__ = "1.1.0"
+__version__ = "1.2.0"
 
 CLUSTER_VERSION = 3
 """The newest cluster version that this release supports.

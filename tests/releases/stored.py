@@ -20,7 +20,7 @@ from octopii.walrus.filesystem import RealFileSystem
 from tests.cli.processes import invoke
 
 DATA = Path(__file__).with_name("data")
-CLUSTER_VERSIONS = {"0.1": 1, "1.0": 1, "1.1": 2}
+CLUSTER_VERSIONS = {"0.1": 1, "1.0": 1, "1.1": 2, "1.2": 3}
 ENDINGS = ["stopped", "killed"]
 
 
