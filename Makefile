@@ -8,7 +8,7 @@
 #   make test-django   the Django package with Django 6, on a Python that is new enough
 #   make check         format, lint, types, tidiness
 #   make integration   slow tests, Prometheus, a browser; as root, it installs packages and mounts volumes
-#   make heavy         the long and large versions of all other tests, over an hour
+#   make heavy         the long and large versions of all other tests, about two hours
 #   make sim           1,000 seeds of the simulator, about 15 minutes
 #   make chaos         real processes, and a nemesis
 #   make bench         the benchmarks, beside other systems
