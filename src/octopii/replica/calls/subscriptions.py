@@ -271,7 +271,8 @@ class Subscriptions:
         limit = self._node.config.call_timeout
         if self._node.clock.now < began + limit * REPLY_MARGIN:
             return None
-        return QueryOverdue(f"it did not return within call_timeout = {limit:g} s; correct the query, or raise that")
+        remedy = "correct the query, or increase that setting on the nodes"
+        return QueryOverdue(f"it did not return within call_timeout = {limit:g} s; {remedy}")
 
     def on_history(self, result: WatchResult) -> None:
         """The history of the store was read."""
