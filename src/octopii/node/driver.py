@@ -19,6 +19,7 @@ import secrets
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any, Final
 
@@ -305,12 +306,14 @@ class NodeDriver:
         archiver.close()
 
     async def _finish_work(self, *, keeps_calls: bool) -> None:
-        try:
-            stopping = self._loop.run_in_executor(None, self._apply.stop)
-        except RuntimeError:  # the interpreter is ending
-            self._apply.stop()
-        else:
-            await stopping
+        # Closing the loop's default executor takes a thread, which Python 3.12 may refuse in an `atexit` function.
+        with ThreadPoolExecutor(max_workers=1) as executor:
+            try:
+                stopping = self._loop.run_in_executor(executor, self._apply.stop)
+            except RuntimeError:  # the interpreter is ending
+                self._apply.stop()
+            else:
+                await stopping
         self._monitor.close()
         if self._apply.is_left_behind and not isinstance(self._apply.work, SnapshotWork | None):
             self._logger.error("stops although its state machine does not return from %s", self._apply.place)
