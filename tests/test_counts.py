@@ -1,7 +1,9 @@
 """What one command costs, in numbers that are the same on every machine. Lower a limit when you have improved it."""
 
 import heapq
+import sys
 
+import msgspec
 import pytest
 
 from tests.counts import Cost, Measured, measure_all
@@ -32,6 +34,9 @@ LIMITS = {
 }  # fmt: skip
 """Maximum per command, per query and per tick; `tests/counts.py` explains the columns."""
 
+ALLOCATION_FACTOR = 1.06 if sys.version_info >= (3, 13) else 1.0
+"""The table is for Python 3.11 and 3.12. Later versions allocate up to 6 % more bytes for the same code."""
+
 
 @pytest.fixture(scope="module")
 def measured() -> dict[str, Measured]:
@@ -46,10 +51,11 @@ def measured() -> dict[str, Measured]:
 def test_a_command_costs_no_more_than_its_limits(row: str, measured: dict[str, Measured]) -> None:
     """No row makes more Python calls, system calls or wake-ups, or writes or allocates more, than the table allows."""
     cost = measured[row].cost
+    limit = msgspec.structs.replace(LIMITS[row], allocated=LIMITS[row].allocated * ALLOCATION_FACTOR)
     exceeded = [
-        f"{name}: {getattr(cost, name):.2f}, allowed are {getattr(LIMITS[row], name)}"
+        f"{name}: {getattr(cost, name):.2f}, allowed are {getattr(limit, name)}"
         for name in Cost.__struct_fields__
-        if getattr(cost, name) > getattr(LIMITS[row], name)
+        if getattr(cost, name) > getattr(limit, name)
     ]
     assert not exceeded, f'{row} costs too much ({exceeded}). Run `python -m tests.counts "{row}"` to see where.'
 
