@@ -54,6 +54,7 @@ def _expect(found: int, *, mode: Consistency, read: int, last: int) -> None:
 @pytest.mark.parametrize("schedule", schedules, ids=["SyncEach", "Milliseconds", "NoFsync"])
 @pytest.mark.parametrize("mode", read_modes, ids=["StrictlyAtOnce", "AtLeastOnce"])
 @pytest.mark.parametrize("size", [1, 20])
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 def test_a_killed_reader(tmp_path: Path, mode: Consistency, schedule: FsyncSchedule, size: int) -> None:
     """After a kill, `StrictlyAtOnce` misses the last read, and `AtLeastOnce` sees it again, under every schedule."""
     path = str(tmp_path / "log")
