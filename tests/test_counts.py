@@ -1,4 +1,4 @@
-"""What one command costs, in numbers that are the same on every machine. Lower a limit when you have improved it."""
+"""What one command costs, in numbers that are the same on every machine."""
 
 import heapq
 import sys
@@ -10,29 +10,35 @@ from tests.counts import Cost, Measured, measure_all
 
 LIMITS = {
     #                                       calls, system calls, wake-ups, log bytes, sent bytes, allocated
-    "propose":                         Cost(276,   5.2,          4,        104,       98,         24_500),
-    "propose, then a pause":           Cost(455,   11.5,         4,        104,       232,        40_000),
-    "propose 8 times, then a pause":   Cost(304,   6.1,          4,        104,       162,        26_000),
-    "propose, 256 in flight":          Cost(6.8,   0.05,         0.02,     15.5,      31,         2_500),
-    "propose, in a follower":          Cost(104,   5,            0,        104,       30,         8_700),
-    "query, linearizable":             Cost(204,   4,            4,        0,         60,         26_000),
-    "query, lease":                    Cost(117,   0,            4,        0,         0,          17_000),
-    "query, stale":                    Cost(98,    0,            4,        0,         0,          16_000),
-    "idle tick":                       Cost(283,   9.5,          0,        0,         192,        18_500),
-    "client's propose, in the leader": Cost(252,   7,            2,        104,       114,        24_500),
-    "client's put, in the leader":     Cost(258,   7,            0,        128,       147,        21_000),
-    "client's propose, in the client": Cost(72,    2,            0,        104,       45,         11_000),
-    "job, in the table":               Cost(61,    0,            0,        0,         0,          5_000),
-    "Walrus append, SyncEach":         Cost(28,    1.1,          0,        144,       0,          4_400),
-    "Walrus append, NoFsync":          Cost(1,     0,            0,        144,       0,          1_200),
-    "Walrus batch append, 100 B":      Cost(0.19,  0.005,        0,        109,       0,          160),
-    "Walrus batch read, 100 B":        Cost(0.1,   0.012,        0,        0,         0,          240),
-    "Walrus read, 100 B":              Cost(6,     0,            0,        0,         0,          1_700),
-    "Walrus batch append, 64 KiB":     Cost(31,    0.27,         0,        65_620,    0,          3_400),
-    "Walrus batch read, 64 KiB":       Cost(18,    1.1,          0,        0,         0,          80_000),
-    "Walrus read, 64 KiB":             Cost(21,    1,            0,        0,         0,          140_000),
+    "propose":                         Cost(275,   5.2,          4,        104,       98,         24_500),
+    "propose, then a pause":           Cost(452,   11.5,         4,        104,       232,        39_400),
+    "propose 8 times, then a pause":   Cost(300,   6.1,          4,        104,       162,        25_600),
+    "propose, 256 in flight":          Cost(6.8,   0.05,         0.02,     15.5,      31,         2_200),
+    "propose, in a follower":          Cost(104,   5,            0,        104,       30,         7_600),
+    "query, linearizable":             Cost(204,   4,            4,        0,         60,         22_700),
+    "query, lease":                    Cost(117,   0,            4,        0,         0,          14_600),
+    "query, stale":                    Cost(98,    0,            4,        0,         0,          14_100),
+    "idle tick":                       Cost(282,   9.5,          0,        0,         192,        16_000),
+    "client's propose, in the leader": Cost(245,   7,            2,        104,       114,        21_800),
+    "client's put, in the leader":     Cost(255,   7,            0,        128,       147,        18_400),
+    "client's propose, in the client": Cost(71,    2,            0,        104,       45,         9_410),
+    "job, in the table":               Cost(59.3,  0,            0,        0,         0,          4_140),
+    "Walrus append, SyncEach":         Cost(27.8,  1.1,          0,        144,       0,          3_540),
+    "Walrus append, NoFsync":          Cost(1,     0,            0,        144,       0,          905),
+    "Walrus batch append, 100 B":      Cost(0.171, 0.005,        0,        109,       0,          130),
+    "Walrus batch read, 100 B":        Cost(0.0736,0.012,        0,        0,         0,          151),
+    "Walrus read, 100 B":              Cost(5,     0,            0,        0,         0,          1_340),
+    "Walrus batch append, 64 KiB":     Cost(30.5,  0.27,         0,        65_620,    0,          2_770),
+    "Walrus batch read, 64 KiB":       Cost(16.5,  1.1,          0,        0,         0,          71_600),
+    "Walrus read, 64 KiB":             Cost(20,    1,            0,        0,         0,          134_000),
 }  # fmt: skip
-"""Maximum per command, per query and per tick; `tests/counts.py` explains the columns."""
+"""Per command, per query and per tick; `tests/counts.py` explains the columns.
+
+Calls and allocated bytes are what 1.2 measures, and get `ROOM`. The other columns are maximums.
+"""
+
+ROOM = 1.1
+"""Leaves room to extract a function or to add a check. Raise neither this factor nor the numbers that it multiplies."""
 
 ALLOCATION_FACTOR = 1.06 if sys.version_info >= (3, 13) else 1.0
 """The table is for Python 3.11 and 3.12. Later versions allocate up to 6 % more bytes for the same code."""
@@ -50,10 +56,12 @@ def measured() -> dict[str, Measured]:
 @pytest.mark.parametrize("row", LIMITS)
 def test_a_command_costs_no_more_than_its_limits(row: str, measured: dict[str, Measured]) -> None:
     """No row makes more Python calls, system calls or wake-ups, or writes or allocates more, than the table allows."""
-    cost = measured[row].cost
-    limit = msgspec.structs.replace(LIMITS[row], allocated=LIMITS[row].allocated * ALLOCATION_FACTOR)
+    cost, limit = measured[row].cost, LIMITS[row]
+    limit = msgspec.structs.replace(
+        limit, calls=limit.calls * ROOM, allocated=limit.allocated * ROOM * ALLOCATION_FACTOR
+    )
     exceeded = [
-        f"{name}: {getattr(cost, name):.2f}, allowed are {getattr(limit, name)}"
+        f"{name}: {getattr(cost, name):.2f}, allowed are {getattr(limit, name):g}"
         for name in Cost.__struct_fields__
         if getattr(cost, name) > getattr(limit, name)
     ]
