@@ -187,6 +187,20 @@ def test_a_wrong_clock_of_the_leader_changes_nothing(offset: float) -> None:
     cluster.check()
 
 
+@pytest.mark.parametrize("members", [1, 3])
+def test_the_status_warns_while_replicated_time_is_ahead_of_the_clocks(members: int) -> None:
+    """All clocks were ahead for a moment, and agree with each other. The warning ends after twice the jump."""
+    cluster = Cluster(1, members=members)
+    for offset in (12.0, 0.0):
+        for node in cluster.nodes.values():
+            node.wall_offset = offset
+        cluster.world.run(2.0)
+    for node in cluster.nodes.values():
+        assert "replicated time is 11 s ahead" in node.replica.status.warnings.find()["clock"]
+    cluster.world.run(13.0)
+    assert not any(node.replica.status.warnings.find() for node in cluster.nodes.values())
+
+
 def test_time_does_not_go_back_when_leadership_moves() -> None:
     """The clocks differ, and the state machines would notice if time went back."""
     cluster = Cluster(3)

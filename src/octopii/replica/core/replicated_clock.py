@@ -135,3 +135,9 @@ class ReplicatedClock:
         if skew > MAX_STALL_ERROR_SECONDS and clock.stalled_since(oldest):
             return None  # the voters' clocks may have waited in a socket while this process was stalled
         return skew
+
+    @property
+    def lead(self) -> float:
+        """Seconds by which replicated time is ahead of the voters' median; 0 if that is unknown."""
+        skew = self.skew
+        return 0.0 if skew is None else (self._time.utc - self._node.clock.utc) / 1e9 + skew

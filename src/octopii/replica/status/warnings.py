@@ -20,7 +20,7 @@ from octopii.replica.snapshot.group import SnapshotGroup
 from octopii.replica.status.limits import Limits
 
 CLOCK_WARNING_SECONDS = 5.0
-"""Seconds between a node's wall clock and the voters' median that cause a warning. Slow links explain less."""
+"""Seconds between a clock and the voters' median that cause a warning. Slow links explain less."""
 
 LASTING_ELECTIONS = 10
 """Election timeouts after which a problem with a connection is reported. Restarts and bursts of writes take less."""
@@ -70,7 +70,7 @@ class Warnings(msgspec.Struct):
 
     def find(self) -> dict[str, str]:
         """What needs an operator's attention now; each text says what to do."""
-        node_id, skew = self.node.config.node_id, self.core.replicated_clock.skew
+        node_id = self.node.config.node_id
         found = {
             "refused": str(self.node.availability.exclusion or ""),
             "apply": self.node.availability.halt_text,
@@ -90,6 +90,7 @@ class Warnings(msgspec.Struct):
             "transactional": self._transactional_warning(),
             "slow-disk": self._slow_disk_warning(),
             "certificate": self.node.connections.certificate_warning(),
+            "clock": self._clock_warning(),
         }
         members = self.node.directory.membership.members.by_id
         if (
@@ -101,11 +102,6 @@ class Warnings(msgspec.Struct):
             found["address"] = (
                 f"node {node_id} listens on all interfaces and has no address, so others find it only when it calls "
                 "them: restart it with --advertise HOST:PORT (advertise_addr)"
-            )
-        if skew is not None and abs(skew) > CLOCK_WARNING_SECONDS:
-            found["clock"] = (
-                f"the wall clock of node {node_id} differs from the voters' median by {skew:+.1f} s; check its time "
-                "synchronization"
             )
         own_python = sys.version_info.minor
         is_named = self.deploy.standby.standing.active.name and self.node.directory.local_program.is_exact
@@ -165,6 +161,21 @@ class Warnings(msgspec.Struct):
                     f"({max(snapshot.confirmed, 0):,} of {snapshot.manifest.size:,} bytes)"
                 )
         return found
+
+    def _clock_warning(self) -> str:
+        skew, lead = self.core.replicated_clock.skew, self.core.replicated_clock.lead
+        if skew is not None and abs(skew) > CLOCK_WARNING_SECONDS:
+            return (
+                f"the wall clock of node {self.node.config.node_id} differs from the voters' median by {skew:+.1f} s; "
+                "check its time synchronization"
+            )
+        if lead > CLOCK_WARNING_SECONDS:
+            return (
+                f"replicated time is {lead:,.0f} s ahead of the voters' wall clocks: check their time synchronization; "
+                "if they are right now, it runs at half speed until they have caught up, and meanwhile dates in "
+                "commands and backups are too late, so give --until the index of an entry instead of a time"
+            )
+        return ""
 
     def _transactional_warning(self) -> str:
         upgrades = self.calls.cluster_upgrades
