@@ -280,16 +280,16 @@ class NodeDriver:
             self._reopening = None
 
     async def _until(self, condition: Callable[[], bool], deadline: float) -> None:
-        """Wait until a condition that changes with turns is true, or until the deadline."""
+        """Wait until a condition that changes with turns or with the time is true, or until the deadline."""
         if not self._driver.is_stopped:
             deadline -= LAST_SYNC_SECONDS
         self.turn()
-        try:
-            async with asyncio.timeout(max(0.0, deadline - boot_time())):
-                while not condition():
+        while not condition() and (left := deadline - boot_time()) > 0:
+            try:
+                async with asyncio.timeout(min(left, self.config.tick_interval)):
                     await self._next_change()
-        except TimeoutError:
-            return
+            except TimeoutError:
+                self.turn()  # the ticks may have ended
 
     async def _disconnect(self, deadline: float, *, keeps_calls: bool) -> None:
         for timer in (self._tick_timer, self._wake_timer):
@@ -300,7 +300,7 @@ class NodeDriver:
             self.local_client.close(boot_time())
         await self.transport.close()
         archiver = self.replica.archiver
-        if archiver.is_connected and not self._driver.is_stopped and not archiver.flush():
+        if archiver.is_connected:
             seconds = min(FLUSH_SECONDS, (deadline - boot_time()) / 2)
             await self._until(lambda: self._driver.is_stopped or archiver.flush(), boot_time() + seconds)
         archiver.close()

@@ -9,6 +9,9 @@ from octopii.archive.catalog import Catalog
 from octopii.archive.history import ArchivedHistory
 from octopii.replica.apply.applier import Applier
 
+FLUSH_SECONDS = 1.5
+"""The part of the 2 s of a simulated stop that is for the archive."""
+
 
 class MemoryStore:
     """A store whose requests take `delay` seconds. The operations in `broken` fail."""
@@ -72,6 +75,14 @@ def connect(node, store, *, skip_entries=frozenset()):
 
         node.later(store.delay, finish)
 
+    async def disconnect():
+        """As in a real node, no tick or message follows, and the stop waits for the archive."""
+        await type(node)._disconnect(node)
+        node.is_disconnected, end = True, node.world.now + FLUSH_SECONDS
+        await node._until(lambda: node.enter(lambda: None) or node.replica.archiver.flush() or node.world.now >= end)
+        node.replica.archiver.close()
+
+    node._disconnect = disconnect
     node.replica.archiver.connect(store, run, hash_seed=7, skip_entries=skip_entries)
 
 

@@ -1,6 +1,7 @@
 """`Archiver`: lets a node upload while it leads with the active program, and tells operators how far the archive is."""
 
 import math
+import shlex
 from collections import deque
 
 from octopii.replica.archiving.lanes import Lane, RunTask
@@ -69,18 +70,19 @@ class Archiver:
         node, to, applied = self._node, self._to, self._core.pipeline.applied_index
         if to is None or not self.is_connected:
             return
-        is_active = node.leadership.is_leader and node.availability.refusal is None
-        if is_active and self._standby.term == node.raft.term:
+        availability = node.availability
+        if node.leadership.is_leader and availability.refusal is None and self._standby.term == node.raft.term:
             if self._uploader is None or self._uploader.term != node.raft.term or self._uploader.final_index < math.inf:
                 self._begin(to)
         elif self._uploader is not None and self._uploader.final_index == math.inf:
-            has_state = node.availability.refusal is None
+            has_state = availability.exclusion is None and availability.unconfirmed is None
             self._uploader.final_index = applied if has_state else self._uploader.archived_index
         uploader, arrivals = self._uploader, self._arrivals
         if uploader is None:
             return
         uploader.step(hurries=self._hurries)
-        if uploader.is_done:
+        has_successor = node.leadership.leader not in (0, node.config.node_id) and not availability.is_stopping
+        if uploader.is_done and (has_successor or not self._missing):
             self._uploader = None
             arrivals.clear()
             return
@@ -100,16 +102,37 @@ class Archiver:
         self._gaps += key == GAP
         self._events[key] = text, self._node.clock.now + EVENT_WARNING_SECONDS
 
+    @property
+    def _missing(self) -> range:
+        """The entries that this node has to upload, as far as it knows."""
+        if (uploader := self._uploader) is None:
+            return range(0)
+        last = min(uploader.final_index, self._core.pipeline.dispatched_index)
+        return range(uploader.archived_index + 1, int(last) + 1)
+
     def flush(self) -> bool:
-        """For a stop: upload without waiting for the interval. Return whether there is nothing more to wait for."""
-        self._hurries = True
-        self.step()
-        if self._uploader is None or self._error:
+        """For a stop: upload at once, and retry soon. Return whether there is nothing more to wait for."""
+        if self._to is None:
             return True
-        return self._uploader.archived_index >= min(self._uploader.final_index, self._core.pipeline.dispatched_index)
+        self._hurries = True
+        self._to.log.hurry()
+        self._to.snapshots.hurry()
+        self.step()
+        return self._uploader is None or not self._missing or (self._uploader.is_done and self._to.log.error is None)
 
     def close(self) -> None:
-        """Start nothing more, and give up a snapshot that is on its way."""
+        """Start nothing more, give up a snapshot that is on its way, and warn of the entries that are missing."""
+        if self._to is not None and self.is_connected and (missing := self._missing):
+            self._node.logger.warning(
+                "stops although the archive %s may lack entries %d to %d (%s); unless another leader uploads them, "
+                "start the cluster again when the archive works, or save this node's state for a restore with: "
+                "octopii snapshot export %s FILE",
+                self._to.store.location,
+                missing[0],
+                missing[-1],
+                self._error or "the upload has not finished",
+                shlex.quote(str(self._node.config.effective_data_dir)),
+            )
         self.is_connected = False
         if self._uploader is not None:
             self._uploader.final_index = 0

@@ -46,6 +46,11 @@ class Lane:
             on_success(result)
         self._on_done()
 
+    def hurry(self) -> None:
+        """Pause only briefly after a failure, from now on."""
+        self._max_pause = FIRST_RETRY_SECONDS
+        self._retry_at = min(self._retry_at, self._clock.now + FIRST_RETRY_SECONDS)
+
     def reset(self) -> None:
         """Forget earlier failures."""
         self.error, self._pause, self._retry_at = None, 0.0, 0.0

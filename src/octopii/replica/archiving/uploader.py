@@ -103,7 +103,7 @@ class Uploader:
 
     @property
     def is_done(self) -> bool:
-        """Whether a former leader has nothing left to do."""
+        """Whether a former leader has nothing left to do, except to repeat what has failed."""
         has_ended = self._generation is None or self._to.log.error is not None or self._index >= self._end_index()
         return self.final_index < math.inf and has_ended and not self._to.log.is_running
 
@@ -114,7 +114,8 @@ class Uploader:
     def step(self, *, hurries: bool) -> None:
         """Start what is due. If the node `hurries`, entries do not wait for the interval."""
         now, to, is_leader = self._node.clock.now, self._to, self.final_index == math.inf
-        if to.log.is_free and is_leader and (now >= self._survey_at or isinstance(to.log.error, FileNotFoundError)):
+        is_survey_due = now >= self._survey_at or isinstance(to.log.error, FileNotFoundError)
+        if to.log.is_free and is_survey_due and (is_leader or not self.history):
             cluster_id = self._node.directory.identity.identity.cluster_id
             to.log.start(partial(tasks.survey, to.store, cluster_id, self._generation), self._on_surveyed)
             self._survey_at = -math.inf

@@ -1,0 +1,56 @@
+"""A real node with an archive in a directory: what it does at its start and at its stop."""
+
+import re
+import shlex
+
+import pytest
+
+from octopii import BlockingNode
+from octopii.archive.stores import DirectoryStore
+from octopii.node import driver
+from tests.cli.processes import invoke
+from tests.cli.test_dev import wait_until
+from tests.cli.test_history import MACHINE, Shop, config_for, state
+
+
+def stop_during_an_outage(tmp_path, failures):
+    """Archive one order, and acknowledge another whose upload fails that many times. Return the settings."""
+    config = config_for(tmp_path / "the node", archive=tmp_path / "archive", archive_interval=0.01)
+    write, left = DirectoryStore.write, [OSError("it is away")] * failures
+
+    def fail(*arguments):
+        if left:
+            raise left.pop()
+        write(*arguments)
+
+    with pytest.MonkeyPatch.context() as patch, BlockingNode(config, Shop()) as node:
+        node.call(Shop.order, "tea")
+        wait_until(lambda: (node.status["archive"]["index"] or 0) >= node.status["applied_index"])
+        patch.setattr(DirectoryStore, "write", fail)
+        node.call(Shop.order, "milk")
+        wait_until(lambda: len(left) < failures)
+    return config
+
+
+@pytest.mark.integration
+def test_a_stop_tries_again_although_the_ticks_have_ended(tmp_path, monkeypatch, caplog):
+    """Nothing but the time tells it that the pause after a failure is over."""
+    monkeypatch.setattr(driver, "FLUSH_SECONDS", 30.0)
+    stop_during_an_outage(tmp_path, failures=2)
+    assert list(state(tmp_path / "archive")) == ["tea", "milk"]
+    assert "may lack" not in caplog.text
+
+
+@pytest.mark.integration
+def test_both_remedies_of_a_stop_without_the_last_entries_work(tmp_path, monkeypatch, caplog):
+    """The export has the missing order, and so has the archive after another start."""
+    monkeypatch.setattr(driver, "FLUSH_SECONDS", 0.0)
+    config = stop_during_an_outage(tmp_path, failures=1000)
+    assert list(state(tmp_path / "archive")) == ["tea"]
+    (command,) = re.findall(r"may lack entries \d+ to \d+ .* octopii (snapshot export .*) FILE", caplog.text)
+    assert invoke(*shlex.split(command), tmp_path / "backup", *MACHINE).returncode == 0
+    assert list(state(tmp_path / "backup")) == ["tea", "milk"]
+    monkeypatch.setattr(driver, "FLUSH_SECONDS", 30.0)
+    with BlockingNode(config, Shop()) as node:
+        wait_until(lambda: node.status["archive"]["index"])
+    assert list(state(tmp_path / "archive")) == ["tea", "milk"]
