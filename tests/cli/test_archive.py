@@ -93,6 +93,17 @@ def test_other_code_is_refused_unless_the_replay_is_accepted(archive, monkeypatc
     assert list(state(archive, "--accept-replay")) == NAMES
 
 
+def test_a_history_stays_readable_with_another_one_inside(archive, tmp_path):
+    """Release 1.2 has nested them. The warning names the inner one, which may be the one that was meant."""
+    (outer,) = shutil.copytree(archive, tmp_path / "copy").iterdir()
+    inner = shutil.copytree(outer, outer / ("b" * 32))
+    for source in (outer, outer.parent):
+        assert list(state(source)) == NAMES
+        for command in (("history", source), ("state", source, *MACHINE)):
+            assert f"its states are in {inner}\n" in invoke(*command).stderr.decode()
+    assert (bool(history(inner)), b"its states are in" in invoke("history", inner).stderr) == (True, False)
+
+
 def test_a_corrupt_snapshot_is_named(archive, tmp_path):
     """The error has its path."""
     (snapshot,) = shutil.copytree(archive, tmp_path / "copy").glob("*/*/snapshot")
@@ -106,6 +117,7 @@ def test_a_corrupt_snapshot_is_named(archive, tmp_path):
         ("https://example.invalid/a", "s3://BUCKET"),
         ("s3://key:secret@bucket/a", "keys belong"),
         ("s3:/bucket/a", "s3://BUCKET"),
+        ("file:///backup", "by its path, such as /backup instead"),
         ("node/a", "lost with it"),
     ],
 )

@@ -5,33 +5,48 @@ import os
 import re
 from collections.abc import Iterable, Iterator
 from datetime import timedelta
-from typing import TYPE_CHECKING, Final
+from functools import cache
+from typing import TYPE_CHECKING
 
-from obstore.exceptions import BaseError
+from obstore.exceptions import BaseError, GenericError
 from obstore.store import from_url
 
+from octopii.archive.outages import Outage
 from octopii.errors import ConfigError
 from octopii.replica.archiving.layout import SNAPSHOT
 from octopii.replica.disk.snapshots import COPY_BYTES
 
 if TYPE_CHECKING:
-    from obstore.store import ClientConfig, RetryConfig
+    from obstore.store import ClientConfig, ObjectStore, RetryConfig
 
 PART_BYTES = 8 << 20
 MAX_PARTS = 9_000
 PARTS_IN_FLIGHT = 2
 """A large file is uploaded in parts of at least `PART_BYTES`. S3 permits 10,000 of them."""
 
+TIMEOUT_SECONDS = 30.0
+BYTES_PER_TIMEOUT = 1 << 20
+"""Seconds without a reply after which a request fails, and the bytes of an upload for which it gets them once more.
+
+obstore counts while it is still sending. These numbers are enough for an uplink of 0.3 Mbit/s.
+"""
+
+RETRIES = 3
+RETRY_SECONDS = 10.0
+UPLOAD_RETRY_SECONDS = 240.0
+"""obstore repeats a request at once, within these seconds from its start. Our callers wait out longer outages.
+
+A part that fails would take the whole upload with it. It is repeated for nearly the five minutes that obstore permits.
+"""
+
 MAX_ERROR_CHARACTERS = 400
 
 _ENDPOINTS = ("AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT")
-
-_RETRIES: Final["RetryConfig"] = {"max_retries": 3, "retry_timeout": timedelta(seconds=10)}
-"""The archiver retries as well, and warns meanwhile."""
+_BUSY_STATUSES = ("408", "429", "500", "502", "503", "504")
 
 
 class BucketStore:
-    """A `Store` below a prefix of a bucket."""
+    """A `Store` below a prefix of a bucket. It raises `Outage` if a request is worth repeating."""
 
     def __init__(self, url: str) -> None:
         self.location = url
@@ -39,52 +54,78 @@ class BucketStore:
         for name, endpoint in endpoints.items():
             if re.fullmatch(r"https?://[!-~]+", endpoint) is None:
                 raise ConfigError(f"{name} has to be a URL that begins with https:// or http://", field="archive")
-        # The usual limit on a whole request would end the download of a large snapshot.
-        options: ClientConfig = {"timeout": timedelta(days=1), "read_timeout": timedelta(seconds=60)}
-        if any(each.startswith("http://") for each in endpoints.values()):
-            options["allow_http"] = True
+        self._allows_http = any(each.startswith("http://") for each in endpoints.values())
+        self._has_replied = False  # until then, the address may be wrong
+        self._client = cache(self._create_client)
         try:
-            self._store = from_url(url, client_options=options, retry_config=_RETRIES)
+            self._store = self._client(0)
         except (BaseError, ValueError) as error:
             raise ConfigError(f"cannot use the archive {url}: {_describe(error)}", field="archive") from None
 
+    def _create_client(self, more_timeouts: int) -> "ObjectStore":
+        # The usual limit on a whole request would end the download of a large snapshot.
+        timeout = timedelta(seconds=(1 + more_timeouts) * TIMEOUT_SECONDS)
+        options: ClientConfig = {"timeout": timedelta(days=1), "read_timeout": timeout}
+        if self._allows_http:
+            options["allow_http"] = True
+        seconds = UPLOAD_RETRY_SECONDS if more_timeouts else RETRY_SECONDS
+        retries: RetryConfig = {"max_retries": RETRIES, "retry_timeout": timedelta(seconds=seconds)}
+        return from_url(self.location, client_options=options, retry_config=retries)
+
     def list(self, directory: str) -> list[str]:
         """Return the names below a prefix."""
-        with _os_errors():
+        with self._os_errors():
             found = self._store.list_with_delimiter(directory or None)
         paths = [*found["common_prefixes"], *(each["path"] for each in found["objects"])]
         return [path.rpartition("/")[2] for path in paths]
 
     def read(self, path: str) -> Iterator[bytes]:
-        """Yield the contents of an object."""
-        with _os_errors():
-            for chunk in self._store.get(path).stream(min_chunk_size=COPY_BYTES):
-                yield bytes(chunk)
+        """Return the contents of an object. After an error, the iterator continues where it was."""
+        position, stream = 0, None
+
+        def next_chunk() -> bytes:
+            nonlocal position, stream
+            chunks, stream = stream, None
+            with self._os_errors():
+                if chunks is None:
+                    reply = self._store.get(path, options={"range": {"offset": position}} if position else None)
+                    chunks = reply.stream(min_chunk_size=COPY_BYTES)
+                chunk = bytes(next(chunks, b""))
+            position, stream = position + len(chunk), chunks
+            return chunk
+
+        return iter(next_chunk, b"")
 
     def write(self, path: str, chunks: Iterable[bytes], size: int) -> None:
         """Create an object."""
-        with _os_errors():
+        part = max(PART_BYTES, size // MAX_PARTS)
+        with self._os_errors():
+            client = self._client(min(size, PARTS_IN_FLIGHT * part) // BYTES_PER_TIMEOUT)
             if size <= PART_BYTES:
-                self._store.put(path, b"".join(chunks), use_multipart=False)
+                client.put(path, b"".join(chunks), use_multipart=False)
             else:
-                part = max(PART_BYTES, size // MAX_PARTS)
-                self._store.put(path, iter(chunks), chunk_size=part, max_concurrency=PARTS_IN_FLIGHT)
+                client.put(path, iter(chunks), chunk_size=part, max_concurrency=PARTS_IN_FLIGHT)
 
     def delete(self, directory: str) -> None:
         """Delete the objects below a prefix. The snapshot goes first, as in a directory."""
         names = self.list(directory)
-        with _os_errors():
+        with self._os_errors():
             for batch in ({SNAPSHOT}.intersection(names), set(names) - {SNAPSHOT}):
                 if batch:
                     self._store.delete([f"{directory}/{name}" for name in sorted(batch)])
 
-
-@contextlib.contextmanager
-def _os_errors() -> Iterator[None]:
-    try:
-        yield
-    except (BaseError, FileNotFoundError) as error:
-        raise OSError(_describe(error)) from None
+    @contextlib.contextmanager
+    def _os_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except (BaseError, FileNotFoundError) as error:
+            status = re.search(r"status code: (\d+)", str(error))  # obstore has no attribute for it
+            if status is None:
+                may_pass = self._has_replied and isinstance(error, GenericError)
+            else:
+                may_pass = status[1] in _BUSY_STATUSES
+            raise (Outage if may_pass else OSError)(_describe(error)) from None
+        self._has_replied = True
 
 
 def _describe(error: Exception) -> str:
@@ -93,4 +134,6 @@ def _describe(error: Exception) -> str:
     text = ": ".join([" ".join(summary.split()), *re.findall(r'(?:message|error): "(.*)"', causes)[-1:]])
     if reply := re.search(r"<Code>(.*?)</Code>.*?<Message>(.*?)</Message>", text):
         text = f"the server has replied {reply[1]}: {reply[2]}"
+    elif "TimedOut" in causes:
+        text += ": timed out"
     return text[-MAX_ERROR_CHARACTERS:]

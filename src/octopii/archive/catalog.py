@@ -1,32 +1,33 @@
-"""Finds the history in an archive, and the generation that has a state."""
+"""Finds the history in an archive, and the generation that has a state.
+
+A week of steady writes has 600,000 files. The names of the generations tell where each begins, so the files are listed
+only for the generation in question and for its neighbours.
+"""
 
 import contextlib
 import shlex
-from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterable, Iterator
 from datetime import datetime
-from functools import partial
+from functools import cache, partial
+from itertools import chain
 
-from octopii.errors import ConfigError, CorruptLogError, OctopiiError
+from octopii.archive.outages import patiently
+from octopii.errors import ConfigError, CorruptLogError
 from octopii.replica.archiving import layout
-from octopii.replica.archiving.layout import Span, Store
+from octopii.replica.archiving.layout import Generation, LogContents, LogFile, Span, Store
 from octopii.replica.backup.times import format_time, to_milliseconds
 
-PARALLEL_REQUESTS = 16
+NEIGHBOURS = 2
+"""Generations with entries that are listed on each side of the one in question.
+
+An earlier generation reaches further if the next one's snapshot has arrived late, for example from a former leader. A
+copy of the cluster's volumes shows in the generations with similar indexes.
+"""
 
 
 def is_archive(store: Store) -> bool:
-    """Whether a store has histories, or is one."""
-    return any(map(layout.parse_history, store.list(""))) or bool(layout.list_generations(store, ""))
-
-
-@contextlib.contextmanager
-def reading(store: Store) -> Iterator[None]:
-    """Name the archive in the errors of its store."""
-    try:
-        yield
-    except OSError as error:
-        raise OctopiiError(f"cannot read the archive {store.location}: {error}") from error
+    """Whether a store has histories, or is one. Raises `OctopiiError`."""
+    return bool(_list_histories(store, "") or _list_generations(store, ""))
 
 
 class Catalog:
@@ -34,58 +35,119 @@ class Catalog:
 
     def __init__(self, store: Store) -> None:
         self.store = store
-        with reading(store):
-            names = ["", *sorted(filter(layout.parse_history, store.list("")))]
-            histories = {name: spans for name in names if (spans := _list_spans(store, name))}
+        self._list_files = cache(lambda generation: patiently(store, partial(layout.list_files, store, generation)))
+        histories = self._with_state([""]) or self._with_state(_list_histories(store, ""))
         if not histories:
             text = f"{store.location} has no archived state; name what the nodes have as --archive"
             raise ConfigError(text, field="archive")
         if len(histories) > 1:
+            ends = [(next(self._list(each)).generation, self._newest(each)) for each in histories]
             found = "; ".join(
-                f"{shlex.quote(f'{store.location}/{name}')} from {format_time(spans[0].generation.time)} to "
-                f"{format_time(spans[-1].time)}, entries {spans[0].generation.index} to {spans[-1].last}"
-                for name, spans in sorted(histories.items(), key=lambda each: each[1][-1].time)
+                f"{shlex.quote(f'{store.location}/{first.history}')} from {format_time(first.time)} to "
+                f"{format_time(last.time)}, entries {first.index} to {last.last}"
+                for first, last in sorted(ends, key=lambda each: each[1].time)
             )
             text = f"the archive has {len(histories)} histories, from different clusters or from restored volumes"
             raise ConfigError(f"{text}; name one of them instead: {found}", field="archive")
-        (self._all,) = histories.values()
-        self.spans: list[Span] = []
-        """The generations, the oldest first, except for those that have not caught up with an earlier one."""
-        for span in self._all:
-            if not self.spans or span.last >= self.spans[-1].last:
-                self.spans.append(span)
+        (self._generations,) = histories
+
+    def _with_state(self, histories: list[str]) -> list[list[Generation]]:
+        found = (_list_generations(self.store, name) for name in histories)
+        return [generations for generations in found if any(self._list(reversed(generations)))]
+
+    def _list(self, generations: Iterable[Generation]) -> Iterator[Span]:
+        """List one generation after the other, except those whose snapshot has never arrived."""
+        return (span for span in map(self._list_files, generations) if span.has_snapshot or span.files)
+
+    def _first_few(self, generations: list[Generation], count: int) -> list[Span]:
+        """List generations until `count` of them have entries."""
+        found = []
+        for span in self._list(generations):
+            found.append(span)
+            if not (count := count - bool(span.files)):
+                break
+        return found
+
+    def _up_to(self, generations: list[Generation]) -> list[Span]:
+        return self._first_few(generations[::-1], 1 + NEIGHBOURS)[::-1]
+
+    def _newest(self, generations: list[Generation]) -> Span:
+        return list(_caught_up(self._up_to(generations)))[-1]
+
+    def describe_nested(self) -> str:
+        """Name the histories inside of this one, which release 1.2 has written if it was given this one as archive."""
+        history = self._generations[0].history
+        outer = f"{self.store.location}/{history}".rstrip("/")
+        nested = ", ".join(shlex.quote(f"{outer}/{name}") for name in _list_histories(self.store, history))
+        return nested and f"a later cluster has had the history {outer} as its archive, and its states are in {nested}"
+
+    @property
+    def spans(self) -> list[Span]:
+        """All generations, the oldest first, except for those that have not caught up with an earlier one."""
+        return list(self.spans_since(0))
+
+    def spans_since(self, time: int) -> Iterator[Span]:
+        """Yield the `spans` from a few before this time on. Each is listed when its turn has come."""
+        begun = [each for each in self._generations if each.time < time]
+        return _caught_up(chain(self._up_to(begun), self._list(self._generations[len(begun) :])))
 
     def find(self, until: int | datetime | None) -> Span:
         """Return the generation with the state as of an entry or a time; the newest for None. Raises `ConfigError`."""
-        span = self.spans[-1] if until is None else self._find(until)
-        if other := next((each for each in self._all if each.contradicts(span.generation)), None):
+        begun = [each for each in self._generations if until is None or not _is_after(each, until)]
+        nearby = self._up_to(begun) + self._first_few(self._generations[len(begun) :], NEIGHBOURS)
+        spans = list(_caught_up(nearby))
+        span = spans[-1] if until is None else _choose(spans, until)
+        if other := next((each for each in nearby if each.contradicts(span.generation)), None):
             paths = (f"{self.store.location}/{each.generation.path}" for each in (other, span))
             text = "a copy of the cluster's volumes has written to the archive too, so {} and {} contradict each other"
             raise ConfigError(f"{text.format(*paths)}; move away the one that you do not want", field="archive")
         return span
 
-    def _find(self, until: int | datetime) -> Span:
-        is_time = isinstance(until, datetime)
-        wanted = to_milliseconds(until) if isinstance(until, datetime) else until
-        later = [each for each in self.spans if (each.generation.time if is_time else each.generation.index) > wanted]
-        if len(later) == len(self.spans):
-            text = f"the archive goes back to {_start(later[0])}; use an older backup"
-            raise ConfigError(text, field="until")
-        span = self.spans[-1 - len(later)]
-        if wanted <= (span.time if is_time else span.last) or (later and later[0].generation.index <= span.last):
-            return span
-        if later:
-            text = f"the archive has a gap between {_end(span)} and {_start(later[0])}; choose a state outside of it"
-        else:
-            text = f"the archive ends with {_end(span)}; leave out --until for that state"
-        raise ConfigError(text, field="until")
-
     def hash_seed(self, span: Span) -> int | None:
         """Return the hash seed with which the entries of a generation were applied; None if any will do."""
-        for file in span.files:
-            with reading(self.store), contextlib.suppress(CorruptLogError):
-                return layout.read_log(self.store, span.generation, file).author.hash_seed
+        contents = self._first_intact(span, span.files)
+        return None if contents is None else contents.author.hash_seed
+
+    def _first_intact(self, span: Span, files: Iterable[LogFile]) -> LogContents | None:
+        for file in files:
+            with contextlib.suppress(CorruptLogError):
+                return patiently(self.store, partial(layout.read_log, self.store, span.generation, file))
         return None
+
+
+def _list_histories(store: Store, directory: str) -> list[str]:
+    return sorted(filter(layout.parse_history, patiently(store, partial(store.list, directory))))
+
+
+def _list_generations(store: Store, history: str) -> list[Generation]:
+    return patiently(store, partial(layout.list_generations, store, history))
+
+
+def _caught_up(spans: Iterable[Span]) -> Iterator[Span]:
+    last = 0
+    for span in spans:
+        if span.last >= last:
+            last = span.last
+            yield span
+
+
+def _is_after(generation: Generation, until: int | datetime) -> bool:
+    return generation.time > to_milliseconds(until) if isinstance(until, datetime) else generation.index > until
+
+
+def _choose(spans: list[Span], until: int | datetime) -> Span:
+    later = [each for each in spans if _is_after(each.generation, until)]
+    if len(later) == len(spans):
+        raise ConfigError(f"the archive goes back to {_start(later[0])}; use an older backup", field="until")
+    span = spans[-1 - len(later)]
+    is_within = to_milliseconds(until) <= span.time if isinstance(until, datetime) else until <= span.last
+    if is_within or (later and later[0].generation.index <= span.last):
+        return span
+    if later:
+        text = f"the archive has a gap between {_end(span)} and {_start(later[0])}; choose a state outside of it"
+    else:
+        text = f"the archive ends with {_end(span)}; leave out --until for that state"
+    raise ConfigError(text, field="until")
 
 
 def _start(span: Span) -> str:
@@ -94,10 +156,3 @@ def _start(span: Span) -> str:
 
 def _end(span: Span) -> str:
     return f"entry {span.last} of {format_time(span.time)}"
-
-
-def _list_spans(store: Store, history: str) -> list[Span]:
-    """List the generations, except those whose snapshot has never arrived."""
-    with ThreadPoolExecutor(PARALLEL_REQUESTS) as threads:
-        spans = threads.map(partial(layout.list_files, store), layout.list_generations(store, history))
-        return [each for each in spans if each.has_snapshot or each.files]

@@ -5,13 +5,14 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager
+from functools import partial
 from pathlib import Path
 from typing import Protocol
 
 import msgspec
 
-from octopii.archive.catalog import PARALLEL_REQUESTS, reading
-from octopii.errors import ConfigError, CorruptLogError
+from octopii.archive.outages import patiently
+from octopii.errors import ConfigError, CorruptLogError, OctopiiError
 from octopii.program import Program
 from octopii.raft import Entry
 from octopii.replica.apply.applier import Applier
@@ -23,6 +24,9 @@ from octopii.replica.backup.backup_file import read_header
 from octopii.replica.backup.history import REMEDY, History
 from octopii.replica.disk.data_directory import code_in_name, derived_name
 from octopii.walrus.filesystem import RealFileSystem
+
+PARALLEL_REQUESTS = 16
+"""Log files that are downloaded at a time. They are small, so the latency of a request is what counts."""
 
 
 class ProgressBar(Protocol):
@@ -43,11 +47,13 @@ class ArchivedHistory(History):
         self._fault = ""
         self.last_index: int = span.generation.index
         """The entry up to which the generation is sound."""
-        with reading(store):
+        try:
             with progress("snapshot", in_bytes=True) as show:
                 self._manifest, self._payload_start = self._download_snapshot(show)
             with progress("log files") as show:
                 self._download_entries(show)
+        except OSError as error:
+            raise OctopiiError(f"cannot download the archive {store.location} to {scratch}: {error}") from error
         super().__init__(store.location, [self._manifest])
 
     def _download_snapshot(self, show: Callable[[int, int], None]) -> tuple[SnapshotManifest, int]:
@@ -56,7 +62,8 @@ class ArchivedHistory(History):
         path, size = self._scratch / layout.SNAPSHOT, 0
         header: tuple[SnapshotManifest, int] | None = None
         with contextlib.closing(self._files.open(str(path), create=True)) as file:
-            for chunk in self._store.read(f"{self._span.generation.path}/{layout.SNAPSHOT}"):
+            chunks = self._store.read(f"{self._span.generation.path}/{layout.SNAPSHOT}")
+            while chunk := patiently(self._store, lambda: next(chunks, b"")):
                 file.write_at(chunk, size)
                 size += len(chunk)
                 with contextlib.suppress(CorruptLogError):  # it may not be complete yet
@@ -80,8 +87,12 @@ class ArchivedHistory(History):
 
     def _fetch_all(self) -> Iterator[LogContents | None]:
         with ThreadPoolExecutor(PARALLEL_REQUESTS) as threads:
+
+            def fetch(start: int) -> list[LogContents | None]:
+                return list(threads.map(self._fetch, self._span.files[start : start + PARALLEL_REQUESTS]))
+
             for start in range(0, len(self._span.files), PARALLEL_REQUESTS):
-                yield from threads.map(self._fetch, self._span.files[start : start + PARALLEL_REQUESTS])
+                yield from patiently(self._store, partial(fetch, start))
 
     def _download_entries(self, show: Callable[[int, int], None]) -> None:
         """Save each entry once. The files of successive leaders overlap, and have to agree there."""

@@ -29,6 +29,8 @@ def open_store(location: str | os.PathLike[str], *, node: Config | None = None) 
         return DirectoryStore(resolve_path(location, field="archive"), node)
     if _BUCKET_URL.fullmatch(str(location)) is None:  # not quoted, because it may have a password
         text = "an archive is a directory, or s3://BUCKET/PREFIX, gs://... or az://...; keys belong in the environment"
+        if str(location).lower().startswith("file:"):
+            text = "name the directory of an archive by its path, such as /backup instead of file:///backup"
         raise ConfigError(text, field="archive")
     try:
         from octopii.archive.bucket import BucketStore

@@ -11,7 +11,15 @@ import typer
 from octopii.archive.catalog import Catalog
 from octopii.cli.common import JsonOption, one_line_errors
 from octopii.cli.json_values import json_from_value
-from octopii.cli.offline import Source, SourceArgument, download_history, open_history, open_source, parse_time
+from octopii.cli.offline import (
+    Source,
+    SourceArgument,
+    download_history,
+    open_history,
+    open_source,
+    parse_time,
+    warn_of_nested,
+)
 from octopii.errors import CommandError, CorruptLogError
 from octopii.jobs.messages import AddWorker, Claim, Enqueue, EnqueueMany, Tick
 from octopii.jobs.payloads import decode_untyped
@@ -85,8 +93,12 @@ def _commands(source: Source, since: int) -> Iterator[LoggedCommand]:
 
 def _archived_commands(archive: Catalog, since: int) -> Iterator[LoggedCommand]:
     """Yield the commands of one generation after the other, and report the gaps between them."""
-    listed = 0
-    for span in archive.spans:
+    warn_of_nested(archive)
+    listed, corrupt = 0, None
+    for span in archive.spans_since(since):
+        if corrupt is not None:
+            print(f"warning: {corrupt}", file=sys.stderr)
+            corrupt = None
         start, when = span.generation.index, format_time(span.generation.time)
         if span.time < since:
             listed = span.last
@@ -103,9 +115,9 @@ def _archived_commands(archive: Catalog, since: int) -> Iterator[LoggedCommand]:
                 before, listed = listed, max(listed, retained.last_index)
                 yield from (each for each in retained.commands() if each.index > before)
         except CorruptLogError as error:
-            if span is archive.spans[-1]:
-                raise
-            print(f"warning: {error}", file=sys.stderr)
+            corrupt = error
+    if corrupt is not None:  # no later generation makes up for it
+        raise corrupt
 
 
 def _print(logged: LoggedCommand, *, as_json: bool) -> None:

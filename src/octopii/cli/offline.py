@@ -11,8 +11,9 @@ from typing import Annotated, TypeAlias
 
 import typer
 
-from octopii.archive.catalog import Catalog, is_archive, reading
+from octopii.archive.catalog import Catalog, is_archive
 from octopii.archive.history import ArchivedHistory
+from octopii.archive.outages import patiently
 from octopii.archive.stores import open_store
 from octopii.cli.cleanup import deleted_at_signals
 from octopii.cli.common import load_machine, parse_path
@@ -71,9 +72,13 @@ def open_source(text: str) -> Source:
         return Catalog(open_store(text))
     path = parse_path(text)
     store = open_store(path)
-    with reading(store):
-        is_found = path.is_dir() and is_archive(store)
-    return Catalog(store) if is_found else path
+    return Catalog(store) if patiently(store, path.is_dir) and is_archive(store) else path
+
+
+def warn_of_nested(archive: Catalog) -> None:
+    """Say if the user may have meant another history, which lies inside of this one."""
+    if nested := archive.describe_nested():
+        print(f"warning: {nested}", file=sys.stderr)
 
 
 def match_hash_seed(source: Source, until: Until) -> None:
@@ -130,6 +135,7 @@ class OfflineLoader:
 
     def _open(self, source: Source, until: Until) -> contextlib.AbstractContextManager[History]:
         if isinstance(source, Catalog):
+            warn_of_nested(source)
             return download_history(source, source.find(until), self._scratch)
         return open_history(source)
 

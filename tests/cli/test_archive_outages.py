@@ -1,0 +1,106 @@
+"""An archive in object storage is read through outages, and written over a slow uplink."""
+
+import os
+import signal
+import subprocess
+
+import pytest
+
+from octopii.archive import bucket, outages
+from octopii.archive.stores import open_store
+from tests.cli.faulty_s3 import URL, faulty_s3
+from tests.cli.processes import OCTOPII, invoke, one_line
+from tests.cli.test_archive import archive as archive
+from tests.cli.test_history import MACHINE, NAMES, state
+from tests.node.cluster import free_addresses
+
+
+@pytest.fixture
+def server(archive, monkeypatch):
+    monkeypatch.setattr(bucket, "RETRIES", 0)
+    monkeypatch.setattr(outages, "FIRST_PAUSE_SECONDS", 0.001)
+    with faulty_s3(monkeypatch) as running:
+        running.add_directory(archive)
+        yield running
+
+
+@pytest.mark.parametrize(
+    ("fault", "ending"), [(503, ""), (429, ".log"), (500, "snapshot"), ("break", ".log"), ("break", "snapshot")]
+)
+def test_an_export_waits_for_the_end_of_an_outage_and_says_so(server, tmp_path, fault, ending):
+    """The server's text cannot control the terminal."""
+    faults = [fault] * 6
+    server.fault = lambda _, key: faults.pop() if faults and key.endswith(ending) else None
+    ran = invoke("snapshot", "export", URL, tmp_path / "backup", *MACHINE)
+    assert (ran.returncode, faults, b"\x1b" in ran.stderr) == (0, [], False), ran.stderr
+    assert f"waiting for the archive {URL}: " in ran.stderr.decode()
+    assert list(state(tmp_path / "backup")) == NAMES
+
+
+def test_a_download_continues_where_it_broke(server):
+    """A large snapshot would never arrive if it had to begin again."""
+    server.objects["shop/large"], faults = os.urandom(8 << 20), ["break", 503, "break"]
+    store, parts = open_store(URL), []
+    store.list("")
+    server.fault = lambda *_: faults.pop() if faults else None
+    chunks = store.read("large")
+    while chunk := outages.patiently(store, lambda: next(chunks, b"")):
+        parts.append(chunk)
+    assert b"".join(parts) == server.objects["shop/large"]
+    assert server.requests[-1][2] >= 3 << 20
+
+
+def test_an_outage_without_an_end_is_an_error(server, monkeypatch):
+    """It names the cause."""
+    monkeypatch.setattr(outages, "OUTAGE_SECONDS", 0.01)
+    server.fault = lambda *_: 503
+    assert "Status503" in one_line(invoke("history", URL))
+
+
+@pytest.mark.parametrize(("status", "ending"), [(403, ""), (404, ""), (400, ""), (403, ".log"), (404, "snapshot")])
+def test_a_wrong_key_or_bucket_is_no_reason_to_wait(server, monkeypatch, status, ending):
+    """The same holds for a file that the key may not read."""
+    monkeypatch.setattr(outages, "OUTAGE_SECONDS", 0.01)
+    server.fault = lambda _, key: status if key.endswith(ending) else None
+    ran = invoke("history", URL)
+    assert (f"Status{status}" in one_line(ran), b"waiting" in ran.stderr) == (True, False)
+
+
+def test_only_an_address_that_has_replied_is_waited_for(server, monkeypatch):
+    """Any other may be wrong."""
+    store = open_store(URL)
+    store.list("")
+    server.shutdown()
+    server.server_close()
+    with pytest.raises(outages.Outage, match="Connection refused"):
+        store.list("")
+    monkeypatch.setattr(outages, "OUTAGE_SECONDS", 0.01)
+    monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://{free_addresses(1)[0]}")
+    ran = invoke("history", URL)
+    assert ("Connection refused" in one_line(ran), b"waiting" in ran.stderr) == (True, False)
+
+
+@pytest.mark.integration
+def test_ctrl_c_ends_the_wait_for_log_files(server):
+    """Threads download them."""
+    server.fault = lambda _, key: 503 if key.endswith(".log") else None
+    with subprocess.Popen([OCTOPII, "history", URL], stderr=subprocess.PIPE) as process:
+        try:
+            assert any(b"waiting for the archive" in line for line in process.stderr)
+            process.send_signal(signal.SIGINT)
+            assert process.wait(40) == 130
+        finally:
+            process.kill()
+
+
+@pytest.mark.parametrize("size", [1 << 20, 11 << 20])
+def test_a_large_upload_gets_more_time_than_a_small_one(server, monkeypatch, size):
+    """The timeout of obstore runs while it sends. The larger size is uploaded in parts."""
+    monkeypatch.setattr(bucket, "TIMEOUT_SECONDS", 0.05)
+    monkeypatch.setattr(bucket, "BYTES_PER_TIMEOUT", 1000)
+    store, data, server.upload_seconds = open_store(URL), os.urandom(size), 0.1
+    store.write("large", [data], size)
+    assert server.objects["shop/large"] == data
+    server.upload_seconds = 30.0
+    with pytest.raises(OSError, match="timed out"):
+        store.write("small", [b"x"], 1)

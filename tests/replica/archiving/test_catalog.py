@@ -1,0 +1,64 @@
+"""A reader finds a state with few requests, and in the history that was meant."""
+
+import pytest
+
+from octopii.archive.catalog import Catalog
+from octopii.errors import ConfigError
+from octopii.replica.archiving.layout import Generation, LogFile
+from octopii.replica.backup.times import from_milliseconds
+from tests.replica.archiving.archives import MemoryStore
+
+HISTORY = "a" * 32
+HOUR = 3_600_000
+
+
+def add(store, index, last, *, term=1):
+    """Add the names of a generation whose entry N has the time of hour N."""
+    generation = Generation(HISTORY, index, term, index * HOUR, "")
+    store.files[f"{generation.path}/snapshot"] = b""
+    if last > index:
+        store.files[LogFile(index + 1, last, term, last * HOUR).path_in(generation)] = b""
+    return generation
+
+
+def aged(generations):
+    store = MemoryStore()
+    for number in range(1, generations + 1):
+        add(store, 10 * number, 10 * number + 10)
+    return store
+
+
+@pytest.mark.parametrize(
+    ("until", "index", "requests"), [(None, 0, 6), (45, 40, 9), (from_milliseconds(45 * HOUR), 40, 9)]
+)
+def test_the_listings_of_an_export_do_not_depend_on_the_age_of_the_archive(until, index, requests):
+    """A week has 168 generations."""
+    for generations in (10, 168):
+        store = aged(generations)
+        assert Catalog(store).find(until).generation.index == (index or 10 * generations)
+        assert store.requests == requests
+
+
+def test_a_history_since_a_time_lists_no_generations_long_before_it():
+    """It begins early enough for the generation that has this time."""
+    store = aged(168)
+    assert [each.generation.index for each in Catalog(store).spans_since(1675 * HOUR)] == [1650, 1660, 1670, 1680]
+    assert store.requests == 7
+
+
+def test_late_snapshots_of_former_leaders_do_not_hide_the_newest_state():
+    """The current leader has continued the generation before them."""
+    store = aged(5)
+    continued = add(store, 60, 100)
+    for index, last in [(61, 61), (62, 63), (64, 64), (65, 65), (66, 67), (68, 68)]:
+        add(store, index, last)
+    assert [Catalog(store).find(until).generation for until in (None, 69)] == [continued] * 2
+
+
+def test_a_later_generation_of_an_earlier_term_is_a_contradiction():
+    """Only a copy of the volumes can have written one of the two."""
+    store = aged(5)
+    add(store, 60, 70, term=2)
+    add(store, 68, 80)
+    with pytest.raises(ConfigError, match="contradict each other"):
+        Catalog(store).find(65)
