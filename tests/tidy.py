@@ -46,6 +46,7 @@ WORLD_EXCEPTIONS: dict[str, frozenset[str]] = {
     "src/octopii/fork.py": frozenset({"os"}),
     "src/octopii/machines/asynchronous.py": frozenset({"asyncio"}),  # an event loop of its own, run to its end
     "src/octopii/program/code_hash.py": frozenset({"threading"}),  # a lock around the parser
+    "src/octopii/program/packages.py": frozenset({"pathlib"}),  # reads the installed packages, once at the start
     "src/octopii/walrus/walrus.py": frozenset({"_thread", "threading", "time"}),
     "src/octopii/walrus/async_walrus.py": frozenset({"asyncio"}),
     "src/octopii/walrus/follower.py": frozenset({"asyncio", "threading", "time"}),

@@ -2,7 +2,7 @@
 
 __version__ = "1.2.0"
 
-CLUSTER_VERSION = 3
+CLUSTER_VERSION = 4
 """The newest cluster version that this release supports.
 
 Raise it with any item of an entry, part of a snapshot or command of the built-in store that the previous release could
@@ -81,3 +81,6 @@ HEADERS_VERSION = 3
 
 SPARE_CONNECTIONS_VERSION = 3
 """Members that support this cluster version close the spare connection of a client when another client needs room."""
+
+PACKAGES_VERSION = 4
+"""The cluster version from which the name of a program can include a digest of its installed packages."""

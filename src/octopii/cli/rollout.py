@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from octopii.cli.cluster_reader import Node
+from octopii.program import describe_package_differences
 
 
 def is_standby(node: Mapping[str, Any]) -> bool:
@@ -31,6 +32,8 @@ def describe_rollout(replying: list[Node]) -> list[str]:
         f"program {program} {'is active' if program == active else 'stands by'} on {_nodes(ids)}"
         for program, ids in running.items()
     ]
+    versions = {node["id"]: node["deploy"]["packages"] for node in replying if node.get("deploy", {}).get("packages")}
+    lines += describe_package_differences(versions)
     if held_for not in (None, active):
         lines.append(f"commands wait while program {held_for} loads the state")
     waiting = [node for node in standbys if node["not_ready"] and node["failure"] is None]

@@ -7,12 +7,14 @@ This is the only way from `replica/` and `node/` to the internals of `typed/`, a
     ProgramRecord    What a data directory remembers of each program that has run in it.
     RunningProgram   What the apply thread asks about the object that it runs.
 
-The functions need no program: they tell what an exception of the user's code means, and what a call is named.
+The functions need no program: they tell what an exception of the user's code means, what a call is named, and in which
+packages two nodes differ.
 """
 
 from octopii.program.calls import call_name, peek_name
 from octopii.program.description import Program, describe_program
 from octopii.program.errors import is_failed_check
+from octopii.program.packages import describe_package_differences
 from octopii.program.running import BOOKKEEPING_FUNCTIONS, RunningProgram
 from octopii.program.shapes import ProgramRecord
 from octopii.typed.call_marks import CHECKED, MARK_BYTES, REFUSED, plain_calls, plain_size
@@ -31,6 +33,7 @@ __all__ = [
     "call_name",
     "count_items",
     "describe_classes",
+    "describe_package_differences",
     "describe_program",
     "is_failed_check",
     "is_local_error",

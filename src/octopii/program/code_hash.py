@@ -1,8 +1,8 @@
 """A short hash of the user's code, which tells two releases of a state machine apart.
 
 It covers the names of the classes, the modules that define them and their bases, and the user's own modules that these
-import. Octopii, the standard library and other installed packages are left out, so equal hashes do not prove equal
-behaviour. Paths, comments, docstrings, formatting and the version of Python do not count.
+import. Paths, comments, docstrings, formatting and the version of Python do not count. Octopii and the standard library
+are left out, and other installed packages are described separately (`packages.py`).
 """
 
 import ast
@@ -19,6 +19,7 @@ from types import CodeType, FunctionType, ModuleType
 
 import xxhash
 
+from octopii.program.packages import NOT_INSTALLED, is_installed, package_versions
 from octopii.state_machine import StateMachine, find_parts, unwrap
 from octopii.typed.method import Method
 
@@ -39,25 +40,40 @@ _NOT_THE_USERS = sys.stdlib_module_names | {"octopii"}
 
 def code_hash(state_machine: StateMachine) -> str:
     """Return 12 hexadecimal digits, or "" if a source is missing or is not what this process has imported."""
+    return _read_code(state_machine)[0]
+
+
+def imported_packages(state_machine: StateMachine) -> dict[str, str]:
+    """Return the version of each installed package that the hashed modules need, by its name."""
+    return _read_code(state_machine)[1]
+
+
+def _read_code(state_machine: StateMachine) -> tuple[str, dict[str, str]]:
     parts = [("", state_machine), *find_parts(state_machine)]
     with _hashing:
         return _hash_classes(frozenset((place, type(unwrap(part))) for place, part in parts))
 
 
 @functools.lru_cache(_REMEMBERED_PROGRAMS)
-def _hash_classes(parts: frozenset[tuple[str, type]]) -> str:
+def _hash_classes(parts: frozenset[tuple[str, type]]) -> tuple[str, dict[str, str]]:
     modules = {base.__module__ for _, cls in parts for base in cls.__mro__}
+    installed: dict[str, str | None] = {}
     try:
         with warnings.catch_warnings(action="ignore"):  # the import has shown them
-            trees = sorted(map(_canonical, _syntax_trees(modules)))
+            trees = sorted(map(_canonical, _syntax_trees(modules, installed)))
     except (ImportError, OSError, SyntaxError, ValueError, RecursionError):
-        return ""
+        return "", {}
+    absent = {name: NOT_INSTALLED for name, path in installed.items() if path is None}
+    packages = absent | package_versions(frozenset(filter(None, installed.values())))
     names = sorted(place + cls.__name__ for place, cls in parts)
-    return xxhash.xxh3_64_hexdigest(ascii((names, trees)).encode())[:12]
+    return xxhash.xxh3_64_hexdigest(ascii((names, trees)).encode())[:12], packages
 
 
-def _syntax_trees(roots: set[str]) -> Iterator[ast.Module]:
-    """Parse these modules and the user's modules that they import, without importing any."""
+def _syntax_trees(roots: set[str], installed: dict[str, str | None]) -> Iterator[ast.Module]:
+    """Parse these modules and the user's modules that they import, without importing any.
+
+    `installed` gets the file of each other module that they import; None for a package that is missing.
+    """
     packages = {name.partition(".")[0] for name in roots}
     pending, seen = set(roots), set[str]()
     while pending:
@@ -70,8 +86,13 @@ def _syntax_trees(roots: set[str]) -> Iterator[ast.Module]:
         if spec is None or spec.origin is None:
             if name in roots:
                 raise ImportError(f"{name} has no file")
+            if package not in packages:  # a missing package, or a name that its package creates, such as `six.moves`
+                top = _find_module(package)
+                if top is None or is_installed(top.origin or ""):
+                    installed[package] = top and top.origin
             continue
-        if package not in packages and ("site-packages" in spec.origin or "dist-packages" in spec.origin):
+        if package not in packages and is_installed(spec.origin):
+            installed[name] = spec.origin
             continue
         loader = spec.loader if hasattr(spec.loader, "get_source") else SourceFileLoader(name, spec.origin)
         source = loader.get_source(spec.name)  # type: ignore[union-attr]

@@ -8,7 +8,7 @@ import msgspec
 from octopii.program.callers import CallerChecks
 from octopii.program.calls import normalize_call
 from octopii.program.cleanup import CleanupCommands
-from octopii.program.code_hash import code_hash
+from octopii.program.code_hash import code_hash, imported_packages
 from octopii.program.shapes import CommandShapes
 from octopii.program.transactional import TransactionalClasses
 from octopii.state_machine import StateMachine, find_parts, unwrap
@@ -33,6 +33,8 @@ class Program(msgspec.Struct, frozen=True, kw_only=True):
     """A short hash of the user's code; empty if it is unknown."""
     runtime: tuple[str, ...] = ()
     """The versions of Python, and of libraries that decide what the commands of this package do."""
+    packages: dict[str, str] = {}
+    """The versions of the installed packages that the code needs, by their names."""
     command_version: int = 1
     cluster_version: int = CLUSTER_VERSION
     """The newest cluster version that the program supports."""
@@ -87,6 +89,7 @@ def describe_program(state_machine: StateMachine, *, renamed_from: str = "") -> 
         has_wakeups=type(state_machine).next_wakeup is not StateMachine.next_wakeup,
         transactional=TransactionalClasses(state_machine).declared,
         code=code_hash(state_machine),
+        packages=imported_packages(state_machine),
         runtime=(f"py{sys.version_info.major}.{sys.version_info.minor}", *sorted(libraries - {""})),
         shapes=shapes,
         cleanup=CleanupCommands(state_machine),

@@ -552,7 +552,8 @@ class Replica:
         proposals, queries, subscriptions, writer = calls.proposals, calls.queries, calls.subscriptions, core.writer
         if proposals.queue or calls.proposer.packed:
             if self.leadership.is_leader:
-                if calls.cluster_upgrades.is_complete or calls.cluster_upgrades.prepare_entry():
+                is_upgraded = calls.cluster_upgrades.is_complete or calls.cluster_upgrades.prepare_entry()
+                if is_upgraded and (not self.deploy.naming.is_awaited or self.deploy.is_naming):
                     calls.proposer.run()
             elif self.leadership.leader:
                 proposals.forward()

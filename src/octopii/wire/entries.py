@@ -361,6 +361,15 @@ class SwitchProgram(msgspec.Struct, array_like=True, tag=20, frozen=True, gc=Fal
     source: Number = 0
 
 
+class RenameProgram(NameProgram, tag=25, frozen=True, gc=False):
+    """Add the digest of its packages to the name of the active program. It needs cluster version 4.
+
+    It counts only while that name is `replaces`, and no commands are held.
+    """
+
+    replaces: ProgramName
+
+
 class AwaitVerdict(msgspec.Struct, array_like=True, tag=21, frozen=True, gc=False):
     """Ends an entry whose digests every replica keeps until a `LeaderVerdict`. It needs cluster version 3."""
 
@@ -407,6 +416,7 @@ SystemCommand = (
     | Migrated
     | SetPause
     | NameProgram
+    | RenameProgram
     | SetHold
     | SwitchProgram
     | AwaitVerdict
@@ -435,6 +445,7 @@ EntryItem = (
     | SetPause
     | ActivateClusterVersion
     | NameProgram
+    | RenameProgram
     | SetHold
     | SwitchProgram
     | AwaitVerdict

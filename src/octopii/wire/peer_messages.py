@@ -25,6 +25,9 @@ from octopii.wire.entries import (
 from octopii.wire.handshake import CommitPoint
 from octopii.wire.requests import MAX_CHANGES, Failure, Reply, Request
 
+MAX_REPORTED_PACKAGES = 200
+"""Maximum packages whose versions a member reports, only to tell operators which of them differ."""
+
 
 class ForwardedProposals(msgspec.Struct, array_like=True, tag=1, frozen=True, gc=False):
     """From a follower to the leader: write all these items to the log, or none of them.
@@ -100,7 +103,7 @@ class CodeStatus(msgspec.Struct, array_like=True, frozen=True, gc=False):
     - `is_unconfirmed` is set while it serves nobody, because its state may not be the acknowledged one.
     - `needed_comparison` is the entry from which it needs a comparison to find that out; 0 if it needs none.
     - `stopped_at` is the last entry that its earlier code has applied; 0 if that is unknown.
-    - `runtime` has its versions of Python and SQLite; empty for a member of 1.1.
+    - `runtime` has its versions of Python and SQLite, and the digest of its packages; empty for a member of 1.1.
     """
 
     code: Annotated[str, Meta(pattern="^[0-9a-f]{0,32}$")] = ""
@@ -115,6 +118,7 @@ class DeployStatus(msgspec.Struct, array_like=True, frozen=True, kw_only=True, g
     """The part of a member in a deploy; see `octopii.replica.deploy`.
 
     - `program` is its program, and `wants_name` says that it has `rolling_deploys`.
+    - `packages` ends the name of that program where packages count, and `versions` has what it is a digest of.
     - `since` is the entry that has named the active program, as far as the member has applied the log.
     - `has_state` says that it runs this program, and has missed none of its commands.
 
@@ -137,6 +141,8 @@ class DeployStatus(msgspec.Struct, array_like=True, frozen=True, kw_only=True, g
     vouches: bool = False
     hashes: FieldHashes = {}
     load_ms: Number = 0
+    packages: ProgramName = ""
+    versions: Annotated[dict[Text, Text], Meta(max_length=MAX_REPORTED_PACKAGES)] = {}
 
 
 class Conflict(enum.IntEnum):

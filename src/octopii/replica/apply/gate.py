@@ -13,7 +13,10 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from octopii.wire.entries import NameProgram, SetHold, SwitchProgram
+from octopii.wire.entries import NameProgram, RenameProgram, SetHold, SwitchProgram
+
+PACKAGES_MARK = "-pkg"
+"""Precedes the digest of the installed packages in the name of a program."""
 
 
 class ActiveProgram(msgspec.Struct, array_like=True, frozen=True):
@@ -31,6 +34,8 @@ class ActiveProgram(msgspec.Struct, array_like=True, frozen=True):
 class LocalProgram(msgspec.Struct, frozen=True):
     """The program of this node.
 
+    `name` leaves out the installed packages. The log may also name it with `packages`, their digest, at the end.
+
     `is_exact` says that members with this name run the same code. Up to entry `replays_until`, the node also runs the
     commands of other programs. The result counts only if the node vouches for it in a switch. It inherits no
     snapshot up to entry `diverged_until`, because that may be of a state that the others have outvoted.
@@ -41,6 +46,16 @@ class LocalProgram(msgspec.Struct, frozen=True):
     is_exact: bool = False
     replays_until: float = 0
     diverged_until: int = 0
+    packages: str = ""
+
+    def runs(self, name: str) -> bool:
+        """Whether a name in the log stands for this program."""
+        return name == self.name or name == self.name + self.packages
+
+
+def adds_packages(name: str, *, to: str) -> bool:
+    """Whether the name of a program is another name followed by a digest of packages."""
+    return name.startswith(to + PACKAGES_MARK)
 
 
 class Standing(msgspec.Struct, frozen=True):
@@ -103,7 +118,7 @@ class ProgramGate:
         return cancelled
 
     def _is_own(self, name: str) -> bool:
-        return self.local is None or name in ("", self.local.name)
+        return self.local is None or not name or self.local.runs(name)
 
     def _replays(self, index: int) -> bool:
         return self.local is not None and index <= self.local.replays_until
@@ -135,7 +150,7 @@ class ProgramGate:
         """
         active = self.standing.active
         if isinstance(item, NameProgram):
-            if not active.name:
+            if active.name == (item.replaces if isinstance(item, RenameProgram) else "") and not active.held_at:
                 self._activate(ActiveProgram(item.program, index), keeps_state=self._is_own(item.program))
         elif not active.name or (item.since, item.held_at) != (active.since, active.held_at):
             return
@@ -152,7 +167,7 @@ class ProgramGate:
 
     def _may_cross(self, item: SwitchProgram) -> bool:
         standing, local = self.standing, self.local
-        if local is None or local.name != item.program:
+        if local is None or not local.runs(item.program):
             return local is None
         if item.source:
             return item.source == local.node_id and standing.has_replayed

@@ -218,6 +218,11 @@ class ClusterUpgrades(UpgradeCoordinator):
         """Whether `tick` has nothing to do."""
         return self.is_complete and not self._waiting
 
+    @property
+    def next_version(self) -> int:
+        """The version that is active by the end of the entry that this leader proposes next."""
+        return max(self.active_version, self._proposed)
+
     def on_member_status(self, peer: int, status: MemberStatus) -> None:
         """A peer has reported what its program supports."""
         self.on_peer_version(peer, status.cluster_version)

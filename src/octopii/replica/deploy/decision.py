@@ -7,7 +7,7 @@ import msgspec
 
 from octopii.replica.apply.gate import ActiveProgram
 from octopii.replica.apply.write_digests import MAX_NAMED_FIELDS, field_names
-from octopii.wire.entries import NameProgram, SetHold, SwitchProgram
+from octopii.wire.entries import NameProgram, RenameProgram, SetHold, SwitchProgram
 from octopii.wire.peer_messages import DeployStatus
 
 
@@ -24,6 +24,10 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     applied: int
     is_new: bool = False
     """Whether no command of the user has run since the cluster was created or restored."""
+    excused: frozenset[int] = frozenset()
+    """The members without which a new cluster may name its program."""
+    may_rename: bool = False
+    """Whether the name of the active program may get the digest of its packages."""
     is_at_end: bool = True
     """Whether the leader has applied its whole log."""
     members_changed_at: int = 0
@@ -64,24 +68,32 @@ def majority_program(reports: Mapping[int, DeployStatus], voters: frozenset[int]
     return next((program for program, count in counts.items() if 2 * count > len(voters)), "")
 
 
-def program_to_name(reports: Mapping[int, DeployStatus], voters: frozenset[int], members: frozenset[int]) -> str:
-    """Return the program of the majority if all members ask for a name; otherwise empty."""
-    all_ask = reports.keys() >= members and all(each.wants_name for each in reports.values())
-    return majority_program(reports, voters) if all_ask else ""
-
-
 def decide(facts: Facts) -> Decision:
     """Return the next step; None if there is nothing to do but wait for reports."""
     if not facts.active.name:
         return _name(facts)
-    return _decide_as_standby(facts) if facts.reports[facts.leader].is_standby else _decide_as_active(facts)
+    if facts.reports[facts.leader].is_standby:
+        return _decide_as_standby(facts)
+    return _rename(facts) or _decide_as_active(facts)
 
 
 def _name(facts: Facts) -> NameProgram | None:
     """A majority will do before the first command. After that, a minority may have acknowledged another effect."""
-    program = program_to_name(facts.reports, facts.voters, facts.members)
-    agree = all(each.program == program for each in facts.reports.values())
-    return NameProgram(program) if program and (agree or (facts.is_new and facts.is_at_end)) else None
+    program, absent = majority_program(facts.reports, facts.voters), facts.members - facts.reports.keys()
+    if not program or not all(each.wants_name for each in facts.reports.values()):
+        return None
+    all_agree = not absent and all(each.program == program for each in facts.reports.values())
+    is_first = facts.is_new and facts.is_at_end and absent <= facts.excused
+    return NameProgram(program) if all_agree or is_first else None
+
+
+def _rename(facts: Facts) -> RenameProgram | None:
+    """Add the packages to the name once all members answer with the same ones."""
+    active, packages = facts.active, facts.reports[facts.leader].packages
+    if not (facts.may_rename and packages) or active.held_at or active.name.endswith(packages):
+        return None
+    same = {member for member, each in facts.reports.items() if each.packages == packages and not each.is_standby}
+    return RenameProgram(active.name + packages, active.name) if same >= facts.members else None
 
 
 def _decide_as_active(facts: Facts) -> Decision:

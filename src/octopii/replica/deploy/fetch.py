@@ -69,13 +69,13 @@ class SnapshotFetcher:
             node.outbox.send(node.leadership.leader, SnapshotRequest(self._wanted))
 
     def _needed_index(self, leader: DeployStatus | None) -> int:
-        standing, own = self._standby.standing, self._node.directory.local_program.name
+        standing, local = self._standby.standing, self._node.directory.local_program
         if leader is None or not standing.first_missed:
             return 0
         if leader.is_standby:
-            is_ahead = leader.program == own != standing.active.name and leader.covered > self._standby.covered
-            return standing.first_missed if is_ahead else 0
-        is_needed = own in (standing.active.name, standing.active.held_for) or not self.has_loaded
+            is_next = local.runs(leader.program) and not self._standby.runs_active
+            return standing.first_missed if is_next and leader.covered > self._standby.covered else 0
+        is_needed = self._standby.runs_active or local.runs(standing.active.held_for) or not self.has_loaded
         return standing.last_missed if is_needed else 0
 
     def _load(self, manifest: SnapshotManifest) -> None:

@@ -1,17 +1,18 @@
 """`DeployGroup`: the parts that the package's docstring lists, and the reports of the members."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from itertools import islice
 from typing import Final
 
 import msgspec
 
-from octopii.replica.apply.gate import Standing
+from octopii.replica.apply.gate import Standing, adds_packages
 from octopii.replica.apply.work import RestoreResult
 from octopii.replica.calls.group import CallGroup
 from octopii.replica.cluster.group import ClusterGroup
 from octopii.replica.core.group import Core
-from octopii.replica.deploy.decision import program_to_name
 from octopii.replica.deploy.fetch import SnapshotFetcher
+from octopii.replica.deploy.naming import Naming
 from octopii.replica.deploy.progress import DeployProgress
 from octopii.replica.deploy.relay import CallRelay
 from octopii.replica.deploy.standby import Standby
@@ -19,7 +20,8 @@ from octopii.replica.deploy.switch import SwitchCoordinator
 from octopii.replica.integrity.group import IntegrityGroup
 from octopii.replica.snapshot.group import SnapshotGroup
 from octopii.version import DEPLOYS_VERSION
-from octopii.wire.peer_messages import DeployStatus, MemberStatus
+from octopii.wire.entries import NameProgram
+from octopii.wire.peer_messages import MAX_REPORTED_PACKAGES, DeployStatus, MemberStatus
 
 
 class DeployGroup:
@@ -40,12 +42,17 @@ class DeployGroup:
         self._send_status = send_status
         self.standby: Final = Standby(core, integrity.replay, cluster.catch_up, calls.end_in_flight)
         self.fetcher: Final = SnapshotFetcher(core, self.standby, cluster.catch_up)
-        self.switch: Final = SwitchCoordinator(core, snapshots, cluster, self.standby, calls.proposals.propose_system)
+        self.naming: Final = Naming(node, self.standby, calls.cluster_upgrades, integrity)
+        self.switch: Final = SwitchCoordinator(
+            core, snapshots, cluster, self.standby, self.naming, calls.proposals.propose_system
+        )
         self.relay: Final = CallRelay(node, core.request_numbers)
         self.progress: Final = DeployProgress(node, self.standby)
         self.statuses: dict[int, MemberStatus] = {}
         """The last status of each connected node."""
         self._announced: object = None
+        packages = node.directory.program.packages if node.directory.local_program.packages else {}
+        self._versions = dict(islice(sorted(packages.items()), MAX_REPORTED_PACKAGES))
         self.report: DeployStatus = self._create_report()
         """What this node tells the others."""
         self.unnamed_warning: str = ""
@@ -53,18 +60,23 @@ class DeployGroup:
         """Whether only a new `Standing`, or a new report, can give it something to do."""
 
     @property
-    def reports(self) -> dict[int, DeployStatus]:
+    def reports(self) -> Mapping[int, DeployStatus]:
         """The reports of this node and the connected members that apply the log."""
         node = self._node
         members = node.connected & node.directory.membership.members.by_id.keys()
         found = {peer: each.deploy for peer, each in self.statuses.items() if peer in members and not each.halted_at}
-        return found | {node.config.node_id: self.report}
+        return self.naming.name_programs(found | {node.config.node_id: self.report})
 
     def program_of(self, member: int) -> str:
         """The program that a member has last reported; empty if it is unknown."""
-        if member == self._node.config.node_id:
-            return self.report.program
-        return self.statuses[member].deploy.program if member in self.statuses else ""
+        known = {peer: each.deploy for peer, each in self.statuses.items()} | {self._node.config.node_id: self.report}
+        return self.naming.name_programs(known)[member].program if member in known else ""
+
+    @property
+    def is_naming(self) -> bool:
+        """Whether the next entry of this leader has the name that a new cluster waits for."""
+        queued = (item for item, _ in self._calls.proposals.queue)
+        return self._calls.proposer.packed is not None or any(isinstance(item, NameProgram) for item in queued)
 
     def on_restored(self, result: RestoreResult) -> None:
         """A snapshot has replaced the state."""
@@ -78,7 +90,8 @@ class DeployGroup:
         self.standby.follow(standing)
         self._calls.proposals.held_for = active.held_for
         if active.since != before.since and active.name:
-            self._integrity.on_program_named(active.since, is_first=not before.name and not standing.is_inherited)
+            is_first = adds_packages(active.name, to=before.name) if before.name else not standing.is_inherited
+            self._integrity.on_program_named(active.since, is_first=is_first)
             if standing.has_state and standing.follows_missed:  # a replay cannot tell ahead which commands count
                 self._snapshots.snapshotter.request("the program has changed")
         self.is_idle = False
@@ -109,36 +122,21 @@ class DeployGroup:
         self.report = self._create_report()
         reports, active = self.reports, standby.standing.active
         self.relay.use({peer for peer, each in reports.items() if self._answers(peer, each)} if standby.is_on else ())
+        self.naming.step(reports)
         if works and node.leadership.is_leader and not self._pipeline.is_restoring and self._may_decide:
-            self.switch.step(self._current_reports(), is_new=self._is_new and self._calls.proposer.packed is None)
-        if not active.name:
-            self._calls.proposals.held_for = self._awaited_name(reports)
+            self.switch.step(self._current_reports(), is_new=self.naming.is_new and self._calls.proposer.packed is None)
         news = node.raft.term, msgspec.structs.replace(self.report, covered=min(self.report.covered, active.held_at))
         if news != self._announced and active.name:
             self._announced = news
             self._send_status()
-        self.unnamed_warning = self.progress.unnamed_warning(reports)
+        self.unnamed_warning = self.naming.warning(reports)
         self.is_idle = (
             standby.is_settled
             and not (active.held_at or self.switch.problem)
             and bool(active.name or not node.config.rolling_deploys)
-            and all(each == self.report for each in reports.values())
+            and (not self.report.packages or active.name.endswith(self.report.packages))
+            and all(each == reports[node.config.node_id] for each in reports.values())
         )
-
-    @property
-    def _is_new(self) -> bool:
-        """Whether no command of the user has run since the cluster was created, or restored from a backup."""
-        newest = self._node.directory.snapshots.newest
-        return (newest is None or bool(newest.members.pending_voters)) and not self._integrity.replay.has_run_commands
-
-    def _awaited_name(self, reports: dict[int, DeployStatus]) -> str:
-        """The program that a new cluster with mixed code is about to name. Its first commands have to wait for that."""
-        node = self._node
-        if not self._is_new or all(each.program == self.report.program for each in reports.values()):
-            return ""
-        members = node.directory.membership.members
-        voters = frozenset((*node.raft.conf_state.voters, *members.pending_voters))
-        return program_to_name(reports, voters, frozenset(members.by_id))
 
     def _answers(self, peer: int, report: DeployStatus) -> bool:
         status = self.statuses.get(peer)
@@ -147,15 +145,9 @@ class DeployGroup:
 
     @property
     def _may_decide(self) -> bool:
-        """The first program is named only while the checks of `integrity/` have no doubt about any member."""
-        node = self._node
         if self.standby.standing.active.name:
-            return self.standby.is_on or node.availability.unconfirmed is None
-        return (
-            self._calls.cluster_upgrades.active_version >= DEPLOYS_VERSION
-            and not (node.diverged or self._integrity.divergence.undecided)
-            and not any(each.is_unconfirmed for each in node.connected_programs().values())
-        )
+            return self.standby.is_on or self._node.availability.unconfirmed is None
+        return self.naming.may_name
 
     def _current_reports(self) -> dict[int, DeployStatus]:
         """The reports from this term that are about the same active program."""
@@ -170,9 +162,11 @@ class DeployGroup:
         node, standby, standing = self._node, self.standby, self.standby.standing
         report = DeployStatus(
             program=node.directory.local_program.name,
-            wants_name=bool(node.config.rolling_deploys),
+            wants_name=bool(node.config.rolling_deploys) and node.directory.program.cluster_version >= DEPLOYS_VERSION,
             since=standing.active.since,
             has_state=standing.has_state and bool(standing.active.name),
+            packages=node.directory.local_program.packages,
+            versions=self._versions,
         )
         if not standby.is_on:
             return report

@@ -10,7 +10,7 @@ commands that a later entry cancels.
 from collections.abc import Callable
 
 from octopii.errors import ShuttingDown
-from octopii.replica.apply.gate import UNNAMED, Standing
+from octopii.replica.apply.gate import UNNAMED, Standing, adds_packages
 from octopii.replica.cluster.catch_up import CatchUp
 from octopii.replica.core.group import Core
 from octopii.replica.integrity.replay import ReplayCheck
@@ -29,12 +29,12 @@ class Standby:
         self._is_new = core.node.directory.identity.is_empty
         self._awaited_sync = 0  # makes the newest change of the role durable
         self._is_leaving = False
+        self._served_as = ""  # the name under which this process has last answered calls
+        self._name = self._local.name + self._local.packages
         self.standing: Standing = UNNAMED
         self.index: int = 0
         """The entry that `standing` is about. It goes back when an earlier snapshot is loaded."""
         self.term: int = 0
-        self.has_served: bool = False
-        """Whether this process has answered calls under a named program."""
         saved = self._checkpoints.newest
         if saved is not None and saved.is_standby:
             self._refuse_calls()
@@ -47,7 +47,17 @@ class Standby:
     @property
     def is_settled(self) -> bool:
         """Whether the node answers, and has recorded its program if the log names one."""
-        return not self.is_on and (self.has_served or not self.standing.active.name)
+        return not self.is_on and self.standing.active.name in ("", self._served_as)
+
+    @property
+    def has_served(self) -> bool:
+        """Whether this process has answered calls under a named program."""
+        return bool(self._served_as)
+
+    @property
+    def runs_active(self) -> bool:
+        """Whether this node has the active program."""
+        return self._local.runs(self.standing.active.name)
 
     def follow(self, standing: Standing) -> None:
         """The standing has changed. Call this before any result of the same work item is used."""
@@ -55,7 +65,7 @@ class Standby:
         if not standing.active.name:
             return
         saved = self._checkpoints.newest
-        has_changed = saved is not None and saved.program not in ("", self._local.name)
+        has_changed = saved is not None and bool(saved.program) and not self._local.runs(saved.program)
         has_joined = self._is_new and not before.active.name and not self._catch_up.is_done
         has_lost_state = not standing.has_state and (self._is_leaving or not self.is_on)
         if has_lost_state or ((has_changed or has_joined) and not self.is_on):
@@ -71,13 +81,13 @@ class Standby:
         if is_new:  # it has answered nothing for another program
             self._checkpoints.update(program=self._local.name)
         self._awaited_sync = self._writer.require_sync()
-        if active != self._local.name:
-            node.logger.info("stands by with program %s, while %s is active", self._local.name, active)
+        if active and not self.runs_active:
+            node.logger.info("stands by with program %s, while %s is active", self._name, active)
 
     def _refuse_calls(self) -> str:
-        node, own, active = self._node, self._local.name, self.standing.active.name
+        node, own, active = self._node, self._name, self.standing.active.name
         text = f"node {node.config.node_id} is catching up with the active program"
-        if active not in ("", own):
+        if active and not self.runs_active:
             text = f"node {node.config.node_id} stands by with program {own}; only members with program {active} answer"
         node.availability.set_standby(ShuttingDown(text))
         self._replay.publish()
@@ -95,21 +105,21 @@ class Standby:
             self._awaited_sync = self._writer.require_sync()
         elif not self.is_on:
             if not self.is_settled and node.availability.unconfirmed is None:
-                self.has_served = True
-                self._checkpoints.update(program=self._local.name)
+                self._served_as = self.standing.active.name
+                self._checkpoints.update(program=self._served_as)
                 self._writer.require_sync()
         elif not self._is_leaving:
             follows_active = node.leadership.is_leader or (leader is not None and not leader.is_standby)
             if self.standing.has_state and self.term == node.raft.term and follows_active:
                 if self.standing.is_inherited:
                     self._replay.inherit(since=self.standing.active.since)
-                self._checkpoints.update(program=self._local.name, is_standby=False, is_final=False)
+                self._checkpoints.update(program=self.standing.active.name, is_standby=False, is_final=False)
                 self._is_leaving, self._awaited_sync = True, self._writer.require_sync()
         elif self._is_durable:
-            self._is_leaving, self.has_served = False, True
+            self._is_leaving, self._served_as = False, self.standing.active.name
             node.availability.set_standby(None)
             self._replay.publish()
-            node.logger.info("serves with the active program %s", self._local.name)
+            node.logger.info("serves with the active program %s", self._served_as)
 
     @property
     def covered(self) -> int:
@@ -126,7 +136,8 @@ class Standby:
         if saved is None or not saved.is_standby or not self._is_durable or directory.identity.identity.lost:
             return None
         newest = directory.snapshots.newest.index if directory.snapshots.newest is not None else 0
-        if saved.program not in ("", self.standing.active.name):
+        active = self.standing.active.name
+        if saved.program not in ("", active) and not adds_packages(active, to=saved.program):
             return newest
         return max(newest, saved.digests.index) if saved.is_final else None
 

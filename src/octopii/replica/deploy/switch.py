@@ -5,6 +5,7 @@ from collections.abc import Callable, Mapping
 from octopii.replica.cluster.group import ClusterGroup
 from octopii.replica.core.group import Core
 from octopii.replica.deploy.decision import Decision, Facts, GiveUp, HandOver, NoState, decide
+from octopii.replica.deploy.naming import Naming
 from octopii.replica.deploy.standby import Standby
 from octopii.replica.snapshot.group import SnapshotGroup
 from octopii.wire.entries import EntryItem, NameProgram, SetHold, SwitchProgram
@@ -29,10 +30,11 @@ class SwitchCoordinator:
         snapshots: SnapshotGroup,
         cluster: ClusterGroup,
         standby: Standby,
+        naming: Naming,
         propose: Callable[[EntryItem], None],
     ) -> None:
         self._node, self._snapshots, self._cluster, self._standby = core.node, snapshots, cluster, standby
-        self._propose = propose
+        self._naming, self._propose = naming, propose
         self._situation: object = None  # the term and the active program at the last step
         self._waits_since = self._repeat_at = 0.0
         self._failed: set[tuple[int, bytes]] = set()  # the processes that have taken part in a failed switch
@@ -84,6 +86,8 @@ class SwitchCoordinator:
             reports=reports,
             applied=standby.index,
             is_new=is_new,
+            excused=self._naming.excused,
+            may_rename=self._naming.may_rename,
             is_at_end=standby.index == node.raft.last_index,
             members_changed_at=membership.index if membership is not None else 0,
             may_hold=not self._failed,

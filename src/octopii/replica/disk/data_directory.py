@@ -6,11 +6,13 @@ import re
 from collections.abc import Callable
 from typing import Final
 
+import xxhash
+
 from octopii.config import Config
 from octopii.errors import ConfigError, CorruptLogError, LogInUse
 from octopii.program import Program
 from octopii.raft import HardState
-from octopii.replica.apply.gate import LocalProgram
+from octopii.replica.apply.gate import PACKAGES_MARK, LocalProgram
 from octopii.replica.apply.work import SnapshotManifest
 from octopii.replica.disk.checkpoint import CheckpointStore
 from octopii.replica.disk.compatibility import (
@@ -265,7 +267,8 @@ class DataDirectory:
         name = derived_name(program) if is_exact else config.program or ANY_PROGRAM
         replays_until = math.inf if config.accept_replay else self.store.last_index() if self.is_only_member else 0
         saved = self.checkpoints.newest
-        return LocalProgram(name, config.node_id, is_exact, replays_until, saved.diverged_until if saved else 0)
+        diverged_until, packages = saved.diverged_until if saved else 0, packages_digest(program) if is_exact else ""
+        return LocalProgram(name, config.node_id, is_exact, replays_until, diverged_until, packages)
 
     def _runs_only_own_commands(self) -> bool:
         """Whether the log tells which commands are this program's, so that those of others need not fit it."""
@@ -370,8 +373,14 @@ class DataDirectory:
 
 
 def derived_name(program: Program) -> str:
-    """Return the name of a program that the user has not named."""
+    """Return the name of a program that the user has not named, without its packages."""
     return "-".join((program.code, *program.runtime))
+
+
+def packages_digest(program: Program) -> str:
+    """Return what follows that name where packages count; empty if the program needs none."""
+    digest = xxhash.xxh3_64_hexdigest(ascii(sorted(program.packages.items())).encode())
+    return PACKAGES_MARK + digest[:8] if program.packages else ""
 
 
 def code_in_name(program: str) -> str:

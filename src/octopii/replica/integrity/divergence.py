@@ -227,7 +227,7 @@ class DivergenceDetector:
             return f"they ran different code ({', '.join(codes)})"
         if len({each.runtime for each in programs.values()} - {""}) > 1:
             runtimes = (f"node {member} ran {each.runtime or 'unknown ones'}" for member, each in programs.items())
-            return f"they ran different versions of Python or SQLite ({', '.join(runtimes)})"
+            return f"they ran different versions of Python, SQLite or installed packages ({', '.join(runtimes)})"
         if len({max(each.since, after) for each in programs.values()}) > 1:
             changes = (f"node {member} after entry {each.since}" for member, each in programs.items())
             return f"they have run different code, and changed it at different entries ({', '.join(changes)})"

@@ -44,6 +44,7 @@ from octopii.replica.core.local_node import LocalNode
 from octopii.replica.core.peer_health import PeerHealthTable
 from octopii.replica.core.writer import ReadyWriter
 from octopii.replica.disk.checkpoint import Checkpoint
+from octopii.replica.disk.data_directory import packages_digest
 from octopii.replica.integrity.divergence import DivergenceDetector
 from octopii.replica.integrity.resync import Resync
 from octopii.wire.peer_messages import CodeStatus, MemberStatus
@@ -74,6 +75,8 @@ class ReplayCheck:
         self._detector, self._resync, self._catch_up, self._halt = detector, resync, catch_up, halt
         self._store = node.directory.checkpoints
         self._code = node.directory.program.code
+        packages = "" if node.config.program else packages_digest(node.directory.program)
+        self._runtime = "-".join(node.directory.program.runtime) + packages
         self.context: Final = next(request_numbers).to_bytes(8, "little")
         """Of the request for the read index."""
         self._is_new = node.directory.identity.is_empty
@@ -106,7 +109,8 @@ class ReplayCheck:
                 self._request_digests(expected=found.digests)
             self._detector.suspects.on_agreed(node.config.node_id, found.agreed_index)
             self._stopped_at = found.digests.index if found.is_final else 0
-            has_changed = found.code != self._code or found.program not in ("", node.directory.local_program.name)
+            is_other_program = bool(found.program) and not node.directory.local_program.runs(found.program)
+            has_changed = found.code != self._code or is_other_program
             may_answer = not (has_changed or found.is_standby)
             self._store.save(msgspec.structs.replace(found, is_final=False) if may_answer else found)
             if has_changed or found.is_disputed:
@@ -141,7 +145,7 @@ class ReplayCheck:
             is_unconfirmed=is_unconfirmed,
             needed_comparison=self._read_index and self._read_index + 1,  # a restored one may lack fields
             stopped_at=self._stopped_at if is_unconfirmed else 0,
-            runtime="-".join(self._node.directory.program.runtime),
+            runtime=self._runtime,
         )
 
     # --- events -------------------------------------------------------------------------------------------------------
@@ -332,7 +336,7 @@ class ReplayCheck:
         if not (self._node.directory.local_program.is_exact or self.is_alone):
             return  # other code with the same name may have acknowledged the later commands, so it needs a confirmation
         saved = self._store.newest or Checkpoint(self._code)
-        if (saved.code, saved.program) == (self._code, self._node.directory.local_program.name):
+        if saved.code == self._code and self._node.directory.local_program.runs(saved.program):
             digests = StateDigests() if self._node.config.accept_replay else saved.digests
             self._record_code(saved.since, saved.earlier_since, digests)
         else:

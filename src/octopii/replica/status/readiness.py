@@ -97,6 +97,8 @@ class Readiness:
             return self._deploy.progress.missing(self._deploy.reports)
         if self._node.availability.unconfirmed is not None:
             return "its code has changed, and its state is not confirmed yet"
+        if self._deploy.naming.is_awaited and self._catch_up.is_done:
+            return "its cluster has not named its program yet"
         if not self._catch_up.is_done or (self._lags and not self._node.leadership.is_leader):
             return f"it has not caught up with the leader; it has applied entry {self._pipeline.applied_index}"
         return ""

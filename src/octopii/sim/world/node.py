@@ -207,6 +207,7 @@ class Release(msgspec.Struct, frozen=True):
     code: str = ""
     differs_until: int = 0
     runtime: tuple[str, ...] = ()
+    packages: tuple[tuple[str, str], ...] = ()
 
 
 def is_same_behavior(code: str, other: str) -> bool:
@@ -330,6 +331,7 @@ class SimulatedNode:
                     name=self.class_name,
                     code=self.release.code,
                     runtime=self.release.runtime,
+                    packages=dict(self.release.packages),
                     cluster_version=self.cluster_version,
                 ),
                 block_bytes=BLOCK_BYTES,
