@@ -12,7 +12,7 @@ from octopii.replica.deploy.standby import Standby
 from octopii.replica.snapshot.group import SnapshotGroup
 
 LATE_SECONDS = 10.0
-"""Seconds beyond `archive_interval` after which a late archive causes a warning."""
+"""Seconds beyond `archive_interval` after which a late archive causes a warning, and a low disk stops waiting."""
 
 LATE_SNAPSHOT_SECONDS = 600.0
 """Seconds after which a snapshot that has not arrived causes a warning, even if the entries do."""
@@ -54,10 +54,21 @@ class Archiver:
             skip_entries=skip_entries,
             other_code=others[-1] if others else None,
         )
-        self._snapshots.retention.archive_needs = lambda: (
-            None if self._uploader is None else self._uploader.needed_index
-        )
+        self._snapshots.retention.archive_needs = self._needed_index
         self.is_connected = True
+
+    def _needed_index(self, has_space: bool) -> int | None:
+        if self._uploader is None:
+            return None
+        max_age = LATE_SECONDS + (0.0 if self._error else self._node.config.archive_interval)
+        index = self._uploader.needed_index
+        return index if has_space or (index < self._snapshot_index and self.age <= max_age) else None
+
+    @property
+    def _snapshot_index(self) -> int:
+        """The entry up to which the node could delete its log, were it not for the archive."""
+        newest = self._node.directory.snapshots.newest
+        return 0 if newest is None else newest.index
 
     def tick(self) -> None:
         """Advance the time."""
@@ -80,7 +91,8 @@ class Archiver:
         uploader, arrivals = self._uploader, self._arrivals
         if uploader is None:
             return
-        uploader.step(hurries=self._hurries)
+        blocks_trimming = node.directory.disk_space.is_low and uploader.archived_index < self._snapshot_index
+        uploader.step(hurries=self._hurries or blocks_trimming)
         has_successor = node.leadership.leader not in (0, node.config.node_id) and not availability.is_stopping
         if uploader.is_done and (has_successor or not self._missing):
             self._uploader = None

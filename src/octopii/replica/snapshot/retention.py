@@ -8,7 +8,8 @@ class may not read the new snapshot. It has up to four starting points, each wit
 - the previous snapshot;
 - the last one of other code, however often the node has restarted since the deploy.
 
-The history only uses disk space that the node can spare. So do the entries that have not reached the archive yet.
+The history only uses disk space that the node can spare. So do the entries for an archive that is late. Those for an
+archive that keeps up always stay: they are gone in a moment, and a gap would hit the deletes that free the disk.
 """
 
 from collections.abc import Callable
@@ -43,8 +44,8 @@ class Retention:
         self._sender = sender
         self._untrimmed = node.directory.snapshots.newest  # a durable snapshot that may have history before it
         self._has_only_backlog = False  # whether the rest of that history has been released
-        self.archive_needs: Callable[[], int | None] = lambda: None
-        """Returns the entry from which the archive needs the log; None if it needs nothing."""
+        self.archive_needs: Callable[[bool], int | None] = lambda _: None
+        """Gets whether the disk has space to spare. Returns the entry from which to keep the log, if any."""
 
     def on_durable(self, manifest: SnapshotManifest, *, is_own: bool, is_routine: bool) -> None:
         """Delete what a new snapshot replaces. One from the leader replaces all: the old state may have diverged."""
@@ -52,16 +53,19 @@ class Retention:
         has_space = self._has_space(manifest)
         starts = self._choose(manifest) if is_wanted and has_space else []
         keep = 0 if self._node.directory.disk_space.is_low else self._node.config.log_keep_entries
-        self._trim(manifest, starts, self._backlog() if has_space else [], keep)
+        self._trim(manifest, starts, self._backlog(has_space), keep)
 
     def release(self, *, keeps_backlog: bool = False) -> bool:
-        """Delete the history and the kept entries, which may hold deleted data. Return False if there were none."""
+        """Delete the history and the kept entries, which may hold deleted data. Return False if there were none.
+
+        The entries for a late archive stay only if the caller `keeps_backlog`.
+        """
         manifest = self._untrimmed
         if manifest is None or manifest is not self._node.directory.snapshots.newest:
             return False
         if keeps_backlog and self._has_only_backlog:
             return False
-        self._trim(manifest, [], self._backlog() if keeps_backlog else [], 0)
+        self._trim(manifest, [], self._backlog(keeps_backlog), 0)
         return True
 
     def _has_space(self, manifest: SnapshotManifest) -> bool:
@@ -70,9 +74,9 @@ class Retention:
         needed = directory.store.size_from(directory.store.first_index()) + SPARE_SNAPSHOTS * manifest.size
         return directory.disk_space.free_bytes > self._node.config.disk_low_water_bytes + needed
 
-    def _backlog(self) -> list[int]:
+    def _backlog(self, has_space: bool) -> list[int]:
         """Return the entry from which the log is kept for the archive, if there is one."""
-        index, store = self.archive_needs(), self._node.directory.store
+        index, store = self.archive_needs(has_space), self._node.directory.store
         if index is None or store.size_from(max(index, store.first_index())) > self._node.config.archive_backlog_bytes:
             return []
         return [index]
