@@ -70,6 +70,7 @@ class Archived:
 @pytest.fixture(autouse=True)
 def _frequent_surveys(monkeypatch):
     monkeypatch.setattr(uploader, "SURVEY_SECONDS", 15.0)
+    monkeypatch.setattr(uploader, "PRUNE_SECONDS", 1.0)
 
 
 @pytest.fixture
@@ -183,12 +184,13 @@ def test_a_store_that_hangs_is_a_warning(archived, monkeypatch):
 
 
 @pytest.mark.parametrize("limit", ["backlog", "disk"])
-def test_beyond_the_limits_the_log_is_trimmed_and_the_gap_is_never_replayed_over(limit):
+def test_beyond_the_limits_the_log_is_trimmed_and_the_gap_is_never_replayed_over(limit, monkeypatch):
     """The states on both sides of it stay restorable."""
     archived = Archived(**SHORT_LOG, **({"archive_backlog_bytes": 500} if limit == "backlog" else {}))
     index = archived.write()
     if limit == "disk":
         archived.replica.snapshots.retention._has_space = lambda _: False
+        monkeypatch.setattr(archiver, "LATE_SECONDS", 0.0)
     archived.store.broken = {"write"}
     archived.write(20, waits=False)
     archived.world.run(0.1)
@@ -549,3 +551,13 @@ def test_a_gap_is_reported_although_a_survey_finds_the_snapshot_before_its_reply
     archived.store.broken = set()
     archived.world.run(2 * uploader.SURVEY_SECONDS)
     assert f"lacks entries {index + 1} to" in archived.warnings["archive-gap"]
+
+
+def test_nothing_is_written_into_a_history(archived):
+    """A node that could not find that out at its start warns, and the history stays as it was."""
+    history = archived.store.history(archived.replica.identity.identity.cluster_id.hex())
+    files, other = dict(history.files), Archived(seed=2, store=history)
+    other.write(waits=False)
+    other.world.run(3.0)
+    assert "is one history of an archive" in other.warnings["archive"]
+    assert history.files == files

@@ -40,6 +40,10 @@ BUSY_SURVEY_SECONDS = 60.0
 The shorter time counts from an upload. An idle cluster spares the requests, which cost money.
 """
 
+PRUNE_SECONDS = 900.0
+"""Seconds before each pruning. It uses the earliest date that the clocks have shown during them, so a clock that is
+ahead for a shorter time deletes nothing. That leaves time synchronization some minutes after a boot."""
+
 SNAPSHOT_RETRY_SECONDS = 60.0
 """Seconds after which it asks again for a snapshot that has failed."""
 
@@ -88,7 +92,8 @@ class Uploader:
         self._base_index = 0  # the least index of the snapshot that the next generation waits for; 0 if none is due
         self._doubt_ticks, self._due_since = 0, 0.0
         self._is_contradicted = False  # by the history that came before the next generation
-        self._survey_at = self._send_at = self._request_at = self._prune_at = -math.inf
+        self._survey_at = self._send_at = self._request_at = -math.inf
+        self._prune_at, self._earliest_date = core.node.clock.now + PRUNE_SECONDS, math.inf
 
     @property
     def needed_index(self) -> int:
@@ -114,6 +119,7 @@ class Uploader:
     def step(self, *, hurries: bool) -> None:
         """Start what is due. If the node `hurries`, entries do not wait for the interval."""
         now, to, is_leader = self._node.clock.now, self._to, self.final_index == math.inf
+        self._earliest_date = min(self._earliest_date, self._time, self._node.clock.utc // 1_000_000)
         is_survey_due = now >= self._survey_at or isinstance(to.log.error, FileNotFoundError)
         if to.log.is_free and is_survey_due and (is_leader or not self.history):
             cluster_id = self._node.directory.identity.identity.cluster_id
@@ -128,7 +134,7 @@ class Uploader:
         if to.snapshots.is_free and self._next is None:
             self._send_snapshot()
         if to.pruning.is_free and self._generation is not None and now >= self._prune_at:
-            cutoff = self._time - int(self._node.config.archive_retention * 1000)
+            cutoff = int(self._earliest_date - self._node.config.archive_retention * 1000)
             to.pruning.start(partial(tasks.prune, to.store, self._generation, cutoff), self._on_pruned)
 
     @property
@@ -136,7 +142,7 @@ class Uploader:
         return to_milliseconds(self._replicated_clock.read())
 
     def _on_pruned(self, _: None) -> None:
-        self._prune_at = self._node.clock.now + SURVEY_SECONDS
+        self._prune_at, self._earliest_date = self._node.clock.now + PRUNE_SECONDS, math.inf
 
     # --- the end of the archive ---------------------------------------------------------------------------------------
 
@@ -215,7 +221,7 @@ class Uploader:
             )
         self._is_contradicted = False
         self._generation, self._next, self._index, self._files, self._bytes = new, None, new.index, 0, 0
-        self.archived_index, self._base_index, self._prune_at = max(self.archived_index, new.index), 0, -math.inf
+        self.archived_index, self._base_index = max(self.archived_index, new.index), 0
 
     def _last_replayable(self, generation: Generation) -> float:
         """The last entry that the program of a generation applies as this cluster has; infinite if all."""
