@@ -5,7 +5,7 @@ import shlex
 
 import pytest
 
-from octopii import BlockingNode
+from octopii import BlockingNode, ConfigError
 from octopii.archive.stores import DirectoryStore
 from octopii.node import driver
 from tests.cli.processes import invoke
@@ -54,3 +54,21 @@ def test_both_remedies_of_a_stop_without_the_last_entries_work(tmp_path, monkeyp
     with BlockingNode(config, Shop()) as node:
         wait_until(lambda: node.status["archive"]["index"])
     assert list(state(tmp_path / "archive")) == ["tea", "milk"]
+
+
+def test_a_node_refuses_a_history_as_its_archive(tmp_path):
+    """The error names the archive. A directory whose name merely looks like a history is accepted."""
+    archive = tmp_path / ("5f" * 16)
+    with BlockingNode(config_for(tmp_path / "old", archive=archive), Shop()) as node:
+        wait_until(lambda: node.status["archive"]["index"])
+        history = archive / node.status["archive"]["history"]
+    files = sorted(archive.rglob("*"))
+    config = config_for(tmp_path / "new", archive=f"{history}/")
+    with (
+        pytest.raises(ConfigError, match=f"one history of an archive.* such as {archive}$"),
+        BlockingNode(config, Shop()),
+    ):
+        pass
+    assert (sorted(archive.rglob("*")), (tmp_path / "new").exists()) == (files, False)
+    with BlockingNode(config_for(tmp_path / "new", archive=archive), Shop()) as node:
+        wait_until(lambda: node.status["archive"]["index"])

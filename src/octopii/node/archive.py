@@ -1,5 +1,6 @@
 """Connects the archiver of a replica to its store, and runs its tasks on threads."""
 
+import contextlib
 import os
 import threading
 from collections.abc import Callable
@@ -9,7 +10,7 @@ from typing import Any
 from octopii.archive.stores import open_store
 from octopii.config import Config
 from octopii.errors import ConfigError
-from octopii.replica.archiving.layout import Store
+from octopii.replica.archiving.layout import Store, list_histories, parse_history
 
 FLUSH_SECONDS = 5.0
 """Maximum seconds that a stop waits for the last entries to reach the archive."""
@@ -23,6 +24,9 @@ def open_archive(config: Config) -> Store | None:
     if Path(store.location).is_relative_to(os.path.abspath(config.effective_data_dir)):
         text = f"the archive {store.location} is in the data directory, and would be lost with it; choose another place"
         raise ConfigError(text, field="archive")
+    if parse_history(Path(store.location).name):  # otherwise a start does not wait for the store
+        with contextlib.suppress(OSError):  # the leader checks that too, before it writes
+            list_histories(store)
     return store
 
 

@@ -22,7 +22,7 @@ from typing import Protocol
 import msgspec
 import xxhash
 
-from octopii.errors import CorruptLogError, UnknownFormatError
+from octopii.errors import ConfigError, CorruptLogError, UnknownFormatError
 from octopii.raft import Entry
 from octopii.replica.backup.times import from_milliseconds, to_milliseconds
 
@@ -134,6 +134,16 @@ def parse_history(name: str) -> tuple[bytes, int] | None:
     """Return the cluster id and the number in the name of a history; None for any other name."""
     found = _HISTORY.fullmatch(name)
     return None if found is None else (bytes.fromhex(found[1]), int(found[2] or 1))
+
+
+def list_histories(store: Store) -> dict[str, bytes]:
+    """Return the cluster id of each history, for a writer. Raises `ConfigError` if the store is itself a history."""
+    names = store.list("")
+    if any(map(_GENERATION.fullmatch, names)):
+        text = f"{store.location} is one history of an archive, and nodes do not write into that"
+        remedy = f"give --archive a whole archive, such as {store.location.rpartition('/')[0]}"
+        raise ConfigError(f"{text}; {remedy}", field="archive")
+    return {name: parsed[0] for name in names if (parsed := parse_history(name))}
 
 
 def list_generations(store: Store, history: str) -> list[Generation]:

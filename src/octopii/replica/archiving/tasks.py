@@ -41,7 +41,7 @@ class Survey(msgspec.Struct, frozen=True):
 def survey(store: Store, cluster_id: bytes, current: Generation | None) -> Survey:
     """Find the ends of a cluster's histories. `current` comes first if it still exists, otherwise the newest."""
     tails: list[Tail] = []
-    clusters = {name: parsed[0] for name in store.list("") if (parsed := layout.parse_history(name))}
+    clusters = layout.list_histories(store)
     for name in clusters:
         if clusters[name] == cluster_id:
             generations = sorted(layout.list_generations(store, name), key=lambda each: (each == current, each))
