@@ -53,7 +53,9 @@ RULES = {"shop_rules/__init__.py": "LIMIT = 100\n", "shop_rules/limits.py": "LOW
 
 
 @pytest.mark.parametrize("has_record", [True, False])
-@pytest.mark.parametrize("statement", ["import shop_rules", "from shop_rules.limits import LOW", "import shop_rules.made"])
+@pytest.mark.parametrize(
+    "statement", ["import shop_rules", "from shop_rules.limits import LOW", "import shop_rules.made"]
+)
 def test_a_package_counts_by_its_version_and_leaves_the_code_hash_alone(describe, statement, has_record):
     """So the commands that a release without this rule has logged still belong to the same code."""
     unused = package("unused", "3", {"unused.py": ""})

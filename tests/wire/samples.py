@@ -46,6 +46,7 @@ VERSION_2_ITEMS: list[codec.EntryItem] = [
     codec.CompareWrites(["ids/1"], {3: codec.SuspectEntries(5, 9, ["add"])}),
     codec.SetPause(True),
     codec.NameProgram("c0de-py3.11"),
+    codec.RenameProgram("c0de-py3.11-pkg1", "c0de-py3.11"),
     codec.SetHold(7, 0, "next"),
     codec.SwitchProgram(7, 9, 2, "next", 9, {"ids/1": 2**64 - 1}, 3),
     codec.ConditionalBatch(

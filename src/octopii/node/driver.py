@@ -216,20 +216,22 @@ class NodeDriver:
     async def start(self) -> None:
         """Listen, start the replica, and wait until the state machine has restored the newest snapshot.
 
-        Raises `ConfigError` if the state machine cannot restore it, and whatever `Transport.open` raises.
+        Raises `ConfigError` if it can restore neither that nor the state of a member that serves, and whatever
+        `Transport.open` raises.
         """
         await self.transport.open()
         self._tick_timer = self._loop.call_later(self.config.tick_interval, self._tick_due)
         self.turn()
-        while self.replica.core.pipeline.is_restoring and self.failure is None:
+        pipeline, fallback = self.replica.core.pipeline, self.replica.deploy.fallback
+        while (pipeline.is_restoring or fallback.is_waiting) and self.failure is None:
             await self._next_change()
         failure = self.replica.availability.failure
         if failure is not None and failure.cause is FailureCause.SNAPSHOT:
             raise ConfigError(
                 f"the state machine of node {self.config.node_id} cannot restore the snapshot at entry {failure.index} "
                 f"in {self.config.effective_data_dir}: {failure.reason}. The data is unchanged, and the "
-                "program that wrote it can still start. Start that program, or correct this one and its migrations; "
-                "if you are going back to earlier code, see docs/deploy.md."
+                "program that wrote it can still start. Start that program, or correct this one and its migrations, or "
+                "the data on the nodes that serve; if you are going back to earlier code, see docs/deploy.md."
             )
 
     async def stop(self) -> None:

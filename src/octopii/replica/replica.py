@@ -154,13 +154,13 @@ class Replica:
             self.statistics: Final = self.node.statistics
             self.core = core = Core(self.node, pipeline, numbers, on_snapshot_durable=self._on_snapshot_durable)
             self.calls = calls = CallGroup(core)
-            self.snapshots = snapshots = SnapshotGroup(core, replaces_state=self._replaces_state)
+            self.snapshots = snapshots = SnapshotGroup(core, replaces_state=self._replaces_state, record=self._record)
             self.cluster = ClusterGroup(
                 core, calls, snapshots, rng, incarnation=incarnation, on_joined=self._send_status
             )
             self.integrity = IntegrityGroup(core, calls, snapshots, self.cluster, halt=self._halt)
             self.deploy = DeployGroup(
-                core, calls, snapshots, self.cluster, self.integrity, send_status=self._send_status
+                core, calls, snapshots, self.cluster, self.integrity, send_status=self._send_status, halt=self._halt
             )
             self.archiver = Archiver(core, snapshots, self.deploy.standby)
             self.status = StatusGroup(core, calls, snapshots, self.cluster, self.integrity, self.deploy, self.archiver)
@@ -511,6 +511,9 @@ class Replica:
     def _on_restored(self, result: RestoreResult) -> None:
         manifest = result.manifest
         self.core.pipeline.on_restored(result)
+        if result.is_trial:
+            self.deploy.fallback.on_tried(result)
+            return
         if result.failure is not None:
             self._halt(result.failure)
             return
@@ -683,6 +686,10 @@ class Replica:
 
     def _replaces_state(self, index: int) -> bool:
         return self.integrity.resync.accepts_snapshot(index) or self.deploy.fetcher.accepts_snapshot(index)
+
+    def _record(self, received: SnapshotManifest) -> bool:
+        is_on_trial = self.deploy.fetcher.accepts_snapshot(received.index) and self.deploy.fallback.try_first(received)
+        return is_on_trial or self.core.writer.write_manifest(received)
 
     def _send_status(self) -> None:
         self.status.exchange.send()

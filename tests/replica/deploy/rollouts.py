@@ -5,6 +5,7 @@ import msgspec
 from octopii import CommandError, TypedStateMachine, command, query
 from octopii.sim.world.node import Release
 from octopii.version import CLUSTER_VERSION
+from octopii.wire.requests import ChangeMembership, Done, MemberChange, MemberOperation
 from tests.replica.deploys import outcome, result, running
 
 
@@ -53,12 +54,13 @@ def listed(cluster, node_id):
     return None if call.error else Shop.listed.decode(call.result[0])
 
 
-def start(cluster, node_id, code, machine=None, **settings):
-    """Start a node with a program, after a clean stop if it runs."""
+def start(cluster, node_id, code, machine=None, *, rules=None, **settings):
+    """Start a node with a program, after a clean stop if it runs. `rules` is the version of a package that it needs."""
     node = cluster.nodes[node_id]
     if node.up:
         node.stop()
-    node.state_machine_factory, node.release = machine or PROGRAMS[code], Release(code)
+    node.state_machine_factory = machine or PROGRAMS[code]
+    node.release = Release(code, packages=(("rules", rules),) if rules else ())
     node.config = msgspec.structs.replace(node.config, **{"accept_replay": False} | settings)
     node.start()
 
@@ -93,3 +95,9 @@ def states(cluster):
 def active(cluster):
     """Return the active program, as the leader knows it."""
     return cluster.wait_for_leader().replica.status.report()["deploy"]["active_program"]
+
+
+def remove(cluster, node_id):
+    """Remove a member."""
+    request = ChangeMembership(1, [MemberChange(operation=MemberOperation.REMOVE, node_id=node_id)])
+    assert isinstance(cluster.reply(cluster.wait_for_leader(), request), Done)

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from octopii.replica.apply.gate import ActiveProgram
 from octopii.replica.deploy.decision import Facts, GiveUp, HandOver, NoState, decide
-from octopii.wire.entries import NameProgram, SetHold, SwitchProgram
+from octopii.wire.entries import NameProgram, RenameProgram, SetHold, SwitchProgram
 from octopii.wire.peer_messages import DeployStatus
 
 NONE, RUNNING = ActiveProgram(), ActiveProgram("a", 5)
@@ -43,12 +43,25 @@ def to(*voters):
 
 B, READY, KILLED = standby(), standby(covered=30), standby(covered=20)
 X, Y = (standby(covered=30, hashes={"orders": value}) for value in (1, 2))
+P, Q = replace(A, packages="-pkg1"), replace(A, packages="-pkg2")
+NEW = {"is_new": True, "excused": frozenset({3})}
 
 CASES = [
     case("all agree on a name", NONE, [A, A, A], NameProgram("a")),
     case("no name without a learner", NONE, [A, A, A, None], None),
     case("no name with other code", NONE, [A, A, replace(A, program="b")], None),
     case("no name against a setting", NONE, [A, A, replace(A, wants_name=False)], None),
+    case("a new cluster names its majority", NONE, [A, A, replace(A, program="b")], NameProgram("a"), is_new=True),
+    case("it waits for an unknown member", NONE, [A, A, None], None, is_new=True),
+    case("but not for an excused one", NONE, [A, A, None], NameProgram("a"), **NEW),
+    case("unless its log may have commands", NONE, [A, A, None], None, is_at_end=False, **NEW),
+    case("equal packages join the name", RUNNING, [P, P, P], RenameProgram("a-pkg1", "a"), may_rename=True),
+    case("not before the cluster version", RUNNING, [P, P, P], None),
+    case("not while they differ", RUNNING, [P, P, Q], None, may_rename=True),
+    case("not without a member", RUNNING, [P, P, P, None], None, may_rename=True),
+    case("not beside a standby", RUNNING, [P, P, standby(packages="-pkg1")], None, may_rename=True),
+    case("not during a hold", SWITCHED, [P, P, P], SetHold(5, 5, ""), may_rename=True),
+    case("and only once", ActiveProgram("a-pkg1", 5), [replace(P, program="a-pkg1")] * 3, None, may_rename=True),
     case("a minority stands by", RUNNING, [A, A, B], None),
     case("learners do not count", RUNNING, [A, A, B, B, B], None),
     case("three programs", RUNNING, [A, B, standby("c")], None),

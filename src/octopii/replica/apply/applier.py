@@ -99,7 +99,9 @@ class Applier:
         if isinstance(work, WakeupWork):
             return self.queries.ask_wakeup()
         if isinstance(work, RestoreWork):
-            return self.snapshots.restore(work.manifest, work.data)
+            if work.is_trial:
+                return self.snapshots.try_restore(work.manifest, work.data)
+            return self.snapshots.restore(work.manifest, work.data, may_skip=work.may_skip)
         if isinstance(work, DigestWork):
             self._entries.expected = work.expected or self._entries.expected
             return DigestResult(self.state.digests() if self.state.failure is None else None)

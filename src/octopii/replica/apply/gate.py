@@ -38,7 +38,8 @@ class LocalProgram(msgspec.Struct, frozen=True):
 
     `is_exact` says that members with this name run the same code. Up to entry `replays_until`, the node also runs the
     commands of other programs. The result counts only if the node vouches for it in a switch. It inherits no
-    snapshot up to entry `diverged_until`, because that may be of a state that the others have outvoted.
+    snapshot up to entry `diverged_until`, because that may be of a state that the others have outvoted. `was_named`
+    says that the node had seen its log name a program before it started.
     """
 
     name: str
@@ -47,6 +48,7 @@ class LocalProgram(msgspec.Struct, frozen=True):
     replays_until: float = 0
     diverged_until: int = 0
     packages: str = ""
+    was_named: bool = False
 
     def runs(self, name: str) -> bool:
         """Whether a name in the log stands for this program."""
@@ -183,11 +185,20 @@ class ProgramGate:
         """Whether the commands that the snapshot at `index` may contain in place of their effect can be run here."""
         return self._is_own(active.name) or self._replays(index)
 
-    def on_restored(self, active: ActiveProgram, index: int, *, has_commands: bool) -> None:
-        """A snapshot has replaced the state. `has_commands` says that it contains commands in place of their effect."""
+    def can_stand_by(self, active: ActiveProgram) -> bool:
+        """Whether the log names a program, in a snapshot with this active program or after it."""
+        return self.local is not None and bool(active.name or self.local.was_named)
+
+    def on_restored(self, active: ActiveProgram, index: int, *, has_commands: bool, is_skipped: bool = False) -> None:
+        """A snapshot has replaced the state.
+
+        `has_commands` says that it contains commands in place of their effect, and `is_skipped` that the user's state
+        could not be restored from it.
+        """
         is_own = self._is_own(active.name)
-        self._update(Standing(active, is_inherited=bool(active.name), hashes={} if is_own else self._field_hashes()))
+        hashes = {} if is_own or is_skipped else self._field_hashes()
+        self._update(Standing(active, is_inherited=bool(active.name), hashes=hashes))
         may_have_diverged = self.local is not None and index <= self.local.diverged_until
-        if (has_commands or may_have_diverged) and not is_own:
-            self._miss(1, is_replayed=self._replays(index))
-            self._miss(index + 1, is_replayed=self._replays(index))
+        if is_skipped or ((has_commands or may_have_diverged) and not is_own):
+            for missed in (1, index + 1):
+                self._miss(missed, is_replayed=self._replays(index) and not is_skipped)

@@ -99,8 +99,11 @@ class SnapshotRunner:
         yield from state.built_in.verify_snapshot(built_in)
         yield from state.state_machine.verify_snapshot(own) or ()
 
-    def restore(self, manifest: SnapshotManifest, data: memoryview) -> RestoreResult:
-        """Replace the whole state with a snapshot. If that fails, the replica stops applying."""
+    def restore(self, manifest: SnapshotManifest, data: memoryview, *, may_skip: bool = False) -> RestoreResult:
+        """Replace the whole state with a snapshot. If that fails, the replica stops applying.
+
+        With `may_skip`, a replica whose log names programs goes on without the user's state instead, as a standby.
+        """
         state = self._state
         if manifest.active_version > state.command_version:
             state.failure = version_failure(manifest.index, manifest.active_version, state.command_version)
@@ -119,15 +122,14 @@ class SnapshotRunner:
                 return RestoreResult(manifest, state.failure)
             # The user's `restore` may replay commands, so it needs the rules of the snapshot.
             state.driver.set_cluster_version(built_in.version, state.program.transactional.in_effect)
-            state.writes.stop()
-            environment = state.state_machine.clock.octopii_environment
-            environment.skips_stored_commands = not state.gate.runs_commands_of(attached.program, manifest.index)
-            environment.has_stored_commands = False
-            self._restore_state_machine(manifest, own, is_standby=environment.skips_stored_commands)
-        except BaseException as error:  # noqa: BLE001  (the user's code may raise anything; the replica then stops applying)
-            reason = f"restore() raised {type(error).__name__}: {exception_text(error)}"
-            state.failure = LocalFailure(manifest.index, reason, FailureCause.SNAPSHOT)
+        except Exception as error:  # noqa: BLE001  (the replica then stops applying)
+            state.failure = _restore_failure(manifest, error)
             return RestoreResult(manifest, state.failure)
+        is_standby = not state.gate.runs_commands_of(attached.program, manifest.index)
+        skipped = self._restore_user_state(manifest, own, is_standby=is_standby)
+        if skipped is not None and not (may_skip and state.gate.can_stand_by(attached.program)):
+            state.failure = skipped
+            return RestoreResult(manifest, skipped)
         if state.failure is not None and state.failure.cause is FailureCause.COMMAND:
             state.failure = None  # the snapshot is past the command that this program lacks
         built_in.use_clock(state.state_machine.clock)
@@ -147,7 +149,8 @@ class SnapshotRunner:
             state.writes.start()
             state.writes.restore(attached.writes, state.index)
             state.sessions.use_fixed_error_size()
-        state.gate.on_restored(attached.program, state.index, has_commands=environment.has_stored_commands)
+        has_commands = state.state_machine.clock.octopii_environment.has_stored_commands
+        state.gate.on_restored(attached.program, state.index, has_commands=has_commands, is_skipped=skipped is not None)
         return RestoreResult(
             manifest,
             None,
@@ -164,7 +167,27 @@ class SnapshotRunner:
             verdict_index=state.writes.verdict_index,
             paused_at=state.paused_at,
             standing=state.gate.standing,
+            skipped=skipped,
         )
+
+    def try_restore(self, manifest: SnapshotManifest, data: memoryview) -> RestoreResult:
+        """Find out whether the user's state can be restored. Only for a replica that has skipped that of a snapshot."""
+        assert self._state.gate.standing.first_missed
+        failure = self._restore_user_state(manifest, _split_payload(manifest, data)[0], is_standby=True)
+        self._state.writes.start()
+        return RestoreResult(manifest, failure, is_trial=True)
+
+    def _restore_user_state(
+        self, manifest: SnapshotManifest, data: memoryview, *, is_standby: bool
+    ) -> LocalFailure | None:
+        self._state.writes.stop()
+        environment = self._state.state_machine.clock.octopii_environment
+        environment.skips_stored_commands, environment.has_stored_commands = is_standby, False
+        try:
+            self._restore_state_machine(manifest, data, is_standby=is_standby)
+        except BaseException as error:  # noqa: BLE001  (the user's code may raise anything)
+            return _restore_failure(manifest, error)
+        return None
 
     def _restore_state_machine(self, manifest: SnapshotManifest, data: memoryview, *, is_standby: bool) -> None:
         state, writer, version = self._state, manifest.state_machine, manifest.snapshot_version
@@ -177,6 +200,11 @@ class SnapshotRunner:
         state.is_initial = restore_from_other_class(
             state.state_machine, writer=writer, version=version, data=data, is_initial=is_initial, is_standby=is_standby
         )
+
+
+def _restore_failure(manifest: SnapshotManifest, error: BaseException) -> LocalFailure:
+    reason = f"restore() raised {type(error).__name__}: {exception_text(error)}"
+    return LocalFailure(manifest.index, reason, FailureCause.SNAPSHOT)
 
 
 def _decode_attachment(data: bytes, cluster_id: bytes) -> _Attachment:

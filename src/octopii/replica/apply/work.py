@@ -123,10 +123,16 @@ class SnapshotWork(msgspec.Struct, frozen=True):
 
 
 class RestoreWork(msgspec.Struct, frozen=True):
-    """Replace the state with a snapshot. `data` is its verified payload."""
+    """Replace the state with a snapshot. `data` is its verified payload.
+
+    With `may_skip`, the node can do without the user's state, because another member may have a newer one. A node that
+    has skipped it tries the next snapshot first: `is_trial` restores only the user's state, and that does not count.
+    """
 
     manifest: "SnapshotManifest"
     data: memoryview
+    may_skip: bool = False
+    is_trial: bool = False
 
 
 ApplierWork: TypeAlias = (
@@ -399,7 +405,10 @@ class SnapshotWritten(msgspec.Struct, frozen=True):
 
 
 class RestoreResult(msgspec.Struct, frozen=True):
-    """Result of a `RestoreWork`. `leases` are those of the store, with their ttl in seconds."""
+    """Result of a `RestoreWork`. `leases` are those of the store, with their ttl in seconds.
+
+    `skipped` says why the user's state was left out.
+    """
 
     manifest: SnapshotManifest
     failure: LocalFailure | None
@@ -416,6 +425,8 @@ class RestoreResult(msgspec.Struct, frozen=True):
     verdict_index: int = 0
     paused_at: int = 0
     standing: Standing = UNNAMED
+    skipped: LocalFailure | None = None
+    is_trial: bool = False
 
 
 WorkResult: TypeAlias = (

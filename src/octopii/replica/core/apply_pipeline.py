@@ -103,16 +103,22 @@ class ApplyPipeline:
         self._logger.info(text, f"{manifest.size:,}", manifest.index)
 
     def _load(self, manifest: SnapshotManifest) -> None:
-        self._restore(manifest)
+        self._restore(manifest, may_skip=not self._directory.is_only_member)
         self._directory.membership.on_snapshot(manifest.index, manifest.conf_state, manifest.members)
 
-    def _restore(self, manifest: SnapshotManifest) -> None:
+    def _restore(self, manifest: SnapshotManifest, *, may_skip: bool = False) -> None:
         """Send a snapshot to the apply thread, and continue after it."""
         self._conf_state = manifest.conf_state
         self.dispatched_index = manifest.index
-        payload = self._directory.snapshots.open(manifest)
-        self._payloads.append(payload)
-        self._outbox.submit(RestoreWork(manifest, payload.view()))
+        self._outbox.submit(RestoreWork(manifest, self._open(manifest), may_skip=may_skip))
+
+    def try_restore(self, manifest: SnapshotManifest) -> None:
+        """Let the apply thread find out whether the state machine can restore a snapshot. The log goes on as it is."""
+        self._outbox.submit(RestoreWork(manifest, self._open(manifest), is_trial=True))
+
+    def _open(self, manifest: SnapshotManifest) -> memoryview:
+        self._payloads.append(self._directory.snapshots.open(manifest))
+        return self._payloads[-1].view()
 
     @property
     def is_restoring(self) -> bool:
@@ -188,7 +194,7 @@ class ApplyPipeline:
     def on_restored(self, result: RestoreResult) -> None:
         """A snapshot has replaced the state, or could not be restored."""
         self._payloads.popleft().close()
-        if result.failure is None:
+        if result.failure is None and not result.is_trial:
             manifest, self.paused_at = result.manifest, result.paused_at
             self.store_usage, self.job_usage = result.store_usage, result.job_usage
             self.idempotency_usage = result.idempotency_usage

@@ -2,7 +2,8 @@
 
 to serve     It runs the active program, but has missed commands.
 to prepare   Commands are held for its program, or a leader with its program is about to switch.
-to try       It has to show that its program can load the state. The snapshot of its own clean stop will do.
+to try       It has to show that its program can load the state. The snapshot of its own clean stop will do,
+             unless the program cannot load that one (`fallback.py`).
 to trim      Its log has become long. It keeps this snapshot without loading it, because it may be unable to.
 """
 
@@ -23,6 +24,7 @@ class SnapshotFetcher:
         saved = directory.checkpoints.newest
         self._was_stopped = saved is not None and saved.is_final
         self._is_recent = False  # whether a snapshot from the leader was loaded
+        self._is_skipped = False
         self._needed = 0  # the lowest index of a snapshot that has to be loaded; 0 if none has
         self._lowest = 0  # any snapshot before this index has been loaded, or too many entries follow it
         self._wanted = 0  # the lowest index of one that has to be received; 0 if none has
@@ -40,9 +42,10 @@ class SnapshotFetcher:
         """A snapshot is on disk."""
         self._durable = manifest
 
-    def on_restored(self, manifest: SnapshotManifest) -> None:
-        """A snapshot has replaced the state."""
+    def on_restored(self, manifest: SnapshotManifest, *, is_skipped: bool) -> None:
+        """A snapshot has replaced the state. `is_skipped` says that this program could not load it."""
         self._is_recent = self._is_recent or manifest is not self._own
+        self._is_skipped, self.has_loaded = is_skipped, self.has_loaded and not is_skipped
         self._needed, self._lowest = 0, manifest.index + 1
         if self._loading_since:
             self.load_seconds = max(self.load_seconds, self._node.clock.now - self._loading_since)
@@ -54,7 +57,7 @@ class SnapshotFetcher:
         if self._pipeline.is_restoring or not self._catch_up.is_done or not standing.active.name:
             return
         is_own_recent = self._standby.has_served or (self._was_stopped and self._own is not None)
-        if not standing.first_missed or self._is_recent or is_own_recent:
+        if not self._is_skipped and (not standing.first_missed or self._is_recent or is_own_recent):
             self.has_loaded = True
         needed = self._needed_index(leader)
         needed = min(self._needed or needed, needed)  # under load, a moving goal would never be reached

@@ -7,10 +7,11 @@ from typing import Final
 import msgspec
 
 from octopii.replica.apply.gate import Standing, adds_packages
-from octopii.replica.apply.work import RestoreResult
+from octopii.replica.apply.work import LocalFailure, RestoreResult
 from octopii.replica.calls.group import CallGroup
 from octopii.replica.cluster.group import ClusterGroup
 from octopii.replica.core.group import Core
+from octopii.replica.deploy.fallback import StateFallback
 from octopii.replica.deploy.fetch import SnapshotFetcher
 from octopii.replica.deploy.naming import Naming
 from octopii.replica.deploy.progress import DeployProgress
@@ -36,12 +37,14 @@ class DeployGroup:
         integrity: IntegrityGroup,
         *,
         send_status: Callable[[], None],
+        halt: Callable[[LocalFailure], None],
     ) -> None:
         self._node = node = core.node
         self._pipeline, self._calls, self._snapshots, self._integrity = core.pipeline, calls, snapshots, integrity
         self._send_status = send_status
         self.standby: Final = Standby(core, integrity.replay, cluster.catch_up, calls.end_in_flight)
         self.fetcher: Final = SnapshotFetcher(core, self.standby, cluster.catch_up)
+        self.fallback: Final = StateFallback(core, snapshots.receiver, cluster.catch_up, halt)
         self.naming: Final = Naming(node, self.standby, calls.cluster_upgrades, integrity)
         self.switch: Final = SwitchCoordinator(
             core, snapshots, cluster, self.standby, self.naming, calls.proposals.propose_system
@@ -81,7 +84,8 @@ class DeployGroup:
     def on_restored(self, result: RestoreResult) -> None:
         """A snapshot has replaced the state."""
         self.standby.index, self.standby.term = result.manifest.index, result.manifest.term
-        self.fetcher.on_restored(result.manifest)
+        self.fetcher.on_restored(result.manifest, is_skipped=result.skipped is not None)
+        self.fallback.on_restored(result)
         self.follow(result.standing)
 
     def follow(self, standing: Standing) -> None:
@@ -119,6 +123,7 @@ class DeployGroup:
                     self._integrity.verdicts.on_confirmed()
             if standby.is_on:
                 self.fetcher.step(leader)
+                self.fallback.step(leader)
         self.report = self._create_report()
         reports, active = self.reports, standby.standing.active
         self.relay.use({peer for peer, each in reports.items() if self._answers(peer, each)} if standby.is_on else ())

@@ -14,6 +14,11 @@ from octopii.replica.deploy.standby import Standby
 from octopii.wire.peer_messages import DeployStatus
 
 
+def removal_advice(member: int) -> str:
+    """What to do about a lost member. It may have answered any command, so no switch can do without the old program."""
+    return f"remove it before you go on with the deploy: octopii member remove {member}"
+
+
 class DeployProgress:
     """Reads the state of a deploy. `reports` are those of this node and the connected members."""
 
@@ -37,10 +42,10 @@ class DeployProgress:
         if majority_program(reports, voters) == own:
             return f"the cluster has not switched to its program {own} yet"
         if len(serving & voters) < (2 if len(voters) > 2 else 1):
-            return (
-                f"the next restart could stop the last voter with the active program {active}; start the missing "
-                f"voters, and restart the other standbys with program {own} first"
-            )
+            remedy = f"restart the other standbys with program {own} first"
+            if absent := voters - node.connected - {node.config.node_id}:
+                remedy = f"start node {min(absent)}; if it is lost, {removal_advice(min(absent))}"
+            return f"the next restart could stop the last voter with the active program {active}; {remedy}"
         self._was_ready = True
         return ""
 

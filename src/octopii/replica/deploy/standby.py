@@ -62,7 +62,7 @@ class Standby:
     def follow(self, standing: Standing) -> None:
         """The standing has changed. Call this before any result of the same work item is used."""
         before, self.standing = self.standing, standing
-        if not standing.active.name:
+        if not standing.active.name and standing.has_state:
             return
         saved = self._checkpoints.newest
         has_changed = saved is not None and bool(saved.program) and not self._local.runs(saved.program)

@@ -6,6 +6,7 @@ from octopii.replica.cluster.group import ClusterGroup
 from octopii.replica.core.group import Core
 from octopii.replica.deploy.decision import Decision, Facts, GiveUp, HandOver, NoState, decide
 from octopii.replica.deploy.naming import Naming
+from octopii.replica.deploy.progress import removal_advice
 from octopii.replica.deploy.standby import Standby
 from octopii.replica.snapshot.group import SnapshotGroup
 from octopii.wire.entries import EntryItem, NameProgram, SetHold, SwitchProgram
@@ -103,11 +104,7 @@ class SwitchCoordinator:
             remedy = f"restart the standbys with program {active.name}, or with a corrected one"
             self.problem = f"the switch to program {decision.program} has failed: {decision.reason}; {remedy}"
         elif isinstance(decision, NoState):
-            self.problem = (
-                f"the cluster serves nobody: no voter has the state of the active program {active.name}, and no other "
-                "program may apply its commands; start one voter with that program. If that is impossible, start one "
-                "with --accept-replay (accept_replay=True when embedded) to go on with what its code makes of the log"
-            )
+            self.problem = self._describe_lost_state()
         elif not self._failed or self._standby.is_on or not any(each.is_standby for each in reports.values()):
             self.problem = ""
         if isinstance(decision, HandOver):
@@ -118,6 +115,20 @@ class SwitchCoordinator:
             if isinstance(decision, SwitchProgram):
                 self._has_vouched = bool(decision.source)
             self._propose(decision)
+
+    def _describe_lost_state(self) -> str:
+        node = self._node
+        text = (
+            f"the cluster serves nobody: no voter has the state of the active program "
+            f"{self._standby.standing.active.name}, and no other program may apply its commands; start one voter with "
+            "that program, and if a command halts it, once more with the --skip-entry that its message names. "
+        )
+        if absent := node.directory.membership.members.by_id.keys() - node.connected - {node.config.node_id}:
+            text += f"If node {min(absent)} is lost, then {removal_advice(min(absent))}. "
+        return text + (
+            "If you cannot run that program, start one voter with --accept-replay (accept_replay=True when embedded) "
+            "to go on with what its code makes of the log"
+        )
 
     def _log(self, item: NameProgram | SetHold | SwitchProgram) -> None:
         if isinstance(item, NameProgram):

@@ -14,7 +14,7 @@ from octopii.program import Program
 from octopii.raft import HardState
 from octopii.replica.apply.gate import PACKAGES_MARK, LocalProgram
 from octopii.replica.apply.work import SnapshotManifest
-from octopii.replica.disk.checkpoint import CheckpointStore
+from octopii.replica.disk.checkpoint import Checkpoint, CheckpointStore
 from octopii.replica.disk.compatibility import (
     check_compatible,
     check_takeover,
@@ -266,9 +266,10 @@ class DataDirectory:
         is_exact = bool(config.rolling_deploys and program.code and not config.program)
         name = derived_name(program) if is_exact else config.program or ANY_PROGRAM
         replays_until = math.inf if config.accept_replay else self.store.last_index() if self.is_only_member else 0
-        saved = self.checkpoints.newest
-        diverged_until, packages = saved.diverged_until if saved else 0, packages_digest(program) if is_exact else ""
-        return LocalProgram(name, config.node_id, is_exact, replays_until, diverged_until, packages)
+        saved, packages = self.checkpoints.newest or Checkpoint(None), packages_digest(program) if is_exact else ""
+        return LocalProgram(
+            name, config.node_id, is_exact, replays_until, saved.diverged_until, packages, was_named=bool(saved.program)
+        )
 
     def _runs_only_own_commands(self) -> bool:
         """Whether the log tells which commands are this program's, so that those of others need not fit it."""

@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from typing import Final
 
+from octopii.replica.apply.work import SnapshotManifest
 from octopii.replica.core.group import Core
 from octopii.replica.snapshot.disk_room import DiskRoom
 from octopii.replica.snapshot.downloads import SnapshotDownloads
@@ -15,15 +16,17 @@ from octopii.replica.snapshot.snapshotter import Snapshotter
 class SnapshotGroup:
     """Creates these parts, and passes events on to them."""
 
-    def __init__(self, core: Core, *, replaces_state: Callable[[int], bool]) -> None:
-        """`replaces_state(index)` tells whether the node wants a snapshot that its log already covers."""
+    def __init__(
+        self, core: Core, *, replaces_state: Callable[[int], bool], record: Callable[[SnapshotManifest], bool]
+    ) -> None:
+        """`SnapshotReceiver` describes the two functions."""
         node, numbers = core.node, core.request_numbers
         self.snapshotter: Final = Snapshotter(
             node, core.pipeline, core.writer, lambda index, error: self.requests.on_snapshot(index, error)
         )
         self.requests: SnapshotRequests = SnapshotRequests(node, core.pipeline, self.snapshotter, numbers)
         self.sender: Final = SnapshotSender(node, numbers)
-        self.receiver: Final = SnapshotReceiver(node, replaces_state, core.writer.write_manifest)
+        self.receiver: Final = SnapshotReceiver(node, replaces_state, record)
         self.retention: Final = Retention(node, core.pipeline, self.sender)
         self.room: Final = DiskRoom(node, core.pipeline, self.snapshotter, self.receiver, self.retention)
         self.downloads: Final = SnapshotDownloads(node)
