@@ -2,18 +2,22 @@
 
 from dataclasses import dataclass
 
+import msgspec
 import pytest
 
 from octopii import command
-from octopii.typed.call_marks import MAX_DESCRIPTION_BYTES, checked_head
+from octopii.typed.call_marks import MAX_DESCRIPTION_BYTES, checked_head, split_checked, split_description
 from octopii.typed.commands import decode_call
-from octopii.typed.evolution.call_fields import FieldChecks, describe_fields
+from octopii.typed.evolution.call_fields import FieldChecks, describe_caller, describe_fields
+from octopii.typed.evolution.shapes import shape_from_type
+from octopii.typed.evolution.stored_values import require_known_fields
+from octopii.typed.method import for_json
 from tests.typed.edits import load
 
 DATACLASS = "@dataclass(frozen=True)\nclass R"
 
 
-def method(parameters, record=DATACLASS, field="pass"):
+def method(parameters, record=DATACLASS, field="pass", result="None"):
     """Return a command whose attribute `R` is the class of its record."""
     source = f"""
 {record}:
@@ -21,7 +25,7 @@ def method(parameters, record=DATACLASS, field="pass"):
     {field}
 class App(TypedStateMachine, transactional=True):
     @command
-    def run(self, {parameters}) -> None: ...
+    def run(self, {parameters}) -> {result}: ...
 App.run.R = R
 """
     return load(source).run
@@ -129,3 +133,56 @@ def test_a_corrupt_description(described):
 def test_too_many_fields_leave_the_numbering_checked():
     """Only the fields are left out of a description that is too large."""
     assert checked_head(b"n", bytes(MAX_DESCRIPTION_BYTES)) == checked_head(b"n")
+
+
+RECORDS = [
+    DATACLASS,
+    "class R(Struct, array_like=True, tag=True)",
+    "class R(Struct, rename='upper', tag=True, omit_defaults=True)",
+    "class R(BaseModel)",
+]
+
+
+def checks_for_json(own, caller):
+    description, _ = split_checked(describe_caller(for_json(caller, print, "standby")))
+    return FieldChecks(own, split_description(description)[1])
+
+
+@pytest.mark.parametrize("record", RECORDS)
+def test_a_standby_with_another_default_of_a_field(record):
+    """Only a value at that default is refused, because the JSON may have lacked it."""
+    own, caller = (method("r: list[R]", record, f"size: int = {size}") for size in (10, 100))
+
+    def find(method, **fields):
+        return checks_for_json(method, caller).find_misread(decode_call(caller.encode([caller.R(n=1, **fields)]))[1])
+
+    assert "default for size" in find(own)[0].lower()
+    assert find(own, size=5) == find(caller) == []
+
+
+@pytest.mark.parametrize("record", RECORDS)
+def test_a_result_with_a_field_that_the_caller_lacks(record):
+    """The leader sees it in the types, and the caller in the result. The reverse loses nothing."""
+    old, new = (method("", record, field, "dict[str, R | None]") for field in ("pass", "note: str = ''"))
+    with pytest.raises(ValueError, match=r"R\.note is missing"):
+        checks_for_json(new, old)
+    assert not checks_for_json(old, new)
+    result = new._result.encode({"a": None, "b": new.R(n=1, note="x")}, None)
+    with pytest.raises(msgspec.ValidationError, match=r"(?i)lack R\.(note|2)$"):
+        require_known_fields(result, shape_from_type(old.result_type))
+    require_known_fields(result, shape_from_type(new.result_type))
+
+
+@pytest.mark.parametrize(("old", "new"), [("int", "int | None"), ("Literal['a']", "Literal['a', 'b']")])
+def test_a_command_whose_result_may_not_fit_the_caller(old, new):
+    """Afterwards, the caller could only say that the command was applied."""
+    with pytest.raises(ValueError, match="the result was"):
+        checks_for_json(method("", result=new), method("", result=old))
+
+
+def test_types_that_are_too_large_to_describe_have_to_be_equal(monkeypatch):
+    """They do not go unchecked."""
+    monkeypatch.setattr("octopii.typed.evolution.call_fields.MAX_DESCRIPTION_BYTES", 40)
+    assert not checks_for_json(method("r: R", result="R"), method("r: R", result="R"))
+    with pytest.raises(ValueError, match="other types"):
+        checks_for_json(method("r: R", result="R"), method("r: R", field="note: str = ''", result="R"))

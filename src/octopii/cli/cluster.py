@@ -15,7 +15,7 @@ from octopii.cli.common import (
     print_result,
 )
 from octopii.cli.terminal import print_json_text, print_text
-from octopii.cli.typed_calls import load_method, parse_arguments, printable_result, with_key
+from octopii.cli.typed_calls import load_method, parse_arguments, printable_result, with_key, with_whole_result
 from octopii.errors import ConfigError
 from octopii.typed import ConsistencyName
 from octopii.typed.method import check_idempotency_key
@@ -54,7 +54,7 @@ def call(
     """
     chosen = load_method(method, part)
     values = parse_arguments(chosen, arguments or [])
-    chosen = with_key(chosen, idempotency_key, arguments or [])
+    chosen = with_whole_result(with_key(chosen, idempotency_key, arguments or []))
     with cluster.connect() as client:
         result = client.call(chosen.options(timeout=cluster.timeout), **values)
     result = printable_result(chosen, result)

@@ -8,12 +8,16 @@ from typing import Any, Final
 import msgspec
 
 from octopii.cli.common import load_class
+from octopii.cli.terminal import print_error
 from octopii.errors import ConfigError
 from octopii.typed import Method, TypedStateMachine
+from octopii.typed.call_marks import REMEDY
 from octopii.typed.encoding.hints import hint_name
+from octopii.typed.evolution.shapes import shape_from_type
+from octopii.typed.evolution.stored_values import require_known_fields
 from octopii.typed.json.exact_json import parse_json
 from octopii.typed.json.json_types import JsonType
-from octopii.typed.method import with_request
+from octopii.typed.method import for_json, with_request
 from octopii.units import parse_duration
 
 _FRACTION: Final = re.compile(r"-?[0-9]+[.eE][-+.eE0-9]+")
@@ -62,6 +66,20 @@ def with_key(method: Method[..., Any], key: str | None, arguments: list[str]) ->
         return with_request(method.options(idempotency_key=key), sorted(map(ascii, arguments)))
     except ValueError as error:
         raise ConfigError(f"--idempotency-key: {error}", field="idempotency_key") from None
+
+
+def with_whole_result(method: Method[..., Any]) -> Method[..., Any]:
+    """Return the method, which now reports the fields of a result that its class lacks."""
+
+    def inspect_result(result: bytes) -> None:
+        try:
+            require_known_fields(result, shape_from_type(method.result_type))
+        except msgspec.ValidationError as error:
+            if method.is_query:
+                raise msgspec.ValidationError(f"{error}. {REMEDY}") from None
+            print_error(f"{method.name} was applied, but its result is incomplete: {error}. {REMEDY}")
+
+    return for_json(method, inspect_result)
 
 
 def _convert(name: str, text: str, hint: Any) -> Any:

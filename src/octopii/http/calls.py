@@ -7,6 +7,10 @@ The methods of a composite are named <part>:<method>. A command with the header 
 
 The types come from the annotations of the methods. A page of another site cannot make a browser send a call:
 `check_origin` refuses it.
+
+A standby has the types of another program. If they would change a call or its result, the client gets 503. The node
+inspects the result of a query. For a command that would be too late, so the leader compares the types before it logs
+the command, whichever program is active by then; see `typed/evolution/call_fields.py`.
 """
 
 import functools
@@ -18,17 +22,21 @@ from typing import Any, Final, Literal
 
 import msgspec
 
-from octopii import Method, OctopiiError, OctopiiNode
+from octopii import CommandError, Method, OctopiiError, OctopiiNode, ResultNotKept, ShuttingDown
 from octopii.http.admission import Admission
 from octopii.http.messages import Request, Response, json_response
 from octopii.http.origins import check_origin
-from octopii.http.problems import Problem, problem_from_error
+from octopii.http.problems import Outcome, Problem, problem_from_error
 from octopii.http.results import ResultSource
 from octopii.http.routes import url_options
+from octopii.typed.call_marks import REMEDY
 from octopii.typed.encoding.none_defaults import or_none
+from octopii.typed.evolution.call_fields import require_same_types
+from octopii.typed.evolution.shapes import Shape, shape_from_type
+from octopii.typed.evolution.stored_values import require_known_fields
 from octopii.typed.json.exact_json import canonical, parse_json
 from octopii.typed.json.json_types import JsonType
-from octopii.typed.method import check_idempotency_key, with_request
+from octopii.typed.method import check_idempotency_key, for_json, with_request
 
 MIN_TIMEOUT_SECONDS = 1.0
 MAX_TIMEOUT_SECONDS = 60.0
@@ -88,6 +96,17 @@ class JsonMethod:
         for hint in (self._input.hint, self.output.hint):
             _check_keys(msgspec.inspect.type_info(hint), set())
 
+    @functools.cached_property
+    def result_shape(self) -> Shape:
+        """The shape of the result, which only a standby needs."""
+        return shape_from_type(self.result)
+
+    @functools.cached_property
+    def comparison(self) -> bytes:
+        """A query that the cluster refuses if it has other types. It has no arguments, so the method never runs."""
+        method = self.method
+        return require_same_types(method) + method.prefix.encode() + msgspec.msgpack.encode((method.name, None))
+
     def decode(self, body: bytes) -> dict[str, Any]:
         """Return the arguments in a request's body; raises `Problem`."""
         try:
@@ -95,9 +114,12 @@ class JsonMethod:
         except msgspec.DecodeError as error:
             raise Problem(400, f"the body is not valid JSON: {error}") from None
         try:
-            return msgspec.structs.asdict(self._input.convert(found))
+            arguments = msgspec.structs.asdict(self._input.convert(found))
         except msgspec.ValidationError as error:
             raise Problem(422, f"{self.method.name}: {error}") from None
+        except TypeError as error:
+            raise Problem(422, str(error)) from None
+        return {name: value for name, value in arguments.items() if value is not msgspec.UNSET}
 
 
 _NO_JSON_KEYS = (
@@ -159,9 +181,11 @@ class CallEndpoints:
             raise Problem(415, "send the arguments as a JSON object, with Content-Type: application/json")
         body, timeout = await self._admission.admit(request, options.pop("timeout"))
         try:
-            given = {name: value for name, value in found.decode(body).items() if value is not msgspec.UNSET}
-        except TypeError as error:
-            raise Problem(422, str(error)) from None
+            given = found.decode(body)
+        except Problem as problem:
+            if problem.status == 422 and await self._has_other_types(found, timeout):
+                raise self._unfit(problem.detail) from None
+            raise
 
         async def compute(timeout: float) -> Response:
             method = found.with_options(timeout=timeout, **options)
@@ -169,15 +193,53 @@ class CallEndpoints:
                 if key is not None:
                     method = method.options(idempotency_key=key)
                     method = with_request(method, canonical(parse_json(body)), principal=request.principal)
-                result = await self._node.call(method, **given)
+                result = await self._call(found, method, given)
             except TypeError as error:  # before anything was sent
                 raise Problem(422, str(error)) from None
-            except OctopiiError as error:
-                raise problem_from_error(error) from None
             return json_response(found.output.dump(result))
 
         source = found.sources[options.get("consistency") == "stale"]
         return await source.respond(compute, self._admission.room_for_response(request), timeout)
+
+    async def _call(self, found: JsonMethod, method: Method[..., Any], arguments: dict[str, Any]) -> Any:
+        was_standby = self._is_standby()
+
+        def inspect_result(result: bytes) -> None:
+            if method.is_query and (was_standby or self._is_standby()):
+                require_known_fields(result, found.result_shape)
+
+        try:
+            method = for_json(method, inspect_result, "standby" if was_standby else "active")
+            return await self._node.call(method, **arguments)
+        except OctopiiError as error:
+            is_unreadable = method.is_query and type(error) is OctopiiError and (was_standby or self._is_standby())
+            if is_unreadable or _is_refusal(error):
+                raise self._unfit(str(error).removesuffix(f". {REMEDY}")) from None
+            may_be_kept = type(error) is ResultNotKept and method.idempotency_key is not None
+            if may_be_kept and await self._has_other_types(found, method.timeout):
+                raise self._unfit("the command has run, and its result may be kept", "outcome_unknown") from None
+            raise problem_from_error(error) from None
+
+    def _is_standby(self) -> bool:
+        try:
+            return self._node._thread.driver.replica.availability.standby is not None
+        except ShuttingDown:
+            return False
+
+    async def _has_other_types(self, found: JsonMethod, timeout: float | None) -> bool:
+        """Whether this node is a standby, and the active program may convert what this node cannot."""
+        try:
+            if self._is_standby():
+                await self._node.query(found.comparison, consistency="stale", timeout=timeout)
+        except OctopiiError as error:
+            return _is_refusal(error) or not isinstance(error, CommandError)
+        return False
+
+    def _unfit(self, reason: str, outcome: Outcome = "not_applied") -> Problem:
+        text = f"node {self._node.id} has other types than the active program, so repeat the request at another node"
+        problem = Problem(503, f"{text}: {reason}", outcome=outcome)
+        problem.retryable = True  # a command that may have been applied has an idempotency key
+        return problem
 
     def _find(self, name: str, *, is_query: bool) -> JsonMethod:
         kind = "query" if is_query else "command"
@@ -187,6 +249,10 @@ class CallEndpoints:
         if found is None or found.method.is_query is not is_query:
             raise Problem(404, f"there is no {kind} {name[:64]!r}; /v1/openapi.json lists what there is")
         return found
+
+
+def _is_refusal(error: OctopiiError) -> bool:
+    return type(error) is CommandError and str(error).endswith(REMEDY)
 
 
 def read_idempotency_key(request: Request) -> str | None:

@@ -20,6 +20,7 @@ import msgspec
 from octopii import (
     ClusterHalted,
     ClusterPaused,
+    CommandError,
     DiskFull,
     IdempotencyKeyReused,
     MemoryFull,
@@ -109,6 +110,8 @@ def problem_from_error(error: OctopiiError) -> Problem:
         else "outcome_unknown"
     )
     name, wait = type(error).__name__, error.retry_after if isinstance(error, Overloaded) else None
+    if isinstance(error, CommandError) and error.encoded_error is not None:
+        name = error.encoded_error[0]
     problem = Problem(status, str(error) or name, outcome=outcome, error=name)
     if type(error) in _REASONS:
         problem.members.update(error=type(error).__bases__[0].__name__, reason=name)

@@ -16,6 +16,9 @@ REFUSED: Final = b"\xc1oct\xff\x02"
 
 MARK_BYTES: Final = len(CHECKED)
 
+REMEDY: Final = "Give the caller the types of the program that the cluster runs"
+"""The end of the reason for a refusal. Callers recognise a refusal by it, also that of a node of 1.2."""
+
 MAX_DESCRIPTION_BYTES = 16 << 10
 """Room for about 4,000 members or 1,000 fields. What does not fit is not checked, because each call would carry it."""
 

@@ -99,6 +99,8 @@ class Method(Generic[P, R]):
         self.idempotency_key: str | None = None
         self.fence: Fence | None = None
         self._key_source: tuple[str, bytes] = ("", b"")
+        self._json_role: Literal["", "active", "standby"] = ""
+        self._inspect_result: Callable[[bytes], None] | None = None
         self.__doc__ = function.__doc__
         label = function.__name__
         if not isinstance(self.name, str) or not 0 < len(self.name) <= MAX_NAME_CHARACTERS:
@@ -244,11 +246,13 @@ class Method(Generic[P, R]):
     def decode(self, result: bytes) -> R:
         """Return the typed result. Raises `msgspec.DecodeError` for invalid bytes."""
         value: R = self._result.decode(result)
+        if self._inspect_result is not None:
+            self._inspect_result(result)
         return value
 
     def decode_error(self, error: CommandError) -> CommandError:
         """Return the declared exception that `error` carries, or `error` itself if there is none."""
-        declared = self.owner._error_codecs if self.owner is not None else {}
+        declared = self.owner._error_codecs if self.owner is not None and self._json_role != "standby" else {}
         if error.encoded_error is None or error.encoded_error[0] not in declared:
             return error
         return declared[error.encoded_error[0]].decode(error)
@@ -327,6 +331,19 @@ def with_request(method: Method[P, R], arguments: object, *, principal: str = ""
     text = msgspec.json.encode((method.prefix, method.name, arguments), order="sorted")
     chosen = method._copy()
     chosen._key_source = principal, xxhash.xxh3_64_digest(text)
+    return chosen
+
+
+def for_json(
+    method: Method[P, R], inspect_result: Callable[[bytes], None], role: Literal["", "active", "standby"] = ""
+) -> Method[P, R]:
+    """Return a method for a caller that passes results on as JSON. `inspect_result` gets each one as it has arrived.
+
+    A node names its `role`, for the checks in `evolution/call_fields.py`. A standby gets declared errors with the
+    cluster's text, because its own classes may be outdated.
+    """
+    chosen = method._copy()
+    chosen._inspect_result, chosen._json_role = inspect_result, role
     return chosen
 
 

@@ -313,7 +313,7 @@ class AsyncOperations:
             _check_method(method)
         data, router = method.encode_call(args, kwargs), self._typed_router
         kind, grant = (None, None) if is_plain else call_kind(method, data)
-        prefix = router.prefixes.get((method.owner, method.name, method.prefix))  # saves a function call
+        prefix = router.prefixes.get((method.owner, method.name, method.prefix, method._json_role))  # saves a call
         if prefix is None and (prefix := router.find(method)) is None:
             kind, prefix = Unrouted(kind, functools.partial(router.find, method)), b""
         if (tracer := TRACING.tracer) is None:

@@ -18,7 +18,6 @@ from octopii.client.api.batcher import Command, deliver_results
 from octopii.client.api.calls import Calls, Operation, Unrouted
 from octopii.errors import ConfigError, NoLeader, OctopiiError, OutcomeUnknown
 from octopii.typed import Method
-from octopii.typed.call_marks import checked_head
 from octopii.typed.commands import WRONG_PREFIX
 from octopii.wire.entries import CommandErrorResult, CommandResult
 from octopii.wire.requests import StatusReply, StatusRequest
@@ -49,19 +48,17 @@ class Router:
     def reset(self, classes: Classes | None = None) -> None:
         """Use other classes; None while they are not known."""
         self.classes: Classes | None = classes
-        self.prefixes: dict[tuple[type | None, str, str], bytes] = {}
+        self.prefixes: dict[tuple[type | None, str, str, str], bytes] = {}
 
     def find(self, method: Method[..., Any]) -> bytes | None:
         """Return the prefix of a call, or None while the classes are not known. Raises `ConfigError`."""
         prefixes, classes = self.prefixes, self.classes  # in this order: after `reset`, no old prefix is remembered
-        key = method.owner, method.name, method.prefix
+        key = method.owner, method.name, method.prefix, method._json_role
         if classes is not None and key not in prefixes:
             from octopii.typed.classes import find_prefix  # only programs with typed calls load these
-            from octopii.typed.evolution.call_fields import describe_fields
-            from octopii.typed.evolution.numbering import Numbering
+            from octopii.typed.evolution.call_fields import describe_caller
 
-            is_checked = classes and method.owner is not None
-            head = checked_head(Numbering(method).encoded, describe_fields(method)) if is_checked else b""
+            head = describe_caller(method) if classes and method.owner is not None else b""
             prefixes[key] = head + find_prefix(method, classes).encode()
         return prefixes.get(key)
 

@@ -3,6 +3,13 @@
 A caller describes the parameters of a method and the records within them: the names, and a hash of each default. That
 is the same for all its calls. A node compares it with its own method once, and looks into the arguments only if the
 caller has a parameter or field that it lacks or has elsewhere. Such a one has to be at the caller's default.
+
+A node that converts JSON calls on behalf of a client that expects the cluster's types. It asks for more checks with a
+last record, which no way leads to, so that release 1.2 ignores it:
+
+    {-1: hash}    The hash of the method's types and defaults has to be equal. If the record has a name, that is the
+                  shape of the caller's result as Latin-1, and it is enough that this shape can hold every result.
+    {-2: 0}       No value may be at a default of the caller that differs from the cluster's.
 """
 
 from collections.abc import Callable, Iterator
@@ -12,76 +19,128 @@ from typing import Any, Final, NamedTuple, TypeAlias
 import msgspec
 from xxhash import xxh32_intdigest
 
+from octopii.typed.call_marks import MAX_DESCRIPTION_BYTES, checked_head
 from octopii.typed.calls.ordering import OrderedCodec
 from octopii.typed.encoding.pydantic_models import declared_factory
 from octopii.typed.encoding.records import Constant
 from octopii.typed.evolution.defaults import is_plainly_constant
-from octopii.typed.evolution.numbering import inner_ways, record_way, steps
+from octopii.typed.evolution.numbering import Numbering, inner_ways, record_way, steps
 from octopii.typed.evolution.plain import decode_untyped
-from octopii.typed.evolution.shapes import UNSET_KEY, Shape, ShapeField, ShapeNode, shape_with_records
-from octopii.typed.evolution.stored_values import has_slot, visit_encoded
+from octopii.typed.evolution.shape_changes import changes_text, harmful_changes
+from octopii.typed.evolution.shapes import (
+    UNSET_KEY,
+    Shape,
+    ShapeField,
+    ShapeNode,
+    decode_shape,
+    encode_shape,
+    shape_from_type,
+    shape_with_records,
+)
+from octopii.typed.evolution.stored_values import has_slot, slots, visit_encoded
 from octopii.typed.method import Method, parameter_defaults
 
 _Defaults: TypeAlias = dict[str, int | None]
 """The hash of each default by name, in the order of the fields. None stands for none, or a factory of the user."""
 
+_Records: TypeAlias = list[tuple[_Defaults, dict[int, int]]]
+
+_SAME_TYPES: Final = -1
+_SAME_DEFAULTS: Final = -2
+
 _encode = msgspec.msgpack.encode
-_decode = msgspec.msgpack.Decoder(list[tuple[_Defaults, dict[int, int]]]).decode
+_decode = msgspec.msgpack.Decoder(_Records).decode
 
 
 class _Check(NamedTuple):
-    """A key or an index that may only hold the value with the hash `allowed`. `text` says what happens to others."""
+    """A key or an index that may only hold the value with the hash `default`; if `is_inverted`, only other values."""
 
     slot: int | str
-    allowed: int | None
+    default: int | None
     text: str
+    is_inverted: bool = False
+
+
+def describe_caller(method: Method[..., Any]) -> bytes:
+    """Return what precedes the calls of a method."""
+    numbering, ways = Numbering(method).encoded, {_SAME_DEFAULTS: 0} if method._json_role == "standby" else {}
+    names: _Defaults = {}
+    if method._json_role and not method.is_query:  # the caller can check the result of a query afterwards
+        names[encode_shape(shape_from_type(method.result_type)).decode("latin-1")] = None
+        ways[_SAME_TYPES] = _types_hash(method)
+    if not ways:
+        return checked_head(numbering, describe_fields(method))
+    fields = _encode([*_records(method), (names, ways)])
+    is_too_long = 2 + len(numbering) + len(fields) > MAX_DESCRIPTION_BYTES
+    return require_same_types(method) if is_too_long else checked_head(numbering, fields)
+
+
+def require_same_types(method: Method[..., Any]) -> bytes:
+    """Return what precedes a call that is refused if the method has any other type or default in the cluster."""
+    return checked_head(b"", _encode([({}, {}), ({}, {_SAME_TYPES: _types_hash(method)})]))
+
+
+def _types_hash(method: Method[..., Any]) -> int:
+    shapes = _shape_with_defaults(method)[0], shape_from_type(method.result_type)
+    return xxh32_intdigest(_encode((_records(method), shapes)))
 
 
 def describe_fields(method: Method[..., Any]) -> bytes:
     """Return a caller's description of a method; nothing if it has no parameters."""
     try:
-        shape, defaults = _shape_with_defaults(method)
+        return _encode(_records(method)) if method.parameters else b""
     except TypeError:  # a call of the method reports it
         return b""
-    if not method.parameters:
-        return b""
+
+
+def _records(method: Method[..., Any]) -> _Records:
+    shape, defaults = _shape_with_defaults(method)
     numbers = {at: number for number, at in enumerate(defaults)}
     fields = {at: [field for field in shape[at].fields if field.key != UNSET_KEY] for at in numbers}
-    return _encode(
-        [
-            (
-                {field.key: _default_hash(defaults[at].get(field.name)) for field in fields[at]},
-                {way: numbers[inner] for way, inner in inner_ways(shape, at, "") if inner in numbers},
-            )
-            for at in numbers
-        ]
-    )
+    return [
+        (
+            {field.key: _default_hash(defaults[at].get(field.name)) for field in fields[at]},
+            {way: numbers[inner] for way, inner in inner_ways(shape, at, "") if inner in numbers},
+        )
+        for at in numbers
+    ]
 
 
 class FieldChecks:
     """What the calls of one caller have to be checked for. It is false if nothing, and calls no default factory."""
 
     def __init__(self, method: Method[..., Any], described: bytes) -> None:
-        """Compare a method with a caller's `describe_fields`. Raises `ValueError` if that is corrupt."""
+        """Compare a method with a caller's description. Raises `ValueError` if that is corrupt or fits no call."""
         self._shape: Final[Shape] = []  # the method's, with a node for each place in the caller's types
         self._places: Final[dict[tuple[int, int, str], int]] = {}
         self._checks: Final[dict[int, list[_Check]]] = {}
         try:
-            self._own, defaults = _shape_with_defaults(method)
+            self._own, self._defaults = _shape_with_defaults(method)
         except TypeError:  # a call of the method reports it
             return
-        root = next(iter(defaults))
-        own = {name: _default_hash(defaults[root].get(name)) for name in method.parameters}
+        root = next(iter(self._defaults))
+        own = {name: _default_hash(self._defaults[root].get(name)) for name in method.parameters}
         try:
             self._theirs = _decode(described)
+            result, ways = self._theirs[-1]
+            self._checks_defaults = _SAME_DEFAULTS in ways
+            if _SAME_TYPES in ways and ways[_SAME_TYPES] != _types_hash(method):
+                _require_readable_result(method, "".join(result).encode("latin-1"))
             self._add(root, 0, "")
-            if checks := [*_parameter_checks(own, self._theirs[0][0])]:
-                self._checks[0] = checks
+            self._checks[0] = [*_parameter_checks(own, self._theirs[0][0]), *self._default_checks(root, 0)]
         except (msgspec.DecodeError, IndexError, RecursionError) as error:
             raise ValueError("the description of the caller's types is corrupt") from error
 
     def __bool__(self) -> bool:
-        return bool(self._checks)
+        return any(self._checks.values())
+
+    def _default_checks(self, at: int, record: int) -> Iterator[_Check]:
+        """A value at the caller's default may have been left out of the JSON."""
+        node, theirs = self._own[at], self._theirs[record][0]
+        for place, (slot, field) in enumerate(zip(slots(node), node.fields) if self._checks_defaults else ()):
+            default = dict(enumerate(theirs.values())).get(place) if node.is_array else theirs.get(field.key)
+            if not field.is_required and default not in (None, _default_hash(self._defaults[at].get(field.name))):
+                yield _Check(slot, default, f"the cluster has another default for {field.key}", is_inverted=True)
 
     def _add(self, at: int, record: int, way: str) -> int:
         """Add the own node `at`, which is at the end of a way from a record of the caller. Returns its position."""
@@ -100,8 +159,8 @@ class FieldChecks:
         if node.kind == "record":
             fields = tuple(msgspec.structs.replace(field, node=to) for field, to in zip(node.fields, added))
             self._shape[place] = msgspec.structs.replace(node, fields=fields)
-            if place and (checks := [*_field_checks(node, self._theirs[record][0])]):
-                self._checks[place] = checks
+            if place:
+                self._checks[place] = [*_field_checks(node, self._theirs[record][0]), *self._default_checks(at, record)]
         else:
             self._shape[place] = msgspec.structs.replace(node, items=tuple(added))
         return place
@@ -111,13 +170,20 @@ class FieldChecks:
         found: dict[str, None] = {}
 
         def visit(at: int, value: Any) -> Any:
-            for slot, allowed, text in self._checks.get(at, ()):
-                if has_slot(value, slot) and _value_hash(value[slot]) != allowed:
+            for slot, default, text, is_inverted in self._checks.get(at, ()):
+                if (has_slot(value, slot) and _value_hash(value[slot]) != default) != is_inverted:
                     found[text] = None
             return value
 
         visit_encoded(arguments, self._shape, 0, visit)
         return list(found)
+
+
+def _require_readable_result(method: Method[..., Any], theirs: bytes) -> None:
+    if not theirs:
+        raise ValueError("the cluster has other types or defaults")
+    if changes := harmful_changes(shape_from_type(method.result_type), decode_shape(theirs), "the result"):
+        raise ValueError(f"compared with the cluster's result, {changes_text(changes)}")
 
 
 def _parameter_checks(own: _Defaults, theirs: _Defaults) -> Iterator[_Check]:

@@ -44,6 +44,24 @@ def visit_encoded(data: bytes | msgspec.Raw, shape: Shape, depth: int, visit: Vi
         map_stored(decode_untyped(data), shape, node_at_depth(shape, depth), visit)
 
 
+def require_known_fields(data: bytes, shape: Shape) -> None:
+    """Raise `msgspec.ValidationError` if a decoder for this shape would skip a field of an encoded value."""
+    unknown: dict[str, None] = {}
+    known = [{*slots(node), 0 if node.is_array and node.tag is not None else node.tag_field} for node in shape]
+
+    def visit(at: int, value: Any) -> Any:
+        if (node := shape[at]).kind == "record":
+            for slot in range(len(value)) if node.is_array else value:
+                if slot not in known[at]:
+                    unknown[f"{node.name}.{slot}"] = None
+        return value
+
+    if any(node.kind == "record" for node in shape):
+        visit_encoded(data, shape, 0, visit)
+    if unknown:
+        raise msgspec.ValidationError(f"the caller's types lack {', '.join(unknown)}")
+
+
 def _map_record(value: Any, shape: Shape, node: ShapeNode, visit: Visit) -> Any:
     mapped = dict(enumerate(value)) if node.is_array else PlainRecord(value)
     for slot, field in zip(slots(node), node.fields, strict=True):
