@@ -21,7 +21,7 @@ from octopii.client.api.calls import blocking
 from octopii.jobs.tasks import Task
 from octopii.sql.client.jobs import PendingJob, encode_job
 from octopii.sql.client.transactions import TransactionMode, TransactionRunner
-from octopii.sql.client.turn import close_after_turn
+from octopii.sql.client.turn import close_after_turn, close_after_turn_blocking
 from octopii.sql.cursors import AsyncCursor, Cursor, Values
 from octopii.typed import ConsistencyName
 from octopii.units import Duration
@@ -95,7 +95,7 @@ class Connection(TransactionRunner):
         finally:
             if self._closes_client:
                 assert isinstance(self._calls, BlockingClient)
-                self._calls.close()
+                close_after_turn_blocking(self._calls)
 
     def _commit_for_autocommit(self) -> None:
         self.commit()

@@ -9,6 +9,7 @@ keys are deleted. If the program ends without that, or cannot reach the cluster,
 
 import asyncio
 import inspect
+import math
 import secrets
 from collections.abc import Callable
 from contextlib import suppress
@@ -191,18 +192,24 @@ class LeaseHandle(StoreCalls):
             return
         try:
             await self._propose(EndLeases([self.id]), left if self._timeout is None else min(left, self._timeout))
-        except (NotApplied, OutcomeUnknown) as error:
-            logger.info("lease %d could not be ended and runs out within %g s: %s", self.id, self.ttl, error)
+        except (NotApplied, OutcomeUnknown):
+            self.end_soon()
         except BaseException:  # the program does not wait, but the lease has to end all the same
             self.end_soon()
             raise
 
     def end_soon(self) -> None:
-        """End the lease without waiting for it."""
+        """End the lease without waiting for it.
+
+        The client tries for as long as it is open, because a lease does not run out while the cluster has no leader,
+        and each new leader starts its ttl again. A client with very many calls in progress tries for only one ttl.
+        """
         self._release()
         command = encode(EndLeases([self.id]))
         operation = Operation[None](
-            lambda protocol, now: protocol.propose([command], deadline=now + self.ttl, for_store=True),
+            lambda protocol, now: protocol.propose(
+                [command], deadline=now + self.ttl if protocol.is_half_full else math.inf, for_store=True
+            ),
             lambda _: None,
             finishes_before_close=True,
         )

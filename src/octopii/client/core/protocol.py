@@ -369,6 +369,11 @@ class ClientProtocol:
         return len(self._calls.by_id)
 
     @property
+    def is_half_full(self) -> bool:
+        """Whether half of `max_pending_calls` are in progress."""
+        return 2 * self.pending >= self._limits.max_pending_calls
+
+    @property
     def pending_bytes(self) -> int:
         """Bytes of the commands and queries of these calls."""
         return self._calls.pending_bytes

@@ -10,6 +10,7 @@ holder that is killed or cut off makes the others wait for the ttl.
 import _thread
 import asyncio
 import atexit
+import concurrent.futures
 import os
 import sys
 import weakref
@@ -33,8 +34,8 @@ EXIT_SECONDS = 2.0
 MAX_LINGERING = 64
 """Maximum number of closed connections whose clients still wait for a leader, to leave the queue. Each has sockets."""
 
-_LINGERING: Final[set["asyncio.Task[None]"]] = set()
-"""The tasks that close these clients. An event loop does not keep its tasks alive."""
+_LINGERING: Final[set[object]] = set()
+"""The tasks and futures that close these clients. An event loop does not keep its tasks alive."""
 
 _UNRELEASED: Final[set[LeaseHandle]] = set()
 """The leases of the turns of blocking connections."""
@@ -96,10 +97,10 @@ class Turn(LockHandle):
         with suppress(OctopiiError):  # the client or node is closed, and the lease runs out
             if waits:
                 await _end(lease)
-            elif lease in _UNRELEASED:
+                return
+            lease.end_soon()
+            if lease in _UNRELEASED:  # the exit of the program waits for this one
                 _end_in_thread(lease)
-            else:
-                lease.end_soon()
 
     async def on_released(self) -> None:
         """A command has ended the lease."""
@@ -154,6 +155,18 @@ async def close_after_turn(client: Client) -> None:
     _LINGERING.add(task := loop.create_task(linger()))
     task.add_done_callback(_LINGERING.discard)
     await asyncio.wait([task], timeout=CLOSE_SECONDS)
+
+
+def close_after_turn_blocking(client: BlockingClient) -> None:
+    """Do the same for plain threads. Here, it is a call that has timed out."""
+    if (driver := client._driver) is not None and not client._closed and len(_LINGERING) < MAX_LINGERING:
+        finished = asyncio.run_coroutine_threadsafe(driver.finish(), driver.loop)
+        if concurrent.futures.wait([finished], CLOSE_SECONDS).not_done:
+            _LINGERING.add(finished)
+            finished.add_done_callback(_LINGERING.discard)
+            finished.add_done_callback(lambda _: client._begin_close())
+            return
+    client.close()
 
 
 async def _end(lease: LeaseHandle) -> None:
