@@ -15,7 +15,8 @@ from octopii.archive.outages import patiently
 from octopii.errors import ConfigError, CorruptLogError
 from octopii.replica.archiving import layout
 from octopii.replica.archiving.layout import Generation, LogContents, LogFile, Span, Store
-from octopii.replica.backup.times import format_time, to_milliseconds
+from octopii.replica.backup.times import clocks_of, format_time, to_milliseconds
+from octopii.wire.entries import ReplicatedTime
 
 NEIGHBOURS = 2
 """Generations with entries that are listed on each side of the one in question.
@@ -107,6 +108,12 @@ class Catalog:
         """Return the hash seed with which the entries of a generation were applied; None if any will do."""
         contents = self._first_intact(span, span.files)
         return None if contents is None else contents.author.hash_seed
+
+    def newest_time(self) -> ReplicatedTime | None:
+        """Return the replicated time with which the history ends; None if no entry tells it."""
+        span = self._newest(self._generations)
+        contents = self._first_intact(span, reversed(span.files))
+        return next(filter(None, map(clocks_of, reversed(contents.entries))), None) if contents else None
 
     def _first_intact(self, span: Span, files: Iterable[LogFile]) -> LogContents | None:
         for file in files:

@@ -5,7 +5,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator
-from datetime import datetime
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Annotated, TypeAlias
 
@@ -147,11 +147,13 @@ class OfflineLoader:
         info, gap = describe_program(applier.state_machine), Gap()
         with self._open(source, until) as history:
             history.check_class(info)
-            index = history.index_at(until) if isinstance(until, datetime) else until
-            warning = "" if accept_replay else history.check_replay(info, self.create_applier, index)
-            if isinstance(source, Catalog) or index is not None:
+            if isinstance(until, datetime):
+                newest = source.newest_time() if isinstance(source, Catalog) else None
+                until = history.index_at(until, now=datetime.now(UTC), newest=newest)
+            warning = "" if accept_replay else history.check_replay(info, self.create_applier, until)
+            if isinstance(source, Catalog) or until is not None:
                 with progress_bar("entries") as show:
-                    history.load(applier, index, show)
+                    history.load(applier, until, show)
             else:
                 gap = load_directory(str(source), applier, info, vfs=RealFileSystem())
         if warning:

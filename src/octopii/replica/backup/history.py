@@ -5,8 +5,9 @@ A state is the result of a replay from the last snapshot before it.
 
 import contextlib
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from datetime import datetime
+from itertools import chain
 
 import msgspec
 
@@ -16,9 +17,10 @@ from octopii.raft import Entry
 from octopii.replica.apply.applier import Applier
 from octopii.replica.apply.work import SnapshotManifest
 from octopii.replica.backup import export
-from octopii.replica.backup.times import format_time, time_of, to_milliseconds
+from octopii.replica.backup.times import MAX_AHEAD_SECONDS, clocks_of, format_time, time_of, to_milliseconds, was_ahead
 from octopii.state_machine import StateMachine
 from octopii.store.built_in import BuiltInState
+from octopii.wire.entries import ReplicatedTime
 
 REMEDY = "use the code that applied the entries, or pass --accept-replay"
 
@@ -72,18 +74,24 @@ class History(ABC):
             yield from (LoggedCommand(index, to_milliseconds(applier.state.time), *each) for each in found)
             found.clear()
 
-    def index_at(self, date: datetime) -> int:
-        """Return the last entry that is not later than a date. Raises `ConfigError` if the log ends before it."""
+    def index_at(self, date: datetime, *, now: datetime | None = None, newest: ReplicatedTime | None = None) -> int:
+        """Return the last entry that is not later than a date. Raises `ConfigError` if the log ends before it.
+
+        It also does if the next entry may be older than its date. `now` can show that, and so can the time of any later
+        entry, such as the `newest` of an archive.
+        """
         time = to_milliseconds(date)
         starts = [each for each in self._starts if each is None or to_milliseconds(each.time) <= time]
         if not starts:
             return 0  # which `load` refuses
         index, latest = index_of(starts[-1]), 0 if starts[-1] is None else to_milliseconds(starts[-1].time)
-        for entry in self._entries_after(starts[-1]):
+        for entry in (entries := self._entries_after(starts[-1])):
             if isinstance(entry, int):
                 raise CorruptLogError(self._describe_unreadable(entry), path=self._name)
             latest = max(latest, time_of(entry))
             if latest > time:
+                later = (clocks_of(each) for each in entries if isinstance(each, Entry))
+                _check_date(entry, filter(None, chain([newest], later)), now)
                 return index
             index = entry.index
         if latest < time:
@@ -142,6 +150,24 @@ class History(ABC):
 def index_of(start: SnapshotManifest | None) -> int:
     """Return the last entry that a start contains."""
     return start.index if start is not None else 0
+
+
+def _check_date(entry: Entry, later: Iterable[ReplicatedTime], now: datetime | None) -> None:
+    """Raise `ConfigError` if replicated time was ahead at the first entry that an export would leave out."""
+    time = clocks_of(entry)
+    assert time is not None
+    if now is not None and time.utc / 1e9 > now.timestamp() + MAX_AHEAD_SECONDS:
+        doubt = "which is in the future by the clock of this host"
+    elif any(was_ahead(time, each) for each in later):
+        doubt = "but the cluster's time was ahead then, because of a wrong clock"
+    else:
+        return
+    raise ConfigError(
+        f"the time of --until is doubtful: entry {entry.index} is dated {format_time(to_milliseconds(time))}, {doubt}, "
+        f"so it may have been written before that time; --until {entry.index - 1} saves the state before that entry, "
+        "and octopii history lists the later ones",
+        field="until",
+    )
 
 
 class _AnyStateMachine(StateMachine):

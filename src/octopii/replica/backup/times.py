@@ -5,6 +5,12 @@ from datetime import UTC, datetime, timedelta
 from octopii.raft import Entry, EntryKind
 from octopii.wire.entries import ReplicatedTime, decode_entry
 
+MAX_AHEAD_SECONDS = 2.0
+"""Seconds by which a date may have been ahead and still count as right. The clocks of hosts differ by less."""
+
+MAX_DRIFT = 0.001
+"""The share by which the rates of right clocks may differ. NTP corrects a clock by at most half of that."""
+
 _EPOCH = datetime.fromtimestamp(0, UTC)
 _MILLISECOND = timedelta(milliseconds=1)
 
@@ -24,6 +30,17 @@ def format_time(time: int) -> str:
     return from_milliseconds(time).isoformat(timespec="milliseconds")
 
 
+def clocks_of(entry: Entry) -> ReplicatedTime | None:
+    """Return the replicated time of an entry; None for those of the Raft core."""
+    return decode_entry(entry.data).time if entry.kind is EntryKind.NORMAL and entry.data else None
+
+
 def time_of(entry: Entry) -> int:
-    """Return the time of an entry in milliseconds; 0 for those of the Raft core, which have none."""
-    return to_milliseconds(decode_entry(entry.data).time) if entry.kind is EntryKind.NORMAL and entry.data else 0
+    """Return the time of an entry in milliseconds; 0 if it has none."""
+    return to_milliseconds(clocks_of(entry) or ReplicatedTime())
+
+
+def was_ahead(time: ReplicatedTime, later: ReplicatedTime) -> bool:
+    """Whether a later time shows that a date was ahead: the date then runs slower than the monotonic clock."""
+    passed = later.monotonic - time.monotonic
+    return passed - (later.utc - time.utc) > MAX_AHEAD_SECONDS * 1e9 + MAX_DRIFT * passed
