@@ -13,6 +13,7 @@ import pytest
 
 from octopii import BlockingClient, BlockingNode, ConfigError, sql, task
 from octopii.archive.stores import open_store
+from octopii.cli.restore import Restore
 from octopii.cli.status import archive_warning
 from octopii.node import driver
 from octopii.program import description
@@ -102,6 +103,24 @@ def test_a_history_stays_readable_with_another_one_inside(archive, tmp_path):
         for command in (("history", source), ("state", source, *MACHINE)):
             assert f"its states are in {inner}\n" in invoke(*command).stderr.decode()
     assert (bool(history(inner)), b"its states are in" in invoke("history", inner).stderr) == (True, False)
+
+
+class Store(Shop):
+    """The new name of the class."""
+
+
+def test_the_states_of_a_class_are_exported_under_its_new_name(archive, tmp_path):
+    """Each error names the next option. A node with the new class needs none of them for the backup."""
+    renamed, first = ("--state-machine", f"{__name__}:Store"), history(archive)[0]["index"]
+    export = ["snapshot", "export", archive, tmp_path / "backup", *renamed, "--until", first]
+    for option in (["--renamed-from", "Shop"], ["--accept-replay"]):
+        assert " ".join(option) in one_line(invoke(*export))
+        export += option
+    assert invoke(*export).returncode == 0
+    Restore(str(tmp_path / "backup"), b"", ()).run(config_for(tmp_path / "node"))
+    with BlockingNode(config_for(tmp_path / "node"), Store()) as node:
+        assert list(json.loads(invoke("state", "--cluster", node.address, *renamed).stdout)["orders"]) == NAMES[:1]
+    assert list(json.loads(invoke("state", archive, *renamed, *export[-3:]).stdout)["orders"]) == NAMES
 
 
 def test_a_corrupt_snapshot_is_named(archive, tmp_path):

@@ -28,6 +28,12 @@ from octopii.walrus.filesystem import RealFileSystem
 PARALLEL_REQUESTS = 16
 """Log files that are downloaded at a time. They are small, so the latency of a request is what counts."""
 
+_OWN_MODULES = {
+    "KvStateMachine": "octopii.machines.kv",
+    "SqliteStateMachine": "octopii.sql",
+    "DjangoSqlite": "octopii.django",
+}
+
 
 class ProgressBar(Protocol):
     """Shows the progress of one step; the function gets how much is done, and how much there is."""
@@ -139,11 +145,11 @@ class ArchivedHistory(History):
 
     def check_class(self, program: Program) -> None:
         """Raise `ConfigError` if the archive belongs to another state machine."""
-        if self._manifest.state_machine not in ("", program.name):
-            text = f"the archive belongs to state machine {self._manifest.state_machine}, not {program.name}"
-            is_sql = self._manifest.state_machine == "SqliteStateMachine"
-            wanted = "octopii.sql:SqliteStateMachine" if is_sql else f"MODULE:{self._manifest.state_machine}"
-            raise ConfigError(f"{text}; pass --state-machine {wanted}", field="state_machine")
+        name = self._manifest.state_machine
+        if name not in ("", program.name, program.renamed_from):
+            text = f"this state of the archive belongs to state machine {name}, not {program.name}"
+            remedy = f"pass --state-machine {_OWN_MODULES.get(name, 'MODULE')}:{name}"
+            raise ConfigError(f"{text}; {remedy}, or --renamed-from {name} if you renamed it", field="state_machine")
 
     def check_replay(self, program: Program, create_applier: Callable[[], Applier], until: int | None) -> str:
         """Raise `ConfigError` if other code has applied the commands up to `until`. Return a lesser doubt."""

@@ -36,6 +36,9 @@ SkipEntryOption = Annotated[
 AcceptReplayOption = Annotated[
     bool, typer.Option("--accept-replay", help="Apply the log with code that may lead to another state.")
 ]
+RenamedFromOption = Annotated[
+    str, typer.Option(metavar="CLASS", help="Previous name of the state machine's class, if you renamed it.")
+]
 SourceArgument = Annotated[
     str, typer.Argument(metavar="SOURCE", help="An archive, or the data directory of a stopped node.")
 ]
@@ -139,12 +142,12 @@ class OfflineLoader:
             return download_history(source, source.find(until), self._scratch)
         return open_history(source)
 
-    def load(self, applier: Applier, source: Source, *, until: Until, accept_replay: bool) -> Gap:
+    def load(self, applier: Applier, source: Source, *, until: Until, accept_replay: bool, renamed_from: str) -> Gap:
         """Give a new applier a state of a stopped node or of an archive.
 
         Raises `ConfigError` if the code may lead to another state than the cluster had, and prints lesser doubts.
         """
-        info, gap = describe_program(applier.state_machine), Gap()
+        info, gap = describe_program(applier.state_machine, renamed_from=renamed_from), Gap()
         with self._open(source, until) as history:
             history.check_class(info)
             if isinstance(until, datetime):

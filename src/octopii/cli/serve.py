@@ -32,6 +32,7 @@ from octopii.cli.exit_codes import (
 from octopii.cli.hash_seed import HashSeed, hold_signals, release_signals
 from octopii.cli.http import HttpOption, InsecureViewsOption, http_server
 from octopii.cli.log_output import LogFormatOption, OwnOutput, set_up_logging
+from octopii.cli.offline import RenamedFromOption
 from octopii.cli.restore import DISK_ERRORS, Restore
 from octopii.cli.systemd import ServiceNotifier
 from octopii.config import Config, split_addresses
@@ -107,9 +108,6 @@ MembersOption = Annotated[
 DataDirOption = Annotated[
     str | None,
     typer.Option(metavar="DIR", help="Directory of the log and the snapshots.", show_default="octopii-ID"),
-]
-RenamedFromOption = Annotated[
-    str, typer.Option(metavar="CLASS", help="Previous name of the state machine's class, if you renamed it.")
 ]
 RestoreOption = Annotated[
     str | None,
@@ -224,7 +222,7 @@ def serve(
         seed.match(chosen.effective_data_dir, may_be_new=True, settings=config)
         new_node = partial(BlockingNode, chosen, skip_entries=frozenset(skip_entry or ()), renamed_from=renamed_from)
         replay = [f"--state-machine={state_machine}", *(f"--skip-entry={each}" for each in skip_entry or ())]
-        replay += ["--accept-replay"] * chosen.accept_replay
+        replay += ["--accept-replay"] * chosen.accept_replay + [f"--renamed-from={renamed_from}"]
         restorer = None if restore is None else Restore(str(restore), seed.id_prefix, replay)
         _serve(
             new_node, state_machine, chosen, seed, output, restore=restorer, http=http, insecure_views=insecure_views

@@ -25,6 +25,7 @@ from octopii.cli.exit_codes import EXIT_FAILED, EXIT_USAGE
 from octopii.cli.offline import (
     AcceptReplayOption,
     OfflineLoader,
+    RenamedFromOption,
     SkipEntryOption,
     SourceArgument,
     match_hash_seed,
@@ -174,6 +175,7 @@ def snapshot_export(
         ),
     ] = None,
     accept_replay: AcceptReplayOption = False,
+    renamed_from: RenamedFromOption = "",
     as_json: JsonOption = False,
 ) -> None:
     """Save a state from an archive or a stopped node, without a running cluster.
@@ -205,7 +207,7 @@ def snapshot_export(
         loader = OfflineLoader(state_machine, scratch, skip_entry)
         with contextlib.redirect_stdout(sys.stderr), unfinished_file(file) as partial:  # the state machine may print
             applier = loader.create_applier()
-            gap = loader.load(applier, opened, until=end, accept_replay=accept_replay)
+            gap = loader.load(applier, opened, until=end, accept_replay=accept_replay, renamed_from=renamed_from)
             done = write_backup(applier, partial, gap, vfs=_files)
         _files.sync_directory(str(file.parent))
     when = format_time(to_milliseconds(applier.state.time))

@@ -13,7 +13,14 @@ from octopii.cli.cleanup import deleted_at_signals
 from octopii.cli.common import Cluster, JsonOption, cluster_command, fail, one_line_errors
 from octopii.cli.exit_codes import EXIT_FAILED, EXIT_USAGE
 from octopii.cli.json_values import json_from_value
-from octopii.cli.offline import AcceptReplayOption, OfflineLoader, SkipEntryOption, match_hash_seed, open_source
+from octopii.cli.offline import (
+    AcceptReplayOption,
+    OfflineLoader,
+    RenamedFromOption,
+    SkipEntryOption,
+    match_hash_seed,
+    open_source,
+)
 from octopii.cli.snapshot import SNAPSHOT_TIMEOUT
 from octopii.replica.apply.applier import Applier
 from octopii.replica.backup.backup_file import verify_file
@@ -34,6 +41,7 @@ def state(
     ] = None,
     skip_entry: SkipEntryOption = None,
     accept_replay: AcceptReplayOption = False,
+    renamed_from: RenamedFromOption = "",
     as_json: JsonOption = False,
 ) -> None:
     """Print the typed state as JSON; with --json in one line.
@@ -56,24 +64,26 @@ def state(
         if source is None:
             with cluster.connect() as client, new_file(Path(scratch, "backup")) as file:
                 download_snapshot(client, file, cluster.timeout, with_header=True)
-            _load_backup(applier, Path(scratch, "backup"))
+            _load_backup(applier, Path(scratch, "backup"), renamed_from)
         elif isinstance(source, Path) and not source.exists():
             fail(
                 f"{source} does not exist; name a backup, an archive or the data directory of a stopped node",
                 EXIT_USAGE,
             )
         elif isinstance(source, Path) and not source.is_dir():
-            _load_backup(applier, source)
-        elif corrupt := loader.load(applier, source, until=None, accept_replay=accept_replay).corrupt:
+            _load_backup(applier, source, renamed_from)
+        elif corrupt := loader.load(
+            applier, source, until=None, accept_replay=accept_replay, renamed_from=renamed_from
+        ).corrupt:
             fail(f"entry {corrupt.start} is corrupt; octopii snapshot export saves the state before it", EXIT_FAILED)
         fields = _fields_by_part(applier.state_machine)
     print(json_from_value(fields, indent=not as_json))
 
 
-def _load_backup(applier: Applier, path: Path) -> None:
+def _load_backup(applier: Applier, path: Path, renamed_from: str) -> None:
     with contextlib.closing(_files.open(str(path), writable=False)) as file:
         manifest = verify_file(file)
-    if manifest.state_machine not in ("", type(unwrap(applier.state_machine)).__name__):
+    if manifest.state_machine not in ("", renamed_from, type(unwrap(applier.state_machine)).__name__):
         fail(f"the state belongs to {manifest.state_machine!r}; name that class in --state-machine", EXIT_USAGE)
     failure = applier.snapshots.restore(manifest, memoryview(path.read_bytes())[-manifest.size :]).failure
     if failure is not None:
