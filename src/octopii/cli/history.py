@@ -2,8 +2,8 @@
 
 import contextlib
 import sys
-from collections.abc import Iterator
-from typing import Annotated
+from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING, Annotated
 
 import msgspec
 import typer
@@ -29,6 +29,9 @@ from octopii.store.messages import RESERVED, EndLeases, Write, decode_command
 from octopii.typed.call_marks import REFUSED
 from octopii.typed.commands import called_name, split_prefix
 
+if TYPE_CHECKING:
+    from octopii.cli.history_sql import SqlHistory
+
 
 def history(
     source: SourceArgument,
@@ -40,16 +43,19 @@ def history(
     """List the retained commands, with index, time, name and arguments.
 
     Rejected commands are listed too, and a retried one is listed once. The last ones may not have been acknowledged.
-    Only --json lists the internal commands of workers, schedules and locks.
+    Only --json lists the internal commands of workers, schedules and locks, and large SQL transactions in full.
     """
-    internal, left_out = _InternalCommands(), 0
+    internal, left_out, sql = _InternalCommands(), 0, _SqlCommands()
     with one_line_errors():
         earliest = 0 if since is None else to_milliseconds(parse_time(since, "--since"))
         for each in _commands(open_source(source), earliest):
             if not as_json and internal.includes(each):  # also before --since, to learn its leases
                 left_out += each.time >= earliest
-            elif each.time >= earliest:
-                _print(each, as_json=as_json)
+                continue
+            lines = sql.describe(each, as_json=as_json)  # also before --since, to join the pieces of a transaction
+            if each.time >= earliest:
+                for name, arguments in [_describe(each, as_json=as_json)] if lines is None else lines:
+                    _print(each, name, arguments, as_json=as_json)
     if left_out:
         commands = f"{left_out:,} internal {'command' if left_out == 1 else 'commands'}"
         print(f"left out {commands} of workers, schedules and locks; --json lists all commands", file=sys.stderr)
@@ -120,8 +126,8 @@ def _archived_commands(archive: Catalog, since: int) -> Iterator[LoggedCommand]:
         raise corrupt
 
 
-def _print(logged: LoggedCommand, *, as_json: bool) -> None:
-    when, (name, arguments) = format_time(logged.time), _describe(logged, as_json=as_json)
+def _print(logged: LoggedCommand, name: str, arguments: object, *, as_json: bool) -> None:
+    when = format_time(logged.time)
     if as_json:
         print(json_from_value({"index": logged.index, "time": when, "name": name, "arguments": arguments}))
     else:
@@ -146,8 +152,6 @@ def _describe(logged: LoggedCommand, *, as_json: bool) -> tuple[str, object]:
             return prefix + name, msgspec.msgpack.decode(call)[1]
         except (ValueError, TypeError, RecursionError):  # such as records as keys, which only their class can decode
             return prefix + name, [call]
-    elif statements := _sql_statements(call):
-        return f"{prefix}sql", statements
     return "", [logged.command.decode("utf-8", "backslashreplace")]
 
 
@@ -161,17 +165,21 @@ def _job_arguments(encoded: bytes | list[bytes]) -> object:
         return encoded
 
 
-def _sql_statements(command: bytes) -> list[object]:
-    """Return each statement of an SQL command with its parameters; none for other bytes, or without the extra."""
-    if not command.startswith((b"\x92", b"\x93", b"\x94")):  # spares other classes the import
-        return []
-    try:
-        from octopii.sql import messages
+class _SqlCommands:
+    """Spares the histories of other classes the import of the SQL package, which may not even be installed."""
 
-        decoded = messages.decode_command(command)
-    except (ModuleNotFoundError, ValueError, msgspec.DecodeError, RecursionError):
-        return []
-    if isinstance(decoded, messages.Upload):
-        return []
-    statements = (decoded if isinstance(decoded, messages.Execute) else decoded.transaction).statements
-    return [[each.sql, *filter(None, each.parameters)] for each in statements]
+    def __init__(self) -> None:
+        self._history: SqlHistory | None = None
+
+    def describe(self, logged: LoggedCommand, *, as_json: bool) -> Iterable[tuple[str, object]] | None:
+        """Return name and arguments of each line for the next command; None if it is no SQL."""
+        prefix, call = split_prefix(logged.command)
+        if logged.for_store or not call.startswith((b"\x92", b"\x93", b"\x94", b"\x96")) or called_name(call):
+            return None
+        try:
+            from octopii.cli.history_sql import SqlHistory
+        except ModuleNotFoundError:
+            return None
+        self._history = self._history or SqlHistory()
+        lines = self._history.describe(prefix, call, in_full=as_json)
+        return None if lines is None else ((f"{prefix}sql", each) for each in lines)
