@@ -8,6 +8,7 @@ import shutil
 import subprocess
 import sys
 import textwrap
+from pathlib import Path
 
 import pytest
 
@@ -191,8 +192,9 @@ def test_the_status_warns_of_nodes_with_another_archive():
 
 
 @pytest.mark.integration
-def test_a_restore_that_gets_sigterm_leaves_nothing(tmp_path):
-    """Its replay ends too."""
+@pytest.mark.parametrize("has_list", [False, True])
+def test_a_restore_that_gets_sigterm_leaves_nothing(tmp_path, has_list):
+    """Its replay ends too. A node with a member list runs meanwhile."""
     source = """
         import os, pathlib, time
         from octopii import TypedStateMachine, command
@@ -212,15 +214,37 @@ def test_a_restore_that_gets_sigterm_leaves_nothing(tmp_path):
         wait_for_generation(address)
         assert octopii("call", "--cluster", address, "slow:Slow.wait", cwd=tmp_path).returncode == 0
         assert server.end() == 0
+    options[0] = f"--members={address}" if has_list else options[0]
     command = [OCTOPII, "serve", *options, "--data-dir", "new/node", "--restore", "archive"]
     (tmp_path / "new").mkdir()
     with subprocess.Popen(command, cwd=tmp_path, env=os.environ | {"REPLAY": "1"}, stderr=subprocess.PIPE) as restore:
         try:
             wait_until((tmp_path / "replays").exists, restore.poll)
+            assert not has_list or is_without_cluster(address)
         finally:
             restore.terminate()
         assert b"SIGTERM has ended the restore" in restore.communicate(timeout=60)[1]
-    assert os.listdir(tmp_path / "new") == []
+    assert os.listdir(tmp_path / "new") == ["node"] * has_list
+
+
+def is_without_cluster(address):
+    with BlockingClient(address, timeout=30.0) as client:
+        return not client.node_status()["leader"]
+
+
+@pytest.mark.heavy
+def test_a_restore_does_not_choose_between_a_history_and_one_inside_of_it(archive, tmp_path):
+    """The location was the archive of the later cluster. The one that the error names can be restored."""
+    (outer,) = shutil.copytree(archive, tmp_path / "copy").iterdir()
+    inner = shutil.copytree(outer, outer / ("b" * 32))
+    (address,) = free_addresses(1)
+    options = ["--members", address, "--data-dir", tmp_path / "node", *MACHINE, "--restore"]
+    refused = octopii("serve", *options, outer)
+    assert (refused.returncode, f"its states are in {inner}; restore these" in refused.stderr.decode()) == (2, True)
+    with contextlib.closing(Server([*options, inner], tmp_path / "log", cwd=Path(__file__).parents[2])) as server:
+        server.start()
+        server.wait_for_log("became leader")
+        assert list(state("--cluster", address)) == NAMES
 
 
 @task

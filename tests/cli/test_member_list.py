@@ -114,22 +114,28 @@ def test_a_cluster_grows_shrinks_grows_again_and_replaces_a_lost_volume(pods):
     asyncio.run(play())
 
 
-def test_a_backup_is_restored_with_the_same_option_on_all_nodes(pods):
-    """The option does no harm when the first node later returns with an empty volume."""
+@pytest.mark.parametrize("source", [pytest.param("backup", marks=pytest.mark.heavy), "archive"])
+def test_a_backup_is_restored_with_the_same_option_on_all_nodes(pods, source):
+    """The option does no harm when the first node later returns with an empty volume, and finds two histories."""
+
+    async def is_archived(histories: int) -> bool:
+        return len({each.parents[1] for each in pods.directory.glob("archive/*/*/snapshot")}) == histories
 
     async def play() -> None:
-        pods.listed = 1
+        pods.listed, pods.options = 1, ["--archive", "archive"]
         await pods.start(1)
         async with Client(pods.names) as client:
             await retried(client, b"SET key saved")
-        backup = str(pods.directory / "backup")
-        await pods.run("snapshot", "save", backup)
-        pods.wipe(1)
-        pods.listed, pods.options = 3, ["--restore", backup]
+        await pods.run("snapshot", "save", str(pods.directory / "backup"))
+        await eventually(lambda: is_archived(1), "the archive has begun")
+        await pods.end(1)
+        shutil.rmtree(pods.directory / "octopii-1")
+        pods.listed, pods.options = 3, [*pods.options, "--restore", source]
         await pods.start(1, 2, 3)
         assert await pods.settled() == [1, 2, 3]
         async with Client(pods.names) as client:
             await retried(client, b"SET later write")
+        await eventually(lambda: is_archived(2), "the new cluster has a history")
         pods.wipe(1)
         await pods.start(1)
         assert await pods.settled() == [4, 2, 3]

@@ -257,7 +257,7 @@ def _serve(
         node._thread.id_prefix = seed.id_prefix
         if restore is not None and config.members:
             node._thread.restore = restore.run
-        _run(node, config, http, stop, seed, is_quiet=is_quiet, insecure_views=insecure_views)
+        _run(node, config, http, stop, seed, restore, is_quiet=is_quiet, insecure_views=insecure_views)
         is_quiet = False
         loaded = loaded if stop.received else load_machine(state_machine)
 
@@ -315,6 +315,7 @@ def _run(
     http: str | None,
     stop: _StopSignal,
     seed: HashSeed,
+    restore: Restore | None,
     *,
     is_quiet: bool,
     insecure_views: bool,
@@ -331,7 +332,7 @@ def _run(
         address = node._thread.first_address
         if not is_quiet:
             print(f"node {node.id} listens on {address}{url and f', status page: {url}'}", flush=True)
-        _watch(node, stop)
+        _watch(node, stop, restore)
     if isinstance(node.failure, OtherHashSeed):
         hold_signals()
         if not stop.received:
@@ -357,7 +358,7 @@ def _start(node: BlockingNode, config: Config, stop: _StopSignal) -> None:
         _cannot_start(error, config)
 
 
-def _watch(node: BlockingNode, stop: _StopSignal) -> None:
+def _watch(node: BlockingNode, stop: _StopSignal, restore: Restore | None) -> None:
     """Report to systemd until a signal comes or the node fails, and shut the node down."""
     config = node._thread.config
     notifier = ServiceNotifier(os.environ)
@@ -372,6 +373,11 @@ def _watch(node: BlockingNode, stop: _StopSignal) -> None:
                 text = "start it again: it repairs its log from the other members, or names the remedy"
                 fail(f"node {config.node_id} has stopped: {failure}; {text}", EXIT_LOG)
             fail(f"node {config.node_id} has stopped: {failure}", exit_code_for(failure))
+        if restore is not None and restore.is_export_due:  # the node runs on meanwhile, so that probes get a reply
+            with contextlib.ExitStack() as at_failure:
+                at_failure.callback(_shut_down, node, config)
+                restore.export(config)
+                at_failure.pop_all()
         try:
             status = node.status
         except (ShuttingDown, TimeoutError):  # look again later; if it never replies, the watchdog ends the process
