@@ -3,8 +3,9 @@
     python -m tests.chaos [--minutes 10] [--nodes 3 --nodes 5] [--seed 1] [--network auto|namespaces|proxy]
                            [--rate 100] [--profile restarts] [--fault "kill one"] [--report FILE] [--keep DIRECTORY]
 
-The time is divided between the cluster sizes, and for each size between the available kinds of network. The run ends
-with a report in Markdown. The exit code is 1 if a problem was found. Ctrl-C stops the run and cleans up.
+The time is divided between the cluster sizes with each available kind of network, and the scenario in `deploys/`.
+`--profile deploys` runs only that scenario, and a choice of nodes, network or faults leaves it out. The run ends with
+a report in Markdown. The exit code is 1 if a problem was found. Ctrl-C stops the run and cleans up.
 """
 
 import argparse
@@ -14,14 +15,19 @@ import random
 import signal
 import sys
 import time
+from collections.abc import Awaitable, Callable
+from functools import partial
 from pathlib import Path
 
+from tests.chaos.deploys.run import DeployReport, deploys
 from tests.chaos.namespaces import available
 from tests.chaos.nemesis import PROFILES
 from tests.chaos.report import Report
 from tests.chaos.run import chaos
 
 DEFAULT_MINUTES = 10.0
+
+DEPLOYS = "deploys"
 
 
 def arguments() -> argparse.Namespace:
@@ -37,48 +43,47 @@ def arguments() -> argparse.Namespace:
     )
     parser.add_argument("--rate", type=float, default=100.0, help="calls per second (default: %(default)g)")
     parser.add_argument("--fault", action="append", help="only this kind, named as in the report; may be repeated")
-    parser.add_argument("--profile", choices=sorted(PROFILES), default=None, help="only the faults of this profile")
+    parser.add_argument("--profile", choices=[DEPLOYS, *PROFILES], default=None, help="only this profile")
     parser.add_argument("--report", type=Path, default=None, help="file to write the report to")
     parser.add_argument("--keep", type=Path, default=None, help="directory for the nodes' data if a problem is found")
     return parser.parse_args()
 
 
-async def run_all(chosen: argparse.Namespace) -> list[Report]:
-    """Run one cluster after the other, until a problem is found."""
+def scenarios(chosen: argparse.Namespace) -> dict[str, Callable[..., Awaitable[Report | DeployReport]]]:
+    """Return the runs that the options ask for, by title."""
+    if chosen.profile == DEPLOYS:
+        return {DEPLOYS: deploys}
     networks = {"auto": [True, False], "namespaces": [True], "proxy": [False]}[chosen.network]
     if chosen.network == "auto" and not available():
         print("network namespaces are not available (they need root and iproute2): using only the proxy", flush=True)
         networks = [False]
-    sizes = chosen.nodes or [3, 5]
-    seed = random.randrange(1 << 32) if chosen.seed is None else chosen.seed
-    reports: list[Report] = []
-    for size in sizes:
-        for namespaces in networks:
-            minutes = chosen.minutes / len(sizes) / len(networks)
-            print(
-                f"{size} nodes, {'namespaces' if namespaces else 'proxy'}, {minutes:.1f} minutes, seed {seed}",
-                flush=True,
-            )
-            began = time.monotonic()
+    only = chosen.fault or PROFILES.get(chosen.profile, ())
+    runs = {
+        f"{size} nodes, {'namespaces' if namespaces else 'proxy'}": partial(
+            chaos, nodes=size, namespaces=namespaces, rate=chosen.rate, only=only
+        )
+        for size in chosen.nodes or [3, 5]
+        for namespaces in networks
+    }
+    return runs if only or chosen.nodes or chosen.network != "auto" else runs | {DEPLOYS: deploys}
 
-            def say(text: str, began: float = began) -> None:
-                print(f"  {time.monotonic() - began:6.1f} s  {text}", flush=True)
 
-            report = await chaos(
-                nodes=size,
-                minutes=minutes,
-                seed=seed,
-                namespaces=namespaces,
-                rate=chosen.rate,
-                say=say,
-                only=chosen.fault or PROFILES.get(chosen.profile, ()),
-                keep=chosen.keep,
-            )
-            print(report.text(), flush=True)
-            reports.append(report)
-            if not report.passed:
-                return reports
-            seed += 1
+async def run_all(chosen: argparse.Namespace) -> list[Report | DeployReport]:
+    """Run one cluster after the other, until a problem is found."""
+    runs, reports = scenarios(chosen), []
+    minutes = chosen.minutes / len(runs)
+    first_seed = random.randrange(1 << 32) if chosen.seed is None else chosen.seed
+    for seed, (title, run) in enumerate(runs.items(), first_seed):
+        print(f"{title}, {minutes:.1f} minutes, seed {seed}", flush=True)
+        began = time.monotonic()
+
+        def say(text: str, began: float = began) -> None:
+            print(f"  {time.monotonic() - began:6.1f} s  {text}", flush=True)
+
+        reports.append(await run(minutes=minutes, seed=seed, say=say, keep=chosen.keep))
+        print(reports[-1].text(), flush=True)
+        if not reports[-1].passed:
+            break
     return reports
 
 

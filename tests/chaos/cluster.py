@@ -200,18 +200,19 @@ class ChaosCluster(ProcessCluster):
             ticks += int(fields[11]) + int(fields[12])
         return ended.ru_utime + ended.ru_stime + ticks / os.sysconf("SC_CLK_TCK")
 
-    def complaints(self) -> list[str]:
-        """Return lines of the nodes' log output that indicate a bug: tracebacks and failed assertions."""
-        found = []
-        for path in sorted(self.directory.glob("node-*.log")):
-            for line in path.read_text().splitlines():
-                if "Traceback" in line or "AssertionError" in line:
-                    found.append(f"{path.stem}: {line[:200]}")
-        return found
-
     async def close(self) -> None:
         """Stop all processes, and remove disks and network."""
         self.kill()
         for disk in self.disks.values():
             disk.close()
         await self.network.close()
+
+
+def complaints(directory: Path) -> list[str]:
+    """Return lines of the log output in a directory that indicate a bug: tracebacks and failed assertions."""
+    found = []
+    for path in sorted(directory.glob("*.log")):
+        for line in path.read_text().splitlines():
+            if "Traceback" in line or "AssertionError" in line:
+                found.append(f"{path.stem}: {line[:200]}")
+    return found

@@ -13,7 +13,7 @@ from octopii import Client, NotApplied, OutcomeUnknown
 from octopii.sim import Outcome, check_history
 from tests.chaos.blocking import dialling_early
 from tests.chaos.clients import Recorder, Workload
-from tests.chaos.cluster import ChaosCluster
+from tests.chaos.cluster import ChaosCluster, complaints
 from tests.chaos.machine import chaos_model
 from tests.chaos.namespaces import NamespaceNetwork, remove_leftovers
 from tests.chaos.nemesis import Nemesis
@@ -53,7 +53,7 @@ async def chaos(
                 await _run(cluster, report, rng, rate, say, only)
         finally:
             if report.problems:
-                _show_logs(cluster, say)
+                show_logs(cluster.directory, say)
             cluster.kill()
             if report.problems and keep is not None:
                 shutil.copytree(directory, keep / f"seed-{seed}-{nodes}", dirs_exist_ok=True)
@@ -91,7 +91,7 @@ async def _run(
         report.problems += await _differences(cluster)
         async with Client(list(cluster.addresses.values())) as client:
             report.problems += await workload.read_everything(client)
-        report.problems += cluster.complaints()
+        report.problems += complaints(cluster.directory)
     say(f"checking {len(recorder.history):,} operations")
     report.verdict = check_history(recorder.history, chaos_model())
     if report.verdict.outcome is Outcome.VIOLATION:
@@ -118,8 +118,8 @@ async def _differences(cluster: ChaosCluster) -> list[str]:
     return [f"the nodes' applied indexes still differ after {CONVERGE_SECONDS:g} s: {json.dumps(applied)}"]
 
 
-def _show_logs(cluster: ChaosCluster, say: Callable[[str], None]) -> None:
+def show_logs(directory: Path, say: Callable[[str], None]) -> None:
     """Print the end of each node's log output, because the directory will be deleted."""
-    for path in sorted(cluster.directory.glob("node-*.log")):
+    for path in sorted(directory.glob("node-*.log")):
         for line in path.read_text().splitlines()[-15:]:
             say(f"{path.stem}: {line}")

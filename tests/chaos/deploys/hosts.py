@@ -1,0 +1,82 @@
+"""Three `octopii serve` processes with one archive, each of which runs the release that is installed on its host."""
+
+import asyncio
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from tests.chaos.cluster import SETTINGS
+from tests.chaos.deploys import shop
+from tests.chaos.nemesis import info_of
+from tests.node.processes import ProcessCluster, toml
+
+MAX_COMMAND_BYTES = 16 << 10
+"""Small, so that a transaction of a few times this size sends its statements ahead."""
+
+OCTOPII = [sys.executable, "-c", "from octopii.cli import main; main()"]
+
+
+class Release(NamedTuple):
+    """A version of `shop.py`. A release cannot load the state of a release with a higher `snapshot_version`."""
+
+    number: int = 0
+    snapshot_version: int = 1
+
+    def __str__(self) -> str:
+        return f"release {self.number}" + " with the migration" * (self.snapshot_version > 1)
+
+    def install(self, directory: Path) -> Path:
+        """Write the source below a directory, and return the directory of this release."""
+        source = Path(shop.__file__).read_text(encoding="utf-8")
+        source = source.replace("\nRELEASE = 0\n", f"\nRELEASE = {self.number}\n")
+        source = source.replace("\nSNAPSHOT_VERSION = 1\n", f"\nSNAPSHOT_VERSION = {self.snapshot_version}\n")
+        home = directory / f"release-{self.number}-{self.snapshot_version}"
+        if not home.exists():
+            home.mkdir()
+            (home / "shop.py").write_text(source, encoding="utf-8")
+        return home
+
+
+class Hosts(ProcessCluster):
+    """The nodes of one cluster. `options` are further options of `octopii serve`."""
+
+    def __init__(self, directory: Path, release: Release, *options: str, size: int = 3) -> None:
+        directory.mkdir()
+        settings = SETTINGS | {"snapshot_every_entries": 500, "log_keep_entries": 200}
+        super().__init__(directory, size, max_command_bytes=MAX_COMMAND_BYTES, **settings)
+        (directory / "node.toml").write_text(toml(self._settings))
+        self._options = options
+        self.installed = dict.fromkeys(self.addresses, release)
+        self.programs: dict[str, Release] = {}
+        """The release of each program that a node has reported."""
+
+    def command(self, node_id: int) -> list[str]:
+        """Return the command that starts a node."""
+        return [
+            *OCTOPII, "serve", "--state-machine", "shop:Shop", "--config", str(self.directory / "node.toml"),
+            "--members", ",".join(self.all_addresses), "--bind", self.addresses[node_id],
+            "--data-dir", str(self.directory / f"node-{node_id}"), *self._options,
+        ]  # fmt: skip
+
+    def start_stopped(self) -> None:
+        """Start the nodes that have no process, as a supervisor does. Does not wait for them."""
+        for node_id in self.addresses.keys() - self.processes.keys():
+            home = self.installed[node_id].install(self.directory)
+            with self.log_path(node_id).open("a") as log:
+                print(f"--- starting {self.installed[node_id]}", file=log, flush=True)
+                self.processes[node_id] = subprocess.Popen(
+                    self.command(node_id), stdout=subprocess.DEVNULL, stderr=log, text=True, cwd=home
+                )
+
+    def log_path(self, node_id: int) -> Path:
+        """Return the file with the log output of all processes of a node."""
+        return self.directory / f"node-{node_id}.log"
+
+    async def statuses(self) -> dict[int, dict[str, Any]]:
+        """Return the status of each node that answers."""
+        installed = dict(self.installed)  # an aimed kill may install another release meanwhile
+        replies = await asyncio.gather(*map(info_of, self.all_addresses))
+        statuses = {node_id: status for node_id, status in zip(self.addresses, replies) if status}
+        self.programs |= {status["deploy"]["program"]: installed[node_id] for node_id, status in statuses.items()}
+        return statuses
