@@ -21,7 +21,7 @@ from tests.releases.stored import wait_until
 pytestmark = pytest.mark.integration
 
 ROOT = Path(__file__).resolve().parents[2]
-COMMITS = {"0.1": "79d0913", "1.0": "739aa14", "1.1": "a854e58"}
+COMMITS = {"0.1": "79d0913", "1.0": "739aa14", "1.1": "a854e58", "1.2": "a5ac11b1"}
 
 PROGRAM = """
 from octopii import TypedStateMachine, command
@@ -39,7 +39,12 @@ class Tally(TypedStateMachine{keyword}):
 @pytest.fixture(scope="module")
 def releases(tmp_path_factory):
     """The environment that selects each release, with the module `tally`. Only the present one has the keyword."""
-    return {name: unpack(name, tmp_path_factory.mktemp("release")) for name in (*COMMITS, "present")}
+
+    class Releases(dict):
+        def __missing__(self, name):  # most modules need only two of them
+            return self.setdefault(name, unpack(name, tmp_path_factory.mktemp("release")))
+
+    return Releases()
 
 
 def unpack(name, directory):

@@ -1,0 +1,56 @@
+"""A running cluster of release 1.2, whose log names a program, is upgraded and then deploys."""
+
+import pytest
+
+from octopii import BlockingClient
+from octopii.version import CLUSTER_VERSION
+from tests.cli.processes import TIMEOUT_SECONDS
+from tests.integration.rollouts import Customer, Rollout, assert_all_have, marks, receipts, release, wait_for
+from tests.integration.test_upgrade import python, releases  # noqa: F401  (a fixture)
+from tests.integration.test_upgrade_from_1_1 import versions
+
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
+
+SUFFIX = """
+    @command
+    def echo(self, text: str = "hello") -> list[str]:
+        return [text]
+
+import sortedcontainers
+"""
+"""An installed package is no part of a program's name in 1.2."""
+
+
+def test_a_cluster_is_upgraded_goes_back_half_way_and_then_deploys(tmp_path, releases):  # noqa: F811
+    """No call fails or counts twice, and a lock is kept. The upgrade itself makes no node a standby."""
+    old, upgraded = release(tmp_path, suffix=SUFFIX, base=releases["1.2"]), release(tmp_path, suffix=SUFFIX)
+
+    def names():
+        return {cluster.status(node_id)["deploy"]["active_program"] for node_id in cluster.servers}
+
+    with Rollout(tmp_path) as cluster, BlockingClient(cluster.cluster, timeout=TIMEOUT_SECONDS) as client:
+        cluster.create(old)
+        (name,) = names()
+        with client.lock("upgrade"), Customer(client) as customer:
+            for environment, node_ids in ((upgraded, (3, 2)), (old, (3,))):
+                cluster.roll(environment, node_ids)
+                client.transfer_leader(3)  # the others get entries of this release
+                customer.wait_for_orders()
+                assert (versions(cluster), cluster.states(), names()) == ([3] * 3, ["active"] * 3, {name})
+                for node_id in cluster.servers:  # the leader checks the description of the other release
+                    assert cluster.request(node_id, "POST", "/v1/call/echo", "{}") == (200, b'["hello"]')
+
+            cluster.roll(upgraded, (3, 1))
+            wait_for(lambda: (versions(cluster), name in names()), ([CLUSTER_VERSION] * 3, False))
+            assert all(each.startswith(name) for each in names())  # with the digest of the packages
+            assert cluster.states() == ["active"] * 3
+            customer.wait_for_orders()
+
+            cluster.roll(release(tmp_path, "b", suffix=SUFFIX), (3, 2))
+            wait_for(cluster.states, ["standby", "active", "active"])
+            customer.wait_for_orders()
+        call = f"import octopii, shop; print(octopii.BlockingClient({cluster.addresses[1]!r}).call(shop.Shop.order, 0))"
+        assert python(old, call) == "b0\n"
+        assert marks(customer.accepted) == "ab"
+        assert_all_have(cluster, [*customer.accepted, "b0"])
+        assert receipts(client) == [*customer.accepted, "b0"]
