@@ -1,5 +1,6 @@
 """Which values of a caller with other parameters or fields would be misread."""
 
+import contextlib
 from dataclasses import dataclass
 
 import msgspec
@@ -9,7 +10,7 @@ from octopii import command
 from octopii.typed.call_marks import MAX_DESCRIPTION_BYTES, checked_head, split_checked, split_description
 from octopii.typed.commands import decode_call
 from octopii.typed.evolution.call_fields import FieldChecks, describe_caller, describe_fields
-from octopii.typed.evolution.shapes import shape_from_type
+from octopii.typed.evolution.shapes import ShapeNode, encode_shape, shape_from_type
 from octopii.typed.evolution.stored_values import require_known_fields
 from octopii.typed.method import for_json
 from tests.typed.edits import load
@@ -186,3 +187,16 @@ def test_types_that_are_too_large_to_describe_have_to_be_equal(monkeypatch):
     assert not checks_for_json(method("r: R", result="R"), method("r: R", result="R"))
     with pytest.raises(ValueError, match="other types"):
         checks_for_json(method("r: R", result="R"), method("r: R", field="note: str = ''", result="R"))
+
+
+def test_a_corrupt_shape_of_a_result():
+    """No byte of it makes the leader's check raise anything else than a refusal, and no nesting keeps it busy."""
+    field = "e: tuple[Enum('E', 'a b'), Literal['x']] | None = None"
+    own, caller = method("", field=field, result="list[R]"), method("", field=field, result="list[R | None]")
+    described = split_description(split_checked(describe_caller(for_json(caller, print, "active")))[0])[1]
+    for at in range(0, len(described), 3):
+        with contextlib.suppress(ValueError):
+            FieldChecks(own, described[:at] + bytes([described[at] ^ 1 << at % 5]) + described[at + 1 :])
+    doubling = [*(ShapeNode("tuple", items=(at, at)) for at in range(1, 20)), ShapeNode("int")]
+    with pytest.raises(ValueError, match="too large"):
+        FieldChecks(own, msgspec.msgpack.encode([({}, {}), ({encode_shape(doubling).decode("latin-1"): 0}, {-1: 0})]))

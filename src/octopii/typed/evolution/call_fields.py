@@ -12,6 +12,7 @@ last record, which no way leads to, so that release 1.2 ignores it:
     {-2: 0}       No value may be at a default of the caller that differs from the cluster's.
 """
 
+import functools
 from collections.abc import Callable, Iterator
 from types import GenericAlias
 from typing import Any, Final, NamedTuple, TypeAlias
@@ -182,7 +183,15 @@ class FieldChecks:
 def _require_readable_result(method: Method[..., Any], theirs: bytes) -> None:
     if not theirs:
         raise ValueError("the cluster has other types or defaults")
-    if changes := harmful_changes(shape_from_type(method.result_type), decode_shape(theirs), "the result"):
+    shape = decode_shape(theirs)
+
+    @functools.cache
+    def size(at: int) -> int:
+        return 1 + sum(map(size, shape[at].items))
+
+    if max(map(size, range(len(shape)))) > MAX_DESCRIPTION_BYTES:  # writing such a type out could take for ever
+        raise ValueError("the caller's result type is too large")
+    if changes := harmful_changes(shape_from_type(method.result_type), shape, "the result"):
         raise ValueError(f"compared with the cluster's result, {changes_text(changes)}")
 
 
