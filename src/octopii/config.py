@@ -146,8 +146,8 @@ class Config(msgspec.Struct, metaclass=AcceptsOldFields, frozen=True, kw_only=Tr
     node at a time; see docs/deploy.md. None means true under `octopii serve`, and false for an embedded node."""
 
     program: str | None = None
-    """The name of this node's program. None derives it from the code and the versions of Python and SQLite. Members
-    with the same name count as one program, whatever their code."""
+    """The name of this node's program. None derives it from the code, the packages that it imports, and the versions of
+    Python and SQLite. Members with the same name count as one program, whatever their code."""
 
     lease_drift_max: Annotated[float, Meta(ge=0, le=0.5, extra={"unit": "fraction"})] = 0.1
     """Maximum relative drift between two nodes' clocks. Leases end this fraction before the election timeout."""

@@ -76,10 +76,15 @@ class Server:
         """Add arguments for all later starts."""
         self._command += map(str, arguments)
 
-    def start(self) -> str:
-        """Start the process, and return the line that it prints when it listens."""
+    def spawn(self) -> None:
+        """Start the process, and wait for nothing."""
         with self._log.open("ab") as log:
             self.process = subprocess.Popen(self._command, stdout=subprocess.PIPE, stderr=log, cwd=self._cwd)
+
+    def start(self) -> str:
+        """Start the process, and return the line that it prints when it listens."""
+        self.spawn()
+        assert self.process is not None
         assert self.process.stdout is not None
         line = self.process.stdout.readline().decode()
         assert "listens on" in line, self.log

@@ -10,6 +10,7 @@ from octopii.cli.status import _page
 from octopii.cli.systemd import describe
 from tests.documents import blocks
 from tests.replica.deploy.rollouts import restart, start, started
+from tests.replica.deploy.test_packages import with_rules
 
 
 def statuses(cluster):
@@ -25,6 +26,13 @@ def test_the_status_shows_how_far_a_rollout_is():
     assert restart(cluster, 2, "b")
     assert describe_rollout(statuses(cluster)) == ["program b is active on nodes 2, 3", "program a stands by on node 1"]
     assert not waits_for_operator(statuses(cluster))
+
+
+def test_the_status_names_the_package_in_which_two_programs_differ():
+    """Their names show only that some package does."""
+    cluster = with_rules("1", "1", "1")
+    assert restart(cluster, 3, "a", rules="2")
+    assert describe_rollout(statuses(cluster))[2:] == ["package rules is 1 on nodes 1, 2 but 2 on node 3"]
 
 
 def test_a_standby_has_caught_up_exactly_when_it_is_ready():

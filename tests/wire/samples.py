@@ -46,7 +46,6 @@ VERSION_2_ITEMS: list[codec.EntryItem] = [
     codec.CompareWrites(["ids/1"], {3: codec.SuspectEntries(5, 9, ["add"])}),
     codec.SetPause(True),
     codec.NameProgram("c0de-py3.11"),
-    codec.RenameProgram("c0de-py3.11-pkg1", "c0de-py3.11"),
     codec.SetHold(7, 0, "next"),
     codec.SwitchProgram(7, 9, 2, "next", 9, {"ids/1": 2**64 - 1}, 3),
     codec.ConditionalBatch(
@@ -66,6 +65,7 @@ VERDICT_ITEMS: list[codec.EntryItem] = [
     codec.LeaderVerdict(9, 2, "c0de", b"d" * 8, {"ids/1": {0: 2**64 - 1}}),
 ]
 CLAIM_ITEMS: list[codec.EntryItem] = [codec.RunClaims([codec.WaitingClaim(1 << 62, 7, 8)])]
+RENAME_ITEMS: list[codec.EntryItem] = [codec.RenameProgram("c0de-py3.11-pkg1", "c0de-py3.11")]
 HEADER_ITEMS: list[codec.EntryItem] = [
     codec.BatchWithHeaders(session=7, base_sequence=3, acked=2, commands=[b"a", b"b"], headers={1: b"\x81\xa1a\xa1b"})
 ]
@@ -197,7 +197,16 @@ DECODERS: dict[str, tuple[Callable[[Any], bytes], Callable[[bytes], Any], list[A
         codec.decode_entry,
         [
             EntryPayload(ReplicatedTime(86_400_000_000_000, 1_700_000_000_000_000_000), each)
-            for each in (ITEMS, LATER_ITEMS, STORE_ITEMS, VERSION_2_ITEMS, VERDICT_ITEMS, HEADER_ITEMS, CLAIM_ITEMS)
+            for each in (
+                ITEMS,
+                LATER_ITEMS,
+                STORE_ITEMS,
+                VERSION_2_ITEMS,
+                VERDICT_ITEMS,
+                HEADER_ITEMS,
+                CLAIM_ITEMS,
+                RENAME_ITEMS,
+            )
         ],
     ),
     "members": (codec.encode_members, codec.decode_members, [[INFO, MemberInfo(1, "")], [INFO]]),

@@ -22,7 +22,7 @@ from octopii.replica.archiving.layout import Author, LogContents, LogFile, Span,
 from octopii.replica.backup import export
 from octopii.replica.backup.backup_file import read_header
 from octopii.replica.backup.history import REMEDY, History
-from octopii.replica.disk.data_directory import code_in_name, derived_name
+from octopii.replica.disk.data_directory import code_in_name, derived_name, is_derived_name
 from octopii.walrus.filesystem import RealFileSystem
 
 PARALLEL_REQUESTS = 16
@@ -162,7 +162,7 @@ class ArchivedHistory(History):
                 raise ConfigError(f"{text}; {REMEDY}", field="state_machine")
             if not program.code or "" in codes:
                 doubts.append(f"it is not known whether this code has applied {entries}")
-            elif code_in_name(name) and name != derived_name(program):
+            elif code_in_name(name) and not is_derived_name(name, program):
                 doubts.append(f"program {name} has applied {entries}, but this is {derived_name(program)}")
         if len({each.hash_seed for each in self._authors} - {None}) > 1:
             doubts.append(f"members with different hash seeds have applied {entries}")

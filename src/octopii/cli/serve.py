@@ -279,6 +279,8 @@ class _StopSignal:
         self.received: list[int] = []
         self._running = threading.Lock()  # no `Event`: its `set` waits for a lock that the interrupted `wait` may hold
         self._running.acquire()
+        self.interrupt: Callable[[], None] | None = None
+        """Ends what the main thread waits for instead of `wait`."""
 
     def install(self, config: Config) -> None:
         """Handle the signals from now on."""
@@ -290,6 +292,8 @@ class _StopSignal:
     def handle(self, number: int, _frame: FrameType | None) -> None:
         """The signal handler."""
         self.received.append(number)  # logging here could wait for a lock that the interrupted code holds
+        if self.interrupt is not None:
+            self.interrupt()
         with contextlib.suppress(RuntimeError):  # a second signal
             self._running.release()
 
@@ -352,10 +356,17 @@ def _start(node: BlockingNode, config: Config, stop: _StopSignal) -> None:
     limit_retained_memory()
     limit_gc_pauses()
     stop.install(config)
+    stop.interrupt = node._thread.request_stop  # a start may wait long for the state of another member
     try:
         node.start()
     except OSError as error:
         _cannot_start(error, config)
+    except ShuttingDown:
+        if stop.received:
+            raise typer.Exit from None
+        raise
+    finally:
+        stop.interrupt = None
 
 
 def _watch(node: BlockingNode, stop: _StopSignal, restore: Restore | None) -> None:

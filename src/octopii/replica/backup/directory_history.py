@@ -18,7 +18,7 @@ from octopii.replica.backup import export
 from octopii.replica.backup.history import REMEDY, History, index_of
 from octopii.replica.disk.checkpoint import decode_checkpoint
 from octopii.replica.disk.compatibility import check_compatible
-from octopii.replica.disk.data_directory import TOPIC_PREFIX, code_in_name, derived_name
+from octopii.replica.disk.data_directory import TOPIC_PREFIX, code_in_name, derived_name, is_derived_name
 from octopii.replica.disk.snapshots import decode_manifest
 from octopii.walrus.filesystem import FileSystem
 from octopii.walrus.inspect import ReadOnlyLog
@@ -93,8 +93,8 @@ class DirectoryHistory(History):
                 text = f"this code does not lead to the state and results that the node had at entry {later.index}"
                 raise ConfigError(f"{text}; {REMEDY}", field="state_machine")
         if is_named:
-            others = sorted(programs - {own := derived_name(program)})
-            text = f"program {', '.join(others)} has applied {entries}, but this is {own}"
+            others = sorted(each for each in programs if not is_derived_name(each, program))
+            text = f"program {', '.join(others)} has applied {entries}, but this is {derived_name(program)}"
             return f"{text}, which may lead to another state" if others else ""
         if later is None and checkpoint is not None:  # its code has applied only the commands of its own program
             others = sorted(each for each in programs - {"", checkpoint.program} if not code_in_name(each))

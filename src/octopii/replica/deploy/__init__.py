@@ -4,7 +4,7 @@ The log names one *active program* at each index, and only members that run it a
 command of its predecessor: it inherits a snapshot. `apply/gate.py` enforces that at the exact index.
 
 1. **Name.** Once all members run the same program and have `rolling_deploys`, the leader names it in the log. A
-   new cluster names that of the majority.
+   new cluster names that of the majority, before its first command (`naming.py`).
 2. **Standby.** A member with another program stores the log and votes, but runs none of the user's commands, takes no
    snapshot and answers nothing (`standby.py`). It passes its callers on to an active member (`relay.py`). Its snapshots
    are those of the active program (`fetch.py`), so it can always be restarted with that. If it wins an election, it

@@ -264,7 +264,7 @@ class DataDirectory:
         """A node without other members checks a replay against its checkpoint, because nobody else has answered."""
         config, program = self.config, self.program
         is_exact = bool(config.rolling_deploys and program.code and not config.program)
-        name = derived_name(program) if is_exact else config.program or ANY_PROGRAM
+        name = derived_name(program, with_packages=False) if is_exact else config.program or ANY_PROGRAM
         replays_until = math.inf if config.accept_replay else self.store.last_index() if self.is_only_member else 0
         saved, packages = self.checkpoints.newest or Checkpoint(None), packages_digest(program) if is_exact else ""
         return LocalProgram(
@@ -373,13 +373,18 @@ class DataDirectory:
         sync_log(self.log)
 
 
-def derived_name(program: Program) -> str:
-    """Return the name of a program that the user has not named, without its packages."""
-    return "-".join((program.code, *program.runtime))
+def derived_name(program: Program, *, with_packages: bool = True) -> str:
+    """Return the name of a program that the user has not named."""
+    return "-".join((program.code, *program.runtime)) + (packages_digest(program) if with_packages else "")
+
+
+def is_derived_name(name: str, program: Program) -> bool:
+    """Whether a name in the log stands for this program. One without packages stands for any."""
+    return name in (derived_name(program), derived_name(program, with_packages=False))
 
 
 def packages_digest(program: Program) -> str:
-    """Return what follows that name where packages count; empty if the program needs none."""
+    """Return the end of a derived name that stands for the packages; empty if the program needs none."""
     digest = xxhash.xxh3_64_hexdigest(ascii(sorted(program.packages.items())).encode())
     return PACKAGES_MARK + digest[:8] if program.packages else ""
 
