@@ -58,7 +58,7 @@ def test_late_snapshots_of_former_leaders_do_not_hide_the_newest_state():
 def test_a_later_generation_of_an_earlier_term_is_a_contradiction():
     """Only a copy of the volumes can have written one of the two."""
     store = aged(5)
-    add(store, 60, 70, term=2)
+    add(store, 61, 70, term=2)
     add(store, 68, 80)
     with pytest.raises(ConfigError, match="contradict each other"):
         Catalog(store).find(65)
