@@ -10,7 +10,7 @@ from octopii.sim.checks.invariants import Checker
 from octopii.sim.simulation import Simulation, SimulationRun
 from tests.replica.archiving.archives import MemoryStore, connect, downloaded
 
-PROFILES = ["chaos", "rollouts", "scaling", "upgrade", "deploys", "restarts"]
+PROFILES = ["chaos", "rollouts", "scaling", "upgrade", "deploys", "restarts", "disk", "wall clocks"]
 
 
 class FailingStore(MemoryStore):
