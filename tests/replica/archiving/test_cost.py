@@ -47,6 +47,13 @@ def test_steady_writes_cost_a_file_a_second_and_a_snapshot_an_hour(tmp_path):
     assert (uploads["snapshot"], kept) == (4, 2 + 2)
 
 
+def test_a_longer_interval_spares_files_and_snapshots(tmp_path):
+    """At 10 s, the first snapshot follows after ten hours."""
+    slow = {"heartbeat_interval": 0.5, "election_timeout": 5.0}
+    uploads, _ = count(KvStateMachine, tmp_path, hours=11, writes_per_second=1, archive_interval=10.0, **slow)
+    assert uploads == pytest.approx({"log": 11 * HOUR / 10, "snapshot": 1}, rel=0.05)
+
+
 @pytest.mark.parametrize(
     ("machine", "settings", "expected"),
     [

@@ -34,7 +34,7 @@ def test_a_clock_that_is_a_month_ahead_for_some_seconds_deletes_nothing(archived
     else:
         archived.world.run(moment)
         node.wall_offset = 30 * DAY
-    archived.write()
+    index, names = archived.write(), archived.names
     archived.world.run(3.0)
     node.wall_offset = 0.0
     archived.world.run(2 * PRUNE_SECONDS)
@@ -43,7 +43,8 @@ def test_a_clock_that_is_a_month_ahead_for_some_seconds_deletes_nothing(archived
     archived.write()
     archived.world.run(2 * PRUNE_SECONDS)
     assert files <= archived.store.files.keys()
-    assert "replicated time is" in node.replica.status.warnings.find()["clock"]
+    assert "give --until the index" in node.replica.status.warnings.find()["clock"]
+    assert archived.restored(index) == names
 
 
 def test_a_date_that_lasts_is_believed(archived):

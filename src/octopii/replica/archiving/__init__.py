@@ -13,6 +13,9 @@ format.
    of the same program continue to go to the current generation until the snapshot has arrived.
 4. **Pruning.** It deletes the generations of its history that `archive_retention` no longer needs.
 
+A former leader uploads the rest of what it has applied. It repeats a failed upload until it knows a successor, or for a
+few seconds if it is stopping, and then warns of the entries that are missing.
+
 `uploader.py` decides that for one term, and `archiver.py` runs the functions of `tasks.py` on the threads of a driver.
 Nothing waits for them. The package `octopii.archive` has the real stores, and reads an archive.
 """
