@@ -43,7 +43,7 @@ def test_a_stop_in_a_long_outage_names_the_entries_and_a_restart_uploads_them(or
     for node in reversed(nodes) if order == "leader last" else nodes:
         node.stop()
         archived.world.run(3.0)
-    assert warned(caplog)
+    assert warned(caplog)[0].startswith(f"node {nodes[0].id}: ")
     assert all(f"may lack entries {first} to " in each and "cannot write" in each for each in warned(caplog))
     assert archived.restored() != names
     archived.store.broken.clear()
