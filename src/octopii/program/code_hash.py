@@ -89,7 +89,7 @@ def _syntax_trees(roots: set[str], installed: dict[str, str | None]) -> Iterator
             if package not in packages:  # a missing package, or a name that its package creates, such as `six.moves`
                 top = _find_module(package)
                 if top is None or is_installed(top.origin or ""):
-                    installed[package] = top and top.origin
+                    installed[package] = None if top is None else top.origin
             continue
         if package not in packages and is_installed(spec.origin):
             installed[name] = spec.origin

@@ -43,30 +43,34 @@ def package_versions(paths: frozenset[str]) -> dict[str, str]:
     for match in filter(None, map(_SITE.fullmatch, sorted(paths))):
         site, file = Path(match[1]), match[2].replace("\\", "/")
         top_level = re.split(r"[./]", file)[0]
-        if (owner := _find_owner(site, file, top_level)) is not None:
-            pending.append(owner)
+        if owners := list(_find_owners(site, file, top_level)):
+            pending += owners
         elif top_level not in found:  # it was copied there
             found[top_level] = _hash_files(site, _python_files(site, top_level))
     while pending:
         package = pending.pop()
-        name = re.sub(r"[-_.]+", "-", package.metadata.get("Name") or "").lower()
+        name = re.sub(r"[-_.]+", "-", _read_field(package, "Name")).lower()
         if name not in found and name not in ("", "octopii"):
             found[name] = _describe(package)
             pending += _required(package)
     return found
 
 
-def _find_owner(site: Path, file: str, top_level: str) -> "Distribution | None":
+def _find_owners(site: Path, file: str, top_level: str) -> Iterator["Distribution"]:
     """Several packages may share a namespace, so the list of files decides where there is one."""
     from importlib.metadata import distributions  # slow to import, and few state machines need it
 
     for package in distributions(path=[str(site)]):
-        if (record := package.read_text("RECORD")) is None:
-            if top_level in _top_levels(package):
-                return package
-        elif f"\n{file}," in f"\n{record}":
-            return package
-    return None
+        record = package.read_text("RECORD")
+        if top_level in _top_levels(package) if record is None else f"\n{file}," in f"\n{record}":
+            yield package
+
+
+def _read_field(package: "Distribution", name: str) -> str:
+    """Versions of Python differ in what `Distribution.metadata` does without the field or the file."""
+    text = package.read_text("METADATA") or package.read_text("PKG-INFO") or ""
+    found = re.search(rf"^{name}: *(\S+)", text, re.MULTILINE)
+    return found[1] if found else ""
 
 
 def _top_levels(package: "Distribution") -> list[str]:
@@ -85,12 +89,12 @@ def _required(package: "Distribution") -> Iterator["Distribution"]:
 
 
 def _describe(package: "Distribution") -> str:
-    version = package.metadata.get("Version") or "unknown"
+    version = _read_field(package, "Version") or "unknown"
     if package.read_text("direct_url.json") is None:
         return version
     site = Path(str(package.locate_file("")))
-    files = package.files or [file for each in _top_levels(package) for file in _python_files(site, each)]
-    return f"{version} ({_hash_files(site, files)})"
+    unlisted = (file for each in _top_levels(package) for file in _python_files(site, each))
+    return f"{version} ({_hash_files(site, package.files or unlisted)})"
 
 
 def _python_files(site: Path, top_level: str) -> list[PurePosixPath]:
