@@ -10,7 +10,7 @@ import msgspec
 from octopii.errors import CommandError
 from octopii.state_machine import StateMachine
 from octopii.typed import typed_methods
-from octopii.typed.call_marks import CHECKED, REFUSED, plain_calls, split_checked, split_description
+from octopii.typed.call_marks import CHECKED, REFUSED, REMEDY, plain_calls, split_checked, split_description
 from octopii.typed.commands import called_name, decode_call, split_prefix
 from octopii.typed.evolution.call_fields import FieldChecks
 from octopii.typed.evolution.defaults import FactoryFields
@@ -23,8 +23,6 @@ MAX_REMEMBERED_DESCRIPTIONS = 1024
 
 MAX_HARMLESS_HEADS = 64
 """Pairs of a description and a method whose calls pass without being decoded. The oldest gives way."""
-
-_REMEDY: Final = "Give the caller the types of the program that the cluster runs"
 
 
 class CallerChecks:
@@ -70,7 +68,7 @@ class CallerChecks:
         except (msgspec.DecodeError, RecursionError, UnicodeDecodeError):
             return
         if (fields := self._factory_fields.get(prefix + name)) and (lacking := fields.find_lacking(arguments)):
-            raise CommandError(f"{prefix}{name} was not run, because the call {lacking}. {_REMEDY}")
+            raise CommandError(f"{prefix}{name} was not run, because the call {lacking}. {REMEDY}")
 
     def open_call(self, command: bytes) -> bytes:
         """Return a call without its description. Raises `CommandError` if a value of it would be misread."""
@@ -86,7 +84,7 @@ class CallerChecks:
                 if conflicts:
                     raise CommandError(
                         f"{name} was not run, because the caller's types differ from the cluster's, and values would "
-                        f"be misread: {changes_text(conflicts)}. {_REMEDY}"
+                        f"be misread: {changes_text(conflicts)}. {REMEDY}"
                     )
                 head = self._head_of_call(name)
                 if checks is None and name not in self._factory_fields and plain.startswith(head):
