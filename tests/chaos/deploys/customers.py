@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import itertools
 import random
-from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
@@ -36,7 +35,7 @@ class Customers:
         self.problems: list[str] = []
         self.may_write = asyncio.Event()
         self._addresses, self._rng = list(addresses), rng
-        self._acknowledged: Counter[str] = Counter()
+        self._acknowledged: list[str] = []  # kinds of writes, since the last wait for them
         self._orders = 0  # the highest position of an acknowledged order
         self._tasks: list[asyncio.Task[None]] = []
         self._is_stopping = False
@@ -57,18 +56,22 @@ class Customers:
         self._tasks = [asyncio.ensure_future(self._write(kind)) for kind in self._kinds]
         self._tasks += [asyncio.ensure_future(self._read(address)) for address in self._addresses]
 
-    async def wait_for_writes(self) -> None:
-        """End a break, and wait until another write of each kind is acknowledged. Raises `NotRecovered`."""
+    async def wait_for_writes(self) -> str:
+        """End a break, and wait until another write of each kind is acknowledged.
+
+        Returns the kind that came last. Raises `NotRecovered`.
+        """
         self.may_write.set()
-        before = self._acknowledged.copy()
+        self._acknowledged.clear()
 
         def waiting() -> list[str]:
-            return [kind for kind in self._kinds if self._acknowledged[kind] == before[kind]]
+            return [kind for kind in self._kinds if kind not in self._acknowledged]
 
         with contextlib.suppress(AssertionError):
             await until(lambda: not waiting() or any(task.done() for task in self._tasks), "", RECOVERY_SECONDS)
         if waiting():
             raise NotRecovered(f"no write of these kinds within {RECOVERY_SECONDS:g} s: {waiting()}")
+        return self._acknowledged[-1]
 
     async def stop(self) -> None:
         """Stop the customers after their current calls, and report those that hang or have failed."""
@@ -90,7 +93,8 @@ class Customers:
                     if self._is_stopping:
                         return
                     await self._record(name, self._kinds[kind](client, name))
-                    self._acknowledged[kind] += self.outcomes[name] not in (REFUSED, UNKNOWN)
+                    if self.outcomes[name] not in (REFUSED, UNKNOWN) and kind not in self._acknowledged:
+                        self._acknowledged.append(kind)
                     await asyncio.sleep(self._rng.expovariate(1 / PAUSE_SECONDS))
 
     async def _record(self, name: str, write: Awaitable[Record | int]) -> None:
@@ -140,10 +144,14 @@ class Customers:
             return await (await db.execute(INSERT, (None, name, "x" * 1000))).fetchone()
 
     async def _sale(self, client: Client, name: str, transactions: str, size: int = 1000) -> Record:
-        """Insert a row at a position that the transaction has read, and enqueue a job with it."""
+        """Insert a row at a position that the transaction has read, and enqueue a job with it.
+
+        Optimistic transactions count downwards. On a busy host, they would lose every race for the highest position.
+        """
+        position = "max(position) + 1" if transactions == "locking" else "min(position) - 1"
         async with sql.connect_async(client, transactions=transactions, autocommit=False, timeout=CALL_SECONDS) as db:
-            (count,) = await (await db.execute("SELECT count(*) FROM sale")).fetchone()
-            row = await (await db.execute(INSERT, (count + 1, name, "x" * size))).fetchone()
+            (free,) = await (await db.execute(f"SELECT coalesce({position}, 1) FROM sale")).fetchone()
+            row = await (await db.execute(INSERT, (free, name, "x" * size))).fetchone()
             await db.enqueue(receipt.options(key=name), name)
         return row
 

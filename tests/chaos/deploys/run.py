@@ -167,8 +167,8 @@ class Scenario:
                     worker.start()
                     report.events["kills of the worker"] += 1
                 ended = time.monotonic()
-                await customers.wait_for_writes()
-                self._say(f"every kind of write has succeeded {time.monotonic() - ended:.1f} s after the rollout")
+                last = await customers.wait_for_writes()
+                self._say(f"all kinds of writes succeed after {time.monotonic() - ended:.1f} s; the last is: {last}")
                 if plan.number % ROUNDS_PER_EXPORT == 1:
                     known = dict(customers.outcomes)
                     self._points.append(Point(await client.read_index(), operator.release, known))
@@ -213,8 +213,8 @@ class Scenario:
         state = await _state_at(hosts.addresses[1])
         hosts.kill()
         self._add(where, contradictions(state, dict.fromkeys(outcomes, UNKNOWN) | point.outcomes))
-        if (state.orders, state.rows) != (final.orders[: len(state.orders)], final.rows[: len(state.rows)]):
-            self._add(where, ["its orders and rows are not the first ones of the final state"])
+        if state.orders != final.orders[: len(state.orders)] or not set(state.rows) <= set(final.rows):
+            self._add(where, ["it has orders or rows that the final state does not continue"])
         self._report.events["restores of an earlier state"] += 1
 
 
