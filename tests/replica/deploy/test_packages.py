@@ -22,9 +22,9 @@ STRICTER = PROGRAMS["b"]
 """What the same code does with version 2 of its rules."""
 
 
-def with_rules(*versions, cluster_version=CLUSTER_VERSION, **settings):
+def with_rules(*versions, cluster_version=CLUSTER_VERSION, seed=1, **settings):
     """Return a new cluster with one order, whose nodes have the code "a" and these versions of its package."""
-    cluster = Cluster(1, members=len(versions), start=False, rolling_deploys=True, digest_interval=0.5, **settings)
+    cluster = Cluster(seed, members=len(versions), start=False, rolling_deploys=True, digest_interval=0.5, **settings)
     for node, version in zip(cluster.nodes.values(), versions, strict=True):
         node.cluster_version = cluster_version
         start(cluster, node.id, "a", rules=version)
@@ -120,12 +120,18 @@ def test_until_then_no_member_serves_another_effect_than_was_acknowledged():
     assert listed(cluster, leader.id) == ["a50", "a20"]
 
 
-def test_a_node_that_is_killed_after_the_rename_does_not_replay_with_other_packages():
-    """A snapshot covers the commands under the earlier name, which any packages would fit."""
+@pytest.mark.parametrize("has_snapshot", [True, False])
+def test_a_node_that_is_killed_after_the_rename_does_not_replay_with_other_packages(has_snapshot):
+    """A snapshot soon covers the commands under the earlier name. Until then, the node remembers its packages."""
     cluster = with_rules("1", "1", "1", cluster_version=PACKAGES_VERSION - 1)
     for node_id in cluster.nodes:
         order(cluster, 20)
+        cluster.world.run(1.5)
         upgrade(cluster, node_id, "1")
+        if not has_snapshot:
+            cluster.nodes[1].replica.snapshots.snapshotter.request = lambda *_, **__: None
+    replica = cluster.nodes[1].replica
+    assert (replica.directory.snapshots.newest.index >= replica.deploy.report.since) == has_snapshot
     assert restart(cluster, 1, "a", STRICTER, rules="2", kills=True)
     assert (states(cluster)[0], halted(cluster)) == ("standby", {})
 

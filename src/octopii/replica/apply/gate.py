@@ -34,7 +34,8 @@ class ActiveProgram(msgspec.Struct, array_like=True, frozen=True):
 class LocalProgram(msgspec.Struct, frozen=True):
     """The program of this node.
 
-    `name` leaves out the installed packages. The log may also name it with `packages`, their digest, at the end.
+    `name` leaves out the installed packages. The log may also name it with `packages`, their digest, at the end. The
+    name alone stands for any packages, unless the node knows that it `had_other_packages` under that name.
 
     `is_exact` says that members with this name run the same code. Up to entry `replays_until`, the node also runs the
     commands of other programs. The result counts only if the node vouches for it in a switch. It inherits no
@@ -48,11 +49,12 @@ class LocalProgram(msgspec.Struct, frozen=True):
     replays_until: float = 0
     diverged_until: int = 0
     packages: str = ""
+    had_other_packages: bool = False
     was_named: bool = False
 
     def runs(self, name: str) -> bool:
         """Whether a name in the log stands for this program."""
-        return name == self.name or name == self.name + self.packages
+        return name == self.name + self.packages or (name == self.name and not self.had_other_packages)
 
 
 def adds_packages(name: str, *, to: str) -> bool:

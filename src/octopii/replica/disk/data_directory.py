@@ -12,7 +12,7 @@ from octopii.config import Config
 from octopii.errors import ConfigError, CorruptLogError, LogInUse
 from octopii.program import Program
 from octopii.raft import HardState
-from octopii.replica.apply.gate import PACKAGES_MARK, LocalProgram
+from octopii.replica.apply.gate import PACKAGES_MARK, LocalProgram, adds_packages
 from octopii.replica.apply.work import SnapshotManifest
 from octopii.replica.disk.checkpoint import Checkpoint, CheckpointStore
 from octopii.replica.disk.compatibility import (
@@ -268,7 +268,14 @@ class DataDirectory:
         replays_until = math.inf if config.accept_replay else self.store.last_index() if self.is_only_member else 0
         saved, packages = self.checkpoints.newest or Checkpoint(None), packages_digest(program) if is_exact else ""
         return LocalProgram(
-            name, config.node_id, is_exact, replays_until, saved.diverged_until, packages, was_named=bool(saved.program)
+            name,
+            config.node_id,
+            is_exact,
+            replays_until,
+            saved.diverged_until,
+            packages,
+            had_other_packages=is_exact and adds_packages(saved.program, to=name) and saved.program != name + packages,
+            was_named=bool(saved.program),
         )
 
     def _runs_only_own_commands(self) -> bool:
