@@ -74,6 +74,11 @@ class Restore:
                 text += "; correct --restore, or remove it if the cluster has been restored already"
             fail(text, EXIT_LOG if error.errno in DISK_ERRORS else EXIT_USAGE)
 
+    def ask_for_backup(self) -> bool:
+        """Return whether `run` can begin. If not, `is_export_due` tells the main thread to call `export`."""
+        self._is_wanted = True
+        return bool(self._backup)
+
     @property
     def is_export_due(self) -> bool:
         """Whether the node knows that it has to restore an archive. A node that can join never reads it."""
@@ -110,10 +115,7 @@ class Restore:
         self._backup = backup
 
     def run(self, config: Config, others: Sequence[MemberInfo] = ()) -> None:
-        """Fill the node's data directory, which has to be empty. Does nothing while an export is due."""
-        if not self._backup:
-            self._is_wanted = True
-            return  # the node goes on waiting, and calls again
+        """Fill the node's data directory, which has to be empty."""
         bootstrap_from_file(
             config,
             self._backup,

@@ -256,7 +256,7 @@ def _serve(
         node = new_node(loaded)
         node._thread.id_prefix = seed.id_prefix
         if restore is not None and config.members:
-            node._thread.restore = restore.run
+            node._thread.restore = restore
         _run(node, config, http, stop, seed, restore, is_quiet=is_quiet, insecure_views=insecure_views)
         is_quiet = False
         loaded = loaded if stop.received else load_machine(state_machine)

@@ -21,7 +21,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from octopii.config import Config
 from octopii.errors import ConfigError, RemovedNode, ShuttingDown
@@ -68,8 +68,15 @@ REOPEN_SECONDS = 5.0
 HASH_SEED_FINGERPRINT = hash("octopii") % (1 << 32) + 1
 """Equal in processes with the same hash seed, and never 0."""
 
-Restore = Callable[[Config, Sequence[MemberInfo]], None]
-"""Fills a data directory from a backup; gets the other members of the new cluster."""
+
+class Restore(Protocol):
+    """Fills a data directory from a backup."""
+
+    def ask_for_backup(self) -> bool:
+        """Return whether `run` can begin. The node asks only when it has to restore."""
+
+    def run(self, config: Config, others: Sequence[MemberInfo]) -> None:
+        """Fill the directory. `others` are the other members of the new cluster."""
 
 
 class Readmitted(RemovedNode):
@@ -144,7 +151,9 @@ class NodeDriver:
         self._logger = self.replica.node.logger
         self.replica.calls.shortage.find_key = applier.find_key
         self.replica.calls.shortage.on_memory(self._memory.read(now))
-        self.replica.cluster.joining.restores = self._restore is not None
+        if self._restore is not None:
+            self.replica.cluster.joining.restores = True
+            self.replica.cluster.joining.ask_for_backup = self._restore.ask_for_backup
         self.replica.cluster.bootstrap.id_prefix = self._id_prefix
         self.replica.node.hash_seeds[config.node_id] = HASH_SEED_FINGERPRINT
         if self._archive is not None:
@@ -271,7 +280,7 @@ class NodeDriver:
             await self._close(REOPEN_SECONDS, keeps_calls=True)
             initial = self.replica.cluster.joining.restored_members
             if initial and self._restore is not None:
-                self._restore(self.config, initial[1:])
+                self._restore.run(self.config, initial[1:])
             self._open(self.config)
             self.local_client.reconnect(self.config.node_id, self._local_request(), boot_time())
             self.turn_due = True  # for the calls that have arrived meanwhile

@@ -57,6 +57,18 @@ def test_a_backup_is_restored_only_by_a_process_that_has_heard_of_no_data():
     cluster.world.run_until(lambda: first.replica.cluster.joining.restored_members, limit=LONG)
 
 
+def test_the_first_node_stays_reachable_until_its_backup_is_ready():
+    """An archive may take long to read."""
+    cluster, asked = listed_cluster(start=False), []
+    cluster.start()
+    joining = cluster.by_name[A].replica.cluster.joining
+    joining.restores, joining.ask_for_backup = True, lambda: asked.append(True)
+    cluster.world.run(LONG)
+    assert (bool(asked), joining.restored_members) == (True, [])
+    joining.ask_for_backup = lambda: True
+    cluster.world.run_until(lambda: joining.restored_members, limit=LONG)
+
+
 @pytest.mark.parametrize("name", [A, C])
 def test_one_listed_node_without_allow_bootstrap_prevents_an_empty_cluster(name):
     """A restore is still possible."""

@@ -19,6 +19,7 @@ id, and keeps its log: it is a log of this cluster, and the new member has promi
 
 import math
 import random
+from collections.abc import Callable
 
 import msgspec
 
@@ -88,6 +89,8 @@ class Joining:
         self._cluster_witness = ""
         self.restores: bool = False
         """Whether the driver creates the cluster, from a backup. It does when there are `restored_members`."""
+        self.ask_for_backup: Callable[[], bool] = lambda: True
+        """Returns whether that backup is ready. The node goes on waiting while an archive is read."""
         self.restored_members: list[MemberInfo] = []
         self.needs_restart: bool = False
         """Whether the driver has to close this replica and open a new one, which has the id on the disk."""
@@ -251,8 +254,9 @@ class Joining:
             members.append(MemberInfo(node_id, name, self._reports[name].hello.storage_id))
             ahead[node_id] = self._reports[name].ahead
         if self.restores:
-            self.restored_members = members
-            self._restart()
+            if self.ask_for_backup():
+                self.restored_members = members
+                self._restart()
             return
         self._peers.set_has_id(True)
         self._bootstrap.create(members, committed_index(ahead, lambda voter: self._node.clock.utc + ahead[voter]))
