@@ -9,7 +9,7 @@ import xxhash
 
 from octopii.raft import ConfState
 from octopii.replica.apply.members import Members
-from octopii.replica.apply.work import SnapshotManifest
+from octopii.replica.apply.work import SnapshotFailed, SnapshotManifest
 from octopii.replica.disk.snapshots import IncomingSnapshot
 from octopii.sim.filesystem import DiskOperation, MemoryFileSystem, PowerLoss, Survives, survive_all, survive_none
 from octopii.wire import requests
@@ -458,3 +458,11 @@ def test_chunks_of_another_snapshot_are_not_mixed_in() -> None:
     assert incoming.complete
     assert not incoming.finish()
     assert vfs.list_directory("/node") == []
+
+
+def test_a_node_outlasts_a_day_of_failed_snapshots() -> None:
+    """The pause between two attempts doubles only up to its limit, so it cannot overflow."""
+    node = Cluster(1, members=1).nodes[1]
+    for _ in range(1500):
+        node.replica.snapshots.snapshotter.on_failed(SnapshotFailed("the disk is full"))
+    assert node.replica.statistics.snapshots.failed == 1500

@@ -42,7 +42,7 @@ class Snapshotter:
         self.growing_part: float = 0.0 if node.directory.snapshots.newest else 1.0
         """The part of such bytes by which the user's state had grown in the last snapshot. Before the first, all."""
         self._covered_bytes = 0  # `entry_bytes` when the snapshot in progress began
-        self._failures = 0
+        self._retry_seconds = FIRST_RETRY_SECONDS
         self._is_request_routine = True
         self._apply_seconds = 0.0  # since the newest snapshot
         self._covered_index = 0  # the last entry of the snapshot in progress
@@ -161,9 +161,8 @@ class Snapshotter:
                 return
         self._began = None
         self._node.statistics.snapshots.failed += 1
-        self._failures += 1
-        wait = min(FIRST_RETRY_SECONDS * 2 ** (self._failures - 1), LAST_RETRY_SECONDS)
-        self._not_before = self._node.clock.now + wait
+        self._not_before = self._node.clock.now + self._retry_seconds
+        self._retry_seconds = min(2 * self._retry_seconds, LAST_RETRY_SECONDS)
         self.failure_reason = result.reason
         self._on_finished(0, self.error)
 
@@ -180,7 +179,7 @@ class Snapshotter:
             self._node.logger.info(text, f"{manifest.size:,}", manifest.index, took)
         self._began = None
         self._max_apply_seconds = _max_apply_seconds(manifest, took)
-        self._failures = 0
+        self._retry_seconds = FIRST_RETRY_SECONDS
         self.failure_reason = ""
         self._on_finished(manifest.index, "")
 
