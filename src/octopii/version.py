@@ -84,3 +84,12 @@ SPARE_CONNECTIONS_VERSION = 3
 
 PACKAGES_VERSION = 4
 """The cluster version from which the name of a program can include a digest of its installed packages."""
+
+DJANGO_PATTERNS_VERSION = 4
+"""The cluster version from which Django's regular expressions match as they do in Python."""
+
+FEWER_REFUSALS_VERSION = 4
+"""The cluster version from which SQL runs some harmless statements that it has refused before."""
+
+TURN_HOLDER_VERSION = 4
+"""The cluster version from which the holder of the SQL writers' turn has its host and process in its name."""
