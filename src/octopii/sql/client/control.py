@@ -4,7 +4,7 @@ import re
 from typing import Final
 
 from octopii.sql.messages import Result, Value
-from octopii.sql.tokens import last_name, tokens
+from octopii.sql.tokens import last_name, tokens, unquote
 
 CONTROL_WORDS: Final = frozenset({"begin", "commit", "end", "rollback", "pragma"})
 """The first words of these statements."""
@@ -16,34 +16,61 @@ SAVEPOINT_WORDS: Final = frozenset({"savepoint", "release", "rollback"})
 TRANSACTION_CONTROL: Final = re.compile(
     r"(?:begin(?: deferred|( immediate| exclusive))?|commit|end|rollback)( transaction)?"
 )
-FOREIGN_KEYS: Final = re.compile(r"pragma foreign_keys(?: [=(] '?(?:(on|1|true|yes)|(off|0|false|no))'?(?: \))?)?")
-BUSY_TIMEOUT: Final = re.compile(r"pragma busy_timeout(?: [=(] '?(?:- [0-9]+|([0-9]{1,10}))'?(?: \))?)?")
-_PRAGMA: Final = re.compile(r"pragma (?:main \. )?(\w+)( = (?:[-+] )?[^ ;]+| \( (?:[-+] )?[^ ;]+ \))?")
+FOREIGN_KEYS: Final = re.compile(r"pragma foreign_keys(?: = (?:(on|1|true|yes)|(off|0|false|no)))?")
+BUSY_TIMEOUT: Final = re.compile(r"pragma busy_timeout(?: = (?:-[0-9]+|([0-9]{1,10})))?")
+_PRAGMA: Final = re.compile(r"pragma (\w+)(?: = ([^ ;]+))?")
+_SPELLED_PRAGMA: Final = re.compile(
+    r"""pragma (?:['"`[]?main['"`\]]? \. )?(\S+)(?: (?:=|(\()) (?:\+ |(-) )?([^ ;]+)(?(2) \)))?"""
+)
 
-# Settings for speed, with their values in a cluster.
+# Settings for speed, with their values in a cluster. Any other value is ignored.
 _TUNING: Final[dict[str, Value]] = {
     "cache_size": -2000, "cache_spill": 1, "journal_mode": "wal", "journal_size_limit": -1, "locking_mode": "normal",
     "mmap_size": 0, "synchronous": 2, "temp_store": 0, "threads": 0, "wal_autocheckpoint": 1000, "analysis_limit": 0,
+    "cell_size_check": 0, "checkpoint_fullfsync": 0, "fullfsync": 0, "soft_heap_limit": 0,
 }  # fmt: skip
-_SET_WITHOUT_ROW: Final = frozenset({"cache_size", "cache_spill", "synchronous", "temp_store"})
+# Settings that change what statements do, with their values in a cluster. Members refuse any other value.
+_FIXED: Final[dict[str, Value]] = {
+    "automatic_index": 1, "case_sensitive_like": 0, "count_changes": 0, "empty_result_callbacks": 0,
+    "encoding": "UTF-8", "full_column_names": 0, "hard_heap_limit": 0, "ignore_check_constraints": 0,
+    "legacy_alter_table": 0, "query_only": 0, "read_uncommitted": 0, "recursive_triggers": 0,
+    "reverse_unordered_selects": 0, "secure_delete": 0, "short_column_names": 1, "trusted_schema": 1,
+    "writable_schema": 0,
+}  # fmt: skip
+_SPELLINGS: Final[dict[Value, tuple[str, ...]]] = {
+    0: ("0", "off", "false", "no", "reset"), 1: ("1", "on", "true", "yes"), "UTF-8": ("utf-8", "utf8"),
+}  # fmt: skip
+_SET_WITH_ROW: Final = frozenset({
+    "analysis_limit", "hard_heap_limit", "journal_mode", "journal_size_limit", "locking_mode", "mmap_size",
+    "secure_delete", "soft_heap_limit", "threads", "wal_autocheckpoint",
+})  # fmt: skip
 
 
 def normalize(sql: str) -> str:
-    """Return the tokens of a statement in lower case, with one space between them."""
-    return " ".join(tokens(sql)).lower().strip("; ")
+    """Return the tokens of a statement in lower case, with one space between them. A pragma has no quotes."""
+    text = " ".join(tokens(sql)).lower().strip("; ")
+    if match := _SPELLED_PRAGMA.fullmatch(text):
+        return f"pragma {unquote(match[1])}" + (f" = {match[3] or ''}{unquote(match[4])}" if match[4] else "")
+    return text
 
 
 def tuning_result(text: str) -> Result | None:
-    """Return the result of a pragma that only tunes a file, and so does nothing here. None for other statements."""
+    """Return the result of a pragma that only tunes a file, or asks for what is the case. None for other statements."""
     match = _PRAGMA.fullmatch(text)
     if match is None:
         return None
-    name = match[1]
+    name, wanted = match.groups()
     if name == "wal_checkpoint":
         return Result([("busy", None), ("log", None), ("checkpointed", None)], [(0, 0, 0)])
-    if name in ("optimize", "shrink_memory") or (match[2] and name in _SET_WITHOUT_ROW):
+    if name == "database_list":
+        return Result([("seq", None), ("name", None), ("file", None)], [(0, "main", "")])
+    if name in ("incremental_vacuum", "optimize", "shrink_memory") or (name == "auto_vacuum" and wanted):
         return Result()
-    return Result([(name, None)], [(_TUNING[name],)]) if name in _TUNING else None
+    value = _TUNING.get(name, _FIXED.get(name))
+    if value is None or (wanted and name in _FIXED and wanted not in _SPELLINGS[value]):
+        return None
+    has_row = name in _SET_WITH_ROW if wanted else name != "case_sensitive_like"
+    return Result([(name, None)], [(value,)]) if has_row else Result()
 
 
 def savepoint_name(sql: str) -> bytes:

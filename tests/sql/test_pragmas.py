@@ -1,0 +1,68 @@
+"""Pragmas that a connection answers by itself, because they change nothing in a cluster."""
+
+import sqlite3
+from contextlib import closing
+
+import pytest
+
+from octopii import sql
+from octopii.testing.cluster import LocalCluster
+
+OFF = """case_sensitive_like count_changes empty_result_callbacks full_column_names ignore_check_constraints
+    legacy_alter_table query_only read_uncommitted recursive_triggers reverse_unordered_selects writable_schema"""
+ON = "automatic_index short_column_names trusted_schema"
+FORMS = ("PRAGMA {} = {}", "pragma main.{}('{}');", 'PRAGMA "main"."{}" /* why */ = "{}"')
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    """One node for all tests."""
+    with LocalCluster(sql.SqliteStateMachine, nodes=1, directory=tmp_path_factory.mktemp("sql")) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def db(cluster):
+    """A locking connection."""
+    with closing(sql.connect(cluster.client, transactions="locking")) as db:
+        yield db
+
+
+def observe(db, statements):
+    return {each: (db.execute(each).description, db.execute(each).fetchall(), db.in_transaction) for each in statements}
+
+
+def assert_as_on_a_file(db, statements):
+    with closing(sqlite3.connect("")) as plain:
+        assert observe(db, statements) == observe(plain, statements)
+
+
+def test_a_setting_can_be_read_and_set_to_its_value(db):
+    """Every spelling has the result that it has on a file."""
+    values = dict.fromkeys(OFF.split(), "OFF 0 no False") | dict.fromkeys(ON.split(), "ON 1 yes True")
+    statements = [form.format(name, value) for name in values for value in values[name].split() for form in FORMS]
+    statements += ["PRAGMA encoding = 'UTF-8'", "PRAGMA encoding = utf8", "PRAGMA writable_schema = RESET"]
+    statements += ["PRAGMA secure_delete = OFF", "PRAGMA hard_heap_limit = 0", "PRAGMA database_list"]
+    assert_as_on_a_file(db, statements + [f"PRAGMA {name}" for name in (*values, "encoding", "secure_delete")])
+
+
+def test_another_value_is_refused(db):
+    """To ignore it would change the results of later statements, or leave data that the program wants erased."""
+    values = dict.fromkeys([*OFF.split(), "secure_delete"], "ON") | dict.fromkeys(ON.split(), "OFF")
+    for name, value in (values | {"encoding": "'UTF-16'", "hard_heap_limit": "1000000"}).items():
+        with pytest.raises(sql.DatabaseError, match=f"PRAGMA {name} is refused"):
+            db.execute(f"PRAGMA {name} = {value}")
+
+
+def test_settings_that_tune_a_file_are_ignored(db):
+    """Programs send them when they connect."""
+    names = "auto_vacuum cell_size_check checkpoint_fullfsync fullfsync incremental_vacuum"
+    assert_as_on_a_file(db, [form.format(name, 1) for name in names.split() for form in FORMS])
+    assert db.execute("PRAGMA soft_heap_limit = 1000000").fetchall() == [(0,)]
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_settings_of_the_connection_have_every_spelling(db, form):
+    """Names and values may be quoted, and the database may be named."""
+    statements = [form.format("foreign_keys", "ON"), "PRAGMA main.foreign_keys", form.format("busy_timeout", 60_000)]
+    assert_as_on_a_file(db, statements)
