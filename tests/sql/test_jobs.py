@@ -298,16 +298,32 @@ def test_a_session_makes_jobs_in_its_outermost_transaction(shop):
     assert (shop.jobs(), kept.id) == ([2, 5, 6], shop.client.jobs.list(task=shop.mail)[0].id)
 
 
-@pytest.mark.parametrize(("level", "kept"), [("READ COMMITTED", [1]), ("SERIALIZABLE", [])])
-def test_a_nested_transaction_that_comes_first_commits_its_rows_unless_serializable(shop, level, kept):
-    """That is what SQLAlchemy does on a file of SQLite, too."""
+@pytest.mark.parametrize(("level", "kept"), [("READ COMMITTED", []), ("SERIALIZABLE", []), ("AUTOCOMMIT", [1, 2])])
+def test_a_nested_transaction_that_comes_first_is_part_of_the_outer_one(shop, level, kept):
+    """Rows and jobs stay together, also with asyncio. On a file of SQLite, the end of the savepoint would commit."""
+
+    def work(session, n):
+        with session.begin_nested():
+            session.execute(text(f"INSERT INTO t VALUES ({n})"))
+        sql.enqueue(session, shop.mail, n)
+        session.rollback()
+        with session.begin_nested():
+            session.execute(text(f"INSERT INTO t VALUES ({n + 2})"))
+        sql.enqueue(session, shop.mail, n + 2)
+        session.commit()
+
+    async def main():
+        engine = create_async_engine(shop.url, isolation_level=level)
+        async with AsyncSession(engine) as session:
+            await session.run_sync(work, 2)
+        await engine.dispose()
+
     engine = create_engine(shop.url, isolation_level=level)
     with Session(engine) as session:
-        with session.begin_nested():
-            session.execute(text("INSERT INTO t VALUES (1)"))
-        sql.enqueue(session, shop.mail, 1)
+        work(session, 1)
     engine.dispose()
-    assert (shop.rows(), shop.jobs()) == (kept, [])
+    asyncio.run(main())
+    assert sorted(shop.rows()) == sorted(shop.jobs()) == [*kept, 3, 4]
 
 
 def test_only_a_session_of_a_cluster_makes_jobs(shop):

@@ -14,7 +14,7 @@ import os
 from types import ModuleType
 from typing import Any, Final
 
-from sqlalchemy import URL, Engine, event, exc, pool, util
+from sqlalchemy import URL, Connection, Engine, event, exc, pool, util
 from sqlalchemy.dialects.sqlite.base import SQLiteExecutionContext
 from sqlalchemy.dialects.sqlite.pysqlite import SQLiteDialect_pysqlite
 
@@ -152,6 +152,13 @@ class LockingDialect(_ClusterDialect):
             return super().do_ping(dbapi_connection)
         finally:
             dbapi_connection.isolation_level = level
+
+    def do_savepoint(self, connection: Connection, name: str) -> None:
+        """Begin a nested transaction. Without an outer one, SQLite would commit when it releases the savepoint."""
+        driver: Any = connection.connection.dbapi_connection
+        if driver.isolation_level is not None and not driver.in_transaction:
+            connection.exec_driver_sql("BEGIN")
+        super().do_savepoint(connection, name)  # type: ignore[no-untyped-call]
 
     def get_isolation_level_values(self, dbapi_conn: Any) -> list[Any]:
         """Return the isolation levels."""

@@ -43,8 +43,8 @@ def enqueue(
         raise exc.PendingRollbackError("the job was not made, because its transaction has failed: roll that back")
     try:
         if isinstance(driver, AsyncConnection):
-            return util.await_only(driver._enqueue(message, outlasts_savepoints=True))
-        return blocking(TransactionRunner._enqueue)(driver, message, outlasts_savepoints=True)
+            return util.await_only(driver._enqueue(message))
+        return blocking(TransactionRunner._enqueue)(driver, message)
     except sqlite3.Error as error:
         raise exc.DBAPIError.instance(None, None, error, sqlite3.Error) from error
 

@@ -583,21 +583,17 @@ class TransactionRunner:
 
     # --- jobs ---------------------------------------------------------------------------------------------------------
 
-    async def _enqueue(self, message: Enqueue, *, outlasts_savepoints: bool = False) -> PendingJob:
-        """Make a job where an INSERT would make a row.
-
-        SQLAlchemy sends no BEGIN before a savepoint, and still expects to roll back what it has released. So with
-        `outlasts_savepoints`, only a commit ends a transaction that a savepoint has begun.
-        """
+    async def _enqueue(self, message: Enqueue) -> PendingJob:
+        """Make a job where an INSERT would make a row."""
         if (tracer := TRACING.tracer) is None:
-            return await self._add_job(message, outlasts_savepoints=outlasts_savepoints)
+            return await self._add_job(message)
         with tracer.enqueue(message.task, message.queue, in_transaction=True) as span:
-            job = await self._add_job(replace(message, headers=span.headers), outlasts_savepoints=outlasts_savepoints)
+            job = await self._add_job(replace(message, headers=span.headers))
             if job.id is not None:
                 span.set_job(job.id)
             return job
 
-    async def _add_job(self, message: Enqueue, *, outlasts_savepoints: bool) -> PendingJob:
+    async def _add_job(self, message: Enqueue) -> PendingJob:
         async with self._mutex:
             await self._catch_up()
             if (transaction := self._transaction or self._maybe_begin("insert")) is None:
@@ -608,8 +604,6 @@ class TransactionRunner:
             transaction.check()
             job = transaction.jobs.add(message)
             transaction.is_begun_in_sqlite3 = True
-            if outlasts_savepoints and not self.autocommit:
-                transaction.is_savepoint = False
             return job
 
     # --- beginning and end --------------------------------------------------------------------------------------------
