@@ -309,18 +309,18 @@ def test_quick_reads_need_no_thread(octopii_cluster: Any) -> None:
         assert len(query_threads()) == MAX_RUNNING
 
 
-@pytest.mark.parametrize("ends", ["deadline", pytest.param("limit", marks=pytest.mark.integration)])
-def test_a_slow_read_after_a_write_fails_alone(octopii_cluster: Any, monkeypatch: Any, ends: str) -> None:
+@pytest.mark.parametrize("mode", ["optimistic", pytest.param("locking", marks=pytest.mark.integration)])
+def test_a_slow_read_after_a_write_fails_alone(octopii_cluster: Any, monkeypatch: Any, mode: Any) -> None:
     """The transaction stays, with what it has written."""
     monkeypatch.setattr(apply_monitor, "MIN_STALL_SECONDS", 0.0)
     monkeypatch.setattr(database, "MAX_STEPS", 10**15)
     client = octopii_cluster(sql.SqliteStateMachine, nodes=1).client
-    db = sql.connect(client, transactions="locking" if ends == "limit" else "optimistic")
+    db = sql.connect(client, transactions=mode)
     db.execute("CREATE TABLE t (x)")
     db.commit()
     db.execute("INSERT INTO t VALUES (1)")
-    db._channel.timeout = 60 if ends == "limit" else 0.2
-    with pytest.raises(sqlite3.OperationalError, match="transaction that writes" if ends == "limit" else "time"):
+    db._channel.timeout = 0.2
+    with pytest.raises(sqlite3.OperationalError, match="time"):
         db.execute(ENDLESS)
     db._channel.timeout = None
     assert sql.connect(client, autocommit=True).execute("SELECT * FROM t").fetchall() == []
@@ -328,9 +328,10 @@ def test_a_slow_read_after_a_write_fails_alone(octopii_cluster: Any, monkeypatch
     assert db.execute("SELECT x FROM t").fetchall() == [(1,)]
 
 
-@pytest.mark.parametrize("turn", [None, 0])
-def test_an_optimistic_transaction_may_read_until_its_deadline(member: Member, monkeypatch: Any, turn: Any) -> None:
-    """As in release 1.0. Here the node reports at each check of the steps that another ten seconds have passed."""
+@pytest.mark.parametrize("turn", [None, 0, 5])
+def test_a_transaction_that_writes_may_read_until_its_deadline(member: Member, monkeypatch: Any, turn: Any) -> None:
+    """Here the node reports at each check of the steps that another ten seconds have passed."""
+    monkeypatch.setattr(sql.SqliteStateMachine, "_holds_turn", lambda *_: True)
     seconds = count(0, 10)
     monkeypatch.setattr(reads._ApplyThreadWatch, "on_steps", lambda watch: watch.on_slow(next(seconds), 2, ""))
     begin(member, Try(Transaction(0.0, SEED, [Statement("UPDATE t SET x = 2")], [], turn=turn)))

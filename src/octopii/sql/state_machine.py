@@ -300,14 +300,8 @@ class SqliteStateMachine(StateMachine):
             )
             if (reply := self._keep_other_trial(message, now)) is not None:
                 return reply
-        tried = message.transaction if isinstance(message, Try) else self._trial.transaction
         return self._reader.run_trial(
-            message,
-            self.clock,
-            time=now,
-            has_turn=tried is not None and bool(tried.turn),
-            on_writer=partial(self._run_trial, now),
-            end_trial=self._trial.end,
+            message, self.clock, time=now, on_writer=partial(self._run_trial, now), end_trial=self._trial.end
         )
 
     def _keep_other_trial(self, query: Try, now: float) -> bytes | BackgroundQuery | None:

@@ -6,9 +6,6 @@ happens to a slow one depends on what it is:
     a `Read`, or a statement of a     is stopped after `QUICK_CHECKS`, or when the node notices it. It runs again in the
     transaction that only reads       background, on a connection of its own, until its caller's deadline.
 
-    a read in a transaction that      fails when the node would report it as stuck. It needs the one connection that
-    writes and holds the turn         writes, and at the commit it would hold up every member.
-
     anything else                     is interrupted at its caller's deadline.
 
 A `Read` whose statement has run before needs no trial (`Database.read_again`). The same limits stop it.
@@ -81,15 +78,11 @@ def only_reads(statement: Statement) -> bool:
 class _ApplyThreadWatch(Watch):
     """Watches a query on the apply thread. `may_move` tells whether it could run in the background."""
 
-    def __init__(
-        self, results: ResultFiles, last: Statement | None, may_move: Callable[[], bool], *, limits_reads: bool = False
-    ) -> None:
+    def __init__(self, results: ResultFiles, last: Statement | None, may_move: Callable[[], bool]) -> None:
         super().__init__(results, last)
-        self._limits_reads = limits_reads
         self._find_may_move = may_move
         self._is_movable: bool | None = None
         self._checks = 0
-        self._seen: tuple[Statement | None, float] = None, 0.0  # which statement was running, and since when
 
     def _may_move(self) -> bool:
         if self._is_movable is None:
@@ -108,21 +101,12 @@ class _ApplyThreadWatch(Watch):
             raise ResultTooLarge
         return super().create_file(frames)
 
-    def on_slow(self, seconds: float, max_seconds: float, overdue: str) -> None:
+    def on_slow(self, _seconds: float, _max_seconds: float, overdue: str) -> None:
         """See `watch_query`. The node's thread calls this."""
-        statement = self.statement
         if overdue:
             self.stop(overdue)
-        elif statement is not self._seen[0]:
-            self._seen = statement, seconds
-            if statement is not None and self._may_move():
-                self.stop()
-        elif self._limits_reads and statement and seconds - self._seen[1] > max_seconds and only_reads(statement):
-            self._seen = statement, seconds
-            self.stop(
-                f"{statement.sql!r:.100} takes more than {max_seconds:g} s in a transaction that writes, so every "
-                "member would stop for it at the commit; read in a transaction of its own, or add an index"
-            )
+        elif self.statement is not None and self._may_move():
+            self.stop()
 
     def run(self, database: Database, clock: Clock, function: Callable[[], Reply]) -> Reply | None:
         """Return the reply of a function that uses `database`; None if it was stopped."""
@@ -222,7 +206,6 @@ class Reader:
         clock: Clock,
         *,
         time: float,
-        has_turn: bool,
         on_writer: Callable[[Try | Continue], Reply],
         end_trial: Callable[[], None],
     ) -> bytes | BackgroundQuery:
@@ -235,7 +218,7 @@ class Reader:
             return self._begin(self._continuation(query, trial, time), query.statement, clock, is_replicated=True)
         else:
             last = query.statement
-        watch = _ApplyThreadWatch(self._results, last, partial(self._may_move, query), limits_reads=has_turn)
+        watch = _ApplyThreadWatch(self._results, last, partial(self._may_move, query))
         if (reply := watch.run(writer, clock, partial(on_writer, query))) is not None:
             return encode(reply)
         end_trial()
