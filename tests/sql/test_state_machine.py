@@ -10,12 +10,20 @@ import pytest
 from octopii import CommandError
 from octopii.sql.engine import database
 from octopii.sql.messages import (
+    Commit,
+    Conflict,
     Continue,
+    Expected,
     Failure,
     NeedsTry,
     NeedsWrite,
+    Read,
     Result,
     Statement,
+    Transaction,
+    Try,
+    decode_reply,
+    encode,
 )
 from tests.sql.member import SEED, Member
 
@@ -132,6 +140,40 @@ def test_detours_are_refused_too(statements: list[str | Statement]) -> None:
     reply = member.execute(*statements)
     assert isinstance(reply, Failure)
     assert "refused" in reply.message
+
+
+@pytest.mark.parametrize(
+    ("expression", "is_modifier"),
+    [
+        ("date(iif(? = 'UTC', '2026-03-01', 0))", False),
+        ("strftime('%Y-%m-%d', substr('2026-03-01' || ?, 1, 10), '+0 days')", False),
+        ("date((SELECT '2026-03-01' WHERE 'localtime' NOT IN (1, ?)))", False),
+        ("date(date('2026-03-01', '+0 days') || substr(?, 9))", False),
+        ("date('now', ?)", True),
+        ("strftime('%Y', 'now', ?)", True),
+        ("date(min(1, 2), '+1 day', lower((?)))", True),
+        ("date(coalesce(time('now', ?), 0))", True),
+        ("date('now', (SELECT date(0) WHERE 0 UNION SELECT ?))", True),
+        ("date('now', coalesce(date(?), 0))", True),
+    ],
+)
+def test_only_modifiers_count_as_local_time_from_cluster_version_4(expression: str, is_modifier: bool) -> None:
+    """Django passes the zone "UTC" to a function inside `date(...)`. A trial from before the upgrade does not count."""
+    member, statement = Member(), Statement(f"SELECT {expression}", [["UTC"]])
+    environment = member.state_machine.clock.octopii_environment
+    environment.cluster_version = 3
+    tried = member.query(Try(Transaction(0.0, 1, [statement], [], turn=0)))
+    assert "refused" in tried.result.message
+    assert member.query(Read(statement)) == tried.result
+    environment.cluster_version = 4
+    commit = Commit(Transaction(0.0, 1, [statement], [Expected(tried.digest, None, tried.time)], turn=0))
+    assert isinstance(decode_reply(member.state_machine.apply(encode(commit))).reply, Conflict) != is_modifier
+    slow = Statement(f"{statement.sql} FROM {numbers(10_000)} WHERE n = 1", statement.parameters)
+    for reply in (member.query(Read(statement)), member.execute(statement), member.restored().query(Read(slow))):
+        assert (reply == tried.result) if is_modifier else (reply.rows == [("2026-03-01",)])
+    old = Member()
+    old.state_machine.clock.octopii_environment.cluster_version = 3
+    assert old.execute(statement).message == tried.result.message
 
 
 def test_utc_is_an_ordinary_text() -> None:

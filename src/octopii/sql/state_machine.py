@@ -77,7 +77,13 @@ from octopii.sql.pages import ResultFiles
 from octopii.sql.uploads import UploadFile
 from octopii.state_machine import StateMachine, cluster_version_of, environment_of, locks_of
 from octopii.typed.parts import is_database, retire
-from octopii.version import CHANGED_ROWS_VERSION, SQL_FUNCTIONS_VERSION, SQL_JOBS_VERSION, TRANSACTIONS_VERSION
+from octopii.version import (
+    CHANGED_ROWS_VERSION,
+    FEWER_REFUSALS_VERSION,
+    SQL_FUNCTIONS_VERSION,
+    SQL_JOBS_VERSION,
+    TRANSACTIONS_VERSION,
+)
 
 LONG_TRIAL_STATEMENTS = 32
 """Statements from which a trial is worth keeping: optimistic writers then wait if it holds the turn."""
@@ -138,12 +144,16 @@ class SqliteStateMachine(StateMachine):
         return cluster_version_of(self.clock) >= TRANSACTIONS_VERSION
 
     def _follow_cluster_version(self) -> None:
-        if self._writer.functions is None and cluster_version_of(self.clock) >= SQL_FUNCTIONS_VERSION:
+        version = cluster_version_of(self.clock)
+        if self._writer.functions is None and version >= SQL_FUNCTIONS_VERSION:
             self._trial.end()  # it has run without them
             self._writer.define_functions(tuple(self.sql_functions))
-        if self._writer.row_changes is None and cluster_version_of(self.clock) >= CHANGED_ROWS_VERSION:
+        if self._writer.row_changes is None and version >= CHANGED_ROWS_VERSION:
             self._trial.end()  # its rows are not hashed
             self._writer.hash_changes()
+        if not self._writer.refuses_less and version >= FEWER_REFUSALS_VERSION:
+            self._trial.end()  # its results may include a refusal
+            self._writer.refuses_less = True
 
     def _new_path(self) -> str:
         return os.path.join(self.scratch_dir, f"{next(self._file_numbers)}.db")

@@ -160,6 +160,8 @@ class Database:
         """What may stop the statements of a query. None while a command is applied."""
         self.allows_pages: bool = False
         """Whether a statement that accepts pages may have a result above `MAX_RESULT_BYTES`."""
+        self.refuses_less: bool = False
+        """Whether `FEWER_REFUSALS_VERSION` is active."""
         self.only_reads: bool = True
         """Whether no statement of the transaction can have changed anything."""
         self.is_schema_stale: bool = False
@@ -419,7 +421,7 @@ class Database:
         cursor, rows = connection.cursor(), None
         try:
             if watch.begin(statement, connection.interrupt):
-                self._refusals.begin(sql, "select", statement.parameters[0])
+                self._refusals.begin(sql, "select", statement.parameters[0], refuses_less=self.refuses_less)
                 rows = collect_rows(cursor.execute(sql, statement.parameters[0]), None)
         except (apsw.Error, ResultTooLarge, TypeError, OverflowError, ValueError, KeyError):
             del self._known_reads[sql]
@@ -507,7 +509,7 @@ class Database:
             columns.extend(cursor.get_description())
             return True
 
-        self._refusals.begin(sql, word, parameters)
+        self._refusals.begin(sql, word, parameters, refuses_less=self.refuses_less)
         connection = self._connection
         cursor = connection.cursor()
         cursor.exec_trace = on_start

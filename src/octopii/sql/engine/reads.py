@@ -253,6 +253,7 @@ class Reader:
         if database is None:
             database = self._quick[is_replicated] = self._connector(is_replicated)()
         database.allows_pages = self._writer.allows_pages or not is_replicated
+        database.refuses_less = self._writer.refuses_less
         watch = _ApplyThreadWatch(self._results, statement, lambda: True)
         if (reply := watch.run(database, clock, partial(function, database))) is not None:
             return encode(reply)
@@ -262,11 +263,11 @@ class Reader:
     def _connector(self, is_replicated: bool) -> Callable[[], Database]:
         """Return a function that opens a connection. The file stays as long as that function exists."""
         allows_pages = self._writer.allows_pages or not is_replicated
-        functions = self._writer.functions
+        functions, refuses_less = self._writer.functions, self._writer.refuses_less
 
         def connect() -> Database:
             database = Database(self._path, read_only=True, is_replicated=is_replicated, functions=functions)
-            database.allows_pages = allows_pages
+            database.allows_pages, database.refuses_less = allows_pages, refuses_less
             return database
 
         return connect

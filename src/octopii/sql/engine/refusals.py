@@ -44,7 +44,8 @@ _READABLE_PRAGMAS: Final = frozenset({
 # Numbers that describe the file of one member. A snapshot, for example, has another `schema_version`.
 _FILE_PRAGMAS: Final = frozenset({"freelist_count", "page_count", "schema_version"})
 
-_DATE_FUNCTIONS: Final = frozenset({"date", "datetime", "julianday", "strftime", "time", "unixepoch"})
+# For each date function, the number of arguments before its modifiers.
+_DATE_FUNCTIONS: Final = {"date": 1, "datetime": 1, "julianday": 1, "strftime": 2, "time": 1, "unixepoch": 1}
 _LOCAL_MODIFIERS: Final = ("localtime", "utc")
 _QUOTES: Final = "'\"`[]"
 
@@ -87,14 +88,14 @@ class Refusals:
             )
         connection.authorizer = self._authorize
 
-    def begin(self, sql: str, word: str, parameters: Parameters) -> None:
+    def begin(self, sql: str, word: str, parameters: Parameters, *, refuses_less: bool) -> None:
         """Begin a statement, whose first word is `word`. Raises `apsw.AuthError` if its text is refused."""
         self._sql = sql
         self.reason = ""
         self.wrote_max_row_id = False
         if word == "vacuum":
             self._refuse("VACUUM is refused: SQLite uses free pages again, and a backup can be compacted")
-        if _may_use_dates(sql) and _uses_local_time(sql, parameters):
+        if _may_use_dates(sql) and _uses_local_time(sql, parameters, only_modifiers=refuses_less):
             self._refuse("the modifiers 'localtime' and 'utc' are refused: use UTC, and convert it in your program")
 
     def check_prepared(self, cursor: apsw.Cursor) -> None:
@@ -203,34 +204,39 @@ def _may_use_dates(sql: str) -> bool:
     )
 
 
-def _uses_local_time(sql: str, parameters: Parameters) -> bool:
+def _uses_local_time(sql: str, parameters: Parameters, *, only_modifiers: bool) -> bool:
     values = parameters.values() if isinstance(parameters, dict) else parameters
     lower = sql.lower()
     if not any(word in lower for word in _LOCAL_MODIFIERS) and not any(map(_is_local_modifier, values)):
         return False
-    return any(map(_is_local_modifier, _date_arguments(sql, parameters)))
+    skipped = _DATE_FUNCTIONS if only_modifiers else dict.fromkeys(_DATE_FUNCTIONS, 0)
+    return any(map(_is_local_modifier, _date_arguments(sql, parameters, skipped)))
 
 
 def _is_local_modifier(value: Value) -> bool:
     return isinstance(value, str) and value.lower() in _LOCAL_MODIFIERS
 
 
-def _date_arguments(sql: str, parameters: Parameters) -> Iterator[Value]:
-    """Yield the texts and parameters between the parentheses of date functions."""
+def _date_arguments(sql: str, parameters: Parameters, skipped: dict[str, int]) -> Iterator[Value]:
+    """Yield the texts and parameters in the arguments of date functions, after the `skipped` first arguments."""
     numbers: dict[str, int] = {}  # of named placeholders, which may get their values by position
-    highest, depth, before = 0, 0, ""
+    commas = [-1]  # for each open parenthesis, the commas until its values count; negative if they never do
+    highest, before = 0, ""
     for token in tokens(sql):
-        if token == "(" and (depth or before.strip(_QUOTES).lower() in _DATE_FUNCTIONS):
-            depth += 1
-        elif token == ")" and depth:
-            depth -= 1
+        counts = commas[-1] == 0
+        if token == "(":
+            commas.append(0 if counts else skipped.get(before.strip(_QUOTES).lower(), -1))
+        elif token == ")" and len(commas) > 1:
+            commas.pop()
+        elif token == "," and not counts:
+            commas[-1] -= 1
         elif token[0] in "?:@$":
             number = int(token[1:] or highest + 1) if token[0] == "?" else numbers.setdefault(token, highest + 1)
             highest = max(highest, number)
-            if depth and isinstance(parameters, dict):
+            if counts and isinstance(parameters, dict):
                 yield parameters.get(token[1:])
-            elif depth and isinstance(parameters, list):
+            elif counts and isinstance(parameters, list):
                 yield from parameters[number - 1 : number]
-        elif depth and token[0] in "'\"":
+        elif counts and token[0] in "'\"":
             yield token.strip(_QUOTES)
         before = token
