@@ -2,6 +2,8 @@
 
 import asyncio
 import gc
+import json
+import re
 import sqlite3
 import subprocess
 import sys
@@ -11,18 +13,22 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 
 from octopii import BlockingClient, Config, OctopiiNode, sql
 from octopii.client import driver
+from octopii.client.api import lock_list
 from octopii.client.api.calls import blocking, query_kind
+from octopii.client.api.locks import BlockingLock, default_holder
 from octopii.client.core.protocol import ClientProtocol
 from octopii.sql import messages
 from octopii.sql.client import turn
 from octopii.sql.engine import database
 from octopii.store.messages import GetHolders, decode_holders, queue_name
 from octopii.testing.cluster import LocalCluster
+from tests.cli.processes import invoke
 from tests.releases.stored import wait_until
 from tests.sql.test_state_machine import numbers
 
@@ -92,12 +98,38 @@ def test_a_writer_gives_up_after_the_busy_timeout(cluster, connect, first):
         with pytest.raises(sql.OperationalError, match=r"^database is locked.*busy_timeout") as caught, other:
             other.execute("INSERT INTO t VALUES (2, 0)")
         assert caught.value.sqlite_errorname == "SQLITE_BUSY"
-        assert queue(cluster) == ["transaction"]
+        assert queue(cluster) == [f"transaction of {default_holder()}"]
     assert rows(connect) == []
     holder.execute("REPLACE INTO t VALUES (1, 1)")
     holder.commit()
     assert queue(cluster) == []
     assert rows(connect) == [(1, 1)]
+
+
+def test_a_waiting_writer_and_the_list_of_locks_name_the_holder(cluster, connect, monkeypatch):
+    """They have its host, its process, and how long it has held the turn. Here that seems to be a day."""
+    monkeypatch.setattr(lock_list, "time", SimpleNamespace(time=lambda: time.time() + 86_500))
+    named = rf"transaction of {re.escape(default_holder())} \(for 86\d\d\d\.\d s\)"
+    command = "locks", "--cluster", cluster.addresses[1]
+
+    async def write():
+        async with cluster.async_client() as client, sql.connect_async(client, autocommit=True, busy_timeout=0) as db:
+            await db.execute("DELETE FROM t")
+
+    with closing(connect()) as holder:
+        holder.execute("BEGIN IMMEDIATE")
+        for waiter in (lambda: connect(busy_timeout=0).execute("DELETE FROM t"), lambda: asyncio.run(write())):
+            with pytest.raises(sql.OperationalError, match=f"^database is locked.*it is held by a {named}$"):
+                waiter()
+        assert re.search(named, " ".join(invoke(*command).stdout.decode().split()))
+        assert json.loads(invoke(*command, "--json").stdout)[0]["holders"][0]["held_seconds"] > 86_000
+
+
+def test_writers_give_way_to_a_holder_that_names_no_process(cluster, connect):
+    """A client of 1.2 enters the queue like this."""
+    with BlockingLock(cluster.client, *messages.TURN, limit=1, ttl=None, timeout=5, holder="transaction"):
+        with pytest.raises(sql.OperationalError, match=r"it is held by a transaction \(for "):
+            connect(autocommit=True, busy_timeout=0).execute("DELETE FROM t")
 
 
 def test_every_end_of_a_transaction_frees_the_turn(cluster, connect):
@@ -110,7 +142,7 @@ def test_every_end_of_a_transaction_frees_the_turn(cluster, connect):
     for end in (sql.Connection.rollback, sql.Connection.commit, sql.Connection.close, fail):
         db = connect()
         db.executescript("BEGIN; SELECT 1")
-        assert queue(cluster) == ["transaction"]
+        assert queue(cluster) == [f"transaction of {default_holder()}"]
         end(db)
         assert queue(cluster) == []
     db = connect()

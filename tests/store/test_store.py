@@ -47,6 +47,7 @@ from octopii.store.messages import (
 )
 from octopii.store.store import EPOCH_SECONDS, Changes, Compacted, StoreLimits
 from octopii.testing import check_determinism
+from octopii.testing import ManualClock
 from octopii.version import LOCK_ROOM_VERSION, QUICK_GRANT_VERSION
 
 NOW = 1_798_000_000.0
@@ -472,6 +473,27 @@ def test_locks_come_in_pages_with_their_first_holders_and_waiters() -> None:
     assert (crowded.limit, crowded.holder_count, crowded.waiter_count) == (2, 2, MAX_LISTED_PER_LOCK + 1)
     assert [each.token for each in crowded.holders + crowded.waiters] == tokens[:-1]
     assert last.locks[0].holders[0].name == "x" * MAX_LISTED_NAME_CHARACTERS
+
+
+def test_a_lock_knows_when_its_holder_got_it() -> None:
+    """Waiting does not count. Neither that date nor the holder's process changes what members of 1.2 have to match."""
+    store, clock = BuiltInState(), ManualClock()
+    store.use_clock(clock)
+
+    def found(store: BuiltInState) -> tuple[str, float | None]:
+        (lock,) = msgspec.msgpack.decode(store.query(encode(BrowseLocks())), type=LockPage).locks
+        return lock.holders[0].name, lock.granted_at
+
+    keys = [attempt_key(queue_name("sql", "writer"), number) for number in range(3)]
+    for number, key in enumerate(keys):
+        clock.set(100.0 + number)
+        write(store, {key: encode(Attempt(1, "transaction", f"web:{number}"))})
+    write(store, {keys[2]: None})
+    assert (found(store), store.holder("sql", "writer")) == (("transaction of web:0", 100.0), "transaction")
+    clock.set(200.0)
+    write(store, {keys[0]: None})
+    assert found(store) == ("transaction of web:1", 200.0)
+    assert found(restored(store)) == ("transaction of web:1", None)
 
 
 def test_an_attempt_with_any_value_is_applied() -> None:

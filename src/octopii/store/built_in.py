@@ -10,7 +10,7 @@ from octopii.jobs.messages import AddWorker, JobCommand, JobQuery
 from octopii.jobs.queries import run_query
 from octopii.jobs.table import JobTable
 from octopii.snapshot_format import copy_references
-from octopii.state_machine import Clock, StateMachine, environment_of
+from octopii.state_machine import Clock, CommandContext, StateMachine, environment_of
 from octopii.store.idempotency import IdempotencyTable
 from octopii.store.messages import EndLeases, NewLease, Write, Written, decode_command, decode_query, encode, rejection
 from octopii.store.snapshot import SavedState, decode_snapshot, encode_snapshot, verify_snapshot
@@ -34,7 +34,7 @@ class BuiltInState(StateMachine):
         self._load(SavedState())
 
     def _load(self, saved: SavedState) -> None:
-        self.store: Store = Store(self._limits, saved.store, self.changed_subjects, self._monotonic)
+        self.store: Store = Store(self._limits, saved.store, self.changed_subjects, self._context)
         self.jobs: JobTable = JobTable(
             self._job_limits, self.changed_subjects.setdefault, saved.job_table, saved.jobs, saved.rate_windows
         )
@@ -49,8 +49,8 @@ class BuiltInState(StateMachine):
         """Whether the usage of the jobs may be another one. The replica resets it."""
         self.changed_subjects.clear()
 
-    def _monotonic(self) -> float:
-        return self.clock.context.monotonic  # not `monotonic()`, which would make the node compact
+    def _context(self) -> CommandContext:
+        return self.clock.context  # not `monotonic()`, which would make the node compact
 
     def use_clock(self, clock: Clock) -> None:
         """Use the clock of the user's state machine, and let that state machine see the locks."""

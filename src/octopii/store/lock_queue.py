@@ -19,6 +19,8 @@ class LockQueue:
         # Each key with its own limit. A dict would search past all deleted keys for its first one.
         self._holders: OrderedDict[str, int] = OrderedDict()
         self._waiters: OrderedDict[str, int] = OrderedDict()
+        self.granted_at: float | None = None
+        """The date of the last grant, in UTC seconds. It is no replicated state: after a snapshot, it is unknown."""
 
     def __len__(self) -> int:
         return len(self._holders) + len(self._waiters)

@@ -209,11 +209,19 @@ class Holder(msgspec.Struct, array_like=True, frozen=True, gc=False):
     token: int
 
 
-class Attempt(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class Attempt(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults=True):
     """The value of an attempt to get a lock: how many may hold it at once, and who the client is."""
 
     limit: int
     holder: str
+    process: str = ""
+    """Host and process of a client whose `holder` is a word that commands compare. No command may depend on this,
+    because release 1.2 ignores it."""
+
+    @property
+    def name(self) -> str:
+        """What people see of the client."""
+        return f"{self.holder} of {self.process}" if self.process else self.holder
 
 
 class Page(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -250,6 +258,8 @@ class FoundLock(msgspec.Struct, array_like=True, frozen=True):
     holder_count: int
     waiters: list[Holder]
     waiter_count: int
+    granted_at: float | None = None
+    """See `LockQueue`. A node of 1.2 leaves it out."""
 
 
 class LockPage(msgspec.Struct, array_like=True, frozen=True):

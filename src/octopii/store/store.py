@@ -9,6 +9,7 @@ import xxhash
 
 from octopii.errors import CommandError, Conflict, LeaseEnded, StoreFull, TtlTooShort
 from octopii.snapshot_format import copy_references
+from octopii.state_machine import CommandContext
 from octopii.store.lock_queue import LockQueue
 from octopii.store.messages import (
     FIRST_CLIENT_LEASE,
@@ -157,13 +158,17 @@ class Store:
     """See the package's docstring. The attempts to get a lock are keys too, with a `RESERVED` character in front."""
 
     def __init__(
-        self, limits: StoreLimits, saved: SavedStore, changed_subjects: dict[str, None], monotonic: Callable[[], float]
+        self,
+        limits: StoreLimits,
+        saved: SavedStore,
+        changed_subjects: dict[str, None],
+        context: Callable[[], CommandContext],
     ) -> None:
         """The store adds to `changed_subjects` the attempts and queues whose queries may have another result.
 
-        `monotonic` returns the time of the running entry.
+        `context` returns the times of the running entry.
         """
-        self._monotonic = monotonic
+        self._context = context
         self._limits = limits
         self._changed_subjects = changed_subjects
         self.cluster_id: bytes = saved.cluster_id
@@ -196,7 +201,7 @@ class Store:
         self._keys = SortedKeys(self._items)
         self._queues: dict[str, LockQueue] = {}
         for _, key in sorted((item.created, key) for key, item in self._items.items() if key[0] == RESERVED):
-            self._change_queue(key, self._items[key].value)
+            self._change_queue(key, self._items[key].value, None)
 
     def __len__(self) -> int:
         """Return the number of keys."""
@@ -315,7 +320,7 @@ class Store:
                     lease = revision
                     self.add_lease(lease, change.ttl)
                     if stores_ends:
-                        self.lease_ends[lease] = self._monotonic() + change.ttl
+                        self.lease_ends[lease] = self._context().monotonic + change.ttl
                 if lease:
                     self._leases[lease].keys.add(key)
                     if len(self._leases[lease].keys) > LARGE_LEASE_KEYS:
@@ -325,7 +330,7 @@ class Store:
                 items[key] = Item(value, revision, revision if old is None else old.created, lease)
                 self._size += new_size
             if key[0] == RESERVED:
-                self._change_queue(key, value)
+                self._change_queue(key, value, self._context().time)
             done.append(Change(revision, key, value))
             size += new_size
         if done:
@@ -345,10 +350,12 @@ class Store:
             self.lease_ends.pop(number, None)
             self.lease_changes.append((number, 0.0))
 
-    def _change_queue(self, key: str, value: bytes | None) -> None:
+    def _change_queue(self, key: str, value: bytes | None, date: float | None) -> None:
         name = _queue_of(key)
         queue = self._queues[name] = self._queues.get(name) or LockQueue()
         others = queue.remove(key) if value is None else queue.put(key, value)
+        if others:
+            queue.granted_at = date
         self._changed_subjects.update(dict.fromkeys([name, key, *others]))
         if not queue:
             del self._queues[name]
@@ -481,7 +488,7 @@ class Store:
 
     def _first_clients(self, attempts: Iterable[str], limit: int, characters: int | None = None) -> list[Holder]:
         items = [self._items[key] for key in islice(attempts, limit)]
-        return [Holder(decode_attempt(item.value).holder[:characters], item.created) for item in items]
+        return [Holder(decode_attempt(item.value).name[:characters], item.created) for item in items]
 
     def _browse_locks(self, start: str) -> LockPage:
         """Return a page of locks. The time depends neither on their number nor on that of their waiters."""
@@ -491,9 +498,8 @@ class Store:
             queue, (kind, _, own_name) = self._queues[name], name.removeprefix(RESERVED).partition(RESERVED)
             holders = self._first_clients(queue.holders, MAX_LISTED_PER_LOCK, MAX_LISTED_NAME_CHARACTERS)
             waiters = self._first_clients(queue.waiters, MAX_LISTED_PER_LOCK, MAX_LISTED_NAME_CHARACTERS)
-            locks.append(
-                FoundLock(kind, own_name, queue.limit, holders, len(queue.holders), waiters, len(queue.waiters))
-            )
+            clients = holders, len(queue.holders), waiters, len(queue.waiters)
+            locks.append(FoundLock(kind, own_name, queue.limit, *clients, queue.granted_at))
             start = name + chr(ord(RESERVED) + 1)  # past all its attempts
         return LockPage(locks, key and start, len(self._queues))
 

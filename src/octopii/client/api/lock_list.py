@@ -1,12 +1,16 @@
 """`client.list_locks`: who holds each lock, semaphore and election, and who waits for it."""
 
 import contextlib
+import time
 
 import msgspec
 
+from octopii.client.api.browsing import Browser
 from octopii.client.api.calls import Calls
 from octopii.client.api.kv import KeyReads
-from octopii.store.messages import RESERVED, Holder, decode_attempt
+from octopii.client.api.locks import TRY_SECONDS
+from octopii.errors import OctopiiError
+from octopii.store.messages import RESERVED, Holder, decode_attempt, queue_name
 from octopii.units import Duration
 
 
@@ -34,7 +38,14 @@ async def read_locks(calls: Calls, timeout: Duration | None) -> list[LockInfo]:
         _, kind, name, _ = change.key.split(RESERVED)
         attempt = decode_attempt(change.value)
         lock = locks.setdefault((kind, name), LockInfo(kind, name, attempt.limit, [], []))
-        (lock.holders if len(lock.holders) < lock.limit else lock.waiters).append(
-            Holder(attempt.holder, change.revision)
-        )
+        (lock.holders if len(lock.holders) < lock.limit else lock.waiters).append(Holder(attempt.name, change.revision))
     return [locks[key] for key in sorted(locks)]
+
+
+async def find_holder(calls: Calls, kind: str, name: str) -> tuple[Holder | None, float | None]:
+    """Return who holds a lock, and for how many seconds by this host's clock; None for what the cluster cannot say."""
+    with contextlib.suppress(OctopiiError):
+        for lock in (await Browser(calls, TRY_SECONDS).locks(queue_name(kind, name))).locks:
+            if (lock.kind, lock.name) == (kind, name) and lock.holders:
+                return lock.holders[0], None if lock.granted_at is None else max(0.0, time.time() - lock.granted_at)
+    return None, None

@@ -107,6 +107,8 @@ async def find_default_ttl(calls: Calls, timeout: Duration | None) -> float:
 class LockHandle(StoreCalls):
     """What locks for asyncio and for threads have in common. It can be acquired again after it was released."""
 
+    _process = ""  # see `Attempt`
+
     def __init__(
         self,
         calls: Calls,
@@ -263,7 +265,7 @@ class LockHandle(StoreCalls):
         Repeating this under the same lease finds the same place.
         """
         lease._hold()
-        key, value = self._key(lease), encode(Attempt(self._limit, self._holder))
+        key, value = self._key(lease), encode(Attempt(self._limit, self._holder, self._process))
         command = Write([KeyChange(key, value, lease.id)], [KeyRead(key, 0)], [], [NewLease(lease.id, self._ttl)])
         try:
             entered = await self._try_until(deadline, lambda seconds: self._propose(command, seconds))

@@ -8,6 +8,7 @@ import apsw
 import msgspec
 
 from octopii.client.api.calls import Calls, query_kind, result_bytes
+from octopii.client.api.lock_list import find_holder
 from octopii.client.core.pins import Pin
 from octopii.errors import ApplyFailed, CommandError, OctopiiError, OutcomeUnknown, QueryNotSupported, TooLarge
 from octopii.sql.client.results import query_alone
@@ -15,6 +16,7 @@ from octopii.sql.client.turn import Turn
 from octopii.sql.exceptions import error_from_call, error_from_failure, error_from_refused_jobs, wrong_state_machine
 from octopii.sql.messages import (
     FOR_STATEMENT,
+    TURN,
     Applied,
     Busy,
     Command,
@@ -30,6 +32,7 @@ from octopii.sql.messages import (
     decode_reply,
     encode,
 )
+from octopii.store.messages import Holder
 from octopii.typed import ConsistencyName
 
 MAX_MESSAGE_BYTES = 12 << 20
@@ -166,13 +169,15 @@ class Channel:
         """Wait until this connection holds the turn. After an exception, it is not in the queue."""
         turn = await self.request_turn(holder)
         try:
-            if not await turn.wait(seconds):
-                raise self._locked()
+            if await turn.wait(seconds):
+                return
         except BaseException as error:
             await self.release_turn(error)
             if isinstance(error, OctopiiError):
                 raise error_from_call(error, f"nothing was committed: {error}") from error
             raise
+        await self.release_turn()
+        raise self._locked(*await find_holder(self._calls, *TURN))
 
     async def release_turn(self, error: BaseException | None = None) -> None:
         """Leave the queue of writers. After a cancellation or a timeout, this does not wait for the cluster."""
@@ -187,9 +192,11 @@ class Channel:
         if turn is not None:
             turn.leave_to_parent()
 
-    def _locked(self) -> sqlite3.Error:
+    def _locked(self, holder: Holder | None = None, seconds: float | None = None) -> sqlite3.Error:
         text = (
             f"database is locked: other transactions have held the turn for {self.busy_timeout:g} s (busy_timeout); "
             "commit or roll back each one soon"
         )
+        if holder is not None:
+            text += f"; it is held by a {holder.name}" + ("" if seconds is None else f" (for {seconds:.1f} s)")
         return error_from_failure(Failure(apsw.SQLITE_BUSY, text))

@@ -22,7 +22,7 @@ from typing import Final
 from octopii import BlockingClient, BlockingNode, Client
 from octopii.client.api.calls import Calls, blocking
 from octopii.client.api.leases import LeaseHandle
-from octopii.client.api.locks import LockHandle
+from octopii.client.api.locks import LockHandle, default_holder
 from octopii.client.driver import CLOSE_SECONDS
 from octopii.errors import LockTimeout, LockUnavailable, OctopiiError
 from octopii.fork import call_after_fork
@@ -46,6 +46,7 @@ class Turn(LockHandle):
 
     def __init__(self, calls: Calls, holder: str, call_timeout: float | None) -> None:
         super().__init__(calls, *TURN, limit=1, ttl=None, timeout=0.0, holder=holder)
+        self._process = default_holder()
         self._call_timeout = call_timeout
         self._finalizer: weakref.finalize[..., Turn] | None = None
         self._guard: AsyncGenerator[None, None] | None = None
