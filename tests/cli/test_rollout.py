@@ -35,6 +35,12 @@ def test_the_status_names_the_package_in_which_two_programs_differ():
     assert describe_rollout(statuses(cluster))[2:] == ["package rules is 1 on nodes 1, 2 but 2 on node 3"]
 
 
+def test_it_also_does_in_a_cluster_that_names_no_program():
+    """There, the difference makes every result wait for the leader's verdict."""
+    cluster = with_rules("1", "1", "2", rolling_deploys=False)
+    assert describe_rollout(statuses(cluster)) == ["package rules is 1 on nodes 1, 2 but 2 on node 3"]
+
+
 def test_a_standby_has_caught_up_exactly_when_it_is_ready():
     """systemd, and scripts written for 1.1, wait for these fields before they restart the next node."""
     cluster = started()

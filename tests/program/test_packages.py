@@ -3,11 +3,12 @@
 import importlib
 import itertools
 import sys
+import zipfile
 
 import pytest
 
 from octopii.program import describe_package_differences, describe_program
-from octopii.program.packages import MAX_NAMED_PACKAGES
+from octopii.program.packages import MAX_NAMED_PACKAGES, package_versions
 
 _numbers = itertools.count()
 
@@ -33,7 +34,7 @@ def describe(tmp_path_factory, monkeypatch):
         host, module = tmp_path_factory.mktemp("host"), f"packaged_app_{next(_numbers)}"
         for name, text in (item for each in packages for item in each.items()):
             (host / "site-packages" / name).parent.mkdir(parents=True, exist_ok=True)
-            (host / "site-packages" / name).write_text(text)
+            (host / "site-packages" / name).write_text(text, encoding="latin-1")
         (host / f"{module}.py").write_text(
             "from octopii import TypedStateMachine, command\n"
             f"class Shop(TypedStateMachine):\n    @command\n    def order(self) -> None:\n        {statement}\n"
@@ -103,6 +104,48 @@ def test_what_a_package_requires_counts_too(describe):
     tax = package("shop-tax", "2.5", {"shop_tax.py": ""}, requires=["shop_rules"])
     found = describe("import shop_rules", rules, tax, package("lint", "9", {"lint.py": ""}))
     assert found.packages == {"shop-rules": "1.0", "shop-tax": "2.5"}
+
+
+def test_an_extra_that_a_package_asks_for_counts(describe):
+    """Other extras of the same package do not."""
+    rules = package("shop-rules", "1.0", RULES, requires=["pricing[EU_vat]>=1"])
+    pricing = package("pricing", "1", {"pricing.py": ""}, requires=['vat; extra == "eu-vat"', 'gst; extra == "au"'])
+    taxes = [package(name, "2", {f"{name}.py": ""}) for name in ("vat", "gst")]
+    assert describe("import shop_rules", rules, pricing, *taxes).packages.keys() == {"shop-rules", "pricing", "vat"}
+
+
+@pytest.mark.parametrize("is_pure", [True, False])
+def test_a_wheel_of_pure_python_counts_by_the_hashes_that_it_lists(describe, is_pure):
+    """Nothing says that it came from a directory of wheels. Those for a platform differ between hosts."""
+
+    def wheel(limits, installer):
+        record = f"shop_rules/__init__.py,sha256={limits},9\r\nshop_rules-1.0.dist-info/INSTALLER,sha256={installer},2"
+        listed = {"RECORD": record, "WHEEL": f"Root-Is-Purelib: {str(is_pure).lower()}"}
+        files = package("shop-rules", "1.0", RULES) | {f"shop_rules-1.0.dist-info/{k}": v for k, v in listed.items()}
+        return describe("import shop_rules", files).packages
+
+    assert wheel("a", "pip") == wheel("a", "uv")
+    assert (wheel("a", "pip") != wheel("b", "pip")) == is_pure
+
+
+def test_leftover_and_unreadable_metadata(describe):
+    """An image that copies one release over another has both versions. Without metadata, the source counts."""
+    both = [package("shop-rules", version, RULES) for version in ("2.1", "2.0")]
+    assert describe("import shop_rules", *both).packages == {"shop-rules": "2.0 and 2.1"}
+    latin = {"shop_rules-2.1.dist-info/METADATA": "Name: shop-rules\nAuthor: Zo\xeb"}
+    assert describe("import shop_rules", both[0] | latin).packages["shop_rules"].startswith("source ")
+
+
+@pytest.mark.parametrize("place", ["site-packages.zip", "site-packages/rules-1.egg"])
+def test_a_zip_file_without_metadata_counts_as_a_whole(tmp_path, place):
+    """Its modules are no files."""
+    found = []
+    for limit in "12":
+        (tmp_path / limit / place).parent.mkdir(parents=True)
+        with zipfile.ZipFile(tmp_path / limit / place, "w") as archive:
+            archive.writestr(zipfile.ZipInfo("rules.py"), f"LIMIT = {limit}")
+        found.append(package_versions(frozenset({str(tmp_path / limit / place / "rules.py")}))["rules"])
+    assert found[0] != found[1]
 
 
 def test_only_the_imported_part_of_a_namespace_counts(describe):

@@ -18,10 +18,11 @@ def waits_for_operator(replying: list[Node]) -> bool:
 
 
 def describe_rollout(replying: list[Node]) -> list[str]:
-    """Return which nodes run which program, and what holds the rollout back; nothing if no node stands by."""
+    """Return which nodes run which program, and what holds the rollout back; nothing if all run the same."""
     standbys = [node for node in replying if is_standby(node)]
+    versions = {node["id"]: node["deploy"]["packages"] for node in replying if node.get("deploy", {}).get("packages")}
     if not standbys:
-        return []
+        return describe_package_differences(versions)
     newest = max((node["deploy"] for node in replying if "deploy" in node), key=lambda each: each["active_since"] or 0)
     active, held_for = newest["active_program"], newest["held_for"]
     running: dict[str, list[str]] = {active: []} if active else {}
@@ -32,7 +33,6 @@ def describe_rollout(replying: list[Node]) -> list[str]:
         f"program {program} {'is active' if program == active else 'stands by'} on {_nodes(ids)}"
         for program, ids in running.items()
     ]
-    versions = {node["id"]: node["deploy"]["packages"] for node in replying if node.get("deploy", {}).get("packages")}
     lines += describe_package_differences(versions)
     if held_for not in (None, active):
         lines.append(f"commands wait while program {held_for} loads the state")

@@ -238,7 +238,7 @@ class NodeDriver:
         if failure is not None and failure.cause is FailureCause.SNAPSHOT:
             raise ConfigError(
                 f"the state machine of node {self.config.node_id} cannot restore the snapshot at entry {failure.index} "
-                f"in {self.config.effective_data_dir}: {failure.reason}. The data is unchanged, and the "
+                f"in {self.config.effective_data_dir}: {failure.reason}. No data is lost, and the "
                 "program that wrote it can still start. Start that program, or correct this one and its migrations, or "
                 "the data on the nodes that serve; if you are going back to earlier code, see docs/deploy.md."
             )

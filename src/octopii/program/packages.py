@@ -1,7 +1,8 @@
 """The installed packages that the user's modules import, and those that these require in turn.
 
-A package counts by its version. If it was installed from a directory, a file or a git URL, its version often stays the
-same from one release to the next, so its files count too. Compiled files do not, because two builds may differ.
+A package counts by its version. A team's own package often keeps its version from one release to the next, so the files
+count too if it was installed from a directory, a file or a git URL. Installers leave no trace of a directory of wheels,
+so any wheel of pure Python counts with the hashes that it lists. Compiled files never count: two builds may differ.
 """
 
 import contextlib
@@ -25,9 +26,12 @@ MAX_NAMED_PACKAGES = 10
 _REMEMBERED_IMPORTS = 128
 """Number of results that are kept, because a test suite starts many classes with the same imports."""
 
-_SITE = re.compile(r"(.*[/\\](?:site|dist)-packages[^/\\]*)[/\\](.+)")
-_BUILT = re.compile(r"^\.\.|\.(?:dist|egg)-info/|\.libs/|__pycache__|\.(?:pyc|pyd|so|dylib|dll)$")
+_SITE = re.compile(r"(.*/(?:site|dist)-packages[^/]*(?:/[^/]+\.egg)?)/(.+)")
+_BUILT = re.compile(r"^\.\.|\.(?:dist|egg)-info/|\.libs/|__pycache__|\.(?:pyc|pyd|so(?:\.\d+)*|dylib|dll)$")
 """Files that depend on the host or the installer: scripts, metadata and compiled code."""
+
+_Needed = tuple["Distribution", frozenset[str]]
+"""A package, and those of its extras that are asked for."""
 
 
 def is_installed(path: str) -> bool:
@@ -38,22 +42,41 @@ def is_installed(path: str) -> bool:
 @functools.lru_cache(_REMEMBERED_IMPORTS)
 def package_versions(paths: frozenset[str]) -> dict[str, str]:
     """Return what counts of each package, by its name. `paths` are the files of imported modules."""
-    found: dict[str, str] = {}
-    pending: list[Distribution] = []
-    for match in filter(None, map(_SITE.fullmatch, sorted(paths))):
-        site, file = Path(match[1]), match[2].replace("\\", "/")
-        top_level = re.split(r"[./]", file)[0]
-        if owners := list(_find_owners(site, file, top_level)):
-            pending += owners
+    found: dict[str, set[str]] = {}  # an image may have the metadata of several versions
+    pending: list[_Needed] = []
+    for match in filter(None, (_SITE.fullmatch(Path(each).as_posix()) for each in paths)):
+        site, top_level = Path(match[1]), re.split(r"[./]", match[2])[0]
+        if owners := list(_find_owners(site, match[2], top_level)):
+            pending += ((each, frozenset()) for each in owners)
         elif top_level not in found:  # it was copied there
-            found[top_level] = _hash_files(site, _python_files(site, top_level))
+            found[top_level] = {_hash_files(site, _python_files(site, top_level))}
+    seen = set[tuple[str, str, frozenset[str]]]()
     while pending:
-        package = pending.pop()
-        name = re.sub(r"[-_.]+", "-", _read_field(package, "Name")).lower()
-        if name not in found and name not in ("", "octopii"):
-            found[name] = _describe(package)
-            pending += _required(package)
-    return found
+        package, extras = pending.pop()
+        name, version = _normalize(_read_field(package, "Name")), _read_field(package, "Version")
+        if (name, version, extras) not in seen and name != "octopii":
+            seen.add((name, version, extras))
+            found.setdefault(name, set()).add(_describe(package, version))
+            pending += _required(package, extras)
+    return {name: " and ".join(sorted(versions)) for name, versions in found.items()}
+
+
+def _normalize(name: str) -> str:
+    return re.sub(r"[-_.]+", "-", name.strip()).lower()
+
+
+def _read(package: "Distribution", file: str) -> str:
+    """Return the text of a file of metadata; empty if there is none, or it is not UTF-8."""
+    try:
+        return package.read_text(file) or ""
+    except (OSError, ValueError):
+        return ""
+
+
+def _read_field(package: "Distribution", name: str) -> str:
+    """Versions of Python differ in what `Distribution.metadata` does without the field or the file."""
+    found = re.search(rf"^{name}: *(\S+)", _read(package, "METADATA") or _read(package, "PKG-INFO"), re.MULTILINE)
+    return found[1] if found else ""
 
 
 def _find_owners(site: Path, file: str, top_level: str) -> Iterator["Distribution"]:
@@ -61,54 +84,57 @@ def _find_owners(site: Path, file: str, top_level: str) -> Iterator["Distributio
     from importlib.metadata import distributions  # slow to import, and few state machines need it
 
     for package in distributions(path=[str(site)]):
-        record = package.read_text("RECORD")
-        if top_level in _top_levels(package) if record is None else f"\n{file}," in f"\n{record}":
+        record = _read(package, "RECORD")
+        has_file = f"\n{file}," in f"\n{record}" if record else top_level in _read(package, "top_level.txt").split()
+        if has_file and _read_field(package, "Name"):
             yield package
 
 
-def _read_field(package: "Distribution", name: str) -> str:
-    """Versions of Python differ in what `Distribution.metadata` does without the field or the file."""
-    text = package.read_text("METADATA") or package.read_text("PKG-INFO") or ""
-    found = re.search(rf"^{name}: *(\S+)", text, re.MULTILINE)
-    return found[1] if found else ""
-
-
-def _top_levels(package: "Distribution") -> list[str]:
-    return (package.read_text("top_level.txt") or "").split()
-
-
-def _required(package: "Distribution") -> Iterator["Distribution"]:
-    """Yield the installed packages that it requires without an extra."""
-    from importlib.metadata import PackageNotFoundError, distribution
+def _required(package: "Distribution", extras: frozenset[str]) -> Iterator[_Needed]:
+    """Yield the installed packages that it requires with these extras, on any platform."""
+    from importlib.metadata import distributions
 
     for requirement in package.requires or ():
-        name = re.match(r"[\w.-]+", requirement)
-        if name and not re.search(r";.*\bextra\b", requirement):
-            with contextlib.suppress(PackageNotFoundError):
-                yield distribution(name[0])
+        wanted = re.match(r"([\w.-]+) *(?:\[(.*?)\])?", requirement)
+        conditions = set(map(_normalize, re.findall(r"""\bextra *== *["'](.*?)["']""", requirement)))
+        if wanted and (not conditions or conditions & extras):
+            its_extras = frozenset(map(_normalize, (wanted[2] or "").split(","))) - {""}
+            installed = [each for each in distributions(name=wanted[1]) if _read_field(each, "Name")]
+            # Only the first directory on the path is imported from.
+            yield from ((each, its_extras) for each in installed if _site(each) == _site(installed[0]))
 
 
-def _describe(package: "Distribution") -> str:
-    version = _read_field(package, "Version") or "unknown"
-    if package.read_text("direct_url.json") is None:
-        return version
-    site = Path(str(package.locate_file("")))
-    unlisted = (file for each in _top_levels(package) for file in _python_files(site, each))
-    return f"{version} ({_hash_files(site, package.files or unlisted)})"
+def _site(package: "Distribution") -> Path:
+    return Path(str(package.locate_file("")))
+
+
+def _describe(package: "Distribution", version: str) -> str:
+    if _read(package, "direct_url.json"):
+        site, top_levels = _site(package), _read(package, "top_level.txt").split()
+        unlisted = (file for each in top_levels for file in _python_files(site, each))
+        return f"{version} ({_hash_files(site, package.files or unlisted)})"
+    listed = re.findall(r"^(.+),(\w+=.+),\d*\s*$", _read(package, "RECORD"), re.MULTILINE)
+    is_pure = "root-is-purelib: true" in _read(package, "WHEEL").lower()
+    return f"{version} ({_source_digest(listed)})" if listed and is_pure else version
 
 
 def _python_files(site: Path, top_level: str) -> list[PurePosixPath]:
-    files = [*site.glob(f"{top_level}.py"), *site.glob(f"{top_level}/**/*.py")]
-    return [PurePosixPath(file.relative_to(site).as_posix()) for file in files]
+    files = [site] if site.is_file() else [*site.glob(f"{top_level}.py"), *site.glob(f"{top_level}/**/*.py")]
+    return [PurePosixPath(file.relative_to(site).as_posix()) for file in files]  # a ZIP file counts as a whole
 
 
 def _hash_files(site: Path, files: Iterable[PurePosixPath]) -> str:
-    digest = xxhash.xxh3_64()
-    for file in sorted(map(str, files)):
+    hashes = []
+    for file in map(str, files):
         if not _BUILT.search(file):
             with contextlib.suppress(OSError):  # images often leave out tests and documents
-                digest.update(f"{file!a}{xxhash.xxh3_64_hexdigest((site / file).read_bytes())}".encode())
-    return f"source {digest.hexdigest()[:12]}"
+                hashes.append((file, xxhash.xxh3_64_hexdigest((site / file).read_bytes())))
+    return _source_digest(hashes)
+
+
+def _source_digest(hashes: Iterable[tuple[str, str]]) -> str:
+    counted = sorted(each for each in hashes if not _BUILT.search(each[0]))
+    return f"source {xxhash.xxh3_64_hexdigest(ascii(counted).encode())[:12]}"
 
 
 def describe_package_differences(versions: Mapping[int, Mapping[str, str]]) -> list[str]:

@@ -18,6 +18,7 @@ from tests.replica.deploy.rollouts import (
     started,
     states,
 )
+from tests.replica.deploy.test_packages import with_rules
 from tests.replica.deploys import halted, warnings
 
 
@@ -67,6 +68,21 @@ def test_if_it_is_too_late_for_that_the_old_program_has_to_return_first(returnin
     assert (order(cluster, 1), listed(cluster, 2)) == ("b1", ["a50", "a20", "a30", "b1"])
 
 
+def test_after_a_power_loss_the_log_output_tells_which_packages_have_to_return(caplog):
+    """Nobody may have noticed that the hosts have got others."""
+    with caplog.at_level("INFO", "octopii"):
+        cluster = with_rules("1.0", "1.0", "1.0")
+    earlier = caplog.text
+    for node in cluster.nodes.values():
+        node.crash()
+    for node_id in cluster.nodes:
+        start(cluster, node_id, "a", rules="1.0.1")
+    (advice,) = warnings(cluster, "deploy")
+    version = re.search(re.search(r'look for "(.*?)"', advice)[1] + r": rules (\S+)", earlier)[1]
+    assert restart(cluster, 1, "a", rules=version)
+    assert (order(cluster, 1), listed(cluster, 2)) == ("a1", ["a50", "a1"])
+
+
 class Failing(PROGRAMS["b"]):
     def apply(self, command):
         if command == Shop.order.encode(7):
@@ -92,7 +108,7 @@ def test_a_rollback_after_a_command_has_halted_all_nodes_needs_one_skip(count):
     """The bad program has to run once more, because it has acknowledged the commands before that one."""
     cluster = rolled_back_after_a_halt(count)
     (advice,) = warnings(cluster, "deploy")
-    assert "start one voter with that program, and if a command halts it, once more with the --skip-entry" in advice
+    assert "with that program. If a command halts that node, restart it with the --skip-entry" in advice
     assert not restart(cluster, 1, "b", Failing)
     entry = re.search(r"--skip-entry (\d+)", cluster.nodes[1].replica.availability.halt_text)[1]
     cluster.nodes[1].skip_entries = frozenset({int(entry)})

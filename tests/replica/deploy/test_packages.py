@@ -24,7 +24,8 @@ STRICTER = PROGRAMS["b"]
 
 def with_rules(*versions, cluster_version=CLUSTER_VERSION, seed=1, **settings):
     """Return a new cluster with one order, whose nodes have the code "a" and these versions of its package."""
-    cluster = Cluster(seed, members=len(versions), start=False, rolling_deploys=True, digest_interval=0.5, **settings)
+    settings = {"rolling_deploys": True, "digest_interval": 0.5} | settings
+    cluster = Cluster(seed, members=len(versions), start=False, **settings)
     for node, version in zip(cluster.nodes.values(), versions, strict=True):
         node.cluster_version = cluster_version
         start(cluster, node.id, "a", rules=version)
@@ -96,6 +97,7 @@ def test_an_upgrade_keeps_the_name_and_warns_until_all_packages_are_equal():
     assert (active(cluster), states(cluster)) == ("a", ["active"] * 3)
     found = warnings(cluster, "program")
     assert len(found) == 3
+    assert all(node.replica.deploy.is_idle for node in cluster.nodes.values())
     assert all("package rules is 1 on nodes 1, 2 but 0.9 on node 3" in each for each in found)
     for node_id, version in zip(cluster.nodes, ("1", "1", "0.9"), strict=True):
         assert restart(cluster, node_id, "c", rules=version)

@@ -4,7 +4,7 @@ from collections.abc import Callable, Mapping
 from itertools import islice
 from typing import Final
 
-import msgspec
+from msgspec.structs import replace
 
 from octopii.replica.apply.gate import Standing, adds_packages
 from octopii.replica.apply.work import LocalFailure, RestoreResult
@@ -54,8 +54,11 @@ class DeployGroup:
         self.statuses: dict[int, MemberStatus] = {}
         """The last status of each connected node."""
         self._announced: object = None
-        packages = node.directory.program.packages if node.directory.local_program.packages else {}
+        packages = {} if node.config.program else node.directory.program.packages
         self._versions = dict(islice(sorted(packages.items()), MAX_REPORTED_PACKAGES))
+        if digest := node.directory.local_program.packages:  # the log of the cluster has only the digest
+            listed = ", ".join(f"{name} {version}" for name, version in self._versions.items())
+            node.logger.info("has the packages %s: %s", digest.removeprefix("-"), listed)
         self.report: DeployStatus = self._create_report()
         """What this node tells the others."""
         self.unnamed_warning: str = ""
@@ -130,17 +133,18 @@ class DeployGroup:
         self.naming.step(reports)
         if works and node.leadership.is_leader and not self._pipeline.is_restoring and self._may_decide:
             self.switch.step(self._current_reports(), is_new=self.naming.is_new and self._calls.proposer.packed is None)
-        news = node.raft.term, msgspec.structs.replace(self.report, covered=min(self.report.covered, active.held_at))
+        news = node.raft.term, replace(self.report, covered=min(self.report.covered, active.held_at))
         if news != self._announced and active.name:
             self._announced = news
             self._send_status()
         self.unnamed_warning = self.naming.warning(reports)
+        own = reports[node.config.node_id]
         self.is_idle = (
             standby.is_settled
             and not (active.held_at or self.switch.problem)
             and bool(active.name or not node.config.rolling_deploys)
-            and (not self.report.packages or active.name.endswith(self.report.packages))
-            and all(each == reports[node.config.node_id] for each in reports.values())
+            and not self.naming.awaits_rename(reports)
+            and all(replace(each, packages=own.packages, versions=own.versions) == own for each in reports.values())
         )
 
     def _answers(self, peer: int, report: DeployStatus) -> bool:
@@ -175,7 +179,7 @@ class DeployGroup:
         )
         if not standby.is_on:
             return report
-        return msgspec.structs.replace(
+        return replace(
             report,
             is_standby=True,
             has_loaded=self.fetcher.has_loaded,

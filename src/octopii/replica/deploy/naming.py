@@ -100,6 +100,12 @@ class Naming:
             return reports
         return with_packages(reports, self._standby.standing.active.name, self._voters, is_new=self.is_new)
 
+    def awaits_rename(self, reports: Reports) -> bool:
+        """Whether the members report the same packages, and the name of the active program lacks them."""
+        own = reports[self._node.config.node_id].packages
+        is_renamed = self._standby.standing.active.name.endswith(own)
+        return not is_renamed and all(each.packages == own for each in reports.values())
+
     def step(self, reports: Reports) -> None:
         """Note who asks for a name, and update `is_awaited`."""
         node = self._node
@@ -128,10 +134,10 @@ class Naming:
                 f"node {node.config.node_id} cannot read the source of its state machine, so the cluster will not "
                 "notice a change of it: give each release its own name with --program (program= when embedded)"
             )
+        if active == local.name and self._standby.runs_active and local.packages:
+            return self._packages_warning(reports)
         if not node.leadership.leader or self.is_awaited:
             return ""
-        if active == local.name and local.packages:
-            return self._packages_warning(reports)
         is_late = node.clock.now > self._began + UNNAMED_ELECTIONS * node.config.election_timeout
         return self._unnamed_warning(reports) if is_late and not active else ""
 

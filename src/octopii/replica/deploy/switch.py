@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Mapping
 
+from octopii.replica.apply.gate import adds_packages
 from octopii.replica.cluster.group import ClusterGroup
 from octopii.replica.core.group import Core
 from octopii.replica.deploy.decision import Decision, Facts, GiveUp, HandOver, NoState, decide
@@ -117,12 +118,15 @@ class SwitchCoordinator:
             self._propose(decision)
 
     def _describe_lost_state(self) -> str:
-        node = self._node
+        node, active = self._node, self._standby.standing.active.name
         text = (
-            f"the cluster serves nobody: no voter has the state of the active program "
-            f"{self._standby.standing.active.name}, and no other program may apply its commands; start one voter with "
-            "that program, and if a command halts it, once more with the --skip-entry that its message names. "
+            f"the cluster serves nobody: no voter has the state of the active program {active}, and no other program "
+            "may apply its commands; start one voter with that program. "
         )
+        if adds_packages(active, to=node.directory.local_program.name) and not self._standby.runs_active:
+            packages = active.removeprefix(f"{node.directory.local_program.name}-")
+            text += f'Only its installed packages differ; look for "packages {packages}" in earlier log output. '
+        text += "If a command halts that node, restart it with the --skip-entry that its message names. "
         if absent := node.directory.membership.members.by_id.keys() - node.connected - {node.config.node_id}:
             text += f"If node {min(absent)} is lost, then {removal_advice(min(absent))}. "
         return text + (
