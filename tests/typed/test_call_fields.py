@@ -181,6 +181,16 @@ def test_a_command_whose_result_may_not_fit_the_caller(old, new):
         checks_for_json(method("", result=new), method("", result=old))
 
 
+def test_a_query_whose_result_leaves_out_a_default_that_has_changed():
+    """The result would not show that the standby fills in another value."""
+    record = "import msgspec\nfrom octopii import query as command\nclass R(msgspec.Struct, omit_defaults=True)"
+    old, new = (method("", record, f"limit: int = {limit}", "R") for limit in (100, 10))
+    assert old.is_query
+    with pytest.raises(ValueError, match="another default"):
+        checks_for_json(new, old)
+    assert not checks_for_json(old, old)
+
+
 def test_types_that_are_too_large_to_describe_have_to_be_equal(monkeypatch):
     """They do not go unchecked."""
     monkeypatch.setattr("octopii.typed.evolution.call_fields.MAX_DESCRIPTION_BYTES", 40)

@@ -66,8 +66,10 @@ def describe_caller(method: Method[..., Any]) -> bytes:
     """Return what precedes the calls of a method."""
     numbering, ways = Numbering(method).encoded, {_SAME_DEFAULTS: 0} if method._json_role == "standby" else {}
     names: _Defaults = {}
-    if method._json_role and not method.is_query:  # the caller can check the result of a query afterwards
-        names[encode_shape(shape_from_type(method.result_type)).decode("latin-1")] = None
+    result = shape_from_type(method.result_type) if method._json_role else []
+    # The caller can check the result of a query afterwards, except for what that has left out.
+    if (result and not method.is_query) or (ways and any(node.omits_defaults for node in result)):
+        names[encode_shape(result).decode("latin-1")] = None
         ways[_SAME_TYPES] = _types_hash(method)
     if not ways:
         return checked_head(numbering, describe_fields(method))
