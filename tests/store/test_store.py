@@ -486,13 +486,13 @@ def test_a_lock_knows_when_its_holder_got_it() -> None:
 
     keys = [attempt_key(queue_name("sql", "writer"), number) for number in range(3)]
     for number, key in enumerate(keys):
-        clock.set(100.0 + number)
+        clock.set(2e9 + number)
         write(store, {key: encode(Attempt(1, "transaction", f"web:{number}"))})
     write(store, {keys[2]: None})
-    assert (found(store), store.holder("sql", "writer")) == (("transaction of web:0", 100.0), "transaction")
-    clock.set(200.0)
+    assert (found(store), store.holder("sql", "writer")) == (("transaction of web:0", 2e9), "transaction")
+    clock.set(3e9)
     write(store, {keys[0]: None})
-    assert found(store) == ("transaction of web:1", 200.0)
+    assert found(store) == ("transaction of web:1", 3e9)
     assert found(restored(store)) == ("transaction of web:1", None)
 
 

@@ -209,7 +209,7 @@ class Holder(msgspec.Struct, array_like=True, frozen=True, gc=False):
     token: int
 
 
-class Attempt(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults=True):
+class Attempt(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The value of an attempt to get a lock: how many may hold it at once, and who the client is."""
 
     limit: int
