@@ -4,7 +4,8 @@ Each Django task is a task of Octopii with the name "module.function". Such a ta
 so after `using(queue_name=...)` or `using(backend=...)` the name is "module.function@backend.queue".
 
 A job in a transaction has no number before the commit. So the id of a result is a digest of the name, followed by a
-random part, and is the idempotency key of its job.
+random part, and is the idempotency key of its job. It ends with "p" and the priority, which the cluster does not tell a
+worker. A further argument would make the job fail on a worker of release 1.2, whose own ids have no such end.
 """
 
 import builtins
@@ -25,7 +26,7 @@ from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.tasks import Task, TaskContext, TaskResult, TaskResultStatus, signals, task_backends
 from django.tasks.backends.base import BaseTaskBackend
-from django.tasks.base import TaskError
+from django.tasks.base import TASK_MIN_PRIORITY, TaskError
 from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist
 from django.utils import timezone
 from django.utils.json import normalize_json
@@ -36,7 +37,8 @@ from octopii.django.jobs import find_database
 
 _TASK_OPTIONS: Final = ("retries", "retry_on", "backoff", "max_backoff", "timeout", "result_ttl", "max_running", "rate")
 _DIGEST_CHARACTERS = 16
-_RANDOM_BYTES = 16
+_RANDOM_BYTES = 14
+_ID_CHARACTERS = 48
 _STATUSES: Final = {"delayed": "READY", "queued": "READY", "running": "RUNNING", "succeeded": "SUCCESSFUL"}
 
 _declared: Final[dict[str, Task]] = {}
@@ -79,7 +81,7 @@ class OctopiiBackend(BaseTaskBackend):
                 f'no worker would know the queue {task.queue_name}: add it to TASKS["{self.alias}"]["QUEUES"]'
             )
         name = self._name(declared, task.queue_name)
-        result_id = _digest(name) + secrets.token_hex(_RANDOM_BYTES)
+        result_id = f"{_digest(name)}{secrets.token_hex(_RANDOM_BYTES)}p{int(task.priority) - TASK_MIN_PRIORITY:03}"
         result = self._result(task, result_id, args, kwargs, status=TaskResultStatus.READY, enqueued_at=timezone.now())
         at = task.run_after
         if at is not None and timezone.is_naive(at):
@@ -93,7 +95,7 @@ class OctopiiBackend(BaseTaskBackend):
 
     def get_result(self, result_id: str) -> TaskResult:
         """Return the state of a job. Raises `TaskResultDoesNotExist`, also when the cluster no longer keeps it."""
-        is_id = isinstance(result_id, str) and len(result_id) == _DIGEST_CHARACTERS + 2 * _RANDOM_BYTES
+        is_id = isinstance(result_id, str) and len(result_id) == _ID_CHARACTERS
         found = self._find_task(result_id[:_DIGEST_CHARACTERS]) if is_id and result_id.isalnum() else None
         database = find_database(self.database)
         database.ensure_connection()  # tests that may not use the database must not reach the real cluster
@@ -179,8 +181,9 @@ class OctopiiBackend(BaseTaskBackend):
 
     def _start(self, task: Task, result_id: str, args: Any, kwargs: Any) -> TaskResult:
         job, now = octopii.current_job(), timezone.now()
+        _, _, priority = result_id.partition("p")
         result = self._result(
-            task,
+            task.using(priority=int(priority) + TASK_MIN_PRIORITY) if priority else task,
             result_id,
             args,
             kwargs,

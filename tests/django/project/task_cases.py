@@ -32,6 +32,11 @@ async def count_orders(context):
     return context.task_result.id, await Order.objects.acount()
 
 
+@task(takes_context=True, priority=3)
+def own_priority(context):
+    return context.task_result.task.priority
+
+
 @task(backend="immediate")
 def elsewhere():
     pass
@@ -77,6 +82,12 @@ class Tasks(TransactionTestCase):
         assert (found.task.func, found.task.priority, found.attempts) == (echo.func, 7, 1)
         assert len(found.id) < 64
         assert connection.cluster.jobs.find("task_cases.echo", result.id) is not None
+
+    def test_a_task_sees_the_priority_of_its_job(self):
+        """That may differ from the declared one, and from that of the job before it."""
+        results = [own_priority.using(priority=each).enqueue() for each in (None, -100, 0, 100)]
+        finish(*results)
+        assert [each.return_value for each in results] == [3, -100, 0, 100]
 
     def test_a_failure(self):
         """The result has the class and the traceback of the exception."""
