@@ -57,6 +57,18 @@ class Queries(TestCase):
             call_command("loaddata", f"{directory}/shop.json", stdout=io.StringIO())
         assert Order.objects.get().item == "tea"
 
+    def test_bulk_update_of_many_rows(self):
+        """Django chooses a batch size whose parameters SQLite accepts."""
+        orders = Order.objects.bulk_create(Order(item="tea") for _ in range(7_000))
+        assert Order.objects.bulk_update(orders, ["item", "has_receipt"]) == 7_000
+
+    def test_batches_of_long_texts(self):
+        """Together, the texts are too large for one statement. A single long text does not make all batches small."""
+        long, short = [Order(item="x" * 700_000) for _ in range(100)], [Order(item="tea") for _ in range(2_000)]
+        Order.objects.bulk_create(long)
+        assert Order.objects.count() == 100
+        assert connection.ops.bulk_batch_size([Order.item.field], [long[0], *short]) >= 500
+
     def test_a_wrong_option(self):
         """It is not ignored."""
         with mock.patch.dict(connection.settings_dict["OPTIONS"], tls_ca="ca.pem"):

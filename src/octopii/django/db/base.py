@@ -2,9 +2,11 @@
 
 import re
 import sqlite3
+from bisect import bisect
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
-from itertools import chain
+from heapq import nlargest
+from itertools import accumulate, chain
 from typing import Any, Final, Self
 
 from django.core.exceptions import ImproperlyConfigured
@@ -21,6 +23,7 @@ _CONNECTION_OPTIONS: Final = ("timeout", "busy_timeout", "consistency", "part")
 _OPTIONS: Final = (*_CONNECTION_OPTIONS, *TLS_OPTIONS, "transaction_mode", "init_command")
 _STATE_MACHINE: Final = "octopii.django:DjangoSqlite"
 _PLACEHOLDER: Final = re.compile("%[s%]")
+_BATCH_CHARACTERS = 4 << 20  # a statement may have 64 MiB, and JSON needs up to 12 bytes for a character
 
 
 class Cursor(sql.Cursor):
@@ -72,18 +75,34 @@ def _convert(query: str, params: object) -> str:
 class DatabaseFeatures(features.DatabaseFeatures):
     """What the SQLite of the nodes can do. Django would ask the one of this host."""
 
-    max_query_params = 32_766
+    max_query_params = 999  # decides only the size of batches; Django undercounts the parameters of `bulk_update`
     supports_aggregate_order_by_clause = True
     supports_json_field = True
     supports_uuid7_function = True
 
 
 class DatabaseOperations(operations.DatabaseOperations):
-    """Saves a call to the cluster for each query that Django records, as it does with `DEBUG`."""
+    """What has to differ because statements travel over the network."""
+
+    def bulk_batch_size(self, fields: Sequence[Any], objs: Sequence[Any]) -> int:
+        """Return how many objects fit into a statement, even if the largest ones come together."""
+        count: int = super().bulk_batch_size(fields, objs)
+        names = [field.attname for field in fields if hasattr(field, "attname")]
+        sizes = (sum(_size(getattr(each, "__dict__", {}).get(name)) for name in names) for each in objs)
+        totals = list(accumulate(nlargest(count, sizes)))
+        fitting = bisect(totals, _BATCH_CHARACTERS)
+        return max(1, count if fitting == len(totals) else fitting)
 
     def _quote_params_for_last_executed_query(self, params: Sequence[Any]) -> tuple[str, ...]:
+        """Save a call to the cluster for each query that Django records, as it does with `DEBUG`."""
         with closing(sqlite3.connect(":memory:")) as local:
             return tuple(local.execute("SELECT quote(?)", (each,)).fetchone()[0] for each in params)
+
+
+def _size(value: object) -> int:
+    if isinstance(value, dict | list):  # of a JSONField
+        value = str(value)
+    return len(value) if isinstance(value, str | bytes | bytearray | memoryview) else 0
 
 
 class DatabaseClient(BaseDatabaseClient):
