@@ -104,6 +104,15 @@ def test_manage_py_test_starts_nodes_of_its_own(project, tmp_path):
     assert list(temporary.iterdir()) == []
 
 
+def test_tests_do_not_reach_the_cluster(project, octopii_cluster):
+    """If no test needs a database, Django starts no node, and the settings still have the real addresses."""
+    cluster = octopii_cluster(DjangoSqlite, nodes=1, election_timeout=1.0)
+    project.use(cluster.addresses[1])
+    project.run("python manage.py test isolation_cases.WithoutDatabase")
+    project.run("python manage.py test isolation_cases.WithDatabase")
+    assert (cluster.client.kv.get("flag"), cluster.client.jobs.list()) == (None, [])
+
+
 def test_a_project_moves_in_from_sqlite(project, octopii_cluster):
     """It keeps its rows and its migrations. A worker with child processes runs the job of an earlier order."""
     project.run(MIGRATE)

@@ -4,12 +4,12 @@ import re
 import sqlite3
 from bisect import bisect
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from heapq import nlargest
 from itertools import accumulate, chain
 from typing import Any, Final, Self
 
-from django.core.exceptions import ImproperlyConfigured
+from django.core.exceptions import ImproperlyConfigured, SynchronousOnlyOperation
 from django.db.backends.base.client import BaseDatabaseClient
 from django.db.backends.sqlite3 import base, features, operations
 from django.utils.asyncio import async_unsafe
@@ -129,6 +129,10 @@ class DatabaseWrapper(base.DatabaseWrapper):
     @property
     def cluster(self) -> BlockingClient:
         """The client of this process, for keys, locks and jobs. Do not close it."""
+        # For a test without this database, Django starts no node, and lets these methods fail.
+        with suppress(SynchronousOnlyOperation):
+            self.ensure_connection()
+            self.cursor().close()
         return find_client(self.settings_dict)
 
     def enqueue(self, task: Task[..., Any], /, *args: Any, **kwargs: Any) -> sql.PendingJob:
@@ -156,7 +160,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
     def get_new_connection(self, conn_params: dict[str, Any]) -> sql.Connection:
         """Return a connection on the client of this process."""
         connection = sql.connect(
-            self.cluster,
+            find_client(self.settings_dict),
             transactions="locking",
             isolation_level=None,
             foreign_keys=True,

@@ -34,6 +34,7 @@ class DatabaseCreation(BaseDatabaseCreation):
 
     def create_test_db(self, *args: Any, **options: Any) -> Any:
         """Start a node, and run the migrations on it."""
+        self._leave_cluster()
         self._start_node("")
         return super().create_test_db(*args, **options | {"keepdb": False})
 
@@ -45,6 +46,7 @@ class DatabaseCreation(BaseDatabaseCreation):
 
     def set_as_test_mirror(self, primary_settings_dict: Mapping[str, Any]) -> None:
         """Use the nodes of another alias."""
+        self._leave_cluster()
         super().set_as_test_mirror(primary_settings_dict)
         self._nodes.update(primary_settings_dict["TEST"].get("NODES", {}))
 
@@ -69,6 +71,12 @@ class DatabaseCreation(BaseDatabaseCreation):
     def _destroy_test_db(self, test_database_name: str, verbosity: int) -> None:
         close_client({**self.connection.settings_dict, "NAME": test_database_name})
         _processes.pop(test_database_name).communicate("\n")
+
+    def _leave_cluster(self) -> None:
+        """A module may have kept `connection.cluster` when it was imported. Tests must not reach the cluster by it."""
+        self.connection.close()
+        if self.connection.settings_dict["NAME"] not in _processes:
+            close_client(self.connection.settings_dict)
 
     def _start_node(self, suffix: str) -> None:
         state_machine = self.connection.settings_dict["TEST"].get("STATE_MACHINE", "octopii.django:DjangoSqlite")

@@ -29,7 +29,9 @@ class Command(BaseCommand):
 
     def handle(self, *, database: str, **options: Any) -> None:
         """Run the worker."""
-        cluster = command_options(find_database(database).settings_dict)
+        connection = find_database(database)
+        connection.cursor().close()  # fails in a test without this database, which would run the real jobs
+        cluster = command_options(connection.settings_dict)
         given = [f"--{name}={value}" for name in _OPTIONS for value in options[name.replace("-", "_")]]
         os.environ["OCTOPII_DJANGO_DATABASE"] = database  # the children of --processes need it too
         sys.argv[1:] = ["worker", "octopii.django.worker", *cluster, *given]
