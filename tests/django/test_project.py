@@ -41,6 +41,12 @@ TASKS["patient"] = {**TASKS["default"], "QUEUES": [], "OPTIONS": {"retries": 1, 
 TASKS["immediate"] = {"BACKEND": "django.tasks.backends.immediate.ImmediateBackend"}
 """
 
+PART_SETTINGS = """
+DATABASES["second"] = {**DATABASES["default"], "OPTIONS": {"part": "second", "timeout": 60, "busy_timeout": 5}}
+DATABASES["second"]["TEST"] = {"STATE_MACHINE": "parts:Both"}
+DATABASES["mirror"] = {**DATABASES["second"], "TEST": {"MIRROR": "default"}}
+"""
+
 
 class Project:
     """A copy of the project, at first on SQLite."""
@@ -102,6 +108,12 @@ def test_manage_py_test_starts_nodes_of_its_own(project, tmp_path):
     output = project.run(f"python manage.py test --parallel 2 --keepdb database_cases {'task_cases' * HAS_TASKS}")
     assert f"Ran {16 if HAS_TASKS else 9} tests" in output
     assert list(temporary.iterdir()) == []
+
+
+def test_manage_py_test_with_parts(project):
+    """One database has no class for tests and is a part of an inner composite. The other one names its composite."""
+    project.use(free_addresses(1)[0], PART_SETTINGS, part="shop:main")
+    assert "Ran 2 tests" in project.run("python manage.py test --parallel 2 part_cases")
 
 
 def test_tests_do_not_reach_the_cluster(project, octopii_cluster):

@@ -28,9 +28,12 @@ class DatabaseCreation(BaseDatabaseCreation):
         return nodes
 
     def test_db_signature(self) -> tuple[str, ...]:
-        """Aliases of one cluster share a node in tests too, unless they differ in `TEST["NAME"]`."""
+        """Aliases of one cluster share a node in tests too, unless they differ in their part or in `TEST["NAME"]`.
+
+        Two parts of one node would share the turn, and a `TestCase` opens a transaction in each database.
+        """
         settings = self.connection.settings_dict
-        return settings["ENGINE"], str(settings["NAME"]), str(settings["TEST"]["NAME"])
+        return settings["ENGINE"], str(settings["NAME"]), str(settings["OPTIONS"].get("part")), str(settings["TEST"]["NAME"])
 
     def create_test_db(self, *args: Any, **options: Any) -> Any:
         """Start a node, and run the migrations on it."""
@@ -48,6 +51,8 @@ class DatabaseCreation(BaseDatabaseCreation):
         """Use the nodes of another alias."""
         self._leave_cluster()
         super().set_as_test_mirror(primary_settings_dict)
+        settings = self.connection.settings_dict
+        settings["OPTIONS"] = settings["OPTIONS"] | {"part": primary_settings_dict["OPTIONS"].get("part")}
         self._nodes.update(primary_settings_dict["TEST"].get("NODES", {}))
 
     def get_test_db_clone_settings(self, suffix: str) -> dict[str, Any]:
@@ -80,8 +85,9 @@ class DatabaseCreation(BaseDatabaseCreation):
 
     def _start_node(self, suffix: str) -> None:
         state_machine = self.connection.settings_dict["TEST"].get("STATE_MACHINE", "octopii.django:DjangoSqlite")
+        part = self.connection.settings_dict["OPTIONS"].get("part") or ""
         process = subprocess.Popen(
-            [sys.executable, "-m", "octopii.django.db.temporary_node", state_machine],
+            [sys.executable, "-m", "octopii.django.db.temporary_node", state_machine, part],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
