@@ -44,6 +44,7 @@ TASKS["immediate"] = {"BACKEND": "django.tasks.backends.immediate.ImmediateBacke
 PART_SETTINGS = """
 DATABASES["second"] = {**DATABASES["default"], "OPTIONS": {"part": "second", "timeout": 60, "busy_timeout": 5}}
 DATABASES["second"]["TEST"] = {"STATE_MACHINE": "parts:Both"}
+DATABASES["third"] = {**DATABASES["second"], "OPTIONS": {"part": "main", "timeout": 60, "busy_timeout": 5}}
 DATABASES["mirror"] = {**DATABASES["second"], "TEST": {"MIRROR": "default"}}
 """
 
@@ -111,7 +112,7 @@ def test_manage_py_test_starts_nodes_of_its_own(project, tmp_path):
 
 
 def test_manage_py_test_with_parts(project):
-    """One database has no class for tests and is a part of an inner composite. The other one names its composite."""
+    """One database has no class for tests and is a part of an inner composite. Two share the setting `TEST`."""
     project.use(free_addresses(1)[0], PART_SETTINGS, part="shop:main")
     assert "Ran 2 tests" in project.run("python manage.py test --parallel 2 part_cases")
 

@@ -79,9 +79,11 @@ class DatabaseCreation(BaseDatabaseCreation):
 
     def _leave_cluster(self) -> None:
         """A module may have kept `connection.cluster` when it was imported. Tests must not reach the cluster by it."""
+        settings = self.connection.settings_dict
         self.connection.close()
-        if self.connection.settings_dict["NAME"] not in _processes:
-            close_client(self.connection.settings_dict)
+        if settings["NAME"] not in _processes:
+            close_client(settings)
+        settings["TEST"] = settings["TEST"] | {"NODES": {}}  # an alias that is a copy of another one shares its dict
 
     def _start_node(self, suffix: str) -> None:
         state_machine = self.connection.settings_dict["TEST"].get("STATE_MACHINE", "octopii.django:DjangoSqlite")
