@@ -24,6 +24,7 @@ from octopii import BlockingClient, sql
 from octopii.django import DjangoSqlite
 from tests.cli.processes import Servers, invoke
 from tests.cli.test_dev import Dev, get, is_reachable, wait_until
+from tests.django.project.parts import Both
 from tests.documents import blocks
 from tests.node.cluster import free_addresses
 
@@ -107,7 +108,7 @@ def test_manage_py_test_starts_nodes_of_its_own(project, tmp_path):
     project.environment["TMPDIR"] = str(temporary)
     project.use(free_addresses(1)[0], TASK_SETTINGS, tls_ca_file="missing.pem")
     output = project.run(f"python manage.py test --parallel 2 --keepdb database_cases {'task_cases' * HAS_TASKS}")
-    assert f"Ran {16 if HAS_TASKS else 9} tests" in output
+    assert f"Ran {19 if HAS_TASKS else 12} tests" in output
     assert list(temporary.iterdir()) == []
 
 
@@ -115,6 +116,15 @@ def test_manage_py_test_with_parts(project):
     """One database has no class for tests and is a part of an inner composite. Two share the setting `TEST`."""
     project.use(free_addresses(1)[0], PART_SETTINGS, part="shop:main")
     assert "Ran 2 tests" in project.run("python manage.py test --parallel 2 part_cases")
+
+
+def test_a_thread_does_not_wait_for_itself(project, octopii_cluster):
+    """It gets an error if it holds the turn for another part, and the remedy of that error works."""
+    cluster = octopii_cluster(Both, nodes=1, election_timeout=1.0)
+    project.use(cluster.addresses[1], PART_SETTINGS, part="main")
+    project.run(f"{MIGRATE} shop")
+    project.run(f"{MIGRATE} shop --database=second")
+    project.run('python manage.py shell -c "import two_parts"')
 
 
 def test_tests_do_not_reach_the_cluster(project, octopii_cluster):

@@ -8,10 +8,11 @@ from unittest import mock
 from django.contrib.auth.models import User
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import call_command
-from django.db import IntegrityError, connection, transaction
+from django.db import DatabaseError, IntegrityError, connection, transaction
 from django.db.models import F, StdDev
 from django.db.models.functions import TruncDay
 from django.test import TestCase, TransactionTestCase
+from django.test.utils import CaptureQueriesContext
 from shop.models import Order
 
 import octopii
@@ -96,6 +97,70 @@ class Transactions(TransactionTestCase):
             enqueue(note, "rolled back")
             transaction.set_rollback(True)
         assert [job.id for job in connection.cluster.jobs.list(task=note)] == [job.id for job in kept]
+
+
+SCHEMA = """
+CREATE TABLE parent (id INTEGER PRIMARY KEY, code); CREATE UNIQUE INDEX codes ON parent (code);
+CREATE TABLE "The Child" (id INTEGER PRIMARY KEY, code REFERENCES PARENT (code));
+CREATE TABLE bystander (id INTEGER PRIMARY KEY, other REFERENCES bystander (id));
+CREATE TABLE switch (x); CREATE TRIGGER fires AFTER INSERT ON switch BEGIN DELETE FROM parent; END;
+INSERT INTO parent VALUES (1, 1); INSERT INTO "The Child" VALUES (1, 1);
+"""
+HARMFUL = [
+    "/* DELETE FROM bystander */ delete from main.[Parent]",
+    "UPDATE OR IGNORE `the child` SET code = 2",
+    "REPLACE INTO 'parent' VALUES (1, 2)",
+    "WITH a AS (SELECT replace('update x', 'a', 'b')) INSERT INTO\"The Child\"SELECT 2, 2 FROM a",
+    "DROP TABLE IF EXISTS parent",
+    "DROP INDEX codes",
+    "INSERT INTO switch VALUES (1)",
+    "CREATE TRIGGER new AFTER INSERT ON bystander BEGIN DELETE FROM parent; END|INSERT INTO bystander VALUES (1, 1)",
+    "ALTER TABLE parent ADD COLUMN other DEFAULT 7 REFERENCES bystander (id)",
+    "CREATE TABLE new (id INTEGER PRIMARY KEY, x REFERENCES parent)|INSERT INTO new VALUES (1, 7)|"
+    "ALTER TABLE new RENAME TO newer",
+]
+
+
+class Migrations(TransactionTestCase):
+    def setUp(self):
+        connection.cursor().executescript(SCHEMA)
+        tables = ('"The Child"', "parent", "bystander", "switch", "empty")
+        self.addCleanup(connection.connection.executescript, "".join(f"DROP TABLE IF EXISTS {t};" for t in tables))
+
+    def checks(self, *statements):
+        """Return the checks of foreign keys at the end of a migration."""
+        with CaptureQueriesContext(connection) as queries, connection.schema_editor() as editor:
+            for each in statements:
+                editor.execute(each)
+        return [each["sql"].removeprefix("PRAGMA foreign_key_check") for each in queries if "key_check" in each["sql"]]
+
+    def test_only_affected_tables_are_checked(self):
+        """Those are the changed tables, and the tables that refer to them."""
+        assert self.checks("CREATE TABLE empty (x)", "SELECT * FROM parent", "ALTER TABLE parent ADD COLUMN y") == []
+        assert self.checks("CREATE INDEX plain ON parent (y)") == self.checks("DROP INDEX plain") == []
+        assert self.checks("UPDATE parent SET y = 1") == ['("The Child")']
+        assert self.checks("INSERT INTO bystander VALUES (1, 1)") == ['("bystander")']
+
+    def test_broken_keys_are_found(self):
+        """That also holds for statements that avoid Django's cursors, and for the work of triggers."""
+        for statements in HARMFUL:
+            with self.subTest(statements):
+                editor = connection.schema_editor().__enter__()
+                for each in statements.split("|"):
+                    connection.connection.execute(each)
+                try:
+                    with self.assertRaisesMessage(DatabaseError, "foreign key"):
+                        editor.__exit__(None, None, None)
+                finally:  # Django leaves the transaction open
+                    editor.atomic.__exit__(DatabaseError, None, None)
+                    connection.enable_constraint_checking()
+
+    def test_a_script_and_an_explicit_check_cover_all_tables(self):
+        """The check that a migration calls by itself is not the one at its end."""
+        with self.assertRaisesMessage(IntegrityError, "The Child"), connection.schema_editor(atomic=False):
+            connection.cursor().executescript("SELECT 1; DELETE FROM parent")
+        with connection.schema_editor():
+            self.assertRaisesMessage(IntegrityError, "The Child", connection.check_constraints)
 
 
 LAST_ROW = f"INSERT INTO shop_order (id, item, has_receipt, at) VALUES ({2**63 - 1}, '', 0, '') RETURNING id"

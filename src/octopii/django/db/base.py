@@ -10,13 +10,15 @@ from itertools import accumulate, chain
 from typing import Any, Final, Self
 
 from django.core.exceptions import ImproperlyConfigured, SynchronousOnlyOperation
+from django.db import connections
 from django.db.backends.base.client import BaseDatabaseClient
-from django.db.backends.sqlite3 import base, features, operations
+from django.db.backends.sqlite3 import base, features, operations, schema
 from django.utils.asyncio import async_unsafe
 
 from octopii import BlockingClient, Task, sql
-from octopii.django.db.cluster import TLS_OPTIONS, find_client, shell_command
+from octopii.django.db.cluster import TLS_OPTIONS, find_client, is_same_cluster, shell_command
 from octopii.django.db.creation import DatabaseCreation
+from octopii.django.db.statements import ChangedTables, takes_turn
 from octopii.django.state_machine import DjangoSqlite
 
 _CONNECTION_OPTIONS: Final = ("timeout", "busy_timeout", "consistency", "part")
@@ -26,12 +28,68 @@ _PLACEHOLDER: Final = re.compile("%[s%]")
 _BATCH_CHARACTERS = 4 << 20  # a statement may have 64 MiB, and JSON needs up to 12 bytes for a character
 
 
-class Cursor(sql.Cursor):
-    """Takes Django's placeholders, `%s` and `%(name)s`."""
+class Connection(sql.Connection):
+    """`connection.connection`. It knows what its statements have done, also those that avoid Django's cursors."""
 
-    def __init__(self, database: "DatabaseWrapper") -> None:
-        super().__init__(database.connection)
-        self._database = database
+    database: "DatabaseWrapper"
+    _has_turn = False  # in the last transaction
+
+    def cursor(self) -> sql.Cursor:
+        """Return a cursor with SQLite's placeholders."""
+        return RawCursor(self)
+
+    def enqueue(self, task: Task[..., Any], /, *args: Any, **kwargs: Any) -> sql.PendingJob:
+        """Make a job. That may begin a transaction, but does not take the turn."""
+        self._has_turn = self.holds_turn
+        return super().enqueue(task, *args, **kwargs)
+
+    @property
+    def holds_turn(self) -> bool:
+        """Whether all other writers of the cluster wait for this connection."""
+        return self._has_turn and self.in_transaction
+
+    @contextmanager
+    def running(self, statement: str) -> Iterator[None]:
+        """Note a statement. Raises `OperationalError` if it would wait for a transaction of its own thread."""
+        self._has_turn = self.holds_turn
+        waits = not self._has_turn and takes_turn(statement, in_transaction=self.in_transaction)
+        for other in connections.all(initialized_only=True) if waits else ():
+            is_holder = isinstance(other.connection, Connection) and other.connection.holds_turn
+            if is_holder and is_same_cluster(other.settings_dict, self.database.settings_dict):
+                raise sql.OperationalError(
+                    f'database is locked: "{self.database.alias}" would wait for the transaction that this thread has '
+                    f'open in "{other.alias}", because the databases of a cluster share one write lock; write after '
+                    f'the commit, for example in transaction.on_commit(..., using="{other.alias}")'
+                )
+        for changes in self.database.migrations:
+            changes.add(statement)
+        yield
+        self._has_turn |= waits
+
+
+class RawCursor(sql.Cursor):
+    """Tells its connection about each statement."""
+
+    def execute(self, statement: str, parameters: Any = (), /) -> Self:
+        """Run a statement."""
+        with self.connection.running(statement):
+            return super().execute(statement, parameters)
+
+    def executemany(self, statement: str, parameters: Iterable[Any], /) -> Self:
+        """Run a statement for each set of parameters."""
+        with self.connection.running(statement):
+            return super().executemany(statement, parameters)
+
+    def executescript(self, script: str, /) -> Self:
+        """Run several statements. A migration then checks all foreign keys."""
+        for changes in self.connection.database.migrations:
+            changes.is_complete = False
+        with self.connection.running(script):
+            return super().executescript(script)
+
+
+class Cursor(RawCursor):
+    """Takes Django's placeholders, `%s` and `%(name)s`."""
 
     def execute(self, query: str, params: Any = None, /) -> Self:
         """Run a statement. Without parameters, a percent sign is no placeholder."""
@@ -51,8 +109,8 @@ class Cursor(sql.Cursor):
         try:
             yield
         except sql.Error as error:
-            if self._database.in_atomic_block and not self.connection.in_transaction:
-                self._database.needs_rollback = True
+            if self.connection.database.in_atomic_block and not self.connection.in_transaction:
+                self.connection.database.needs_rollback = True
             _name_state_machine(error)
             raise
 
@@ -105,6 +163,22 @@ def _size(value: object) -> int:
     return len(value) if isinstance(value, str | bytes | bytearray | memoryview) else 0
 
 
+class DatabaseSchemaEditor(schema.DatabaseSchemaEditor):
+    """Django ends each migration with a check of all foreign keys, during which no member applies anything else."""
+
+    def __enter__(self) -> Any:
+        with self.connection.cursor(), self.connection.wrap_database_errors:
+            self._changes = ChangedTables(self.connection.connection)
+        editor = super().__enter__()
+        self.connection.migrations.append(self._changes)
+        return editor
+
+    def __exit__(self, *error: object) -> None:
+        self.connection.migrations.remove(self._changes)
+        self.connection.ending_migration = self._changes
+        super().__exit__(*error)
+
+
 class DatabaseClient(BaseDatabaseClient):
     """`manage.py dbshell` runs `octopii sql`."""
 
@@ -125,6 +199,14 @@ class DatabaseWrapper(base.DatabaseWrapper):
     creation_class = DatabaseCreation
     features_class = DatabaseFeatures
     ops_class = DatabaseOperations
+    SchemaEditorClass = DatabaseSchemaEditor
+
+    def __init__(self, *args: Any, **options: Any) -> None:
+        super().__init__(*args, **options)
+        self.migrations: list[ChangedTables] = []
+        """What each open schema editor has changed."""
+        self.ending_migration: ChangedTables | None = None
+        """The changes that the next call of `check_constraints` is about."""
 
     @property
     def cluster(self) -> BlockingClient:
@@ -143,7 +225,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
             return job
 
     def get_connection_params(self) -> dict[str, Any]:
-        """Return the arguments of `sql.connect`. Raises `ImproperlyConfigured`."""
+        """Return the options of the connection. Raises `ImproperlyConfigured`."""
         options, where = self.settings_dict["OPTIONS"], f'DATABASES["{self.alias}"]["OPTIONS"]'
         if unknown := options.keys() - _OPTIONS:
             raise ImproperlyConfigured(f"{where} has no option {min(unknown)}; it has {', '.join(_OPTIONS)}")
@@ -159,25 +241,37 @@ class DatabaseWrapper(base.DatabaseWrapper):
     @async_unsafe
     def get_new_connection(self, conn_params: dict[str, Any]) -> sql.Connection:
         """Return a connection on the client of this process."""
-        connection = sql.connect(
+        connection = Connection(
             find_client(self.settings_dict),
+            closes=False,
+            autocommit=None,
             transactions="locking",
             isolation_level=None,
             foreign_keys=True,
             detect_types=sql.PARSE_DECLTYPES | sql.PARSE_COLNAMES,
-            **conn_params,
+            **{"consistency": "linearizable", "timeout": None, **conn_params},
         )
+        connection.database = self
         if script := self.settings_dict["OPTIONS"].get("init_command"):
             connection.executescript(script)
         return connection
 
     def create_cursor(self, name: str | None = None) -> Cursor:
         """Return a cursor of the open connection."""
-        return Cursor(self)
+        return Cursor(self.connection)
 
     def is_in_memory_db(self) -> bool:
         """Return False, also during tests."""
         return False
+
+    def check_constraints(self, table_names: Iterable[str] | None = None) -> None:
+        """Check foreign keys. At the end of a migration, check only those that it can have broken."""
+        changes, self.ending_migration = self.ending_migration, None
+        if changes is not None:
+            with self.cursor(), self.wrap_database_errors:
+                self.validate_no_broken_transaction()
+                table_names = changes.to_check(self.connection)
+        super().check_constraints(table_names)
 
     # In a transaction, SQLite ignores a change of this setting, and `loaddata` relies on that. Octopii raises an error.
 

@@ -1,5 +1,7 @@
 """The cluster that an entry of `DATABASES` names: its client, and its options for the command line."""
 
+import os
+import re
 import sys
 from collections.abc import Mapping
 from typing import Any, Final
@@ -34,6 +36,12 @@ def close_client(settings: Mapping[str, Any]) -> None:
     """Close the client of a cluster that is going away."""
     if (client := _clients.pop(_key(settings), None)) is not None:
         client.close()
+
+
+def is_same_cluster(*settings: Mapping[str, Any]) -> bool:
+    """Return whether entries of `DATABASES` have an address in common."""
+    names = (str(each["NAME"] or os.environ.get("OCTOPII_CLUSTER")) for each in settings)
+    return bool(set.intersection(*(set(re.findall(r"[^\s,']+:\d+", name)) for name in names)))
 
 
 def command_options(settings: Mapping[str, Any]) -> list[str]:

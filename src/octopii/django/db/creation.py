@@ -33,7 +33,12 @@ class DatabaseCreation(BaseDatabaseCreation):
         Two parts of one node would share the turn, and a `TestCase` opens a transaction in each database.
         """
         settings = self.connection.settings_dict
-        return settings["ENGINE"], str(settings["NAME"]), str(settings["OPTIONS"].get("part")), str(settings["TEST"]["NAME"])
+        return (
+            settings["ENGINE"],
+            str(settings["NAME"]),
+            str(settings["OPTIONS"].get("part")),
+            str(settings["TEST"]["NAME"]),
+        )
 
     def create_test_db(self, *args: Any, **options: Any) -> Any:
         """Start a node, and run the migrations on it."""
