@@ -1,4 +1,4 @@
-"""The file of a database shrinks after deletes if its disk is short of space."""
+"""The file of a database shrinks after deletes if it is mostly empty, or if its disk is short of space."""
 
 import os
 import threading
@@ -9,7 +9,7 @@ import pytest
 
 from octopii.replica.disk.data_directory import DiskSpace
 from octopii.replica.snapshot.snapshotter import Snapshotter
-from octopii.sql import SqliteStateMachine, connect
+from octopii.sql import SqliteStateMachine, connect, state_machine
 from octopii.sql.engine import checkpoints, free_pages
 from octopii.sql.messages import Execute, Result, Statement, Transaction, Try, decode_reply, encode
 from octopii.state_machine import environment_of
@@ -50,10 +50,44 @@ def test_the_file_and_its_snapshot_shrink(sql):
     assert member.read("PRAGMA integrity_check").rows == [("ok",)]
 
 
-def test_a_roomy_disk_keeps_the_pages(monkeypatch):
+def pages(member):
+    """Return the numbers of free pages and of all pages."""
+    return tuple(member.read(f"PRAGMA {name}").rows[0][0] for name in ("freelist_count", "page_count"))
+
+
+def test_a_roomy_disk_keeps_the_pages_until_more_than_half_are_free(monkeypatch):
     """Later rows use them, and moving pages takes time."""
     monkeypatch.setattr(free_pages, "ROOMY_BYTES", 0)
-    assert snapshot_mib(Member(*TABLES, *ROWS, "DELETE FROM t")) == 4
+    member = Member(*TABLES, *ROWS, "DELETE FROM t WHERE rowid > 1")
+    free, total = pages(member)
+    assert free_pages.STEP_PAGES < free < total / 2
+    member.execute("DELETE FROM u WHERE rowid > 18")
+    assert (pages(member)[0], file_mib(member)) == (0, 2)
+
+
+def test_a_snapshot_has_no_deleted_rows(monkeypatch):
+    """That holds even if the file has not shrunk. A member that starts from the snapshot can still shrink its file."""
+    rows = f"INSERT INTO t SELECT iif(n % 100, 'deleted', 'kept') || printf('%.200c', 'x') FROM {numbers(10_000)}"
+    with monkeypatch.context() as patch:
+        patch.setattr(free_pages, "MAX_SECONDS", -1.0)
+        member = Member(*TABLES, rows, *ROWS[1:], "DELETE FROM t WHERE rowid % 100")
+        assert b"deleted" not in b"".join(member.state_machine.snapshot()())
+        other = member.restored()
+    assert pages(member)[0] > pages(other)[0] == 0
+    for sql in ("SELECT rowid, * FROM t", "SELECT * FROM sqlite_schema", "PRAGMA integrity_check"):
+        assert other.read(sql) == member.read(sql)
+    other.execute("DELETE FROM u")
+    assert file_mib(other) == 0
+
+
+def test_a_database_from_before_cluster_version_3_stays_as_it_is():
+    """Only VACUUM could shrink it, which may change row ids."""
+    member = Member()
+    environment_of(member.state_machine.clock).cluster_version = 2
+    member.execute(*TABLES, *ROWS)
+    member = member.restored()
+    member.execute("DELETE FROM t", "DELETE FROM u")
+    assert (file_mib(member), snapshot_mib(member)) == (4, 4)
 
 
 def test_the_next_snapshot_does_what_a_running_one_has_prevented():
@@ -63,7 +97,7 @@ def test_the_next_snapshot_does_what_a_running_one_has_prevented():
     member.execute("DELETE FROM t")
     assert round(sum(map(len, running())) / MIB) == 4
     member.begin("INSERT INTO t VALUES (1)")
-    assert snapshot_mib(member) == 2
+    assert (snapshot_mib(member), file_mib(member)) == (2, 2)
 
 
 @pytest.mark.parametrize("restarts", [False, True])
@@ -72,6 +106,7 @@ def test_compactions_do_what_a_delete_had_no_time_for(monkeypatch, restarts):
     member = Member(*TABLES, *ROWS)
     with monkeypatch.context() as patch:
         patch.setattr(free_pages, "MAX_SECONDS", -1.0)
+        patch.setattr(state_machine, "shrink_copy", lambda _: None)  # as in a snapshot of 1.2
         member.execute("DELETE FROM t")
         member = member.restored() if restarts else member
     assert file_mib(member) == 4
@@ -119,13 +154,13 @@ def test_members_that_shrink_at_different_times_give_the_same_results(monkeypatc
         "PRAGMA integrity_check",
     ]
     runs, sizes = [], []
-    for roomy_bytes in (0, 1 << 60):
-        monkeypatch.setattr(free_pages, "ROOMY_BYTES", roomy_bytes)
+    for max_seconds in (-1.0, 1000.0):
+        monkeypatch.setattr(free_pages, "MAX_SECONDS", max_seconds)
         member = Member(*TABLES, *ROWS)
         commands = [encode(Execute([Statement(sql)], turn=0)) for sql in statements]
         machine = member.state_machine
         runs.append([(decode_reply(machine.apply(each)), machine._writer.row_changes.total) for each in commands])
-        sizes.append(snapshot_mib(member))
+        sizes.append(pages(member)[1])
     assert all(isinstance(applied.reply, Result) for applied, _ in runs[0])
     assert runs[0] == runs[1]
     assert sizes[0] > sizes[1]
@@ -160,5 +195,5 @@ def test_a_low_disk_of_the_node_counts_although_the_file_has_room(monkeypatch, t
             for statement in (*TABLES, *ROWS):
                 db.execute(statement)
             monkeypatch.setattr(DiskSpace, "is_low", True)
-            db.execute("DELETE FROM t")
+            db.execute("DELETE FROM t WHERE rowid > 1")
             assert db.execute("PRAGMA freelist_count").fetchall() == [(0,)]

@@ -36,6 +36,7 @@ from octopii.sql import uploads
 from octopii.sql.cleanup import only_deletes
 from octopii.sql.engine.calls import LibraryVersions, check_functions
 from octopii.sql.engine.database import Database
+from octopii.sql.engine.free_pages import shrink_copy
 from octopii.sql.engine.reads import Reader, delete_database
 from octopii.sql.engine.trial import Trial
 from octopii.sql.functions import Aggregate, Function
@@ -279,7 +280,7 @@ class SqliteStateMachine(StateMachine):
             self._shrink()
 
     def _shrink(self) -> None:
-        """Return free pages to a disk that needs them, unless all of an upload would have to run again."""
+        """Return free pages to the disk, unless all of an upload would have to run again."""
         if self._upload is None and self._writer.should_shrink(is_disk_low=environment_of(self.clock).is_disk_low()):
             self._trial.end()
             self._writer.shrink()
@@ -417,6 +418,7 @@ def _copy_pages(source: apsw.Connection, path: str, rest: Iterable[bytes]) -> It
                 backup.step(_COPIED_PAGES)
         target.close()
         source.close()
+        shrink_copy(path)
         with open(path, "rb") as file:
             while chunk := file.read(_CHUNK_BYTES):
                 yield chunk

@@ -186,6 +186,7 @@ class Database:
         for setting in (
             "synchronous=off",  # the file is built again at each start
             "journal_mode=wal",  # a snapshot reads while transactions go on
+            "secure_delete=fast",  # the pages that stay in the file keep no deleted rows
             f"journal_size_limit={WAL_FILE_BYTES}",
             f"cache_size=-{cache_kib}",
             f"query_only={int(self._is_read_only)}",
@@ -346,7 +347,7 @@ class Database:
         self._may_be_empty = False
 
     def should_shrink(self, *, is_disk_low: bool) -> bool:
-        """Whether the disk needs the free pages of the file, and `shrink` would not take over a long checkpoint."""
+        """Whether the file should return its free pages, and `shrink` would not take over a long checkpoint."""
         if self._checkpoints.is_copying:
             return False
         self._refusals.is_lifted = True

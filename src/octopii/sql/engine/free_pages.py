@@ -1,4 +1,4 @@
-"""Returns the pages of deleted rows to a disk that is short of space, so that deleting leads out of a full disk.
+"""Returns the pages of deleted rows to the disk: if they are most of the file, or if the disk is short of space.
 
 SQLite can only do that in a file with `auto_vacuum`. The setting changes the column `rootpage` of the schema, so all
 members have to make it at the same point of the log. Moving pages later is invisible to transactions, so each member
@@ -13,7 +13,7 @@ from contextlib import closing, suppress
 import apsw
 
 ROOMY_FILES, ROOMY_BYTES = 3, 1 << 30
-"""With free space for this many copies of the file and these bytes, it keeps its pages for later rows."""
+"""With free space for this many copies of the file and these bytes, it may keep pages for later rows."""
 
 STEP_PAGES = 256
 """Pages that one transaction returns. Those that it moves pass through SQLite's log, which needs space too."""
@@ -31,7 +31,7 @@ def allow_shrinking(connection: apsw.Connection) -> None:
 
 
 def should_shrink(connection: apsw.Connection, *, is_disk_low: bool) -> bool:
-    """Whether the file has free pages that it can return, and its volume or the node needs the space.
+    """Whether the file has free pages that it can return, and is mostly empty or on a disk that needs the space.
 
     The node's disk can be low beside a roomy file: that may be on another volume, and the node has more to store.
     """
@@ -40,11 +40,11 @@ def should_shrink(connection: apsw.Connection, *, is_disk_low: bool) -> bool:
         if connection.in_transaction:  # its deletes do not count yet, and an error here would roll it back unnoticed
             with closing(apsw.Connection(path)) as other:
                 return should_shrink(other, is_disk_low=is_disk_low)
-        return (
-            _ask(connection, "PRAGMA freelist_count") >= STEP_PAGES
-            and _ask(connection, "PRAGMA auto_vacuum") == _INCREMENTAL
-            and (is_disk_low or shutil.disk_usage(path).free <= ROOMY_FILES * os.path.getsize(path) + ROOMY_BYTES)
-        )
+        free = _ask(connection, "PRAGMA freelist_count")
+        if free < STEP_PAGES or _ask(connection, "PRAGMA auto_vacuum") != _INCREMENTAL:
+            return False
+        is_short = is_disk_low or shutil.disk_usage(path).free <= ROOMY_FILES * os.path.getsize(path) + ROOMY_BYTES
+        return is_short or 2 * free > _ask(connection, "PRAGMA page_count")
     return False
 
 
@@ -54,6 +54,15 @@ def shrink(connection: apsw.Connection) -> None:
     with suppress(apsw.Error):  # a full disk, or a checkpoint on another thread
         while _copy_log(connection) and _ask(connection, "PRAGMA freelist_count") and time.monotonic() <= deadline:
             connection.execute(f"PRAGMA incremental_vacuum({STEP_PAGES})").fetchall()
+
+
+def shrink_copy(path: str) -> None:
+    """Remove all free pages from a copy that nobody else uses, so that a backup has no deleted rows in them."""
+    with closing(apsw.Connection(path)) as copy:
+        if _ask(copy, "PRAGMA freelist_count") and _ask(copy, "PRAGMA auto_vacuum") == _INCREMENTAL:
+            # A commit in the mode FULL moves only the pages in use. Without a journal, it needs no further space.
+            for setting in ("synchronous=off", "journal_mode=off", "auto_vacuum=FULL", f"auto_vacuum={_INCREMENTAL}"):
+                copy.execute(f"PRAGMA {setting}").fetchall()
 
 
 def _copy_log(connection: apsw.Connection) -> bool:
