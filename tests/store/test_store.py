@@ -46,8 +46,7 @@ from octopii.store.messages import (
     queue_name,
 )
 from octopii.store.store import EPOCH_SECONDS, Changes, Compacted, StoreLimits
-from octopii.testing import check_determinism
-from octopii.testing import ManualClock
+from octopii.testing import ManualClock, check_determinism
 from octopii.version import LOCK_ROOM_VERSION, QUICK_GRANT_VERSION
 
 NOW = 1_798_000_000.0

@@ -32,7 +32,6 @@ from octopii.sql.messages import (
     decode_reply,
     encode,
 )
-from octopii.store.messages import Holder
 from octopii.typed import ConsistencyName
 
 MAX_MESSAGE_BYTES = 12 << 20
@@ -177,7 +176,9 @@ class Channel:
                 raise error_from_call(error, f"nothing was committed: {error}") from error
             raise
         await self.release_turn()
-        raise self._locked(*await find_holder(self._calls, *TURN))
+        holder, held = await find_holder(self._calls, *TURN)
+        duration = "" if held is None else f" (for {held:.1f} s)"
+        raise self._locked("" if holder is None else f"; it is held by a {holder.name}{duration}")
 
     async def release_turn(self, error: BaseException | None = None) -> None:
         """Leave the queue of writers. After a cancellation or a timeout, this does not wait for the cluster."""
@@ -192,11 +193,9 @@ class Channel:
         if turn is not None:
             turn.leave_to_parent()
 
-    def _locked(self, holder: Holder | None = None, seconds: float | None = None) -> sqlite3.Error:
+    def _locked(self, details: str = "") -> sqlite3.Error:
         text = (
             f"database is locked: other transactions have held the turn for {self.busy_timeout:g} s (busy_timeout); "
-            "commit or roll back each one soon"
+            f"commit or roll back each one soon{details}"
         )
-        if holder is not None:
-            text += f"; it is held by a {holder.name}" + ("" if seconds is None else f" (for {seconds:.1f} s)")
         return error_from_failure(Failure(apsw.SQLITE_BUSY, text))
