@@ -60,7 +60,9 @@ def test_a_command_that_stops_every_node(servers: Servers) -> None:
     found = re.search(r"start every node with --skip-entry (\d+)", one_line(after))
     assert found is not None
 
-    lines = invoke("status", "--cluster", servers.cluster).stdout.decode().splitlines()
+    shown = invoke("status", "--cluster", servers.cluster)
+    assert shown.returncode == 1
+    lines = shown.stdout.decode().splitlines()
     assert "the cluster has halted" in lines[0]
     assert f"has stopped applying at entry {found[1]}" in lines[0]
     assert [", halted" in line for line in lines[2:5]] == [True] * 3

@@ -6,10 +6,10 @@ import re
 from rich.console import Console
 
 from octopii.cli.rollout import describe_rollout, waits_for_operator
-from octopii.cli.status import _page
+from octopii.cli.status import _page, quorum_warning
 from octopii.cli.systemd import describe
 from tests.documents import blocks
-from tests.replica.deploy.rollouts import restart, start, started
+from tests.replica.deploy.rollouts import order, remove, restart, start, started
 from tests.replica.deploy.test_packages import with_rules
 
 
@@ -39,6 +39,18 @@ def test_it_also_does_in_a_cluster_that_names_no_program():
     """There, the difference makes every result wait for the leader's verdict."""
     cluster = with_rules("1", "1", "2", rolling_deploys=False)
     assert describe_rollout(statuses(cluster)) == ["package rules is 1 on nodes 1, 2 but 2 on node 3"]
+
+
+def test_before_a_deploy_the_status_says_to_remove_a_dead_member():
+    """After that, the rollout needs no further step."""
+    cluster = started()
+    cluster.nodes[1].kill()
+    cluster.wait_for_leader()
+    cluster.world.run(1.0)
+    assert quorum_warning(statuses(cluster))[0].endswith("To deploy without it, first run: octopii member remove 1")
+    remove(cluster, 1)
+    assert all(restart(cluster, node_id, "b") for node_id in (3, 2))
+    assert order(cluster, 1) == "b1"
 
 
 def test_a_standby_has_caught_up_exactly_when_it_is_ready():

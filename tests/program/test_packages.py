@@ -128,6 +128,17 @@ def test_a_wheel_of_pure_python_counts_by_the_hashes_that_it_lists(describe, is_
     assert (wheel("a", "pip") != wheel("b", "pip")) == is_pure
 
 
+def test_a_wheel_counts_the_same_from_a_file_and_from_an_index(describe):
+    """The hash is the one that wheels list for an empty file."""
+    listed = {
+        "shop_rules-1.0.dist-info/RECORD": "shop_rules.py,sha256=47DEQpj8HBSa-_TImW-5JCeuQeRkm5NMpJWZG3hSuFU,0\r\n",
+        "shop_rules-1.0.dist-info/WHEEL": "Root-Is-Purelib: true",
+    }
+    wheels = (package("shop-rules", "1.0", {"shop_rules.py": ""}, url=url) | listed for url in (None, "file:///a.whl"))
+    indexed, direct = (describe("import shop_rules", each).packages for each in wheels)
+    assert indexed == direct != {"shop-rules": "1.0"}
+
+
 def test_leftover_and_unreadable_metadata(describe):
     """An image that copies one release over another has both versions. Without metadata, the source counts."""
     both = [package("shop-rules", version, RULES) for version in ("2.1", "2.0")]

@@ -44,7 +44,8 @@ EXCEPTIONS: Final[tuple[tuple[type[OctopiiError], int], ...]] = (
 
 MEANINGS: Final = {
     0: "success; also a node or worker that was stopped by SIGTERM or Ctrl-C",
-    EXIT_FAILED: "`status`: the cluster has no leader, or its members differ and no majority has settled it. "
+    EXIT_FAILED: "`status`: the cluster has no leader or has halted, a deploy waits for an operator, or the members "
+    "differ and no majority has settled it. "
     "`wal`: data is corrupt or lost. `kv`: there is no such key. "
     "`job`: a job does not exist, or its state does not allow the change. `check`: the class has a problem. "
     "Otherwise an error without a code of its own",

@@ -30,9 +30,9 @@ def status(
 ) -> None:
     """Show the status of every node of the cluster.
 
-    It is enough to name one node: the others are found through it. The exit status is 1 if the cluster has no leader,
-    if a deploy waits for an operator, or if members differ and no majority has settled it. With --watch and --json,
-    each line is the status at one time.
+    It is enough to name one node: the others are found through it. The exit status is 1 if the cluster has no leader
+    or has halted, if a deploy waits for an operator, or if members differ and no majority has settled it. With --watch
+    and --json, each line is the status at one time.
     """
     with ClusterReader(cluster, timeout=cluster.timeout) as reader:
         if watch:
@@ -48,6 +48,8 @@ def status(
         table_console().print(_page(nodes))
     if not find_leader(nodes):
         fail(no_leader_text(replying), EXIT_FAILED)
+    if any("cluster" in node["warnings"] for node in replying):
+        fail("the cluster has halted; follow the warning", EXIT_FAILED)
     if waits_for_operator(replying):
         fail("the deploy cannot go on; follow the warning", EXIT_FAILED)
     if disputing := [str(node["id"]) for node in replying if _is_in_dispute(node)]:
@@ -141,10 +143,12 @@ def quorum_warning(nodes: list[Node]) -> list[str]:
     relies_on_halted = len(working) < needed <= len(working | halted)
     margin = "the halted voters only vote" if relies_on_halted else f"{needed} are needed"
     start = "follow the warning and restart" if halted else "start"
+    lost = voters - {node["id"] for node in nodes if "error" not in node}
+    removal = f". To deploy without it, first run: octopii member remove {min(lost)}" if lost else ""
     return [
         f"{len(working)} of {len(voters)} voters are working, and {margin}: before another "
         f"one fails, {start} node {missing}; if it exits, its log says why. If its disk is lost, replace it: octopii "
-        "member replace ID --with ID HOST:PORT; with --members, start it with an empty data directory instead"
+        "member replace ID --with ID HOST:PORT; with --members, start it with an empty data directory instead" + removal
     ]
 
 

@@ -239,8 +239,9 @@ class NodeDriver:
             raise ConfigError(
                 f"the state machine of node {self.config.node_id} cannot restore the snapshot at entry {failure.index} "
                 f"in {self.config.effective_data_dir}: {failure.reason}. No data is lost, and the "
-                "program that wrote it can still start. Start that program, or correct this one and its migrations, or "
-                "the data on the nodes that serve; if you are going back to earlier code, see docs/deploy.md."
+                "program that wrote it can still start. Start that program, or correct this one and its migrations. If "
+                "other nodes serve, you can also correct the data there, and start this node again. If you are going "
+                "back to earlier code, see docs/deploy.md."
             )
 
     async def stop(self) -> None:

@@ -5,8 +5,10 @@ count too if it was installed from a directory, a file or a git URL. Installers 
 so any wheel of pure Python counts with the hashes that it lists. Compiled files never count: two builds may differ.
 """
 
+import base64
 import contextlib
 import functools
+import hashlib
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path, PurePosixPath
@@ -124,11 +126,13 @@ def _python_files(site: Path, top_level: str) -> list[PurePosixPath]:
 
 
 def _hash_files(site: Path, files: Iterable[PurePosixPath]) -> str:
+    """Hash them as `RECORD` does, so that a wheel counts the same however it was installed."""
     hashes = []
     for file in map(str, files):
         if not _BUILT.search(file):
             with contextlib.suppress(OSError):  # images often leave out tests and documents
-                hashes.append((file, xxhash.xxh3_64_hexdigest((site / file).read_bytes())))
+                digest = base64.urlsafe_b64encode(hashlib.sha256((site / file).read_bytes()).digest())
+                hashes.append((file, f"sha256={digest.decode().rstrip('=')}"))
     return _source_digest(hashes)
 
 

@@ -103,14 +103,20 @@ def rolled_back_after_a_halt(count):
     return cluster
 
 
-@pytest.mark.parametrize("count", [1, 2, 3])
-def test_a_rollback_after_a_command_has_halted_all_nodes_needs_one_skip(count):
-    """The bad program has to run once more, because it has acknowledged the commands before that one."""
+@pytest.mark.parametrize(("count", "on_all"), [(1, False), (2, False), (3, False), (2, True)])
+def test_a_rollback_after_a_command_has_halted_all_nodes_needs_one_skip(count, on_all):
+    """The bad program has to run once more, because it has acknowledged the commands before that one.
+
+    The halted node itself asks for the option on every node, which works too.
+    """
     cluster = rolled_back_after_a_halt(count)
     (advice,) = warnings(cluster, "deploy")
     assert "with that program. If a command halts that node, restart it with the --skip-entry" in advice
     assert not restart(cluster, 1, "b", Failing)
     entry = re.search(r"--skip-entry (\d+)", cluster.nodes[1].replica.availability.halt_text)[1]
+    for node_id in (2, 3) if on_all else ():
+        cluster.nodes[node_id].skip_entries = frozenset({int(entry)})
+        start(cluster, node_id, "a")
     cluster.nodes[1].skip_entries = frozenset({int(entry)})
     assert restart(cluster, 1, "b", Failing)
     for node_id in (2, 1):

@@ -163,7 +163,9 @@ class Naming:
         own = reports[self._node.config.node_id]
         known = {member: each for member, each in reports.items() if each.program == own.program and each.packages}
         reasons = describe_package_differences({member: each.versions for member, each in known.items()})
-        reasons += [f"node {member} has not reported the same ones" for member in sorted(self._members - known.keys())]
+        for member in sorted(self._members - known.keys()):
+            why = "runs other code" if member in reports and reports[member].program != own.program else ""
+            reasons.append(f"node {member} {why or ('runs an older release' if member in reports else 'is absent')}")
         if not reasons and all(each.packages == own.packages for each in known.values()):
             return ""
         return (
