@@ -176,9 +176,9 @@ class Channel:
                 raise error_from_call(error, f"nothing was committed: {error}") from error
             raise
         await self.release_turn()
-        holder, held = await find_holder(self._calls, *TURN)
+        other, held = await find_holder(self._calls, *TURN)
         duration = "" if held is None else f" (for {held:.1f} s)"
-        raise self._locked("" if holder is None else f"; it is held by a {holder.name}{duration}")
+        raise self._locked("" if other is None else f"; it is held by a {other.name}{duration}")
 
     async def release_turn(self, error: BaseException | None = None) -> None:
         """Leave the queue of writers. After a cancellation or a timeout, this does not wait for the cluster."""
