@@ -90,6 +90,3 @@ DJANGO_PATTERNS_VERSION = 4
 
 FEWER_REFUSALS_VERSION = 4
 """The cluster version from which SQL runs some harmless statements that it has refused before."""
-
-TURN_HOLDER_VERSION = 4
-"""The cluster version from which the holder of the SQL writers' turn has its host and process in its name."""
