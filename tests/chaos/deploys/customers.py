@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
 from octopii import Client, CommandError, LockLost, NotApplied, OutcomeUnknown, sql
+from octopii.client.api.locks import Lock
 from tests.chaos.clients import CALL_SECONDS, STAYING
 from tests.chaos.deploys.checks import REFUSED, UNKNOWN, Outcome, Record
 from tests.chaos.deploys.hosts import MAX_COMMAND_BYTES
@@ -37,6 +38,7 @@ class Customers:
         self._addresses, self._rng = list(addresses), rng
         self._acknowledged: list[str] = []  # kinds of writes, since the last wait for them
         self._orders = 0  # the highest position of an acknowledged order
+        self._holder: tuple[Lock, int] | None = None  # the newest lock, and its token
         self._tasks: list[asyncio.Task[None]] = []
         self._is_stopping = False
         self._kinds: dict[str, Write] = {
@@ -128,16 +130,19 @@ class Customers:
         return results[0]
 
     async def _fenced_order(self, client: Client, name: str) -> Record:
-        """Place an order under a lock, and another order with the same fence once the lock is released."""
+        """Place an order under a lock, and then another order with the fence of the previous holder."""
         lock = client.lock("orders", ttl=TTL)
         await lock.acquire()
         try:
+            previous, self._holder = self._holder, (lock, lock.token)
             order = await self._order(client, name, lock.token, fence=lock)
+            if previous is not None:  # without an idempotency key, the client would refuse the order by itself
+                late, (fence, token) = f"{name} late", previous
+                await self._record(late, self._order(client, late, token, fence=fence, idempotency_key=late))
+            return order
         finally:
             with contextlib.suppress(NotApplied, OutcomeUnknown, LockLost):
                 await lock.release()
-        await self._record(f"{name} late", self._order(client, f"{name} late", order[3], fence=lock))
-        return order
 
     async def _statement(self, client: Client, name: str) -> Record:
         async with sql.connect_async(client, autocommit=True, timeout=CALL_SECONDS) as db:

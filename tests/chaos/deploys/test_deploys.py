@@ -3,12 +3,14 @@
 import asyncio
 import itertools
 import random
+import re
 import sys
 from dataclasses import replace
 
 import pytest
 
 from tests.chaos.__main__ import DEPLOYS, arguments, scenarios
+from tests.chaos.cluster import ROOT
 from tests.chaos.deploys import hosts
 from tests.chaos.deploys.checks import REFUSED, UNKNOWN, Job, State, contradictions, differences
 from tests.chaos.deploys.rollouts import KINDS, rounds
@@ -33,15 +35,32 @@ def test_a_deploy_and_a_rollback_under_kills_lose_nothing():
     assert report.events["restores of an earlier state"] == report.events["restores of the newest state"] == 1, text
 
 
+BUGS = {
+    "rows of a large transaction are lost": (
+        "from octopii.sql.engine.trial import Trial; right = Trial.commit; "
+        "Trial.commit = lambda trial, time: right(trial, time) if trial._upload is None else trial.end()",
+        "sale large .* was answered with",
+    ),
+    "fences are ignored": (
+        "import octopii.node, msgspec; from tests.mutants.planting import Mutant, planted; "
+        "ignore = lambda right: lambda batch, *rest: right(msgspec.structs.replace(batch, fence=0), *rest); "
+        "bug = planted(Mutant('', 25, 'octopii.replica.apply.conditions:check_conditions', ignore)); bug.__enter__()",
+        "has a higher token",
+    ),
+}
+"""Code that each node runs before it starts, and the problem that the run has to report."""
+
+
 @pytest.mark.timeout(600)
 @pytest.mark.heavy
-def test_a_run_finds_acknowledged_rows_that_no_node_has(monkeypatch):
-    """Every node has the bug, so only the comparison with the callers' results shows it."""
-    bug = "from octopii.sql.engine.trial import Trial; right = Trial.commit; "
-    bug += "Trial.commit = lambda trial, time: right(trial, time) if trial._upload is None else trial.end(); "
-    monkeypatch.setattr(hosts, "OCTOPII", [*hosts.OCTOPII[:-1], bug + hosts.OCTOPII[-1]])
+@pytest.mark.parametrize("name", BUGS)
+def test_a_run_finds_a_bug_that_all_nodes_have(monkeypatch, name):
+    """The nodes agree, so only the comparison with what the callers know shows the bug."""
+    bug, expected = BUGS[name]
+    code = f"import sys; sys.path.append({str(ROOT)!r}); {bug}; {hosts.OCTOPII[-1]}"
+    monkeypatch.setattr(hosts, "OCTOPII", [*hosts.OCTOPII[:-1], code])
     report, text = short_run()
-    assert any(problem.startswith("the cluster: sale large") for problem in report.problems), text
+    assert any(re.search(expected, problem) for problem in report.problems), text
 
 
 def job(number, name):

@@ -41,24 +41,18 @@ def commit_no_upload(right):
     return lambda trial, time: right(trial, time) if trial._upload is None else trial.end()
 
 
-_ADMITS = "octopii.replica.apply.gate:ProgramGate.admits"
-_STATE_MACHINE = "octopii.sql.state_machine"
+_SQL = "octopii.sql.state_machine"
 BUGS = {
-    "an upload is rolled back": ("octopii.sql.engine.trial:Trial.commit", commit_no_upload, "rows instead of"),
-    "a compaction drops the upload": (f"{_STATE_MACHINE}:SqliteStateMachine.compact", drop_any_upload, "has the turn"),
-    "a snapshot lacks the upload": (f"{_STATE_MACHINE}:split_snapshot", forget_the_upload, "state-machine safety"),
-    "a standby runs foreign commands": (
-        _ADMITS,
-        deploys.run_foreign_commands,
-        "acknowledged state|state-machine safety",
-    ),
+    Mutant("an upload is rolled back", 27, "octopii.sql.engine.trial:Trial.commit", commit_no_upload): "rows instead",
+    Mutant("a compaction drops the upload", 27, f"{_SQL}:SqliteStateMachine.compact", drop_any_upload): "has the turn",
+    Mutant("a snapshot lacks the upload", 27, f"{_SQL}:split_snapshot", forget_the_upload): "state-machine safety",
+    next(each for each in deploys.MUTANTS if "foreign commands" in each.name): "acknowledged state|machine safety",
 }
-"""The target, the bug, and a part of the failure's text. With the first two bugs, all replicas agree."""
+"""Each bug, and a part of the failure's text. With the first two bugs, all replicas agree."""
 
 
-@pytest.mark.parametrize("name", sample(BUGS, integration=list(BUGS)[:1]))
-def test_a_run_finds_a_bug(name):
+@pytest.mark.parametrize("mutant", sample(BUGS, integration=list(BUGS)[:1]), ids=lambda mutant: mutant.name)
+def test_a_run_finds_a_bug(mutant):
     """The checks of the transactions, and those of the simulator, can fail."""
-    target, build, text = BUGS[name]
-    with planted(Mutant(name, 27, target, build)), pytest.raises(SimulationFailed, match=text):
+    with planted(mutant), pytest.raises(SimulationFailed, match=BUGS[mutant]):
         all(run_sql(seed, **SHORT) for seed in range(SEEDS))
