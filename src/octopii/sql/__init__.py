@@ -23,6 +23,7 @@ functions        what a subclass declares to offer functions and aggregates in P
 calls            lets SQLite call them
 mathematics      `sin`, `pow` and the like, with the same digits on every host
 patterns         `REGEXP` in linear time
+python_patterns  the same with the results of Python, for Django
 tokens           splits SQL into tokens and statements
 messages         commands, queries and results
 transactions     the transactions of one connection

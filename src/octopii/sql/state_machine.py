@@ -37,6 +37,7 @@ from octopii.sql.cleanup import only_deletes
 from octopii.sql.engine.calls import LibraryVersions, check_functions
 from octopii.sql.engine.database import Database
 from octopii.sql.engine.free_pages import shrink_copy
+from octopii.sql.engine.python_patterns import DJANGO_REGEXP
 from octopii.sql.engine.reads import Reader, delete_database
 from octopii.sql.engine.trial import Trial
 from octopii.sql.functions import Aggregate, Function
@@ -80,6 +81,7 @@ from octopii.state_machine import StateMachine, cluster_version_of, environment_
 from octopii.typed.parts import is_database, retire
 from octopii.version import (
     CHANGED_ROWS_VERSION,
+    DJANGO_PATTERNS_VERSION,
     FEWER_REFUSALS_VERSION,
     SQL_FUNCTIONS_VERSION,
     SQL_JOBS_VERSION,
@@ -149,6 +151,10 @@ class SqliteStateMachine(StateMachine):
         if self._writer.functions is None and version >= SQL_FUNCTIONS_VERSION:
             self._trial.end()  # it has run without them
             self._writer.define_functions(tuple(self.sql_functions))
+        functions = self._writer.functions or ()
+        if cluster_version_of(self.clock) >= DJANGO_PATTERNS_VERSION and DJANGO_REGEXP not in functions:
+            self._trial.end()
+            self._writer.define_functions((DJANGO_REGEXP, *functions))
         if self._writer.row_changes is None and version >= CHANGED_ROWS_VERSION:
             self._trial.end()  # its rows are not hashed
             self._writer.hash_changes()

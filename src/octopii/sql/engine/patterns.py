@@ -16,16 +16,23 @@ MAX_PATTERN_SIZE = 100_000
 MAX_MATCH_WORK = 1 << 30
 """Maximum bytes of a text times instructions of its pattern. In the worst case, that takes several seconds."""
 
-_CACHED_PATTERNS = 16
+CACHED_PATTERNS = 16
+"""Patterns that stay compiled. Each can take several megabytes."""
+
+_TOO_LARGE: Final = "the pattern is too large (MAX_PATTERN_BYTES, MAX_PATTERN_SIZE): split it"
 
 
-@lru_cache(_CACHED_PATTERNS)
+def check_length(pattern: bytes) -> None:
+    """Raise `DataError` for a pattern that is too long."""
+    if len(pattern) > MAX_PATTERN_BYTES:
+        raise sqlite3.DataError(_TOO_LARGE)
+
+
+@lru_cache(CACHED_PATTERNS)
 def _compile(pattern: bytes) -> Any:
     import re2  # clients do not need it
 
-    too_large = sqlite3.DataError("the pattern is too large (MAX_PATTERN_BYTES, MAX_PATTERN_SIZE): split it")
-    if len(pattern) > MAX_PATTERN_BYTES:
-        raise too_large
+    too_large = sqlite3.DataError(_TOO_LARGE)
     options = re2.Options()
     options.log_errors, options.never_capture = False, True
     try:
@@ -47,7 +54,13 @@ def _as_bytes(value: Value) -> bytes:
 def _search(pattern: Value, text: Value) -> bool | None:
     if pattern is None or text is None:
         return None
-    compiled, data = _compile(_as_bytes(pattern)), _as_bytes(text)
+    check_length(encoded := _as_bytes(pattern))
+    return search(encoded, _as_bytes(text))
+
+
+def search(pattern: bytes, data: bytes) -> bool:
+    """Return whether a pattern of RE2 matches somewhere. Raises `DataError`."""
+    compiled = _compile(pattern)
     if len(data) * compiled.programsize > MAX_MATCH_WORK:
         raise sqlite3.DataError(f"a text of {len(data):,} bytes needs a simpler pattern (MAX_MATCH_WORK)")
     return compiled.search(data) is not None

@@ -1,0 +1,174 @@
+r"""`django_regexp(text, lookup, pattern)`: the result of Python's `re.search`, for Django's `__regex` and `__iregex`.
+
+Python's own engine backtracks, and its releases differ in their version of Unicode. So the pattern is rewritten for
+RE2, and what cannot be rewritten is an error. Indexes and checks call this function, so its results must never change.
+
+RE2's `\w`, `\d`, `\s` and `\b` know only ASCII, and its `$` does not match before a final newline. For a pattern with
+one of these, each character of the text is put between two ASCII marks that give its kind. So "é 1" becomes
+"wéw   d1d", and RE2's `\b` and `$` hold between the marks exactly where Python's hold between the characters.
+
+    d   a decimal digit            newline   a newline before which `$` matches
+    w   another word character     space     other white space                    !   anything else
+"""
+
+import re
+import sqlite3
+import sys
+from array import array
+from functools import cache, lru_cache
+from typing import Final, NamedTuple
+
+from octopii.sql.engine.patterns import CACHED_PATTERNS, check_length, search
+from octopii.sql.functions import Function
+from octopii.sql.messages import Value
+
+_ALL_MARKS: Final = frozenset("dw\n !")
+_MARKS: Final = {r"\d": frozenset("d"), r"\w": frozenset("dw"), r"\s": frozenset("\n ")}
+_MARKS.update({name.upper(): _ALL_MARKS - marks for name, marks in _MARKS.items()})
+_KINDS: Final = {b"w": r"[\pL\pN_]+", b"d": r"\p{Nd}+", b" ": r"[\pZ\t-\r\x1c-\x1f\x85]+", b"\n": r"\n"}
+
+_ANCHORS: Final = {"$": "(?m:$)", r"\A": r"\A", r"\Z": r"\z", r"\z": r"\z", r"\b": r"\b", r"\B": r"\B"}
+_CONTROLS: Final = dict(zip("abfnrtv", b"\a\b\f\n\r\t\v", strict=True))
+_SAME_WITHOUT_CASE: Final = ("iI\u0130\u0131", "\u0390\u1fd3", "\u03b0\u1fe3", "\ufb05\ufb06")  # only for Python
+
+_SET: Final = r"\\[dDwWsS]|\\[pP](?:[A-Z]|\{\^?\w+\})"
+_CHARACTER: Final = (
+    r"\\x\{[0-9a-fA-F]{1,6}\}|\\x[0-9a-fA-F]{2}|\\u[0-9a-fA-F]{4}|\\U[0-9a-fA-F]{8}|\\[0-3][0-7]{2}|\\0[0-7]?"
+    r"|\\[abfnrtv]|\\[^0-9A-Za-z]|[^\\]"
+)
+_FLAGS: Final = re.compile(r"(?:\(\?[imsu]+\))*")
+_ITEM: Final = re.compile(rf"({_SET})|({_CHARACTER})(?:-({_CHARACTER}))?|\\.?", re.ASCII | re.DOTALL)
+_TOKEN: Final = re.compile(
+    r"(?P<repeat>[*+?]|\{(?:\d+,?\d*|,\d*)\})\??|(?P<anchor>[$^]|\\[AZzbB])"
+    r"|(?P<open>\((?!\?)|\(\?P<[^>]+>|\(\?(?P<on>[is]*)(?:-(?P<off>[is]+))?:)"
+    r"|\[(?P<negated>\^|(?!\^))(?P<items>(?:\\.|[^\\])(?:\\.|[^\\\]])*)\]"
+    rf"|(?P<item>{_SET}|(?![.|()\[])(?:{_CHARACTER}))|\(\?..?|\\?.",
+    re.ASCII | re.DOTALL,
+)
+
+
+class _Pattern(NamedTuple):
+    for_re2: bytes
+    is_marked: bool
+    is_multiline: bool
+
+
+def _refused(what: str) -> sqlite3.DataError:
+    return sqlite3.DataError(
+        f"a pattern cannot have {what:.100} at this place; write it without lookaround, backreferences, comments and "
+        r"possessive repeats, with only the flags i, m and s, and with \ before a bracket that stands for itself"
+    )
+
+
+def _code_point(character: str) -> int:
+    if len(character) == 1:
+        return ord(character)
+    if character[1] in "xuU":
+        return int(character[2:].strip("{}"), 16)
+    return int(character[1:], 8) if character[1] in "0123" else _CONTROLS.get(character[1], ord(character[1]))
+
+
+def _one_of(items: str, *, is_negated: bool, ignores_case: bool, mark: str) -> str:
+    """Return the pattern for one character of a class, with its marks if `mark` is the pattern for any mark."""
+    marks, listed = set[str](), ""
+    for item in _ITEM.finditer(items):
+        if item[1] in _MARKS:
+            marks |= _MARKS[item[1]]
+        elif item[1]:
+            listed += item[1]
+        elif item[2]:
+            first, last = _code_point(item[2]), _code_point(item[3] or item[2])
+            listed += rf"\x{{{first:x}}}-\x{{{last:x}}}"
+            for same in _SAME_WITHOUT_CASE if ignores_case else ():
+                listed += same if any(first <= ord(each) <= last for each in same) else ""
+        else:
+            raise _refused(item[0])
+    if not is_negated:
+        choices = [f"[{''.join(sorted(marks))}](?s:.){mark}"] if marks else []
+        return f"(?:{'|'.join(choices + ([f'{mark}[{listed}]{mark}'] if listed else []))})"
+    before = f"[^{''.join(sorted(marks))}]" if marks else mark
+    return f"(?:{before}{f'[^{listed}]' if listed else '(?s:.)'}{mark})"
+
+
+def _repeat(token: str) -> str:
+    """RE2 takes `{,2}`, `{02}` and a very large count for text."""
+    if len(token) == 1:
+        return token
+    counts = [each.lstrip("0") or each[:1] for each in token.replace("{,", "{0,")[1:-1].split(",")]
+    if any(len(each) > len("1000") for each in counts):
+        raise sqlite3.DataError("a pattern can repeat something at most 1000 times")
+    return f"{{{','.join(counts)}}}"
+
+
+@lru_cache(CACHED_PATTERNS)
+def _rewrite(pattern: str, is_empty_text: bool) -> _Pattern:
+    check_length(pattern.encode())
+    flags = next(_FLAGS.finditer(pattern))[0]
+    tokens = list(_TOKEN.finditer(pattern, len(flags)))
+    needs_marks = (*_MARKS, "$", r"\b", r"\B")
+    mark = r"\C" if any(each in pattern for each in needs_marks) else ""
+    parts, ignores_case, can_repeat = [], ["i" in flags], False  # `ignores_case` has an item for each open group
+    for token in tokens:
+        text, items = token[0], token["items"] or token["item"]
+        if items and (posix := re.search(r"\[:\^?[a-z]+:$", items)):
+            raise sqlite3.DataError(rf"Python has no {posix[0]}] in a pattern; write \pL, \d, \w or \s")
+        if items:
+            parts.append(_one_of(items, is_negated=bool(token["negated"]), ignores_case=ignores_case[-1], mark=mark))
+        elif token["repeat"] and can_repeat:
+            parts.append(_repeat(token["repeat"]))
+        elif text == "^":
+            parts.append("(?m:^)" if "m" in flags else r"\A")
+        elif token["anchor"]:
+            parts.append(r"\b" if text == r"\B" and is_empty_text else _ANCHORS[text])  # as before Python 3.14
+        elif token["open"]:
+            parts.append("(?:" if token["on"] is None else text)
+            ignores_case.append("i" in (token["on"] or "") or (ignores_case[-1] and "i" not in (token["off"] or "")))
+        elif text == ")" and len(ignores_case) > 1:
+            parts.append(text)
+            ignores_case.pop()
+        elif text in (".", "|"):
+            parts.append(f"(?:{mark}.{mark})" if text == "." else text)
+        else:
+            raise _refused(text)
+        can_repeat = bool(items) or text in (".", ")")
+    if len(ignores_case) > 1:
+        raise _refused("(")
+    start = r"\A(?s:\C.\C)*?" if mark else ""  # a match begins between the marks of two characters
+    rewritten = f"{start}(?{''.join(each for each in 'is' if each in flags)}:{''.join(parts)})"
+    return _Pattern(rewritten.encode(), bool(mark), "m" in flags)
+
+
+@cache
+def _mark_table() -> bytes:
+    """Return the mark of each code point. RE2 decides, because its version is a part of the program's name."""
+    import re2  # clients do not need it
+
+    characters = array("I", range(sys.maxunicode + 1)).tobytes().decode(f"utf-32-{sys.byteorder[0]}e", "replace")
+    table = bytearray(b"!" * len(characters))
+    for mark, kind in _KINDS.items():
+        for run in re2.finditer(kind, characters):
+            table[run.start() : run.end()] = mark * len(run[0])
+    return bytes(table)
+
+
+def _with_marks(text: str, *, is_multiline: bool) -> str:
+    marks = text.translate(_mark_table()).encode()
+    if not is_multiline:
+        marks = marks[:-1].replace(b"\n", b" ") + marks[-1:]
+    cells = bytearray(12 * len(text))  # three code points for each character, without a loop in Python
+    cells[0::12] = cells[8::12] = marks
+    memoryview(cells).cast("I")[1::3] = memoryview(text.encode("utf-32-le")).cast("I")
+    return cells.decode("utf-32-le")
+
+
+def _search(value: Value, lookup: Value, pattern: Value) -> bool | None:
+    if value is None or pattern is None:
+        return None
+    text = str(value)
+    rewritten = _rewrite(f"(?i){pattern!s}" if lookup == "__iregex" else str(pattern), not text)
+    if rewritten.is_marked:
+        text = _with_marks(text, is_multiline=rewritten.is_multiline)
+    return search(rewritten.for_re2, text.encode())
+
+
+DJANGO_REGEXP: Final = Function("django_regexp", _search, arguments=3)
