@@ -22,6 +22,7 @@ import pytest
 
 from octopii import BlockingClient, sql
 from octopii.django import DjangoSqlite
+from octopii.version import CLUSTER_VERSION
 from tests.cli.processes import Servers, invoke
 from tests.cli.test_dev import Dev, get, is_reachable, wait_until
 from tests.django.project.parts import Both
@@ -108,7 +109,7 @@ def test_manage_py_test_starts_nodes_of_its_own(project, tmp_path):
     project.environment["TMPDIR"] = str(temporary)
     project.use(free_addresses(1)[0], TASK_SETTINGS, tls_ca_file="missing.pem")
     output = project.run(f"python manage.py test --parallel 2 --keepdb database_cases {'task_cases' * HAS_TASKS}")
-    assert f"Ran {19 if HAS_TASKS else 12} tests" in output
+    assert f"Ran {21 if HAS_TASKS else 14} tests" in output
     assert list(temporary.iterdir()) == []
 
 
@@ -125,6 +126,14 @@ def test_a_thread_does_not_wait_for_itself(project, octopii_cluster):
     project.run(f"{MIGRATE} shop")
     project.run(f"{MIGRATE} shop --database=second")
     project.run('python manage.py shell -c "import two_parts"')
+
+
+def test_patterns_before_cluster_version_4(project, octopii_cluster, monkeypatch):
+    """During an upgrade, the lookups use `REGEXP`, as they did in release 1.2."""
+    monkeypatch.setattr("octopii.sql.state_machine.DJANGO_PATTERNS_VERSION", CLUSTER_VERSION + 1)
+    project.use(octopii_cluster(DjangoSqlite, nodes=1, election_timeout=1.0).addresses[1])
+    project.run(f"{MIGRATE} shop")
+    project.run('python manage.py shell -c "import old_patterns"')
 
 
 def test_tests_do_not_reach_the_cluster(project, octopii_cluster):

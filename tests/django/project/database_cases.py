@@ -5,11 +5,14 @@ import io
 import tempfile
 from unittest import mock
 
+from django.apps import apps
 from django.contrib.auth.models import User
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import call_command
 from django.db import DatabaseError, IntegrityError, connection, transaction
-from django.db.models import F, StdDev
+from django.db.migrations import AddConstraint, Migration, RemoveConstraint
+from django.db.migrations.state import ProjectState
+from django.db.models import CheckConstraint, F, Q, StdDev, UniqueConstraint
 from django.db.models.functions import TruncDay
 from django.test import TestCase, TransactionTestCase
 from django.test.utils import CaptureQueriesContext
@@ -40,6 +43,15 @@ class Queries(TestCase):
         tea = Order.objects.annotate(day=TruncDay("at"), cube=F("id") ** 3).order_by("?").get(item__iregex="^t")
         assert (tea.day.isoformat(), tea.cube) == ("2030-07-02T00:00:00+02:00", 8)
         assert Order.objects.aggregate(it=StdDev("id")) == {"it": 1}
+
+    def test_patterns_are_those_of_python(self):
+        """A column can be the pattern too. Lookaround is an error, and the transaction continues."""
+        Order.objects.bulk_create(Order(item=each) for each in ("Zoë", "René", "Ren", "end\n", r"^\W"))
+        self.assertRaisesMessage(DatabaseError, "without lookaround", Order.objects.filter(item__regex="a(?=b)").count)
+        items = Order.objects.order_by("id").values_list("item", flat=True)
+        assert list(items.filter(item__regex=r"^\w+$")) == ["Zoë", "René", "Ren", "end\n"]
+        assert list(items.filter(item__iregex=r"\bren\b")) == ["Ren"]
+        assert list(items.exclude(item__regex=F("item"))) == []
 
     def test_placeholders_and_the_record_of_queries(self):
         """Both styles work, and a percent sign is doubled only in a statement with parameters."""
@@ -154,6 +166,30 @@ class Migrations(TransactionTestCase):
                 finally:  # Django leaves the transaction open
                     editor.atomic.__exit__(DatabaseError, None, None)
                     connection.enable_constraint_checking()
+
+    def test_a_check_and_an_index_with_a_pattern(self):
+        """They agree with the lookup. The remedy for a check with `REGEXP` is to remove it and add it again."""
+        word = CheckConstraint(name="word", condition=Q(item__regex=r"^\w+$"))
+        unique = UniqueConstraint("item", name="once", condition=Q(item__iregex=r"^\w\b"))
+        with mock.patch.dict(connection.operators, regex="REGEXP %s"):
+            self.set_constraints([word])
+        self.addCleanup(self.set_constraints, [])
+        self.assertRaisesMessage(IntegrityError, "word", Order.objects.create, item="é")
+        self.set_constraints([])
+        self.set_constraints([word, unique])
+        Order.objects.bulk_create(Order(item=each) for each in ("é", "éé", "éé"))
+        self.assertRaisesMessage(IntegrityError, "word", Order.objects.create, item="é!")
+        self.assertRaisesMessage(IntegrityError, "UNIQUE", Order.objects.create, item="é")
+
+    def set_constraints(self, constraints):
+        """Replace the constraints of the orders, as migrations do."""
+        state = getattr(self, "state", None) or ProjectState.from_apps(apps)
+        migration = Migration("constraints", "shop")
+        old = state.models["shop", "order"].options["constraints"]
+        migration.operations = [RemoveConstraint("order", each.name) for each in old]
+        migration.operations += [AddConstraint("order", each) for each in constraints]
+        with connection.schema_editor() as editor:
+            self.state = migration.apply(state, editor)
 
     def test_a_script_and_an_explicit_check_cover_all_tables(self):
         """The check that a migration calls by itself is not the one at its end."""

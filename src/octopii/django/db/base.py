@@ -25,6 +25,8 @@ _CONNECTION_OPTIONS: Final = ("timeout", "busy_timeout", "consistency", "part")
 _OPTIONS: Final = (*_CONNECTION_OPTIONS, *TLS_OPTIONS, "transaction_mode", "init_command")
 _STATE_MACHINE: Final = "octopii.django:DjangoSqlite"
 _PLACEHOLDER: Final = re.compile("%[s%]")
+_BEFORE_VERSION_4: Final = {"django_regexp(": "(", ", '__regex', ": " REGEXP ", ", '__iregex', ": " REGEXP '(?i)' || "}
+"""Turns what `regex_lookup` returns into Django's own SQL, for a cluster that does not have the function yet."""
 _BATCH_CHARACTERS = 4 << 20  # a statement may have 64 MiB, and JSON needs up to 12 bytes for a character
 
 
@@ -93,8 +95,16 @@ class Cursor(RawCursor):
 
     def execute(self, query: str, params: Any = None, /) -> Self:
         """Run a statement. Without parameters, a percent sign is no placeholder."""
+        statement, values = (query, ()) if params is None else (_convert(query, params), params)
         with self._handling_errors():
-            return super().execute(query) if params is None else super().execute(_convert(query, params), params)
+            try:
+                return super().execute(statement, values)
+            except sql.OperationalError as error:
+                if not str(error).endswith("no such function: django_regexp"):
+                    raise
+            for new, old in _BEFORE_VERSION_4.items():
+                statement = statement.replace(new, old)
+            return super().execute(statement, values)
 
     def executemany(self, query: str, param_list: Iterable[Any], /) -> Self:
         """Run a statement for each set of parameters."""
@@ -151,6 +161,10 @@ class DatabaseOperations(operations.DatabaseOperations):
         fitting = bisect(totals, _BATCH_CHARACTERS)
         return max(1, count if fitting == len(totals) else fitting)
 
+    def regex_lookup(self, lookup_type: str) -> str:
+        """Return the SQL for a text and a pattern of Python. `REGEXP` would take it for a pattern of RE2."""
+        return f"django_regexp(%s, '__{lookup_type}', %s)"
+
     def _quote_params_for_last_executed_query(self, params: Sequence[Any]) -> tuple[str, ...]:
         """Save a call to the cluster for each query that Django records, as it does with `DEBUG`."""
         with closing(sqlite3.connect(":memory:")) as local:
@@ -200,6 +214,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
     features_class = DatabaseFeatures
     ops_class = DatabaseOperations
     SchemaEditorClass = DatabaseSchemaEditor
+    operators = {name: text for name, text in base.DatabaseWrapper.operators.items() if "regex" not in name}
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)

@@ -1,0 +1,13 @@
+"""Uses patterns on a cluster without `django_regexp`. `manage.py shell` imports it."""
+
+from django.db import connection, transaction
+from django.db.models import CheckConstraint, Q
+from shop.models import Order
+
+check = CheckConstraint(name="letters", condition=Q(item__regex=r"^\pL+$"))
+with connection.schema_editor() as editor:
+    editor.execute(f"CREATE TABLE checked (item, {check.constraint_sql(Order, editor)})", None)
+Order.objects.create(item="Zoë")
+assert Order.objects.filter(item__iregex="^z").exclude(item__regex="^z").count() == 1
+with transaction.atomic():
+    assert Order.objects.filter(item__regex=r"^\pL+$").update(has_receipt=True) == 1
