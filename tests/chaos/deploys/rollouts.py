@@ -147,17 +147,21 @@ class Operator:
     # --- what the manual says -------------------------------------------------------------------------------------
 
     def _handle_exits(self) -> None:
-        """A release from before the migration cannot load the state: keep the migration, and revert only the logic."""
-        hosts = self._hosts
-        newest = max(release.snapshot_version for release in hosts.programs.values()) if hosts.programs else 1
-        for node_id, process in list(hosts.processes.items()):
+        for node_id, process in list(self._hosts.processes.items()):
             if process.poll() is None:
                 continue
-            if process.returncode != EXIT_CANNOT_LOAD or hosts.installed[node_id].snapshot_version >= newest:
+            if process.returncode != EXIT_CANNOT_LOAD:
                 raise NotRecovered(f"node {node_id} has ended by itself, with the exit status {process.returncode}")
-            self._note("advice: keep the migration")
-            hosts.kill(node_id)
-            self.release = hosts.installed[node_id] = self.release._replace(snapshot_version=newest)
+            self.release = self._hosts.installed[node_id] = self._with_migration(node_id)
+            self._hosts.kill(node_id)
+
+    def _with_migration(self, node_id: int) -> Release:
+        """Return the release for a node that cannot load the state: keep the migration, and revert only the logic."""
+        newest = max(release.snapshot_version for release in self._hosts.programs.values())
+        if self._hosts.installed[node_id].snapshot_version >= newest:
+            raise NotRecovered(f"node {node_id} cannot load a state that its release should read")
+        self._note("advice: keep the migration")
+        return self.release._replace(snapshot_version=newest)
 
     async def _follow_advice(self, statuses: dict[int, dict[str, Any]], plan: Round) -> bool:
         """Act as "If a rollout stops" says. Returns whether there was anything to do."""
@@ -165,6 +169,10 @@ class Operator:
         standbys = [node_id for node_id in plan.order if statuses[node_id]["deploy"]["state"] != "active"]
         for node_id, status in statuses.items():
             said, active = str([status["not_ready"], status["warnings"]]), status["deploy"]["active_program"]
+            if "restore() raised" in said:  # it has started from a snapshot of its own that is older than the migration
+                self.release = self._with_migration(node_id)
+                await self._restart([node_id], self.release, plan)
+                return True
             if "no voter has the state of the active program" in said:
                 if hosts.programs[active] not in hosts.installed.values():
                     self._note("advice: start a voter with the old code")
