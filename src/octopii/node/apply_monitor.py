@@ -109,6 +109,7 @@ class ApplyMonitor:
     def end_queries(self) -> None:
         """Interrupt all queries until `close`: the node is stopping, and their callers are gone."""
         self.close()
+        self._applier.queries.is_stopping = True
         self._thread.abandoned = self._replica.calls.queries.abandoned_work(everything=True)
         if (queries := self._applier.running.queries) is not None:
             results = queries[1]

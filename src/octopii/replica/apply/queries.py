@@ -3,7 +3,7 @@
 import math
 from collections.abc import Callable
 
-from octopii.background import BackgroundQuery, BeginQuery, begin_query
+from octopii.background import BackgroundQuery, BeginQuery, QueryInterrupted, begin_query
 from octopii.errors import CommandError, FutureRevision, QueryNotSupported, RevisionCompacted
 from octopii.program import CHECKED, MARK_BYTES
 from octopii.replica.apply.results import command_error_result, require_bytes
@@ -24,7 +24,7 @@ from octopii.replica.apply.work import (
 from octopii.store.messages import Change, WatchedChanges, encode, rejection
 from octopii.store.store import Changes, Compacted, Store
 from octopii.wire.entries import ApplyFailedResult, CommandResult
-from octopii.wire.requests import limit_result
+from octopii.wire.requests import INTERRUPTED, limit_result
 
 MAX_QUERY_BYTES = 512 << 10
 """Bytes of results after which a work item runs no further queries. They run when these results have been sent."""
@@ -39,6 +39,8 @@ class QueryRunner:
         self._timer = timer
         self._whole_query, self._begin_query = state.state_machine.query, begin_query(state.state_machine)
         self.max_bytes: int = MAX_QUERY_BYTES
+        self.is_stopping: bool = False
+        """The node's thread sets it before it interrupts the queries for a stop."""
 
     def query(self, work: QueryWork) -> QueryResult:
         """Run queries until their results are large, or one of them continues in the background."""
@@ -75,7 +77,10 @@ class QueryRunner:
             except CommandError as refusal:
                 results.append(command_error_result(refusal))
             except BaseException as error:  # noqa: BLE001  (even `SystemExit`: a query must not end the node)
-                results.append(state.exception_result("query", state.index, error))
+                if self.is_stopping and isinstance(error, QueryInterrupted):  # the query is not at fault
+                    results.append(ApplyFailedResult(INTERRUPTED, str(error)))
+                else:
+                    results.append(state.exception_result("query", state.index, error))
                 interruption, running.interruption = running.interruption, None
                 if interruption is not None and interruption.ends_work:
                     break
