@@ -133,6 +133,23 @@ def test_and_so_can_a_new_member():
     assert (halted(cluster), listed(cluster, 4)) == ({}, ["a50", "a1"])
 
 
+def test_a_snapshot_from_before_the_first_name_can_be_replaced_too():
+    """The node stands by at once, although the log has not named a program at that entry."""
+    cluster = running(First, First, First, cluster_version=CLUSTER_VERSION, code="a")
+    order(cluster, 13)
+    cluster.settle()
+    assert not roll(cluster, "a", First, rolling_deploys=True)
+    result(cluster, First.cancel.encode("a13"))
+    node = cluster.nodes[1]
+    node.kill()
+    start(cluster, 1, "b", Second)
+    standby = node.replica.deploy.standby
+    cluster.world.run_until(lambda: node.replica.deploy.fallback.skipped)
+    assert (standby.is_on, standby.standing.active.name) == (True, "")
+    cluster.world.run_until(lambda: is_ready(cluster, 1))
+    assert listed(cluster, 1) == []
+
+
 def test_a_node_without_a_state_answers_nothing_and_gives_up_if_nobody_serves():
     """It can try again when the others are back, as its message says."""
     cluster = with_unlucky_order()

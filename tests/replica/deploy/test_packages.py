@@ -146,3 +146,14 @@ def test_a_new_cluster_follows_the_packages_of_its_majority(versions, expected):
     cluster = with_rules(*versions)
     assert states(cluster) == expected
     assert (active(cluster) == "a") == bool(warnings(cluster, "program")) == (versions == "123")
+
+
+def test_a_node_that_has_not_recorded_the_new_name_promises_nothing_about_its_answers():
+    """It may have answered under that name, so no switch may cancel those commands."""
+    cluster = upgraded("1", "1", "1")
+    node = cluster.nodes[3]
+    node.replica.directory.checkpoints.update(program="a")
+    order(cluster, 20)
+    cluster.settle()
+    assert restart(cluster, 3, "b", kills=True)
+    assert node.replica.deploy.report.answered is None
