@@ -106,6 +106,10 @@ def catch_up(cluster):
     cluster.world.run_until(is_current, limit=120.0, what="the archive is up to date")
 
 
+def list_spans(store):
+    return list(Catalog(store).spans_since(0))
+
+
 @contextlib.contextmanager
 def downloaded(store, span):
     with tempfile.TemporaryDirectory() as scratch:

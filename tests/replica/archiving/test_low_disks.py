@@ -58,7 +58,7 @@ def test_one_failed_upload_leaves_no_gap():
     assert (len(archived.store.named("snapshot")), archived.warnings) == (1, {})
 
 
-@pytest.mark.parametrize(("fault", "interval"), [("fails", 3600.0), ("hangs", 1.0)])
+@pytest.mark.parametrize(("fault", "interval"), [("fails", 3600.0), ("hangs", 1.0), ("hangs", 3600.0)])
 def test_an_outage_does_not_keep_the_disk_full(fault, interval):
     """The log is trimmed once the archive is late."""
     archived = low(archive_interval=interval)
@@ -69,3 +69,28 @@ def test_an_outage_does_not_keep_the_disk_full(fault, interval):
     last = max(delete(archived, 5))
     archived.world.run(archiver.LATE_SECONDS + 2)
     assert archived.replica.store.first_index() > last
+
+
+def test_the_wait_for_the_interval_does_not_count_as_an_outage():
+    """The entries are older than ten seconds when the disk becomes low."""
+    archived = Archived(members=1, state_machine=Deletes, disk_low_water_bytes=2048 * KIB, archive_interval=60.0)
+    for seconds in (1.0, 15.0):
+        archived.write(waits=False)
+        archived.world.run(seconds)
+    archived.write(3, waits=False)
+    archived.world.run(15.0)
+    archived.store.broken = {"write"}
+    fill(archived.cluster.leader, 1024 * KIB)
+    delete(archived, 20)
+    archived.store.broken.clear()
+    archived.write()
+    assert (len(archived.store.named("snapshot")), archived.warnings) == (1, {})
+
+
+def test_a_slow_archive_that_keeps_up_gets_no_gap():
+    """It is behind the node's newest snapshot all the time."""
+    archived = low()
+    archived.store.delay = 2.0
+    delete(archived, 150)
+    archived.write()
+    assert (len(archived.store.named("snapshot")), archived.warnings) == (1, {})

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.replica.archiving.archives import catch_up
+from tests.replica.archiving.archives import MemoryStore, catch_up
 from tests.replica.archiving.test_uploads import Archived
 
 
@@ -112,3 +112,23 @@ def test_a_node_that_halts_uploads_what_it_has_acknowledged():
     archived.world.run(1.0)
     assert node.replica.availability.failure is not None
     assert archived.restored() == names
+
+
+@pytest.mark.parametrize("members", [1, 3])
+def test_only_a_leader_with_a_majority_uploads_a_snapshot_at_its_stop(members, caplog):
+    """Any other node gives that as the cause, and not the outage that has ended."""
+    store = MemoryStore()
+    store.broken = {"write"}
+    archived = Archived(store=store, members=members)
+    archived.write(3, waits=False)
+    archived.world.run(10.0)
+    leader, names = archived.cluster.leader, archived.names
+    for node in archived.cluster.followers:
+        node.stop()
+    archived.world.run(3.0)
+    store.broken.clear()
+    leader.stop()
+    if members == 1:
+        assert (archived.restored(), warned(caplog)) == (names, [])
+    else:
+        assert "needs a new snapshot, which only a leader uploads" in warned(caplog)[0]

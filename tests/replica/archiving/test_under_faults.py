@@ -8,7 +8,7 @@ from octopii.archive.catalog import Catalog
 from octopii.replica.archiving import layout, uploader
 from octopii.sim.checks.invariants import Checker
 from octopii.sim.simulation import Simulation, SimulationRun
-from tests.replica.archiving.archives import MemoryStore, connect, downloaded
+from tests.replica.archiving.archives import MemoryStore, connect, downloaded, list_spans
 
 PROFILES = ["chaos", "rollouts", "scaling", "upgrade", "deploys", "restarts", "disk", "wall clocks"]
 
@@ -42,7 +42,7 @@ def check(seed, profile, monkeypatch, seconds=None):
         )
         assert [each for each in store.list("") if each.startswith(name)] == [name]
         own = store.history(name)
-        spans = Catalog(own).spans
+        spans = list_spans(own)
         assert Catalog(own).find(None).last >= committed
         for span in spans:
             for file in span.files:

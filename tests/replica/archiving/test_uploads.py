@@ -11,7 +11,7 @@ from octopii.program import Program
 from octopii.replica.archiving import archiver, tasks, uploader
 from octopii.replica.backup.times import from_milliseconds, to_milliseconds
 from octopii.version import CLUSTER_VERSION
-from tests.replica.archiving.archives import MemoryStore, attach, catch_up, connect, downloaded, restore
+from tests.replica.archiving.archives import MemoryStore, attach, catch_up, connect, downloaded, list_spans, restore
 from tests.replica.clusters import Cluster
 from tests.replica.deploy import rollouts
 from tests.replica.deploys import running
@@ -70,7 +70,7 @@ class Archived:
 @pytest.fixture(autouse=True)
 def _frequent_surveys(monkeypatch):
     monkeypatch.setattr(uploader, "SURVEY_SECONDS", 15.0)
-    monkeypatch.setattr(uploader, "PRUNE_SECONDS", 1.0)
+    monkeypatch.setattr(archiver, "PRUNE_SECONDS", 1.0)
 
 
 @pytest.fixture
@@ -217,7 +217,7 @@ def test_a_backlog_goes_out_in_files_of_limited_size(archived, monkeypatch):
         archived.cluster.wait(archived.client.propose(archived.cluster.name() + b"." * 2000))
     archived.store.broken = set()
     archived.write()
-    assert max(each.last - each.first + 1 for each in Catalog(archived.store).spans[-1].files) == 4
+    assert max(each.last - each.first + 1 for each in list_spans(archived.store)[-1].files) == 4
     assert 2000 < max(len(archived.store.files[path]) for path in archived.store.named(".log")) < 3500
 
 
@@ -274,13 +274,13 @@ def test_old_generations_are_pruned_but_not_the_last_one_nor_those_of_another_cl
         states.append((archived.write(), archived.names))
         archived.world.run(0.8)
     own = archived.store.history(history)
-    assert 2 <= len(Catalog(own).spans) <= 3
+    assert 2 <= len(list_spans(own)) <= 3
     assert archived.restored(states[-6][0], own) == states[-6][1]
     with pytest.raises(ConfigError, match="goes back to"):
         archived.restored(states[0][0], own)
     archived.world.run(uploader.SURVEY_SECONDS + 2)
     own = archived.store.history(history)
-    assert Catalog(own).spans[0].generation.index >= states[-1][0]
+    assert list_spans(own)[0].generation.index >= states[-1][0]
     assert archived.restored(None, own) == archived.names
     assert "has begun empty" in archived.warnings["archive-other-cluster"]
     assert foreign.items() <= archived.store.files.items()
@@ -373,8 +373,8 @@ def test_each_program_gets_a_generation_and_a_replay_names_the_one_it_needs(kill
     rollouts.order(cluster, 1)
     catch_up(cluster)
     catalog = Catalog(store)
-    assert [each.generation.code for each in catalog.spans] == ["a", "b"]
-    assert catalog.spans[0].last == catalog.spans[1].generation.index
+    assert [each.generation.code for each in list_spans(store)] == ["a", "b"]
+    assert list_spans(store)[0].last == list_spans(store)[1].generation.index
     assert list(restore(store, rollouts.PROGRAMS["b"]()).state_machine.orders) == ["a50", "a60", "b1"]
     assert list(restore(store, rollouts.PROGRAMS["a"](), before).state_machine.orders) == ["a50", "a60"]
     with downloaded(store, catalog.find(before)) as history:
@@ -406,7 +406,7 @@ def test_other_code_gets_a_generation_without_a_named_program_too():
     rollouts.start(cluster, 1, "b")
     rollouts.order(cluster, 1)
     catch_up(cluster)
-    assert [each.generation.code for each in Catalog(store).spans] == ["a", "b"]
+    assert [each.generation.code for each in list_spans(store)] == ["a", "b"]
 
 
 def test_a_leader_that_loses_its_majority_uploads_what_it_has_acknowledged():
@@ -438,7 +438,7 @@ def test_a_leader_that_is_replaced_gives_up_its_snapshot():
 @pytest.mark.parametrize("has_snapshot", [False, True])
 def test_a_generation_that_has_only_begun_replaces_no_other(archived, has_snapshot):
     """It may lack its snapshot, or the entries that the one before it has."""
-    old = Catalog(archived.store).spans[0].generation
+    old = list_spans(archived.store)[0].generation
     begun = msgspec.structs.replace(old, index=old.index + 1, time=old.time + 1)
     archived.write(3)
     archived.store.files[f"{begun.path}/{'snapshot' if has_snapshot else 'snapshot.partial'}"] = b""
@@ -477,7 +477,7 @@ def test_a_snapshot_that_hangs_is_a_warning_although_the_entries_arrive(archived
 def test_a_generation_without_its_snapshot_is_not_passed_over(archived, monkeypatch):
     """A restore would otherwise give an older state."""
     monkeypatch.setattr(uploader, "GENERATION_FILES", 2)
-    while len(Catalog(archived.store).spans) < 2 or not Catalog(archived.store).spans[-1].files:
+    while len(list_spans(archived.store)) < 2 or not list_spans(archived.store)[-1].files:
         archived.write()
     del archived.store.files[archived.store.named("snapshot")[-1]]
     with pytest.raises(CorruptLogError, match="snapshot is corrupt or missing"):
@@ -518,7 +518,7 @@ def test_a_generation_of_a_copy_is_neither_restored_nor_a_reason_to_prune(archiv
     archived.store.files |= original
     with pytest.raises(ConfigError, match="contradict each other"):
         archived.restored()
-    newest = Catalog(archived.store).spans[-1].generation
+    newest = list_spans(archived.store)[-1].generation
     tasks.prune(archived.store, newest, cutoff=newest.time)
     assert original.items() <= archived.store.files.items()
 

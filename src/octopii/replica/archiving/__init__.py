@@ -16,6 +16,6 @@ format.
 A former leader uploads the rest of what it has applied. It repeats a failed upload until it knows a successor, or for a
 few seconds if it is stopping, and then warns of the entries that are missing.
 
-`uploader.py` decides that for one term, and `archiver.py` runs the functions of `tasks.py` on the threads of a driver.
-Nothing waits for them. The package `octopii.archive` has the real stores, and reads an archive.
+`uploader.py` decides the uploads of one term, and `archiver.py` the pruning. The functions of `tasks.py` run on the
+threads of a driver, and nothing waits for them. The package `octopii.archive` has the real stores, and reads archives.
 """

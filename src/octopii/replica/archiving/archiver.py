@@ -3,22 +3,34 @@
 import math
 import shlex
 from collections import deque
+from functools import partial
 
+from octopii.replica.archiving import tasks
 from octopii.replica.archiving.lanes import Lane, RunTask
-from octopii.replica.archiving.layout import Store
+from octopii.replica.archiving.layout import Generation, Store
 from octopii.replica.archiving.uploader import GAP, SURVEY_SECONDS, Destination, Uploader
+from octopii.replica.backup.times import to_milliseconds
 from octopii.replica.core.group import Core
 from octopii.replica.deploy.standby import Standby
 from octopii.replica.snapshot.group import SnapshotGroup
 
 LATE_SECONDS = 10.0
-"""Seconds beyond `archive_interval` after which a late archive causes a warning, and a low disk stops waiting."""
+"""Seconds beyond `archive_interval` after which a late archive causes a warning.
+
+A disk that is short of space waits this long for the entries that it would delete.
+"""
 
 LATE_SNAPSHOT_SECONDS = 600.0
 """Seconds after which a snapshot that has not arrived causes a warning, even if the entries do."""
 
 EVENT_WARNING_SECONDS = 3600.0
 """Seconds for which an event such as a gap is a warning. It has no end, but an alert has to notice it."""
+
+PRUNE_SECONDS = 900.0
+"""Seconds between two prunings, whether the node leads meanwhile or not. Each uses the earliest date of that time.
+
+So a clock that is ahead for a shorter time deletes nothing, and time synchronization has some minutes after a boot.
+"""
 
 MAX_ARRIVALS = 256
 """Times of waiting entries that are remembered. Later entries count as old as the last of these."""
@@ -33,6 +45,8 @@ class Archiver:
         self._uploader: Uploader | None = None
         self._arrivals: deque[tuple[int, float]] = deque()  # entries up to an index have been applied since a time
         self._hurries = False
+        self._awaited: tuple[int, float] | None = None  # the disk waits for the entries up to an index until a time
+        self._prune_at, self._earliest_date, self._has_pruned = core.node.clock.now + PRUNE_SECONDS, math.inf, False
         self._gaps = 0
         self._events: dict[str, tuple[str, float]] = {}  # the text of each such warning, and its end
         self.is_connected: bool = False
@@ -60,18 +74,19 @@ class Archiver:
     def _needed_index(self, has_space: bool) -> int | None:
         if self._uploader is None:
             return None
-        max_age = LATE_SECONDS + (0.0 if self._error else self._node.config.archive_interval)
-        index = self._uploader.needed_index
-        return index if has_space or (index < self._snapshot_index and self.age <= max_age) else None
-
-    @property
-    def _snapshot_index(self) -> int:
-        """The entry up to which the node could delete its log, were it not for the archive."""
-        newest = self._node.directory.snapshots.newest
-        return 0 if newest is None else newest.index
+        index, newest, now = self._uploader.needed_index, self._node.directory.snapshots.newest, self._node.clock.now
+        if has_space or newest is None:
+            return index
+        if index >= newest.index:
+            return None
+        self._awaited = self._awaited or (newest.index, now + LATE_SECONDS)
+        return index if now < self._awaited[1] else None
 
     def tick(self) -> None:
         """Advance the time."""
+        if self.is_connected:
+            replicated = to_milliseconds(self._core.replicated_clock.read()) or math.inf  # unknown in an empty node
+            self._earliest_date = min(self._earliest_date, replicated, self._node.clock.utc // 1_000_000)
         if self._uploader is not None:
             self._uploader.tick()
         self.step()
@@ -91,8 +106,10 @@ class Archiver:
         uploader, arrivals = self._uploader, self._arrivals
         if uploader is None:
             return
-        blocks_trimming = node.directory.disk_space.is_low and uploader.archived_index < self._snapshot_index
-        uploader.step(hurries=self._hurries or blocks_trimming)
+        if self._awaited is not None and uploader.archived_index >= self._awaited[0]:
+            self._awaited = None
+        uploader.step(hurries=self._hurries or self._awaited is not None)
+        self._maybe_prune(to, uploader.confirmed_generation)
         has_successor = node.leadership.leader not in (0, node.config.node_id) and not availability.is_stopping
         if uploader.is_done and (has_successor or not self._missing):
             self._uploader = None
@@ -108,7 +125,18 @@ class Archiver:
             self._uploader.final_index = 0
         for lane in (to.log, to.snapshots, to.pruning):
             lane.reset()
+        self._awaited = None
         self._uploader = Uploader(self._core, self._snapshots.snapshotter, self._standby, to, self._on_event)
+
+    def _maybe_prune(self, to: Destination, current: Generation | None) -> None:
+        """Prune if that is due. A process may end before then, so it begins with what the archive shows to be old."""
+        is_due, retention = self._node.clock.now >= self._prune_at, self._node.config.archive_retention * 1000
+        if current and to.pruning.is_free and (is_due or not self._has_pruned) and self._earliest_date < math.inf:
+            cutoff, min_age = int(self._earliest_date - retention), 0 if is_due else retention + tasks.MAX_STEP_MS
+            to.pruning.start(partial(tasks.prune, to.store, current, cutoff, min_age), self._on_pruned)
+
+    def _on_pruned(self, _: None) -> None:
+        self._prune_at, self._earliest_date, self._has_pruned = self._node.clock.now + PRUNE_SECONDS, math.inf, True
 
     def _on_event(self, key: str, text: str) -> None:
         self._gaps += key == GAP
@@ -157,8 +185,11 @@ class Archiver:
         return self._node.clock.now - self._arrivals[0][1] if self._arrivals else 0.0
 
     @property
-    def _error(self) -> Exception | None:
-        return None if self._to is None or self._uploader is None else self._to.log.error or self._to.snapshots.error
+    def _error(self) -> Exception | str | None:
+        if self._to is None or self._uploader is None:
+            return None
+        cause = "it needs a new snapshot, which only a leader uploads" if self._uploader.is_done else None
+        return self._to.log.error or cause or self._to.snapshots.error
 
     def report(self) -> dict[str, object] | None:
         """The part of the status; None without an archive."""

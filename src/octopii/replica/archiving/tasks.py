@@ -15,6 +15,9 @@ from octopii.replica.backup.backup_file import encode_header
 from octopii.replica.backup.times import time_of
 from octopii.replica.disk.snapshots import COPY_BYTES, SnapshotStore, encode_manifest
 
+MAX_STEP_MS = 86_400_000
+"""The most time that a new generation proves to have passed. A longer step may be the jump of a wrong clock."""
+
 
 class Tail(msgspec.Struct, frozen=True):
     """How a history ends: with entry `index` in the last of the `files` of `generation`.
@@ -74,7 +77,8 @@ def _find_tail(store: Store, generation: Generation) -> Tail | None:
 def upload_log(store: Store, generation: Generation, contents: LogContents, *, term: int, time: int) -> int:
     """Write a log file, and return its size. `time` stands in if no entry has one."""
     entries, data = contents.entries, layout.encode_log(contents)
-    file = LogFile(entries[0].index, entries[-1].index, term, next(filter(None, map(time_of, reversed(entries))), time))
+    times = map(time_of, reversed(entries))
+    file = LogFile(entries[0].index, entries[-1].index, term, next(filter(None, times), time))
     store.write(file.path_in(generation), [data], len(data))
     return len(data)
 
@@ -109,11 +113,15 @@ def upload_snapshot(
         store.write(f"{generation.path}/{layout.SNAPSHOT}", chunks(), len(header) + manifest.size)
 
 
-def prune(store: Store, current: Generation, cutoff: int) -> None:
-    """Delete the generations before `current` that no state from the time `cutoff` on needs."""
-    older = [
-        each for each in layout.list_generations(store, current.history) if each <= current and each.time <= cutoff
-    ]
+def prune(store: Store, current: Generation, cutoff: int, min_age: float = 0) -> None:
+    """Delete the generations before `current` that no state from the time `cutoff` on needs.
+
+    The states of the last `min_age` milliseconds stay too, as the steps from one generation to the next measure them.
+    """
+    older = [each for each in layout.list_generations(store, current.history) if each <= current]
+    while min_age > 0 and len(older) > 1:
+        min_age -= min(older.pop().time - older[-1].time, MAX_STEP_MS)
+    older = [each for each in older if each.time <= cutoff]
     kept: Span | None = None  # the newest that has the state at the cutoff
     for generation in reversed(older if len(older) > 1 else ()):
         span = layout.list_files(store, generation)

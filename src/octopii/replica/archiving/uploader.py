@@ -40,10 +40,6 @@ BUSY_SURVEY_SECONDS = 60.0
 The shorter time counts from an upload. An idle cluster spares the requests, which cost money.
 """
 
-PRUNE_SECONDS = 900.0
-"""Seconds before each pruning. It uses the earliest date that the clocks have shown during them, so a clock that is
-ahead for a shorter time deletes nothing. That leaves time synchronization some minutes after a boot."""
-
 SNAPSHOT_RETRY_SECONDS = 60.0
 """Seconds after which it asks again for a snapshot that has failed."""
 
@@ -93,13 +89,17 @@ class Uploader:
         self._doubt_ticks, self._due_since = 0, 0.0
         self._is_contradicted = False  # by the history that came before the next generation
         self._survey_at = self._send_at = self._request_at = -math.inf
-        self._prune_at, self._earliest_date = core.node.clock.now + PRUNE_SECONDS, math.inf
 
     @property
     def needed_index(self) -> int:
         """The entry from which the log is still needed; 0 while that is unknown."""
         current = 0 if self._generation is None else self._index
         return min(filter(None, (current, self._base_index)), default=0)
+
+    @property
+    def confirmed_generation(self) -> Generation | None:
+        """The generation that gets the entries, if the node leads and its last survey has ended."""
+        return self._generation if self.final_index == math.inf and self._survey_at > -math.inf else None
 
     @property
     def snapshot_wait(self) -> float:
@@ -119,7 +119,6 @@ class Uploader:
     def step(self, *, hurries: bool) -> None:
         """Start what is due. If the node `hurries`, entries do not wait for the interval."""
         now, to, is_leader = self._node.clock.now, self._to, self.final_index == math.inf
-        self._earliest_date = min(self._earliest_date, self._time, self._node.clock.utc // 1_000_000)
         is_survey_due = now >= self._survey_at or isinstance(to.log.error, FileNotFoundError)
         if to.log.is_free and is_survey_due and (is_leader or not self.history):
             cluster_id = self._node.directory.identity.identity.cluster_id
@@ -133,16 +132,6 @@ class Uploader:
             return
         if to.snapshots.is_free and self._next is None:
             self._send_snapshot()
-        if to.pruning.is_free and self._generation is not None and now >= self._prune_at:
-            cutoff = int(self._earliest_date - self._node.config.archive_retention * 1000)
-            to.pruning.start(partial(tasks.prune, to.store, self._generation, cutoff), self._on_pruned)
-
-    @property
-    def _time(self) -> int:
-        return to_milliseconds(self._replicated_clock.read())
-
-    def _on_pruned(self, _: None) -> None:
-        self._prune_at, self._earliest_date = self._node.clock.now + PRUNE_SECONDS, math.inf
 
     # --- the end of the archive ---------------------------------------------------------------------------------------
 
@@ -278,7 +267,8 @@ class Uploader:
         generation, config, newest = self._generation, self._node.config, self._node.directory.snapshots.newest
         if generation is None or self._last_replayable(generation) < math.inf:
             return True
-        size, seconds = newest.size if newest is not None else 0, (self._time - generation.time) / 1000
+        time = to_milliseconds(self._replicated_clock.read())
+        size, seconds = newest.size if newest is not None else 0, (time - generation.time) / 1000
         return (
             self._files >= max(GENERATION_FILES, size // SNAPSHOT_BYTES_PER_FILE)
             or self._bytes >= max(config.snapshot_every_bytes, size)

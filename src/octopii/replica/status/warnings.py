@@ -172,8 +172,8 @@ class Warnings(msgspec.Struct):
         if lead > CLOCK_WARNING_SECONDS:
             return (
                 f"replicated time is {lead:,.0f} s ahead of the voters' wall clocks: check their time synchronization; "
-                "if they are right now, it runs at half speed until they have caught up, and meanwhile dates in "
-                "commands and backups are too late, so give --until the index of an entry instead of a time"
+                "if they are right now, it runs at half speed until they have caught up; meanwhile an archive keeps "
+                "growing, and dates in commands and backups are too late, so give --until the index of an entry"
             )
         return ""
 
