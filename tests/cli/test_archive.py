@@ -4,6 +4,7 @@ import contextlib
 import json
 import os
 import pty
+import re
 import shutil
 import subprocess
 import sys
@@ -57,6 +58,8 @@ def test_the_state_before_a_mistake_is_found_by_time(archive, tmp_path):
     assert list(state(archive)) == NAMES
     ran = invoke("snapshot", "export", archive, tmp_path / "backup", "--until", listed[1]["time"], *MACHINE)
     assert (ran.returncode, listed[1]["time"] in ran.stderr.decode()) == (0, True)
+    index, time = re.search(r"the first entry that is left out is (\d+) of (\S+)", ran.stderr.decode()).groups()
+    assert (listed[1]["index"] < int(index) <= listed[2]["index"], listed[1]["time"] < time) == (True, True)
     assert list(state(tmp_path / "backup")) == NAMES[:2]
     assert invoke("history", archive, "--since", listed[2]["time"]).stdout.count(b"\n") == 1
 

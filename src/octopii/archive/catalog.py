@@ -1,7 +1,7 @@
 """Finds the history in an archive, and the generation that has a state.
 
 A week of steady writes has 600,000 files. The names of the generations tell where each begins, so the files are listed
-only for the generation in question and for its neighbours.
+only for the generation in question and for those that may overlap it.
 """
 
 import contextlib
@@ -9,20 +9,19 @@ import shlex
 from collections.abc import Iterable, Iterator
 from datetime import datetime
 from functools import cache, partial
-from itertools import chain
+from itertools import chain, pairwise
 
 from octopii.archive.outages import patiently
 from octopii.errors import ConfigError, CorruptLogError
 from octopii.replica.archiving import layout
 from octopii.replica.archiving.layout import Generation, LogContents, LogFile, Span, Store
-from octopii.replica.backup.times import clocks_of, format_time, to_milliseconds
+from octopii.replica.backup.times import format_time, from_milliseconds, time_from_entry, to_milliseconds
 from octopii.wire.entries import ReplicatedTime
 
-NEIGHBOURS = 2
-"""Generations with entries that are listed on each side of the one in question.
+LISTED_GENERATIONS = 3
+"""A search goes back over this many generations that have entries up to the start of the next one.
 
-An earlier generation reaches further if the next one's snapshot has arrived late, for example from a former leader. A
-copy of the cluster's volumes shows in the generations with similar indexes.
+An earlier generation reaches further if the next one's snapshot has arrived late, for example from a former leader.
 """
 
 
@@ -60,17 +59,19 @@ class Catalog:
         """List one generation after the other, except those whose snapshot has never arrived."""
         return (span for span in map(self._list_files, generations) if span.has_snapshot or span.files)
 
-    def _first_few(self, generations: list[Generation], count: int) -> list[Span]:
-        """List generations until `count` of them have entries."""
-        found = []
-        for span in self._list(generations):
-            found.append(span)
-            if not (count := count - bool(span.files)):
-                break
-        return found
-
     def _up_to(self, generations: list[Generation]) -> list[Span]:
-        return self._first_few(generations[::-1], 1 + NEIGHBOURS)[::-1]
+        """List the last generations, and each one in which a cluster may have gone on beside a copy of its volumes.
+
+        The copy has held an election, so such a generation is the last of its term, or it is out of order by its time.
+        """
+        found, wanted = [], LISTED_GENERATIONS
+        for generation, following in reversed(list(pairwise(generations + generations[-1:]))):
+            if generation.term != following.term or generation.time > following.time:
+                wanted = max(wanted, 1)
+            for span in self._list([generation] if wanted else []):
+                found.append(span)
+                wanted -= bool(span.files) and span.last >= following.index
+        return found[::-1]
 
     def _newest(self, generations: list[Generation]) -> Span:
         return list(_caught_up(self._up_to(generations)))[-1]
@@ -82,23 +83,25 @@ class Catalog:
         nested = ", ".join(shlex.quote(f"{outer}/{name}") for name in _list_histories(self.store, history))
         return nested and f"a later cluster has had the history {outer} as its archive, and its states are in {nested}"
 
-    @property
-    def spans(self) -> list[Span]:
-        """All generations, the oldest first, except for those that have not caught up with an earlier one."""
-        return list(self.spans_since(0))
+    def _split(self, until: int | datetime | None) -> tuple[list[Span], list[Generation]]:
+        """Return what may have the state as of an entry or a time, and the generations that begin later."""
+        begun = sum(until is None or not _is_after(each, until) for each in self._generations)
+        return self._up_to(self._generations[:begun]), self._generations[begun:]
 
     def spans_since(self, time: int) -> Iterator[Span]:
-        """Yield the `spans` from a few before this time on. Each is listed when its turn has come."""
-        begun = [each for each in self._generations if each.time < time]
-        return _caught_up(chain(self._up_to(begun), self._list(self._generations[len(begun) :])))
+        """Yield the generations with the entries from a time on, and some earlier ones. Each is listed in its turn.
+
+        A generation is left out if it has not caught up with an earlier one.
+        """
+        earlier, later = self._split(from_milliseconds(time - 1))
+        return _caught_up(chain(earlier, self._list(later)))
 
     def find(self, until: int | datetime | None) -> Span:
         """Return the generation with the state as of an entry or a time; the newest for None. Raises `ConfigError`."""
-        begun = [each for each in self._generations if until is None or not _is_after(each, until)]
-        nearby = self._up_to(begun) + self._first_few(self._generations[len(begun) :], NEIGHBOURS)
-        spans = list(_caught_up(nearby))
-        span = spans[-1] if until is None else _choose(spans, until)
-        if other := next((each for each in nearby if each.contradicts(span.generation)), None):
+        earlier, later = self._split(until)
+        span = self._newest(self._generations) if until is None else _choose(chain(earlier, self._list(later)), until)
+        suspects = chain(earlier, self._list(each for each in later if each.term < span.generation.term))
+        if other := next((each for each in suspects if each.contradicts(span.generation)), None):
             paths = (f"{self.store.location}/{each.generation.path}" for each in (other, span))
             text = "a copy of the cluster's volumes has written to the archive too, so {} and {} contradict each other"
             raise ConfigError(f"{text.format(*paths)}; move away the one that you do not want", field="archive")
@@ -113,7 +116,7 @@ class Catalog:
         """Return the replicated time with which the history ends; None if no entry tells it."""
         span = self._newest(self._generations)
         contents = self._first_intact(span, reversed(span.files))
-        return next(filter(None, map(clocks_of, reversed(contents.entries))), None) if contents else None
+        return contents and next(filter(None, map(time_from_entry, reversed(contents.entries))), None)
 
     def _first_intact(self, span: Span, files: Iterable[LogFile]) -> LogContents | None:
         for file in files:
@@ -142,16 +145,21 @@ def _is_after(generation: Generation, until: int | datetime) -> bool:
     return generation.time > to_milliseconds(until) if isinstance(until, datetime) else generation.index > until
 
 
-def _choose(spans: list[Span], until: int | datetime) -> Span:
-    later = [each for each in spans if _is_after(each.generation, until)]
-    if len(later) == len(spans):
-        raise ConfigError(f"the archive goes back to {_start(later[0])}; use an older backup", field="until")
-    span = spans[-1 - len(later)]
+def _choose(spans: Iterable[Span], until: int | datetime) -> Span:
+    span = later = None
+    for each in _caught_up(spans):
+        if _is_after(each.generation, until):
+            later = each
+            break
+        span = each
+    if span is None:
+        assert later is not None
+        raise ConfigError(f"the archive goes back to {_start(later)}; use an older backup", field="until")
     is_within = to_milliseconds(until) <= span.time if isinstance(until, datetime) else until <= span.last
-    if is_within or (later and later[0].generation.index <= span.last):
+    if is_within or (later and later.generation.index <= span.last):
         return span
     if later:
-        text = f"the archive has a gap between {_end(span)} and {_start(later[0])}; choose a state outside of it"
+        text = f"the archive has a gap between {_end(span)} and {_start(later)}; choose a state outside of it"
     else:
         text = f"the archive ends with {_end(span)}; leave out --until for that state"
     raise ConfigError(text, field="until")

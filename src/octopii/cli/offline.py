@@ -27,6 +27,7 @@ from octopii.replica.archiving.layout import Span
 from octopii.replica.backup.directory_history import DirectoryHistory
 from octopii.replica.backup.export import Gap, load_directory, newest_manifest
 from octopii.replica.backup.history import History
+from octopii.replica.backup.times import format_time
 from octopii.walrus.filesystem import RealFileSystem
 from octopii.walrus.inspect import ReadOnlyLog
 
@@ -148,17 +149,20 @@ class OfflineLoader:
         Raises `ConfigError` if the code may lead to another state than the cluster had, and prints lesser doubts.
         """
         info, gap = describe_program(applier.state_machine, renamed_from=renamed_from), Gap()
+        next_time = None
         with self._open(source, until) as history:
             history.check_class(info)
             if isinstance(until, datetime):
                 newest = source.newest_time() if isinstance(source, Catalog) else None
-                until = history.index_at(until, now=datetime.now(UTC), newest=newest)
+                until, next_time = history.index_at(until, now=datetime.now(UTC), newest=newest)
             warning = "" if accept_replay else history.check_replay(info, self.create_applier, until)
             if isinstance(source, Catalog) or until is not None:
                 with progress_bar("entries") as show:
                     history.load(applier, until, show)
             else:
                 gap = load_directory(str(source), applier, info, vfs=RealFileSystem())
+        if isinstance(until, int) and next_time is not None:
+            print(f"the first entry that is left out is {until + 1} of {format_time(next_time)}", file=sys.stderr)
         if warning:
             print(f"warning: {warning}", file=sys.stderr)
         return gap

@@ -120,6 +120,6 @@ def restore(store, machine, until=None):
     """Give a new state machine a state of the archive, and return its applier."""
     applier = Applier(machine, timer=time.perf_counter)
     with downloaded(store, Catalog(store).find(until)) as history:
-        index = until if until is None or isinstance(until, int) else history.index_at(until)
+        index = until if until is None or isinstance(until, int) else history.index_at(until)[0]
         history.load(applier, index, lambda *_: None)
     return applier

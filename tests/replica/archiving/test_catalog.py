@@ -12,9 +12,9 @@ HISTORY = "a" * 32
 HOUR = 3_600_000
 
 
-def add(store, index, last, *, term=1):
+def add(store, index, last, *, term=1, hour=None):
     """Add the names of a generation whose entry N has the time of hour N."""
-    generation = Generation(HISTORY, index, term, index * HOUR, "")
+    generation = Generation(HISTORY, index, term, (hour or index) * HOUR, "")
     store.files[f"{generation.path}/snapshot"] = b""
     if last > index:
         store.files[LogFile(index + 1, last, term, last * HOUR).path_in(generation)] = b""
@@ -29,7 +29,7 @@ def aged(generations):
 
 
 @pytest.mark.parametrize(
-    ("until", "index", "requests"), [(None, 0, 6), (45, 40, 9), (from_milliseconds(45 * HOUR), 40, 9)]
+    ("until", "index", "requests"), [(None, 0, 6), (45, 40, 8), (from_milliseconds(45 * HOUR), 40, 8)]
 )
 def test_the_listings_of_an_export_do_not_depend_on_the_age_of_the_archive(until, index, requests):
     """A week has 168 generations."""
@@ -60,5 +60,47 @@ def test_a_later_generation_of_an_earlier_term_is_a_contradiction():
     store = aged(5)
     add(store, 61, 70, term=2)
     add(store, 68, 80)
+    with pytest.raises(ConfigError, match="contradict each other"):
+        Catalog(store).find(65)
+
+
+def test_generations_with_gaps_between_them_do_not_hide_one_that_reaches_further():
+    """Their number does not matter."""
+    store = aged(5)
+    continued = add(store, 60, 100)
+    for index in range(61, 80, 2):
+        add(store, index, index + 1)
+    assert Catalog(store).find(None).generation == continued
+
+
+@pytest.mark.parametrize("terms", [[2] * 5, [2, 3, 4, 5, 6]])
+def test_the_generations_of_a_copy_do_not_hide_the_original(terms):
+    """The original has written on in its term, and a state of the copy contradicts it."""
+    store = aged(5)
+    original = add(store, 60, 5000)
+    add(store, 61, 61)
+    for number, term in enumerate(terms, 7):
+        add(store, 10 * number, 10 * number + 10, term=term)
+    assert [Catalog(store).find(until).generation for until in (None, 115)] == [original] * 2
+    add(store, 120, 6000, term=terms[-1])
+    with pytest.raises(ConfigError, match="contradict each other"):
+        Catalog(store).find(None)
+
+
+def test_a_copy_with_the_same_term_shows_in_the_times():
+    """It has reached higher indexes before the original began its generation."""
+    store = aged(5)
+    original = add(store, 60, 5000, hour=200)
+    for index in range(60, 120, 10):
+        add(store, index + 1, index + 11)
+    assert Catalog(store).find(None).generation == original
+
+
+def test_a_contradiction_is_found_many_generations_later():
+    """The names tell which generations have an earlier term."""
+    store = aged(5)
+    for index in range(60, 120, 10):
+        add(store, index, index + 10, term=2)
+    add(store, 200, 210)
     with pytest.raises(ConfigError, match="contradict each other"):
         Catalog(store).find(65)

@@ -30,7 +30,7 @@ def jump(archived, seconds):
 
 def index_at(archived, until, **more):
     with downloaded(archived.store, Catalog(archived.store).find(until)) as history:
-        return history.index_at(until, **more)
+        return history.index_at(until, **more)[0]
 
 
 def test_only_the_times_at_which_the_cluster_was_ahead_are_refused():
@@ -52,14 +52,32 @@ def test_only_the_times_at_which_the_cluster_was_ahead_are_refused():
 
 
 def test_a_date_in_the_future_or_a_later_generation_shows_it_too():
-    """A jump of days ends the generation, before its entries can tell anything."""
+    """A jump of days ends the generation, before its dates can run slow."""
     archived = Archived()
     archived.write()
     jump(archived, 2 * 86400.0)
     until = write_and_note(archived, 8.0)
     archived.write()
-    assert index_at(archived, until)
+    with pytest.raises(ConfigError, match="had jumped ahead"):
+        index_at(archived, until)
     with pytest.raises(ConfigError, match="in the future by the clock of this host"):
         index_at(archived, until, now=until)
     with pytest.raises(ConfigError, match="was ahead then"):
         index_at(archived, until, newest=Catalog(archived.store).newest_time())
+
+
+def test_a_jump_shows_although_the_cluster_was_down_until_the_clocks_had_caught_up():
+    """No entry has a date that runs slow. The times during the downtime are not in doubt."""
+    archived = Archived(members=1, compact_interval=600.0)
+    node = archived.cluster.leader
+    archived.write()
+    jump(archived, 30.0)
+    until, names = from_milliseconds(node.wall // 1_000_000), archived.names
+    node.stop()
+    archived.world.run(60.0)
+    while_down = from_milliseconds(node.wall // 1_000_000)
+    node.start()
+    archived.write()
+    with pytest.raises(ConfigError, match="had jumped ahead by 30 s"):
+        archived.restored(until)
+    assert archived.restored(while_down) == names

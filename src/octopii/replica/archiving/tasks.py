@@ -12,7 +12,7 @@ from octopii.replica.apply.work import SnapshotManifest
 from octopii.replica.archiving import layout
 from octopii.replica.archiving.layout import Generation, LogContents, LogFile, Span, Store
 from octopii.replica.backup.backup_file import encode_header
-from octopii.replica.backup.times import time_of
+from octopii.replica.backup.times import time_from_entry, to_milliseconds
 from octopii.replica.disk.snapshots import COPY_BYTES, SnapshotStore, encode_manifest
 
 MAX_STEP_MS = 86_400_000
@@ -77,7 +77,7 @@ def _find_tail(store: Store, generation: Generation) -> Tail | None:
 def upload_log(store: Store, generation: Generation, contents: LogContents, *, term: int, time: int) -> int:
     """Write a log file, and return its size. `time` stands in if no entry has one."""
     entries, data = contents.entries, layout.encode_log(contents)
-    times = map(time_of, reversed(entries))
+    times = map(to_milliseconds, filter(None, map(time_from_entry, reversed(entries))))
     file = LogFile(entries[0].index, entries[-1].index, term, next(filter(None, times), time))
     store.write(file.path_in(generation), [data], len(data))
     return len(data)

@@ -17,7 +17,7 @@ from octopii.raft import Entry
 from octopii.replica.apply.applier import Applier
 from octopii.replica.apply.work import SnapshotManifest
 from octopii.replica.backup import export
-from octopii.replica.backup.times import MAX_AHEAD_SECONDS, clocks_of, format_time, time_of, to_milliseconds, was_ahead
+from octopii.replica.backup.times import MAX_AHEAD_SECONDS, date_shift, format_time, time_from_entry, to_milliseconds
 from octopii.state_machine import StateMachine
 from octopii.store.built_in import BuiltInState
 from octopii.wire.entries import ReplicatedTime
@@ -74,30 +74,35 @@ class History(ABC):
             yield from (LoggedCommand(index, to_milliseconds(applier.state.time), *each) for each in found)
             found.clear()
 
-    def index_at(self, date: datetime, *, now: datetime | None = None, newest: ReplicatedTime | None = None) -> int:
-        """Return the last entry that is not later than a date. Raises `ConfigError` if the log ends before it.
+    def index_at(
+        self, date: datetime, *, now: datetime | None = None, newest: ReplicatedTime | None = None
+    ) -> tuple[int, int | None]:
+        """Return the last entry that is not later than a date, and the time of the next entry, if there is one.
 
-        It also does if the next entry may be older than its date. `now` can show that, and so can the time of any later
-        entry, such as the `newest` of an archive.
+        Raises `ConfigError` if the log ends before the date, or if a wrong clock may have dated the next entry too
+        late. The entries around it can show that, and so can this host's date `now` and the archive's `newest` time.
         """
         time = to_milliseconds(date)
         starts = [each for each in self._starts if each is None or to_milliseconds(each.time) <= time]
         if not starts:
-            return 0  # which `load` refuses
-        index, latest = index_of(starts[-1]), 0 if starts[-1] is None else to_milliseconds(starts[-1].time)
-        for entry in (entries := self._entries_after(starts[-1])):
+            return 0, None  # which `load` refuses
+        start = starts[-1]
+        index, term, latest = (0, 0, ReplicatedTime()) if start is None else (start.index, start.term, start.time)
+        for entry in (entries := self._entries_after(start)):
             if isinstance(entry, int):
                 raise CorruptLogError(self._describe_unreadable(entry), path=self._name)
-            latest = max(latest, time_of(entry))
-            if latest > time:
-                later = (clocks_of(each) for each in entries if isinstance(each, Entry))
-                _check_date(entry, filter(None, chain([newest], later)), now)
-                return index
+            if (written := time_from_entry(entry)) is not None:
+                if to_milliseconds(written) > time:
+                    later = (time_from_entry(each) for each in entries if isinstance(each, Entry))
+                    jump = date_shift(latest, written) if entry.term == term else 0  # a new leader follows a downtime
+                    _check_date(entry.index, written, time, jump, filter(None, chain([newest], later)), now)
+                    return index, to_milliseconds(written)
+                term, latest = entry.term, latest.latest(written)
             index = entry.index
-        if latest < time:
-            text = f"the log in {self._name} ends with entry {index} of {format_time(latest)}"
+        if to_milliseconds(latest) < time:
+            text = f"the log in {self._name} ends with entry {index} of {format_time(to_milliseconds(latest))}"
             raise ConfigError(f"{text}; leave out --until for that state", field="until")
-        return index
+        return index, None
 
     def load(self, applier: Applier, until: int | None, on_entry: Callable[[int, int], None]) -> None:
         """Give a new applier the state as of an entry, or of the last. Raises `ConfigError` if that is not here.
@@ -152,19 +157,21 @@ def index_of(start: SnapshotManifest | None) -> int:
     return start.index if start is not None else 0
 
 
-def _check_date(entry: Entry, later: Iterable[ReplicatedTime], now: datetime | None) -> None:
-    """Raise `ConfigError` if replicated time was ahead at the first entry that an export would leave out."""
-    time = clocks_of(entry)
-    assert time is not None
+def _check_date(
+    index: int, time: ReplicatedTime, until: int, jump: int, later: Iterable[ReplicatedTime], now: datetime | None
+) -> None:
+    """Raise `ConfigError` if replicated time may have been ahead at the first entry that an export would leave out."""
     if now is not None and time.utc / 1e9 > now.timestamp() + MAX_AHEAD_SECONDS:
         doubt = "which is in the future by the clock of this host"
-    elif any(was_ahead(time, each) for each in later):
+    elif any(date_shift(time, each) < 0 for each in later):
         doubt = "but the cluster's time was ahead then, because of a wrong clock"
+    elif (time.utc - jump) // 1_000_000 <= until:
+        doubt = f"but the cluster's time had jumped ahead by {jump / 1e9:,.0f} s, because of a wrong clock or a pause"
     else:
         return
     raise ConfigError(
-        f"the time of --until is doubtful: entry {entry.index} is dated {format_time(to_milliseconds(time))}, {doubt}, "
-        f"so it may have been written before that time; --until {entry.index - 1} saves the state before that entry, "
+        f"the time of --until is doubtful: entry {index} is dated {format_time(to_milliseconds(time))}, {doubt}, "
+        f"so it may have been written before that time; --until {index - 1} saves the state before that entry, "
         "and octopii history lists the later ones",
         field="until",
     )

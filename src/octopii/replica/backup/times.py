@@ -30,17 +30,16 @@ def format_time(time: int) -> str:
     return from_milliseconds(time).isoformat(timespec="milliseconds")
 
 
-def clocks_of(entry: Entry) -> ReplicatedTime | None:
+def time_from_entry(entry: Entry) -> ReplicatedTime | None:
     """Return the replicated time of an entry; None for those of the Raft core."""
     return decode_entry(entry.data).time if entry.kind is EntryKind.NORMAL and entry.data else None
 
 
-def time_of(entry: Entry) -> int:
-    """Return the time of an entry in milliseconds; 0 if it has none."""
-    return to_milliseconds(clocks_of(entry) or ReplicatedTime())
+def date_shift(time: ReplicatedTime, later: ReplicatedTime) -> int:
+    """Return by how many nanoseconds the date has outrun the monotonic clock; 0 if right clocks can explain it.
 
-
-def was_ahead(time: ReplicatedTime, later: ReplicatedTime) -> bool:
-    """Whether a later time shows that a date was ahead: the date then runs slower than the monotonic clock."""
+    The shift is negative if the date was ahead at first, because it then runs at half speed.
+    """
     passed = later.monotonic - time.monotonic
-    return passed - (later.utc - time.utc) > MAX_AHEAD_SECONDS * 1e9 + MAX_DRIFT * passed
+    shift = later.utc - time.utc - passed
+    return shift if abs(shift) > MAX_AHEAD_SECONDS * 1e9 + MAX_DRIFT * passed else 0
