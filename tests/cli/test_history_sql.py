@@ -5,14 +5,15 @@ import contextlib
 import pytest
 
 from octopii import BlockingNode, sql
-from octopii.cli.history_sql import MAX_UPLOADS, SqlHistory
+from octopii.cli.history_sql import SqlHistory
 from octopii.sql.messages import Block, Commit, Statement, Transaction, Upload, encode
 from octopii.sql.uploads import encode_block
 from tests.cli.processes import invoke
+from tests.cli.test_dev import wait_until
 from tests.cli.test_history import config_for, history
 
 INSERT = "INSERT INTO item VALUES (?)"
-ROWS = [[f"{number:0999}"] for number in range(1000)]
+ROWS = [[f"{number:0999}"] for number in range(1500)]
 
 
 @pytest.fixture(scope="module")
@@ -38,7 +39,7 @@ def test_a_large_transaction_has_a_short_line_for_each_statement(directory):
     assert (names, len(set(indexes)), len(text) < 3000) == (("sql",) * 4, 2, True)
     assert statements[1] == "[['DELETE FROM item']]"
     assert statements[2].startswith(f"[['{INSERT}'")
-    assert statements[2].endswith("'... and 999 more times']]")
+    assert statements[2].endswith("'... and 1,499 more times']]")
     assert "\\x1bx" in statements[3]
     assert "WHERE rowid = 1" in statements[3]
     assert invoke("history", directory, "--since", times[-1]).stdout.decode().endswith(text.partition("\n")[2])
@@ -46,9 +47,33 @@ def test_a_large_transaction_has_a_short_line_for_each_statement(directory):
 
 def test_json_has_all_of_a_large_transaction_in_one_line(directory):
     """An `executemany` may have run in several steps."""
-    _, listed = (each["arguments"] for each in history(directory) if not each["name"].startswith("octopii."))
+    _, listed = (each["arguments"] for each in history(directory) if each["name"] == "sql")
     assert listed[0] == ["DELETE FROM item"]
     assert [row for each in listed if each[0] == INSERT for row in each[1:]] == ROWS
+
+
+def test_json_has_the_pieces_too(directory):
+    """Release 1.2 has listed them, and they are all that there is of a transaction without a commit."""
+    pieces = [each["arguments"][0] for each in history(directory) if not each["name"]]
+    assert sum("DELETE FROM item" in each for each in pieces) == 2
+
+
+def commit(uploaded_bytes):
+    return encode(Commit(Transaction(0.0, 0, [Statement("SELECT 1")], [], turn=7, uploaded_bytes=uploaded_bytes)))
+
+
+def test_since_finds_the_pieces_in_earlier_generations(tmp_path):
+    """A large transaction is itself a reason for a new generation."""
+    config = config_for(tmp_path / "node", archive=tmp_path / "a", archive_interval=0.01, snapshot_every_bytes=100_000)
+    data = encode_block(Block([Statement(INSERT, ROWS[:200])], []))
+    with BlockingNode(config, sql.SqliteStateMachine()) as node:
+        wait_until(lambda: node.status["archive"]["index"])
+        node.propose(encode(Upload(0, False, 0, data, turn=7)))
+        wait_until(lambda: len(list(tmp_path.glob("a/*/*/snapshot"))) > 1, seconds=20)
+        node.propose(commit(len(data)))
+    whole = invoke("history", tmp_path / "a").stdout
+    assert INSERT.encode() in whole
+    assert invoke("history", tmp_path / "a", "--since", whole.split()[1].decode()).stdout == whole
 
 
 @pytest.mark.parametrize("first", [0, 1])
@@ -58,8 +83,6 @@ def test_pieces_are_joined_by_their_transaction_and_a_missing_one_is_named(first
     for offset in range(first, len(data)):
         for seed in (0, offset + 1):
             piece = Upload(seed, False, 0 if seed else offset, data[offset : offset + 1], turn=7)
-            assert listing.describe("", encode(piece), in_full=True) == ()
-    commit = Commit(Transaction(0.0, 0, [Statement("SELECT 1")], [], turn=7, uploaded_bytes=len(data)))
-    (((text,), last),) = listing.describe("", encode(commit), in_full=True)
+            assert listing.describe(encode(piece), as_json=False) == []
+    ((_, ((text,), last)),) = listing.describe(commit(len(data)), as_json=True)
     assert (text.startswith("-- the first statements are missing" if first else "DELETE"), last) == (True, ["SELECT 1"])
-    assert len(listing._uploads) == MAX_UPLOADS

@@ -2,8 +2,8 @@
 
 import contextlib
 import sys
-from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING, Annotated
+from collections.abc import Iterator
+from typing import Annotated
 
 import msgspec
 import typer
@@ -18,7 +18,6 @@ from octopii.cli.offline import (
     open_history,
     open_source,
     parse_time,
-    warn_of_nested,
 )
 from octopii.errors import CommandError, CorruptLogError
 from octopii.jobs.messages import AddWorker, Claim, Enqueue, EnqueueMany, Tick
@@ -29,8 +28,8 @@ from octopii.store.messages import RESERVED, EndLeases, Write, decode_command
 from octopii.typed.call_marks import REFUSED
 from octopii.typed.commands import called_name, split_prefix
 
-if TYPE_CHECKING:
-    from octopii.cli.history_sql import SqlHistory
+TRANSACTION_MS = 600_000
+"""How long before --since an archive is read. The first pieces of a large SQL transaction precede its commit."""
 
 
 def history(
@@ -45,15 +44,19 @@ def history(
     Rejected commands are listed too, and a retried one is listed once. The last ones may not have been acknowledged.
     Only --json lists the internal commands of workers, schedules and locks, and large SQL transactions in full.
     """
-    internal, left_out, sql = _InternalCommands(), 0, _SqlCommands()
+    internal, left_out, sql = _InternalCommands(), 0, None
+    with contextlib.suppress(ModuleNotFoundError):  # the extra for SQL may not be installed
+        from octopii.cli.history_sql import SqlHistory
+
+        sql = SqlHistory()
     with one_line_errors():
         earliest = 0 if since is None else to_milliseconds(parse_time(since, "--since"))
-        for each in _commands(open_source(source), earliest):
+        for each in _commands(open_source(source), earliest - TRANSACTION_MS):
             if not as_json and internal.includes(each):  # also before --since, to learn its leases
                 left_out += each.time >= earliest
                 continue
-            lines = sql.describe(each, as_json=as_json)  # also before --since, to join the pieces of a transaction
-            if each.time >= earliest:
+            lines = None if sql is None or each.for_store else sql.describe(each.command, as_json=as_json)
+            if each.time >= earliest:  # earlier commands may have the pieces of a transaction
                 for name, arguments in [_describe(each, as_json=as_json)] if lines is None else lines:
                     _print(each, name, arguments, as_json=as_json)
     if left_out:
@@ -99,7 +102,6 @@ def _commands(source: Source, since: int) -> Iterator[LoggedCommand]:
 
 def _archived_commands(archive: Catalog, since: int) -> Iterator[LoggedCommand]:
     """Yield the commands of one generation after the other, and report the gaps between them."""
-    warn_of_nested(archive)
     listed, corrupt = 0, None
     for span in archive.spans_since(since):
         if corrupt is not None:
@@ -163,23 +165,3 @@ def _job_arguments(encoded: bytes | list[bytes]) -> object:
         return decode_untyped(encoded)
     except (ValueError, msgspec.DecodeError, RecursionError):
         return encoded
-
-
-class _SqlCommands:
-    """Spares the histories of other classes the import of the SQL package, which may not even be installed."""
-
-    def __init__(self) -> None:
-        self._history: SqlHistory | None = None
-
-    def describe(self, logged: LoggedCommand, *, as_json: bool) -> Iterable[tuple[str, object]] | None:
-        """Return name and arguments of each line for the next command; None if it is no SQL."""
-        prefix, call = split_prefix(logged.command)
-        if logged.for_store or not call.startswith((b"\x92", b"\x93", b"\x94", b"\x96")) or called_name(call):
-            return None
-        try:
-            from octopii.cli.history_sql import SqlHistory
-        except ModuleNotFoundError:
-            return None
-        self._history = self._history or SqlHistory()
-        lines = self._history.describe(prefix, call, in_full=as_json)
-        return None if lines is None else ((f"{prefix}sql", each) for each in lines)
