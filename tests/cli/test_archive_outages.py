@@ -93,11 +93,10 @@ def test_ctrl_c_ends_the_wait_for_log_files(server):
             process.kill()
 
 
-@pytest.mark.parametrize("size", [1 << 20, 11 << 20])
+@pytest.mark.parametrize("size", [2 << 20, 11 << 20])
 def test_a_large_upload_gets_more_time_than_a_small_one(server, monkeypatch, size):
     """The timeout of obstore runs while it sends. The larger size is uploaded in parts."""
     monkeypatch.setattr(bucket, "TIMEOUT_SECONDS", 0.05)
-    monkeypatch.setattr(bucket, "BYTES_PER_TIMEOUT", 1000)
     store, data, server.upload_seconds = open_store(URL), os.urandom(size), 0.1
     store.write("large", [data], size)
     assert server.objects["shop/large"] == data

@@ -5,7 +5,6 @@ import os
 import re
 from collections.abc import Iterable, Iterator
 from datetime import timedelta
-from functools import cache
 from typing import TYPE_CHECKING
 
 from obstore.exceptions import BaseError, GenericError
@@ -25,11 +24,11 @@ PARTS_IN_FLIGHT = 2
 """A large file is uploaded in parts of at least `PART_BYTES`. S3 permits 10,000 of them."""
 
 TIMEOUT_SECONDS = 30.0
-BYTES_PER_TIMEOUT = 1 << 20
-"""Seconds without a reply after which a request fails, and the bytes of an upload for which it gets them once more.
+"""Seconds without a reply after which a request fails. obstore counts them while it is still sending."""
 
-obstore counts while it is still sending. These numbers are enough for an uplink of 0.3 Mbit/s.
-"""
+LARGE_BYTES = 1 << 20
+LARGE_TIMEOUT_SECONDS = 510.0
+"""A larger upload gets this longer timeout. Both timeouts are enough for an uplink of 0.3 Mbit/s."""
 
 RETRIES = 3
 RETRY_SECONDS = 10.0
@@ -56,20 +55,18 @@ class BucketStore:
                 raise ConfigError(f"{name} has to be a URL that begins with https:// or http://", field="archive")
         self._allows_http = any(each.startswith("http://") for each in endpoints.values())
         self._has_replied = False  # until then, the address may be wrong
-        self._client = cache(self._create_client)
         try:
-            self._store = self._client(0)
+            self._store = self._create_client(TIMEOUT_SECONDS, RETRY_SECONDS)
+            self._large_uploads = self._create_client(LARGE_TIMEOUT_SECONDS, UPLOAD_RETRY_SECONDS)
         except (BaseError, ValueError) as error:
             raise ConfigError(f"cannot use the archive {url}: {_describe(error)}", field="archive") from None
 
-    def _create_client(self, more_timeouts: int) -> "ObjectStore":
+    def _create_client(self, timeout: float, retry_seconds: float) -> "ObjectStore":
         # The usual limit on a whole request would end the download of a large snapshot.
-        timeout = timedelta(seconds=(1 + more_timeouts) * TIMEOUT_SECONDS)
-        options: ClientConfig = {"timeout": timedelta(days=1), "read_timeout": timeout}
+        options: ClientConfig = {"timeout": timedelta(days=1), "read_timeout": timedelta(seconds=timeout)}
         if self._allows_http:
             options["allow_http"] = True
-        seconds = UPLOAD_RETRY_SECONDS if more_timeouts else RETRY_SECONDS
-        retries: RetryConfig = {"max_retries": RETRIES, "retry_timeout": timedelta(seconds=seconds)}
+        retries: RetryConfig = {"max_retries": RETRIES, "retry_timeout": timedelta(seconds=retry_seconds)}
         return from_url(self.location, client_options=options, retry_config=retries)
 
     def list(self, directory: str) -> list[str]:
@@ -98,9 +95,8 @@ class BucketStore:
 
     def write(self, path: str, chunks: Iterable[bytes], size: int) -> None:
         """Create an object."""
-        part = max(PART_BYTES, size // MAX_PARTS)
+        part, client = max(PART_BYTES, size // MAX_PARTS), self._large_uploads if size > LARGE_BYTES else self._store
         with self._os_errors():
-            client = self._client(min(size, PARTS_IN_FLIGHT * part) // BYTES_PER_TIMEOUT)
             if size <= PART_BYTES:
                 client.put(path, b"".join(chunks), use_multipart=False)
             else:
