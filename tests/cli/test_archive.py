@@ -6,6 +6,7 @@ import os
 import pty
 import re
 import shutil
+import socket
 import subprocess
 import sys
 import textwrap
@@ -98,15 +99,17 @@ def test_other_code_is_refused_unless_the_replay_is_accepted(archive, monkeypatc
     assert list(state(archive, "--accept-replay")) == NAMES
 
 
-def test_a_history_stays_readable_with_another_one_inside(archive, tmp_path):
-    """Release 1.2 has nested them. The warning names the inner one, which may be the one that was meant."""
+def test_a_history_with_another_one_inside_has_no_newest_state_but_stays_readable(archive, tmp_path):
+    """Release 1.2 has nested them. The error names the inner history, and the option for the end of the outer one."""
     (outer,) = shutil.copytree(archive, tmp_path / "copy").iterdir()
     inner = shutil.copytree(outer, outer / ("b" * 32))
     for source in (outer, outer.parent):
-        assert list(state(source)) == NAMES
-        for command in (("history", source), ("state", source, *MACHINE)):
-            assert f"its states are in {inner}\n" in invoke(*command).stderr.decode()
-    assert (bool(history(inner)), b"its states are in" in invoke("history", inner).stderr) == (True, False)
+        export = ["snapshot", "export", source, tmp_path / f"{source.name}.backup", *MACHINE]
+        refusal = one_line(invoke(*export))
+        assert f"name {inner} " in refusal
+        assert invoke(*export, *re.search(r"--until \d+", refusal)[0].split()).returncode == 0
+        assert (list(state(export[3])), len(history(source))) == (NAMES, len(NAMES))
+    assert list(state(inner)) == NAMES
 
 
 class Store(Shop):
@@ -197,7 +200,7 @@ def test_the_status_warns_of_nodes_with_another_archive():
 @pytest.mark.integration
 @pytest.mark.parametrize("has_list", [False, True])
 def test_a_restore_that_gets_sigterm_leaves_nothing(tmp_path, has_list):
-    """Its replay ends too. A node with a member list runs meanwhile."""
+    """Its replay ends too. A node with a member list runs meanwhile, and resets the watchdog of systemd."""
     source = """
         import os, pathlib, time
         from octopii import TypedStateMachine, command
@@ -220,14 +223,25 @@ def test_a_restore_that_gets_sigterm_leaves_nothing(tmp_path, has_list):
     options[0] = f"--members={address}" if has_list else options[0]
     command = [OCTOPII, "serve", *options, "--data-dir", "new/node", "--restore", "archive"]
     (tmp_path / "new").mkdir()
-    with subprocess.Popen(command, cwd=tmp_path, env=os.environ | {"REPLAY": "1"}, stderr=subprocess.PIPE) as restore:
+    notify = f"octopii-{os.getpid()}-{has_list}"
+    environment = os.environ | {"REPLAY": "1", "NOTIFY_SOCKET": f"@{notify}"}
+    with subprocess.Popen(command, cwd=tmp_path, env=environment, stderr=subprocess.PIPE) as restore:
         try:
             wait_until((tmp_path / "replays").exists, restore.poll)
-            assert not has_list or is_without_cluster(address)
+            if has_list:
+                assert is_without_cluster(address)
+                assert b"WATCHDOG=1" in next_notification(notify)
         finally:
             restore.terminate()
         assert b"SIGTERM has ended the restore" in restore.communicate(timeout=60)[1]
     assert os.listdir(tmp_path / "new") == ["node"] * has_list
+
+
+def next_notification(name):
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listener:
+        listener.bind(f"\0{name}")
+        listener.settimeout(20.0)
+        return listener.recv(4096)
 
 
 def is_without_cluster(address):
@@ -243,7 +257,7 @@ def test_a_restore_does_not_choose_between_a_history_and_one_inside_of_it(archiv
     (address,) = free_addresses(1)
     options = ["--members", address, "--data-dir", tmp_path / "node", *MACHINE, "--restore"]
     refused = octopii("serve", *options, outer)
-    assert (refused.returncode, f"its states are in {inner}; restore these" in refused.stderr.decode()) == (2, True)
+    assert (refused.returncode, f"name {inner} " in refused.stderr.decode()) == (2, True)
     with contextlib.closing(Server([*options, inner], tmp_path / "log", cwd=Path(__file__).parents[2])) as server:
         server.start()
         server.wait_for_log("became leader")
@@ -321,3 +335,25 @@ def test_a_replay_has_the_hash_seed_of_the_cluster_and_shows_its_progress(seed, 
         replayed = subprocess.check_output([OCTOPII, "state", "archive", *machine], cwd=tmp_path, stderr=errors)
         assert b"snapshot" in shown.read(4096)
     assert json.loads(replayed) == json.loads(live)
+
+
+@pytest.mark.heavy
+def test_the_watchdog_is_reset_while_a_backup_is_copied(archive, tmp_path):
+    """The node's thread does that, so the node does not reply meanwhile."""
+    source = """
+        import pathlib, time
+        from octopii.cli import restore
+        from tests.cli.test_history import Shop
+
+        restore.bootstrap_from_file = lambda *_, **__: (pathlib.Path("copies").touch(), time.sleep(100))
+    """
+    (tmp_path / "slow.py").write_text(textwrap.dedent(source))
+    options = ["--members", *free_addresses(1), "--state-machine", "slow:Shop", "--restore", archive]
+    notify, path = f"octopii-{os.getpid()}", os.pathsep.join(map(os.path.abspath, [*sys.path, "."]))
+    environment = os.environ | {"NOTIFY_SOCKET": f"@{notify}", "PYTHONPATH": path}
+    with subprocess.Popen([OCTOPII, "serve", *options], cwd=tmp_path, env=environment) as restore:
+        try:
+            wait_until((tmp_path / "copies").exists, restore.poll)
+            assert all(b"WATCHDOG=1" in next_notification(notify) for _ in range(2))
+        finally:
+            restore.kill()

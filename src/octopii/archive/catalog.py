@@ -15,7 +15,7 @@ from octopii.archive.outages import patiently
 from octopii.errors import ConfigError, CorruptLogError
 from octopii.replica.archiving import layout
 from octopii.replica.archiving.layout import Generation, LogContents, LogFile, Span, Store
-from octopii.replica.backup.times import format_time, from_milliseconds, time_from_entry, to_milliseconds
+from octopii.replica.backup.times import format_time, time_from_entry, to_milliseconds
 from octopii.wire.entries import ReplicatedTime
 
 LISTED_GENERATIONS = 3
@@ -76,30 +76,30 @@ class Catalog:
     def _newest(self, generations: list[Generation]) -> Span:
         return list(_caught_up(self._up_to(generations)))[-1]
 
-    def describe_nested(self) -> str:
-        """Name the histories inside of this one, which release 1.2 has written if it was given this one as archive."""
-        history = self._generations[0].history
-        outer = f"{self.store.location}/{history}".rstrip("/")
-        nested = ", ".join(shlex.quote(f"{outer}/{name}") for name in _list_histories(self.store, history))
-        return nested and f"a later cluster has had the history {outer} as its archive, and its states are in {nested}"
-
-    def _split(self, until: int | datetime | None) -> tuple[list[Span], list[Generation]]:
-        """Return what may have the state as of an entry or a time, and the generations that begin later."""
-        begun = sum(until is None or not _is_after(each, until) for each in self._generations)
-        return self._up_to(self._generations[:begun]), self._generations[begun:]
+    def _refuse_nested(self, newest: Span) -> None:
+        """Release 1.2 has accepted a history as --archive, and has written the next history inside of it."""
+        if names := _list_histories(self.store, newest.generation.history):
+            outer = f"{self.store.location}/{newest.generation.history}".rstrip("/")
+            inner = " or ".join(shlex.quote(f"{outer}/{name}") for name in names)
+            text = f"the history {outer} contains the history of a later cluster; name {inner} for the newest state"
+            raise ConfigError(f"{text}, or export the earlier cluster's with --until {newest.last}", field="archive")
 
     def spans_since(self, time: int) -> Iterator[Span]:
         """Yield the generations with the entries from a time on, and some earlier ones. Each is listed in its turn.
 
         A generation is left out if it has not caught up with an earlier one.
         """
-        earlier, later = self._split(from_milliseconds(time - 1))
-        return _caught_up(chain(earlier, self._list(later)))
+        begun = sum(each.time < time for each in self._generations)
+        return _caught_up(chain(self._up_to(self._generations[:begun]), self._list(self._generations[begun:])))
 
     def find(self, until: int | datetime | None) -> Span:
         """Return the generation with the state as of an entry or a time; the newest for None. Raises `ConfigError`."""
-        earlier, later = self._split(until)
-        span = self._newest(self._generations) if until is None else _choose(chain(earlier, self._list(later)), until)
+        begun = sum(until is None or not _is_after(each, until) for each in self._generations)
+        earlier, later = self._up_to(self._generations[:begun]), self._generations[begun:]
+        if until is None:
+            self._refuse_nested(span := self._newest(self._generations))
+        else:
+            span = _choose(chain(earlier, self._list(later)), until)
         suspects = chain(earlier, self._list(each for each in later if each.term < span.generation.term))
         if other := next((each for each in suspects if each.contradicts(span.generation)), None):
             paths = (f"{self.store.location}/{each.generation.path}" for each in (other, span))
@@ -116,7 +116,7 @@ class Catalog:
         """Return the replicated time with which the history ends; None if no entry tells it."""
         span = self._newest(self._generations)
         contents = self._first_intact(span, reversed(span.files))
-        return contents and next(filter(None, map(time_from_entry, reversed(contents.entries))), None)
+        return next(filter(None, map(time_from_entry, reversed(contents.entries))), None) if contents else None
 
     def _first_intact(self, span: Span, files: Iterable[LogFile]) -> LogContents | None:
         for file in files:

@@ -79,12 +79,6 @@ def open_source(text: str) -> Source:
     return Catalog(store) if patiently(store, path.is_dir) and is_archive(store) else path
 
 
-def warn_of_nested(archive: Catalog) -> None:
-    """Say if the user may have meant another history, which lies inside of this one."""
-    if nested := archive.describe_nested():
-        print(f"warning: {nested}", file=sys.stderr)
-
-
 def match_hash_seed(source: Source, until: Until) -> None:
     """Restart the process, unless it has the hash seed with which the cluster has applied the entries."""
     if isinstance(source, Catalog):
@@ -139,7 +133,6 @@ class OfflineLoader:
 
     def _open(self, source: Source, until: Until) -> contextlib.AbstractContextManager[History]:
         if isinstance(source, Catalog):
-            warn_of_nested(source)
             return download_history(source, source.find(until), self._scratch)
         return open_history(source)
 

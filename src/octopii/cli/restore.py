@@ -10,12 +10,9 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
-from types import FrameType
-from typing import NoReturn
 
 import typer
 
-from octopii.archive.catalog import Catalog
 from octopii.archive.stores import open_store
 from octopii.cli.common import fail, parse_path
 from octopii.cli.exit_codes import EXIT_FAILED, EXIT_LOG, EXIT_USAGE
@@ -32,6 +29,9 @@ from octopii.wire.handshake import STORAGE_ID_BYTES
 DISK_ERRORS = (errno.ENOSPC, errno.EDQUOT, errno.EIO)
 """The errors after which another start may succeed."""
 
+_POLL_SECONDS = 0.05
+"""Interval at which an export is checked, if no node runs meanwhile."""
+
 _files = RealFileSystem()
 
 
@@ -42,24 +42,29 @@ class Restore:
         """`export_options` are those with which `octopii snapshot export` replays an archive."""
         self._source = source if is_url(source) else str(parse_path(source))
         self._id_prefix, self._export_options = id_prefix, export_options
-        is_archive = is_url(source) or os.path.isdir(self._source)
+        self.is_archive: bool = is_url(source) or os.path.isdir(self._source)
         if os.path.exists(os.path.join(self._source, "superblock")):
             text = f"{self._source} is a data directory: save its state with octopii snapshot export, and restore that"
             raise ConfigError(text, field="restore")
-        self._mark = mark_of_archive(open_store(self._source).location) if is_archive else b""
-        self._backup = "" if is_archive else self._source
+        self._mark = mark_of_archive(open_store(self._source).location) if self.is_archive else b""
+        self._backup = "" if self.is_archive else self._source
         self._is_wanted = False
-        self._scratch: tempfile.TemporaryDirectory[str] | None = None
+        self._scratch = ""
+        self._export: subprocess.Popen[bytes] | None = None
+        self._closing = contextlib.ExitStack()
+        self.is_running: bool = False
+        """Whether `run` is filling the data directory. The node cannot reply meanwhile."""
 
-    def prepare(self, config: Config) -> None:
+    def prepare(self, config: Config, signals: Sequence[int]) -> None:
         """Restore now. With a member list only check: the first node restores when it knows that all are empty."""
-        with self._os_errors(config):
+        with self._os_errors(config), contextlib.closing(self):
             if self._mark and is_restored(config, self._mark, vfs=_files):
                 text = "has been restored from %s before, and continues with its own data; remove --restore"
                 NodeLogger(config.node_id, time.monotonic).info(text, self._source)
             elif not config.members:
-                if self._mark:
-                    self.export(config)
+                while not self.ask_for_backup():
+                    time.sleep(_POLL_SECONDS)
+                    self.poll_export(config, signals)
                 self.run(config)
             elif not self._mark:
                 check_restorable(config, self._backup, vfs=_files)
@@ -75,47 +80,47 @@ class Restore:
             fail(text, EXIT_LOG if error.errno in DISK_ERRORS else EXIT_USAGE)
 
     def ask_for_backup(self) -> bool:
-        """Return whether `run` can begin. If not, `is_export_due` tells the main thread to call `export`."""
+        """Return whether `run` can begin. A node that can join never asks, and so never reads the archive."""
         self._is_wanted = True
         return bool(self._backup)
 
-    @property
-    def is_export_due(self) -> bool:
-        """Whether the node knows that it has to restore an archive. A node that can join never reads it."""
-        return self._is_wanted and not self._backup
+    def poll_export(self, config: Config, signals: Sequence[int] = ()) -> None:
+        """Save the newest state of the archive if that is wanted, without waiting for it.
 
-    def export(self, config: Config) -> None:
-        """Save the newest state of the archive. That needs the old cluster's hash seed, and so another process."""
-
-        def stop(number: int, _frame: FrameType | None = None) -> NoReturn:
-            fail(f"{signal.Signals(number).name} has ended the restore; the node has no data yet", EXIT_FAILED)
-
-        NodeLogger(config.node_id, time.monotonic).info("reads the newest state in %s", self._source)
-        with self._os_errors(config), contextlib.ExitStack() as closing:
-            for number in (signal.SIGTERM, signal.SIGINT):
-                closing.callback(signal.signal, number, signal.signal(number, stop))
-            if nested := Catalog(open_store(self._source)).describe_nested():
-                remedy = "restore these, or save the earlier state with octopii snapshot export and restore that file"
-                raise ConfigError(f"{nested}; {remedy}", field="restore")
-            beside = config.effective_data_dir.absolute().parent
-            self._scratch = tempfile.TemporaryDirectory(
-                prefix="restore-", dir=beside if os.access(beside, os.W_OK) else None
-            )
-            backup = f"{self._scratch.name}/backup"
-            command = [sys.executable, "-m", "octopii", "snapshot", "export", *self._export_options, "--"]
-            export = closing.enter_context(
-                subprocess.Popen([*command, self._source, backup], stdout=subprocess.DEVNULL)
-            )
-            closing.callback(export.terminate)
-            code = export.wait()
-        if code < 0:
-            stop(-code)
-        if code:
+        Raises `typer.Exit` if the export has failed, or if this process has received `signals` before its end.
+        """
+        if self._backup or not self._is_wanted:
+            return
+        self._export = self._export or self._start_export(config)
+        code = -signals[0] if signals else self._export.poll()
+        if code == 0:
+            self._backup = f"{self._scratch}/backup"
+        elif code is not None and code < 0:
+            fail(f"{signal.Signals(-code).name} has ended the restore; the node has no data yet", EXIT_FAILED)
+        elif code is not None:
             raise typer.Exit(code)  # it has said why
-        self._backup = backup
+
+    def _start_export(self, config: Config) -> "subprocess.Popen[bytes]":
+        """An export needs the old cluster's hash seed, and so another process."""
+        NodeLogger(config.node_id, time.monotonic).info("reads the newest state in %s", self._source)
+        beside = config.effective_data_dir.absolute().parent
+        with self._os_errors(config):
+            scratch = tempfile.TemporaryDirectory(prefix="restore-", dir=beside if os.access(beside, os.W_OK) else None)
+            self._scratch = self._closing.enter_context(scratch)
+            command = [sys.executable, "-m", "octopii", "snapshot", "export", *self._export_options, "--"]
+            export = subprocess.Popen([*command, self._source, f"{self._scratch}/backup"], stdout=subprocess.DEVNULL)
+        self._closing.enter_context(export)
+        self._closing.callback(export.terminate)
+        return export
+
+    def close(self) -> None:
+        """End the export, and delete its files."""
+        self._closing.close()
+        self._is_wanted, self._export, self._backup = False, None, "" if self.is_archive else self._source
 
     def run(self, config: Config, others: Sequence[MemberInfo] = ()) -> None:
         """Fill the node's data directory, which has to be empty."""
+        self.is_running = True
         bootstrap_from_file(
             config,
             self._backup,
@@ -125,7 +130,7 @@ class Restore:
             others=others,
             mark=self._mark,
         )
-        if self._scratch is not None:
-            self._scratch.cleanup()
+        self._closing.close()
+        self.is_running = False
         logger = NodeLogger(config.node_id, time.monotonic)
         logger.info("belongs to a new cluster, which begins with the state in %s", self._source)

@@ -248,7 +248,9 @@ def _serve(
     loaded = load_machine(state_machine)
     output.attach()  # its module may have set up logging
     if restore is not None:
-        restore.prepare(config)
+        if restore.is_archive:  # its export has to end with this process
+            stop.install(config)
+        restore.prepare(config, stop.received)
     is_quiet = seed.has_listened  # it has said all that before its restart
     if not is_quiet:
         _report_missing_tls(NodeLogger(config.node_id, time.monotonic), config)
@@ -327,6 +329,8 @@ def _run(
     """Start the node, watch it, and shut it down. The HTTP server runs all the time, so that probes get a reason."""
     server = http_server(node, config, http, insecure_views=insecure_views)
     with contextlib.ExitStack() as closing:
+        if restore is not None:
+            closing.callback(restore.close)
         try:
             started = closing.enter_context(server)
         except OSError as error:
@@ -372,7 +376,7 @@ def _start(node: BlockingNode, config: Config, stop: _StopSignal) -> None:
 def _watch(node: BlockingNode, stop: _StopSignal, restore: Restore | None) -> None:
     """Report to systemd until a signal comes or the node fails, and shut the node down."""
     config = node._thread.config
-    notifier = ServiceNotifier(os.environ)
+    notifier, status = ServiceNotifier(os.environ), dict[str, Any]()
     while not stop.wait(_WATCH_SECONDS):
         config = node._thread.config  # with a member list, the id may have changed
         if node.failure is not None:
@@ -384,14 +388,16 @@ def _watch(node: BlockingNode, stop: _StopSignal, restore: Restore | None) -> No
                 text = "start it again: it repairs its log from the other members, or names the remedy"
                 fail(f"node {config.node_id} has stopped: {failure}; {text}", EXIT_LOG)
             fail(f"node {config.node_id} has stopped: {failure}", exit_code_for(failure))
-        if restore is not None and restore.is_export_due:  # the node runs on meanwhile, so that probes get a reply
-            with contextlib.ExitStack() as at_failure:
-                at_failure.callback(_shut_down, node, config)
-                restore.export(config)
-                at_failure.pop_all()
         try:
+            if restore is not None:
+                restore.poll_export(config)
             status = node.status
+        except typer.Exit:
+            _shut_down(node, config)
+            raise
         except (ShuttingDown, TimeoutError):  # look again later; if it never replies, the watchdog ends the process
+            if restore is not None and restore.is_running and status:
+                notifier.report(status)  # copying a large backup keeps the node's thread busy
             continue
         # A removed node may be taken back. One with another history has to be seen, and not restarted.
         stays = (config.members and status["was_removed"]) or status["has_other_history"]
@@ -402,6 +408,8 @@ def _watch(node: BlockingNode, stop: _StopSignal, restore: Restore | None) -> No
     NodeLogger(node.id, time.monotonic).info("received %s and stops", signal.Signals(stop.received[0]).name)
     notifier.stopping(grace_seconds(config))
     _shut_down(node, config)
+    if restore is not None:
+        restore.poll_export(config, stop.received)
 
 
 def grace_seconds(config: Config) -> float:

@@ -29,7 +29,7 @@ def aged(generations):
 
 
 @pytest.mark.parametrize(
-    ("until", "index", "requests"), [(None, 0, 6), (45, 40, 8), (from_milliseconds(45 * HOUR), 40, 8)]
+    ("until", "index", "requests"), [(None, 0, 7), (45, 40, 8), (from_milliseconds(45 * HOUR), 40, 8)]
 )
 def test_the_listings_of_an_export_do_not_depend_on_the_age_of_the_archive(until, index, requests):
     """A week has 168 generations."""
