@@ -12,7 +12,7 @@ URL = "s3://bucket/shop"
 
 
 class FaultyS3(ThreadingHTTPServer):
-    """`fault(method, key)` may return a status to reply with, or "break" to send only half of the reply."""
+    """`fault(method, key)` may return a status to reply with, "break" to send half of the reply, or "drop" for none."""
 
     request_queue_size = 64
 
@@ -20,7 +20,7 @@ class FaultyS3(ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), _Handler)
         self.objects, self.parts, self.requests = {}, {}, []
         self.fault = lambda method, key: None
-        self.upload_seconds = 0.0
+        self.upload_seconds, self.max_reply_bytes = 0.0, None
 
     def handle_error(self, *_):
         """A client that has given up is no error."""
@@ -53,6 +53,8 @@ class _Handler(BaseHTTPRequestHandler):
         start = int(re.sub(r"\D", "", self.headers.get("Range", "0")))
         server.requests.append((self.command, key, start))
         fault, status, headers, reply = server.fault(self.command, key), 200, {}, b""
+        if fault == "drop":
+            return
         if isinstance(fault, int):
             status, reply = fault, f"<Error><Code>Status{fault}</Code><Message>no\x1b[2J</Message></Error>".encode()
         elif "list-type" in query:
@@ -76,7 +78,7 @@ class _Handler(BaseHTTPRequestHandler):
         for name, value in headers.items():
             self.send_header(name, value)
         self.end_headers()
-        self.wfile.write(reply[: len(reply) // 2] if fault == "break" else reply)
+        self.wfile.write(reply[: len(reply) // 2] if fault == "break" else reply[: server.max_reply_bytes])
 
     do_PUT = do_POST = do_DELETE = do_GET  # noqa: N815
 

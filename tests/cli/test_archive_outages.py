@@ -50,6 +50,24 @@ def test_a_download_continues_where_it_broke(server):
     assert server.requests[-1][2] >= 3 << 20
 
 
+def test_a_download_that_makes_progress_needs_no_help(server):
+    """The reader of a log file would begin again. Each reply is cut after the same number of bytes."""
+    server.objects["shop/large"], server.max_reply_bytes = os.urandom(1 << 20), 300_000
+    assert b"".join(open_store(URL).read("large")) == server.objects["shop/large"]
+
+
+@pytest.mark.parametrize("first", ["drop", 503])
+def test_dropped_connections_are_waited_for_before_the_first_success(server, monkeypatch, first):
+    """An error of the server proves the address. Without one, the wait is short, and ends with the remedy."""
+    faults = ["drop"] * 3 + [first]
+    server.fault = lambda *_: faults.pop() if faults else None
+    assert invoke("history", URL).returncode == 0
+    monkeypatch.setattr(bucket, "FIRST_REPLY_SECONDS", 0.0)
+    faults += ["drop"] * 3 + [first]
+    ran = invoke("history", URL)
+    assert (bool(ran.returncode), b"AWS_ENDPOINT_URL" in ran.stderr) == (first == "drop",) * 2
+
+
 def test_an_outage_without_an_end_is_an_error(server, monkeypatch):
     """It names the cause."""
     monkeypatch.setattr(outages, "OUTAGE_SECONDS", 0.01)

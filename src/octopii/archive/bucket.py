@@ -3,6 +3,7 @@
 import contextlib
 import os
 import re
+import time
 from collections.abc import Iterable, Iterator
 from datetime import timedelta
 from typing import TYPE_CHECKING
@@ -13,7 +14,6 @@ from obstore.store import from_url
 from octopii.archive.outages import Outage
 from octopii.errors import ConfigError
 from octopii.replica.archiving.layout import SNAPSHOT
-from octopii.replica.disk.snapshots import COPY_BYTES
 
 if TYPE_CHECKING:
     from obstore.store import ClientConfig, ObjectStore, RetryConfig
@@ -38,9 +38,16 @@ UPLOAD_RETRY_SECONDS = 240.0
 A part that fails would take the whole upload with it. It is repeated for nearly the five minutes that obstore permits.
 """
 
+FIRST_REPLY_SECONDS = 30.0
+"""Seconds for which dropped connections are an outage, if the store has never replied. Its address may be wrong."""
+
+CHUNK_BYTES = 64 << 10
+"""Bytes of a download that arrive together. A connection that breaks loses fewer than these."""
+
 MAX_ERROR_CHARACTERS = 400
 
 _ENDPOINTS = ("AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT")
+_ADDRESS_REMEDY = "check the credentials and the address, such as AWS_ENDPOINT_URL with its http:// or https://"
 _BUSY_STATUSES = ("408", "429", "500", "502", "503", "504")
 
 
@@ -54,7 +61,7 @@ class BucketStore:
             if re.fullmatch(r"https?://[!-~]+", endpoint) is None:
                 raise ConfigError(f"{name} has to be a URL that begins with https:// or http://", field="archive")
         self._allows_http = any(each.startswith("http://") for each in endpoints.values())
-        self._has_replied = False  # until then, the address may be wrong
+        self._has_replied, self._reply_due = False, time.monotonic() + FIRST_REPLY_SECONDS
         try:
             self._store = self._create_client(TIMEOUT_SECONDS, RETRY_SECONDS)
             self._large_uploads = self._create_client(LARGE_TIMEOUT_SECONDS, UPLOAD_RETRY_SECONDS)
@@ -82,12 +89,14 @@ class BucketStore:
 
         def next_chunk() -> bytes:
             nonlocal position, stream
-            chunks, stream = stream, None
-            with self._os_errors():
-                if chunks is None:
+            chunks, stream, chunk = stream, None, None
+            if chunks is not None:
+                with contextlib.suppress(BaseError):  # this reply has made progress, so ask for the rest at once
+                    chunk = bytes(next(chunks, b""))
+            if chunk is None:
+                with self._os_errors():
                     reply = self._store.get(path, options={"range": {"offset": position}} if position else None)
-                    chunks = reply.stream(min_chunk_size=COPY_BYTES)
-                chunk = bytes(next(chunks, b""))
+                    chunk = bytes(next(chunks := reply.stream(min_chunk_size=CHUNK_BYTES), b""))
             position, stream = position + len(chunk), chunks
             return chunk
 
@@ -116,11 +125,14 @@ class BucketStore:
             yield
         except (BaseError, FileNotFoundError) as error:
             status = re.search(r"status code: (\d+)", str(error))  # obstore has no attribute for it
-            if status is None:
-                may_pass = self._has_replied and isinstance(error, GenericError)
-            else:
-                may_pass = status[1] in _BUSY_STATUSES
-            raise (Outage if may_pass else OSError)(_describe(error)) from None
+            text, may_pass = _describe(error), isinstance(error, GenericError)
+            if status is not None:
+                self._has_replied, may_pass = True, status[1] in _BUSY_STATUSES
+            elif may_pass and not self._has_replied:
+                was_dropped = re.findall(r"kind: (\w+)", str(error))[:1] in (["Request"], ["Interrupted"])
+                may_pass = was_dropped and time.monotonic() < self._reply_due
+                text = f"it has never replied ({text}); {_ADDRESS_REMEDY}"
+            raise (Outage if may_pass else OSError)(text) from None
         self._has_replied = True
 
 
