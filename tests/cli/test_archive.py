@@ -72,6 +72,7 @@ def test_a_data_directory_is_exported_by_time_too(tmp_path):
             node.call(Shop.order, name)
     export = ("snapshot", "export", tmp_path / "node", tmp_path / "backup", *MACHINE, "--until")
     assert "ends with entry" in one_line(invoke(*export, "2999-01-01T00:00Z"))
+    assert "pass --state-machine MODULE:Shop" in one_line(invoke(*export[:4]))
     assert "goes back to" in one_line(invoke(*export, "1999-01-01T00:00Z"))
     assert invoke(*export, history(tmp_path / "node")[0]["time"]).returncode == 0
     assert list(state(tmp_path / "backup")) == NAMES[:1]
@@ -120,6 +121,7 @@ def test_the_states_of_a_class_are_exported_under_its_new_name(archive, tmp_path
     """Each error names the next option. A node with the new class needs none of them for the backup."""
     renamed, first = ("--state-machine", f"{__name__}:Store"), history(archive)[0]["index"]
     export = ["snapshot", "export", archive, tmp_path / "backup", *renamed, "--until", first]
+    assert re.search("--renamed-from Shop, without a module.*--accept-replay", one_line(invoke(*export)))
     for option in (["--renamed-from", "Shop"], ["--accept-replay"]):
         assert " ".join(option) in one_line(invoke(*export))
         export += option
@@ -153,6 +155,19 @@ def test_a_node_refuses_an_unusable_archive(location, text, tmp_path, monkeypatc
     with pytest.raises(ConfigError, match=text) as raised, BlockingNode(config_for("node", archive=location), Shop()):
         pass
     assert ("secret" not in str(raised.value), os.listdir(tmp_path)) == (True, [])
+
+
+def test_a_mistyped_url_is_not_taken_for_a_backup_file():
+    """The error does not speak of keys, because the location has none."""
+    with pytest.raises(ConfigError, match=r"s3://BUCKET/PREFIX, gs://... or az://...$"):
+        Restore("s3:/bucket/shop", b"", ())
+
+
+def test_an_export_remarks_on_a_date_in_the_future(archive, tmp_path, monkeypatch):
+    """The operator would otherwise learn of the wrong clock only with --until."""
+    assert b"future" not in invoke("snapshot", "export", archive, tmp_path / "a", *MACHINE).stderr
+    monkeypatch.setattr("octopii.cli.snapshot.MAX_AHEAD_SECONDS", -86400.0)
+    assert b"in the future" in invoke("snapshot", "export", archive, tmp_path / "b", *MACHINE).stderr
 
 
 def test_object_storage_names_its_extra(monkeypatch):
@@ -246,7 +261,8 @@ def next_notification(name):
 
 def is_without_cluster(address):
     with BlockingClient(address, timeout=30.0) as client:
-        return not client.node_status()["leader"]
+        status = client.node_status()
+    return not status["leader"] and "is reading the archive" in str(status)
 
 
 @pytest.mark.heavy

@@ -21,18 +21,12 @@ from octopii.replica.archiving import layout
 from octopii.replica.archiving.layout import Author, LogContents, LogFile, Span, Store
 from octopii.replica.backup import export
 from octopii.replica.backup.backup_file import read_header
-from octopii.replica.backup.history import REMEDY, History
+from octopii.replica.backup.history import REMEDY, History, wrong_class_error
 from octopii.replica.disk.data_directory import code_in_name, derived_name, is_derived_name
 from octopii.walrus.filesystem import RealFileSystem
 
 PARALLEL_REQUESTS = 16
 """Log files that are downloaded at a time. They are small, so the latency of a request is what counts."""
-
-_OWN_MODULES = {
-    "KvStateMachine": "octopii.machines.kv",
-    "SqliteStateMachine": "octopii.sql",
-    "DjangoSqlite": "octopii.django",
-}
 
 
 class ProgressBar(Protocol):
@@ -147,9 +141,7 @@ class ArchivedHistory(History):
         """Raise `ConfigError` if the archive belongs to another state machine."""
         name = self._manifest.state_machine
         if name not in ("", program.name, program.renamed_from):
-            text = f"this state of the archive belongs to state machine {name}, not {program.name}"
-            remedy = f"pass --state-machine {_OWN_MODULES.get(name, 'MODULE')}:{name}"
-            raise ConfigError(f"{text}; {remedy}, or --renamed-from {name} if you renamed it", field="state_machine")
+            raise wrong_class_error("this state of the archive", name, program)
 
     def check_replay(self, program: Program, create_applier: Callable[[], Applier], until: int | None) -> str:
         """Raise `ConfigError` if other code has applied the commands up to `until`. Return a lesser doubt."""

@@ -28,7 +28,9 @@ def open_store(location: str | os.PathLike[str], *, node: Config | None = None) 
     if not is_url(location) and not _MISTYPED_URL.match(os.fspath(location)):
         return DirectoryStore(resolve_path(location, field="archive"), node)
     if _BUCKET_URL.fullmatch(str(location)) is None:  # not quoted, because it may have a password
-        text = "an archive is a directory, or s3://BUCKET/PREFIX, gs://... or az://...; keys belong in the environment"
+        text = "an archive is a directory, or s3://BUCKET/PREFIX, gs://... or az://..."
+        if re.search("[@?]", str(location)):
+            text += "; keys belong in the environment"
         if str(location).lower().startswith("file:"):
             text = "name the directory of an archive by its path, such as /backup instead of file:///backup"
         raise ConfigError(text, field="archive")

@@ -46,6 +46,8 @@ class Restore:
         if os.path.exists(os.path.join(self._source, "superblock")):
             text = f"{self._source} is a data directory: save its state with octopii snapshot export, and restore that"
             raise ConfigError(text, field="restore")
+        if not os.path.exists(self._source):
+            open_store(self._source)  # refuses a mistyped URL
         self._mark = mark_of_archive(open_store(self._source).location) if self.is_archive else b""
         self._backup = "" if self.is_archive else self._source
         self._is_wanted = False

@@ -3,6 +3,7 @@
 import contextlib
 import sys
 import tempfile
+import time
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -37,7 +38,7 @@ from octopii.cli.terminal import print_text
 from octopii.client.client import BlockingClient
 from octopii.errors import NotApplied, OctopiiError
 from octopii.replica.backup.export import Export, write_backup
-from octopii.replica.backup.times import format_time, to_milliseconds
+from octopii.replica.backup.times import MAX_AHEAD_SECONDS, format_time, to_milliseconds
 from octopii.walrus.filesystem import RealFileSystem
 
 snapshot: Final = typer.Typer(
@@ -219,6 +220,8 @@ def snapshot_export(
         print_text(f"{file}: {done.size:,} bytes, the state as of entry {done.index} of term {done.term}")
         if not isinstance(opened, Path):
             print(f"the cluster had this state at {when}", file=sys.stderr)
+        if applier.state.time.utc / 1e9 > time.time() + MAX_AHEAD_SECONDS:
+            print(f"warning: {when} is in the future, so the cluster or this host had a wrong clock", file=sys.stderr)
         _warn_of_corruption(done)
 
 

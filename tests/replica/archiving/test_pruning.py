@@ -45,7 +45,7 @@ def test_a_clock_that_is_a_month_ahead_for_some_seconds_deletes_nothing(archived
     archived.write()
     archived.world.run(2 * PRUNE_SECONDS)
     assert files <= archived.store.files.keys()
-    assert re.search("archive keeps growing.*give --until the index", node.replica.status.warnings.find()["clock"])
+    assert re.search("30 days ahead.*keeps growing.*--until the index", node.replica.status.warnings.find()["clock"])
     assert archived.restored(index) == names
 
 

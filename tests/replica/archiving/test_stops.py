@@ -45,6 +45,7 @@ def test_a_stop_in_a_long_outage_names_the_entries_and_a_restart_uploads_them(or
         archived.world.run(3.0)
     assert warned(caplog)[0].startswith(f"node {nodes[0].id}: ")
     assert all(f"may lack entries {first} to " in each and "cannot write" in each for each in warned(caplog))
+    assert "with the --state-machine of this node" in warned(caplog)[0]
     assert archived.restored() != names
     archived.store.broken.clear()
     cluster.start()
@@ -132,3 +133,14 @@ def test_only_a_leader_with_a_majority_uploads_a_snapshot_at_its_stop(members, c
         assert (archived.restored(), warned(caplog)) == (names, [])
     else:
         assert "needs a new snapshot, which only a leader uploads" in warned(caplog)[0]
+
+
+def test_a_node_that_has_never_reached_the_archive_does_not_guess_its_end(caplog):
+    """It has restarted during the outage."""
+    archived, _ = behind(1)
+    node, archived.store.broken = archived.cluster.leader, {"list", "write"}
+    node.kill()
+    node.start()
+    archived.write(waits=False)
+    node.stop()
+    assert "may lack entries up to " in warned(caplog)[0]

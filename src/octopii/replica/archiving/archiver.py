@@ -164,11 +164,11 @@ class Archiver:
         """Start nothing more, give up a snapshot that is on its way, and warn of the entries that are missing."""
         if self._to is not None and self.is_connected and (missing := self._missing):
             self._node.logger.warning(
-                "stops although the archive %s may lack entries %d to %d (%s); unless another leader uploads them, "
-                "start the cluster again when the archive works, or save this node's state for a restore with: "
-                "octopii snapshot export %s FILE",
+                "stops although the archive %s may lack entries %s to %d (%s); unless another leader uploads them, "
+                "start the cluster again when the archive works, or save this node's state for a restore: run "
+                "octopii snapshot export %s FILE with the --state-machine of this node",
                 self._to.store.location,
-                missing[0],
+                missing[0] if missing[0] > 1 else "up",  # a node that has not reached the archive cannot know
                 missing[-1],
                 self._error or "the upload has not finished",
                 shlex.quote(str(self._node.config.effective_data_dir)),

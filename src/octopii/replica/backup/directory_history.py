@@ -15,9 +15,9 @@ from octopii.raft import Entry
 from octopii.replica.apply.applier import Applier
 from octopii.replica.apply.work import SnapshotManifest
 from octopii.replica.backup import export
-from octopii.replica.backup.history import REMEDY, History, index_of
+from octopii.replica.backup.history import REMEDY, History, index_of, wrong_class_error
 from octopii.replica.disk.checkpoint import decode_checkpoint
-from octopii.replica.disk.compatibility import check_compatible
+from octopii.replica.disk.compatibility import check_compatible, require_same_class
 from octopii.replica.disk.data_directory import TOPIC_PREFIX, code_in_name, derived_name, is_derived_name
 from octopii.replica.disk.snapshots import decode_manifest
 from octopii.walrus.filesystem import FileSystem
@@ -66,6 +66,10 @@ class DirectoryHistory(History):
 
     def check_class(self, program: Program) -> None:
         """Raise `ConfigError` if the directory belongs to another state machine."""
+        try:
+            require_same_class(program, self._identity, self._directory)
+        except ConfigError:  # its remedy is for a node
+            raise wrong_class_error(self._directory, self._identity.state_machine, program) from None
         check_compatible(program, self._identity, directory=self._directory, log=())
 
     def check_replay(self, program: Program, create_applier: Callable[[], Applier], until: int | None) -> str:

@@ -24,6 +24,12 @@ from octopii.wire.entries import ReplicatedTime
 
 REMEDY = "use the code that applied the entries, or pass --accept-replay"
 
+_OWN_MODULES = {
+    "KvStateMachine": "octopii.machines.kv",
+    "SqliteStateMachine": "octopii.sql",
+    "DjangoSqlite": "octopii.django",
+}
+
 
 class LoggedCommand(msgspec.Struct, frozen=True):
     """A command in the entry at `index`, for the user's state machine or the store. `time` is UTC in milliseconds."""
@@ -155,6 +161,16 @@ class History(ABC):
 def index_of(start: SnapshotManifest | None) -> int:
     """Return the last entry that a start contains."""
     return start.index if start is not None else 0
+
+
+def wrong_class_error(source: str, name: str, program: Program) -> ConfigError:
+    """Return the error for a state that belongs to the class `name`."""
+    return ConfigError(
+        f"{source} belongs to state machine {name}, not {program.name}; pass --state-machine "
+        f"{_OWN_MODULES.get(name, 'MODULE')}:{name}; if you have renamed the class, pass --renamed-from {name}, "
+        "without a module, and --accept-replay",
+        field="state_machine",
+    )
 
 
 def _check_date(

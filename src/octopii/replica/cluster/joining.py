@@ -257,6 +257,8 @@ class Joining:
             if self.ask_for_backup():
                 self.restored_members = members
                 self._restart()
+            else:
+                self._node.leadership.waits_for = f"{self._name} is reading the archive; see its log output"
             return
         self._peers.set_has_id(True)
         self._bootstrap.create(members, committed_index(ahead, lambda voter: self._node.clock.utc + ahead[voter]))

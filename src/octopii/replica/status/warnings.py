@@ -170,8 +170,9 @@ class Warnings(msgspec.Struct):
                 "check its time synchronization"
             )
         if lead > CLOCK_WARNING_SECONDS:
+            ahead = f"{lead / 86400:,.0f} days" if lead >= 2 * 86400 else f"{lead:,.0f} s"
             return (
-                f"replicated time is {lead:,.0f} s ahead of the voters' wall clocks: check their time synchronization; "
+                f"replicated time is {ahead} ahead of the voters' wall clocks: check their time synchronization; "
                 "if they are right now, it runs at half speed until they have caught up; meanwhile an archive keeps "
                 "growing, and dates in commands and backups are too late, so give --until the index of an entry"
             )
