@@ -59,14 +59,16 @@ class Catalog:
         """List one generation after the other, except those whose snapshot has never arrived."""
         return (span for span in map(self._list_files, generations) if span.has_snapshot or span.files)
 
-    def _up_to(self, generations: list[Generation]) -> list[Span]:
-        """List the last generations, and each one in which a cluster may have gone on beside a copy of its volumes.
+    def _up_to(self, generations: list[Generation], count: int) -> list[Span]:
+        """Of the first `count` generations, list the last few, and the last of each term.
 
-        The copy has held an election, so such a generation is the last of its term, or it is out of order by its time.
+        A cluster may have gone on there while a copy of its volumes wrote the later terms. Names that are out of order
+        prove that there was such a copy, and then all of these generations are listed.
         """
-        found, wanted = [], LISTED_GENERATIONS
-        for generation, following in reversed(list(pairwise(generations + generations[-1:]))):
-            if generation.term != following.term or generation.time > following.time:
+        is_ordered = all(a.term <= b.term and a.time <= b.time for a, b in pairwise(generations))
+        found, begun, wanted = [], generations[:count], LISTED_GENERATIONS if is_ordered else count
+        for generation, following in reversed(list(pairwise(begun + begun[-1:]))):
+            if generation.term != following.term:
                 wanted = max(wanted, 1)
             for span in self._list([generation] if wanted else []):
                 found.append(span)
@@ -74,7 +76,7 @@ class Catalog:
         return found[::-1]
 
     def _newest(self, generations: list[Generation]) -> Span:
-        return list(_caught_up(self._up_to(generations)))[-1]
+        return list(_caught_up(self._up_to(generations, len(generations))))[-1]
 
     def _refuse_nested(self, newest: Span) -> None:
         """Release 1.2 has accepted a history as --archive, and has written the next history inside of it."""
@@ -90,12 +92,12 @@ class Catalog:
         A generation is left out if it has not caught up with an earlier one.
         """
         begun = sum(each.time < time for each in self._generations)
-        return _caught_up(chain(self._up_to(self._generations[:begun]), self._list(self._generations[begun:])))
+        return _caught_up(chain(self._up_to(self._generations, begun), self._list(self._generations[begun:])))
 
     def find(self, until: int | datetime | None) -> Span:
         """Return the generation with the state as of an entry or a time; the newest for None. Raises `ConfigError`."""
         begun = sum(until is None or not _is_after(each, until) for each in self._generations)
-        earlier, later = self._up_to(self._generations[:begun]), self._generations[begun:]
+        earlier, later = self._up_to(self._generations, begun), self._generations[begun:]
         if until is None:
             self._refuse_nested(span := self._newest(self._generations))
         else:

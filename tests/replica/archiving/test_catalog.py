@@ -88,9 +88,10 @@ def test_the_generations_of_a_copy_do_not_hide_the_original(terms):
 
 
 def test_a_copy_with_the_same_term_shows_in_the_times():
-    """It has reached higher indexes before the original began its generation."""
+    """They are out of order, so any generation may be the one that reaches furthest."""
     store = aged(5)
-    original = add(store, 60, 5000, hour=200)
+    original = add(store, 60, 5000)
+    add(store, 62, 81, hour=200)
     for index in range(60, 120, 10):
         add(store, index + 1, index + 11)
     assert Catalog(store).find(None).generation == original
