@@ -70,18 +70,18 @@ def begin_query(state_machine: StateMachine) -> BeginQuery:
     return query
 
 
-def watch_query(clock: Clock, on_slow: Callable[[float, float, str], None] | None) -> None:
+def watch_query(clock: Clock, on_slow: Callable[[str], None] | None) -> None:
     """Have the node report on the query that runs on the apply thread; call it with None before that query returns.
 
     This is for queries that stay in C, where the node cannot interrupt them. While the query is slow, the node's thread
-    calls `on_slow(seconds, max_seconds, overdue)`: how long it has run, after how long a call counts as stuck, and why
-    it has to be interrupted, or "". A last call may come after the query has returned.
+    calls `on_slow(overdue)` with the reason why it has to be interrupted, or "". A last call may come after the query
+    has returned.
     """
     environment_of(clock).on_slow_query = on_slow
 
 
 def _finish_here(query: BackgroundQuery, clock: Clock) -> bytes:
-    def on_slow(_seconds: float, _max_seconds: float, overdue: str) -> None:
+    def on_slow(overdue: str) -> None:
         if overdue:
             query.interrupt(overdue)
 

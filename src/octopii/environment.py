@@ -74,7 +74,7 @@ class Environment:
     is_disk_low: Callable[[], bool] = bool
     """Whether the node is short of disk space. That differs between members, so no result may depend on it."""
     on_warning: Callable[[str], None] | None = None
-    on_slow_query: Callable[[float, float, str], None] | None = None
+    on_slow_query: Callable[[str], None] | None = None
     """Is called by the node's thread while a query is slow; see `octopii.background.watch_query`."""
 
     conversion: str = ""

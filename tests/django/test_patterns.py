@@ -103,6 +103,13 @@ def test_other_patterns_are_refused(pattern):
         matches(pattern, "a")
 
 
+def test_the_limit_on_a_text_counts_only_its_own_bytes():
+    """The marks that the function adds are no part of it."""
+    assert matches(r"^\w{1,1000}$", "a" * 90_000) is False
+    with pytest.raises(sqlite3.DataError, match="a text of 300,000 bytes"):
+        matches(r"^\w{1,1000}$", "a" * 300_000)
+
+
 def test_the_function_waits_for_cluster_version_4():
     """Earlier entries that called it have failed. `REGEXP` stays as it is."""
     member, query = Member(cls=DjangoSqlite), r"SELECT django_regexp('é', '__regex', '\w'), 'é' REGEXP '\w'"

@@ -121,7 +121,7 @@ def test_the_node_can_interrupt_a_single_long_step(member: Member, monkeypatch: 
     def collect_slowly(*arguments: Any) -> Any:
         monkeypatch.setattr(database, "collect_rows", real)
         watch = quick.watch
-        watch.on_slow(1.0, 10.0, "")
+        watch.on_slow("")
         assert watch.has_interrupted
         return real(*arguments)
 

@@ -119,7 +119,7 @@ def test_a_waiting_writer_and_the_list_of_locks_name_the_holder(cluster, connect
     with closing(connect()) as holder:
         holder.execute("BEGIN IMMEDIATE")
         for waiter in (lambda: connect(busy_timeout=0).execute("DELETE FROM t"), lambda: asyncio.run(write())):
-            with pytest.raises(sql.OperationalError, match=f"^database is locked.*it is held by a {named}$"):
+            with pytest.raises(sql.OperationalError, match=f"^database is locked.*it is held by a {named};"):
                 waiter()
         assert re.search(named, " ".join(invoke(*command).stdout.decode().split()))
         assert json.loads(invoke(*command, "--json").stdout)[0]["holders"][0]["held_seconds"] > 86_000

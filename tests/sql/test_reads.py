@@ -330,13 +330,13 @@ def test_a_slow_read_after_a_write_fails_alone(octopii_cluster: Any, monkeypatch
 
 @pytest.mark.parametrize("turn", [None, 0, 5])
 def test_a_transaction_that_writes_may_read_until_its_deadline(member: Member, monkeypatch: Any, turn: Any) -> None:
-    """Here the node reports at each check of the steps that another ten seconds have passed."""
+    """Here the node reports at each check of the steps that the read is slow, but not overdue."""
     monkeypatch.setattr(sql.SqliteStateMachine, "_holds_turn", lambda *_: True)
-    seconds = count(0, 10)
-    monkeypatch.setattr(reads._ApplyThreadWatch, "on_steps", lambda watch: watch.on_slow(next(seconds), 2, ""))
+    reports = count()
+    monkeypatch.setattr(reads._ApplyThreadWatch, "on_steps", lambda watch: (next(reports), watch.on_slow(""))[1])
     begin(member, Try(Transaction(0.0, SEED, [Statement("UPDATE t SET x = 2")], [], turn=turn)))
     assert begin(member, Continue(0.0, SEED, 1, Statement(SLOW))).result.rows == [(10_000, 2)]
-    assert next(seconds) > 20
+    assert next(reports) > 2
 
 
 def test_a_read_with_few_steps_moves_when_the_node_notices_it(octopii_cluster: Any, monkeypatch: Any) -> None:

@@ -104,7 +104,7 @@ class ApplyMonitor:
         """Report to a query that has asked for it with `watch_query`."""
         on_slow = self._applier.state_machine.clock.octopii_environment.on_slow_query
         if on_slow is not None and len(results) == position:  # in this order, or it could be that of the next query
-            on_slow(self._replica.clock.now - self._since, self._max_seconds, overdue)
+            on_slow(overdue)
 
     def end_queries(self) -> None:
         """Interrupt all queries until `close`: the node is stopping, and their callers are gone."""

@@ -152,7 +152,7 @@ class SqliteStateMachine(StateMachine):
             self._trial.end()  # it has run without them
             self._writer.define_functions(tuple(self.sql_functions))
         functions = self._writer.functions or ()
-        if cluster_version_of(self.clock) >= DJANGO_PATTERNS_VERSION and DJANGO_REGEXP not in functions:
+        if version >= DJANGO_PATTERNS_VERSION and DJANGO_REGEXP not in functions:
             self._trial.end()
             self._writer.define_functions((DJANGO_REGEXP, *functions))
         if self._writer.row_changes is None and version >= CHANGED_ROWS_VERSION:

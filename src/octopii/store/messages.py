@@ -4,7 +4,7 @@ New fields are only added at the end, with a default. A command that older progr
 `CLUSTER_VERSION`.
 """
 
-from typing import Final, Literal
+from typing import Any, Final, Literal
 
 import msgspec
 
@@ -214,14 +214,14 @@ class Attempt(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     limit: int
     holder: str
-    process: str = ""
+    process: Any = ""
     """Host and process of a client whose `holder` is a word that commands compare. No command may depend on this,
-    because release 1.2 ignores it."""
+    because release 1.2 ignores it, whatever its type."""
 
     @property
     def name(self) -> str:
         """What people see of the client."""
-        return f"{self.holder} of {self.process}" if self.process else self.holder
+        return f"{self.holder} of {self.process}" if self.process and type(self.process) is str else self.holder
 
 
 class Page(msgspec.Struct, array_like=True, frozen=True, gc=False):

@@ -11,3 +11,7 @@ Order.objects.create(item="Zoë")
 assert Order.objects.filter(item__iregex="^z").exclude(item__regex="^z").count() == 1
 with transaction.atomic():
     assert Order.objects.filter(item__regex=r"^\pL+$").update(has_receipt=True) == 1
+with connection.cursor() as cursor:  # SQLite does not look for the function of a generated column that is added
+    cursor.execute("ALTER TABLE checked ADD COLUMN is_short AS (django_regexp(item, '__regex', '^.$')) VIRTUAL")
+    cursor.execute("INSERT INTO checked VALUES ('a')")
+    assert cursor.execute("SELECT is_short FROM checked").fetchall() == [(1,)]

@@ -10,7 +10,7 @@ from itertools import accumulate, chain
 from typing import Any, Final, Self
 
 from django.core.exceptions import ImproperlyConfigured, SynchronousOnlyOperation
-from django.db import connections
+from django.db import DatabaseError, connections
 from django.db.backends.base.client import BaseDatabaseClient
 from django.db.backends.sqlite3 import base, features, operations, schema
 from django.utils.asyncio import async_unsafe
@@ -27,6 +27,7 @@ _STATE_MACHINE: Final = "octopii.django:DjangoSqlite"
 _PLACEHOLDER: Final = re.compile("%[s%]")
 _BEFORE_VERSION_4: Final = {"django_regexp(": "(", ", '__regex', ": " REGEXP ", ", '__iregex', ": " REGEXP '(?i)' || "}
 """Turns what `regex_lookup` returns into Django's own SQL, for a cluster that does not have the function yet."""
+_PATTERN_ARGUMENTS: Final = re.compile(r", '__i?regex', '(?:[^']|'')*'\)")
 _BATCH_CHARACTERS = 4 << 20  # a statement may have 64 MiB, and JSON needs up to 12 bytes for a character
 
 
@@ -34,27 +35,19 @@ class Connection(sql.Connection):
     """`connection.connection`. It knows what its statements have done, also those that avoid Django's cursors."""
 
     database: "DatabaseWrapper"
-    _has_turn = False  # in the last transaction
 
     def cursor(self) -> sql.Cursor:
         """Return a cursor with SQLite's placeholders."""
         return RawCursor(self)
 
-    def enqueue(self, task: Task[..., Any], /, *args: Any, **kwargs: Any) -> sql.PendingJob:
-        """Make a job. That may begin a transaction, but does not take the turn."""
-        self._has_turn = self.holds_turn
-        return super().enqueue(task, *args, **kwargs)
-
     @property
     def holds_turn(self) -> bool:
         """Whether all other writers of the cluster wait for this connection."""
-        return self._has_turn and self.in_transaction
+        return self._channel.has_turn
 
-    @contextmanager
-    def running(self, statement: str) -> Iterator[None]:
+    def before_statement(self, statement: str) -> None:
         """Note a statement. Raises `OperationalError` if it would wait for a transaction of its own thread."""
-        self._has_turn = self.holds_turn
-        waits = not self._has_turn and takes_turn(statement, in_transaction=self.in_transaction)
+        waits = not self.holds_turn and takes_turn(statement, in_transaction=self.in_transaction)
         for other in connections.all(initialized_only=True) if waits else ():
             is_holder = isinstance(other.connection, Connection) and other.connection.holds_turn
             if is_holder and is_same_cluster(other.settings_dict, self.database.settings_dict):
@@ -65,8 +58,6 @@ class Connection(sql.Connection):
                 )
         for changes in self.database.migrations:
             changes.add(statement)
-        yield
-        self._has_turn |= waits
 
 
 class RawCursor(sql.Cursor):
@@ -74,20 +65,20 @@ class RawCursor(sql.Cursor):
 
     def execute(self, statement: str, parameters: Any = (), /) -> Self:
         """Run a statement."""
-        with self.connection.running(statement):
-            return super().execute(statement, parameters)
+        self.connection.before_statement(statement)
+        return super().execute(statement, parameters)
 
     def executemany(self, statement: str, parameters: Iterable[Any], /) -> Self:
         """Run a statement for each set of parameters."""
-        with self.connection.running(statement):
-            return super().executemany(statement, parameters)
+        self.connection.before_statement(statement)
+        return super().executemany(statement, parameters)
 
     def executescript(self, script: str, /) -> Self:
         """Run several statements. A migration then checks all foreign keys."""
         for changes in self.connection.database.migrations:
             changes.is_complete = False
-        with self.connection.running(script):
-            return super().executescript(script)
+        self.connection.before_statement(script)
+        return super().executescript(script)
 
 
 class Cursor(RawCursor):
@@ -98,6 +89,10 @@ class Cursor(RawCursor):
         statement, values = (query, ()) if params is None else (_convert(query, params), params)
         with self._handling_errors():
             try:
+                if "django_regexp(" in statement and statement.startswith(("CREATE ", "ALTER ")):
+                    # SQLite would notice a missing function or a refused pattern only at the first row.
+                    calls = (f"django_regexp(''{each}" for each in _PATTERN_ARGUMENTS.findall(statement))
+                    super().execute(", ".join(["SELECT django_regexp('', '', '')", *calls]))
                 return super().execute(statement, values)
             except sql.OperationalError as error:
                 if not str(error).endswith("no such function: django_regexp"):
@@ -227,7 +222,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
     def cluster(self) -> BlockingClient:
         """The client of this process, for keys, locks and jobs. Do not close it."""
         # For a test without this database, Django starts no node, and lets these methods fail.
-        with suppress(SynchronousOnlyOperation):
+        with suppress(SynchronousOnlyOperation, DatabaseError):  # in a coroutine, or in another thread
             self.ensure_connection()
             self.cursor().close()
         return find_client(self.settings_dict)

@@ -150,6 +150,11 @@ class Channel:
     # --- the turn -----------------------------------------------------------------------------------------------------
 
     @property
+    def has_turn(self) -> bool:
+        """Between two statements, whether all other writers wait for this connection."""
+        return self._turn is not None
+
+    @property
     def _turn_id(self) -> int:
         return 0 if self._turn is None else self._turn.id
 
@@ -178,7 +183,7 @@ class Channel:
         await self.release_turn()
         other, held = await find_holder(self._calls, *TURN)
         duration = "" if held is None else f" (for {held:.1f} s)"
-        raise self._locked("" if other is None else f"; it is held by a {other.name}{duration}")
+        raise self._locked("" if other is None else f", and it is held by a {other.name}{duration}")
 
     async def release_turn(self, error: BaseException | None = None) -> None:
         """Leave the queue of writers. After a cancellation or a timeout, this does not wait for the cluster."""
@@ -195,7 +200,7 @@ class Channel:
 
     def _locked(self, details: str = "") -> sqlite3.Error:
         text = (
-            f"database is locked: other transactions have held the turn for {self.busy_timeout:g} s (busy_timeout); "
-            f"commit or roll back each one soon{details}"
+            f"database is locked: the turn to write did not come within {self.busy_timeout:g} s (busy_timeout)"
+            f"{details}; keep transactions short, and end the holder's process if it hangs"
         )
         return error_from_failure(Failure(apsw.SQLITE_BUSY, text))

@@ -58,11 +58,11 @@ def _search(pattern: Value, text: Value) -> bool | None:
     return search(encoded, _as_bytes(text))
 
 
-def search(pattern: bytes, data: bytes) -> bool:
-    """Return whether a pattern of RE2 matches somewhere. Raises `DataError`."""
-    compiled = _compile(pattern)
-    if len(data) * compiled.programsize > MAX_MATCH_WORK:
-        raise sqlite3.DataError(f"a text of {len(data):,} bytes needs a simpler pattern (MAX_MATCH_WORK)")
+def search(pattern: bytes, data: bytes, *, marks: int = 0) -> bool:
+    """Return whether a pattern of RE2 matches somewhere. `marks` bytes are not the user's. Raises `DataError`."""
+    compiled, size = _compile(pattern), len(data) - marks
+    if size * compiled.programsize > MAX_MATCH_WORK:
+        raise sqlite3.DataError(f"a text of {size:,} bytes needs a simpler pattern (MAX_MATCH_WORK)")
     return compiled.search(data) is not None
 
 

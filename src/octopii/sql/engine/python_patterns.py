@@ -54,10 +54,13 @@ class _Pattern(NamedTuple):
 
 
 def _refused(what: str) -> sqlite3.DataError:
-    return sqlite3.DataError(
-        f"a pattern cannot have {what:.100} at this place; write it without lookaround, backreferences, comments and "
-        r"possessive repeats, with only the flags i, m and s, and with \ before a bracket that stands for itself"
-    )
+    if what.startswith("(?"):
+        remedy = "there is no lookaround, comment or atomic group, and the only flags are a leading (?ims)"
+    elif what.startswith("\\"):
+        remedy = r"there are no backreferences, and a character is written as itself or like \u00e9"
+    else:
+        remedy = r"there are no possessive repeats, and a sign that stands for itself needs \ before it"
+    return sqlite3.DataError(f"a pattern cannot have {what:.100} here: {remedy}")
 
 
 def _code_point(character: str) -> int:
@@ -78,6 +81,8 @@ def _one_of(items: str, *, is_negated: bool, ignores_case: bool, mark: str) -> s
             listed += item[1]
         elif item[2]:
             first, last = _code_point(item[2]), _code_point(item[3] or item[2])
+            if first > last:
+                raise sqlite3.DataError(f"the range {item[0]} in a pattern ends before it begins; swap its ends")
             listed += rf"\x{{{first:x}}}-\x{{{last:x}}}"
             for same in _SAME_WITHOUT_CASE if ignores_case else ():
                 listed += same if any(first <= ord(each) <= last for each in same) else ""
@@ -164,11 +169,10 @@ def _with_marks(text: str, *, is_multiline: bool) -> str:
 def _search(value: Value, lookup: Value, pattern: Value) -> bool | None:
     if value is None or pattern is None:
         return None
-    text = str(value)
-    rewritten = _rewrite(f"(?i){pattern!s}" if lookup == "__iregex" else str(pattern), not text)
-    if rewritten.is_marked:
-        text = _with_marks(text, is_multiline=rewritten.is_multiline)
-    return search(rewritten.for_re2, text.encode())
+    text, source = (each if isinstance(each, str) else repr(each) for each in (value, pattern))  # `str` may warn
+    rewritten = _rewrite(f"(?i){source}" if lookup == "__iregex" else source, not text)
+    marked = _with_marks(text, is_multiline=rewritten.is_multiline) if rewritten.is_marked else text
+    return search(rewritten.for_re2, marked.encode(), marks=len(marked) - len(text))
 
 
 DJANGO_REGEXP: Final = Function("django_regexp", _search, arguments=3)

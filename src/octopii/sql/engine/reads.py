@@ -101,7 +101,7 @@ class _ApplyThreadWatch(Watch):
             raise ResultTooLarge
         return super().create_file(frames)
 
-    def on_slow(self, _seconds: float, _max_seconds: float, overdue: str) -> None:
+    def on_slow(self, overdue: str) -> None:
         """See `watch_query`. The node's thread calls this."""
         if overdue:
             self.stop(overdue)
