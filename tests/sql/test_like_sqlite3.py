@@ -110,7 +110,7 @@ class Program:
         except sqlite3.Error as error:
             outcome = (
                 type(error),
-                str(error).partition(": other transactions")[0],
+                str(error).partition(": the turn to write")[0],
                 getattr(error, "sqlite_errorname", None),
             )
         return outcome, [(db.in_transaction, db.isolation_level) for db in self.connections]
