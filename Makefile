@@ -9,6 +9,7 @@
 #   make check         format, lint, types, tidiness
 #   make integration   slow tests, Prometheus, a browser; as root, it installs packages and mounts volumes
 #   make heavy         the long and large versions of all other tests, about two hours
+#   make applications  Wagtail and four other applications, on a cluster and on an SQLite file
 #   make sim           1,000 seeds of the simulator, about 15 minutes
 #   make chaos         real processes, and a nemesis
 #   make bench         the benchmarks, beside other systems
@@ -63,7 +64,7 @@ DEPENDENT := tests/cli/test_help.py tests/cli/test_kv.py tests/cli/test_certs.py
 	tests/node/test_tls.py::test_a_cluster_and_its_clients_speak_over_mutual_tls
 
 .PHONY: demo test test-quick test-all test-pythons missing-pythons test-floors test-newest integration check docs dist
-.PHONY: test-django format bench sim heavy chaos mutants install clean
+.PHONY: test-django format bench sim heavy applications chaos mutants install clean
 .DEFAULT_GOAL := help
 
 help: ; @sed -n 's/^#   make/  make/p' Makefile
@@ -220,6 +221,18 @@ heavy: $(VENV)/.ready
 	HYPOTHESIS_PROFILE=explore $(BIN)/python -m pytest -n 2 --dist worksteal -m 'heavy or hypothesis' $(seed_option) \
 		--timeout=7200 -o tmp_path_retention_policy=failed $(ARGS)
 	$(if $(ARGS),,$(MAKE) --no-print-directory test-django DJANGO_MARKS=heavy)
+
+# Other people's applications have an environment of their own. ARGS names some of them.
+APPLICATIONS := $(VENV)/applications
+
+$(APPLICATIONS)/.ready: pyproject.toml constraints.txt tests/applications/requirements.txt
+	"$(PYTHON)" -m venv --clear $(APPLICATIONS)
+	$(APPLICATIONS)/bin/python -m pip install --quiet --disable-pip-version-check --only-binary :all: -c constraints.txt \
+		-r tests/applications/requirements.txt -e '.[django]'
+	@touch $@
+
+applications: $(APPLICATIONS)/.ready
+	$(APPLICATIONS)/bin/python -m tests.applications $(ARGS)
 
 chaos: $(VENV)/.ready
 	$(BIN)/python -m tests.chaos $(ARGS)

@@ -39,16 +39,25 @@ EXCEPTIONS = {
 MIN_SHARE = 0.995
 
 
-def download(directory):
-    """Return the directory with the tests."""
-    version = metadata.version("django")
-    options = ["--quiet", "--no-deps", "--no-binary=django", f"--dest={directory}"]
-    subprocess.run([sys.executable, "-m", "pip", "download", *options, f"django=={version}"], check=True)
+def download(package, directory):
+    """Return the directory with the source distribution of an installed package."""
+    version = metadata.version(package)
+    options = ["--quiet", "--no-deps", f"--no-binary={package}", f"--dest={directory}"]
+    subprocess.run([sys.executable, "-m", "pip", "download", *options, f"{package}=={version}"], check=True)
     (archive,) = directory.glob("*.tar.gz")
     with tarfile.open(archive) as tar:
         tar.extraction_filter = getattr(tarfile, "data_filter", None)  # from Python 3.11.4 on
+        for member in tar.getmembers():  # without that filter, root would give the files to their author's user id
+            member.uid, member.gid, member.uname, member.gname = os.getuid(), os.getgid(), "", ""
         tar.extractall(directory)
-    return directory / archive.name.removesuffix(".tar.gz") / "tests"
+    return directory / archive.name.removesuffix(".tar.gz")
+
+
+def read_outcomes(results):
+    """Return the names of the tests that have passed, and the errors of those that have failed."""
+    outcomes = [json.loads(line) for line in results.read_text(encoding="utf-8").splitlines()]
+    errors = {name: error for name, outcome, error in outcomes if outcome == "failed"}
+    return {name for name, outcome, _ in outcomes if outcome == "passed"} - errors.keys(), errors
 
 
 def passing(tests, engine, left_out):
@@ -59,13 +68,12 @@ def passing(tests, engine, left_out):
     command = [sys.executable, "runtests.py", f"--settings={settings.stem}", "--parallel=1", "--noinput", *APPS.split()]
     with (tests / f"{engine}.log").open("wb") as log:
         subprocess.run(command, cwd=tests, env=os.environ | variables, stdout=log, stderr=log, check=False)
-    outcomes = [json.loads(line) for line in results.read_text(encoding="utf-8").splitlines()]
-    return {name for name, outcome, _ in outcomes if outcome == "passed"}
+    return read_outcomes(results)[0]
 
 
 def test_what_passes_on_sqlite_passes_on_octopii(tmp_path):
     """That holds for at least 99.5 % of the tests in 31 applications, and the manual lists the others."""
-    tests = download(tmp_path)
+    tests = download("django", tmp_path) / "tests"
     expected = passing(tests, "django.db.backends.sqlite3", [])
     missing = expected - passing(tests, "octopii.django.db", LEFT_OUT)
     print(f"{len(expected) - len(missing):,} of {len(expected):,} tests pass")
