@@ -3,7 +3,7 @@
 import pytest
 
 from octopii import cleanup_commands
-from octopii.replica.archiving import archiver
+from octopii.replica.archiving import archiver, uploader
 from tests.replica.archiving.test_uploads import Archived
 from tests.replica.clusters import KIB
 from tests.replica.disk.test_disk import fill
@@ -94,3 +94,25 @@ def test_a_slow_archive_that_keeps_up_gets_no_gap():
     delete(archived, 150)
     archived.write()
     assert (len(archived.store.named("snapshot")), archived.warnings) == (1, {})
+
+
+def test_a_snapshot_that_does_not_arrive_does_not_keep_the_disk_full(monkeypatch):
+    """The log files still arrive, so nothing is missing, and the next generation begins once a snapshot does."""
+    archived = Archived(members=1, state_machine=Deletes, disk_low_water_bytes=2048 * KIB)
+    archived.world.run(1.0)
+    archived.write()
+    write, held = archived.replica.archiver._to.snapshots._run, []
+    monkeypatch.setattr(uploader, "GENERATION_FILES", 1)
+    monkeypatch.setattr(archived.replica.archiver._to.snapshots, "_run", lambda *task: held.append(task))
+    archived.write(2)
+    fill(archived.cluster.leader, 1024 * KIB)
+    states = delete(archived, 20)
+    archived.world.run(archiver.LATE_SECONDS + 2)
+    assert held
+    assert archived.replica.store.first_index() > max(states)
+    monkeypatch.setattr(archived.replica.archiver._to.snapshots, "_run", write)
+    write(*held[0])
+    states |= delete(archived, 20)
+    archived.world.run(5.0)
+    assert len(archived.store.named("snapshot")) > 1
+    assert all(archived.restored(index) == states[index] for index in list(states)[::3])

@@ -94,6 +94,8 @@ class Uploader:
     def needed_index(self) -> int:
         """The entry from which the log is still needed; 0 while that is unknown."""
         current = 0 if self._generation is None else self._index
+        if current and self._node.directory.disk_space.is_low:  # a snapshot may take too long to wait for
+            return current
         return min(filter(None, (current, self._base_index)), default=0)
 
     @property
