@@ -110,6 +110,7 @@ def test_a_history_with_another_one_inside_has_no_newest_state_but_stays_readabl
         assert f"name {inner} " in refusal
         assert invoke(*export, *re.search(r"--until \d+", refusal)[0].split()).returncode == 0
         assert (list(state(export[3])), len(history(source))) == (NAMES, len(NAMES))
+        assert f"name {inner} " in invoke("history", source).stderr.decode()
     assert list(state(inner)) == NAMES
 
 

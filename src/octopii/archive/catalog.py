@@ -78,7 +78,7 @@ class Catalog:
     def _newest(self, generations: list[Generation]) -> Span:
         return list(_caught_up(self._up_to(generations, len(generations))))[-1]
 
-    def _refuse_nested(self, newest: Span) -> None:
+    def refuse_nested(self, newest: Span) -> None:
         """Release 1.2 has accepted a history as --archive, and has written the next history inside of it."""
         if names := _list_histories(self.store, newest.generation.history):
             outer = f"{self.store.location}/{newest.generation.history}".rstrip("/")
@@ -99,7 +99,7 @@ class Catalog:
         begun = sum(until is None or not _is_after(each, until) for each in self._generations)
         earlier, later = self._up_to(self._generations, begun), self._generations[begun:]
         if until is None:
-            self._refuse_nested(span := self._newest(self._generations))
+            self.refuse_nested(span := self._newest(self._generations))
         else:
             span = _choose(chain(earlier, self._list(later)), until)
         suspects = chain(earlier, self._list(each for each in later if each.term < span.generation.term))

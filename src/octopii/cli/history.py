@@ -19,7 +19,7 @@ from octopii.cli.offline import (
     open_source,
     parse_time,
 )
-from octopii.errors import CommandError, CorruptLogError
+from octopii.errors import CommandError, ConfigError, CorruptLogError
 from octopii.jobs.messages import AddWorker, Claim, Enqueue, EnqueueMany, Tick
 from octopii.jobs.payloads import decode_untyped
 from octopii.replica.backup.history import LoggedCommand
@@ -102,7 +102,7 @@ def _commands(source: Source, since: int) -> Iterator[LoggedCommand]:
 
 def _archived_commands(archive: Catalog, since: int) -> Iterator[LoggedCommand]:
     """Yield the commands of one generation after the other, and report the gaps between them."""
-    listed, corrupt = 0, None
+    listed, corrupt, span = 0, None, None
     for span in archive.spans_since(since):
         if corrupt is not None:
             print(f"warning: {corrupt}", file=sys.stderr)
@@ -124,6 +124,11 @@ def _archived_commands(archive: Catalog, since: int) -> Iterator[LoggedCommand]:
                 yield from (each for each in retained.commands() if each.index > before)
         except CorruptLogError as error:
             corrupt = error
+    try:
+        if span is not None:
+            archive.refuse_nested(span)
+    except ConfigError as error:
+        print(f"warning: {error}", file=sys.stderr)
     if corrupt is not None:  # no later generation makes up for it
         raise corrupt
 

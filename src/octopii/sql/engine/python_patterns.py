@@ -55,7 +55,9 @@ class _Pattern(NamedTuple):
 
 def _refused(what: str) -> sqlite3.DataError:
     if what.startswith("(?"):
-        remedy = "there is no lookaround, comment or atomic group, and the only flags are a leading (?ims)"
+        remedy = "there is no lookaround, comment or atomic group, and the only flags are a leading (?ims) or (?is:...)"
+    elif what in ("(", ")", "["):
+        remedy = r"it lacks its other bracket, or a \ before it"
     elif what.startswith("\\"):
         remedy = r"there are no backreferences, and a character is written as itself or like \u00e9"
     else:
