@@ -7,6 +7,7 @@ import sys
 import pytest
 
 from octopii import BlockingClient, BlockingWorker, VersionNotActive, task
+from octopii.version import CLUSTER_VERSION
 from tests.integration.test_upgrade import assert_agreement, python, releases, servers, start  # noqa: F401  (a fixture)
 from tests.node.test_lock_mistakes import wait_until
 
@@ -65,4 +66,4 @@ def test_jobs_go_on_during_an_upgrade_and_new_features_wait_for_it(tmp_path, rel
         listing = "print(*(job.state for job in client.jobs.list()), client.jobs.status().queues[0].counts['queued'])"
         found = python(old, OLD_PROGRAM.format(address=cluster.cluster, action=listing))
         assert found == "succeeded succeeded queued succeeded 1\n"
-        assert_agreement(cluster, client, version=3)
+        assert_agreement(cluster, client, version=CLUSTER_VERSION)

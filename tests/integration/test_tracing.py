@@ -12,6 +12,7 @@ import pytest
 from msgspec.msgpack import decode, encode
 
 from octopii import BlockingClient, BlockingWorker, sql, task
+from octopii.version import CLUSTER_VERSION
 from tests.cli.processes import TIMEOUT_SECONDS, WorkerProcess
 from tests.documents import blocks
 from tests.integration.test_upgrade import assert_agreement, servers, start, unpack
@@ -145,7 +146,7 @@ def test_jobs_run_in_traces_of_their_own_until_the_cluster_is_upgraded(tmp_path,
             serve(f"leader {node_id}", address)
         assert_agreement(cluster, client, version=2)
         start(cluster, 1, new)
-        assert_agreement(cluster, client, version=3)
+        assert_agreement(cluster, client, version=CLUSTER_VERSION)
         serve("upgraded", cluster.cluster)
     assert [path for path in spans.paths() if "process" in path] == [
         *["process nothing"] * 2,

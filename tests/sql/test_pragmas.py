@@ -42,7 +42,7 @@ def test_a_setting_can_be_read_and_set_to_its_value(db):
     values = dict.fromkeys(OFF.split(), "OFF 0 no False") | dict.fromkeys(ON.split(), "ON 1 yes True")
     statements = [form.format(name, value) for name in values for value in values[name].split() for form in FORMS]
     statements += ["PRAGMA encoding = 'UTF-8'", "PRAGMA encoding = utf8", "PRAGMA writable_schema = RESET"]
-    statements += ["PRAGMA secure_delete = OFF", "PRAGMA hard_heap_limit = 0", "PRAGMA database_list"]
+    statements += ["PRAGMA secure_delete = FAST", "PRAGMA hard_heap_limit = 0", "PRAGMA database_list"]
     assert_as_on_a_file(db, statements + [f"PRAGMA {name}" for name in (*values, "encoding", "secure_delete")])
 
 

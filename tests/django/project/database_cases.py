@@ -47,7 +47,7 @@ class Queries(TestCase):
     def test_patterns_are_those_of_python(self):
         """A column can be the pattern too. Lookaround is an error, and the transaction continues."""
         Order.objects.bulk_create(Order(item=each) for each in ("Zoë", "René", "Ren", "end\n", r"^\W"))
-        self.assertRaisesMessage(DatabaseError, "without lookaround", Order.objects.filter(item__regex="a(?=b)").count)
+        self.assertRaisesMessage(DatabaseError, "no lookaround", Order.objects.filter(item__regex="a(?=b)").count)
         items = Order.objects.order_by("id").values_list("item", flat=True)
         assert list(items.filter(item__regex=r"^\w+$")) == ["Zoë", "René", "Ren", "end\n"]
         assert list(items.filter(item__iregex=r"\bren\b")) == ["Ren"]

@@ -34,11 +34,12 @@ _FIXED: Final[dict[str, Value]] = {
     "automatic_index": 1, "case_sensitive_like": 0, "count_changes": 0, "empty_result_callbacks": 0,
     "encoding": "UTF-8", "full_column_names": 0, "hard_heap_limit": 0, "ignore_check_constraints": 0,
     "legacy_alter_table": 0, "query_only": 0, "read_uncommitted": 0, "recursive_triggers": 0,
-    "reverse_unordered_selects": 0, "secure_delete": 0, "short_column_names": 1, "trusted_schema": 1,
+    "reverse_unordered_selects": 0, "secure_delete": 2, "short_column_names": 1, "trusted_schema": 1,
     "writable_schema": 0,
 }  # fmt: skip
 _SPELLINGS: Final[dict[Value, tuple[str, ...]]] = {
     0: ("0", "off", "false", "no", "reset"), 1: ("1", "on", "true", "yes"), "UTF-8": ("utf-8", "utf8"),
+    2: ("fast", "0", "off", "false", "no"),  # of secure_delete; overwriting more than was asked for does no harm
 }  # fmt: skip
 _SET_WITH_ROW: Final = frozenset({
     "analysis_limit", "hard_heap_limit", "journal_mode", "journal_size_limit", "locking_mode", "mmap_size",
