@@ -51,6 +51,7 @@ class PeerConnection:
         self._logged = ""
         self._has_failed_tls = False  # since the last connection
         self._address = ""  # the address dialled last
+        self._dialling: tuple[asyncio.Timeout, float] | None = None  # what `hurry` can end, and from when on
 
     def open(self) -> None:
         """Start dialling, unless the connections exist or are being dialled."""
@@ -92,9 +93,19 @@ class PeerConnection:
             return  # the peer has refused this node
         connection = Connection(self, lambda found: peer_connections.handshake(found, kind, self.peer, self._address))
         self._connections[kind] = connection
-        await dial(self._address, connection, tls=peer_connections.tls, timeout=timeout)
+        try:
+            async with asyncio.timeout(None) as limit:
+                self._dialling = limit, asyncio.get_running_loop().time() + peer_connections.config.election_timeout
+                await dial(self._address, connection, tls=peer_connections.tls, timeout=timeout)
+        finally:
+            self._dialling = None
         async with asyncio.timeout(timeout):
             await peer_connections.until(lambda: connection.peer is not None or kind not in self._connections)
+
+    def hurry(self) -> None:
+        """The peer is up, so give the dial in progress one election timeout: its name may have another address now."""
+        if self._dialling is not None and not self._dialling[0].expired():
+            self._dialling[0].reschedule(self._dialling[1])
 
     def _abort(self) -> None:
         """Close both connections, without a further event."""
@@ -255,6 +266,11 @@ class PeerConnections:
             chosen = [message for message in messages if is_data(message) is (kind is ConnectionKind.DATA)]
             if chosen:
                 connection.send(kind, chosen)
+
+    def on_inbound_connected(self, peer: int) -> None:
+        """A peer has connected to this node."""
+        if peer in self._connections:
+            self._connections[peer].hurry()
 
     def drop_stale_data(self) -> None:
         """Drop the unsent appends of this node, which has stopped leading: the next leader sends its own."""

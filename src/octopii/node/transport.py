@@ -182,6 +182,7 @@ class Transport:
 
     def on_inbound_connected(self, hello: Hello) -> None:
         """Handle a new connection from another node; dial it as well, at the address in its hello."""
+        self.peer_connections.on_inbound_connected(hello.node_id)
         self._call_replica(self._replica.on_inbound_connected, (hello,))
         self.update_peer_connections()
 
