@@ -87,12 +87,12 @@ OPTUNA = [
     ),
 ]
 
-# The fixture `app` needs a proxy that is written for Node.js.
+# The fixture `app` needs a proxy that is written for Node.js. Without `-c`, pytest would find our own settings.
 JUPYTERHUB = [
     migrations("jupyterhub", 25),
     Run(
         "tests",
-        f"{PYTEST} -o asyncio_mode=auto -o asyncio_default_fixture_loop_scope=module "
+        f"{PYTEST} -c /dev/null -o asyncio_mode=auto -o asyncio_default_fixture_loop_scope=module "
         "-o asyncio_default_test_loop_scope=module --rootdir={packages} "
         + " ".join(f"{{packages}}/jupyterhub/tests/test_{each}.py" for each in ("orm", "roles", "user")),
         70,

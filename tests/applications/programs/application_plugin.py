@@ -4,6 +4,7 @@ The tests for SQLAlchemy create many databases, with URLs that they build themse
 `sqlite://` gets Octopii's dialect, and a node for each database.
 """
 
+import gc
 import json
 import os
 import subprocess
@@ -74,7 +75,9 @@ def pytest_fixture_setup(fixturedef):
 
 
 def pytest_runtest_logfinish():
-    """Stop the nodes of a test."""
+    """Stop the nodes of a test. A session that it has left open must not roll back later, on another node's thread."""
+    if _nodes.keys() - _shared:
+        gc.collect()
     for key in _nodes.keys() - _shared:
         _nodes.pop(key)[1].close()
 
