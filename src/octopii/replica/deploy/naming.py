@@ -164,8 +164,12 @@ class Naming:
         known = {member: each for member, each in reports.items() if each.program == own.program and each.packages}
         reasons = describe_package_differences({member: each.versions for member, each in known.items()})
         for member in sorted(self._members - known.keys()):
-            why = "runs other code" if member in reports and reports[member].program != own.program else ""
-            reasons.append(f"node {member} {why or ('runs an older release' if member in reports else 'is absent')}")
+            if member not in reports:
+                reasons.append(f"node {member} is absent")
+            elif reports[member].program != own.program:
+                reasons.append(f"node {member} runs other code")
+            else:
+                reasons.append(f"node {member} runs an older release")
         if not reasons and all(each.packages == own.packages for each in known.values()):
             return ""
         return (
