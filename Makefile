@@ -42,7 +42,7 @@ find_python = $(shell for python in python$(1) "$$HOME"/.pyenv/versions/$(1).*/b
 PYTHONS ?= $(foreach version,$(SUPPORTED),$(call find_python,$(version)))
 # What may differ between versions of Python: annotations, syntax trees, frames, bytecode, the internals of asyncio,
 # and the order of everything.
-PORTABLE := tests/typed tests/test_state_machine.py tests/test_snapshot_format.py tests/test_docs.py \
+PORTABLE := tests/typed tests/test_state_machine.py tests/machine_api/test_snapshot_format.py tests/test_docs.py \
 	tests/walrus/test_interruptions.py tests/node/test_elections.py tests/jobs/test_workers.py tests/jobs/test_attempts.py \
 	tests/cli/sql/test_dumps.py tests/node/test_interrupter.py tests/node/test_lock_mistakes.py \
 	tests/node/test_left_threads.py tests/program tests/test_interpreter.py \

@@ -6,8 +6,8 @@ import subprocess
 
 import pytest
 
-from octopii.archive import bucket, outages
-from octopii.archive.stores import open_store
+from octopii.backup import bucket, outages
+from octopii.backup.stores import open_store
 from tests.cli.faulty_s3 import URL, faulty_s3
 from tests.cli.processes import OCTOPII, invoke, one_line
 from tests.cli.test_archive import archive as archive

@@ -6,7 +6,7 @@ import shlex
 import pytest
 
 from octopii import BlockingNode, ConfigError
-from octopii.archive.stores import DirectoryStore
+from octopii.backup.stores import DirectoryStore
 from octopii.node import driver
 from tests.cli.processes import invoke
 from tests.cli.test_dev import wait_until

@@ -2,10 +2,10 @@
 
 import pytest
 
-from octopii.archive.catalog import Catalog
+from octopii.backup.catalog import Catalog
 from octopii.errors import ConfigError
 from octopii.replica.archiving.layout import Generation, LogFile
-from octopii.replica.backup.times import from_milliseconds
+from octopii.replica.disk.times import from_milliseconds
 from tests.replica.archiving.archives import MemoryStore
 
 HISTORY = "a" * 32

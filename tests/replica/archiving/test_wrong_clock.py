@@ -2,9 +2,9 @@
 
 import pytest
 
-from octopii.archive.catalog import Catalog
+from octopii.backup.catalog import Catalog
 from octopii.errors import ConfigError
-from octopii.replica.backup.times import from_milliseconds
+from octopii.replica.disk.times import from_milliseconds
 from tests.replica.archiving.archives import downloaded
 from tests.replica.archiving.test_uploads import Archived
 

@@ -9,9 +9,9 @@ from octopii.replica.archiving import tasks
 from octopii.replica.archiving.lanes import Lane, RunTask
 from octopii.replica.archiving.layout import Generation, Store
 from octopii.replica.archiving.uploader import GAP, SURVEY_SECONDS, Destination, Uploader
-from octopii.replica.backup.times import to_milliseconds
 from octopii.replica.core.group import Core
 from octopii.replica.deploy.standby import Standby
+from octopii.replica.disk.times import to_milliseconds
 from octopii.replica.snapshot.group import SnapshotGroup
 
 LATE_SECONDS = 10.0

@@ -5,9 +5,9 @@ import time
 import msgspec
 import pytest
 
+from octopii.backup.export import Export, export_backup
 from octopii.program import Program
 from octopii.replica.apply.applier import Applier
-from octopii.replica.backup.export import Export, export_backup
 from tests.replica.clusters import Cluster, Node
 from tests.replica.disk.test_log_repair import corrupt
 from tests.replica.journal import Journal, Ledger

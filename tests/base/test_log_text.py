@@ -9,8 +9,8 @@ import sys
 from pathlib import Path
 
 import octopii
+from octopii.base.log_text import get_logger, log_text
 from octopii.cli.log_output import JsonLines, TextLines
-from octopii.log_text import get_logger, log_text
 
 FORGED = "x\x1b[2J\r\n2030-01-01 00:00:00,000 CRITICAL node 1: has failed"
 

@@ -5,8 +5,8 @@ import time
 from collections.abc import Callable
 from typing import TypeVar
 
+from octopii.base.log_text import escape_controls
 from octopii.errors import OctopiiError
-from octopii.log_text import escape_controls
 from octopii.replica.archiving.layout import Store
 
 T = TypeVar("T")

@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from octopii.snapshot_format import (
+from octopii.machine_api.snapshot_format import (
     MAX_BLOCK_ITEMS,
     TARGET_BLOCK_BYTES,
     copy_references,

@@ -4,7 +4,7 @@ import functools
 
 import pytest
 
-from octopii.background import BackgroundQuery, background_queries, begin_query
+from octopii.machine_api.background import BackgroundQuery, background_queries, begin_query
 from octopii.machines import (
     CompositeStateMachine,
     CounterStateMachine,

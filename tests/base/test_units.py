@@ -5,11 +5,11 @@ from datetime import timedelta
 import pytest
 
 from octopii import BlockingClient, task
+from octopii.base.units import parse_duration, parse_size
 from octopii.client.core.limits import ClientLimits, ConnectionSettings
 from octopii.config import MAX_SETTINGS_BYTES, Config, split_addresses
 from octopii.errors import ConfigError
 from octopii.machines import KvStateMachine
-from octopii.units import parse_duration, parse_size
 
 
 def test_durations_have_units() -> None:

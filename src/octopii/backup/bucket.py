@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from obstore.exceptions import BaseError, GenericError
 from obstore.store import from_url
 
-from octopii.archive.outages import Outage
+from octopii.backup.outages import Outage
 from octopii.errors import ConfigError
 from octopii.replica.archiving.layout import SNAPSHOT
 

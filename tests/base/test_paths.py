@@ -5,9 +5,9 @@ from pathlib import Path
 import pytest
 
 from octopii import BlockingClient, BlockingNode, Config, ConfigError
+from octopii.backup.restore import bootstrap_from_file
+from octopii.base.paths import partial_file
 from octopii.machines import KvStateMachine
-from octopii.paths import partial_file
-from octopii.replica.backup.restore import bootstrap_from_file
 from octopii.replica.disk.data_directory import DiskSpace
 from octopii.walrus import Walrus
 from octopii.walrus.filesystem import RealFileSystem
