@@ -1,7 +1,7 @@
 # The same commands on a desk and in CI. Each works first on a fresh clone, with nothing there but make and Python 3.11.
 #
 #   make demo          watch it work
-#   make test          the test suite, about 3 minutes
+#   make test          the test suite, under 3 minutes
 #   make test-quick    the parts below the node, about a minute
 #   make test-all      the test suite on every Python from 3.11 to 3.15 that is there
 #   make test-newest   the test suite with the newest version of every dependency
@@ -52,7 +52,7 @@ NOT_PORTABLE := tests/cli/sql/test_dumps.py::test_a_database_above_the_size_of_a
 	tests/test_docs.py::test_the_story_in_the_page_on_simulation_is_such_as_its_program_tells
 # The parts that work without a real node, for `make test-quick`. Pytest refuses a path that no longer exists.
 QUICK := tests/raft tests/walrus tests/wire tests/store tests/typed tests/machines tests/program tests/replica \
-	tests/client/core
+	tests/client/core tests/backup
 # What uses each dependency, for `make test-floors`.
 DEPENDENT := tests/cli/test_help.py tests/cli/test_kv.py tests/cli/test_certs.py tests/cli/test_terminal.py \
 	tests/cli/sql/test_rows.py tests/http/test_calls.py tests/http/test_keys.py tests/http/test_metrics.py \

@@ -33,6 +33,7 @@ ROWS = (
     "typed_state",
     "host_program",
     "sql_statements",
+    "django_requests",
     "cluster_propose",
     "cluster_variants",
     "cluster_clients",

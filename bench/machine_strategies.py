@@ -1,6 +1,6 @@
 """Techniques for fast state machines in Python, each compared with its usual alternative.
 
-Everything runs in one thread, without a cluster. Compare results only within a row. docs/state-machine-performance.md
+Everything runs in one thread, without a cluster. Compare results only within a row. bench/README.md
 explains them, with the same names.
 """
 

@@ -1,4 +1,4 @@
-# Alerts for the job `octopii` of prometheus.yml. docs/http.md describes the metrics, docs/troubleshooting.md what to do.
+# Alerts for the job `octopii` of prometheus.yml. docs/status.md describes the metrics, docs/troubleshooting.md what to do.
 
 groups:
   - name: octopii

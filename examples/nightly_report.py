@@ -12,14 +12,21 @@ from pathlib import Path
 
 from octopii import BlockingClient
 
-today = date.today().isoformat()
 
-with BlockingClient() as client, client.lock("report") as lock:
-    if client.kv.get(f"report/{today}") is None:
-        with Path(os.environ.get("REPORT", "report.txt")).open("a") as file:
-            file.write(f"the report of {today}, written with token {lock.token}\n")
-        lock.check()  # raises if another host may have begun in the meantime
-        client.kv.put(f"report/{today}", "done", ttl=7 * 86_400)
-        print("wrote the report")
-    else:
-        print("another host has written the report")
+def write_report(client: BlockingClient) -> None:
+    """Write the report of today, unless another host has done so."""
+    today = date.today().isoformat()
+    with client.lock("report") as lock:
+        if client.kv.get(f"report/{today}") is None:
+            with Path(os.environ.get("REPORT", "report.txt")).open("a") as file:
+                file.write(f"the report of {today}, written with token {lock.token}\n")
+            lock.check()  # raises if another host may have begun in the meantime
+            client.kv.put(f"report/{today}", "done", ttl=7 * 86_400)
+            print("wrote the report")
+        else:
+            print("another host has written the report")
+
+
+if __name__ == "__main__":
+    with BlockingClient() as client:
+        write_report(client)

@@ -49,6 +49,12 @@ def pytest_configure(config: pytest.Config) -> None:
         config.add_cleanup(patch.undo)
 
 
+@pytest.fixture(scope="session", autouse=True)
+def _own_root_for_inner_runs(tmp_path_factory):
+    """A pytest that a test starts would delete the files of earlier runs at its end, which can outlast its timeout."""
+    os.environ["PYTEST_DEBUG_TEMPROOT"] = str(tmp_path_factory.mktemp("runs"))
+
+
 def pytest_runtest_setup() -> None:
     """Let each test see log output, even if an earlier one has run `octopii sim`, which silences its process."""
     logging.disable(logging.NOTSET)

@@ -21,12 +21,14 @@ from unittest import mock
 import msgspec
 
 from octopii import Client, Config, NoFsync, OctopiiNode, SyncEach
+from octopii.http import HttpServer
+from octopii.http.connection import Connection
 from octopii.jobs.messages import Claim, Enqueue, Outcome
 from octopii.machines import KvStateMachine
 from octopii.node import process_memory
 from octopii.replica.core.apply_pipeline import GROUP_SECONDS
 from octopii.replica.core.deferred_appends import DEFER_SECONDS
-from octopii.replica.integrity.replay import CHECKPOINT_SECONDS
+from octopii.replica.integrity.checkpointer import CHECKPOINT_SECONDS
 from octopii.store.messages import encode
 from octopii.version import CLUSTER_VERSION
 from octopii.walrus import Log, Walrus
@@ -37,6 +39,7 @@ REPEATS = 20
 """Each row is the mean of this many repetitions: some work is due only every few commands."""
 
 IN_FLIGHT = 256
+HTTP_CONNECTIONS = 32
 
 
 class Cost(msgspec.Struct, frozen=True):
@@ -99,6 +102,42 @@ class SteppedCluster:
             assert stop is not None
             self._loops[node_id].call_soon(stop.set)
         self.scheduler.finish(self._running)
+
+
+class HttpConnection:
+    """A connection to the HTTP server of the leader; this is also its transport. Its requests use many keys in turn."""
+
+    def __init__(self, cluster: SteppedCluster, server: HttpServer, number: int) -> None:
+        self._loop, self._shared = cluster.program, server._shared
+        self._keys = itertools.cycle(range(number, (REPEATS + 1) * HTTP_CONNECTIONS, HTTP_CONNECTIONS))
+        cluster.call(self._loop, self._open())
+
+    async def _open(self) -> None:
+        self._connection = Connection(None, self._shared)
+        self._connection.connection_made(self)
+        self._serving = self._loop.create_task(self._connection.serve())
+
+    async def send(self, method: bytes, body: bytes) -> None:
+        """Send a request, which has to succeed."""
+        head = b"%b /v1/kv/key-%d HTTP/1.1\r\nHost: localhost\r\n" % (method, next(self._keys))
+        data = head + b"Content-Length: %d\r\n\r\n%b" % (len(body), body)
+        self._response = self._loop.create_future()
+        self._shared.buffer[: len(data)] = data
+        self._connection.buffer_updated(len(data))
+        assert (await self._response).startswith(b"HTTP/1.1 200")
+
+    async def close(self) -> None:
+        """End the connection."""
+        self._serving.cancel()
+
+    def write(self, data: bytes) -> None:
+        self._response.set_result(data)
+
+    def is_closing(self) -> bool:
+        return False
+
+    def get_extra_info(self, name: str) -> None:
+        return None
 
 
 def _config(node_id: int, directory: Path, settings: dict[str, Any]) -> Config:
@@ -180,6 +219,22 @@ def measure_cluster(directory: Path) -> Iterator[tuple[str, Measured]]:
         process = program.process
         yield "client's propose, in the client", measure(lambda: client.propose(command))
         cluster.call(program, client.close())
+
+        yield from measure_http(cluster)
+
+
+def measure_http(cluster: SteppedCluster) -> Iterator[tuple[str, Measured]]:
+    """Count what a request costs the leader. With many at once, most of that is HTTP."""
+    server = HttpServer(cluster.nodes[1])
+    connections = [HttpConnection(cluster, server, number) for number in range(HTTP_CONNECTIONS)]
+
+    def send(method: bytes, body: bytes) -> None:
+        cluster.call(cluster.program, *(each.send(method, body) for each in connections))
+
+    for verb, body in (("put", b"value"), ("get", b"")):
+        run = partial(send, verb.upper().encode(), body)
+        yield f"HTTP {verb}, 32 in flight", _measure(cluster.processes[1], cluster.log_bytes, run, HTTP_CONNECTIONS)
+    cluster.call(cluster.program, *(each.close() for each in connections))
 
 
 def measure_walrus(directory: Path) -> Iterator[tuple[str, Measured]]:

@@ -87,6 +87,7 @@ def run_readme(environment: Path) -> None:
     """Run the commands and programs of the README, and then use the demo and each extra."""
     client, election = blocks("README.md", "py")
     (with_sqlalchemy,) = [text for text in blocks("docs/sql.md", "python") if "sql.enqueue(session" in text]
+    (with_functions,) = [text for text in blocks("docs/sql.md", "python") if "sql_functions" in text]
     script = script_from_page(
         "README.md",
         "set +x",
@@ -99,7 +100,7 @@ def run_readme(environment: Path) -> None:
         "octopii kv put colour green --cluster 127.0.0.1:5002",
         python_line(FETCH_STATUS_PAGE),
         python_line(with_sqlalchemy),
-        python_line(blocks("docs/sql-functions.md", "python")[0]),
+        python_line(with_functions),
         "octopii demo --seconds 0.1",
     )
     with tempfile.TemporaryDirectory() as directory:

@@ -22,6 +22,8 @@ LIMITS = {
     "client's propose, in the leader": Cost(245,   7,            2,        104,       114,        21_800),
     "client's put, in the leader":     Cost(255,   7,            0,        128,       147,        18_400),
     "client's propose, in the client": Cost(71,    2,            0,        104,       45,         9_410),
+    "HTTP put, 32 in flight":          Cost(73,    0.2,          0.13,     38,        38,         8_140),
+    "HTTP get, 32 in flight":          Cost(58,    0.15,         0.13,     0,         2,          8_290),
     "job, in the table":               Cost(59.3,  0,            0,        0,         0,          4_140),
     "Walrus append, SyncEach":         Cost(27.8,  1.1,          0,        144,       0,          3_540),
     "Walrus append, NoFsync":          Cost(1,     0,            0,        144,       0,          905),
@@ -34,7 +36,7 @@ LIMITS = {
 }  # fmt: skip
 """Per command, per query and per tick; `tests/counts.py` explains the columns.
 
-Calls and allocated bytes are what 1.2 measures, and get `ROOM`. The other columns are maximums.
+Calls and allocated bytes were measured, and get `ROOM`. The other columns are maximums.
 """
 
 ROOM = 1.1

@@ -19,10 +19,14 @@ import pytest
 from octopii import BlockingNode, Config
 from octopii.testing.cluster import LocalCluster
 from tests.cli.processes import OCTOPII, TIMEOUT_SECONDS, Server, invoke, octopii
-from tests.documents import ROOT, blocks
+from tests.documents import BLOCKS, ROOT, blocks
+from tests.node.cluster import free_addresses
 from tests.sampling import representatives
 
+pytestmark = pytest.mark.integration
+
 PROGRAMS = [path for path in sorted((ROOT / "examples").glob("*.py")) if "__main__" in path.read_text()]
+SELF_CONTAINED = [path for path in PROGRAMS if path.stem != "nightly_report"]  # see `integration/test_run_once.py`
 SHOWN = {
     "audit_log": "logged 120 events\nstopped the leader\n"
     "the log has 140 events without gaps: {'ann': 50, 'bob': 50, 'eve': 40}\n",
@@ -64,11 +68,13 @@ def running(document: str, directory: Path, *extra: str) -> Iterator[list[Server
     """The nodes that the document starts, in this directory; one test at a time, for the document's ports are fixed."""
     with open(Path(tempfile.gettempdir()) / f"octopii-test-{Path(document).stem}.lock", "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        yield from _running(document, directory, *extra)
+        with serving(serve_commands(document), directory, *extra) as servers:
+            yield servers
 
 
-def _running(document: str, directory: Path, *extra: str) -> Iterator[list[Server]]:
-    commands = serve_commands(document)
+@contextmanager
+def serving(commands: list[list[str]], directory: Path, *extra: str) -> Iterator[list[Server]]:
+    """One node for each list of arguments of `octopii serve`."""
     servers = [
         Server([*command, *extra], directory / f"log-{number}", cwd=directory)
         for number, command in enumerate(commands)
@@ -83,7 +89,7 @@ def _running(document: str, directory: Path, *extra: str) -> Iterator[list[Serve
 
 
 @pytest.mark.parametrize(
-    "program", representatives(PROGRAMS, ROOT / "examples/inventory.py"), ids=lambda path: path.stem
+    "program", representatives(SELF_CONTAINED, ROOT / "examples/inventory.py"), ids=lambda path: path.stem
 )
 def test_an_example_does_what_it_says(program: Path, tmp_path: Path) -> None:
     """Each program of `examples/` ends by itself and prints what is expected of it."""
@@ -108,14 +114,21 @@ def test_the_readme_s_three_processes_serve_its_client(tmp_path: Path) -> None:
             instance.terminate()
 
 
-@pytest.mark.integration
 def test_the_tutorial_can_be_typed(tmp_path: Path) -> None:
     """Its tests pass, and its program sells every seat once while the leader is killed."""
     document = "docs/tutorial.md"
-    tests, program = blocks(document, "py")
+    address = re.compile(r"127\.0\.0\.1:\d+")  # the page has the default ports, where a developer's nodes may listen
+    fixed = set(address.findall("".join(blocks(document, "sh"))))
+    free = dict(zip(fixed, free_addresses(len(fixed)), strict=True))
+
+    def moved(text: str) -> str:
+        return address.sub(lambda match: free[match[0]], text)
+
+    (tests,) = [block for block in blocks(document, "py") if "import pytest" in block]
+    (program,) = [moved(block) for block in blocks(document, "py") if "seats belong to bob" in block]
     (tmp_path / "theatre.py").write_text(blocks(document, "python")[0])
     (tmp_path / "test_theatre.py").write_text(tests)
-    (tmp_path / "sell.py").write_text(program.replace("101", "21").replace("time.sleep(0.1)", ""))
+    (tmp_path / "sell.py").write_text(program.replace("range(1, 101)", "range(1, 21)").replace("time.sleep(0.1)", ""))
     ran = subprocess.run(
         [sys.executable, "-m", "pytest", "--assert=plain", "-p", "no:cacheprovider"], cwd=tmp_path, check=False
     )
@@ -124,8 +137,8 @@ def test_the_tutorial_can_be_typed(tmp_path: Path) -> None:
     calls = [
         line.split()[1:] for block in blocks(document, "sh") for line in block.splitlines() if "octopii call" in line
     ]
-    environment = {"OCTOPII_CLUSTER": cluster, "PYTHONPATH": str(tmp_path)}
-    with running(document, tmp_path) as servers:
+    environment = {"OCTOPII_CLUSTER": moved(cluster), "PYTHONPATH": str(tmp_path)}
+    with serving([list(map(moved, command)) for command in serve_commands(document)], tmp_path) as servers:
         assert [octopii(*call, environment=environment).stdout for call in calls][-1] == b"ann\n"
         with subprocess.Popen([sys.executable, "sell.py"], cwd=tmp_path, stdout=subprocess.PIPE, text=True) as seller:
             assert seller.stdout is not None
@@ -142,15 +155,15 @@ def test_the_parts_of_web_applications_work(
     cluster.client.kv.put("flags/new-shop", "on")
     monkeypatch.setenv("OCTOPII_CLUSTER", cluster.addresses[1])
     names: dict[str, Any] = {}
-    exec(blocks("docs/deployment-models.md", "py")[0], names)
-    with names["client"], names["flags"]():
+    exec(blocks("docs/index.md", "py")[0], names)
+    with names["client"](), names["flags"]():
         assert names["app"]({}, lambda *_head: None) == [b"hello, new shop"]
 
     async def serve() -> None:
         sent: asyncio.Queue[str] = asyncio.Queue()
         names.update(asyncio=asyncio, asynccontextmanager=asynccontextmanager, FastAPI=object)
         names.update(Client=lambda _addresses: cluster.async_client(), send_invoices=lambda: sent.put("invoices"))
-        exec(next(block for block in blocks("docs/elections.md", "py") if "def lifespan" in block), names)
+        exec(next(block for block in blocks("docs/coordination.md", "py") if "def lifespan" in block), names)
         async with names["lifespan"](None):
             assert await sent.get() == "invoices"
 
@@ -179,7 +192,6 @@ def test_a_worker_runs_in_a_lifespan(
     assert capsys.readouterr().out == "sent the receipt of order 7\n"
 
 
-@pytest.mark.integration
 def test_the_clients_of_the_page_on_clients_connect(
     octopii_cluster: Callable[..., LocalCluster], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -208,3 +220,14 @@ def test_the_clients_of_the_page_on_clients_connect(
 def test_the_executable_is_where_the_tests_look() -> None:
     """The console script is installed beside the interpreter."""
     assert OCTOPII.exists()
+
+
+def test_no_example_creates_a_client_when_it_is_imported() -> None:
+    """That would need OCTOPII_CLUSTER, and hide the client from tests. A script may name its cluster."""
+    sources = {str(block): block.text for block in BLOCKS if block.language in ("py", "python")}
+    sources |= {path.name: path.read_text(encoding="utf-8") for path in ROOT.glob("examples/**/*.py")}
+    at_import = re.compile(r"^(\w+ =|with) (octopii\.)?(Blocking)?Client\((\)?)", re.MULTILINE)
+    for place, text in sources.items():
+        if found := at_import.search(text):
+            assert not found[4], place
+            assert not re.search(r"^(class |@task)", text, re.MULTILINE), place

@@ -1,5 +1,6 @@
 """Every exported name exists and is documented. `tests/releases/test_interfaces.py` checks that none disappears."""
 
+import ast
 import importlib
 import importlib.resources
 import inspect
@@ -44,6 +45,19 @@ def test_timeouts_are_also_the_language_s_own() -> None:
 def test_the_package_is_marked_as_typed() -> None:
     """Type checkers read the annotations of the installed package."""
     assert importlib.resources.files("octopii").joinpath("py.typed").is_file()
+
+
+def test_type_checkers_see_the_names_that_programs_get() -> None:
+    """The stub exports exactly `__all__`, and takes each name from a module that has the same object."""
+    stub = ast.parse(importlib.resources.files("octopii").joinpath("__init__.pyi").read_text())
+    declared = {
+        alias.asname: getattr(importlib.import_module(node.module), alias.name)
+        for node in stub.body
+        if isinstance(node, ast.ImportFrom)
+        for alias in node.names
+    }
+    assert declared == {name: getattr(octopii, name) for name in octopii.__all__}
+    assert declared.keys() <= set(dir(octopii))
 
 
 def types_in(hint: object) -> Iterator[type]:

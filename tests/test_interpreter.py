@@ -24,6 +24,7 @@ from octopii.compat.deprecation import warn_program
 from octopii.jobs.messages import ClaimedJob
 from octopii.typed.tracking.pending import Savepoints
 from octopii.worker.pools import ThreadPool
+from tests.waiting import wait_until
 
 TIMEOUT = 10
 
@@ -36,13 +37,6 @@ def names(frames):
 
 def own_frame():
     return sys._getframe(1)
-
-
-def wait_until(condition):
-    end = time.monotonic() + TIMEOUT
-    while not condition():
-        assert time.monotonic() < end
-        time.sleep(0.001)
 
 
 def raised_by(function):
@@ -471,7 +465,7 @@ class Traced:
                     self._tracer.start()
             return condition()
 
-        wait_until(start)
+        wait_until(start, pause=0.001)
 
 
 def loop_on_one_line():

@@ -1,7 +1,11 @@
 """The project follows the rules in `tidy.py`, and each rule finds the violations that it is for."""
 
+import re
+from pathlib import Path
+
 import pytest
 
+from octopii import version
 from tests import tidy
 
 PACKAGE = "src/octopii/__init__.py"
@@ -90,3 +94,25 @@ def test_the_project_has_files_to_check() -> None:
     paths = tidy.project_files()
     assert "src/octopii/errors.py" in paths
     assert "pyproject.toml" in paths
+
+
+ACTIVE_VERSION = r"(?:cluster_version(?:_of\([\w.]+\)|\(\))?|built_in\.version|upgrades\.(?:active|next)_version)\)*"
+COMPARISON = re.compile(rf"{ACTIVE_VERSION} (?:[<>]=?|[=!]=) (\w+)")
+
+
+def test_a_cluster_version_is_compared_only_with_the_constants_of_one_module() -> None:
+    """No branch for an old release uses a bare number, or a constant that `version.py` lacks."""
+    compared = [
+        (path.name, name)
+        for path in Path(version.__file__).parent.rglob("*.py")
+        for name in COMPARISON.findall(path.read_text(encoding="utf-8"))
+    ]
+    assert ("direct.py", "SPARE_CONNECTIONS_VERSION") in compared
+    assert [(file, name) for file, name in compared if not name.islower() and not hasattr(version, name)] == []
+
+
+def test_each_version_constant_says_why_the_earlier_behaviour_is_needed() -> None:
+    """Its docstring begins with "Replay:" or "Mixed cluster:", as the docstring of the module explains."""
+    text = Path(version.__file__).read_text(encoding="utf-8")
+    explained = re.findall(r'^(\w+) = \d+\n"""(?:Replay|Mixed cluster): ', text, re.MULTILINE)
+    assert {name for name in vars(version) if name.isupper()} - set(explained) == {"CLUSTER_VERSION"}

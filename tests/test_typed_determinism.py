@@ -1,12 +1,14 @@
 """`check_determinism` with typed classes as people write them."""
 
 import os
+import random
 import subprocess
 import sys
 from datetime import UTC, datetime
 
 import pytest
 
+from octopii import TypedStateMachine, command
 from octopii.testing import Cause, NotDeterministic, check_determinism
 from tests.typed_machines import Visits
 
@@ -64,3 +66,27 @@ def test_the_number_of_hash_seeds_is_checked():
     """Without any, no other process would be compared."""
     with pytest.raises(ValueError, match="hash_seeds must be at least 1"):
         check_determinism(Visits, [], hash_seeds=0)
+
+
+def test_the_error_shows_a_typed_call_and_no_bytes_of_the_state():
+    """Nobody can read MessagePack. The attributes still have the bytes."""
+    commands = [Visits.note_with_any_id.encode()]
+    with pytest.raises(NotDeterministic) as caught:
+        check_determinism(Visits, commands, other_processes=False)
+    first, cause = str(caught.value).splitlines()
+    assert first == "command 0 (note_with_any_id()) led to a different state"
+    assert cause.startswith("  likely cause")
+    assert caught.value.expected != caught.value.found
+
+
+class Dice(TypedStateMachine):
+    @command
+    def throw(self) -> list[float]:
+        return [random.random()]
+
+
+def test_the_error_shows_typed_results_as_values():
+    """The attributes still have the bytes."""
+    with pytest.raises(NotDeterministic, match=r"expected: \('result', \[[\d.e-]+\]\)\n.*, \[[\d.e-]+\]\)$") as caught:
+        check_determinism(Dice, [Dice.throw.encode()], other_processes=False)
+    assert isinstance(caught.value.found[1], bytes)

@@ -93,6 +93,7 @@ workers:
   # Modules with tasks, such as [shop.tasks].
   modules: []
   replicaCount: 2
+  # Jobs that a worker runs at a time. It is not used if `extraArgs` has --processes.
   concurrency: 8
   # Time for running jobs to finish when a worker stops.
   graceSeconds: 25

@@ -322,7 +322,7 @@ class LockNotHeld(LockLost, NotApplied):
 
 
 class LeadershipLost(LockLost, RuntimeError):
-    """The term of an election in which this code began is over, or is ending. The code has to stop."""
+    """This code began while its process led an election, and that leadership is over or ending. The code must stop."""
 
 
 # --- jobs -------------------------------------------------------------------------------------------------------

@@ -18,6 +18,7 @@ fixture.
 
 import contextlib
 import itertools
+import os
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
@@ -47,6 +48,12 @@ _TAKEN_NAMES = pytest.StashKey[list[str]]()
 """Those of them that were free."""
 
 _PARSER = pytest.StashKey[pytest.Parser]()
+
+_CLUSTER_AT_IMPORT = pytest.StashKey[str]()
+"""OCTOPII_CLUSTER as the test modules saw it. A client that they have created keeps it, whatever a test sets later."""
+
+_OTHER_CLUSTER = "OCTOPII_CLUSTER"
+"""Names the section of a test's report that has the variable's value. Reports also arrive under xdist."""
 
 
 def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager) -> None:
@@ -111,6 +118,23 @@ def pytest_configure(config: pytest.Config) -> None:
     parser.processoption = give_way  # type: ignore[method-assign]
 
 
+def pytest_collection_finish(session: pytest.Session) -> None:
+    """Remember the cluster that clients of the imported modules use."""
+    session.config.stash[_CLUSTER_AT_IMPORT] = os.environ.get("OCTOPII_CLUSTER", "")
+
+
+def pytest_terminal_summary(terminalreporter: Any) -> None:
+    """Warn if tests with a cluster of their own may have reached another one. A Python warning could fail them."""
+    reports = itertools.chain.from_iterable(terminalreporter.stats.values())
+    sections = (section for report in reports for section in getattr(report, "sections", ()))
+    for addresses in sorted({text for title, text in sections if _OTHER_CLUSTER in title}):
+        terminalreporter.write_line(
+            f"warning: tests have used octopii_cluster while OCTOPII_CLUSTER named another cluster, {addresses}. "
+            "A client without addresses may have written to that cluster. Unset the variable before you run pytest.",
+            yellow=True,
+        )
+
+
 class SimulationRunner:
     """The value of the fixture. Call it with a state machine."""
 
@@ -165,13 +189,15 @@ def _runner(config: pytest.Config) -> SimulationRunner:
 
 
 @pytest.fixture
-def octopii_cluster(tmp_path: Path) -> "Iterator[Callable[..., LocalCluster]]":
+def octopii_cluster(tmp_path: Path, request: pytest.FixtureRequest) -> "Iterator[Callable[..., LocalCluster]]":
     """Starts clusters of real nodes: `octopii_cluster(MyStateMachine, nodes=3)`. They end with the test.
 
     Keys and locks need no state machine. Further arguments are settings of `Config` for all nodes.
     """
     from octopii.testing.cluster import LocalCluster
 
+    if other := request.config.stash.get(_CLUSTER_AT_IMPORT, "") or os.environ.get("OCTOPII_CLUSTER"):
+        request.node.add_report_section("setup", _OTHER_CLUSTER, other)
     numbers = itertools.count(1)
     with contextlib.ExitStack() as clusters:
 

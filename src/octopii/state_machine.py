@@ -396,6 +396,9 @@ def building_initial_state() -> Iterator[list[str]]:
 
 def create_state_machine(factory: Callable[[], _Made]) -> _Made:
     """Call a class or factory of the user. It may fill the state with direct calls."""
+    if isinstance(factory, StateMachine) and not callable(factory):
+        name = type(factory).__name__
+        raise TypeError(f"pass the class {name}, not the instance {name}(), because each node needs its own instance")
     with building_initial_state():
         return factory()
 

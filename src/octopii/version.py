@@ -1,4 +1,13 @@
-"""The versions of the package, and of what it replicates."""
+"""The versions of the package, and of what it replicates.
+
+Code that behaves differently under an earlier cluster version compares the version with a constant of this module. The
+docstring of each constant begins with the reason why the earlier behaviour is still needed:
+
+    Replay          It decides what an entry does. A stored entry has to replay as it ran, and an older member may apply
+                    it at the same time. The branch stays for as long as data of that version can be opened.
+    Mixed cluster   It only decides what is sent or written while an older node may have to read it, or what such a
+                    node can be expected to do. The branch stays for as long as that release may run beside this one.
+"""
 
 __version__ = "1.2.0"
 
@@ -11,82 +20,107 @@ the active version.
 """
 
 TRANSACTIONS_VERSION = 2
-"""The cluster version from which commands can be transactions, and members compare what commands write."""
+"""Replay: from this version on, commands can be transactions, and members compare what commands write."""
 
 CONDITIONS_VERSION = 2
-"""The cluster version from which commands can have conditions, such as an idempotency key."""
+"""Mixed cluster: from this version on, commands can have conditions, such as an idempotency key."""
 
 JOBS_VERSION = 2
-"""The cluster version from which there are jobs."""
+"""Replay: from this version on, there are jobs."""
 
 QUICK_GRANT_VERSION = 2
-"""The cluster version from which the result of an attempt says that the lock was free."""
+"""Replay: from this version on, the result of an attempt says that the lock was free."""
 
 LOCK_ROOM_VERSION = 2
-"""The cluster version from which a full store has room for locks, and for putting a key with a ttl again."""
+"""Replay: from this version on, a full store has room for locks, and for putting a key with a ttl again."""
+
+TRACKED_STATE_VERSION = 2
+"""Replay: from this version on, `typed/tracking` holds typed state, instead of `typed/version1`."""
+
+CALL_ENCODING_VERSION = 2
+"""Replay: from this version on, typed arguments, results and errors no longer follow the rules of 1.0."""
+
+GUARDED_PARTS_VERSION = 2
+"""Replay: from this version on, a composite rejects a typed call that names no part."""
+
+SHAPES_VERSION = 2
+"""Mixed cluster: from this version on, typed snapshots record shapes, and incremental snapshots record outcomes."""
+
+OLD_NAMES_VERSION = 2
+"""Replay: from this version on, the command `TAKE` and the method `compact_state` of 0.1 work again."""
+
+LEASE_UNTIL_VERSION = 2
+"""Replay: from this version on, the task queue's `DESCRIBE`, which is also a command, returns `lease_until`."""
 
 CALLER_CHECKS_VERSION = 3
-"""The cluster version from which a leader logs a refusal for a call that would be misread."""
+"""Replay: from this version on, the refusal that a leader logs for a call that would be misread fails it."""
 
 RECORDED_DEFAULTS_VERSION = 3
-"""The cluster version from which typed snapshots record defaults, so that an older class can drop an unused field."""
+"""Mixed cluster: from this version on, typed snapshots record defaults, so that older classes drop unused fields."""
 
 UNCHANGED_VALUES_VERSION = 3
-"""The cluster version from which a command fails if a record or enum would change, and a failure clears caches."""
+"""Replay: from this version on, a command fails if a record or enum would change, and a failure clears caches."""
 
 NONE_DEFAULTS_VERSION = 3
-"""The cluster version from which `owner: str = None` takes None."""
+"""Replay: from this version on, `owner: str = None` takes None."""
 
 NAMED_ARGUMENTS_VERSION = 3
-"""The cluster version from which the rejection of a call names the argument that does not match."""
+"""Replay: from this version on, the rejection of a call names the argument that does not match."""
 
 DEPLOYS_VERSION = 3
-"""The cluster version from which the log can name the program that runs the commands."""
+"""Mixed cluster: from this version on, the log can name the program that runs the commands."""
 
 VERDICTS_VERSION = 3
-"""The cluster version from which the leader's digests decide between members that a majority cannot judge."""
+"""Mixed cluster: from this version on, the leader's digests decide between members that a majority cannot judge."""
 
 CHANGED_ROWS_VERSION = 3
-"""The cluster version from which the digest of results covers the rows that SQL changes, and a new file can shrink."""
+"""Replay: from this version on, the digest of results covers the rows that SQL changes, and a new file can shrink."""
 
 JOB_CONTROLS_VERSION = 3
-"""The cluster version from which jobs can be limited, unique, dated, postponed and paused, and can expire."""
+"""Replay: from this version on, jobs can be limited, unique, dated, postponed and paused, and can expire."""
 
 WAITING_CLAIMS_VERSION = 3
-"""The cluster version from which the entry that adds a job can give it to an idle worker."""
+"""Mixed cluster: from this version on, the entry that adds a job can give it to an idle worker."""
 
 TTL_ENDS_VERSION = 3
-"""The cluster version from which the store knows when a key's ttl ends. A leader of 1.1 may let the time jump ahead."""
+"""Replay: from this version on, the store knows when a key's ttl ends. A leader of 1.1 may let the time jump ahead."""
 
 MOVED_CLASS_VERSION = 3
-"""The cluster version from which a typed call with a wrong prefix leaves its idempotency key unused."""
+"""Replay: from this version on, a typed call with a wrong prefix leaves its idempotency key unused."""
 
 SQL_JOBS_VERSION = 3
-"""The cluster version from which an SQL transaction can make jobs."""
+"""Replay: from this version on, an SQL transaction can make jobs."""
 
 SQL_PART_VERSION = 3
-"""The cluster version from which a composite passes the commands of SQL that name no part to its only database."""
+"""Replay: from this version on, a composite passes the commands of SQL that name no part to its only database."""
 
 CLEANUP_VERSION = 3
-"""Members that support this cluster version refuse their clients' writes themselves while the cluster is full."""
+"""Mixed cluster: members with this version refuse their clients' writes themselves while the cluster is full."""
 
 KEY_EXPIRY_VERSION = 3
-"""The cluster version from which the refusal of an idempotency key says when the next one expires."""
+"""Replay: from this version on, the refusal of an idempotency key says when the next one expires."""
 
 SQL_FUNCTIONS_VERSION = 3
-"""The cluster version from which SQL has `REGEXP`, portable mathematical functions, and those of a subclass."""
+"""Replay: from this version on, SQL has `REGEXP`, portable mathematical functions, and those of a subclass."""
 
 HEADERS_VERSION = 3
-"""The cluster version from which jobs and commands have headers. An older cluster drops them."""
+"""Mixed cluster: from this version on, jobs and commands have headers. An older cluster drops them."""
 
 SPARE_CONNECTIONS_VERSION = 3
-"""Members that support this cluster version close the spare connection of a client when another client needs room."""
+"""Mixed cluster: members with this version close the spare connection of a client when another client needs room."""
 
 PACKAGES_VERSION = 4
-"""The cluster version from which the name of a program can include a digest of its installed packages."""
+"""Mixed cluster: from this version on, the name of a program can include a digest of its installed packages."""
 
 DJANGO_PATTERNS_VERSION = 4
-"""The cluster version from which Django's regular expressions match as they do in Python."""
+"""Replay: from this version on, Django's regular expressions match as they do in Python."""
 
 FEWER_REFUSALS_VERSION = 4
-"""The cluster version from which SQL runs some harmless statements that it has refused before."""
+"""Replay: from this version on, SQL runs some harmless statements that it has refused before."""
+
+JOB_ORDER_VERSION = 4
+"""Replay: from this version on, a job that returns from a worker keeps its place, and an attempt that has not begun
+does not count."""
+
+DURATION_WORDS_VERSION = 4
+"""Replay: from this version on, a command can give a job a duration in words, such as "5 minutes"."""

@@ -14,7 +14,7 @@ import sys
 import time
 from collections.abc import Callable, Iterable
 
-from octopii.config import parse_address
+from octopii.base.network import parse_address
 from octopii.net.tls import TlsContext, TlsFiles
 from octopii.node.descriptors import raise_descriptor_limit
 from octopii.wire.frames import FrameType, Preface, encode_frame, encode_preface

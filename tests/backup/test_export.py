@@ -5,18 +5,20 @@ import time
 import msgspec
 import pytest
 
-from octopii.backup.export import Export, export_backup
+from octopii.backup.directory_history import Gap
 from octopii.program import Program
 from octopii.replica.apply.applier import Applier
+from tests.backup.exports import export_backup
 from tests.replica.clusters import Cluster, Node
 from tests.replica.disk.test_log_repair import corrupt
 from tests.replica.journal import Journal, Ledger
 
 
-def export(node: Node) -> Export:
-    """Export the directory of a stopped node."""
+def export(node: Node) -> tuple[int, Gap]:
+    """Export the directory of a stopped node. Return the last entry of the backup, and what it lacks."""
     applier = Applier(Journal(Ledger()), timer=time.perf_counter)
-    return export_backup(f"/node-{node.id}", f"/node-{node.id}/backup", applier, Program(), vfs=node.vfs)
+    gap = export_backup(f"/node-{node.id}", f"/node-{node.id}/backup", applier, Program(), vfs=node.vfs)
+    return applier.state.index, gap
 
 
 def written_cluster() -> Cluster:
@@ -44,8 +46,7 @@ def test_a_backup_ends_before_a_corrupt_entry_and_says_so(was_cut: bool, after: 
                 other.kill()
         node.start()
         node.stop_without_snapshot()
-    done = export(node)
-    assert (done.index, done.corrupt, done.intact_after) == (index - 1, range(index, index + 1), after)
+    assert export(node) == (index - 1, Gap(range(index, index + 1), after))
 
 
 def test_a_repaired_log_lacks_nothing() -> None:
@@ -58,8 +59,8 @@ def test_a_repaired_log_lacks_nothing() -> None:
     node.start()
     cluster.settle()
     node.stop_without_snapshot()
-    done = export(node)
-    assert (done.index >= last, done.corrupt, done.intact_after) == (True, None, 0)
+    index, gap = export(node)
+    assert (index >= last, gap) == (True, Gap(None, 0))
 
 
 def test_entries_that_a_snapshot_has_replaced_are_not_applied() -> None:
@@ -75,4 +76,4 @@ def test_entries_that_a_snapshot_has_replaced_are_not_applied() -> None:
     store.append([msgspec.structs.replace(each, term=each.term - 1) for each in store.entries_from(snapshot.index)])
     node.replica.directory.sync()
     node.kill()
-    assert export(node).index == snapshot.index
+    assert export(node)[0] == snapshot.index

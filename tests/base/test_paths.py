@@ -13,6 +13,8 @@ from octopii.walrus import Walrus
 from octopii.walrus.filesystem import RealFileSystem
 from tests.cli.processes import invoke
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(autouse=True)
 def home(tmp_path, monkeypatch):

@@ -1,25 +1,35 @@
 """Durations, sizes and lists of addresses are accepted as people write them."""
 
+import re
 from datetime import timedelta
 
+import msgspec
 import pytest
 
-from octopii import BlockingClient, task
+from octopii import BlockingClient, TypedStateMachine, command, task
+from octopii.base.network import split_addresses
 from octopii.base.units import parse_duration, parse_size
 from octopii.client.core.limits import ClientLimits, ConnectionSettings
-from octopii.config import MAX_SETTINGS_BYTES, Config, split_addresses
+from octopii.config import MAX_SETTINGS_BYTES, Config
 from octopii.errors import ConfigError
+from octopii.jobs.tasks import declaration_of
 from octopii.machines import KvStateMachine
+from tests.replica.deploys import deploy, result, running
+
+WRONG_WORDS = ["1 month", "1 year", "minutes", "5 minutes ago", "1 min 1 minute", "5 minutess", "1 hours day"]
 
 
 def test_durations_have_units() -> None:
     """A bare number is seconds, and parts add up."""
     texts = {"15": 15, " 1e-3 ": 0.001, "15s": 15, "15 s": 15, "100ms": 0.1, "1h30m": 5400, "1h 5min": 3900}
     texts |= {"1.5d": 129_600, ".5s": 0.5, "1m1ms": 60.001, "250us": 0.00025}
+    texts |= {"5 minutes": 300, "1 hour 30 mins": 5400, "10sec": 10, "2 weeks 1 day": 1_296_000, "3 msecs": 0.003}
     assert {text: parse_duration(text) for text in texts} == texts
 
 
-@pytest.mark.parametrize("text", ["", "s", "1M", "1h30", "1,5s", "-1s", "1s1s", "1s1h", "1.2.3s", "1mo", "1e3s"])
+@pytest.mark.parametrize(
+    "text", ["", "s", "1M", "1h30", "1,5s", "-1s", "1s1s", "1s1h", "1.2.3s", "1mo", "1e3s"] + WRONG_WORDS
+)
 def test_an_unclear_duration_is_refused(text: str) -> None:
     """No part of the text is ignored or guessed."""
     with pytest.raises(ValueError, match="15s"):
@@ -30,9 +40,19 @@ def test_sizes_have_binary_and_decimal_units() -> None:
     """A unit that programs disagree on, such as a bare M, is refused."""
     texts = {"7": 7, "1_000": 1000, "7B": 7, "1MiB": 2**20, "1 mib": 2**20, "256Mi": 2**28, "1.5GB": 1_500_000_000}
     assert {text: parse_size(text) for text in texts} == texts
-    for text in ("", "1M", "1.5", "-1KiB", "1,5MiB", "MiB", "9" * 5000):
+    for text in ("", "1.5", "-1KiB", "1,5MiB", "MiB", "9" * 5000):
         with pytest.raises(ValueError, match="a size has to be"):
             parse_size(text)
+
+
+@pytest.mark.parametrize("text", ["512M", "512 m", "1.5G", "64k"])
+def test_an_ambiguous_size_offers_both_meanings(text: str) -> None:
+    """Each of the offered sizes is accepted."""
+    with pytest.raises(ValueError, match="is ambiguous") as caught:
+        parse_size(text)
+    binary, decimal = re.findall(r"[\d.]+[A-Z]i?B", str(caught.value))
+    assert binary == text.upper().replace(" ", "") + "iB"
+    assert parse_size(binary) > parse_size(decimal)
 
 
 def test_a_list_of_addresses_may_have_spaces_and_a_trailing_comma() -> None:
@@ -73,7 +93,7 @@ def test_an_absurd_settings_file_is_a_config_error(tmp_path, text: str, cause: s
         Config.from_toml(tmp_path / "node.toml")
 
 
-@pytest.mark.parametrize("minute", ["1m", timedelta(minutes=1)])
+@pytest.mark.parametrize("minute", ["1 minute", timedelta(minutes=1)])
 def test_calls_take_durations(octopii_cluster, minute) -> None:
     """Clients and nodes convert them to seconds, for every kind of call."""
     cluster = octopii_cluster(KvStateMachine, nodes=1)
@@ -102,3 +122,52 @@ def test_tasks_take_durations() -> None:
         pass
 
     assert (nothing.timeout, nothing.backoff) == (60, 0.5)
+
+
+@pytest.mark.parametrize(
+    ("words", "short"),
+    [
+        ({"rate": "100/hour"}, {"rate": "100/h"}),
+        ({"rate": "10 / minute"}, {"rate": "10/60s"}),
+        ({"rate": "10/sec"}, {"rate": "10/s"}),
+        ({"rate": "1000/day"}, {"rate": "1000/d"}),
+        ({"rate": "3/10 seconds"}, {"rate": "3/10s"}),
+        ({"every": "5 minutes"}, {"every": 300}),
+    ],
+)
+def test_the_spelling_does_not_change_what_a_worker_declares(words, short) -> None:
+    """So it never reaches the log, and a new spelling does not restart a schedule."""
+    one, other = (declaration_of(task(name="nothing", **options)(lambda: None)) for options in (words, short))
+    assert one == other
+
+
+@task(name="remind")
+def remind() -> None:
+    """Do nothing."""
+
+
+class Reminders(TypedStateMachine, transactional=True):
+    @command
+    def add(self, option: str, duration: str) -> str:
+        try:
+            remind.options(**{option: duration}).enqueue()
+        except TypeError as error:
+            return str(error)
+        return "enqueued"
+
+
+@pytest.mark.parametrize("option", ["delay", "expires"])
+def test_a_command_takes_words_only_from_cluster_version_4(option: str) -> None:
+    """Before that, it gets the very error of release 1.2, whose members and log entries have to agree with it."""
+
+    def add(duration: str) -> str:
+        return msgspec.msgpack.decode(result(cluster, Reminders.add.encode(option, duration)))
+
+    cluster = running(Reminders, Reminders, Reminders, cluster_version=3)
+    assert (
+        add("5 minutes") == f"""{option} has to be a number of seconds or a timedelta, or like "15s", not '5 minutes'"""
+    )
+    assert add("1h 5 min") == "enqueued"
+    for node_id in (1, 2, 3):
+        deploy(cluster, node_id, Reminders, cluster_version=4)
+    assert add("5 minutes") == "enqueued"

@@ -6,7 +6,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -15,6 +14,7 @@ from typer.testing import CliRunner
 from octopii import BlockingClient, NotApplied
 from octopii.cli.app import app
 from tests.node.cluster import free_addresses
+from tests.waiting import wait_until
 
 OCTOPII = Path(sys.executable).with_name("octopii")
 
@@ -59,6 +59,12 @@ def one_line(ran: "subprocess.CompletedProcess[bytes]") -> str:
     assert len(lines) == 1, ran.stderr
     assert b"Traceback" not in ran.stderr
     return lines[0]
+
+
+def signal_another_thread(pid: int, number: int) -> None:
+    """Signal a process so that its main thread sleeps on, as can happen when two signals come at the same time."""
+    wait_until(lambda: Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2].startswith("S"))
+    os.kill(min(int(name) for name in os.listdir(f"/proc/{pid}/task") if int(name) != pid), number)
 
 
 class Server:
@@ -106,10 +112,9 @@ class Server:
 
     def wait_for_log(self, text: str) -> None:
         """Wait until its log output contains a text."""
-        deadline = time.monotonic() + TIMEOUT_SECONDS
-        while text not in self.log:
-            assert time.monotonic() < deadline, self.log
-            time.sleep(0.02)
+        wait_until(
+            lambda: text in self.log, f"{text!r} is logged", TIMEOUT_SECONDS, pause=0.02, detail=lambda: self.log
+        )
 
     def close(self) -> None:
         """Kill the process if it is running."""
@@ -162,7 +167,6 @@ class Servers:
 
     def agree(self) -> None:
         """Wait until every node has applied what the leader has committed."""
-        deadline = time.monotonic() + TIMEOUT_SECONDS
         with BlockingClient(self.cluster, timeout=TIMEOUT_SECONDS) as client:
             index = client.read_index()
 
@@ -172,9 +176,13 @@ class Servers:
                 return False
 
             for node_id, server in self.servers.items():
-                while not has_applied(node_id):
-                    assert time.monotonic() < deadline, server.log
-                    time.sleep(0.02)
+                wait_until(
+                    lambda node_id=node_id: has_applied(node_id),
+                    f"node {node_id} applies entry {index}",
+                    TIMEOUT_SECONDS,
+                    pause=0.02,
+                    detail=lambda server=server: server.log,
+                )
 
     def close(self) -> None:
         """Kill all processes."""

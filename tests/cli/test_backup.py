@@ -139,7 +139,9 @@ def test_a_backup_that_gets_a_signal_leaves_no_file(number, tmp_path):
     """It is waiting for a node that does not reply."""
     with socket.create_server(("127.0.0.1", 0)) as silent:
         command = [OCTOPII, "snapshot", "save", f"--cluster=127.0.0.1:{silent.getsockname()[1]}", tmp_path / "b"]
+        before = signal.signal(number, signal.default_int_handler)  # a child would inherit the effect of `nohup`
         with subprocess.Popen(command) as process:
+            signal.signal(number, before)
             wait_for(lambda: any(tmp_path.iterdir()), "the partial file")
             process.send_signal(number)
             assert process.wait(60) in (-number, 128 + number)

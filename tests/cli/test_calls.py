@@ -5,16 +5,20 @@ import os
 import pty
 import signal
 import subprocess
-import time
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from octopii.machines import KvStateMachine
 from octopii.version import __version__
 from tests.cli.processes import OCTOPII, Servers, invoke, one_line
 from tests.node.cluster import free_addresses
+from tests.waiting import wait_until
+
+pytestmark = pytest.mark.integration
 
 
 @pytest.fixture(scope="module")
@@ -115,11 +119,15 @@ def test_a_bad_address_is_status_2(command: list[str]) -> None:
 
 def agreed_status(servers: Servers) -> dict[str, Any]:
     """Wait until every node knows the leader, and return the status."""
-    deadline = time.monotonic() + 30
-    while True:
-        ran: dict[str, Any] = json.loads(invoke("status", "--cluster", servers.addresses[2], "--json").stdout)
-        if all(node.get("leader") == ran["leader"] != 0 for node in ran["nodes"]) or time.monotonic() > deadline:
-            return ran
+
+    def read() -> dict[str, Any]:
+        return json.loads(invoke("status", "--cluster", servers.addresses[2], "--json").stdout)
+
+    def if_agreed() -> dict[str, Any] | None:
+        status = read()
+        return status if all(node.get("leader") == status["leader"] != 0 for node in status["nodes"]) else None
+
+    return wait_until(if_agreed, "every node knows the leader", detail=read)
 
 
 def test_status_shows_every_node(servers: Servers) -> None:
@@ -194,7 +202,6 @@ def test_addresses_of_two_clusters_are_status_6(servers: Servers, tmp_path: Path
         other.close()
 
 
-@pytest.mark.integration
 def test_a_node_that_is_gone_cannot_lead(tmp_path: Path) -> None:
     """`transfer-leader` to a voter that is down fails at once with status 3, and the leader stays."""
     servers = Servers(tmp_path)
@@ -240,3 +247,22 @@ def test_a_command_says_at_once_that_it_waits() -> None:
         process.kill()
     assert f"{address}: Connection refused" in line
     assert waits
+
+
+@pytest.mark.parametrize(("command", "text", "count"), [("propose", "SET a 1", 1), ("query", "GET a", 0)])
+def test_a_timeout_says_once_that_a_command_may_have_been_applied(octopii_cluster, command, text, count) -> None:
+    """A query changes nothing, so its line does not say so at all."""
+    finish = threading.Event()
+
+    class Slow(KvStateMachine):
+        def apply(self, _command: bytes) -> bytes:
+            finish.wait(30)
+            return b""
+
+        query = apply
+
+    address = octopii_cluster(Slow, nodes=1).addresses[1]
+    line = one_line(invoke(command, text, "--cluster", address, "--timeout", "1s"))
+    finish.set()
+    assert "timed out" in line
+    assert (line.count("may have been applied"), line.count("before you repeat it")) == (count, count), line

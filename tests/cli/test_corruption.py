@@ -4,7 +4,6 @@ import random
 import shutil
 import signal
 import threading
-import time
 from collections import Counter
 from pathlib import Path
 
@@ -16,6 +15,7 @@ from octopii.client.core.limits import ClientLimits, ConnectionSettings
 from octopii.walrus.inspect import ReadOnlyLog
 from tests.cli.processes import TIMEOUT_SECONDS, Server, Servers, invoke
 from tests.corruption import KINDS, choose_place
+from tests.waiting import wait_long
 
 CORRUPTIONS = 500
 
@@ -138,9 +138,10 @@ def replace(servers: Servers, node_id: int) -> None:
 
 def wait_until_all_work(servers: Servers) -> None:
     """Wait until every node has caught up, and none is quarantined."""
-    deadline = time.monotonic() + TIMEOUT_SECONDS
     for address in servers.addresses.values():
         with BlockingClient([address], timeout=TIMEOUT_SECONDS, limits=ONE_NODE) as client:
-            while not (status := client.node_status())["caught_up"] or status["quarantined"]:
-                assert time.monotonic() < deadline, status
-                time.sleep(0.05)
+            wait_long(
+                lambda: (status := client.node_status())["caught_up"] and not status["quarantined"],
+                f"the node at {address} works",
+                detail=client.node_status,
+            )

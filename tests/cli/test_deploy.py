@@ -118,8 +118,10 @@ def test_the_image_starts_a_node() -> None:
 
 
 def test_alerts_use_metrics_that_exist() -> None:
-    """Every metric of the alerts is in the table of docs/http.md, which another test compares with the code."""
-    table = re.findall(r"^\| `(octopii_\w+)[^|]*\| (\w+) \|", (ROOT / "docs/http.md").read_text("utf-8"), re.MULTILINE)
+    """Every metric of the alerts is in the table of docs/status.md, which another test compares with the code."""
+    table = re.findall(
+        r"^\| `(octopii_\w+)[^|]*\| (\w+) \|", (ROOT / "docs/status.md").read_text("utf-8"), re.MULTILINE
+    )
     known = {name for name, _ in table} | {f"{name}_bucket" for name, kind in table if kind == "histogram"}
     alerts = yaml.safe_load((DEPLOY / "alerts.yml").read_text(encoding="utf-8"))
     rules = [rule for group in alerts["groups"] for rule in group["rules"]]

@@ -7,7 +7,7 @@ import pytest
 
 from tests.cli.processes import TIMEOUT_SECONDS, invoke
 from tests.cli.test_operations import Deployment, blocks, certificates  # noqa: F401  # a fixture
-from tests.node.test_lock_mistakes import wait_until
+from tests.waiting import wait_until
 
 HOSTS = (3, 2, 1)
 
@@ -80,8 +80,12 @@ def test_a_deploy_and_its_reversal_go_by_the_recipes(shop):
 
 
 @pytest.mark.heavy
-@pytest.mark.parametrize(("recipe", "first_order"), [(0, 50), (1, 10)], ids=["old code", "accept replay"])
-def test_a_cluster_without_its_old_code_recovers(shop, recipe, first_order):
+@pytest.mark.parametrize(
+    ("section", "first_order"),
+    [("No node with the old code is left", 50), ("Accept a replay", 10)],
+    ids=["old code", "accept replay"],
+)
+def test_a_cluster_without_its_old_code_recovers(shop, section, first_order):
     """The old code keeps the effect of an acknowledged order, and `--accept-replay` computes it again."""
     start(shop, "--state-machine", "inventory:Inventory")
     assert order(shop) == 50
@@ -95,7 +99,8 @@ def test_a_cluster_without_its_old_code_recovers(shop, recipe, first_order):
         return ran.returncode == 1 and b"no voter has the state of the active program" in ran.stdout
 
     wait_until(is_stuck)
-    shop.type(blocks("deploy", "No node with the old code is left", "sh")[recipe])
+    (recipe,) = blocks("deploy", section, "sh")
+    shop.type(recipe)
     assert order(shop) == first_order + 10
 
 

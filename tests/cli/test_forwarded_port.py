@@ -1,6 +1,5 @@
 """The commands of an operator who reaches one follower, and none of the members' own addresses."""
 
-import asyncio
 import json
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -13,7 +12,8 @@ from octopii.client import driver
 from octopii.machines import KvStateMachine
 from octopii.testing.cluster import FAST_SETTINGS, LocalCluster
 from tests.cli.processes import invoke
-from tests.node.cluster import free_addresses, until, wait_for_cluster_version
+from tests.node.cluster import free_addresses, wait_for_cluster_version
+from tests.waiting import wait_until
 
 FORWARDED = "forwarded.invalid:15001"
 
@@ -61,7 +61,7 @@ def test_status_snapshots_and_deploys_reach_every_member(port: Port, tmp_path: P
     """Only a member that is down has an error."""
     cluster, follower = port
     leader = cluster.leader.id
-    asyncio.run(until(lambda: len(cluster.nodes[follower]._thread.driver.replica.node.connected) == 2, "connected"))
+    wait_until(lambda: len(cluster.nodes[follower]._thread.driver.replica.node.connected) == 2, "connected")
     (status,) = run("status")
     assert [(node["id"], node.get("error")) for node in status["nodes"]] == [(1, None), (2, None), (3, None)]
     run("snapshot", "create")
@@ -88,4 +88,4 @@ def test_members_and_leadership_change(port: Port, spare: BlockingNode) -> None:
     assert {member["id"] for member in run("member", "list")[0]} == {leader, follower, 4}
     run("member", "leave", leader)
     run("member", "remove", follower)
-    asyncio.run(until(lambda: list(spare.conf_state.voters) == [4], "node 4 is alone"))
+    wait_until(lambda: list(spare.conf_state.voters) == [4], "node 4 is alone")

@@ -12,11 +12,11 @@ import typer
 from octopii.cli.app import app
 from tests.cli.processes import Server, octopii
 from tests.node.cluster import free_addresses
-from tests.reference import PAGE
+from tests.reference import commands
 
 EXAMPLES = [
     shlex.split(line.replace("\\\n", ""))
-    for line in re.findall(r"^ +octopii ((?:.*\\\n)*.*)$", PAGE.read_text(encoding="utf-8"), re.MULTILINE)
+    for line in re.findall(r"^ +octopii ((?:.*\\\n)*.*)$", commands(), re.MULTILINE)
 ]
 
 

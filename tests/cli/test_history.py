@@ -12,7 +12,9 @@ from octopii.cli.offline import open_history
 from octopii.program import description
 from tests.cli.processes import OCTOPII, invoke, one_line
 from tests.node.cluster import free_addresses
-from tests.node.test_lock_mistakes import wait_until
+from tests.waiting import wait_until
+
+pytestmark = pytest.mark.integration
 
 MACHINE = ("--state-machine", f"{__name__}:Shop")
 NAMES = ["tea", "\x1b[2J", "mistake"]

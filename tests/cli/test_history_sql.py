@@ -9,8 +9,8 @@ from octopii.cli.history_sql import SqlHistory
 from octopii.sql.messages import Block, Commit, Statement, Transaction, Upload, encode
 from octopii.sql.uploads import encode_block
 from tests.cli.processes import invoke
-from tests.cli.test_dev import wait_until
 from tests.cli.test_history import config_for, history
+from tests.waiting import wait_long
 
 INSERT = "INSERT INTO item VALUES (?)"
 ROWS = [[f"{number:0999}"] for number in range(1500)]
@@ -67,9 +67,9 @@ def test_since_finds_the_pieces_in_earlier_generations(tmp_path):
     config = config_for(tmp_path / "node", archive=tmp_path / "a", archive_interval=0.01, snapshot_every_bytes=100_000)
     data = encode_block(Block([Statement(INSERT, ROWS[:200])], []))
     with BlockingNode(config, sql.SqliteStateMachine()) as node:
-        wait_until(lambda: node.status["archive"]["index"])
+        wait_long(lambda: node.status["archive"]["index"])
         node.propose(encode(Upload(0, False, 0, data, turn=7)))
-        wait_until(lambda: len(list(tmp_path.glob("a/*/*/snapshot"))) > 1, seconds=20)
+        wait_long(lambda: len(list(tmp_path.glob("a/*/*/snapshot"))) > 1, seconds=20)
         node.propose(commit(len(data)))
     whole = invoke("history", tmp_path / "a").stdout
     assert INSERT.encode() in whole

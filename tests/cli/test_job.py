@@ -11,7 +11,9 @@ from octopii.cli import job as job_command
 from octopii.client.api.jobs import Job, Jobs
 from tests.cli.processes import invoke, one_line
 from tests.cli.screen import on_terminal
-from tests.node.test_lock_mistakes import wait_until
+from tests.waiting import wait_until
+
+pytestmark = pytest.mark.integration
 
 HOSTILE = "\x1b]52;c;aGk=\x07\x9b\u202e[red]\nsecond line"
 

@@ -9,17 +9,22 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from typer.testing import CliRunner
 
 from octopii import BlockingClient
 from octopii.cli.app import app
+from octopii.cli.lock import Program
 from octopii.cli.processes import Process, running_processes
+from octopii.cli.stop_requests import StopRequests
 from octopii.client.api.locks import BlockingLock, default_holder
 from octopii.machines import KvStateMachine
 from octopii.testing.cluster import LocalCluster
-from tests.cli.processes import OCTOPII, Servers, invoke, octopii, one_line
+from tests.cli.processes import OCTOPII, Servers, invoke, octopii, one_line, signal_another_thread
+
+pytestmark = pytest.mark.integration
 
 
 @pytest.fixture(scope="module")
@@ -95,7 +100,6 @@ def test_a_program_runs_under_a_lock(servers: Servers, tmp_path: Path) -> None:
     assert tokens[0] < tokens[1]
 
 
-@pytest.mark.integration
 def test_signals_reach_the_program_and_the_queue(tmp_path: Path, request: pytest.FixtureRequest) -> None:
     """A program handles SIGTERM itself. A command that waits leaves the queue, so that the next one need not wait."""
     servers = Servers(tmp_path, size=1)  # without the keys of other tests
@@ -103,15 +107,17 @@ def test_signals_reach_the_program_and_the_queue(tmp_path: Path, request: pytest
     servers.start()
     script = f"trap 'exit 9' TERM; touch {tmp_path}/runs; while true; do sleep 0.05; done"
     holder = subprocess.Popen(lock(servers, "other", "--", "sh", "-c", script), stdin=subprocess.DEVNULL)
+    request.addfinalizer(holder.kill)
     while not (tmp_path / "runs").exists():
         time.sleep(0.01)
     waiting = subprocess.Popen(lock(servers, "other", "--ttl", 300, "--", "true"), stdin=subprocess.DEVNULL)
+    request.addfinalizer(waiting.kill)
     with BlockingClient(servers.cluster) as client:
         while client.node_status()["store"]["keys"] < 2:  # each place in the queue is a key
             time.sleep(0.01)
-    waiting.send_signal(signal.SIGTERM)
+    signal_another_thread(waiting.pid, signal.SIGTERM)
     assert waiting.wait(30) == 128 + signal.SIGTERM
-    holder.send_signal(signal.SIGTERM)
+    signal_another_thread(holder.pid, signal.SIGTERM)
     assert holder.wait(30) == 9
     ran = octopii("lock", "--cluster", servers.cluster, "other", "--wait", 30, "--", "true")
     assert ran.returncode == 0, ran.stderr  # the one that was ended would have kept its place for 300 s
@@ -159,7 +165,6 @@ def start_script(command: list[str]) -> "subprocess.Popen[bytes]":
     return process
 
 
-@pytest.mark.integration
 def test_a_signal_that_is_ignored_stays_so(servers: Servers) -> None:
     """Under `nohup`, neither the command nor its program ends at a logout."""
     script = "echo runs; read line; kill -s HUP $$; echo finished"
@@ -176,7 +181,7 @@ CLEANS_UP = "trap 'echo cleans; read line; echo finished; exit' TERM; echo runs;
     ("script", "status"),
     [
         ('sh -c "$0"; true', 128 + signal.SIGTERM),
-        pytest.param('trap "exit 9" TERM; exec 3<&0; sh -c "$0" <&3 & wait', 9, marks=pytest.mark.integration),
+        ('trap "exit 9" TERM; exec 3<&0; sh -c "$0" <&3 & wait', 9),
     ],
 )
 def test_children_clean_up_under_the_lock(servers: Servers, script: str, status: int) -> None:
@@ -190,7 +195,21 @@ def test_children_clean_up_under_the_lock(servers: Servers, script: str, status:
     assert (busy.returncode, holder.returncode) == (3, status)
 
 
-@pytest.mark.integration
+def test_the_copy_of_a_signal_does_not_reach_the_program(monkeypatch):
+    """A launcher passes on the signal that this command has got too. It would cut off the program's cleanup."""
+    sent, clock = [], Mock(**{"monotonic.return_value": 0.0})
+    monkeypatch.setattr("octopii.cli.stop_requests.time", clock)
+    monkeypatch.setattr("octopii.cli.lock._is_in_foreground", lambda: False)
+    program = Program(["true"], dict(os.environ), StopRequests())
+    monkeypatch.setattr(program, "signal_all", sent.append)
+    for now, number in ((0.0, signal.SIGINT), (0.1, signal.SIGINT), (0.2, signal.SIGTERM), (1.5, signal.SIGINT)):
+        clock.monotonic.return_value = now
+        program.forward(number)
+    program.process.wait()
+    program.close(kill_children=False)
+    assert sent == [signal.SIGINT, signal.SIGTERM, signal.SIGINT]
+
+
 def test_children_of_a_killed_program_are_asked_to_end(servers: Servers) -> None:
     """The signal has not come through the command, so they have not got it."""
     script = 'exec 3<&0; sh -c "$0" <&3 & wait'

@@ -10,8 +10,9 @@ import pytest
 
 from octopii import Client
 from tests.cli.processes import invoke
-from tests.node.cluster import TIMEOUT, eventually
+from tests.node.cluster import TIMEOUT
 from tests.node.processes import ProcessCluster, retried, toml
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.integration
 

@@ -3,13 +3,13 @@
 import json
 import signal
 import threading
-import time
 
 import pytest
 
 from octopii import BlockingClient, TypedStateMachine, command
 from tests.cli.processes import TIMEOUT_SECONDS, Servers, invoke, one_line
 from tests.documents import BLOCKS
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 
@@ -45,13 +45,15 @@ def servers(tmp_path, request):
 
 def ready_nodes(servers):
     """Wait until all nodes serve, and return their status."""
-    deadline = time.monotonic() + TIMEOUT_SECONDS
-    while True:
-        nodes = json.loads(invoke("status", "--cluster", servers.cluster, "--json").stdout)["nodes"]
-        if all(node.get("caught_up") for node in nodes):
-            return nodes
-        assert time.monotonic() < deadline, nodes
-        time.sleep(0.1)
+
+    def read():
+        return json.loads(invoke("status", "--cluster", servers.cluster, "--json").stdout)["nodes"]
+
+    def if_ready():
+        nodes = read()
+        return all(node.get("caught_up") for node in nodes) and nodes
+
+    return wait_until(if_ready, "all nodes serve", TIMEOUT_SECONDS, pause=0.1, detail=read)
 
 
 @pytest.mark.parametrize("servers", [3], indirect=True)

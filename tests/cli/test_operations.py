@@ -1,6 +1,7 @@
 """The commands and files of the pages in `RECIPES` work, with real processes and other addresses."""
 
 import contextlib
+import datetime
 import json
 import os
 import re
@@ -10,6 +11,7 @@ import signal
 import socket
 import subprocess
 import tempfile
+import textwrap
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -21,27 +23,29 @@ import pytest
 from octopii import BlockingClient, Config, DiskFull
 from octopii.cli.common import DEFAULT_MACHINE
 from octopii.cli.exit_codes import FINAL
+from octopii.net.certificates import issue_certificate
 from tests.cli.processes import OCTOPII, TIMEOUT_SECONDS, Server, invoke, octopii, one_line
 from tests.documents import ROOT
 from tests.integration.software import require
 from tests.node.cluster import free_addresses
-from tests.node.test_lock_mistakes import wait_until
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 
-with_fixed_ids = pytest.mark.parametrize("deployment", ["node-ids"], indirect=True)
+with_fixed_ids = pytest.mark.parametrize("deployment", ["fixed ids"], indirect=True)
 
 
 def blocks(page: str, section: str, language: str) -> list[str]:
-    """Return the code blocks of one section of a page, or with an empty name those before its first section."""
-    sections = (ROOT / f"docs/{page}.md").read_text(encoding="utf-8").split("\n## ")
+    """Return the code blocks of a section or subsection, or with an empty name those before the first section."""
+    whole = (ROOT / f"docs/{page}.md").read_text(encoding="utf-8")
+    sections = re.split(r"\n###? " if f"\n### {section}\n" in whole else r"\n## ", whole)
     (text,) = [each for each in sections if each.startswith(f"{section}\n")] if section else sections[:1]
-    return re.findall(rf"^```{language}\n(.*?)^```$", text, re.DOTALL | re.MULTILINE)
+    return list(map(textwrap.dedent, re.findall(rf"^ *```{language}\n(.*?)^ *```$", text, re.DOTALL | re.MULTILINE)))
 
 
-def settings_of(page: str) -> str:
-    """Return the settings file of host 1."""
-    (text,) = blocks(page, "Deploy three nodes" if page == "operations" else "", "toml")
+def settings_of(kind: str) -> str:
+    """Return the settings file of host 1, which has a member list unless the kind is "fixed ids"."""
+    (text,) = blocks("operations", "Nodes with fixed ids" if kind == "fixed ids" else "Deploy three nodes", "toml")
     return text
 
 
@@ -69,9 +73,9 @@ def certificates(tmp_path_factory: pytest.TempPathFactory) -> Path:
 class Deployment:
     """The hosts of the pages as processes, with TLS. `host-N` stands for /etc/octopii and /var/lib/octopii."""
 
-    def __init__(self, directory: Path, certificates: Path, page: str) -> None:
+    def __init__(self, directory: Path, certificates: Path, kind: str) -> None:
         self.directory = directory
-        self.page = page
+        self.kind = kind
         self.addresses = {
             host: f"127.0.0.{host}:{address.rpartition(':')[2]}" for host, address in enumerate(free_addresses(4), 1)
         }
@@ -93,8 +97,8 @@ class Deployment:
         path = self.directory / f"host-{host}" / "node.toml"
         if path.exists():  # a recipe may have changed it
             return path
-        text = settings_of(self.page).replace('bind_addr = "10.0.0.1', f'bind_addr = "10.0.0.{host}')
-        if self.page == "node-ids" and host > 1:
+        text = settings_of(self.kind).replace('bind_addr = "10.0.0.1', f'bind_addr = "10.0.0.{host}')
+        if self.kind == "fixed ids" and host > 1:
             text = text.replace("node_id = 1", f"node_id = {host}").replace("is_initial_leader = true", "")
             text = re.sub(rf"(?m)^{host} = .*", "", text) + '1 = "10.0.0.1:5001"'
         elif host == 4:
@@ -144,8 +148,13 @@ class Deployment:
         return ran.stdout
 
     def follow(self, page: str, section: str, *, entry: int = 0) -> str:
-        """Run all commands of a section, with the default class, and return their output."""
-        recipe = "".join(blocks(page, section, "sh"))
+        """Run all commands of a section that need no S3, with the default class, and return their output."""
+        return self.follow_blocks([each for each in blocks(page, section, "sh") if "s3://" not in each], entry=entry)
+
+    def follow_blocks(self, texts: list[str], *, entry: int = 0) -> str:
+        """Run these blocks with the default class, and return their output."""
+        assert texts
+        recipe = "".join(texts)
         return self.type(recipe.replace("inventory:Inventory", DEFAULT_MACHINE).replace("81236", str(entry)))
 
     def type(self, recipe: str) -> str:
@@ -219,7 +228,7 @@ def deployment(tmp_path: Path, certificates: Path, request: pytest.FixtureReques
 
 def test_the_settings_file_is_one(tmp_path: Path) -> None:
     """Every name in the TOML file is a setting, and its value is valid."""
-    config = Config.from_toml(settings_of("node-ids"))
+    config = Config.from_toml(settings_of("fixed ids"))
     assert (config.node_id, config.peers, config.uses_tls) == (1, {2: "10.0.0.2:5001", 3: "10.0.0.3:5001"}, True)
 
 
@@ -247,15 +256,19 @@ def test_three_nodes_are_deployed_with_tls(deployment: Deployment) -> None:
 
 
 def test_planned_work_goes_by_the_recipes(deployment: Deployment) -> None:
-    """Nodes are restarted, moved and get new certificates, and the cluster has all data and accepts writes."""
+    """Nodes restart and move, certificates are issued and revoked, and the cluster keeps its data and takes writes."""
     deployment.follow("operations", "Restart and upgrade")
-    for section in ("Issue a certificate", "Renew a certificate", "Revoke a certificate"):
-        deployment.follow("certificates", section)
+    for section in ("", "Issue a certificate", "Revoke a certificate"):
+        deployment.follow("security", section)
     deployment.run("snapshot", "create", "--every-node")
     deployment.follow("operations", "Move a host")
-    deadline = time.monotonic() + TIMEOUT_SECONDS  # node 3 listens, but it may not have reached a leader yet
-    while json.loads(deployment.run("member", "list", "--json"))[2]["address"] != deployment.addresses[4]:
-        assert time.monotonic() < deadline, deployment.servers[3].log
+    # Node 3 listens, but it may not have reached a leader yet.
+    wait_until(
+        lambda: json.loads(deployment.run("member", "list", "--json"))[2]["address"] == deployment.addresses[4],
+        "node 3 has its new address",
+        TIMEOUT_SECONDS,
+        detail=lambda: deployment.servers[3].log,
+    )
     assert deployment.run("query", "GET colour") == b"green"
     assert deployment.run("propose", "SET colour blue") == b"OK"
 
@@ -272,12 +285,27 @@ def test_another_supervisor_waits_until_a_node_is_ready(deployment: Deployment) 
     assert deployment.is_ready()
 
 
+def test_the_routes_of_the_status_page_can_be_called(tmp_path: Path) -> None:
+    """The page's node serves its requests, on other ports."""
+    curl = require("curl")
+    node, http = free_addresses(2)
+    commands = "".join(blocks("monitoring", "The status page", "sh"))
+    commands = commands.replace("127.0.0.1:5001", node).replace("127.0.0.1:8001", http)
+    serve, *requests = map(shlex.split, commands.splitlines())
+    assert len(requests) == 2
+    with contextlib.closing(Server(serve[2:], tmp_path / "node.log", cwd=tmp_path)) as server:
+        server.start()
+        assert invoke("kv", "put", "--cluster", node, "--timeout", TIMEOUT_SECONDS, "colour", "green").returncode == 0
+        for request in requests:
+            subprocess.run([curl, "--fail", "--noproxy", "*", *request[1:]], check=True, timeout=TIMEOUT_SECONDS)
+
+
 def test_the_authority_is_rotated(deployment: Deployment) -> None:
     """Running nodes accept both authorities during the rotation, and only the new one after it."""
     old, new = (deployment.directory / name for name in ("certs", "new-certs"))
     deployment.run("certs", "issue", "client-lost")
     deployment.run("certs", "revoke", "client-lost")
-    deployment.follow("certificates", "Rotate the CA")
+    deployment.follow("security", "Rotate the CA")
 
     def trust(authorities: Path) -> None:
         for place in (old, *deployment.directory.glob("host-*")):
@@ -297,6 +325,44 @@ def test_the_authority_is_rotated(deployment: Deployment) -> None:
     assert (accepts(old), accepts(new)) == (False, True)
     with deployment.waiting_until_ready(3):
         deployment.control(3, "restart")
+
+
+def test_a_leaked_key_is_replaced_and_expired_certificates_are_renewed(deployment: Deployment) -> None:
+    """Node 3 gets a new key while it runs, and the old key is refused. Node 1 is down with an expired certificate."""
+    certs = deployment.directory / "certs"
+    leaked = shutil.copytree(certs, deployment.directory / "leaked")
+
+    def accepts_the_old_key() -> bool:
+        files = ["--tls-cert", leaked / "node-3.pem", "--tls-key", leaked / "node-3.key", "--timeout", 2]
+        ran = invoke("query", *files, "GET colour", environment=deployment.environment, cwd=deployment.directory)
+        return ran.stdout == b"green"
+
+    assert accepts_the_old_key()
+    deployment.control(1, "stop")
+    expired, _ = issue_certificate(
+        "node-1",
+        authority=(certs / "ca.pem").read_bytes(),
+        authority_key=(certs / "ca.key").read_bytes(),
+        now=datetime.datetime.now(datetime.UTC) - datetime.timedelta(days=2),
+        days=1,
+        own_key=(certs / "node-1.key").read_bytes(),
+        hosts=["127.0.0.1"],
+    )
+    (certs / "node-1.pem").write_bytes(expired)
+    deployment.install_certificate(1, "certs")
+    assert "has expired" in octopii("serve", "--config", deployment.settings(1)).stderr.decode()
+
+    deployment.follow("security", "Replace a leaked key")
+    deployment.install_certificate(3, "certs")
+    for host in (1, 2, 3):
+        shutil.copy(certs / "ca.pem", deployment.directory / f"host-{host}")
+    deployment.follow("security", "Renew a certificate")
+    for host in (1, 2, 3):
+        shutil.copy(certs / f"node-{host}.pem", deployment.directory / f"host-{host}/node.pem")
+    deployment.type("systemctl start octopii")
+    deployment.control(2, "stop")  # so node 3 is half of the majority
+    assert deployment.run("query", "--timeout", TIMEOUT_SECONDS, "GET colour") == b"green"
+    assert not accepts_the_old_key()
 
 
 @with_fixed_ids
@@ -349,12 +415,26 @@ def test_a_lost_disk_and_a_lost_host_are_replaced(deployment: Deployment) -> Non
     assert deployment.run("query", "GET colour") == b"green"
 
 
+def test_a_member_list_grows_and_shrinks(deployment: Deployment) -> None:
+    """The recipes add host 4, remove it, and take it back with its data."""
+    names = list(deployment.addresses.values())
+    settings = deployment.settings(4)
+    settings.write_text(re.sub(r"members = .*", f"members = {json.dumps(names)}", settings.read_text()))
+    deployment.follow("operations", "Add a node")
+    assert [address for _, address in deployment.voters()] == names
+    remove, take_back = blocks("operations", "Remove a node", "sh")
+    deployment.type(remove)
+    wait_until(lambda: [address for _, address in deployment.voters()] == names[:3])
+    deployment.type(take_back)
+    wait_until(lambda: [address for _, address in deployment.voters()] == names, "host 4 is back", TIMEOUT_SECONDS)
+
+
 @with_fixed_ids
 def test_a_node_is_replaced(deployment: Deployment) -> None:
     """The recipe replaces node 3, which is dead, by node 4."""
     deployment.servers[3].close()
     deployment.start(4)
-    deployment.follow("node-ids", "Replace a node")
+    deployment.follow("operations", "Replace a fixed id")
     members = json.loads(deployment.run("member", "list", "--json"))
     assert [(member["id"], member["role"]) for member in members] == [(1, "voter"), (2, "voter"), (4, "voter")]
     deployment.servers[2].close()  # the new node is half of what is left of the majority
@@ -368,7 +448,8 @@ def test_a_node_is_added_and_another_one_leaves(deployment: Deployment) -> None:
     Then node 4 is lost, and is removed too.
     """
     deployment.start(4)
-    deployment.follow("node-ids", "Grow and shrink")
+    add, leave, remove = blocks("operations", "Add and remove fixed ids", "sh")
+    deployment.type(add + leave)
     members = json.loads(deployment.run("member", "list", "--json"))
     assert [(member["id"], member["role"]) for member in members] == [(1, "voter"), (2, "voter"), (4, "voter")]
     process = deployment.servers[3].process
@@ -376,7 +457,7 @@ def test_a_node_is_added_and_another_one_leaves(deployment: Deployment) -> None:
     process.communicate(timeout=TIMEOUT_SECONDS)
     assert process.returncode in FINAL
     deployment.servers[4].close()
-    deployment.follow("node-ids", "Remove a lost member")
+    deployment.type(remove)
     wait_until(lambda: [node_id for node_id, _ in deployment.voters()] == [1, 2])
 
 
@@ -389,26 +470,71 @@ def test_a_wiped_node_is_refused(deployment: Deployment) -> None:
     assert "new id" in ran.stderr.decode()
 
 
+def restore(deployment: Deployment, file: str) -> None:
+    """Follow the steps of a restore after the choice of the file."""
+    _, on_every_host, *start = blocks("backups", "Restore a backup", "sh")
+    for host in (3, 2, 1):
+        deployment.type(f"# On host {host}\n{on_every_host}")
+    deployment.type("".join(start).replace("octopii-monday", file))
+
+
 def test_a_backup_is_restored(deployment: Deployment) -> None:
     """The recipes export an earlier state, save a snapshot, and create a new cluster from the snapshot."""
     entry = max(node["applied_index"] for node in json.loads(deployment.run("status", "--json"))["nodes"])
     deployment.run("snapshot", "create", "--every-node")  # so host 1 has that entry
-    deployment.follow("restore", "Look inside, and undo a mistake", entry=entry)
+    deployment.follow("backups", "Undo a mistake", entry=entry)
     assert (deployment.directory / "before").exists()
-    deployment.follow("restore", "Save a backup")
-    deployment.follow("restore", "Restore a backup")
+    deployment.follow("backups", "Save a backup")
+    assert len(list(deployment.directory.glob("nightly-*.snapshot"))) == 1
+    deployment.run("propose", "SET colour red")
+    restore(deployment, "octopii-monday")
     assert deployment.run("query", "GET colour") == b"green"
+
+
+def test_a_disk_snapshot_is_restored(deployment: Deployment) -> None:
+    """The new cluster has the state of the copied volume, but its revisions are above those of the old cluster."""
+    deployment.run("snapshot", "create", "--every-node")  # so host 1 has the write
+    deployment.control(1, "stop")
+    shutil.copytree(deployment.directory / "host-1/data", deployment.directory / "copy-of-node-1")
+    deployment.control(1, "start")
+    deployment.run("propose", "SET colour red")
+    before = json.loads(deployment.run("kv", "put", "size", "large", "--json"))["revision"]
+    deployment.follow_blocks(blocks("backups", "Restore a backup", "sh")[:1])
+    restore(deployment, "monday.snapshot")
+    assert deployment.run("query", "GET colour") == b"green"
+    assert json.loads(deployment.run("kv", "put", "size", "small", "--json"))["revision"] > before
 
 
 def test_a_new_cluster_continues_with_the_data_of_the_last_node(deployment: Deployment) -> None:
     """Two of three nodes are lost. The recipe creates a new cluster, and empty nodes join it."""
     for lost in (2, 3):
         deployment.lose(lost)
-    deployment.follow("restore", "Loss of a majority")
-    deployment.start(2)
-    deployment.start(3)
+    deployment.follow("backups", "Loss of a majority")
     assert deployment.run("query", "--timeout", TIMEOUT_SECONDS, "GET colour") == b"green"
     assert deployment.run("propose", "SET colour blue") == b"OK"
+
+
+def test_an_archive_that_is_newer_than_the_last_node_is_chosen(tmp_path: Path, certificates: Path) -> None:
+    """The remaining node has missed a write. The page's rule chooses the export of the archive, which has it."""
+    archive = str(tmp_path / "archive")
+    export_node, export_archive, start = blocks("backups", "Loss of a majority", "sh")
+    with contextlib.closing(Deployment(tmp_path, certificates, "operations")) as deployment:
+        for host in (1, 2, 3):
+            deployment.unit_options[host] = ["--archive", archive]
+            deployment.start(host)
+        deployment.run("propose", "--timeout", TIMEOUT_SECONDS, "SET colour green")
+        wait_until(deployment.is_ready)
+        deployment.servers[1].close()
+        deployment.run("propose", "--timeout", TIMEOUT_SECONDS, "SET colour red")
+        wait_until(lambda: b"colour red" in invoke("history", archive).stdout, "it is archived", TIMEOUT_SECONDS)
+        for lost in (2, 3):
+            deployment.lose(lost)
+        printed = deployment.follow_blocks([export_node, export_archive.replace("s3://bucket/shop", archive)])
+        exports = re.findall(r"(\w+): .* entry (\d+) of term (\d+)", printed)
+        chosen, _, _ = max(exports, key=lambda each: (int(each[2]), int(each[1])))
+        assert (len(exports), chosen) == (2, "archived")
+        deployment.type(start.replace("survivor", chosen))
+        assert deployment.run("query", "--timeout", TIMEOUT_SECONDS, "GET colour") == b"red"
 
 
 @with_fixed_ids
@@ -469,8 +595,8 @@ def test_a_full_disk_is_over_when_there_is_room(tmp_path: Path) -> None:
         filler.unlink()
         server.wait_for_log("resolved: node 1 refuses writes")
         assert invoke("propose", "--cluster", address, "SET colour blue").stdout == b"OK"
-        (node,) = json.loads(invoke("status", "--cluster", address, "--json").stdout)["nodes"]
-        assert node["warnings"] == {}
+        with BlockingClient(address) as client:  # the warning of a snapshot that did not fit ends a tick later
+            wait_until(lambda: not client.node_status()["warnings"], detail=client.node_status)
     finally:
         server.close()
 
@@ -500,44 +626,38 @@ def test_a_volume_that_keys_have_filled_can_be_backed_up_and_emptied(tmp_path: P
         server.close()
 
 
-def test_a_command_that_stops_a_replica_can_be_skipped(tmp_path: Path) -> None:
-    """If `apply` runs out of memory, the node stops and names the entry, and `--skip-entry` skips it."""
-    (tmp_path / "greedy.py").write_text(
+def test_a_command_that_stops_a_replica_can_be_skipped(tmp_path: Path, certificates: Path) -> None:
+    """If `apply` runs out of memory, all nodes halt and name the entry. After the steps, they need no option."""
+    greedy = (
         "from octopii.machines import KvStateMachine\n"
         "class Greedy(KvStateMachine):\n"
         "    def apply(self, command):\n"
         "        if command == b'SET all memory': raise MemoryError\n"
         "        return super().apply(command)\n"
     )
-    (address,) = free_addresses(1)
-    arguments = [
-        "--bind",
-        address,
-        "--data-dir",
-        tmp_path / "node",
-        "--state-machine",
-        "greedy:Greedy",
-        "--initial-leader",
-    ]
-    server = Server(arguments, tmp_path / "node.log", cwd=tmp_path)
-    try:
-        server.start()
-        assert invoke("propose", "--cluster", address, "SET colour green").stdout == b"OK"
-        assert invoke("propose", "--cluster", address, "--timeout", 2, "SET all memory").returncode in (3, 4)
-        (node,) = json.loads(invoke("status", "--cluster", address, "--json").stdout)["nodes"]
-        assert "MemoryError" in node["failure"]
-        (index,) = re.findall(r"at entry (\d+)", node["warnings"]["apply"])
-    finally:
-        server.close()
-    (tmp_path / "node.toml").write_text(f'bind_addr = "{address}"\ndata_dir = "node"\n')
-    (recipe,) = blocks("troubleshooting", "A command stops every replica", "sh")
-    recipe = recipe.replace("/etc/octopii/", "").replace("inventory:Inventory", "greedy:Greedy").replace("81237", index)
-    server = Server(shlex.split(recipe.removeprefix("octopii serve")), tmp_path / "node.log", cwd=tmp_path)
-    try:
-        server.start()
-        assert invoke("query", "--cluster", address, "GET colour").stdout == b"green"
-        assert invoke("propose", "--cluster", address, "SET colour blue").stdout == b"OK"
-    finally:
-        server.close()
-    export = ["snapshot", "export", "node", "backup", "--state-machine", "greedy:Greedy", "--skip-entry", index]
-    assert octopii(*export, cwd=tmp_path).returncode == 0
+    skip, take_snapshots = blocks("troubleshooting", "A command stops every replica", "sh")
+    with contextlib.closing(Deployment(tmp_path, certificates, "operations")) as deployment:
+        for host in (1, 2, 3):
+            (deployment.settings(host).parent / "greedy.py").write_text(greedy)
+            deployment.unit_options[host] = ["--state-machine", "greedy:Greedy"]
+            deployment.start(host)
+        deployment.run("propose", "--timeout", TIMEOUT_SECONDS, "SET colour green")
+        wait_until(deployment.is_ready)
+        operator = {"environment": deployment.environment, "cwd": tmp_path}
+        assert invoke("propose", "--timeout", 2, "SET all memory", **operator).returncode in (3, 4)
+        for host in (1, 2, 3):
+            deployment.servers[host].wait_for_log("--skip-entry")
+        (index,) = set(re.findall(r"--skip-entry (\d+)", invoke("status", **operator).stdout.decode()))
+        for host in (1, 2, 3):
+            deployment.type(f"# On host {host}\n{skip.replace('81237', index)}")
+        wait_until(lambda: invoke("status", **operator).returncode == 0 and deployment.is_ready())
+        deployment.type(take_snapshots)
+        for host in (1, 2, 3):
+            (tmp_path / f"host-{host}/options").unlink()
+            deployment.servers.pop(host).close()  # a clean stop would take a snapshot too
+        for host in (1, 2, 3):
+            deployment.start(host)
+        assert deployment.run("query", "--timeout", TIMEOUT_SECONDS, "GET colour") == b"green"
+        assert deployment.run("propose", "SET colour blue") == b"OK"
+    export = ["snapshot", "export", "data", "backup", "--state-machine", "greedy:Greedy", "--skip-entry", index]
+    assert octopii(*export, cwd=tmp_path / "host-1").returncode == 0

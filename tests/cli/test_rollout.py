@@ -47,7 +47,7 @@ def test_before_a_deploy_the_status_says_to_remove_a_dead_member():
     cluster.nodes[1].kill()
     cluster.wait_for_leader()
     cluster.world.run(1.0)
-    assert quorum_warning(statuses(cluster))[0].endswith("To deploy without it, first run: octopii member remove 1")
+    assert quorum_warning(statuses(cluster))[0].endswith("to deploy without it, first run: octopii member remove 1")
     remove(cluster, 1)
     assert all(restart(cluster, node_id, "b") for node_id in (3, 2))
     assert order(cluster, 1) == "b1"

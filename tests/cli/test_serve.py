@@ -19,6 +19,8 @@ from tests.http.requests import request
 from tests.node.cluster import free_addresses
 from tests.sampling import sample
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def address() -> str:
@@ -49,7 +51,6 @@ def test_a_node_says_that_it_listens_and_ends_in_order(server: Server, address: 
     assert not [line for line in server.log.splitlines() if json.loads(line)["level"] in ("error", "critical")]
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("loggers", [{}, {"octopii": {"level": "INFO"}}], ids=str)
 def test_a_module_that_sets_up_logging_does_not_silence_the_node(
     tmp_path: Path, address: str, loggers: dict[str, Any]
@@ -89,7 +90,6 @@ def test_the_log_is_one_json_object_a_line(server: Server) -> None:
     assert [text.partition(" of ")[0] for text in after_signal] == ["node 1: took a snapshot", "node 1: has stopped"]
 
 
-@pytest.mark.integration
 def test_a_node_that_was_killed_starts_again(server: Server, address: str) -> None:
     """After SIGKILL, the same command starts the node with all acknowledged data, and ignores `--initial-leader`."""
     server.start()
@@ -123,7 +123,6 @@ def test_a_locked_directory_is_named(server: Server, tmp_path: Path) -> None:
     assert "--data-dir" in text
 
 
-@pytest.mark.integration
 def test_another_node_s_directory_is_refused(server: Server, tmp_path: Path) -> None:
     """A data directory belongs to one node id."""
     server.start()
@@ -132,7 +131,6 @@ def test_another_node_s_directory_is_refused(server: Server, tmp_path: Path) -> 
     assert "belongs to node 1" in text
 
 
-@pytest.mark.integration
 def test_a_corrupt_log_is_refused(server: Server, address: str, tmp_path: Path) -> None:
     """If an entry is corrupt, the node does not start. The exit status is 7, and the error names the file."""
     server.start()
@@ -190,7 +188,6 @@ def test_a_wrong_setting_is_one_line(tmp_path: Path, words: str) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.integration
 def test_a_module_that_raises_is_one_line(tmp_path: Path) -> None:
     """The error of a module or a constructor is printed with its type, and no directory is created."""
     (tmp_path / "broken.py").write_text("1/0\n")
@@ -225,7 +222,6 @@ def status_of(address: str) -> dict[str, Any]:
     return node
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
@@ -259,7 +255,6 @@ def test_a_node_without_a_cluster_says_what_it_waits_for(
         server.close()
 
 
-@pytest.mark.integration
 def test_a_founder_of_a_cluster_that_is_there_ends(tmp_path: Path) -> None:
     """With `--initial-leader` and an empty directory, a node exits with 6 if a peer already belongs to a cluster."""
     first, second = free_addresses(2)
@@ -279,7 +274,6 @@ def test_a_founder_of_a_cluster_that_is_there_ends(tmp_path: Path) -> None:
         member.close()
 
 
-@pytest.mark.integration
 def test_a_node_that_does_not_end_is_ended(tmp_path: Path, address: str) -> None:
     """If `apply` hangs after SIGTERM, the process exits with 10 after the documented time."""
     (tmp_path / "node.toml").write_text("stop_timeout = 1")
@@ -368,7 +362,6 @@ def test_what_a_replica_does_that_differs_is_chosen_at_the_start(tmp_path: Path,
     assert b"resync" in ran.stderr
 
 
-@pytest.mark.integration
 def test_a_module_that_fails_is_told_with_its_line(tmp_path: Path) -> None:
     """If a module raises an error, the message has the line in it, and does not say that the module is missing."""
     (tmp_path / "half_done.py").write_text("import octopii\n\nx = 1 / 0\n", encoding="utf-8")
@@ -392,7 +385,6 @@ def test_a_node_serves_http_beside_its_own_port(server: Server) -> None:
     assert server.end(signal.SIGTERM) == 0
 
 
-@pytest.mark.integration
 def test_wrong_http_addresses_are_refused(tmp_path: Path, address: str) -> None:
     """An address in use, an invalid one, and one that others can reach without TLS each get one line and a remedy."""
     assert "--http: an address has to be" in refused("--http", "8001", cwd=tmp_path)

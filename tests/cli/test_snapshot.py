@@ -11,6 +11,8 @@ from tests.cli.processes import Server, Servers, invoke, octopii, one_line
 from tests.node.cluster import free_addresses
 from tests.sampling import sample
 
+pytestmark = pytest.mark.integration
+
 VALUE = b"x" * 900_000  # several parts
 
 
@@ -53,7 +55,6 @@ def test_a_snapshot_becomes_a_new_cluster(saved: Path, tmp_path: Path) -> None:
         servers.close()
 
 
-@pytest.mark.integration
 def test_a_restored_node_starts_again(saved: Path, tmp_path: Path) -> None:
     """Later starts work with and without `--restore`. A directory with other data is refused with it."""
     (address,) = free_addresses(1)
@@ -104,7 +105,6 @@ def test_a_missing_file_is_one_line(tmp_path: Path) -> None:
     assert str(tmp_path / "missing") in one_line(ran)
 
 
-@pytest.mark.integration
 def test_a_backup_of_another_state_machine_is_refused(saved: Path, tmp_path: Path) -> None:
     """After this error, the same directory works with the correct state machine."""
     (address,) = free_addresses(1)
@@ -155,7 +155,6 @@ runpy.run_module("octopii", run_name="__main__")
 """
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("restores", [False, True])
 def test_a_start_on_a_full_disk_may_be_repeated(saved: Path, tmp_path: Path, restores: bool) -> None:
     """The exit status is not that of a wrong option, after which systemd would give up."""

@@ -6,8 +6,9 @@ import pytest
 
 from octopii import OctopiiError, TypedStateMachine, command
 from octopii.cli.cluster_reader import ClusterReader
-from octopii.cli.status import no_leader_text, quorum_warning
+from octopii.cli.status import _warnings, no_leader_text, quorum_warning
 from tests.cli.processes import invoke
+from tests.waiting import wait_long
 
 VOTERS = {"voters": [1, 2, 3]}
 
@@ -38,15 +39,30 @@ class Hungry(TypedStateMachine):
         raise MemoryError("no room for dessert")
 
 
-def test_a_halted_node_is_called_halted(octopii_cluster: Any) -> None:
-    """The table has the word of the manual and of `NodeHalted`, and the warning below it has the cause."""
-    cluster = octopii_cluster(Hungry, nodes=1)
+def test_a_halted_node_is_called_halted(octopii_cluster: Any, caplog: pytest.LogCaptureFixture) -> None:
+    """The table has the word of the manual and of `NodeHalted`. The cause is above it, and is printed once."""
+    cluster = octopii_cluster(Hungry, nodes=3)
     with pytest.raises(OctopiiError, match="no room for dessert"):
         cluster.client.call(Hungry.eat)
-    printed = invoke("status", "--cluster", cluster.addresses[1]).stdout.decode()
-    row, below = printed.split(cluster.addresses[1])[1].split("\n", 1)
-    assert ", halted " in row
-    assert "MemoryError: no room for dessert" in " ".join(below.split())
+    wait_long(lambda: all(each.status["cluster_halted"] for each in cluster.nodes.values()))
+    first, _, *rows = invoke("status", "--cluster", cluster.addresses[1]).stdout.decode().splitlines()
+    assert "MemoryError: no room for dessert" in first
+    assert [", halted " in row for row in rows] == [True] * 3
+    wait_long(lambda: caplog.text.count("the cluster has halted") >= 3)
+    assert sum("dessert" in each.message for each in caplog.records if hasattr(each, "node_id")) == 3
+
+
+def test_the_same_stall_is_printed_once_and_another_cause_is_kept() -> None:
+    """A command that never returns does so on every node."""
+    stalled = [node(i, warnings={"stalled": f"the state machine of node {i} does not return"}) for i in (1, 2)]
+    assert _warnings(stalled, None) == [
+        "warning: the state machine of node 1 does not return; the same holds for node 2"
+    ]
+    halted = [
+        node(i, warnings={"apply": f"node {i} {cause}", "cluster": "...", "deploy": "..."})
+        for i, cause in enumerate(["lacks memory", "lacks memory", "has diverged"], 1)
+    ]
+    assert _warnings(halted, halted[0]) == ["warning: node 3 has diverged"]
 
 
 def test_a_halted_voter_is_not_just_started() -> None:

@@ -17,6 +17,8 @@ import pytest
 from octopii.walrus import NoFsync, SyncEach, Walrus
 from tests.cli.processes import OCTOPII, invoke
 
+pytestmark = pytest.mark.integration
+
 LARGE = bytes(range(256)) * 1000  # spans blocks
 STEERING = b"\x1b[31mred\x07"
 

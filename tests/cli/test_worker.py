@@ -5,11 +5,13 @@ import importlib
 import json
 import signal
 import sys
+import time
 
 import pytest
 
 from octopii import JobFailed
-from tests.cli.processes import TIMEOUT_SECONDS, WorkerProcess, invoke, one_line
+from octopii.cli.stop_requests import SAME_REQUEST_SECONDS
+from tests.cli.processes import TIMEOUT_SECONDS, WorkerProcess, invoke, one_line, signal_another_thread
 from tests.node.cluster import free_addresses
 
 TASKS = """
@@ -81,15 +83,21 @@ def start(octopii_cluster, directory):
         worker.close()
 
 
+@pytest.mark.integration
 def test_a_signal_lets_jobs_finish_and_a_second_returns_them(start, directory):
-    """The worker names its tasks, shows their output as text, and takes no job after the first signal."""
+    """The worker names its tasks, shows their output as text, and takes no job after the first signal.
+
+    The copy of the first signal that a launcher passes on does not count.
+    """
     worker, client, tasks = start("bakery.py", "--concurrency", 2, "--grace", "inf")
     with pytest.raises(JobFailed):
         client.enqueue(tasks.refuse).result(TIMEOUT_SECONDS)
     short, endless, third = (client.enqueue(tasks.wait_for, name) for name in ("short", "endless", "third"))
     worker.wait_for_log("endless")
-    worker.process.send_signal(signal.SIGTERM)
+    signal_another_thread(worker.process.pid, signal.SIGTERM)
     worker.wait_for_log("s for 2 jobs")
+    worker.process.send_signal(signal.SIGTERM)
+    time.sleep(SAME_REQUEST_SECONDS)
     (directory / "short").touch()
     assert short.result(TIMEOUT_SECONDS) == "short"
     assert worker.end(signal.SIGINT) == 0

@@ -1,23 +1,26 @@
 """`octopii worker --processes`: the real executable with its children, and a real node."""
 
 import importlib
+import json
 import os
 import signal
 import sys
+import time
 from pathlib import Path
 
 import pytest
 
 from octopii import BlockingClient, JobCancelled, JobFailed
+from octopii.cli.stop_requests import SAME_REQUEST_SECONDS
 from tests.cli.processes import TIMEOUT_SECONDS, WorkerProcess
 from tests.integration.test_upgrade import releases, servers, start  # noqa: F401  (the first is a fixture)
-from tests.node.test_lock_mistakes import wait_until
 from tests.node.test_locks import FAST
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 
 TASKS = """
-import asyncio, atexit, ctypes, os, pathlib, resource, signal, subprocess, sys, threading, time
+import asyncio, atexit, ctypes, logging, os, pathlib, resource, signal, subprocess, sys, threading, time
 from octopii import BlockingClient, Fail, Retry, around_job, current_job, task
 
 if "worker" in sys.argv and os.getsid(0) == os.getpid():
@@ -27,6 +30,8 @@ if "worker" in sys.argv and os.getsid(0) == os.getpid():
 elif "worker" in sys.argv:
     from octopii.worker import processes
     processes.OVERDUE_SECONDS, processes.EXIT_SECONDS = 3, 20  # a busy host may leave a child waiting
+    if os.path.exists("is_process_1"):
+        ctypes.CDLL(None).prctl(36, 1, 0, 0, 0)  # PR_SET_CHILD_SUBREAPER: it adopts orphans
 
     def fork(*_):
         if not os.fork():
@@ -88,6 +93,24 @@ def hold_gil(seconds: int = 600) -> int:
 @task(timeout=2)
 def overdue(holds_gil: bool) -> None:
     hold_gil() if holds_gil else (announce(), time.sleep(600))
+
+@task
+def share_memory() -> None:
+    from multiprocessing.shared_memory import SharedMemory
+
+    KEPT.append(SharedMemory(f"octopii-test-{os.getpid()}", create=True, size=4096))
+    announce(subprocess.Popen(["sleep", "600"]).pid)
+    time.sleep(600)
+
+@task
+def start_stubborn_program() -> None:
+    ignoring = subprocess.Popen(["sleep", "600"], preexec_fn=lambda: signal.signal(signal.SIGTERM, signal.SIG_IGN))
+    announce(ignoring.pid)
+    time.sleep(600)
+
+@task
+def log() -> None:
+    logging.getLogger(__name__).info("is at work")
 
 @task
 def crash() -> None:
@@ -199,6 +222,32 @@ def test_a_timeout_or_a_cancellation_kills_the_child(factory):
     assert (worker.log.count("has failed in attempt 1"), "crashed" in worker.log) == (2, False)
 
 
+def test_a_killed_child_leaves_neither_shared_memory_nor_zombies(factory):
+    """The worker adopts orphans, as process 1 of a container does. A program that ignores SIGTERM is killed too."""
+    (factory.directory / "is_process_1").touch()
+    factory.start("--processes", 2)
+    jobs = [factory.client.enqueue(each) for each in (factory.tasks.share_memory, factory.tasks.start_stubborn_program)]
+    pids = [pid for job in jobs for pid in factory.pids(job)]
+    memory = Path(f"/dev/shm/octopii-test-{pids[0]}")
+    try:
+        assert memory.exists()
+        for job in jobs:
+            job.cancel()
+        wait_until(lambda: not memory.exists())
+        wait_until(lambda: not any(Path(f"/proc/{pid}").exists() for pid in pids))
+    finally:
+        memory.unlink(missing_ok=True)
+
+
+def test_the_json_records_of_a_child_name_their_job(factory):
+    """They have the same fields as the record of a failure."""
+    worker = factory.start("--processes", 1, "--log-format", "json")
+    job = factory.client.enqueue(factory.tasks.log)
+    job.result(TIMEOUT_SECONDS)
+    (record,) = (json.loads(line) for line in worker.log.splitlines() if "is at work" in line)
+    assert (record["job_id"], record["task"], record["attempt"]) == (job.id, "factory.log", 1)
+
+
 def test_a_crash_is_blamed_on_its_job_alone(factory):
     """It has failed after three of them. The job beside it goes on, and a child that dies idle costs no job."""
     worker, client, tasks = factory.start("--processes", 2), factory.client, factory.tasks
@@ -243,14 +292,15 @@ def test_children_die_with_their_parent(factory):
 
 
 def test_signals_let_jobs_finish_as_with_threads(factory):
-    """A terminal signals the process group, and systemd every process. The second signal returns the other jobs."""
+    """A terminal signals the process group, and systemd every process. A later signal returns the other jobs."""
     worker, client, tasks = factory.start("--processes", 2, "--grace", "inf"), factory.client, factory.tasks
     short, endless, third = (client.enqueue(tasks.wait_for, name) for name in ("short", "endless", "third"))
     children = factory.pids(short) + factory.pids(endless)
     os.killpg(worker.process.pid, signal.SIGINT)
-    for child in children:
-        os.kill(child, signal.SIGTERM)
+    for pid in (worker.process.pid, *children * 2):
+        os.kill(pid, signal.SIGTERM)
     worker.wait_for_log("s for 2 jobs")
+    time.sleep(SAME_REQUEST_SECONDS)
     (factory.directory / "short").touch()
     assert short.result(TIMEOUT_SECONDS) == 1
     assert worker.end(signal.SIGTERM) == 0

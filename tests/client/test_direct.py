@@ -21,7 +21,7 @@ from octopii.machines import KvStateMachine
 from octopii.testing.cluster import LocalCluster
 from tests.node.certificates import Certificates
 from tests.node.cluster import TIMEOUT
-from tests.releases.stored import wait_until
+from tests.waiting import wait_until
 
 
 class Echo(KvStateMachine):
@@ -347,8 +347,9 @@ def test_queries_follow_the_leader_and_see_the_clients_writes(
     """Also stale ones do, because they go to the node that has answered the write."""
     monkeypatch.setattr(direct, "PATIENCE_SECONDS", 0.02)
     monkeypatch.setattr(direct, "REDIAL_SECONDS", 0.0)
+    settings = {"election_timeout": 5.0} if fault == "transfer" else {}  # a busy host must not undo the transfer
     with (
-        LocalCluster(Echo, directory=tmp_path) as cluster,
+        LocalCluster(Echo, directory=tmp_path, **settings) as cluster,
         BlockingClient(list(cluster.addresses.values()), timeout=TIMEOUT) as client,
     ):
         written = 0

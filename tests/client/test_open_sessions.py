@@ -10,7 +10,8 @@ import pytest
 
 from octopii.client import open_sessions
 from octopii.client.open_sessions import EXIT_SECONDS, SessionToClose
-from tests.node.cluster import TIMEOUT, running, until
+from tests.node.cluster import TIMEOUT, running
+from tests.waiting import until
 
 ASYNC = """
 import asyncio, sys

@@ -12,7 +12,6 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -24,10 +23,11 @@ from octopii import BlockingClient, sql
 from octopii.django import DjangoSqlite
 from octopii.version import CLUSTER_VERSION
 from tests.cli.processes import Servers, invoke
-from tests.cli.test_dev import Dev, get, is_reachable, wait_until
+from tests.cli.test_dev import Dev, get, is_reachable
 from tests.django.project.parts import Both
 from tests.documents import blocks
 from tests.node.cluster import free_addresses
+from tests.waiting import wait_long
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
 
@@ -94,10 +94,7 @@ def project(tmp_path):
 
 def wait_for_receipts(client, count):
     """Wait until there are this many orders, each with its receipt and with one job."""
-    deadline = time.monotonic() + 100
-    while len(client.jobs.list(state="succeeded")) < count:
-        assert time.monotonic() < deadline, client.jobs.status()
-        time.sleep(0.05)
+    wait_long(lambda: len(client.jobs.list(state="succeeded")) >= count, seconds=100, detail=client.jobs.status)
     assert [job.task for job in client.jobs.list()] == ["shop.tasks.send_receipt"] * count
     totals = sql.connect(client, autocommit=True).execute("SELECT count(*), sum(has_receipt) FROM shop_order")
     assert totals.fetchone() == (count, count)
@@ -169,7 +166,7 @@ def test_octopii_dev_runs_a_project(project, monkeypatch):
         dev.expect("the worker runs")
         project.environment["OCTOPII_CLUSTER"] = dev.bind
         project.run(f"{MIGRATE} shop")
-        wait_until(lambda: is_reachable(f"http://{web}/admin/login/"))
+        wait_long(lambda: is_reachable(f"http://{web}/admin/login/"))
         assert get(f"http://{web}/buy/1") == "1"
         with BlockingClient(dev.bind, timeout=60) as client:
             wait_for_receipts(client, 1)

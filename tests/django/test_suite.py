@@ -34,7 +34,7 @@ EXCEPTIONS = {
     "aggregation.tests.AggregateTestCase.test_string_agg_order_by_is_not_supported",
     "db_functions.test_uuid.TestUUID.test_uuid7_unsupported",
 }
-"""docs/django.md lists them."""
+"""docs/testing.md lists them."""
 
 MIN_SHARE = 0.995
 

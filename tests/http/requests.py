@@ -1,4 +1,7 @@
-"""HTTP requests for tests, with the standard library."""
+"""HTTP requests for tests, with the standard library.
+
+This code counts for the code hash in the stored data of release 1.1, so it has to stay as it is.
+"""
 
 import http.client
 import json

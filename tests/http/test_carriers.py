@@ -1,6 +1,5 @@
 """`HttpServer` and a mounted application give the same responses; and what only a connection has to get right."""
 
-import asyncio
 import contextlib
 import re
 import socket
@@ -24,7 +23,9 @@ from tests.http.test_admission import put_head
 from tests.http.test_keys import Events
 from tests.http.test_server import Clients, read_all
 from tests.node.certificates import Certificates
-from tests.node.cluster import until
+from tests.waiting import wait_until
+
+pytestmark = pytest.mark.integration
 
 KEYS = {"a%0A": "a\n", "%0Aa%0A%0Ab/": "\na\n\nb/", "a%00": "a\0", "b%2F%25": "b/%", "%EF%BF%BD+": "\ufffd+"}
 
@@ -83,7 +84,7 @@ def test_both_carry_the_same(node: BlockingNode, is_mounted: bool) -> None:
         assert request(url, "v1/openapi.json").json["servers"] == [{"url": root or "/"}]
         with contextlib.closing(Events(url, "a%0A")) as events:
             assert events.next()["event"] == "put"
-        asyncio.run(until(lambda: node.status["subscriptions"] == 0, "the watch has ended"))
+        wait_until(lambda: node.status["subscriptions"] == 0, "the watch has ended")
 
 
 def test_mount_leaves_the_rest_of_a_fastapi_program_alone(node: BlockingNode) -> None:

@@ -1,6 +1,5 @@
 """Keys of the built-in store over HTTP."""
 
-import asyncio
 import http.client
 import json
 import re
@@ -13,7 +12,7 @@ from octopii.http import HttpServer, watches
 from octopii.machines import KvStateMachine
 from octopii.testing.cluster import LocalCluster
 from tests.http.requests import Answer, problem, request
-from tests.node.cluster import until
+from tests.waiting import wait_until
 
 
 @pytest.fixture
@@ -69,7 +68,7 @@ def test_keys_are_read_and_changed(url: str) -> None:
     assert [item["value_hex"] for item in rest["items"]] == ["ff"]
     assert request(url, "/v1/kv/config/raw", method="DELETE").json == {"deleted": True}
     assert problem(request(url, "/v1/kv/config/raw"))["status"] == 404
-    for wrong in ("if_revision=x", f"if_revision={1 << 64}", "ttl=0"):
+    for wrong in ("if_revision=x", f"if_revision={1 << 64}", "ttl=0", "ttl=0s", "ttl=1+month", "timeout=2+minutes"):
         assert problem(put(url, f"a?{wrong}", b""))["status"] == 422
     assert problem(put(url, "a?ttl=0.1", b""))["error"] == "TtlTooShort"
     assert problem(put(url, "%00a", b""))["status"] == 422
@@ -91,6 +90,7 @@ def test_a_repeated_write_gets_the_first_response_and_changes_nothing(url: str) 
     newer = put(url, "a", b"newer").json["revision"]
     assert [once(url, *each).json for each in writes] == [each.json for each in first]
     assert once(url, '"3"', "a?ttl=60.0&timeout=5", b"y").json == first[2].json
+    assert once(url, '"3"', "a?ttl=1+minute&timeout=5s", b"y").json == first[2].json
     read = request(url, "/v1/kv/a", headers={"Idempotency-Key": ""})
     assert read.json == {"key": "a", "revision": newer, "value": "newer"}
 
@@ -146,4 +146,4 @@ def test_nothing_is_left_of_a_watch_that_was_closed(octopii_cluster: Callable[..
         assert b'octopii_limit_used{limit="http_watches"} 1.0' in metrics
         assert re.search(rb'octopii_limit_used{limit="http_connections"} [23].0', metrics)  # the put's may be closing
         events.close()
-        asyncio.run(until(lambda: node.status["subscriptions"] == 0, "the watch has ended"))
+        wait_until(lambda: node.status["subscriptions"] == 0, "the watch has ended")

@@ -1,4 +1,4 @@
-"""docs/http.md says what the code does."""
+"""docs/http.md and the metrics in docs/status.md say what the code does."""
 
 import re
 import subprocess
@@ -6,16 +6,19 @@ import sys
 from pathlib import Path
 
 from octopii.http import admission, parser, server, watches
-from tests.http.metrics_table import PAGE, TABLE, table
+from tests.documents import ROOT
+from tests.http import metrics_table
 from tests.http.requests import problem, request, wait_until_ready
 from tests.node.cluster import free_addresses
+
+PAGE = ROOT / "docs" / "http.md"
 
 
 def test_the_page_lists_every_metric() -> None:
     """The table is the output of `python -m tests.http.metrics_table`."""
-    found = TABLE.search(PAGE.read_text(encoding="utf-8"))
+    found = metrics_table.TABLE.search(metrics_table.PAGE.read_text(encoding="utf-8"))
     assert found is not None
-    assert found[0] == table()
+    assert found[0] == metrics_table.table()
 
 
 def test_the_page_has_the_limits_of_the_code() -> None:
@@ -38,7 +41,7 @@ def test_the_application_mounts_into_fastapi(tmp_path: Path) -> None:
     """The program of the page serves its own paths and those of the node, with one server."""
     (code,) = re.findall(r"^```python\n(.*?)^```$", PAGE.read_text(encoding="utf-8"), re.DOTALL | re.MULTILINE)
     node, address = free_addresses(2)
-    (tmp_path / "program.py").write_text(code.replace("Config(", f"Config(bind_addr={node!r}, "))
+    (tmp_path / "program.py").write_text(code.replace("127.0.0.1:5001", node))
     port = address.rpartition(":")[2]
     command = [sys.executable, "-m", "uvicorn", "--port", port, "program:app"]
     program = subprocess.Popen(command, cwd=tmp_path, stderr=subprocess.PIPE, text=True)

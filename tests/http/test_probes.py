@@ -1,6 +1,5 @@
 """What load balancers and people learn about a node: `/livez`, `/readyz` and `/v1/status`."""
 
-import asyncio
 import contextlib
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -14,7 +13,7 @@ from octopii.testing.cluster import FAST_SETTINGS, LocalCluster
 from tests.http.requests import problem, request, wait_until_ready
 from tests.http.test_keys import Events
 from tests.http.test_server import Clients, read_all
-from tests.node.cluster import until
+from tests.waiting import wait_until
 
 StartCluster = Callable[..., LocalCluster]
 
@@ -32,7 +31,7 @@ def new_node(tmp_path: Path) -> Iterator[BlockingNode]:
 def test_a_node_of_a_healthy_cluster_is_live_and_ready(octopii_cluster: StartCluster) -> None:
     """Both probes succeed on every node, and `/v1/status` has the same content as the node's own status."""
     cluster = octopii_cluster(KvStateMachine)
-    asyncio.run(until(lambda: all(node.status["caught_up"] for node in cluster.nodes.values()), "all have caught up"))
+    wait_until(lambda: all(node.status["caught_up"] for node in cluster.nodes.values()), "all have caught up")
     for node in cluster.nodes.values():
         with HttpServer(node) as server:
             assert request(server.url, "/livez").status == 200

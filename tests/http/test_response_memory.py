@@ -8,6 +8,7 @@ import socket
 import tracemalloc
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
 from urllib.parse import urlsplit
 
 import pytest
@@ -23,6 +24,8 @@ from tests.http.requests import problem, request
 from tests.http.test_carriers import mounted
 from tests.http.test_keys import Events
 from tests.http.test_server import Clients
+
+pytestmark = pytest.mark.integration
 
 SIZE = 400_000
 JSON = {"Content-Type": "application/json"}
@@ -97,6 +100,24 @@ def test_large_responses_wait_for_room_and_small_ones_do_not(node: BlockingNode,
         assert [each["value"] for each in found] + [result.result().json] == ["x" * SIZE] * 4
 
 
+def test_a_large_value_after_small_ones_waits_for_room(url: str) -> None:
+    """Reads of keys skip the accounting only for as long as their results are small."""
+    with Clients(url) as clients:
+        stall(clients, "/v1/kv/large/?prefix=true")
+        assert request(url, "/v1/kv/small").json["value"] == "1"
+        assert request(url, "/v1/kv/large/a?timeout=1").status == 503
+    assert request(url, "/v1/kv/large/a?timeout=60").json["value"] == "x" * SIZE
+
+
+def test_a_large_value_after_small_ones_is_read_once_if_there_is_room(url: str) -> None:
+    """It then holds that room."""
+    assert request(url, "/v1/kv/small").json["value"] == "1"
+    with Clients(url) as clients, mock.patch.object(keys, "key_fields", wraps=keys.key_fields) as encoded:
+        stall(clients, "/v1/kv/large/a")
+        assert encoded.call_count == 1
+        assert request(url, "/v1/kv/large/a?timeout=1").status == 503
+
+
 def test_the_views_of_the_status_page_share_that_room(node: BlockingNode, url: str) -> None:
     """A large value or job waits for a client that does not read. Lists and actions are small, and go on."""
     job = node.enqueue(task(name="shop.print")(lambda text: None), "x" * (SIZE // 2))
@@ -129,7 +150,6 @@ def test_a_client_that_does_not_read_loses_its_room(url: str, monkeypatch: pytes
         assert request(url, "/v1/kv/large/a?timeout=60").json["value"] == "x" * SIZE
 
 
-@pytest.mark.integration
 def test_a_mounted_application_takes_its_room_back(node: BlockingNode, monkeypatch: pytest.MonkeyPatch) -> None:
     """uvicorn buffers whatever it is given, and waits for a reader without a limit."""
     monkeypatch.setattr(admission, "MAX_RESPONSES_BYTES", SIZE)
@@ -142,7 +162,6 @@ def test_a_mounted_application_takes_its_room_back(node: BlockingNode, monkeypat
         assert sum(map(len, iter(lambda: slow.recv(1 << 16), b""))) < 12 * SIZE
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("path", ["/v1/kv/large/?prefix=true&timeout=60", "/v1/watch/large/?prefix=true"])
 def test_clients_that_stay_keep_no_copy(node: BlockingNode, url: str, path: str) -> None:
     """A prefix of several pages arrives whole, and neither an idle connection nor a quiet watch keeps it in memory."""
@@ -176,7 +195,7 @@ def test_as_many_calls_run_at_once_as_their_results_allow(size: int | None, at_o
                 raise Problem(409, "sold out", outcome="rejected")
             return Response(body, ())
 
-        calls = [asyncio.create_task(source.respond(compute, Room(Quota(1 << 40)), 60)) for _ in range(40)]
+        calls = [asyncio.create_task(source.respond(compute, lambda: Room(Quota(1 << 40)), 60)) for _ in range(40)]
         while not all(each.done() for each in calls):
             for _ in range(100):
                 await asyncio.sleep(0)

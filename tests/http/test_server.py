@@ -22,6 +22,8 @@ from octopii.machines import KvStateMachine
 from octopii.testing.cluster import LocalCluster
 from tests.http.requests import TIMEOUT_SECONDS, request
 
+pytestmark = pytest.mark.integration
+
 HEAD = b"GET /livez HTTP/1.1\r\nHost: localhost\r\n"
 
 FORKING_PROGRAM = """

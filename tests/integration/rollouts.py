@@ -7,7 +7,6 @@ import json
 import os
 import ssl
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from unittest import mock
@@ -17,6 +16,7 @@ from tests.cli.processes import TIMEOUT_SECONDS, Servers
 from tests.integration import shop
 from tests.integration.shop import Shop
 from tests.node.cluster import free_addresses
+from tests.waiting import wait_until
 
 PINNED = ClientLimits(connection=ConnectionSettings(follow_leader=False))
 """A client with these limits stays with its node."""
@@ -51,16 +51,14 @@ def marks(orders):
 
 def wait_for(get, expected):
     """Wait until a function returns a value; otherwise show what it returns."""
-    deadline = time.monotonic() + TIMEOUT_SECONDS
-    while True:
+
+    def find():
         try:
-            found = get()
+            return get()
         except ConnectionError as error:  # a new node starts again with the cluster's hash seed
-            found = error
-        if found == expected:
-            return
-        assert time.monotonic() < deadline, found
-        time.sleep(0.02)
+            return error
+
+    wait_until(lambda: find() == expected, f"the result is {expected!r}", TIMEOUT_SECONDS, pause=0.02, detail=find)
 
 
 class Rollout(Servers):
@@ -175,11 +173,9 @@ class Customer:
 
     def wait_for_orders(self):
         """Wait until a few more orders have been accepted."""
-        wanted, deadline = len(self.accepted) + 4, time.monotonic() + TIMEOUT_SECONDS
-        while len(self.accepted) < wanted:
-            assert not self._ordering.done(), self._ordering.exception()
-            assert time.monotonic() < deadline
-            time.sleep(0.02)
+        wanted = len(self.accepted) + 4
+        wait_until(lambda: len(self.accepted) >= wanted or self._ordering.done(), "more orders", TIMEOUT_SECONDS)
+        assert len(self.accepted) >= wanted, self._ordering.exception()
 
 
 def receipts(client):

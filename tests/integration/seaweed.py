@@ -5,12 +5,12 @@ import json
 import os
 import socket
 import subprocess
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
 from tests.integration.software import require
 from tests.node.cluster import free_addresses
+from tests.waiting import wait_long
 
 BUCKET = "backups"
 KEY, SECRET = "octopii", "only-for-this-test"
@@ -43,11 +43,9 @@ def s3_server(directory: Path) -> Iterator[tuple[subprocess.Popen[bytes], dict[s
             command, stdout=log, stderr=log, cwd=directory, env=clean | {"TMPDIR": str(directory)}
         )
     try:
-        deadline = time.monotonic() + 90
-        while not _accepts(int(ports["s3.port"])):
-            assert process.poll() is None, (directory / "weed.log").read_text()
-            assert time.monotonic() < deadline, (directory / "weed.log").read_text()
-            time.sleep(0.1)
+        read_log = (directory / "weed.log").read_text
+        wait_long(lambda: process.poll() is not None or _accepts(int(ports["s3.port"])), pause=0.1, detail=read_log)
+        assert process.poll() is None, read_log()
         signed = ["--aws-sigv4", "aws:amz:us-east-1:s3", "--user", f"{KEY}:{SECRET}"]
         empty = "x-amz-content-sha256: UNSIGNED-PAYLOAD"
         url = f"{environment['AWS_ENDPOINT_URL']}/{BUCKET}"

@@ -62,9 +62,9 @@ COUNTER = """
 def counter(environ, start_response):
     if environ["PATH_INFO"] != "/count":
         return app(environ, start_response)
-    with client.lock("count") as lock:
-        item = client.kv.get("count")
-        client.kv.put("count", str(count := int(item.value) + 1 if item else 1), fence=lock)
+    with client().lock("count") as lock:
+        item = client().kv.get("count")
+        client().kv.put("count", str(count := int(item.value) + 1 if item else 1), fence=lock)
     start_response("200 OK", [])
     return [b"%d" % count]
 """
@@ -74,7 +74,7 @@ def counter(environ, start_response):
 def test_the_example_works_with_gevent(octopii_cluster, tmp_path, preload) -> None:
     """The mirror follows its flag, and greenlets that wait for a lock do not stop the one that holds it."""
     cluster = octopii_cluster(nodes=1)
-    (tmp_path / "flags.py").write_text(blocks("docs/deployment-models.md", "py")[0] + COUNTER)
+    (tmp_path / "flags.py").write_text(blocks("docs/index.md", "py")[0] + COUNTER)
     environment = os.environ | {"OCTOPII_CLUSTER": cluster.addresses[1].replace("127.0.0.1", "localhost")}
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port, descriptor = listener.getsockname()[1], listener.fileno()

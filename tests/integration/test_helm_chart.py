@@ -193,6 +193,15 @@ def test_a_worker_is_replaced_only_by_one_that_stays_up(tmp_path: Path, given: d
     assert (workers["minReadySeconds"], workers["strategy"]["rollingUpdate"]["maxUnavailable"]) == (seconds, 0)
 
 
+@pytest.mark.parametrize("extra", [[], ["--processes=2"], ["--max-jobs=9", "--processes", "2"]])
+def test_a_worker_with_processes_gets_no_concurrency(tmp_path: Path, extra: list[str]) -> None:
+    """`octopii worker` refuses the two options together."""
+    values = {"workers": {"enabled": True, "modules": ["shop"], "extraArgs": extra}}
+    (workers,) = rendered(tmp_path, values, "Deployment")
+    arguments = workers["template"]["spec"]["containers"][0]["args"]
+    assert arguments == [*["--concurrency=8"] * (not extra), "--grace=25", "--log-format=json", *extra, "shop"]
+
+
 def test_the_nodes_are_reached_in_both_families_of_addresses(tmp_path: Path) -> None:
     """`tests/node/test_wildcard.py` shows that this address serves both, and works without IPv6."""
     (nodes,) = rendered(tmp_path, {}, "StatefulSet")

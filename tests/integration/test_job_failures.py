@@ -13,7 +13,7 @@ import pytest
 from octopii import BlockingClient, JobFailed, NotApplied, OutcomeUnknown
 from tests.cli.processes import TIMEOUT_SECONDS, Servers, WorkerProcess
 from tests.integration import job_tasks
-from tests.node.test_leases import wait_until
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 
@@ -64,7 +64,7 @@ class Site:
     def occupy(self, workers):
         """Return a job that does not end, and the one of these workers that runs it."""
         job = self.client.enqueue(job_tasks.wait_in_first_attempt)
-        wait_until(lambda: self.attempts()[job.id], TIMEOUT_SECONDS)
+        wait_until(lambda: self.attempts()[job.id], seconds=TIMEOUT_SECONDS)
         [(_, process)] = self.attempts()[job.id]
         return job, next(worker for worker in workers if worker.process.pid == process)
 
@@ -105,7 +105,7 @@ def disturb(site, workers):
         assert job.result(TIMEOUT_SECONDS) > 1
         if number == signal.SIGSTOP:
             victim.process.send_signal(signal.SIGCONT)
-            wait_until(lambda: victim.log.count("the worker runs up to") > 1, TIMEOUT_SECONDS)  # noqa: B023
+            wait_until(lambda: victim.log.count("the worker runs up to") > 1, seconds=TIMEOUT_SECONDS)  # noqa: B023
         else:
             assert victim.process.wait(TIMEOUT_SECONDS) == (0 if number == signal.SIGTERM else -number)
 
@@ -130,7 +130,7 @@ def test_no_job_is_lost_or_finished_twice(site):
         dates = [each.scheduled_at for each in client.jobs.list(task=job_tasks.tick)[known:]][-4:]
         return len(dates) == 4 and (dates[-1] - dates[0]).total_seconds() == 3 * job_tasks.TICK_SECONDS
 
-    wait_until(ticks_follow_each_other, TIMEOUT_SECONDS)
+    wait_until(ticks_follow_each_other, seconds=TIMEOUT_SECONDS)
     workers[-1].wait_for_log("the worker runs up to")
     assert [worker.end() for worker in workers if worker.process.poll() is None] == [0, 0]
     listed, attempts = {each.id: each for each in client.jobs.list()}, site.attempts()
@@ -148,11 +148,11 @@ def test_a_late_result_is_refused(site):
     """A worker continues after its ttl with the result in hand, while another one runs the job."""
     first, gate = site.start_worker("late"), site.directory / "gate"
     job = site.client.enqueue(job_tasks.stop_worker, str(gate))
-    wait_until(lambda: site.attempts()[job.id], TIMEOUT_SECONDS)
+    wait_until(lambda: site.attempts()[job.id], seconds=TIMEOUT_SECONDS)
     site.start_worker("late")
-    wait_until(lambda: len(site.attempts()[job.id]) == 2, TIMEOUT_SECONDS)
+    wait_until(lambda: len(site.attempts()[job.id]) == 2, seconds=TIMEOUT_SECONDS)
     first.process.send_signal(signal.SIGCONT)
-    wait_until(lambda: first.log.count("the worker runs up to") > 1, TIMEOUT_SECONDS)
+    wait_until(lambda: first.log.count("the worker runs up to") > 1, seconds=TIMEOUT_SECONDS)
     assert first.end() == 0  # by now it has sent all its outcomes, or has said that it could not
     assert "not recorded" not in first.log
     assert job.info().state == "running"
@@ -170,5 +170,5 @@ def test_a_job_that_kills_its_workers_fails_alone(site):
     with pytest.raises(JobFailed, match="WorkerLost: 3 workers have died"):
         killer.result(TIMEOUT_SECONDS)
     assert [job.result(TIMEOUT_SECONDS) for job in innocent] == [(0, 3), (1, 3)]
-    wait_until(lambda: "the worker runs up to" in worker.log, TIMEOUT_SECONDS)  # before that, a signal kills it
+    wait_until(lambda: "the worker runs up to" in worker.log, seconds=TIMEOUT_SECONDS)  # before that, a signal kills it
     assert (killer.info().attempts, worker.end()) == (3, 0)

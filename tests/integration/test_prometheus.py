@@ -5,8 +5,8 @@ import json
 import shutil
 import signal
 import subprocess
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
@@ -23,6 +23,7 @@ from tests.http.requests import request
 from tests.integration.cluster import serving
 from tests.integration.software import require
 from tests.node.cluster import free_addresses
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 
@@ -31,12 +32,8 @@ DEPLOY = Path(__file__).resolve().parents[2] / "deploy"
 SCRAPE_SECONDS = 30.0
 
 
-def eventually(condition: Callable[[], bool], what: str) -> None:
-    """Wait for Prometheus, which scrapes once a second."""
-    deadline = time.monotonic() + SCRAPE_SECONDS
-    while not condition():
-        assert time.monotonic() < deadline, f"not within {SCRAPE_SECONDS} s: {what}"
-        time.sleep(0.2)
+wait_for_scrape = partial(wait_until, seconds=SCRAPE_SECONDS, pause=0.2)
+"""Wait for Prometheus, which scrapes once a second."""
 
 
 def value_of(url: str, expression: str) -> float | None:
@@ -101,7 +98,7 @@ def test_prometheus_scrapes_a_node_with_tls(tmp_path: Path) -> None:
     try:
         server.start()
         with prometheus(tmp_path, write_settings(tmp_path, [address], authority=certs / "ca.pem")) as url:
-            eventually(lambda: value_of(url, "octopii_is_leader") == 1, "Prometheus reaches the node")
+            wait_for_scrape(lambda: value_of(url, "octopii_is_leader") == 1, "Prometheus reaches the node")
     finally:
         server.close()
 
@@ -120,28 +117,28 @@ def test_prometheus_scrapes_every_node(tmp_path: Path) -> None:
             assert (checked.returncode, checked.stdout + checked.stderr) == (0, b"")
         targets = [url.removeprefix("http://") for url in urls.values()]
         with prometheus(tmp_path, write_settings(tmp_path, targets)) as server:
-            eventually(lambda: value_of(server, 'sum(up{job="octopii"})') == 3, "Prometheus reaches all nodes")
-            eventually(lambda: value_of(server, "sum(octopii_is_leader)") == 1, "one node leads")
+            wait_for_scrape(lambda: value_of(server, 'sum(up{job="octopii"})') == 3, "Prometheus reaches all nodes")
+            wait_for_scrape(lambda: value_of(server, "sum(octopii_is_leader)") == 1, "one node leads")
             with BlockingClient(cluster.cluster) as client:
                 for _ in range(10):
                     client.propose(b"SET a b")
             applied = "min(octopii_applied_commands_total)"
-            eventually(lambda: value_of(server, applied) == 10, "all nodes have applied the commands")
+            wait_for_scrape(lambda: value_of(server, applied) == 10, "all nodes have applied the commands")
             assert value_of(server, 'sum(octopii_commands_total{outcome="succeeded"})') == 10
             rules = yaml.safe_load((DEPLOY / "alerts.yml").read_text(encoding="utf-8"))["groups"][0]["rules"]
             healthy = {rule["alert"]: "inactive" for rule in rules}
-            eventually(lambda: alerts_of(server) == healthy, "all alerts are evaluated, and none is active")
+            wait_for_scrape(lambda: alerts_of(server) == healthy, "all alerts are evaluated, and none is active")
             cluster.servers[1].end(signal.SIGKILL)
-            eventually(lambda: alerts_of(server)["OctopiiNodeDown"] == "pending", "the killed node is noticed")
+            wait_for_scrape(lambda: alerts_of(server)["OctopiiNodeDown"] == "pending", "the killed node is noticed")
             assert alerts_of(server)["OctopiiClusterDown"] == "inactive"
             for node_id in (2, 3):
                 cluster.servers[node_id].end(signal.SIGKILL)
-            eventually(lambda: alerts_of(server)["OctopiiClusterDown"] == "pending", "the outage is noticed")
+            wait_for_scrape(lambda: alerts_of(server)["OctopiiClusterDown"] == "pending", "the outage is noticed")
 
 
-def test_prometheus_reads_what_the_page_on_http_shows(tmp_path: Path) -> None:
+def test_prometheus_reads_what_the_page_on_metrics_shows(tmp_path: Path) -> None:
     """It scrapes a cluster with the page's configuration, and the page's expression gives a latency."""
-    [settings], [expression] = blocks("docs/http.md", "yaml"), blocks("docs/http.md", "text")
+    [settings], [expression] = blocks("docs/status.md", "yaml"), blocks("docs/status.md", "text")
     with serving(tmp_path) as (cluster, urls), BlockingClient(cluster.cluster) as client:
         for node_id, url in urls.items():
             settings = settings.replace(f"10.0.0.{node_id}:8001", url.removeprefix("http://"))
@@ -152,7 +149,7 @@ def test_prometheus_reads_what_the_page_on_http_shows(tmp_path: Path) -> None:
             return (value_of(server, expression) or 0) > 0
 
         with prometheus(tmp_path, tmp_path / "page.yml") as server:
-            eventually(has_latency, "the expression has a value")
+            wait_for_scrape(has_latency, "the expression has a value")
 
 
 def test_the_alerts_of_jobs_follow_the_leader(tmp_path: Path) -> None:

@@ -3,7 +3,6 @@
 import contextlib
 import re
 import subprocess
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -20,6 +19,7 @@ from tests.http.test_watches import forget_history
 from tests.integration.software import require
 from tests.node.certificates import Certificates
 from tests.node.cluster import free_addresses
+from tests.waiting import wait_until
 
 sync_api = pytest.importorskip("playwright.sync_api", reason="playwright is missing: run make integration")
 
@@ -87,10 +87,14 @@ def nginx(directory: Path, locations: str) -> Iterator[tuple[int, int]]:
     log = directory / "nginx.log"
     with subprocess.Popen([require("nginx"), "-e", log, "-c", directory / "nginx.conf"]) as process:
         try:
-            deadline = time.monotonic() + TIMEOUT_SECONDS
-            while not (directory / "nginx.pid").exists():  # written when it listens
-                assert (process.poll(), time.monotonic() < deadline) == (None, True), log.read_text()
-                time.sleep(0.02)
+            is_listening = (directory / "nginx.pid").exists
+            wait_until(
+                lambda: is_listening() or process.poll() is not None,
+                "nginx listens",
+                TIMEOUT_SECONDS,
+                detail=log.read_text,
+            )
+            assert is_listening(), log.read_text()
             yield int(plain.rpartition(":")[2]), int(secure.rpartition(":")[2])
         finally:
             process.kill()

@@ -3,7 +3,6 @@
 import os
 import subprocess
 import sys
-import time
 import urllib.request
 from pathlib import Path
 
@@ -11,6 +10,7 @@ import pytest
 
 from tests.cli.processes import Servers
 from tests.node.cluster import free_addresses
+from tests.waiting import wait_long
 
 pytestmark = pytest.mark.integration
 
@@ -25,10 +25,8 @@ def runs_in(path: Path) -> list[int]:
 
 def wait_for_runs(path: Path, count: int) -> None:
     """Wait for `count` more runs."""
-    goal, deadline = len(runs_in(path)) + count, time.monotonic() + 60.0
-    while len(runs_in(path)) < goal:
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
+    goal = len(runs_in(path)) + count
+    wait_long(lambda: len(runs_in(path)) >= goal)
 
 
 def test_the_job_of_a_web_application_runs_once_per_interval(tmp_path: Path) -> None:

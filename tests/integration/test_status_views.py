@@ -262,3 +262,15 @@ def test_without_access_the_page_shows_commands_that_a_shell_reads_exactly(node,
         button(page, "Pause queue").click()
         assert words("dialog") == ["job", "pause", *cluster, "--", NAME]
         expect(page.locator("#confirm")).to_be_hidden()
+
+
+def test_a_filter_with_half_a_name_says_that_no_task_has_it(node, page):
+    """Otherwise it would look as if the task had no such jobs."""
+    node.enqueue(mail)
+    with HttpServer(node) as server:
+        for name, text in (
+            ("send_receipt", "No job has a task named send_receipt"),
+            (mail.name, "There are no failed"),
+        ):
+            page.goto(f"{server.url}#/jobs?state=failed&task={name}")
+            expect(page.locator("#view .empty")).to_contain_text(text)

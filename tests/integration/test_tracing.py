@@ -23,7 +23,8 @@ from tests.spans import paths, spans  # noqa: F401  (a fixture)
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
 
 INSTRUMENT = str(Path(sys.executable).with_name("opentelemetry-instrument"))
-PICTURE, COMMANDS = blocks("docs/tracing.md", "text")
+(PICTURE,) = [text for text in blocks("docs/monitoring.md", "text") if "POST /orders" in text]
+(COMMANDS,) = [text for text in blocks("docs/monitoring.md", "text") if "opentelemetry-instrument" in text]
 
 SHOP = """
 import os, time

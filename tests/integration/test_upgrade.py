@@ -16,7 +16,7 @@ from msgspec.msgpack import decode, encode
 from octopii import BlockingClient, __version__
 from octopii.version import CLUSTER_VERSION
 from tests.cli.processes import Servers, invoke, octopii
-from tests.releases.stored import wait_until
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -15,7 +15,7 @@ from tests.cli.processes import TIMEOUT_SECONDS, WorkerProcess
 from tests.documents import blocks
 from tests.integration.software import require
 from tests.node.cluster import free_addresses
-from tests.node.test_lock_mistakes import wait_until
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -127,6 +127,21 @@ def test_a_failure_is_logged_with_its_exception_and_fields(make_task, caplog):
     assert "in charge" in fields["exception"]
 
 
+def test_the_json_records_of_a_task_name_its_job(make_task):
+    """A field of `extra` wins. Octopii's own records get none, because a shared client outlives the job."""
+
+    def format_record(name="shop", **extra):
+        fields = json.loads(JsonLines().format(logging.makeLogRecord({"name": name, **extra})))
+        return fields.get("job_id"), fields.get("task"), fields.get("attempt")
+
+    found = []
+    work = make_task(
+        lambda: found.extend([format_record(), format_record(task="own"), format_record("octopii.client")])
+    )
+    attempt(work, attempt=5, postponements=2)
+    assert [*found, format_record()] == [(7, "work", 3), (7, "own", 3), *[(None, None, None)] * 2]
+
+
 @pytest.mark.parametrize("kind", [ApiError, BrokenCause, FrozenError])
 def test_an_exception_that_cannot_be_formatted_fails_the_job(make_task, caplog, kind):
     """The outcome and the log have its type, and where it was raised."""
@@ -207,9 +222,9 @@ def test_the_delay_of_a_plain_retry_grows():
 def test_the_task_of_the_manual_gives_up():
     """It sees how often it was postponed."""
     names = {"fetch": lambda _: types.SimpleNamespace(status=429), "__name__": "accounts"}
-    exec(next(block for block in blocks("docs/retries.md", "py") if "raise Retry" in block), names)
-    arguments = names["sync"]._message(("acme",), {}).arguments
-    outcomes = [attempt(names["sync"], arguments=arguments, attempt=n + 1, postponements=n) for n in (19, 20)]
+    exec(next(block for block in blocks("docs/jobs.md", "py") if "raise Retry" in block), names)
+    arguments = names["import_account"]._message(("acme",), {}).arguments
+    outcomes = [attempt(names["import_account"], arguments=arguments, attempt=n + 1, postponements=n) for n in (19, 20)]
     assert [each.state for each in outcomes] == ["delayed", "failed"]
 
 
@@ -228,9 +243,9 @@ def test_the_task_of_the_manual_decides_about_its_retries():
     """Each status of the partner has its outcome."""
     statuses = [429, 404, 200]
     names = {"fetch": lambda _: types.SimpleNamespace(status=statuses.pop(0)), "__name__": "accounts"}
-    exec(next(block for block in blocks("docs/retries.md", "py") if "raise Retry" in block), names)
-    arguments = names["sync"]._message(("acme",), {}).arguments
-    outcomes = [attempt(names["sync"], arguments=arguments) for _ in range(3)]
+    exec(next(block for block in blocks("docs/jobs.md", "py") if "raise Retry" in block), names)
+    arguments = names["import_account"]._message(("acme",), {}).arguments
+    outcomes = [attempt(names["import_account"], arguments=arguments) for _ in range(3)]
     assert [(each.state, each.is_postponed) for each in outcomes] == [
         ("delayed", True),
         ("failed", False),

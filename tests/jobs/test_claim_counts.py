@@ -1,4 +1,4 @@
-"""How many claims jobs cost. Each claim is a write of the cluster."""
+"""How many claims jobs cost, and how much work each of them is. Each claim is a write of the cluster."""
 
 import asyncio
 
@@ -7,6 +7,9 @@ import pytest
 from octopii import Worker, task
 from octopii.jobs.messages import Claimed, Work
 from octopii.worker.claims import Claims
+from tests.jobs.tables import Table
+from tests.jobs.test_controls import take, work
+from tests.jobs.test_table import done, lines_of
 
 
 @task
@@ -66,3 +69,40 @@ def test_news_during_a_claim_lead_to_another():
     claims.on_work(Work(has_jobs=True, arrivals=1, revocations=0))
     claims.on_reply(claim, Claimed([], False, [], []))
     assert claims.is_due(1)
+
+
+@pytest.mark.parametrize("version", [2, 4])
+def test_the_work_for_a_job_does_not_depend_on_the_number_of_idle_tasks(version):
+    """That covers its enqueue, the observed query of each worker, and its claims. All tasks have had jobs before."""
+
+    def lines(tasks):
+        table, names = Table(version=version), [f"task {number}" for number in range(tasks)]
+        workers = [table.join(*names) for _ in range(3)]
+
+        def run_jobs(names):
+            jobs = [table.enqueue(name) for name in names]
+            assert all(work(table, each).has_jobs for each in workers)
+            assert take(table, workers[0], len(jobs)) == jobs
+            assert take(table, workers[0], 1, *map(done, jobs)) == []
+            assert not any(work(table, each).has_jobs for each in workers)
+
+        run_jobs(names)
+        table.wait(1000.0)
+        return lines_of(lambda: run_jobs(names[:1]))
+
+    assert lines(1000) == lines(2)
+
+
+def test_no_arrival_is_hidden_by_the_claim_of_another_task():
+    """The observed result differs, although one task has jobs both before and after. A snapshot keeps the count."""
+    table = Table(version=4)
+    worker, other = table.join("a", "b"), table.join("a")
+    table.enqueue("a")
+    before = work(table, worker)
+    take(table, other)
+    table.enqueue("b")
+    after = work(table, worker)
+    assert (before.has_jobs, after.has_jobs, after.arrivals) == (True, True, before.arrivals + 1)
+    assert work(table, other) == Work(False, 1, 0, 0)
+    table.load(table.snapshot())
+    assert work(table, worker) == after

@@ -8,6 +8,7 @@ import pytest
 from octopii import CommandError, StateMachine, TypedStateMachine, command, task
 from octopii.jobs.limits import JobLimits
 from octopii.jobs.messages import JobOptions, TaskLimits
+from octopii.jobs.tasks import declaration_of
 from octopii.machines import CompositeStateMachine, IncrementalStateMachine
 from octopii.raft.messages import NORMAL, Entry
 from octopii.replica.apply.applier import Applier
@@ -199,7 +200,7 @@ def test_the_simulator_runs_commands_that_enqueue():
         ({"max_running": 0}, "from 1 to"),
         *(
             ({"rate": rate}, "at least a second")
-            for rate in (10, "10", "0/s", "1.5/s", "1/ms", "1/0s", "1/week", "1/.5h")
+            for rate in (10, "10", "0/s", "1.5/s", "1/ms", "1/0s", "1/month", "1/.5h")
         ),
         ({"per_key": True}, "set max_running or rate"),
         ({"unique": True}, r"options\(unique"),
@@ -234,7 +235,7 @@ def test_wrong_options_fail_at_the_definition(options, text):
 )
 def test_a_rate_has_a_number_and_a_period(rate, expected):
     """A worker declares both."""
-    assert task(rate=rate)(lambda: None)._declaration().limits == TaskLimits(0, *expected)
+    assert declaration_of(task(rate=rate)(lambda: None)).limits == TaskLimits(0, *expected)
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,9 @@ from octopii.worker import processes
 from octopii.worker.child_messages import Ready, encode_message
 from octopii.worker.processes import MAX_FAILED_STARTS, ProcessPool
 from tests.jobs.test_attempts import claimed
-from tests.node.cluster import until
+from tests.waiting import until
+
+pytestmark = pytest.mark.integration
 
 
 class Scripts:

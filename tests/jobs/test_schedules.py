@@ -9,6 +9,7 @@ import pytest
 from octopii import task
 from octopii.jobs.messages import CancelJob, GetSchedule, ScheduleRecord
 from octopii.jobs.schedules import UNUSED_SECONDS
+from octopii.jobs.tasks import schedule_of
 from octopii.jobs.ticks import CronTicks, IntervalTicks
 from octopii.worker.scheduler import MISSED_SECONDS, next_tick
 from tests.jobs.tables import START, Table
@@ -84,7 +85,7 @@ class Deploy:
 
     def tick(self, error=0.0):
         """Send the next tick, by a clock that is wrong by some seconds. Returns it."""
-        tick = next_tick(self.task, self.task._ticks, schedule(self.one), START + self.one.seconds + error)
+        tick = next_tick(schedule_of(self.task), schedule(self.one), START + self.one.seconds + error)
         self.one.apply(tick)
         return tick
 
@@ -181,7 +182,7 @@ def test_a_removed_schedule_has_no_ticks():
     one = Table()
     old = Deploy(one, every=100)
     one.wait(100)
-    late = next_tick(old.task, old.task._ticks, schedule(one), START + 100)
+    late = next_tick(schedule_of(old.task), schedule(one), START + 100)
     one.leave(old.lease)
     one.apply(late)
     assert made(one) == []

@@ -1,12 +1,14 @@
 """Jobs and workers in simulated clusters."""
 
+import itertools
+
 import pytest
 
 from octopii.errors import VersionNotActive
-from octopii.jobs.messages import Enqueue
+from octopii.jobs.messages import AddWorker, Claim, DeclaredTask, Enqueue, JobCommand, TaskLimits
 from octopii.sim.simulation import Simulation, SimulationRun
-from octopii.store.messages import encode
-from octopii.version import JOBS_VERSION
+from octopii.store.messages import FIRST_CLIENT_LEASE, encode
+from octopii.version import CLUSTER_VERSION, JOBS_VERSION
 from tests.replica.clusters import Cluster
 
 
@@ -23,12 +25,13 @@ def run_jobs(profile: str, seed: int) -> SimulationRun:
 
 def test_every_job_finishes_once() -> None:
     """Nodes crash and replies are lost, and the checks have something to look at."""
-    counts = run_jobs("crashes", 2).jobs.counts
+    counts = run_jobs("crashes", 6).jobs.counts
     assert counts["jobs"] + counts["limited jobs"] > 10
     assert counts["lost replies"]
     assert counts["limited jobs"] > 5
     assert counts["merged requests"]
     assert counts["handed jobs"]
+    assert counts["stops"]
 
 
 @pytest.mark.integration
@@ -60,3 +63,24 @@ def test_no_job_enters_the_log_while_a_member_is_old() -> None:
 def test_a_worker_with_limits_waits_for_their_cluster_version() -> None:
     """In this run it joins during an upgrade. The simulator has to send the version, as a real client does."""
     Simulation(seed=747, profile="upgrade").run()
+
+
+def test_a_rate_for_one_second_is_reached_and_never_exceeded() -> None:
+    """The leader opens a full window when its period ends, and does not wait for its next tick."""
+    cluster, starts, sequences = Cluster(1), list[float](), itertools.count(1)
+    client, lease = cluster.client(), FIRST_CLIENT_LEASE + 1
+
+    def apply(command: JobCommand) -> bytes:
+        cluster.wait(call := client.propose(encode(command), min_version=CLUSTER_VERSION, for_store=True))
+        return call.result[0]
+
+    apply(AddWorker(lease, 600.0, "worker", [DeclaredTask("task", "", "", TaskLimits(rate=1, period=1.0))]))
+    apply(Enqueue("task", "", b""))
+    jobs = cluster.leader.applier.state.built_in.jobs
+    for _ in range(11):
+        cluster.world.run_until(lambda: not jobs.index.rate_timers, limit=2.0, what="the window is open")
+        apply(Claim(lease, next(sequences), [], [], 1))  # gives the job back, and takes it again
+        starts += [job.started_at for job in jobs.index.jobs.values()]
+    periods = [later - earlier for earlier, later in itertools.pairwise(starts)]
+    assert min(periods) >= 1.0
+    assert sum(periods) / len(periods) < 1.03

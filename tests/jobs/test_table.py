@@ -98,7 +98,8 @@ def random_command(rng, one):
             if rng.random() < 0.3
         ]
         sequence = (jobs.workers.records[lease].sequence if lease in jobs.workers.records else 0) + (rng.random() < 0.9)
-        return Claim(lease, sequence, outcomes, [each.id for each in running], rng.randrange(4))
+        interrupted = [(each, 1) for each in sorted(jobs.index.by_worker.get(lease, ())) if each % 2]
+        return Claim(lease, sequence, outcomes, [each.id for each in running], rng.randrange(4), interrupted)
     if kind < 0.75 and (schedule := jobs.schedules.records.get(name)):
         now = START + one.seconds
         return Tick(
@@ -129,14 +130,14 @@ def results_of(one, asked):
     return {query: one.built_in.query(query) for query in asked}
 
 
-@pytest.mark.parametrize(("seed", "upgrade_at"), [(0, 400), (1, 150), (2, 0), (3, 0)])
-def test_a_restored_table_behaves_as_the_original(seed, upgrade_at):
+@pytest.mark.parametrize(("seed", "upgrade_at", "version"), [(0, 400, 3), (1, 150, 3), (2, 0, 3), (3, 50, 4)])
+def test_a_restored_table_behaves_as_the_original(seed, upgrade_at, version):
     """At any point, byte for byte. A rejected command changes nothing, and no observed query changes unnoticed."""
     rng, one, other = random.Random(seed), Table(**SMALL), Table(**SMALL)
     effect(one, Enqueue("a", "q", b""))
     for step in range(400):
         if step == upgrade_at:
-            one.built_in.version = 3
+            one.built_in.version = version
             one.built_in.change_jobs()
         one.seconds = other.seconds = one.seconds + rng.choice((0, 0.1, 0.7) * 20 + (15 * 86_400,))
         command, before = random_command(rng, one), one.snapshot()

@@ -14,7 +14,7 @@ from octopii.wire.requests import Done, JobsReply
 from octopii.worker.claims import BUSY_SECONDS, FULL_SECONDS, RENEW_SECONDS, Claims
 from tests.jobs.tables import Table
 from tests.jobs.test_controls import add, take
-from tests.node.cluster import until
+from tests.waiting import until
 
 
 class Pair:
@@ -219,7 +219,7 @@ def test_no_claim_waits_for_an_older_cluster():
 def test_a_job_starts_in_the_entry_of_its_enqueue(octopii_cluster, monkeypatch, where):
     """A real worker begins it without a claim, and withdraws its waiting claim when it is told to stop."""
     monkeypatch.setattr("octopii.replica.calls.waiting_claims.WAIT_SECONDS", 600.0)  # the host may be slow
-    monkeypatch.setattr("octopii.client.api.jobs.WAIT_SECONDS", 600.0)
+    monkeypatch.setattr("octopii.client.api.worker_calls.WAIT_SECONDS", 600.0)
     cluster, claims, begin = octopii_cluster(None, nodes=1 if where == "client" else 3), [], Claims.begin
     monkeypatch.setattr(Claims, "begin", lambda *arguments: claims.append(1) or begin(*arguments))
     attempts = []
@@ -261,7 +261,7 @@ def test_a_job_starts_in_the_entry_of_its_enqueue(octopii_cluster, monkeypatch, 
 def test_a_job_that_reaches_a_stopping_worker_keeps_its_first_attempt(octopii_cluster, monkeypatch):
     """The worker is told to stop as the reply with the job arrives, while it runs another job."""
     monkeypatch.setattr("octopii.replica.calls.waiting_claims.WAIT_SECONDS", 600.0)  # the host may be slow
-    monkeypatch.setattr("octopii.client.api.jobs.WAIT_SECONDS", 600.0)
+    monkeypatch.setattr("octopii.client.api.worker_calls.WAIT_SECONDS", 600.0)
     monkeypatch.setattr("octopii.worker.claims.RENEW_SECONDS", 600.0)
     cluster, begun, handed = octopii_cluster(None, nodes=1), [], []
 

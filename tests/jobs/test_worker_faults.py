@@ -18,8 +18,9 @@ from octopii.jobs.messages import MAX_PAYLOAD_BYTES, Claimed, ClaimedJob, Outcom
 from octopii.worker import worker as worker_module
 from octopii.worker.claims import Claims
 from octopii.worker.stalls import StallWatcher
-from tests.node.cluster import until
-from tests.node.test_lock_mistakes import wait_until
+from tests.waiting import until, wait_until
+
+pytestmark = pytest.mark.integration
 
 
 def test_a_job_that_cancels_itself_has_failed(octopii_cluster):

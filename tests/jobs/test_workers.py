@@ -31,9 +31,10 @@ from octopii import (
     task,
 )
 from octopii.testing import enqueued_jobs, run_jobs
-from tests.node.cluster import until
-from tests.node.test_lock_mistakes import wait_until
 from tests.node.test_locks import FAST, TTL
+from tests.waiting import until, wait_until
+
+pytestmark = pytest.mark.integration
 
 
 @dataclasses.dataclass
@@ -147,13 +148,14 @@ def test_order_delay_and_keys(octopii_cluster):
     began = time.monotonic()
     late = client.enqueue(note.options(delay=0.5, priority=9), "late")
     first = client.enqueue(note.options(idempotency_key="k"), "first")
-    client.enqueue(note, "second")
+    second = client.enqueue(note, "second")
     client.enqueue(note.options(priority=1), "urgent")
     assert client.enqueue(note.options(idempotency_key="k"), name="first").id == first.id
     with pytest.raises(IdempotencyKeyReused):
         client.enqueue(note.options(idempotency_key="k"), "other")
     with BlockingWorker(client, note, concurrency=1):
         late.result(20)
+        second.result(20)  # on a slow host, the late job is due first
     assert time.monotonic() - began >= 0.5
     assert [name for name in ran if name != "late"] == ["urgent", "first", "second"]
 

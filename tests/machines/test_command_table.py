@@ -1,4 +1,4 @@
-"""Each row of command_examples.txt is executed, and docs/state-machines.md lacks no command."""
+"""Each row of command_examples.txt is executed, and docs/api/machines.md lacks no command."""
 
 import re
 from collections.abc import Callable
@@ -23,7 +23,7 @@ from octopii.machines import (
 from octopii.state_machine import StateMachine
 from tests.machines.specimens import SPECIMENS, written
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "state-machines.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs" / "api" / "machines.md"
 EXAMPLES = Path(__file__).with_name("command_examples.txt")
 START = 1_700_000_000.0
 

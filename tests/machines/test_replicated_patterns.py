@@ -25,7 +25,8 @@ from octopii.state_machine import StateMachine
 from octopii.wire.entries import ApplyFailedResult
 from tests.machines.replicas import ThreeReplicas
 from tests.machines.specimens import written
-from tests.node.cluster import TIMEOUT, eventually, running
+from tests.node.cluster import TIMEOUT, running
+from tests.waiting import eventually
 
 
 class Names(StateMachine):

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from octopii.replica.apply.work import QueryWork
 from octopii.replica.deploy.decision import HandOver
+from octopii.replica.deploy.roles import Role
 from octopii.wire.entries import SetHold, SwitchProgram
 from octopii.wire.peer_messages import DeployStatus
 from octopii.wire.requests import Consistency, QueryReply
@@ -114,6 +115,7 @@ def forget_the_promise(right: Function) -> Function:
 
     def wrong(standby: Any, core: Any, *arguments: Any) -> None:
         right(standby, core, *arguments)
+        standby.role = Role.SERVING
         core.node.availability.set_standby(None)
 
     return wrong
@@ -164,8 +166,8 @@ _TABLE: list[tuple[str, str, Build, str]] = [
     ("a restart ends a promise", f"{_STANDBY}.__init__", forget_the_promise, "a_former_standby"),
     ("any leader ends a promise", f"{_STANDBY}.step", follow_any_leader, "a_promise_holds"),
     (
-        "a promise before it is on disk", f"{_STANDBY}._is_durable", lambda right: property(lambda standby: True),
-        "a_promise_is_reported",
+        "a promise before it is on disk", "octopii.replica.integrity.checkpointer:Checkpointer.is_durable",
+        lambda right: property(lambda checkpointer: True), "a_promise_is_reported",
     ),
     (
         "reports of other terms count", "octopii.replica.deploy.group:DeployGroup._current_reports", count_any_term,

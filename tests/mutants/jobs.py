@@ -134,6 +134,26 @@ def keep_sequence_number(right: Function) -> Function:
     return wrong
 
 
+def lose_places(right: Function) -> Function:
+    """A job that returns from a worker goes to the end of the queue."""
+    return lambda states, job: {**right(states, job), "at": states.monotonic}
+
+
+def count_every_attempt(right: Function) -> Function:
+    """A job that its worker gives back has used an attempt and no longer expires, although it has not begun."""
+    return lambda attempts, jobs, _interrupted: right(attempts, jobs, None)
+
+
+def count_no_attempt(right: Function) -> Function:
+    """An attempt that was interrupted does not count, so its number is used again."""
+    return lambda attempts, jobs, _interrupted: right(attempts, jobs, [])
+
+
+def forget_expiry(right: Function) -> Function:
+    """A job starts although it has expired."""
+    return lambda table, job, command, given: right(table, job, command, replace(given, expires=0.0))
+
+
 def _mutant(name: str, target: str, build: Build, profile: str = "network") -> Mutant:
     return Mutant(name, 26, f"octopii.{target}", build, profile=profile, simulation=with_jobs)
 
@@ -149,7 +169,13 @@ JOB_MUTANTS = [
     _mutant("jobs: news forgotten at a reply", "worker.claims:Claims.on_reply", forget_news),
     _mutant("jobs: handed over in silence", "worker.claims:Claims.on_work", hand_over_in_silence),
     _mutant("jobs: handed over twice", "worker.claims:Claims.take_handed", keep_sequence_number),
-    _mutant("jobs: never due", "replica.cluster.maintenance:LeaderMaintenance.wake_jobs", lambda _: lambda *_: None),
+    _mutant("jobs: place lost on return", "jobs.states:JobStates.earlier_place", lose_places),
+    _mutant("jobs: attempt used before it began", ATTEMPTS + "_give_back", count_every_attempt),
+    _mutant("jobs: interrupted attempt not counted", ATTEMPTS + "_give_back", count_no_attempt),
+    _mutant(
+        "jobs: never due", "replica.cluster.maintenance:LeaderMaintenance.wake_jobs", lambda _: lambda *_, **__: None
+    ),
+    _mutant("jobs: started after its expiry", "jobs.table:JobTable._with_options", forget_expiry),
     _mutant("jobs: max_running exceeded", "jobs.task_jobs:TaskJobs.count_running", forget_running_jobs),
     _mutant("jobs: rate exceeded", "jobs.task_jobs:TaskJobs.count_start", lambda _: lambda *_: None),
     _mutant("jobs: freed room wakes nobody", "jobs.states:JobStates._announce", announce_no_limited_task),

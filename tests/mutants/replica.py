@@ -449,7 +449,7 @@ def agree_with_anybody(right: Function) -> Function:
     def wrong(divergence: Any, index: int) -> None:
         digests = divergence._digests[index]
         if digests:
-            divergence._mark_diverged([next(iter(digests))], index)
+            divergence._on_agreed([next(iter(digests))], index)
 
     return wrong
 

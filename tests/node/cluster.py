@@ -2,15 +2,15 @@
 
 import asyncio
 import contextlib
-import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any
 
-from octopii import CommandError, Config, NotApplied, OctopiiError, OctopiiNode, OutcomeUnknown, StateMachine
+from octopii import CommandError, Config, OctopiiError, OctopiiNode, StateMachine
 from octopii.machines import KvStateMachine
 from octopii.testing.cluster import FAST_SETTINGS, LocalCluster, ReservedAddresses
 from octopii.version import CLUSTER_VERSION
+from tests.waiting import until, wait_until
 
 ELECTION_TIMEOUT: float = FAST_SETTINGS["election_timeout"]
 TIMEOUT = 20.0
@@ -24,34 +24,13 @@ def free_addresses(count: int) -> list[str]:
     return _reserved[-1].addresses
 
 
-async def until(condition: Callable[[], bool], what: str, seconds: float = TIMEOUT) -> None:
-    """Wait until a condition is true, which another thread changes."""
-    deadline = time.monotonic() + seconds
-    while not condition():
-        if time.monotonic() > deadline:
-            raise AssertionError(f"not within {seconds} s: {what}")
-        await asyncio.sleep(0.01)
-
-
-async def eventually(ask: Callable[[], Awaitable[bool]], what: str, seconds: float = TIMEOUT) -> None:
-    """Repeat a check until it is true. Errors that allow a retry count as false."""
-    deadline = time.monotonic() + seconds
-    while True:
-        with contextlib.suppress(NotApplied, OutcomeUnknown):
-            if await ask():
-                return
-        if time.monotonic() > deadline:
-            raise AssertionError(f"not within {seconds} s: {what}")
-        await asyncio.sleep(0.02)
-
-
 def wait_for_cluster_version(cluster: LocalCluster) -> None:
     """Wait until a new cluster has activated its version. Commands wait for that, but queries and `pause` do not."""
 
     def is_active() -> bool:
         return all(node.status["cluster_version"] == CLUSTER_VERSION for node in cluster.nodes.values())
 
-    asyncio.run(until(is_active, "the cluster version is active"))
+    wait_until(is_active, "the cluster version is active")
 
 
 def term_of(node: OctopiiNode) -> int:

@@ -11,7 +11,8 @@ from typing import Any
 
 from octopii import Client, NotApplied, OutcomeUnknown
 from octopii.testing.cluster import FAST_SETTINGS
-from tests.node.cluster import TIMEOUT, eventually, free_addresses
+from tests.node.cluster import TIMEOUT, free_addresses
+from tests.waiting import eventually
 
 
 def toml(settings: dict[str, Any]) -> str:

@@ -17,7 +17,8 @@ from octopii.node.aio import KernelSync
 from octopii.node.workers import SyncThreads
 from octopii.replica.disk.storage import LogStore
 from octopii.walrus import Log, SyncTicket
-from tests.node.cluster import TIMEOUT, Cluster, until
+from tests.node.cluster import TIMEOUT, Cluster
+from tests.waiting import until
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
 

@@ -9,8 +9,8 @@ from octopii import BlockingNode, ConfigError
 from octopii.backup.stores import DirectoryStore
 from octopii.node import driver
 from tests.cli.processes import invoke
-from tests.cli.test_dev import wait_until
 from tests.cli.test_history import MACHINE, Shop, config_for, state
+from tests.waiting import wait_long
 
 
 def stop_during_an_outage(tmp_path, failures):
@@ -25,10 +25,10 @@ def stop_during_an_outage(tmp_path, failures):
 
     with pytest.MonkeyPatch.context() as patch, BlockingNode(config, Shop()) as node:
         node.call(Shop.order, "tea")
-        wait_until(lambda: (node.status["archive"]["index"] or 0) >= node.status["applied_index"])
+        wait_long(lambda: (node.status["archive"]["index"] or 0) >= node.status["applied_index"])
         patch.setattr(DirectoryStore, "write", fail)
         node.call(Shop.order, "milk")
-        wait_until(lambda: len(left) < failures)
+        wait_long(lambda: len(left) < failures)
     return config
 
 
@@ -52,7 +52,7 @@ def test_both_remedies_of_a_stop_without_the_last_entries_work(tmp_path, monkeyp
     assert list(state(tmp_path / "backup")) == ["tea", "milk"]
     monkeypatch.setattr(driver, "FLUSH_SECONDS", 30.0)
     with BlockingNode(config, Shop()) as node:
-        wait_until(lambda: node.status["archive"]["index"])
+        wait_long(lambda: node.status["archive"]["index"])
     assert list(state(tmp_path / "archive")) == ["tea", "milk"]
 
 
@@ -60,7 +60,7 @@ def test_a_node_refuses_a_history_as_its_archive(tmp_path):
     """The error names the archive. A directory whose name merely looks like a history is accepted."""
     archive = tmp_path / ("5f" * 16)
     with BlockingNode(config_for(tmp_path / "old", archive=archive), Shop()) as node:
-        wait_until(lambda: node.status["archive"]["index"])
+        wait_long(lambda: node.status["archive"]["index"])
         history = archive / node.status["archive"]["history"]
     files = sorted(archive.rglob("*"))
     config = config_for(tmp_path / "new", archive=f"{history}/")
@@ -71,4 +71,4 @@ def test_a_node_refuses_a_history_as_its_archive(tmp_path):
         pass
     assert (sorted(archive.rglob("*")), (tmp_path / "new").exists()) == (files, False)
     with BlockingNode(config_for(tmp_path / "new", archive=archive), Shop()) as node:
-        wait_until(lambda: node.status["archive"]["index"])
+        wait_long(lambda: node.status["archive"]["index"])

@@ -1,6 +1,5 @@
 """Brief work of the built-in store runs on the node's thread; the user's code and everything behind it never does."""
 
-import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -10,7 +9,7 @@ from octopii.jobs.messages import GetJobStatus
 from octopii.machines import KvStateMachine
 from octopii.node.workers import MAX_BRIEF_BYTES, MAX_BRIEF_COMMANDS, MAX_BRIEF_LEASE_KEYS, is_brief
 from octopii.raft import Entry, EntryKind
-from octopii.replica.apply.work import ApplyWork, QueryWork
+from octopii.replica.apply.work import ApplyWork, ObserveWork, QueryWork
 from octopii.store.built_in import BuiltInState
 from octopii.store.messages import CheckReads, EndLeases, GetKey, GetPrefix, KeyChange, PrefixRead, Write, encode
 from octopii.store.store import Lease, Store
@@ -23,8 +22,9 @@ from octopii.wire.entries import (
     StoreBatch,
     encode_entry,
 )
-from tests.node.cluster import TIMEOUT, until
+from tests.node.cluster import TIMEOUT
 from tests.node.internals import node_driver
+from tests.waiting import wait_until
 
 
 def work(*items):
@@ -45,7 +45,10 @@ def test_only_a_few_small_calls_of_the_store_are_brief():
     store, puts, get = BuiltInState().store, [put()] * MAX_BRIEF_COMMANDS, encode(GetKey("key"))
     assert is_brief(work(batch(StoreBatch, *puts)), store)
     assert is_brief(QueryWork(1, [get] * MAX_BRIEF_COMMANDS, for_store=True), store)
+    assert is_brief(ObserveWork([get], 1.0, for_store=True), store)
     for other in (
+        ObserveWork([get], 1.0, for_store=False),
+        ObserveWork([get, encode(GetPrefix("a/"))], 1.0, for_store=True),
         QueryWork(1, [get] * (MAX_BRIEF_COMMANDS + 1), for_store=True),
         QueryWork(1, [get]),
         QueryWork(1, [b"x"], for_store=True),
@@ -96,14 +99,14 @@ def test_a_put_needs_no_other_thread_but_waits_for_a_command_before_it(octopii_c
             return b"%d" % len(threads)
 
     node = octopii_cluster(Waiting, nodes=1).leader
-    asyncio.run(until(lambda: node.kv.put("a", "1") and not threads[-1].endswith("-apply"), "a put is brief"))
+    wait_until(lambda: node.kv.put("a", "1") and not threads[-1].endswith("-apply"), "a put is brief")
     before, pipeline = len(threads), node_driver(node).replica.core.pipeline
     with ThreadPoolExecutor(2) as pool:
         command = pool.submit(node.propose, b"wait")
         assert began.wait(TIMEOUT)
         index = pipeline.dispatched_index
         written = pool.submit(node.kv.put, "a", "2")
-        asyncio.run(until(lambda: pipeline.dispatched_index > index, "the put is committed"))
+        wait_until(lambda: pipeline.dispatched_index > index, "the put is committed")
         assert node.status
         may_end.set()
         assert command.result() == b"%d" % before

@@ -8,7 +8,8 @@ import pytest
 
 from octopii import ApplyFailed
 from octopii.machines import KvStateMachine
-from tests.node.cluster import TIMEOUT, eventually, running, until
+from tests.node.cluster import TIMEOUT, running
+from tests.waiting import eventually, until
 
 
 class Rude(KvStateMachine):

@@ -31,7 +31,10 @@ from octopii import (
 from octopii.errors import LogInUse
 from octopii.node import add_learner
 from octopii.state_machine import as_bytes
-from tests.node.cluster import TIMEOUT, Cluster, running, term_of, until
+from tests.node.cluster import TIMEOUT, Cluster, running, term_of
+from tests.waiting import until
+
+pytestmark = pytest.mark.integration
 
 
 class Gate(StateMachine):

@@ -9,8 +9,8 @@ import pytest
 from octopii import BlockingClient
 from octopii.client import client as client_module
 from octopii.client.api import closing
-from tests.node.cluster import until
 from tests.node.test_locks import FAST
+from tests.waiting import until
 
 
 @pytest.mark.parametrize("has_returned", [False, True])

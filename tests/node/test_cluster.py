@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 
 from octopii import CommandError
-from tests.node.cluster import TIMEOUT, Cluster, running, until
+from tests.node.cluster import TIMEOUT, Cluster, running
+from tests.waiting import until
 
 
 async def _writes_and_reads(directory: Path) -> None:

@@ -9,9 +9,11 @@ from dataclasses import dataclass
 
 import pytest
 
-from octopii import TypedStateMachine, command, limit_gc_pauses
+from octopii import TypedStateMachine, command, limit_gc_pauses, migrates
 from octopii.node import collector
 from octopii.node.collector import FREEZE_SECONDS, Collector
+from octopii.state_machine import restore_snapshot
+from tests.typed.edits import written
 
 BASE_BLOCKS = 20_000
 
@@ -99,6 +101,33 @@ def test_a_restore_causes_no_thaw(thaws):
     finally:
         gc.enable()
     assert not thaws, len(decoded)
+
+
+def test_garbage_is_collected_during_a_migration_but_not_during_a_restore(thaws):
+    """The user's method may create any amount of it, while nearly all objects of a restore stay alive."""
+    own, found = slow_collector(), {}
+
+    def is_collected():
+        garbage = weakref.ref(Cycle())
+        own.collect()
+        return garbage() is None
+
+    class Later(Stock):
+        snapshot_version = 2
+        added: int = 0
+
+        def __init__(self):
+            found["restore"] = is_collected()  # a restore creates an instance for the default of a new field
+
+        @migrates(from_version=1)
+        def convert(self, state):
+            found["migration"] = is_collected()
+            return state
+
+    restore_snapshot(Later(), version=1, data=written(Stock()))
+    assert found == {"migration": True, "restore": False}
+    assert gc.isenabled()
+    assert is_collected()
 
 
 @pytest.mark.integration

@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from octopii import Client, ShuttingDown, StateMachine, TypedStateMachine, command, query
-from tests.node.cluster import TIMEOUT, eventually, running, until
+from tests.node.cluster import TIMEOUT, running
+from tests.waiting import eventually, until
 
 
 class Dice(TypedStateMachine):

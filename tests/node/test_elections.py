@@ -12,9 +12,10 @@ import pytest
 
 from octopii import BlockingClient, LeadershipLost, LockNotHeld, ShuttingDown
 from octopii.client.api import elections
-from tests.node.cluster import until
-from tests.node.test_lock_mistakes import wait_until
 from tests.node.test_locks import FAST, TTL
+from tests.waiting import until, wait_until
+
+pytestmark = pytest.mark.integration
 
 
 @pytest.fixture(autouse=True)

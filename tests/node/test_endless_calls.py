@@ -15,7 +15,10 @@ from octopii.client.core.limits import ClientLimits
 from octopii.http.application import missing_to_serve
 from octopii.node import apply_monitor, workers
 from octopii.testing.cluster import LocalCluster
-from tests.node.cluster import TIMEOUT, until
+from tests.node.cluster import TIMEOUT
+from tests.waiting import until, wait_until
+
+pytestmark = pytest.mark.integration
 
 RUNS: list[int] = []
 """For each run of `pages`, the thread."""
@@ -222,7 +225,7 @@ def test_a_client_leaves_a_frozen_node_that_runs_its_query(tmp_path: Path) -> No
 
 
 def wait_until_not_ready(node: Any) -> str:
-    asyncio.run(until(lambda: "stalled" in node.status["warnings"], "the stall is reported"))
+    wait_until(lambda: "stalled" in node.status["warnings"], "the stall is reported")
     return "; ".join(missing_to_serve(node.status))
 
 
@@ -243,7 +246,7 @@ def test_a_query_in_c_fails_readiness(quick: LocalCluster) -> None:
         node.call(Book.stuck.options(timeout=0.1))
     assert "query 'stuck': stuck (" in wait_until_not_ready(node)
     GATE.set()
-    asyncio.run(until(lambda: not missing_to_serve(node.status), "the node is ready"))
+    wait_until(lambda: not missing_to_serve(node.status), "the node is ready")
 
 
 def test_an_endless_command_fails_readiness_and_not_the_stop(
@@ -251,17 +254,25 @@ def test_an_endless_command_fails_readiness_and_not_the_stop(
 ) -> None:
     """The status names entry, command, line and the way out, but no argument."""
     node = quick.leader
+    node._thread.driver.replica.availability.command_remedy = ""  # as outside a test
     with pytest.raises(CallTimeout):
         node.call(Book.export.options(timeout=0.1), "hunter2")
     text, index = wait_until_not_ready(node), node.status["commit_index"]
     assert f"command 'export' in entry {index}: export ({__file__}:" in text
-    assert f"--skip-entry {index}," in text
+    assert f"--skip-entry {index}" in text
     assert "--accept-replay" in text
     assert "hunter2" not in text
     monkeypatch.setattr(workers, "STOP_CALL_SECONDS", 0.05)
     node._thread.driver.config = node._thread.config.replace(stop_timeout=1)
     node._thread.request_stop()
     assert node._thread.join(TIMEOUT)
+
+
+def test_an_endless_command_in_a_test_gets_advice_for_a_test(quick: LocalCluster) -> None:
+    """A test has no command line on which to pass options."""
+    with pytest.raises(CallTimeout):
+        quick.leader.call(Book.export.options(timeout=0.1), "hunter2")
+    assert "if it never returns, correct the command, and run the test again" in wait_until_not_ready(quick.leader)
 
 
 @pytest.mark.heavy
@@ -286,7 +297,7 @@ def test_a_long_restore_is_not_called_a_stuck_call(tmp_path, monkeypatch, caplog
     monkeypatch.setattr(apply_monitor, "MIN_STALL_SECONDS", 0.1)
 
     def restore_until_warned(book, data):
-        asyncio.run(until(lambda: "calls to this node wait" in caplog.text, "the node warns"))
+        wait_until(lambda: "calls to this node wait" in caplog.text, "the node warns")
         restore(book, data)
 
     with LocalCluster(Book, directory=tmp_path, nodes=1, election_timeout=0.05, heartbeat_interval=0.01) as cluster:

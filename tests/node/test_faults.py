@@ -15,9 +15,12 @@ from octopii.node.aio import KernelSync
 from octopii.node.workers import ApplyThread, SyncThreads
 from octopii.replica.apply.applier import Applier
 from octopii.wire.entries import Compact
-from tests.node.cluster import TIMEOUT, Cluster, until
+from tests.node.cluster import TIMEOUT, Cluster
 from tests.node.internals import node_driver
 from tests.node.test_calls import Gate
+from tests.waiting import until, wait_until
+
+pytestmark = pytest.mark.integration
 
 
 class Broken(Exception):
@@ -175,7 +178,7 @@ def test_a_node_whose_directory_disappears(tmp_path: Path) -> None:
     with BlockingNode(config, KvStateMachine()) as node:
         node.propose(b"SET colour green")
         (tmp_path / "data").rename(tmp_path / "moved")
-        asyncio.run(until(lambda: node.failure is not None, "the node has failed"))
+        wait_until(lambda: node.failure is not None, "the node has failed")
         assert "the directory was deleted or replaced while the log was open" in str(node.failure)
         with pytest.raises(ShuttingDown, match="the directory was deleted or replaced"):
             node.propose(b"SET colour red")

@@ -12,6 +12,8 @@ from octopii.client.api.threads import ThreadFuture
 from octopii.store.messages import EndLeases
 from octopii.testing.cluster import LocalCluster
 
+pytestmark = pytest.mark.integration
+
 
 class Reports(TypedStateMachine):
     """Counts reports."""

@@ -18,7 +18,7 @@ from octopii.replica.core.usage import MemoryUsage
 from octopii.sql import SqliteStateMachine, connect
 from tests.cli.processes import Server, free_addresses
 from tests.http.requests import request
-from tests.node.test_lock_mistakes import wait_until
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="memory is only measured on Linux")
 

@@ -18,8 +18,11 @@ from octopii.replica.apply import queries as query_runner
 from octopii.wire.frames import FrameType, Preface, encode_frame, encode_preface
 from octopii.wire.handshake import ConnectionKind, Hello, encode_hello
 from octopii.wire.requests import Consistency, Query, StatusRequest, encode_request
-from tests.node.cluster import TIMEOUT, Cluster, until
+from tests.node.cluster import TIMEOUT, Cluster
 from tests.node.internals import accepted_connections
+from tests.waiting import until
+
+pytestmark = pytest.mark.integration
 
 PREFACE = encode_preface(Preface())
 HELLO = encode_frame(FrameType.HELLO, encode_hello(Hello(kind=ConnectionKind.CLIENT)))

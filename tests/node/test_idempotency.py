@@ -29,6 +29,8 @@ from tests.cli.processes import invoke
 from tests.http.requests import problem, request
 from tests.node.certificates import Certificates
 
+pytestmark = pytest.mark.integration
+
 
 class TooMuch(CommandError):
     def __init__(self, limit: int) -> None:

@@ -10,21 +10,15 @@ from octopii import BlockingClient, LeaseEnded, Overloaded, ShuttingDown, TtlToo
 from octopii.client.core import lease_keeper
 from octopii.machines import CounterStateMachine
 from octopii.testing.cluster import LocalCluster
+from tests.waiting import wait_until
+
+pytestmark = pytest.mark.integration
 
 StartCluster = Callable[..., LocalCluster]
 
 FAST = {"election_timeout": 0.2, "heartbeat_interval": 0.04}
 TTL = 2.0
 """The shortest ttl with these settings, in seconds."""
-
-
-def wait_until(condition: Callable[[], bool], seconds: float = 20.0) -> float:
-    """Wait for a condition; returns how long it took."""
-    began = time.monotonic()
-    while not condition():
-        assert time.monotonic() - began < seconds
-        time.sleep(0.01)
-    return time.monotonic() - began
 
 
 def test_a_key_lives_as_long_as_its_client(octopii_cluster: StartCluster) -> None:
@@ -58,8 +52,9 @@ def test_a_client_knows_when_it_has_lost_its_lease(octopii_cluster: StartCluster
     cluster = octopii_cluster(CounterStateMachine, nodes=1, **FAST)
     with cluster.client.lease(ttl=TTL) as lease:
         cluster.pause(1)
-        took = wait_until(lambda: lease.is_lost)
-        assert took > 0.5
+        began = time.monotonic()
+        wait_until(lambda: lease.is_lost)
+        assert time.monotonic() - began > 0.5
         cluster.resume()
         with pytest.raises(LeaseEnded, match=r"no node has confirmed the lease for 1.8 s"):
             lease.check()

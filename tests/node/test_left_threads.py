@@ -6,8 +6,8 @@ import threading
 import pytest
 
 from octopii.client.api import elections
-from tests.node.cluster import until
 from tests.node.test_locks import FAST
+from tests.waiting import until
 
 
 async def in_gather(work):

@@ -11,7 +11,7 @@ from unittest.mock import Mock
 import pytest
 
 from octopii import Client, Config
-from octopii.config import parse_address
+from octopii.base.network import parse_address
 from octopii.node import server
 from octopii.node.memory import MAX_BUFFERED_BYTES, BufferLimit
 from octopii.wire.frames import FrameType, encode_frame

@@ -16,13 +16,10 @@ from octopii.client.api import grants, locks, registration
 from octopii.client.api.calls import Operation
 from octopii.testing.cluster import ReservedAddresses
 from octopii.wire.requests import ReadIndex
-from tests.node.cluster import until
 from tests.node.test_locks import FAST, TTL
+from tests.waiting import until, wait_until
 
-
-def wait_until(condition):
-    """Wait on a plain thread."""
-    asyncio.run(until(condition, "the condition holds"))
+pytestmark = pytest.mark.integration
 
 
 def caller_for_asyncio(cluster, is_embedded):
@@ -274,7 +271,7 @@ def test_a_callback_may_make_calls(octopii_cluster, is_embedded):
 
     with pytest.raises(LockLost), caller.lock("a") as lock:  # noqa: PT012
         lock.on_lost(on_lost)
-        lock._lease._held.trusted_until = 0.0
+        lock._lease.held.trusted_until = 0.0
         caller._start(lose_leases(), lambda _: None)
         assert done.wait(5.0)
 

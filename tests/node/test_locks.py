@@ -14,7 +14,9 @@ from octopii.client.api import elections
 from octopii.client.api.locks import default_holder
 from octopii.machines import CounterStateMachine
 from octopii.testing.cluster import LocalCluster
-from tests.node.cluster import until
+from tests.waiting import until
+
+pytestmark = pytest.mark.integration
 
 StartCluster = Callable[..., LocalCluster]
 

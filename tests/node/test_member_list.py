@@ -7,7 +7,7 @@ import socket
 import pytest
 
 from octopii import BlockingNode, Config, ConfigError
-from octopii.config import parse_address
+from octopii.base.network import parse_address
 from octopii.net.certificates import create_authority, issue_certificate
 from octopii.node.own_entry import with_own_entry
 from octopii.wire.access import CertificateFields, NameMapping
@@ -15,7 +15,8 @@ from octopii.wire.handshake import ConnectionKind, Handshake, Hello, LocalIdenti
 from octopii.wire.peer_messages import MemberStatus
 from octopii.wire.peers import encode_peer_frames
 from tests.node.certificates import NOW
-from tests.node.cluster import TIMEOUT, Cluster, running, until
+from tests.node.cluster import TIMEOUT, Cluster, running
+from tests.waiting import until
 
 PODS = [f"octopii-{ordinal}.octopii.ns.svc:5001" for ordinal in (0, 1, 10)]
 LOCAL = ["localhost:7001", "localhost:7002"]

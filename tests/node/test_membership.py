@@ -12,7 +12,10 @@ from typer.testing import CliRunner
 from octopii import Client, ConfigError, NotApplied, OctopiiNode, OutcomeUnknown, RemovedNode
 from octopii.cli.app import app
 from octopii.node import add_learner, promote_learner, remove_node
-from tests.node.cluster import TIMEOUT, Cluster, eventually, free_addresses, running, until
+from tests.node.cluster import TIMEOUT, Cluster, free_addresses, running
+from tests.waiting import eventually, until
+
+pytestmark = pytest.mark.integration
 
 
 class Load:
@@ -112,7 +115,6 @@ async def _promote(asked: OctopiiNode, node_id: int) -> bool:
     return True
 
 
-@pytest.mark.integration
 def test_a_cluster_grows_to_five_and_shrinks_to_three(tmp_path: Path) -> None:
     """The commands of operators add two nodes and remove two others, first the leader. No call fails meanwhile."""
 

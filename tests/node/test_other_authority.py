@@ -16,8 +16,9 @@ from octopii.testing.cluster import FAST_SETTINGS
 from tests.cli.processes import Servers, WorkerProcess, invoke, one_line
 from tests.http.requests import request
 from tests.node.authorities import CLIENT, MAPPING, NODES, ROOT, SERVER, TEAM, Issued, authority, mount
-from tests.node.cluster import TIMEOUT, Cluster, free_addresses, running, until
+from tests.node.cluster import TIMEOUT, Cluster, free_addresses, running
 from tests.node.internals import accepted_connections
+from tests.waiting import until
 
 
 def client_settings(directory: Path, holder: Issued) -> dict[str, Any]:

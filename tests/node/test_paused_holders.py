@@ -14,19 +14,18 @@ import pytest
 from octopii.machines import CounterStateMachine
 from octopii.testing.cluster import LocalCluster
 from tests.node import lock_holder
+from tests.waiting import wait_until
+
+pytestmark = pytest.mark.integration
 
 TTL = 2.0
 
 
 def wait_for_row(database: sqlite3.Connection, condition: str, *values: object) -> tuple[int, int]:
     """Wait for a row of the log; returns its process and token."""
-    deadline = time.monotonic() + 60.0
-    while True:
-        row = database.execute(f"SELECT process, token FROM log WHERE {condition} ORDER BY id DESC", values).fetchone()
-        if row is not None:
-            return int(row[0]), int(row[1])
-        assert time.monotonic() < deadline, f"no row with {condition} {values}"
-        time.sleep(0.01)
+    select = f"SELECT process, token FROM log WHERE {condition} ORDER BY id DESC"
+    row = wait_until(lambda: database.execute(select, values).fetchone(), f"a row with {condition} {values}", 60.0)
+    return int(row[0]), int(row[1])
 
 
 @pytest.mark.parametrize(("holders", "rounds"), [(4, 1), pytest.param(20, 10, marks=pytest.mark.heavy)])

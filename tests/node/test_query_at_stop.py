@@ -8,7 +8,8 @@ import time
 
 from octopii import TypedStateMachine, query
 from octopii.testing.cluster import LocalCluster
-from tests.node.cluster import TIMEOUT, until
+from tests.node.cluster import TIMEOUT
+from tests.waiting import until
 
 
 def test_a_query_that_a_stop_interrupts_is_no_error(tmp_path, caplog):

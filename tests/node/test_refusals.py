@@ -22,7 +22,10 @@ from octopii.errors import RefusedError
 from octopii.machines import CounterStateMachine, KvStateMachine
 from octopii.wire.frames import FrameType, Preface, encode_frame, encode_preface
 from octopii.wire.handshake import ConnectionKind, Hello, encode_hello
-from tests.node.cluster import TIMEOUT, Cluster, running, term_of, until
+from tests.node.cluster import TIMEOUT, Cluster, running, term_of
+from tests.waiting import until
+
+pytestmark = pytest.mark.integration
 
 
 async def _refused(node: OctopiiNode) -> str:

@@ -1,7 +1,6 @@
 """A start that fails leaves the data directory to the program that wrote it."""
 
 import socket
-import time
 
 import pytest
 
@@ -11,8 +10,7 @@ from octopii.program import description
 from octopii.replica.disk.data_directory import TOPIC_PREFIX
 from octopii.walrus import Log
 from tests.node.cluster import free_addresses
-
-TIMEOUT_SECONDS = 20.0
+from tests.waiting import wait_until
 
 
 class Shop(TypedStateMachine, transactional=True):
@@ -68,10 +66,7 @@ def test_a_new_name_whose_replay_differs(config, monkeypatch, is_code_known):
         monkeypatch.setattr(description, "code_hash", lambda _: "")
     buy_without_a_snapshot(config, monkeypatch)
     with BlockingNode(config, Dearer(), renamed_from="Shop") as node:
-        deadline = time.monotonic() + TIMEOUT_SECONDS
-        while node.status["failure"] is None:
-            assert time.monotonic() < deadline
-            time.sleep(0.01)
+        wait_until(lambda: node.status["failure"] is not None)
     with BlockingNode(config, Shop()) as node:
         assert node.call(Shop.buy, 1) == 11
 

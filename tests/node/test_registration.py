@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from tests.node.cluster import until
 from tests.node.test_locks import FAST, TTL
+from tests.waiting import until, wait_until
 
 
 def test_a_shared_key_outlasts_the_instance_that_put_it_last(octopii_cluster, caplog):
@@ -34,7 +34,7 @@ def test_a_registration_leaves_the_value_of_a_later_one(octopii_cluster, monkeyp
         looks, query = [], old._query
         revision = kv.put("a", "new")
         monkeypatch.setattr(old, "_query", lambda *arguments: looks.append(1) or query(*arguments))
-        asyncio.run(until(lambda: len(looks) >= 2, "it has looked twice"))
+        wait_until(lambda: len(looks) >= 2, "it has looked twice")
     assert kv.get("a").revision == revision
 
 

@@ -9,7 +9,9 @@ from octopii.program import description
 from octopii.state_machine import SnapshotChunks
 from octopii.testing.cluster import FAST_SETTINGS
 from tests.cli.processes import invoke
-from tests.releases.stored import wait_until
+from tests.waiting import wait_until
+
+pytestmark = pytest.mark.integration
 
 
 class Shop(TypedStateMachine, transactional=True):

@@ -14,6 +14,8 @@ from octopii.replica.snapshot.snapshotter import Snapshotter
 from octopii.testing import ManualClock, check_determinism
 from octopii.testing.cluster import LocalCluster
 
+pytestmark = pytest.mark.integration
+
 
 class Ledger(StateMachine):
     """Entries in an SQLite database. A command adds one, and returns their number."""

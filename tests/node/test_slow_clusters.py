@@ -10,9 +10,12 @@ from octopii import BlockingClient
 from octopii.node.driver import NodeDriver
 from octopii.replica.replica import Replica
 from octopii.walrus import SyncTicket
-from tests.node.cluster import ELECTION_TIMEOUT, TIMEOUT, eventually, running, term_of, until
+from tests.node.cluster import ELECTION_TIMEOUT, TIMEOUT, running, term_of
 from tests.node.slow_link import behind_links
 from tests.node.transfers import VALUE_BYTES, catch_up, write_large_values
+from tests.waiting import eventually, until
+
+pytestmark = pytest.mark.integration
 
 HOUR_NS = 3600 * 10**9
 

@@ -11,8 +11,11 @@ from octopii import Client
 from octopii.client.core.limits import ClientLimits
 from octopii.net.connection import Connection, Frames, dial
 from octopii.wire.handshake import Hello, client_handshake
-from tests.node.cluster import ELECTION_TIMEOUT, TIMEOUT, Cluster, eventually, running, until
+from tests.node.cluster import ELECTION_TIMEOUT, TIMEOUT, Cluster, running
 from tests.node.slow_link import SlowLink
+from tests.waiting import eventually, until
+
+pytestmark = pytest.mark.integration
 
 REQUEST_TIMEOUT = 1.0
 

@@ -12,8 +12,11 @@ from octopii import ApplyFailed, Client, CommandError, OctopiiNode, StateMachine
 from octopii.client.core.limits import ClientLimits
 from octopii.machines import KvStateMachine
 from octopii.wire.peers import NodeMessage
-from tests.node.cluster import TIMEOUT, Cluster, running, term_of, until
+from tests.node.cluster import TIMEOUT, Cluster, running, term_of
 from tests.node.internals import node_driver
+from tests.waiting import until
+
+pytestmark = pytest.mark.integration
 
 ELECTION_TIMEOUT = 1.0
 HEARTBEAT = 0.1

@@ -12,6 +12,8 @@ from octopii.machines import KvStateMachine
 from tests.node.cluster import free_addresses
 from tests.sampling import sample
 
+pytestmark = pytest.mark.integration
+
 
 def config(directory):
     (address,) = free_addresses(1)
@@ -62,7 +64,6 @@ def test_an_endless_snapshot_is_abandoned(tmp_path, caplog, form):
         release.set()
 
 
-@pytest.mark.integration
 def test_a_stop_waits_for_the_snapshot_of_a_large_state(tmp_path):
     """A million records take over five seconds. The stop ends with the snapshot, long before its timeout."""
 

@@ -31,8 +31,11 @@ from octopii.testing.cluster import FAST_SETTINGS, LocalCluster
 from tests.cli.processes import invoke
 from tests.integration.test_upgrade import releases  # noqa: F401  (a fixture)
 from tests.releases.programs import PROGRAMS
-from tests.releases.stored import running, unpack_for_use, wait_until
+from tests.releases.stored import running, unpack_for_use
 from tests.sql.test_composite import Shop, Stock, ping
+from tests.waiting import wait_until
+
+pytestmark = pytest.mark.integration
 
 EMPTY = memoryview(b"".join(KvStateMachine().snapshot()()))
 
@@ -130,7 +133,6 @@ def test_a_snapshot_without_a_class_is_not_taken_over():
         check_takeover(program, identity, directory="data", snapshot=snapshot, log=[], is_alone=True, is_named=False)
 
 
-@pytest.mark.integration
 def test_a_small_class_with_the_name_of_the_default_is_not_empty(config):
     """Its directory does not pass to another class."""
     with BlockingNode(config, type("KvStateMachine", (Blob,), {})()) as node:
@@ -178,7 +180,6 @@ class Rollout(LocalCluster):
             wait_until(lambda: not any(node.status["not_ready"] for node in self.nodes.values()))
 
 
-@pytest.mark.integration
 def test_a_rolling_restart_adds_sql_and_then_a_class(tmp_path):
     """The first attempt at each goes back half-way. A connection that writes meanwhile loses nothing."""
     with Rollout(KvStateMachine, tmp_path) as cluster, ThreadPoolExecutor(1) as pool:
@@ -211,7 +212,6 @@ def test_a_rolling_restart_adds_sql_and_then_a_class(tmp_path):
         assert (cluster.client.call(Stock.add), cluster.client.kv.get("limit").value) == (1, b"10")
 
 
-@pytest.mark.integration
 def test_a_rolling_restart_puts_a_class_into_a_composite(tmp_path):
     """Its callers find it after each step, at whichever node they have begun, and also with an idempotency key."""
     with Rollout(Stock, tmp_path) as cluster, ExitStack() as stack:
@@ -235,7 +235,6 @@ class Visits(TypedStateMachine):
         return -1
 
 
-@pytest.mark.integration
 def test_a_call_of_a_new_part_never_reaches_the_earlier_class(tmp_path):
     """A standby has the part already, but the active program rejects the call."""
     with Rollout(Stock, tmp_path) as cluster:
@@ -249,7 +248,6 @@ class Books(Stock, transactional=True):
     """A class whose base becomes a part of its own."""
 
 
-@pytest.mark.integration
 def test_a_call_of_a_new_part_never_reaches_its_earlier_subclass(tmp_path):
     """The active program would take it for a call of the subclass."""
     with Rollout(Books, tmp_path) as cluster:
@@ -259,7 +257,6 @@ def test_a_call_of_a_new_part_never_reaches_its_earlier_subclass(tmp_path):
         assert cluster.client.call(Stock.get) == 0
 
 
-@pytest.mark.integration
 def test_a_call_follows_a_switch_that_comes_before_its_repetition(tmp_path, monkeypatch):
     """It is rejected by both programs, and then applied once."""
     find = operations.find_active_prefix
@@ -276,7 +273,6 @@ def test_a_call_follows_a_switch_that_comes_before_its_repetition(tmp_path, monk
         assert cluster.nodes[3].call(Stock.add) == 1
 
 
-@pytest.mark.integration
 def test_a_value_that_is_stored_during_the_rollout_stops_it(tmp_path):
     """The standby had found the default empty. The old program goes on, with the value."""
     with Rollout(KvStateMachine, tmp_path) as cluster:
@@ -290,7 +286,6 @@ def test_a_value_that_is_stored_during_the_rollout_stops_it(tmp_path):
         assert cluster.client.query(b"GET a") == b"1"
 
 
-@pytest.mark.integration
 def test_a_standby_that_has_missed_a_value_stops_at_its_snapshot(tmp_path):
     """It was killed, so only its log has the value. Its class would accept the bytes of the snapshot."""
     with Rollout(KvStateMachine, tmp_path) as cluster:
@@ -304,7 +299,6 @@ def test_a_standby_that_has_missed_a_value_stops_at_its_snapshot(tmp_path):
         assert cluster.client.query(b"GET a") == b"1"
 
 
-@pytest.mark.integration
 def test_members_without_rolling_deploys_take_over_all_at_once(tmp_path):
     """One alone could acknowledge a command that the others reject."""
     with LocalCluster(directory=tmp_path) as cluster:
@@ -320,7 +314,6 @@ def test_members_without_rolling_deploys_take_over_all_at_once(tmp_path):
         assert [node.call(Stock.add) for node in nodes] == [1, 2, 3]
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(("release", "name"), [("1.0", "typed"), ("1.1", "sql-and-keys")])
 def test_the_data_of_a_release_moves_into_a_composite(tmp_path, release, name):
     """Octopii is upgraded first, and the class changes in the next deploy."""
@@ -348,7 +341,6 @@ with BlockingNode(Config(bind_addr="127.0.0.1:0", data_dir="data", is_initial_le
 """
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("release", ["1.0", "1.1"])
 @pytest.mark.parametrize("use", ["keys", "set"])
 def test_a_killed_default_node_of_a_release_gets_sql(tmp_path, releases, release, use):  # noqa: F811
@@ -365,7 +357,6 @@ def test_a_killed_default_node_of_a_release_gets_sql(tmp_path, releases, release
         assert [node.kv.get(key).value for key in ("before", "after")] == [b"1", b"2"]
 
 
-@pytest.mark.integration
 def test_an_archive_follows_a_takeover(config, tmp_path_factory):
     """What the new class has done can be read from the archive that the default has begun."""
     archive = tmp_path_factory.mktemp("archive")

@@ -18,9 +18,12 @@ from octopii.node.certificate import server_context
 from octopii.wire.access import ClientRole
 from tests.attacks.target import running_target
 from tests.node.certificates import NOW, Certificates
-from tests.node.cluster import TIMEOUT, Cluster, running, until
+from tests.node.cluster import TIMEOUT, Cluster, running
 from tests.node.internals import accepted_connections, node_driver
 from tests.sampling import representatives
+from tests.waiting import until
+
+pytestmark = pytest.mark.integration
 
 
 async def _tls_cluster(directory: Path, certificates: Certificates) -> Cluster:

@@ -6,7 +6,10 @@ from pathlib import Path
 import pytest
 
 from octopii import Client, TypedStateMachine, VersionNotActive, command
-from tests.node.cluster import TIMEOUT, eventually, running
+from tests.node.cluster import TIMEOUT, running
+from tests.waiting import eventually
+
+pytestmark = pytest.mark.integration
 
 
 class Counter(TypedStateMachine):

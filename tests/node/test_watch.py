@@ -15,7 +15,9 @@ from octopii.store.messages import MAX_VALUE_BYTES, Change
 from octopii.store.store import StoreLimits
 from octopii.testing.cluster import LocalCluster
 from octopii.wire.subscriptions import WINDOW_BYTES
-from tests.node.cluster import until
+from tests.waiting import until, wait_until
+
+pytestmark = pytest.mark.integration
 
 StartCluster = Callable[..., LocalCluster]
 
@@ -99,7 +101,7 @@ def test_a_mirror_follows_the_keys(octopii_cluster: StartCluster) -> None:
     with cluster.leader.kv.mirror("flags/") as flags:
         assert dict(flags) == {"flags/a": b"on", "flags/b": b"off"}
         cluster.client.kv.delete("flags/a")
-        asyncio.run(until(lambda: "flags/a" not in flags, "the mirror has the change"))
+        wait_until(lambda: "flags/a" not in flags, "the mirror has the change")
     with pytest.raises(ShuttingDown):
         len(flags)
 
@@ -130,7 +132,7 @@ def test_a_replaced_cluster_ends_watches_and_mirrors(tmp_path: Path) -> None:
         with pytest.raises(WrongCluster):
             next(events)
         with pytest.raises(WrongCluster):
-            asyncio.run(until(lambda: not mirror, "the mirror has noticed"))
+            wait_until(lambda: not mirror, "the mirror has noticed")
         mirror.close()
 
 
@@ -163,7 +165,7 @@ def test_the_items_of_a_mirror_belong_to_one_revision(octopii_cluster: StartClus
         items, values = iter(mirror.items()), iter(mirror.values())
         assert (next(items), next(values)) == (("a", b"1"), b"1")
         kv.delete("b")
-        asyncio.run(until(lambda: "b" not in mirror, "the mirror has the change"))
+        wait_until(lambda: "b" not in mirror, "the mirror has the change")
         assert (next(items), next(values)) == (("b", b"2"), b"2")
 
 

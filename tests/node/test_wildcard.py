@@ -1,6 +1,5 @@
 """A node that listens on all interfaces, and does not know its own address."""
 
-import asyncio
 import contextlib
 import errno
 import socket
@@ -14,7 +13,8 @@ from octopii.http import HttpServer
 from octopii.net.connection import format_peer_address
 from octopii.testing.cluster import FAST_SETTINGS, TIMEOUT
 from tests.http.requests import request
-from tests.node.cluster import free_addresses, until
+from tests.node.cluster import free_addresses
+from tests.waiting import wait_until
 
 
 def test_a_new_member_finds_a_leader_that_announces_a_wildcard(tmp_path: Path) -> None:
@@ -30,7 +30,7 @@ def test_a_new_member_finds_a_leader_that_announces_a_wildcard(tmp_path: Path) -
         one.kv.put("key", "value", timeout=TIMEOUT)
         one._thread.driver.transport.address = addresses[1].replace("127.0.0.1", "0.0.0.0")
         one.add_learner(2, addresses[2], timeout=TIMEOUT)
-        asyncio.run(until(lambda: two.status["caught_up"], "the new member has replied to the leader"))
+        wait_until(lambda: two.status["caught_up"], "the new member has replied to the leader")
         assert two.status["leader_address"] == addresses[1]
 
 

@@ -56,8 +56,8 @@ REQUESTS = [
     "DELETE /v1/kv/a",
     "GET /v1/status",
 ]
-FREE_KEYS = (".warnings", ".faults", ".planned")
-"""Objects whose keys depend on what has happened."""
+FREE_KEYS = (".warnings", ".faults", ".planned", ".packages")
+"""Objects whose keys depend on what has happened, or on what is installed."""
 
 
 class Counter(TypedStateMachine):

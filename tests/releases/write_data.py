@@ -59,7 +59,7 @@ def create_configs(program, directory):
 
 
 def wait_until(condition):
-    """Return when a condition holds. Old releases cannot import the one in `stored.py`."""
+    """Return when a condition holds."""
     deadline = time.monotonic() + 60
     while not condition():
         assert time.monotonic() < deadline

@@ -323,7 +323,7 @@ def test_a_follower_forwards_what_only_the_leader_can_do() -> None:
     part.handle_request("an operator", requests.ChangeAddress(request_id=77, node_id=3, address="a:1"))
     (forwarded,) = parts.outbox.take(None).messages[2]
     assert isinstance(forwarded, peer_messages.ForwardedRequest)
-    part.handle_forwarded_reply(2, peer_messages.ForwardedReply(requests.Done(forwarded.request.request_id, 5)))
+    part.forwarded.handle_reply(2, requests.Done(forwarded.request.request_id, 5))
     assert parts.outbox.take(None).replies == [("an operator", requests.Done(77, 5))]
 
 

@@ -37,10 +37,9 @@ def test_a_fence_stops_a_holder_that_does_not_know_of_its_loss() -> None:
     cluster = Cluster(1)
     program = Program(cluster.world, cluster.client(), random.Random(1))
     lock = SimulatedLock(program, "lock", "report", limit=1, ttl=60.0, timeout=None, holder="program")
-    lock.program, lock._clock = program, lambda: cluster.world.now
 
     async def write_after_the_loss() -> None:
-        keys, grant = KeyValueStore(program), await lock._acquire()
+        keys, grant = KeyValueStore(program), await lock.acquire()
         await keys.put("report", "in time", fence=lock)
         await program._result_of(cluster.client().propose(encode(EndLeases([grant.lease.id])), for_store=True))
         assert not grant.lease.is_lost

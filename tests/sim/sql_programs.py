@@ -59,20 +59,19 @@ class Sellers(Programs):
         while self._is_active:
             await program.sleep(program.rng.expovariate(1 / PAUSE_SECONDS))
             lock = SimulatedLock(program, *TURN, limit=1, ttl=self._ttl, timeout=None, holder=FOR_TRANSACTION)
-            lock.program, lock._clock = program, lambda: self._world.now
             seed = program.rng.getrandbits(63)
             self.possible_rows[seed] = {0}
             try:
-                await lock._acquire()
+                grant = await lock.acquire()
             except OctopiiError:
                 continue
             try:
-                await self._transact(program, lock._held_lease(), seed)
+                await self._transact(program, grant.lease, seed)
             except NotApplied:
                 self.possible_rows[seed] = {0}
             except OctopiiError:
                 pass
-            await lock._release()
+            await lock.release()
 
     async def _transact(self, program, lease, seed):
         async def send(message, expected):

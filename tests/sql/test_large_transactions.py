@@ -12,7 +12,7 @@ import pytest
 from octopii import CommandError, sql
 from octopii.machines import IncrementalStateMachine
 from octopii.sql import uploads
-from octopii.sql.client import transactions
+from octopii.sql.client import sender, transactions
 from octopii.sql.engine import database
 from octopii.sql.messages import (
     TURN,
@@ -61,7 +61,8 @@ def cluster(tmp_path_factory):
 def connect(request, cluster, monkeypatch):
     """Creates connections with small parts to a database with the empty table `t`."""
     for name, value in (("PART_BYTES", 2000), ("PART_STATEMENTS", 20), ("MAX_OPTIMISTIC_BYTES", 6000)):
-        monkeypatch.setattr(transactions, name, value)
+        monkeypatch.setattr(sender, name, value)
+    monkeypatch.setattr(transactions, "PART_BYTES", sender.PART_BYTES)
     sql.connect(cluster.client, autocommit=True).executescript(f"DROP TABLE IF EXISTS t; {TABLE}")
     return partial(sql.connect, cluster.client, transactions=request.param)
 
@@ -86,7 +87,7 @@ def test_a_large_transaction_is_all_or_nothing(connect):
             db.execute("INSERT INTO t VALUES (1, ?)", (bytes(5000),))
         last = db.execute(f"INSERT INTO t (n) VALUES ('{'x' * 5000}') RETURNING length(n)")
         assert last.fetchall() == [(5000,)]
-        assert db._transaction.size < 8000
+        assert db._runner._transaction.size < 8000
         assert count(connect) == 0
         end()
         assert count(connect) == expected
@@ -146,7 +147,7 @@ def test_a_large_transaction_that_has_lost_its_turn_fails(connect):
 
 def test_an_optimistic_transaction_may_have_more_statements_than_a_command(cluster, monkeypatch):
     """Unless it only reads. A statement that is too long has a limit, too."""
-    monkeypatch.setattr(transactions, "MAX_INLINE_STATEMENTS", 3)
+    monkeypatch.setattr(sender, "MAX_INLINE_STATEMENTS", 3)
     monkeypatch.setattr(transactions, "MAX_STATEMENT_CHARACTERS", 100)
     db = sql.connect(cluster.client)
     with pytest.raises(sql.OperationalError, match="has 3 statements"):

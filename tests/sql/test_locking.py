@@ -3,6 +3,7 @@
 import asyncio
 import gc
 import json
+import math
 import re
 import sqlite3
 import subprocess
@@ -18,7 +19,7 @@ from types import SimpleNamespace
 import pytest
 
 from octopii import BlockingClient, Config, OctopiiNode, sql
-from octopii.client import driver
+from octopii.client import direct, driver
 from octopii.client.api import lock_list
 from octopii.client.api.calls import blocking, query_kind
 from octopii.client.api.locks import BlockingLock, default_holder
@@ -29,8 +30,8 @@ from octopii.sql.engine import database
 from octopii.store.messages import GetHolders, decode_holders, queue_name
 from octopii.testing.cluster import LocalCluster
 from tests.cli.processes import invoke
-from tests.releases.stored import wait_until
 from tests.sql.test_state_machine import numbers
+from tests.waiting import wait_until
 
 
 @pytest.fixture(scope="module")
@@ -306,8 +307,9 @@ def runs(monkeypatch):
     return counts
 
 
-def test_a_transaction_needs_one_call_for_each_statement_and_two_entries(connect, runs, monkeypatch):
-    """One entry takes the turn and one commits. No statement waits for a round of heartbeats, or runs twice."""
+@pytest.fixture
+def calls(monkeypatch):
+    """Lists the calls on the client's thread: the consistency of each query, and the name of the others."""
     calls = []
 
     def count(name, method):
@@ -317,14 +319,48 @@ def test_a_transaction_needs_one_call_for_each_statement_and_two_entries(connect
 
         return counted
 
-    for name in ("propose", "query", "next_result"):
+    for name in ("propose", "query", "next_result", "adopt"):
         monkeypatch.setattr(ClientProtocol, name, count(name, getattr(ClientProtocol, name)))
-    with connect() as db:
+    return calls
+
+
+@pytest.mark.parametrize("is_explicit", [False, True])
+@pytest.mark.parametrize("has_spare", [False, True])
+def test_a_transaction_needs_one_call_for_each_statement_and_two_entries(
+    cluster, connect, runs, calls, monkeypatch, has_spare, is_explicit
+):
+    """One entry takes the turn and one commits. No statement waits for a round of heartbeats, or runs twice.
+
+    With a spare connection, no statement needs the client's thread.
+    """
+    monkeypatch.setattr(direct, "QUERIES_BEFORE_DIALLING", 0 if has_spare else 100)
+    for name in ("PATIENCE_SECONDS", "DIAL_SECONDS"):
+        monkeypatch.setattr(direct, name, 60.0)
+    with BlockingClient(cluster.addresses[1]) as client, sql.connect(client, transactions="locking") as db:
+        db.execute("INSERT INTO t (n) VALUES (1)")
+        db.commit()
+        calls.clear()
+        if is_explicit:
+            db.execute("BEGIN IMMEDIATE")
         for _ in range(10):
             db.execute("INSERT INTO t (n) VALUES (0)")
-    monkeypatch.undo()
-    assert calls == ["propose", *[query_kind("stale")] * 10, "propose"]
-    assert runs == {"INSERT INTO t (n) VALUES (0)": 10}
+        db.commit()
+        assert calls == ["propose", *[query_kind("stale")] * (0 if has_spare else 10), "propose"]
+    assert runs["INSERT INTO t (n) VALUES (0)"] == 10
+
+
+def test_the_next_holder_waits_for_no_round_of_heartbeats(cluster, connect, calls, monkeypatch):
+    """It sends its first statement once, as a stale query."""
+    monkeypatch.setattr(direct, "MIN_TIMEOUT_SECONDS", math.inf)
+    holder, waiter = connect(), connect()
+    holder.execute("INSERT INTO t (n) VALUES (0)")
+    with ThreadPoolExecutor(1) as pool, waiter, holder:
+        calls.clear()
+        inserted = pool.submit(waiter.execute, "INSERT INTO t (n) VALUES (1)")
+        wait_until(lambda: "next_result" in calls)
+        holder.commit()
+        inserted.result()
+    assert [call for call in calls if not isinstance(call, str)] == [query_kind("stale")]
 
 
 @pytest.mark.parametrize("mode", ["locking", "optimistic"])

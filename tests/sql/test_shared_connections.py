@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 
 from octopii import sql
-from octopii.sql.client import transactions
+from octopii.sql.client import sender
 from tests.sql.test_locking import cluster, connect, rows  # noqa: F401
 
 # ruff: noqa: F811  (the fixtures)
@@ -88,7 +88,7 @@ def test_a_signal_handler_commits_the_statements_that_have_returned(connect):
 
 def test_a_signal_handler_commits_no_part_of_an_upload(connect, monkeypatch):
     """Its commit is refused, and the transaction goes on."""
-    monkeypatch.setattr(transactions, "PART_STATEMENTS", 1)
+    monkeypatch.setattr(sender, "PART_STATEMENTS", 1)
     db, refusals = connect(), []
 
     def handler():

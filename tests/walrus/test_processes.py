@@ -2,14 +2,15 @@
 
 import subprocess
 import sys
-import threading
-import time
 from pathlib import Path
 
 import pytest
 
 from octopii.errors import LogPoisoned
 from octopii.walrus import NoFsync, Walrus
+from tests.waiting import wait_until
+
+pytestmark = pytest.mark.integration
 
 SECONDS = 60
 
@@ -187,10 +188,7 @@ def test_a_directory_that_disappears(tmp_path: Path, is_replaced: bool) -> None:
     if is_replaced:
         with Walrus(tmp_path / "log") as other:
             other.append_for_topic("t", b"other")
-    deadline = time.monotonic() + SECONDS
-    while log._log.closed is None:  # the log checks this every second
-        assert time.monotonic() < deadline
-        threading.Event().wait(0.01)
+    wait_until(lambda: log._log.closed is not None, seconds=SECONDS)  # the log checks this every second
     for call in (lambda: log.append_for_topic("t", b"y"), lambda: log.read_next("t"), log.sync, log.topics):
         with pytest.raises(LogPoisoned, match="the directory was deleted or replaced while the log was open"):
             call()

@@ -2,14 +2,13 @@
 
 import _thread
 import threading
-import time
-from collections.abc import Callable
 
 import pytest
 
 from octopii.errors import CorruptLogError, LogClosed, LogPoisoned
 from octopii.sim.filesystem import DiskOperation, MemoryFileSystem, survive_none
 from octopii.walrus import FsyncSchedule, Log, Milliseconds, NoFsync, SyncEach, Walrus
+from tests.waiting import wait_until
 
 DIRECTORY = "/log"
 
@@ -27,15 +26,6 @@ def _memory() -> MemoryFileSystem:
 def _survivors(system: MemoryFileSystem) -> list[bytes]:
     with _open(system.after_crash(survive_none), SyncEach()) as log:
         return [entry.data for entry in log.read_from("t", 0, 1 << 20)]
-
-
-def _eventually(holds: Callable[[], bool]) -> bool:
-    deadline = time.monotonic() + 20
-    while not holds():
-        if time.monotonic() > deadline:
-            return False
-        threading.Event().wait(0.002)
-    return True
 
 
 def test_sync_each_is_durable_on_return() -> None:
@@ -74,7 +64,7 @@ def test_milliseconds_becomes_durable_by_itself() -> None:
     system = _memory()
     log = _open(system, Milliseconds(1))
     log.append_for_topic("t", b"a")
-    assert _eventually(lambda: not log.has_unsynced)
+    wait_until(lambda: not log.has_unsynced)
     assert _survivors(system) == [b"a"]
     log.close()
 
@@ -102,7 +92,7 @@ def test_syncs_are_shared() -> None:
     threads += [threading.Thread(target=log.append_for_topic, args=("t", b"x"), daemon=True) for _ in range(12)]
     for thread in threads[1:]:
         thread.start()
-    assert _eventually(lambda: log.stats("t").next_offset == 14)
+    wait_until(lambda: log.stats("t").next_offset == 14)
     assert log.stats("t").synced_offset == 1
     assert len(log.read_from("t", 0, 1000)) == 1  # readers see nothing that is not on disk
     release.set()
@@ -140,7 +130,7 @@ def test_failed_sync_is_told_to_every_thread_that_waits() -> None:
     assert running.wait(20)
     for thread in threads[1:]:
         thread.start()
-    assert _eventually(lambda: log.stats("t").next_offset == 9)
+    wait_until(lambda: log.stats("t").next_offset == 9)
     release.set()
     for thread in threads:
         thread.join(20)
@@ -173,7 +163,7 @@ def test_idle_log_writes_its_marks() -> None:
     log = _open(system, SyncEach())
     log.append_for_topic("t", b"last")
     assert log.has_unmarked
-    assert _eventually(lambda: not log.has_unmarked)
+    wait_until(lambda: not log.has_unmarked)
     log.append_for_topic("t", b"goes on")
     assert _survivors(system) == [b"last", b"goes on"]
     log.close()
@@ -216,7 +206,7 @@ def test_close_ends_its_thread(schedule: FsyncSchedule) -> None:
     before = _thread._count()
     with _open(_memory(), schedule) as log:
         log.append_for_topic("t", b"x")
-    assert _eventually(lambda: _thread._count() <= before)
+    wait_until(lambda: _thread._count() <= before)
 
 
 def test_close_repeats_an_interrupted_sync() -> None:

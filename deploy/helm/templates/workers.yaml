@@ -31,7 +31,9 @@ spec:
           {{- include "octopii.container" (list . $workers) | nindent 10 }}
           command: [octopii, worker]
           args:
+            {{- if not (join " " $workers.extraArgs | regexMatch "(^| )--processes[= ]") }}
             - --concurrency={{ int $workers.concurrency }}
+            {{- end }}
             - --grace={{ int $workers.graceSeconds }}
             - --log-format={{ .Values.logFormat }}
             {{- range concat $workers.extraArgs $workers.modules }}

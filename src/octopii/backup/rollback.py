@@ -1,6 +1,7 @@
 """Lets an older program start on data whose newest snapshot it cannot read, from an earlier snapshot and the log."""
 
 from collections.abc import Callable
+from contextlib import closing
 
 from octopii.errors import CorruptLogError
 from octopii.replica.apply.applier import Applier
@@ -34,8 +35,5 @@ def _can_restore(directory: DataDirectory, applier: Applier, manifest: SnapshotM
         directory.snapshots.verify(manifest)
     except CorruptLogError:
         return False
-    payload = directory.snapshots.open(manifest)
-    try:
+    with closing(directory.snapshots.open(manifest)) as payload:
         return applier.snapshots.restore(manifest, payload.view()).failure is None
-    finally:
-        payload.close()

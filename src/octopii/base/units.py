@@ -1,4 +1,4 @@
-"""Durations and sizes as people write them: "15s", "1h30m", a `timedelta`, "1MiB"."""
+"""Durations and sizes as people write them: "15s", "1h30m", "5 minutes", a `timedelta`, "1MiB"."""
 
 import re
 from contextlib import suppress
@@ -9,8 +9,23 @@ Duration: TypeAlias = float | str | timedelta
 """A number of seconds, a `timedelta`, or a text such as "15s"."""
 
 _NUMBER: Final = r"(?:[0-9]{1,20}(?:\.[0-9]{0,20})?|\.[0-9]{1,20})"
-_MICROSECONDS: Final = {"us": 1, "ms": 10**3, "s": 10**6, "m": 60 * 10**6, "h": 3600 * 10**6, "d": 86_400 * 10**6}
-_DURATION_PART: Final = re.compile(rf"({_NUMBER}) ?(us|ms|s|min|m|h|d) ?")
+_MICROSECONDS: Final = {
+    unit: size
+    for units, size in (
+        ("us microsecond microseconds", 1),
+        ("ms msec msecs millisecond milliseconds", 10**3),
+        ("s sec secs second seconds", 10**6),
+        ("m min mins minute minutes", 60 * 10**6),
+        ("h hr hrs hour hours", 3600 * 10**6),
+        ("d day days", 86_400 * 10**6),
+        ("w week weeks", 7 * 86_400 * 10**6),
+    )
+    for unit in units.split()
+}
+"""Commands read durations too, so a new unit has to wait for a cluster version there; see `has_newer_unit`."""
+
+_FIRST_UNITS: Final = ("us", "ms", "s", "m", "min", "h", "d")
+_DURATION_PART: Final = re.compile(rf"({_NUMBER}) ?({'|'.join(_MICROSECONDS)})(?![a-z]) ?")
 _SIZE: Final = re.compile(rf"({_NUMBER}) ?([a-z]*)")
 
 # A bare "M" is left out: it is 1000**2 for Kubernetes, and 1024**2 for Docker and Java.
@@ -22,15 +37,15 @@ _BYTES: Final[dict[str, int]] = {"": 1, "b": 1} | {
 
 
 def parse_duration(text: str) -> float:
-    """Return the seconds of "15", "15s", "250ms" or "1h30m"; raises `ValueError`. The caller checks the range."""
+    """Return the seconds of "15", "15s", "1h30m" or "5 minutes"; raises `ValueError`. The caller checks the range."""
     try:
         return float(text)
     except ValueError:
         pass
     parts = _DURATION_PART.findall(text)
-    sizes = [_MICROSECONDS["m" if unit == "min" else unit] for _, unit in parts]
+    sizes = [_MICROSECONDS[unit] for _, unit in parts]
     if not parts or _DURATION_PART.sub("", text.strip()) or sizes != sorted(set(sizes), reverse=True):
-        raise ValueError(f'a duration has to be seconds, or like "250ms", "15s", "1h30m" or "7d", not {text!r:.100}')
+        raise ValueError(f'a duration has to be seconds, or like "15s", "1h30m" or "7 days", not {text!r:.100}')
     return sum(float(number) * size for (number, _), size in zip(parts, sizes, strict=True)) / 10**6
 
 
@@ -44,9 +59,17 @@ def to_seconds(duration: Duration) -> float:
     return cast(float, duration)
 
 
+def has_newer_unit(text: str) -> bool:
+    """Whether a duration has a unit that release 1.2 refuses, such as "minutes"."""
+    return any(unit not in _FIRST_UNITS for _, unit in _DURATION_PART.findall(text))
+
+
 def parse_size(text: str) -> int:
     """Return the bytes of "4096", "64KiB", "1.5GB" or "256Mi"; raises `ValueError`. The caller checks the range."""
     found = _SIZE.fullmatch(text.strip().lower().replace("_", ""))
+    if found is not None and found[2] in ("k", "m", "g", "t"):
+        size_text = found[1] + found[2].upper()
+        raise ValueError(f"{text!r} is ambiguous: write {size_text}iB (powers of 1024) or {size_text}B (of 1000)")
     if found is None or found[2] not in _BYTES:
         raise ValueError(f'a size has to be bytes, or like "64KiB", "1MiB" or "2GB", not {text!r:.100}')
     whole, _, fraction = found[1].partition(".")

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from octopii.config import Config, is_loopback, parse_address
+from octopii.base.network import is_loopback, parse_address
+from octopii.config import Config
 from octopii.errors import ConfigError
 from octopii.net.tls import TlsContext
 from octopii.node import BlockingNode

@@ -17,6 +17,7 @@ import typer
 from octopii.cli.common import Cluster, cluster_command, duration_option, fail
 from octopii.cli.exit_codes import EXIT_FAILED, EXIT_UNAVAILABLE, EXIT_USAGE
 from octopii.cli.processes import running_processes
+from octopii.cli.stop_requests import WAKE_SECONDS, StopRequests
 from octopii.client.api.locks import DEFAULT_TTL, BlockingLock
 from octopii.errors import LockLost, LockUnavailable
 
@@ -70,7 +71,8 @@ def lock(
             "on Windows, this command cannot end a program that has lost its lock: run it in WSL, or use client.lock",
             EXIT_USAGE,
         )
-    with cluster.connect() as client, _exit_at_signals():
+    requests = StopRequests()
+    with _exit_at_signals(requests), _waking_main_thread(), cluster.connect() as client:
         try:
             held = client.lock(name, ttl=ttl, timeout=wait)
         except ValueError as error:
@@ -80,18 +82,18 @@ def lock(
         except LockUnavailable as error:
             fail(f"{error}; the program was not started: check the nodes with octopii status", EXIT_UNAVAILABLE)
         try:
-            status = _run(command, held)
+            status = _run(command, held, requests)
         finally:
             held.release()
     raise typer.Exit(status if status >= 0 else 128 - status)
 
 
-def _run(command: list[str], held: BlockingLock) -> int:
+def _run(command: list[str], held: BlockingLock, requests: StopRequests) -> int:
     """Run a program for as long as the lock is held; returns its exit status."""
     early: list[int] = []  # the program may be at work before its start has returned here
     with _handler(lambda number, _frame: early.append(number), FORWARDED):
         try:
-            program = Program(command, os.environ | {"OCTOPII_TOKEN": str(held.token)})
+            program = Program(command, os.environ | {"OCTOPII_TOKEN": str(held.token)}, requests)
         except OSError as error:
             fail(f"{command[0]} cannot be started: {error.strerror}", COMMAND_NOT_FOUND)
         with _handler(lambda number, _frame: program.forward(number), FORWARDED):
@@ -114,7 +116,8 @@ class Program:
     In the foreground of a terminal it stays in the group of this process, because no other one may read the keyboard.
     """
 
-    def __init__(self, command: list[str], environment: dict[str, str]) -> None:
+    def __init__(self, command: list[str], environment: dict[str, str], requests: StopRequests) -> None:
+        self._requests = requests
         self.uses_terminal = _is_in_foreground()
         self._guard = None if self.uses_terminal else _start_guard()
         group = None if self._guard is None else self._guard.pid
@@ -122,6 +125,7 @@ class Program:
         self._others = {group} if group else {process.pid for process in running_processes(self._groups)}
         self._was_stopped = False  # whether its children were asked to end
         self._waits_for_children = True
+        self._last_signal = 0  # of those that ask for its end
         try:
             self.process = subprocess.Popen(command, env=environment, process_group=group)
         except OSError:
@@ -155,7 +159,11 @@ class Program:
         if number not in STOPPING:
             self.process.send_signal(number)
             return
-        if self.uses_terminal and self._was_stopped and self.process.returncode is not None:
+        is_new = self._requests.add_signal()
+        if not is_new and number == self._last_signal:
+            return  # a copy would cut off the program's cleanup
+        self._last_signal = number
+        if is_new and self._was_stopped and self.uses_terminal and self.process.returncode is not None:
             self._waits_for_children = False  # the user insists, and this process cannot signal them
         self._was_stopped = True
         if number == signal.SIGTERM or not self.uses_terminal:  # a terminal sends the others by itself
@@ -204,14 +212,32 @@ def _is_in_foreground() -> bool:
 
 
 @contextmanager
-def _exit_at_signals() -> Iterator[None]:
+def _exit_at_signals(requests: StopRequests) -> Iterator[None]:
     """End this process in an orderly way while it waits, so that it leaves the queue."""
 
     def leave(number: int, _frame: FrameType | None) -> None:
-        raise typer.Exit(128 + number)
+        if requests.add_signal():
+            raise typer.Exit(128 + number)
 
-    with _handler(leave, (signal.SIGTERM, signal.SIGHUP)):
+    with _handler(leave, (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)):
         yield
+
+
+@contextmanager
+def _waking_main_thread() -> Iterator[None]:
+    """Interrupt the waits for the lock and for the program regularly, so that pending signal handlers run."""
+    main, has_ended = threading.get_ident(), threading.Event()
+
+    def wake() -> None:
+        while not has_ended.wait(WAKE_SECONDS):
+            signal.pthread_kill(main, signal.SIGURG)  # it has no other effect, even without a handler
+
+    with _handler(lambda _number, _frame: None, (signal.SIGURG,)):
+        threading.Thread(target=wake, daemon=True).start()
+        try:
+            yield
+        finally:
+            has_ended.set()
 
 
 @contextmanager

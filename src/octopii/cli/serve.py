@@ -20,6 +20,7 @@ from typing import Annotated, Any, Literal, NoReturn
 
 import typer
 
+from octopii.base.network import split_addresses
 from octopii.cli.common import DEFAULT_MACHINE, fail, file_option, load_machine, one_line_errors
 from octopii.cli.exit_codes import (
     EXIT_LOG,
@@ -35,7 +36,7 @@ from octopii.cli.log_output import LogFormatOption, OwnOutput, set_up_logging
 from octopii.cli.offline import RenamedFromOption
 from octopii.cli.restore import DISK_ERRORS, Restore
 from octopii.cli.systemd import ServiceNotifier
-from octopii.config import Config, split_addresses
+from octopii.config import Config
 from octopii.errors import ConfigError, CorruptLogError, ShuttingDown
 from octopii.node import BlockingNode
 from octopii.node.archive import open_archive

@@ -25,6 +25,7 @@ from rich.table import Table
 
 from octopii.cli.common import JsonOption, duration_option, load_class, one_line_errors, print_json
 from octopii.cli.exit_codes import EXIT_FAILED, EXIT_INTERRUPTED
+from octopii.cli.stop_requests import StopRequests
 from octopii.cli.terminal import escape_controls
 from octopii.errors import ConfigError
 from octopii.machines import KvStateMachine
@@ -252,6 +253,7 @@ class Interruption:
 
     def __init__(self) -> None:
         self.requested: bool = False
+        self._requests = StopRequests()
         self._before: object = None
 
     def __enter__(self) -> "Interruption":
@@ -264,7 +266,7 @@ class Interruption:
         signal.signal(signal.SIGINT, self._before)  # type: ignore[arg-type]
 
     def _ask(self, _number: int, _frame: FrameType | None) -> None:
-        if self.requested:
+        if self._requests.add_signal() and self.requested:
             raise KeyboardInterrupt
         self.requested = True
 

@@ -12,6 +12,7 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
+from octopii.base.advice import removal_advice
 from octopii.cli.cluster_reader import STATUS_TIMEOUT, ClusterReader, Node
 from octopii.cli.common import Cluster, JsonOption, cluster_command, fail, print_json, table_console
 from octopii.cli.exit_codes import EXIT_FAILED, EXIT_NOT_APPLIED, EXIT_REFUSED
@@ -49,7 +50,7 @@ def status(
     if not find_leader(nodes):
         fail(no_leader_text(replying), EXIT_FAILED)
     if any("cluster" in node["warnings"] for node in replying):
-        fail("the cluster has halted; follow the warning", EXIT_FAILED)
+        fail("the cluster has halted; follow the advice above", EXIT_FAILED)
     if waits_for_operator(replying):
         fail("the deploy cannot go on; follow the warning", EXIT_FAILED)
     if disputing := [str(node["id"]) for node in replying if _is_in_dispute(node)]:
@@ -144,7 +145,7 @@ def quorum_warning(nodes: list[Node]) -> list[str]:
     margin = "the halted voters only vote" if relies_on_halted else f"{needed} are needed"
     start = "follow the warning and restart" if halted else "start"
     lost = voters - {node["id"] for node in nodes if "error" not in node}
-    removal = f". To deploy without it, first run: octopii member remove {min(lost)}" if lost else ""
+    removal = f". {removal_advice(min(lost)).capitalize()}" if lost else ""
     return [
         f"{len(working)} of {len(voters)} voters are working, and {margin}: before another "
         f"one fails, {start} node {missing}; if it exits, its log says why. If its disk is lost, replace it: octopii "
@@ -199,9 +200,9 @@ def _page(nodes: list[Node], rates: dict[int, float] | None = None) -> Renderabl
 
     With `rates`, the commands per second by node, the table also has the round trips from the leader.
     """
-    halted = next((node["cluster_halted"] for node in nodes if node.get("cluster_halted")), None)
-    lines = [Text(escape_controls(line), "bold red") for line in ([halted] if halted else [])]
-    return Group(*lines, _table(nodes, rates), *_notes(nodes))
+    halted = next((node for node in nodes if node.get("cluster_halted")), None)
+    lines = [Text(escape_controls(halted["cluster_halted"]), "bold red")] if halted else []
+    return Group(*lines, _table(nodes, rates), *_notes(nodes, halted))
 
 
 def _round_trips(nodes: list[Node]) -> dict[int, str]:
@@ -258,8 +259,27 @@ def _table(nodes: list[Node], rates: dict[int, float] | None) -> Table:
     return table
 
 
-def _notes(nodes: list[Node]) -> list[Text]:
-    """Return what the table has no column for. Several nodes may have the same warning."""
+def _warnings(replying: list[Node], halted: Node | None) -> list[str]:
+    """Return each warning once. The halt of the cluster is above the table already, as the node `halted` tells it."""
+    shown = {_without_id(halted["warnings"].get("apply", ""), halted)} if halted else set()
+    texts: dict[str, str] = {}
+    others: dict[str, list[str]] = {}
+    for node in replying:
+        for key, text in node["warnings"].items():
+            cause = _without_id(text, node) if key in ("apply", "stalled") else text
+            if cause in shown or (halted and key in ("cluster", "deploy")):
+                continue
+            if texts.setdefault(cause, text) != text:
+                others.setdefault(cause, []).append(f"; the same holds for node {node['id']}")
+    return [f"warning: {text}{''.join(others.get(cause, ()))}" for cause, text in texts.items()]
+
+
+def _without_id(text: str, node: Node) -> str:
+    return text.replace(f"node {node['id']} ", "", 1)
+
+
+def _notes(nodes: list[Node], halted: Node | None) -> list[Text]:
+    """Return what the table has no column for."""
     errors = [f"node {node.get('id', '?')} at {node['address']}: {node['error']}" for node in nodes if "error" in node]
     replying = [node for node in nodes if "error" not in node]
     schedules = [
@@ -268,13 +288,12 @@ def _notes(nodes: list[Node]) -> list[Text]:
         for node in replying
         if node["fsync_schedule"] != "sync-each"
     ]
-    warnings = [f"warning: {warning}" for node in replying for warning in node["warnings"].values()]
-    warnings += archive_warning(replying)
-    reserve = [Text(text, "yellow") for text in quorum_warning(nodes)]
+    warnings = _warnings(replying, halted) + archive_warning(replying)
+    reserve = [] if halted else [Text(text, "yellow") for text in quorum_warning(nodes)]
     return [
         *(Text(escape_controls(text)) for text in describe_rollout(replying)),
         *reserve,
         *(Text(escape_controls(text)) for text in errors),
         *map(Text, schedules),
-        *(Text(escape_controls(text), "yellow") for text in dict.fromkeys(warnings)),
+        *(Text(escape_controls(text), "yellow") for text in warnings),
     ]

@@ -1,10 +1,8 @@
 """Imports the modules of `octopii worker`, in the worker and in each of its child processes."""
 
 import io
-import os
 import sys
 from collections.abc import Iterator
-from pathlib import Path
 from types import ModuleType
 
 from octopii.cli.common import load_module
@@ -20,21 +18,7 @@ def load_task_module(text: str) -> ModuleType:
         raise ConfigError(
             f"name only the module, {text.partition(':')[0]}: a worker runs all its tasks", field="module"
         )
-    if not text.endswith(".py") and os.sep not in text:
-        return load_module(text, label=text, field="module")
-    path = Path(os.path.abspath(text))
-    if not path.exists():
-        raise ConfigError(f"there is no file {path}", field="module")
-    # Tasks are named after their module, so it needs the name by which the application imports it.
-    roots = [root for root in {Path(os.path.abspath(entry)) for entry in ("", *sys.path)} if root in path.parents]
-    if not roots:
-        text = f"{text} is neither installed nor in the current directory; start the worker where it can be imported"
-        raise ConfigError(text, field="module")
-    name = ".".join(path.relative_to(max(roots)).with_suffix("").parts).removesuffix(".__init__")
-    module = load_module(name, label=name, field="module")
-    if path.is_file() and not path.samefile(getattr(module, "__file__", None) or os.devnull):
-        raise ConfigError(f"{text} has the name of another module, {module!r}; rename it", field="module")
-    return module
+    return load_module(text, field="module")
 
 
 def set_up_output(log_format: str, modules: list[ModuleType]) -> None:

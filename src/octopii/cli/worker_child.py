@@ -6,6 +6,8 @@ import sys
 
 import msgspec
 
+from octopii.base.tracing import WORKER_SERVER
+from octopii.cli.instrumentation import instrumented_environment
 from octopii.cli.task_modules import load_task_module, set_up_output
 from octopii.cli.terminal import set_up_streams
 from octopii.errors import ConfigError
@@ -21,6 +23,7 @@ class _Settings(msgspec.Struct):
 
     modules: list[bytes]
     log_format: str
+    server: str
     path: list[bytes]
     arguments: list[bytes]
 
@@ -28,10 +31,10 @@ class _Settings(msgspec.Struct):
 class ChildLauncher:
     """Create it before the modules are imported. A child then imports them as its parent did, whatever they change."""
 
-    def __init__(self, modules: list[str], log_format: str) -> None:
+    def __init__(self, modules: list[str], log_format: str, server: str) -> None:
         encoded = [[os.fsencode(each) for each in texts] for texts in (modules, sys.path, sys.argv)]
-        settings = _Settings(encoded[0], log_format, encoded[1], encoded[2])
-        self._environment = os.environ | {_SETTINGS: msgspec.json.encode(settings).decode()}
+        settings = _Settings(encoded[0], log_format, server, encoded[1], encoded[2])
+        self._environment = instrumented_environment() | {_SETTINGS: msgspec.json.encode(settings).decode()}
         self._directory = os.getcwd()
         flags = {"-B": sys.flags.dont_write_bytecode, "-E": sys.flags.ignore_environment, "-s": sys.flags.no_user_site}
         self._command = [
@@ -62,6 +65,7 @@ def _main() -> None:
     channel, lifeline = map(int, sys.argv[1:])
     sys.path[:], sys.argv[:] = map(os.fsdecode, settings.path), map(os.fsdecode, settings.arguments)
     set_up_streams()
+    WORKER_SERVER.set(settings.server)
 
     def load() -> Tasks:
         modules = [load_task_module(os.fsdecode(name)) for name in settings.modules]

@@ -6,7 +6,7 @@ it; others take the ordinary way meanwhile, where they share requests. Commands 
 
 This module decides nothing about failures. What becomes of a query depends on what arrives within `PATIENCE_SECONDS`:
 
-    its result              The caller returns it.
+    its result              The caller returns it, unless it needs a `Pin`, which only `ClientProtocol` can set.
     anything else, or       `ClientProtocol` adopts the query, as if it had sent it, and the caller passes on what it
     nothing                 receives. So a slow query runs only once, and retries and timeouts follow the usual rules.
     the connection's end    `ClientProtocol` adopts the query, and sends it again.
@@ -30,6 +30,7 @@ from octopii.client.api.batcher import ThreadSink, set_result, wait_for_result
 from octopii.client.api.calls import Operation, StoreRead
 from octopii.client.api.threads import new_future
 from octopii.client.core.inflight import FIRST_ADOPTED_ID
+from octopii.client.core.pins import Pin
 from octopii.client.core.session import MAX_TIMEOUT_SECONDS
 from octopii.client.driver import CLOSE_SECONDS, ClientDriver, RemoteNode
 from octopii.errors import OctopiiError, ShuttingDown
@@ -104,7 +105,9 @@ class DirectQueries:
         self._last_query_at = self._redial_at = -math.inf
         self._is_closed = False
 
-    def query(self, kind: Consistency | StoreRead, command: bytes, seconds: float) -> CommandResult | None:
+    def query(
+        self, kind: Consistency | StoreRead, command: bytes, seconds: float, pin: Pin | None = None
+    ) -> CommandResult | None:
         """Return the result of a query, or raise its error. None means that it has to take the ordinary way."""
         if len(command) > MAX_QUERY_BYTES or seconds < MIN_TIMEOUT_SECONDS or not self._lock.acquire(False):
             return None
@@ -127,9 +130,10 @@ class DirectQueries:
             received = self._receive(encode_frame(_REQUEST, encode_request(request)))
             reply = received.replies[0] if received is not None and received.replies else None
             if type(reply) is QueryReply and reply.request_id == self._request_id and reply.results and not reply.more:
-                self._is_reply_due, self._redial_at = False, now
-                return reply.results[0]
-            return self._hand_over(node, request, now + seconds, received)
+                self._is_reply_due, self._redial_at, result = False, now, reply.results[0]
+                if pin is None or type(result) is not bytes or not pin.is_needed(result):
+                    return result
+            return self._hand_over(node, request, now + seconds, received, pin)
         finally:
             if self._is_reply_due:
                 self._disconnect()
@@ -166,13 +170,13 @@ class DirectQueries:
         return _Received(replies, not frames)
 
     def _hand_over(
-        self, node: RemoteNode, request: Query, deadline: float, received: _Received | None
+        self, node: RemoteNode, request: Query, deadline: float, received: _Received | None, pin: Pin | None
     ) -> CommandResult:
         """Let the client's thread finish a query, and pass on to it what arrives here."""
         future: concurrent.futures.Future[list[CommandResult]] = new_future()
         submit, call_ids = self._submit, list[int | None]()
         adoption = Operation[object](
-            lambda protocol, now: protocol.adopt(request, node.address, now=now, deadline=deadline),
+            lambda protocol, now: protocol.adopt(request, node.address, now=now, deadline=deadline, pin=pin),
             lambda results: results,
         )
         try:

@@ -2,6 +2,8 @@
 
 from typing import Any
 
+from octopii.version import LEASE_UNTIL_VERSION
+
 _STATUS = {
     "commit": "commit_index",
     "applied": "applied_index",
@@ -12,9 +14,6 @@ _STATUS = {
 }
 _DIGEST = {"agreed": "agreed_index", "differing": "diverged"}
 _VERIFY = {"sound": "intact", "damaged": "corrupt"}
-
-_LEASE_UNTIL_VERSION = 2
-"""DESCRIBE is also a command. Before this cluster version, its result has to equal that of a member with 1.0."""
 
 
 def with_old_status_fields(status: dict[str, Any]) -> dict[str, Any]:
@@ -29,7 +28,7 @@ def with_old_verify_fields(summary: dict[str, Any]) -> dict[str, Any]:
 
 def old_task_fields(task: Any, clock: Any, cluster_version: int) -> dict[str, float]:
     """Return `lease_until` for DESCRIBE of the task queue: a date in UTC seconds, or 0 without a worker."""
-    if cluster_version < _LEASE_UNTIL_VERSION:
+    if cluster_version < LEASE_UNTIL_VERSION:
         return {}
     return {"lease_until": clock.now() + (task.lease_until - clock.monotonic()) if task.is_claimed else 0.0}
 

@@ -81,6 +81,8 @@ class _AsgiEndpoint(responses.Response):
             except Problem as problem:
                 response = problem.response()
             body, status, headers = response.body, response.status, dict(response.headers)
+            if response.etag:
+                headers["etag"] = response.etag
             if not isinstance(body, bytes):
                 at_end.push_async_callback(body.aclose)
                 await _send_parts(responses.StreamingResponse(body, status, headers), scope, receive, send)

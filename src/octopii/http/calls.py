@@ -18,6 +18,7 @@ import inspect
 import re
 import typing
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final, Literal
 
 import msgspec
@@ -199,7 +200,7 @@ class CallEndpoints:
             return json_response(found.output.dump(result))
 
         source = found.sources[options.get("consistency") == "stale"]
-        return await source.respond(compute, self._admission.room_for_response(request), timeout)
+        return await source.respond(compute, partial(self._admission.room_for_response, request), timeout)
 
     async def _call(self, found: JsonMethod, method: Method[..., Any], arguments: dict[str, Any]) -> Any:
         was_standby = self._is_standby()
@@ -236,8 +237,8 @@ class CallEndpoints:
         return False
 
     def _unfit(self, reason: str, outcome: Outcome = "not_applied") -> Problem:
-        text = f"node {self._node.id} has other types than the active program, so repeat the request at another node"
-        problem = Problem(503, f"{text}: {reason}", outcome=outcome)
+        text = f"node {self._node.id} cannot serve this call, because its types differ from those of the active program"
+        problem = Problem(503, f"{text}: {reason}; send the request to another node", outcome=outcome)
         problem.retryable = True  # a command that may have been applied has an idempotency key
         return problem
 

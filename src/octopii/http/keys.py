@@ -97,7 +97,7 @@ class KeyEndpoint:
         _, timeout = await self._admit(request, options.timeout)
         reader = self._readers[options.consistency == "stale"]
         source, read = (reader.prefixes, reader.read_prefix) if options.prefix else (reader.values, reader.read_value)
-        return await source.respond(partial(read, request, options), self._room_for_response(request), timeout)
+        return await source.respond(partial(read, request, options), partial(self._room_for_response, request), timeout)
 
 
 class KeyReader:
@@ -117,10 +117,9 @@ class KeyReader:
         if item is None:
             return Problem(404, f"there is no key {key[:64]!r}").response()
         etag = f'"{item.revision}"'
-        headers = (*JSON_HEADERS, ("etag", etag))
         if is_not_modified(request.headers, etag):
-            return Response(b"", headers, 304)
-        return Response(msgspec.json.encode(key_fields(key, item.value, item.revision)), headers)
+            return Response(b"", JSON_HEADERS, 304, etag)
+        return Response(msgspec.json.encode(key_fields(key, item.value, item.revision)), JSON_HEADERS, 200, etag)
 
     async def read_prefix(self, request: Request, options: ReadOptions, timeout: float) -> Response:
         """Return up to `limit` keys, however many pages of the store they fill."""

@@ -72,6 +72,8 @@ class Response(msgspec.Struct, frozen=True):
     headers: Headers
     """With names in lower case."""
     status: int = 200
+    etag: str = ""
+    """That header, if there is one. It differs between responses, while `headers` are encoded once for many."""
 
 
 Endpoint: TypeAlias = Callable[[Request], Awaitable[Response]]

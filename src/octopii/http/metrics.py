@@ -1,7 +1,7 @@
 """The metrics of a node in the text format of Prometheus.
 
 All of them are computed from the status of the node and of its jobs when somebody asks. `METRICS` is the table of those
-with one value; docs/http.md lists all. Names and units follow the conventions of Prometheus: base units, and `_total`
+with one value; docs/status.md lists all. Names and units follow the conventions of Prometheus: base units, and `_total`
 for counters.
 """
 

@@ -35,14 +35,19 @@ class ResultSource:
         """The size of the largest recent result. While it is large, each smaller one takes an eighth off it."""
         self._computing = Quota(MAX_COMPUTING_BYTES)
 
-    async def respond(self, compute: Compute, room: Room, timeout: float) -> Response:
-        """Return a response, for which `room` has been taken if it is large. Raises `Problem` after the timeout."""
+    async def respond(self, compute: Compute, get_room: Callable[[], Room], timeout: float) -> Response:
+        """Return a response, for which room has been taken if it is large. Raises `Problem` after the timeout.
+
+        `get_room` is called at most once, and not for the usual small response.
+        """
+        room = None
         while True:
             expected = self._expected_bytes
             if self._computing.is_free(expected):
                 self._computing.free -= expected
             else:
                 if self._is_known_to_be_large():
+                    room = room or get_room()
                     room.before_waiting()
                 timeout = await self._computing.take(expected, timeout)
             if expected > self._expected_bytes:  # smaller results have arrived while this call has waited
@@ -53,6 +58,7 @@ class ResultSource:
                 continue
             try:
                 if not self._is_repeatable and self._recent_bytes > SMALL_RESPONSE_BYTES:
+                    room = room or get_room()
                     timeout = await room.wait_for(self._recent_bytes, timeout)
                 response = await compute(timeout)
                 assert isinstance(response.body, bytes)
@@ -64,8 +70,9 @@ class ResultSource:
                 raise
             finally:
                 self._computing.give_back(expected)
-            if size <= SMALL_RESPONSE_BYTES and not room.size:
+            if size <= SMALL_RESPONSE_BYTES and (room is None or not room.size):
                 return response
+            room = room or get_room()
             if room.size or not self._is_repeatable or room.is_free(size):
                 room.resize(size)  # this may exceed the limit, and others then wait longer
                 return response
@@ -76,5 +83,6 @@ class ResultSource:
         return max(self._recent_bytes, self._min_expected_bytes) > SMALL_RESPONSE_BYTES
 
     def _note(self, size: int) -> None:
+        """Take the size of a result into account."""
         self._recent_bytes = max(size, self._recent_bytes * 7 // 8)
         self._expected_bytes = min(max(self._recent_bytes, self._min_expected_bytes), MAX_COMPUTING_BYTES)

@@ -5,7 +5,7 @@ number is used again only if its worker has shown that it will never begin that 
 """
 
 import heapq
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 from msgspec.structs import asdict, astuple, replace
@@ -57,8 +57,8 @@ class Attempts:
         refused = [outcome.job for outcome in claim.outcomes if not self._record(outcome)]
         own, running = index.by_worker[worker.lease], set(claim.running)
         unseen = self._keep_handed(handed, own, claim.wanted) if handed else []
-        for job in sorted(own.difference(running, unseen)):
-            states.move(index.jobs[job], "queued")
+        if returned := own.difference(running, unseen):
+            self._give_back(returned, claim.interrupted)
         revoked = sorted(running - own)
         if states.has_controls and (revoked or worker.stopped):
             self._workers.note_stopped(worker, revoked)
@@ -90,26 +90,34 @@ class Attempts:
         """Return the `wanted` jobs of a reply that the worker has ignored, and undo the start of the others."""
         unseen = [each for each in handed if each.id in own]
         for earlier in unseen[wanted:]:
-            self._undo_start(earlier)
+            self._undo_start(self._index.jobs[earlier.id], asdict(earlier))
         return [each.id for each in unseen[:wanted]]
 
-    def _undo_start(self, earlier: HandedJob) -> None:
-        """Give a job its place in the queue and its attempt back. The start still counts for the task's rate."""
-        job = self._index.jobs[earlier.id]
+    def _give_back(self, jobs: set[int], interrupted: list[tuple[int, int]] | None) -> None:
+        """Queue the jobs that a worker does not run. Their attempts count unless it says that they have not begun."""
+        states, begun = self._states, set(interrupted or ())
+        for job in [self._index.jobs[each] for each in sorted(jobs)]:
+            place = states.earlier_place(job)
+            if not states.keeps_places or interrupted is None or (job.id, job.attempts) in begun:
+                states.move(job, "queued", **place)
+            else:
+                self._undo_start(job, place if job.attempts > 1 else {**place, "started_at": 0.0, "started_by": ""})
+
+    def _undo_start(self, job: JobRecord, earlier: Mapping[str, object]) -> None:
+        """Give a job its attempt and these fields back. The start still counts for the task's rate."""
         options, waiting = job.options, self._index.tasks[job.task].unique
         if options is not None and options.is_unique and (options.key, job.arguments) in waiting:
             options = replace(options, is_unique=False)  # an equal job was enqueued meanwhile, and takes the requests
         self._index.remove(job)
-        self._states.add(
-            replace(job, state="queued", worker=0, attempts=job.attempts - 1, options=options, **asdict(earlier))
-        )
+        self._states.add(replace(job, state="queued", worker=0, attempts=job.attempts - 1, options=options, **earlier))
 
     def _end_claim(self, worker: WorkerRecord, *, more: bool) -> None:
         if self._states.changed_tasks:
             self._states.wake_workers()
         if not more:
-            for declared in worker.tasks:
-                self._index.tasks[declared.name].record.is_drained = True
+            for task in self._index.worker_tasks[worker.lease].among(self._index.undrained):
+                task.record.is_drained = True
+                self._index.undrained.remove(task.record.name)
 
     # --- taking jobs --------------------------------------------------------------------------------------------------
 
@@ -144,8 +152,7 @@ class Attempts:
         index, own = self._index, self._index.by_worker[worker.lease]
         if len(own) == 1 and index.jobs[next(iter(own))].losses >= MAX_LOSSES:
             return
-        tasks = [index.tasks[declared.name] for declared in worker.tasks]
-        tasks = [task for task in tasks if task.counts["queued"] and not task.is_paused]
+        tasks = [task for task in index.worker_tasks[worker.lease].among(index.with_queued) if not task.is_paused]
         with_suspects = [task for task in tasks if task.has_suspects]
         for task in with_suspects:
             if task.isolated and (entry := index.first_with_room(task, task.isolated)):
@@ -215,7 +222,7 @@ class Attempts:
             if not outcome.is_crash:
                 self._fail(job, state, outcome.seconds, failures=job.failures + 1, **error)
             elif job.crashes + 1 < MAX_CRASHES:
-                self._fail(job, "queued", 0.0, crashes=job.crashes + 1, **error)
+                self._fail(job, "queued", 0.0, crashes=job.crashes + 1, **error, **states.earlier_place(job))
             else:
                 self._fail(job, "failed", KEEP_FAILED_SECONDS, crashes=job.crashes + 1, **error)
         return True

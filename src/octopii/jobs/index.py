@@ -14,6 +14,21 @@ MAX_SCANNED_PRIORITIES = 1000
 """Maximum priorities of a task among which the oldest job is looked for."""
 
 
+class WorkerTasks:
+    """The tasks of one worker. It may have thousands, so neither a job nor a claim walks through them."""
+
+    def __init__(self, tasks: list[TaskJobs]) -> None:
+        self._tasks = tasks
+        self._positions = {task.record.name: position for position, task in enumerate(tasks)}
+        self.arrivals: int = sum(task.record.arrivals for task in tasks)
+        """The sum of their `arrivals`."""
+
+    def among(self, names: set[str]) -> list[TaskJobs]:
+        """Return those with these names, in the order in which the worker has declared them."""
+        positions = map(self._positions.__getitem__, self._positions.keys() & names)  # walks through the smaller set
+        return [self._tasks[position] for position in sorted(positions)]
+
+
 class JobIndex:
     """All jobs. Their tasks have to be in `tasks`."""
 
@@ -24,6 +39,12 @@ class JobIndex:
         self.tasks: Final = {record.name: TaskJobs(record, self.rate_timers) for record in tasks}
         self.stale_rates: Final = {name for name, task in self.tasks.items() if task.record.stale_windows}
         """The tasks that have `stale_windows`."""
+        self.with_queued: Final[set[str]] = set()
+        """The tasks that have queued jobs."""
+        self.undrained: Final = {name for name, task in self.tasks.items() if not task.record.is_drained}
+        """At least the tasks whose `is_drained` is false."""
+        self.worker_tasks: Final[dict[int, WorkerTasks]] = {}
+        """The tasks by the lease of their worker."""
         self.jobs: Final[dict[int, JobRecord]] = {}
         self.by_state: Final[dict[JobState, SortedList[int]]] = {state: SortedList() for state in STATES}
         self.by_worker: Final[dict[int, set[int]]] = {}
@@ -82,6 +103,8 @@ class JobIndex:
                 self.dates.add((date, job.id))
         if job.state == "queued":
             task.push(job)
+            if task.counts["queued"] == 1:
+                self.with_queued.add(job.task)
         elif job.state == "running":
             self.by_worker.setdefault(job.worker, set()).add(job.id)
             if job.options is None:
@@ -116,6 +139,8 @@ class JobIndex:
                 self.dates.remove((date, job.id))
         if job.state == "queued":
             task.pull(job)
+            if not task.counts["queued"]:
+                self.with_queued.remove(job.task)
         elif job.state == "running":
             self.by_worker[job.worker].remove(job.id)
             if job.options is None:

@@ -68,10 +68,10 @@ def _work(table: JobTable, lease: int) -> Work | None:
     worker = table.workers.records.get(lease)
     if worker is None:
         return None
-    tasks = [table.index.tasks[declared.name] for declared in worker.tasks]
-    has_jobs = any(map(table.index.can_start, tasks))
+    tasks = table.index.worker_tasks[lease]
+    has_jobs = any(map(table.index.can_start, tasks.among(table.index.with_queued)))
     handed = (worker.sequence if worker.handed else 0) if table.states.has_controls else None
-    return Work(has_jobs, sum(task.record.arrivals for task in tasks), worker.revocations, handed)
+    return Work(has_jobs, tasks.arrivals, worker.revocations, handed)
 
 
 def _found(table: JobTable, job: JobRecord) -> FoundJob:

@@ -34,6 +34,8 @@ class JobStates:
         """The times of the present entry. `BuiltInState` sets them before each call."""
         self.has_controls: bool = False
         """Whether `JOB_CONTROLS_VERSION` is active. Until then, everything is applied as release 1.1 does."""
+        self.keeps_places: bool = False
+        """Whether `JOB_ORDER_VERSION` is active. A running job then has the `at` with which it was queued."""
         self.changed_tasks: Final[dict[str, TaskJobs]] = {}
         """The tasks with limits or a pause that may have got, or lost, a job that can start."""
         for task in index.tasks.values():
@@ -81,6 +83,7 @@ class JobStates:
                 self.queues.take_totals(task.record)
             del self.index.tasks[task.record.name]
             self.index.stale_rates.discard(task.record.name)
+            self.index.undrained.discard(task.record.name)
 
     def wake_workers(self) -> None:
         """Announce the `changed_tasks` with a job that can start. Room that a claim frees and uses wakes nobody."""
@@ -93,6 +96,9 @@ class JobStates:
 
     def _announce(self, task: TaskJobs) -> None:
         task.record.is_drained, task.record.arrivals = False, task.record.arrivals + 1
+        self.index.undrained.add(task.record.name)
+        for lease in task.workers:
+            self.index.worker_tasks[lease].arrivals += 1
         self.on_change(WORK_SUBJECT)
 
     # --- jobs ---------------------------------------------------------------------------------------------------------
@@ -107,19 +113,26 @@ class JobStates:
             self._announce(task)
 
     def move(self, job: JobRecord, state: JobState, seconds: float = 0.0, **changes: object) -> JobRecord:
-        """Give a job another state. Its `at` is in `seconds` from now."""
+        """Give a job another state. Its `at` is in `seconds` from now, unless it keeps its place while it runs."""
         self.index.remove(job)
-        changes.setdefault("worker", 0)
         at = self.monotonic + seconds
         if state in FINISHED:  # one entry deletes those of a whole second
             at = float(math.ceil(at))
-        new = replace(job, state=state, at=at, changed_at=self.date, **changes)
+        elif state == "running" and self.keeps_places:
+            at = job.at
+        new = replace(job, state=state, **{"at": at, "changed_at": self.date, "worker": 0, **changes})
         self.add(new)
         if job.losses >= MAX_LOSSES and job.state == "queued":  # a worker may have kept itself free for this job
             self._announce(self.index.tasks[job.task])
         if state in FINISHED or job.state in FINISHED:
             self.on_change(f"job {job.id}")
         return new
+
+    def earlier_place(self, job: JobRecord) -> dict[str, float]:
+        """Return the changes with which a running job is queued where it was; none before `JOB_ORDER_VERSION`."""
+        if not self.keeps_places:
+            return {}
+        return {"at": job.at, "changed_at": max(job.enqueued_at, self.date - (self.monotonic - job.at))}
 
     def maybe_expire(self, job: JobRecord) -> bool:
         """Cancel a waiting job if it is too late for its first attempt."""

@@ -11,10 +11,11 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from octopii.jobs.index import WorkerTasks
 from octopii.jobs.messages import KEEP_FAILED_SECONDS, WORK_SUBJECT, AddWorker, DeclaredTask, JobRecord
 from octopii.jobs.schedules import Schedules
 from octopii.jobs.states import JobStates
-from octopii.jobs.task_jobs import MAX_LOSSES, TaskJobs
+from octopii.jobs.task_jobs import MAX_LOSSES, SUSPECT_LOSSES, TaskJobs
 
 
 class StoppedJob(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -59,9 +60,7 @@ class Workers:
         self.stopped: Final[Counter[int]] = Counter()
         """How many workers have each `StoppedJob`."""
         for worker in self.records.values():
-            self._index.by_worker.setdefault(worker.lease, set())
-            for declared in worker.tasks:
-                self._index.tasks[declared.name].workers[worker.lease] = declared
+            self._add_to_index(worker)
             self._count_stopped(worker.stopped, 1)
         states.changed_tasks.clear()
 
@@ -72,10 +71,8 @@ class Workers:
         if not states.has_controls:
             tasks = [replace(declared, limits=None) for declared in tasks]
         worker = WorkerRecord(command.lease, command.name, rank, tasks)
-        self.records[worker.lease], index.by_worker[worker.lease] = worker, set()
-        for declared in tasks:
-            task = states.task(declared.name, declared.queue)
-            task.workers[worker.lease] = declared
+        self.records[worker.lease] = worker
+        for task in self._add_to_index(worker):
             self._follow_newest_worker(task)
         if (previous := self.records.get(command.previous)) is not None:
             for job in sorted(index.by_worker[previous.lease]):
@@ -84,6 +81,14 @@ class Workers:
             self.remove(previous.lease)
         self._schedules.forget_unused(states.date)
 
+    def _add_to_index(self, worker: WorkerRecord) -> list[TaskJobs]:
+        tasks = [self._states.task(declared.name, declared.queue) for declared in worker.tasks]
+        for task, declared in zip(tasks, worker.tasks, strict=True):
+            task.workers[worker.lease] = declared
+        self._index.by_worker.setdefault(worker.lease, set())
+        self._index.worker_tasks[worker.lease] = WorkerTasks(tasks)
+        return tasks
+
     def remove(self, lease: int) -> None:
         """Handle the end of a lease. A worker that leaves in order has given its jobs back before."""
         worker, index = self.records[lease], self._index
@@ -91,7 +96,7 @@ class Workers:
         for job in jobs:
             self._lose(job, worker, is_to_blame=len(jobs) == 1 or not self._states.has_controls)
         self._set_stopped(worker, ())
-        del index.by_worker[lease], self.records[lease]
+        del index.by_worker[lease], index.worker_tasks[lease], self.records[lease]
         for declared in worker.tasks:
             task = index.tasks[declared.name]
             del task.workers[lease]
@@ -103,7 +108,9 @@ class Workers:
     def _lose(self, job: JobRecord, worker: WorkerRecord, *, is_to_blame: bool) -> None:
         losses = job.losses + 1
         if losses < MAX_LOSSES or not is_to_blame:
-            self._states.move(job, "queued", losses=losses)
+            # A suspect goes to the end of the queue, so that other jobs run before it kills the next worker.
+            place = self._states.earlier_place(job) if losses < SUSPECT_LOSSES else {}
+            self._states.move(job, "queued", losses=losses, **place)
             return
         error = (
             f"WorkerLost: {losses} workers have died or lost the cluster while they ran this job, last {worker.name}"

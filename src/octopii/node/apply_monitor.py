@@ -10,7 +10,7 @@ from octopii.node.watchdog import MAX_FRAMES, describe_stack
 from octopii.node.workers import ApplyThread
 from octopii.program import call_name
 from octopii.replica.apply.applier import Applier
-from octopii.replica.apply.work import ApplyWork, QueryWork, RestoreWork, SnapshotWork, Work
+from octopii.replica.apply.work import ApplyWork, DropWork, QueryWork, RestoreWork, SnapshotWork, Work
 from octopii.replica.core.availability import ApplyStall
 from octopii.replica.replica import Replica
 from octopii.wire.entries import CommandResult
@@ -30,8 +30,14 @@ _QUERY_REMEDY: Final = (
 _COMMAND_REMEDY: Final = (
     "if another node has applied entry {index}, restart only this node; if it never returns on any node, stop them "
     "all, and start every node either with the same code and --skip-entry {index}, which fails all commands of that "
-    "entry, or with corrected code and --accept-replay"
+    "entry, or with corrected code and --accept-replay (when embedded: skip_entries=[{index}] for the node, or "
+    "accept_replay=True in its Config)"
 )
+_ACTIVITIES: dict[type, str] = {
+    RestoreWork: "restoring a snapshot",
+    SnapshotWork: "taking a snapshot",
+    DropWork: "freeing its state",
+}
 _OTHER_REMEDY: Final = "if it never returns, correct the code and restart this node"
 
 
@@ -133,8 +139,8 @@ class ApplyMonitor:
             self._applier.running.command,
             self._replica.core.pipeline.applied_index,
         )
-        if isinstance(work, RestoreWork | SnapshotWork):
-            activity = f"is still {'restoring' if isinstance(work, RestoreWork) else 'taking'} a snapshot"
+        if type(work) in _ACTIVITIES:
+            activity = f"is still {_ACTIVITIES[type(work)]}"
             return ApplyStall(seconds, applied, place, activity, f"a large state takes its time, but {_OTHER_REMEDY}")
         if self._queries is not None:
             queries, position = self._queries[0].commands, self._position[2]
@@ -147,6 +153,8 @@ class ApplyMonitor:
             remedy = _COMMAND_REMEDY if is_compaction else _OTHER_REMEDY
         else:
             call, remedy = f"a call after entry {index}", _OTHER_REMEDY
+        if self._queries is None and self._replica.availability.command_remedy:
+            remedy = f"if it never returns, {self._replica.availability.command_remedy}"
         return ApplyStall(seconds, applied, place, f"does not return from {call}", remedy.format(index=index))
 
 

@@ -5,7 +5,8 @@ survivors (`gc.freeze`) whenever they have become many. Later collections skip t
 
 A frozen object is still freed when its last reference goes, but not if it is part of a cycle. To bound this garbage,
 all objects are thawed and collected when their number has doubled. That is the only long pause. Growth of a typed state
-does not count towards it, because such a state unlinks what it removes.
+does not count towards it, because such a state unlinks what it removes. While such a state is restored, new objects
+are frozen without a collection.
 """
 
 import gc
@@ -15,7 +16,7 @@ import time
 from collections.abc import Callable
 from typing import Final, NoReturn
 
-from octopii.program import count_items
+from octopii.program import RESTORING, count_items
 
 POLL_SECONDS = 0.05
 """Seconds between two looks at the CPU time."""
@@ -64,6 +65,9 @@ class Collector:
 
     def collect(self) -> None:
         """Collect what is not frozen, or everything if that is due."""
+        if RESTORING:  # nearly all new objects are alive, so a collection would only delay the restore
+            gc.freeze()
+            return
         began = self._timer()
         gc.collect()
         if self._timer() - began < FREEZE_SECONDS:

@@ -3,7 +3,8 @@
 import socket
 from pathlib import Path
 
-from octopii.config import Config, is_loopback, parse_address
+from octopii.base.network import is_loopback, parse_address
+from octopii.config import Config
 from octopii.errors import ConfigError
 
 _ANY_HOST = ("0.0.0.0", "::")

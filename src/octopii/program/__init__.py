@@ -20,6 +20,7 @@ from octopii.program.shapes import ProgramRecord
 from octopii.typed.call_marks import CHECKED, MARK_BYTES, REFUSED, plain_calls, plain_size
 from octopii.typed.classes import describe_classes
 from octopii.typed.local_errors import is_local_error, is_own_os_error
+from octopii.typed.machine import RESTORING
 from octopii.typed.tracking.state import count_items
 
 __all__ = [
@@ -27,6 +28,7 @@ __all__ = [
     "CHECKED",
     "MARK_BYTES",
     "REFUSED",
+    "RESTORING",
     "Program",
     "ProgramRecord",
     "RunningProgram",

@@ -71,6 +71,7 @@ class ReplicaDriver:
             replica.core.append_scheduler.next_wake,
             replica.calls.subscriptions.next_wake,
             replica.outbox.next_wake,
+            replica.cluster.maintenance.next_wake,
         ):
             if due is not None and due < wake:
                 wake = due
@@ -156,8 +157,8 @@ class ReplicaDriver:
         if not takes_none():
             await until(lambda: takes_none() or is_idle())
         was_idle = is_idle()
-        if not self.is_stopped and replica.integrity.replay.begin_at_stop():
-            await until(lambda: self.is_stopped or replica.integrity.replay.is_idle)
+        if not self.is_stopped and replica.integrity.checkpointer.begin_at_stop():
+            await until(lambda: self.is_stopped or replica.integrity.checkpointer.is_idle)
         if takes_none():
             return
         too_long = f"did not end in time; raise stop_timeout, which is {replica.config.stop_timeout:g} s"

@@ -23,7 +23,7 @@ the actions that `poll` returns:
         queue actions.work for the apply thread
         start actions.sync
         poll again at once if actions.more is set
-        poll again at the `next_wake` of `append_scheduler`, `subscriptions` and `outbox`, unless an event comes earlier
+        poll again at the `next_wake` of `append_scheduler`, `subscriptions`, `outbox` and `maintenance` at the latest
 
 If the result of a work item is a `CapturedSnapshot`, the driver first writes it with `directory.snapshots.write`, and
 passes the result of that to `on_work_done`. It runs a `BackgroundWork` on another thread, in parallel with later work
@@ -84,8 +84,8 @@ from octopii.replica.deploy.relay import NEEDS_STATE, RelayedClients
 from octopii.replica.disk.data_directory import DataDirectory
 from octopii.replica.integrity.group import IntegrityGroup
 from octopii.replica.snapshot.group import SnapshotGroup
-from octopii.replica.snapshot.snapshot_transfer import WRONG_CHECKSUM
-from octopii.replica.status.group import StatusGroup
+from octopii.replica.snapshot.snapshot_transfer import WRONG_CHECKSUM, SnapshotReply
+from octopii.replica.status.report import StatusReporter
 from octopii.version import TRANSACTIONS_VERSION
 from octopii.walrus import SyncTicket
 from octopii.wire import peer_messages, requests
@@ -93,7 +93,6 @@ from octopii.wire.access import ClientRole, check_role
 from octopii.wire.entries import StoreBatch
 from octopii.wire.handshake import INCARNATION_BYTES, Hello
 from octopii.wire.peers import NodeMessage
-from octopii.wire.requests import KeepAlive
 from octopii.wire.subscriptions import SubscriptionRequest
 
 _FROM_MEMBERS = (
@@ -105,12 +104,14 @@ _FROM_MEMBERS = (
 )
 """Messages that count only from members: they change the cluster, or what this node may do."""
 
+_SnapshotTransfer = peer_messages.SnapshotOffer | peer_messages.SnapshotChunk | SnapshotReply
+
 
 class Replica:
     """One node; the module's docstring describes how to drive it.
 
-    Six groups of parts build on its `core`: `calls`, `snapshots`, `cluster`, `integrity`, `deploy` and `status`, each
-    in a package of its own, as is the `archiver`. The replica passes each event on to the groups that it concerns.
+    Five groups of parts build on its `core`: `calls`, `snapshots`, `cluster`, `integrity` and `deploy`, each in a
+    package of its own, as are `archiver` and `status`. The replica passes each event on to those that it concerns.
     Events that every call causes go straight to the parts, which saves a call of a function for each group.
 
     All times are seconds of a monotonic clock, except `wall`, which is UTC in nanoseconds.
@@ -163,7 +164,9 @@ class Replica:
                 core, calls, snapshots, self.cluster, self.integrity, send_status=self._send_status, halt=self._halt
             )
             self.archiver = Archiver(core, snapshots, self.deploy.standby)
-            self.status = StatusGroup(core, calls, snapshots, self.cluster, self.integrity, self.deploy, self.archiver)
+            self.status = StatusReporter(
+                core, calls, snapshots, self.cluster, self.integrity, self.deploy, self.archiver
+            )
         except BaseException:
             directory.log.close()
             raise
@@ -227,7 +230,10 @@ class Replica:
     # --- time ---------------------------------------------------------------------------------------------------------
 
     def tick(self, now: float, wall: int) -> None:
-        """Advance the time: elections, heartbeats, retries, schedules, timeouts."""
+        """Advance the time: elections, heartbeats, retries, schedules, timeouts.
+
+        An idle node does little else, so a part that has nothing to do is not called.
+        """
         if now >= self.status.exchange.next_message:  # several times a second
             self.directory.check_place()
         self.clock.tick(now, wall)
@@ -252,11 +258,7 @@ class Replica:
             self.snapshots.room.measure()
             self.snapshots.room.free_space(has_become_low=has_become_low, is_urgent=shortage.disk_error is not None)
         if now >= self.status.exchange.next_message:
-            self.snapshots.room.measure()
-            self.status.exchange.send()
-            self.status.warnings.log_changes()
-            if not self.leadership.is_leader:
-                self._maybe_forget_leader()
+            self._tick_status()
         self.statistics.tick()
         if self.leadership.is_leader:
             self.cluster.tick_leader()
@@ -272,10 +274,14 @@ class Replica:
                 all_halted=self.core.health.all_halted, reaches_majority=self.core.health.reaches_majority
             )
 
-    def _maybe_forget_leader(self) -> None:
-        """As learner, give up a silent leader when a voter would. Calls are then refused, and the status is true."""
-        if not self.raft.is_voter and self.raft.seconds_since_leader > 2 * self.config.election_timeout:
-            self.raft.forget_leader()
+    def _tick_status(self) -> None:
+        """Tell the other members and the log output how this node is."""
+        self.snapshots.room.measure()
+        self.status.exchange.send()
+        self.status.warnings.log_changes()
+        is_learner = not self.leadership.is_leader and not self.raft.is_voter
+        if is_learner and self.raft.seconds_since_leader > 2 * self.config.election_timeout:
+            self.raft.forget_leader()  # as a voter would by now, so that calls are refused and the status is true
 
     # --- messages and requests ----------------------------------------------------------------------------------------
 
@@ -291,9 +297,15 @@ class Replica:
             self.cluster.raft_messages.handle(peer, message)
         elif isinstance(message, peer_messages.MemberStatus):
             self._on_member_status(peer, message)
-        elif isinstance(message, _FROM_MEMBERS) and not self._is_member(peer):
-            return
-        elif isinstance(message, peer_messages.ForwardedProposals):
+        elif isinstance(message, _SnapshotTransfer):
+            if self.availability.exclusion is None:  # no snapshots for, or of, a node that takes no part in the cluster
+                self._on_snapshot_transfer(peer, message)
+        elif not isinstance(message, _FROM_MEMBERS) or self._is_member(peer):
+            self._on_peer_message(peer, message)
+
+    def _on_peer_message(self, peer: int, message: peer_messages.PeerMessage) -> None:
+        """Pass an accepted message to its part. No two branches match the same message."""
+        if isinstance(message, peer_messages.ForwardedProposals):
             self.core.append_scheduler.on_forwarded_calls(peer, self.clock.now)
             self.calls.proposals.handle_forwarded(peer, message)
         elif isinstance(message, peer_messages.ForwardRefused):
@@ -301,9 +313,8 @@ class Replica:
         elif isinstance(message, peer_messages.ForwardedRequest):
             self.request(PeerOrigin(peer), message.request)
         elif isinstance(message, peer_messages.ForwardedReply):
-            self.cluster.admin.handle_forwarded_reply(peer, message)
-            self.cluster.relay.handle_reply(peer, message.reply)
-            self.calls.claims.handle_forwarded_reply(peer, message.reply)
+            for part in (self.cluster.admin, self.cluster.relay, self.calls.claims):
+                part.forwarded.handle_reply(peer, message.reply)
         elif isinstance(message, peer_messages.RelayedRequest):
             self.request(self._relayed.origin_of(peer, message), message.request, message.principal)
         elif isinstance(message, peer_messages.RelayedReply):
@@ -314,12 +325,13 @@ class Replica:
         elif isinstance(message, peer_messages.LostEntriesNotice):
             self.cluster.raft_messages.check_terms(peer, message.term, message.log_term)
             self.cluster.quarantine.handle_acknowledged(peer, message)
-        elif isinstance(message, peer_messages.SnapshotRequest):
+        else:
+            assert isinstance(message, peer_messages.SnapshotRequest)
             if self.leadership.is_leader and self.availability.failure is None:
                 self.integrity.resync.handle_request(peer, message)
-        elif self.availability.exclusion is not None:
-            return  # no snapshots for, or of, a node that takes no part in the cluster
-        elif isinstance(message, peer_messages.SnapshotOffer):
+
+    def _on_snapshot_transfer(self, peer: int, message: _SnapshotTransfer) -> None:
+        if isinstance(message, peer_messages.SnapshotOffer):
             self.cluster.raft_messages.check_terms(peer, message.term)
             joins = not self.leadership.has_no_cluster or self.cluster.bootstrap.join(peer, MessageType.SNAPSHOT)
             if joins and self.raft.accepts_leader(peer):
@@ -345,7 +357,8 @@ class Replica:
             self.core.health.forget(peer)
             return
         self.core.health.update(peer, status)
-        self.status.on_member_status(peer, status)
+        self.status.exchange.on_member_status(peer, status)
+        self.status.readiness.on_member_status(peer, status)
         if status.program.since or status.program != self.node.programs[self.config.node_id]:
             self.integrity.replay.on_member_status(status)
             if self.leadership.is_leader:
@@ -374,51 +387,51 @@ class Replica:
 
         `principal` is who the client is, and `role` what it may do. Each principal has its share of `max_sessions`.
         """
-        if role is not ClientRole.ADMIN:
-            denied = check_role(request, role, principal)
-            if denied is not None:
-                self.outbox.reply(origin, self.leadership.failure(denied, request.request_id))
-                return
+        if role is not ClientRole.ADMIN and (denied := check_role(request, role, principal)) is not None:
+            self.node.refuse(origin, request.request_id, denied)
+            return
         if self.availability.standby is not None and self._pass_on(origin, request, principal):
             return
-        if isinstance(request, requests.Propose):
-            self.calls.proposals.propose(origin, request)
+        calls = self.calls
+        if isinstance(request, requests.Propose):  # the order of the branches only matters for speed
+            calls.proposals.propose(origin, request)
         elif isinstance(request, requests.Query):
-            self.calls.queries.query(origin, request)
+            calls.queries.query(origin, request)
         elif isinstance(request, requests.ProposeMinVersion):
             batch = requests.Propose(request.request_id, request.batch)
-            upgrades = self.calls.cluster_upgrades if isinstance(request.batch, StoreBatch) else self.calls.upgrades
+            upgrades = calls.cluster_upgrades if isinstance(request.batch, StoreBatch) else calls.upgrades
             upgrades.propose(origin, batch, min_version=request.min_version)
         elif isinstance(request, requests.ProposeConditional):
-            self.calls.conditional.propose(origin, request, principal)
+            calls.conditional.propose(origin, request, principal)
         elif isinstance(request, requests.OpenSessionRequest):
-            self.calls.proposals.open_session(origin, request, principal)
+            calls.proposals.open_session(origin, request, principal)
         elif isinstance(request, requests.CloseSessionRequest):
-            self.calls.proposals.end_session(origin, request, principal)
+            calls.proposals.end_session(origin, request, principal)
         elif isinstance(request, requests.ReadIndex):
-            self.calls.queries.read_index(origin, request)
-        elif isinstance(request, RelayableRequest) and request.member not in (0, self.config.node_id):
+            calls.queries.read_index(origin, request)
+        elif isinstance(request, SubscriptionRequest):
+            calls.subscriptions.handle_request(origin, request)
+        elif isinstance(request, requests.WaitForJobs):
+            calls.claims.handle_request(origin, request)
+        elif isinstance(request, requests.KeepAlive):
+            keep_alive = self.cluster.leases.keep_alive if self.leadership.is_leader else self.cluster.admin.forward
+            keep_alive(origin, request)
+        else:
+            self._on_operator_request(origin, request)
+
+    def _on_operator_request(self, origin: Origin, request: requests.Request) -> None:
+        """Handle a request about a member or the cluster. The first two branches overlap with later ones."""
+        upgrades = self.calls.cluster_upgrades
+        if isinstance(request, RelayableRequest) and request.member not in (0, self.config.node_id):
             self.cluster.relay.relay(origin, request)
+        elif isinstance(request, requests.PauseRequest) and upgrades.active_version < TRANSACTIONS_VERSION:
+            self.node.refuse(origin, request.request_id, upgrades.refusal("a pause of commands", TRANSACTIONS_VERSION))
         elif isinstance(request, requests.StatusRequest):
             self.status.reply(origin, request)
         elif isinstance(request, requests.ForceSnapshot):
             self.snapshots.requests.handle_request(origin, request)
         elif isinstance(request, requests.FetchSnapshot):
             self.snapshots.downloads.serve(origin, request)
-        elif isinstance(request, SubscriptionRequest):
-            self.calls.subscriptions.handle_request(origin, request)
-        elif isinstance(request, requests.WaitForJobs):
-            self.calls.claims.handle_request(origin, request)
-        elif isinstance(request, KeepAlive):
-            (self.cluster.leases.keep_alive if self.leadership.is_leader else self.cluster.admin.forward)(
-                origin, request
-            )
-        elif (
-            isinstance(request, requests.PauseRequest)
-            and self.calls.cluster_upgrades.active_version < TRANSACTIONS_VERSION
-        ):
-            refusal = self.calls.cluster_upgrades.refusal("a pause of commands", TRANSACTIONS_VERSION)
-            self.outbox.reply(origin, self.leadership.failure(refusal, request.request_id))
         else:
             self.cluster.admin.handle_request(origin, request)
 
@@ -454,7 +467,7 @@ class Replica:
             self.core.pipeline.log_errors(result.errors)
             self.cluster.maintenance.on_wakeup(result)
         elif isinstance(result, DigestResult):
-            self.integrity.replay.on_digests(result)
+            self.integrity.checkpointer.on_digests(result)
         elif isinstance(result, RestoreResult):
             self._on_restored(result)
         elif isinstance(result, SnapshotWritten):
@@ -472,7 +485,7 @@ class Replica:
         deploy = self.deploy
         if result.standing is not deploy.standby.standing:
             deploy.follow(result.standing)
-        deploy.standby.index, deploy.standby.term = result.index, result.term
+        deploy.standby.advance_to(result.index, result.term)
         self.core.replicated_clock.continue_from(result.time)
         if result.awaited is not None or result.judgements:
             self.integrity.verdicts.on_applied(result)
@@ -483,16 +496,14 @@ class Replica:
             self.calls.upgrades.on_activated(result.active_version)
         if not self.calls.cluster_upgrades.is_complete:
             self.calls.cluster_upgrades.on_applied(result)
-        self.integrity.replay.on_applied(result)
-        if result.standing.has_state:
-            self.integrity.divergence.on_applied(result)
+        self.integrity.on_applied(result)
         self.cluster.maintenance.on_applied(result)
         if result.lease_changes:
             self.cluster.leases.on_applied(result.lease_changes, result.lease_ends)
         if result.members is not None and self.membership.on_applied(result.index, result.conf_state, result.members):
             self._on_members_change(result.index)
         if result.has_pause_entry:
-            self.calls.proposals.is_paused = result.paused_at > 0
+            self.calls.proposals.follow_pause(result.paused_at)
             self.cluster.admin.on_pause(result.paused_at)
             if result.paused_at:
                 self.snapshots.snapshotter.request("commands are paused")
@@ -550,16 +561,17 @@ class Replica:
     # --- actions ------------------------------------------------------------------------------------------------------
 
     def poll(self) -> Actions:
-        """Do everything that can be done now, and return what the driver has to do."""
+        """Do everything that can be done now, and return what the driver has to do.
+
+        First the calls that have arrived go to Raft. Then Raft's output goes to the log, the peers and the apply
+        thread. Last come the calls that have waited for that. This runs after every event, so it calls no idle part.
+        """
         calls, core, raft, outbox = self.calls, self.core, self.raft, self.outbox
-        proposals, queries, subscriptions, writer = calls.proposals, calls.queries, calls.subscriptions, core.writer
-        if proposals.queue or calls.proposer.packed:
-            if self.leadership.is_leader:
-                is_upgraded = calls.cluster_upgrades.is_complete or calls.cluster_upgrades.prepare_entry()
-                if is_upgraded and (not self.deploy.naming.is_awaited or self.deploy.is_naming):
-                    calls.proposer.run()
-            elif self.leadership.leader:
-                proposals.forward()
+        queries, subscriptions, writer = calls.queries, calls.subscriptions, core.writer
+        if (wake := self.cluster.maintenance.next_wake) is not None and wake <= self.clock.now:
+            self.cluster.maintenance.wake_jobs(core.pipeline.job_usage, is_tick=False)
+        if calls.proposals.queue or calls.proposer.packed:
+            self._submit_proposals()
         if queries.waiting:
             queries.start_round()
         if subscriptions.has_new and self.leadership.leader:
@@ -590,6 +602,16 @@ class Replica:
         ):
             outbox.release_entries()
         return outbox.take(ticket)
+
+    def _submit_proposals(self) -> None:
+        """Forward the queued commands, or propose them unless they wait for a version or the program's name."""
+        upgrades = self.calls.cluster_upgrades
+        if self.leadership.is_leader:
+            is_upgraded = upgrades.is_complete or upgrades.prepare_entry()
+            if is_upgraded and (not self.deploy.naming.is_awaited or self.deploy.is_naming):
+                self.calls.proposer.run()
+        elif self.leadership.leader:
+            self.calls.proposals.forward()
 
     def _handle_ready(self, ready: Ready) -> None:
         """Write the part of a Ready that belongs on disk, and pass on the rest."""

@@ -27,6 +27,7 @@ python_patterns  the same with the results of Python, for Django
 tokens           splits SQL into tokens and statements
 messages         commands, queries and results
 transactions     the transactions of one connection
+sender           the messages that carry them: trials, uploads and commits
 open_transaction what a connection keeps of its transaction
 jobs             the jobs of a transaction: in the client until the commit, and on a member
 control          statements that concern only the connection
@@ -36,6 +37,7 @@ turn             the lock that writers wait for
 exceptions       errors as those of the module `sqlite3`
 cursors          parameters and rows of a statement
 converters       `detect_types` and `text_factory`
+connection_base  the settings and attributes of a connection
 connection       `connect` and `connect_async`
 sessions         `enqueue` for the sessions of SQLAlchemy
 async_adapter    an asynchronous connection in a pool of SQLAlchemy

@@ -332,3 +332,11 @@ decode_job_block = msgspec.msgpack.Decoder(JobBlock).decode
 decode_block = msgspec.msgpack.Decoder(Block).decode
 decode_query = msgspec.msgpack.Decoder[Query](Query).decode
 decode_reply = msgspec.msgpack.Decoder[Reply](Reply).decode
+
+_TAGS = slice(1, 4, 2)  # of a message and of its first field: each follows the one byte with the length of its array
+_TRIED_AND_PAGED = encode(Tried(PagedResult(), b"", 0.0, only_reads=True))[_TAGS]
+
+
+def is_paged_try(reply: bytes) -> bool:
+    """Whether a reply is a `Tried` with a `PagedResult`. Its rows are not decoded."""
+    return reply[_TAGS] == _TRIED_AND_PAGED

@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Any, ParamSpec
 
 from octopii.client.api.calls import blocking
 from octopii.jobs.tasks import Task
+from octopii.sql.client.connection_base import ConnectionBase
 from octopii.sql.client.jobs import PendingJob, encode_job
 from octopii.sql.client.transactions import TransactionRunner
 from octopii.sql.connection import AsyncConnection
@@ -35,16 +36,17 @@ def enqueue(
     message = encode_job(task, args, kwargs)
     connection = session if isinstance(session, Connection) else session.connection()
     driver = connection.connection.driver_connection
-    if not isinstance(driver, TransactionRunner):
+    if not isinstance(driver, ConnectionBase):
         raise TypeError(f"a job can only be part of a transaction of octopii://, not of {connection.engine.url}")
     if (transaction := connection.get_transaction()) is None:
         connection.begin()  # otherwise `commit` would do nothing
     elif not transaction.is_active:
         raise exc.PendingRollbackError("the job was not made, because its transaction has failed: roll that back")
+    runner = driver._runner
     try:
         if isinstance(driver, AsyncConnection):
-            return util.await_only(driver._enqueue(message))
-        return blocking(TransactionRunner._enqueue)(driver, message)
+            return util.await_only(runner.enqueue(message))
+        return blocking(TransactionRunner.enqueue)(runner, message)
     except sqlite3.Error as error:
         raise exc.DBAPIError.instance(None, None, error, sqlite3.Error) from error
 

@@ -287,7 +287,6 @@ decode_page: Final = msgspec.msgpack.Decoder(Page).decode
 decode_page_with_ttls: Final = msgspec.msgpack.Decoder(PageWithTtls).decode
 decode_turn: Final = msgspec.msgpack.Decoder(Turn).decode
 decode_holders: Final = msgspec.msgpack.Decoder(list[Holder]).decode
-decode_lock_page: Final = msgspec.msgpack.Decoder(LockPage).decode
 decode_attempt: Final = msgspec.msgpack.Decoder(Attempt).decode
 decode_watched: Final = msgspec.msgpack.Decoder(WatchedChanges).decode
 

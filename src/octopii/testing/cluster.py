@@ -19,6 +19,7 @@ from octopii.client.client import BlockingClient, Client
 from octopii.client.core.limits import ClientLimits
 from octopii.config import Config
 from octopii.errors import OctopiiError
+from octopii.node.driver import NodeDriver
 from octopii.node.node import BlockingNode
 from octopii.state_machine import StateMachine, create_state_machine
 
@@ -61,6 +62,10 @@ class ReservedAddresses:
         """Release the addresses."""
         for one in self._sockets:
             one.close()
+
+
+def _advise_as_in_a_test(driver: NodeDriver) -> None:
+    driver.replica.availability.command_remedy = "correct the command, and run the test again"
 
 
 class LocalCluster:
@@ -187,11 +192,11 @@ class LocalCluster:
             self.resume(node_id)
             if node_id in self.nodes:
                 self.nodes.pop(node_id).shutdown()
-            node = BlockingNode(
-                self._config(node_id), create_state_machine(self._state_machine) if self._state_machine else None
-            )
+            state_machine = None if self._state_machine is None else create_state_machine(self._state_machine)
+            node = BlockingNode(self._config(node_id), state_machine)
             node.start()
             self.nodes[node_id] = node
+            node._thread.run_on_driver(_advise_as_in_a_test)
 
     def _config(self, node_id: int) -> Config:
         return Config(

@@ -26,6 +26,8 @@ from octopii.testing.runs import (
     Factory,
     RunResult,
     differing_bytes,
+    format_call,
+    format_outcome,
     format_short,
     run_commands,
     run_with_queries,
@@ -33,6 +35,7 @@ from octopii.testing.runs import (
     run_with_views,
 )
 from octopii.testing.strategies import generate_queries
+from octopii.typed.machine import state_types
 
 YEAR_SECONDS = 365.25 * 86_400
 
@@ -66,16 +69,18 @@ class NotDeterministic(AssertionError):
         expected: object,
         found: object,
     ) -> None:
-        super().__init__(
-            f"{what}\n  likely cause: {cause}: {cause.advice}\n  expected: {format_short(expected)}\n  {run}: "
-            f"{format_short(found)}"
-        )
+        one, other = format_outcome(expected, command), format_outcome(found, command)
+        super().__init__(f"{_with_cause(what, cause)}\n  expected: {one}\n  {run}: {other}")
         self.cause = cause
         self.run = run
         self.position = position
         self.command = command
         self.expected = expected
         self.found = found
+
+
+def _with_cause(what: str, cause: Cause) -> str:
+    return f"{what}\n  likely cause: {cause}: {cause.advice}"
 
 
 def check_determinism(
@@ -164,7 +169,7 @@ class _Comparison:
         results = self._first_result.results
         if not results or any(kind != "CommandError" for kind, _ in results):
             return ""
-        reason, first = results[0][1].decode(errors="replace"), format_short(self._commands[0])
+        reason, first = results[0][1].decode(errors="replace"), format_call(self._commands[0])
         return f"the state machine rejected every command; the error of the first one, {first}, was: {reason}"
 
     def _run_commands(self, commands: Sequence[bytes]) -> RunResult:
@@ -257,7 +262,7 @@ class _Comparison:
 
     def check_views(self) -> None:
         """Check that later commands do not change frozen views."""
-        with _as_not_deterministic("read later"):
+        with self._as_not_deterministic("read later"):
             run_with_views(self._factory, self._commands, snapshot_every=self._snapshot_every)
 
     def check_restore(self) -> None:
@@ -275,7 +280,7 @@ class _Comparison:
         )
 
     def _compare(self, cause: Cause, run: RunFunction, name: str) -> None:
-        with _as_not_deterministic(name):
+        with self._as_not_deterministic(name):
             difference = self._difference(cause, self._first_result, self._run_commands, run, name)
         if difference is not None:
             raise difference
@@ -311,57 +316,56 @@ class _Comparison:
         command = self._commands[position]
         expected: object = base.results[position]
         found: object = other.results[position]
-        what = f"command {position} ({format_short(command)}) had a different result"
+        what = f"command {position} ({format_call(command)}) had a different result"
         if expected == found and base.wakeups[position] != other.wakeups[position]:
-            what = f"command {position} ({format_short(command)}) led to a different next_wakeup()"
+            what = f"command {position} ({format_call(command)}) led to a different next_wakeup()"
             expected, found = base.wakeups[position], other.wakeups[position]
         elif expected == found:
-            what = f"command {position} ({format_short(command)}) led to a different state"
+            what = f"command {position} ({format_call(command)}) led to a different state"
             until = self._commands[: position + 1]
             expected, found = differing_bytes(run_base(until).snapshot, run(until).snapshot)
-        return NotDeterministic(
-            cause, what, run=name, position=position, command=command, expected=expected, found=found
-        )
+        return self._error(cause, what, name, position, command, (expected, found))
 
     def _difference_at_the_end(
         self, cause: Cause, base: RunResult, other: RunResult, name: str
     ) -> NotDeterministic | None:
         for query, expected, found in zip(self._queries, base.queries, other.queries):
             if expected != found:
-                what = f"after the last command, query {format_short(query)} had a different result"
-                return NotDeterministic(
-                    cause, what, run=name, position=None, command=query, expected=expected, found=found
-                )
+                what = f"after the last command, query {format_call(query)} had a different result"
+                return self._error(cause, what, name, None, query, (expected, found))
         if self._compare_snapshots and base.snapshot != other.snapshot:
-            before, after = differing_bytes(base.snapshot, other.snapshot)
             last = len(self._commands) - 1
-            return NotDeterministic(
-                cause,
-                f"the states differ after the last command ({last})",
-                run=name,
-                position=last if last >= 0 else None,
-                command=self._commands[last] if last >= 0 else None,
-                expected=before,
-                found=after,
-            )
+            what = f"the states differ after the last command ({last})"
+            position, command = (last, self._commands[last]) if last >= 0 else (None, None)
+            return self._error(cause, what, name, position, command, differing_bytes(base.snapshot, other.snapshot))
         return None
 
+    @contextmanager
+    def _as_not_deterministic(self, name: str) -> Iterator[None]:
+        """Convert a difference that a run found by itself into the error for users."""
+        try:
+            yield
+        except DifferenceFound as fault:
+            pair = fault.expected, fault.found
+            raise self._error(fault.cause, fault.what, name, fault.position, fault.command, pair) from fault.__cause__
 
-@contextmanager
-def _as_not_deterministic(name: str) -> Iterator[None]:
-    """Convert a difference that a run found by itself into the error for users."""
-    try:
-        yield
-    except DifferenceFound as fault:
-        raise NotDeterministic(
-            fault.cause,
-            fault.what,
-            run=name,
-            position=fault.position,
-            command=fault.command,
-            expected=fault.expected,
-            found=fault.found,
-        ) from fault.__cause__
+    def _error(
+        self,
+        cause: Cause,
+        what: str,
+        run: str,
+        position: int | None,
+        command: bytes | None,
+        pair: tuple[object, object],
+    ) -> NotDeterministic:
+        """Return the error for users. Its text has no bytes of a typed state, because nobody could read them."""
+        expected, found = pair
+        error = NotDeterministic(
+            cause, what, run=run, position=position, command=command, expected=expected, found=found
+        )
+        if isinstance(expected, bytes) and state_types(create_state_machine(self._factory)):
+            error.args = (_with_cause(what, cause),)
+        return error
 
 
 def _in_hypothesis_test() -> bool:

@@ -25,15 +25,13 @@ import msgspec
 
 from octopii.errors import CommandError
 from octopii.typed.method import MAX_NAME_CHARACTERS
+from octopii.version import GUARDED_PARTS_VERSION
 
 if TYPE_CHECKING:
     from octopii.typed.method import Method
 
 NEVER = (1 << 32) - 1
 """The version of commands that do not exist."""
-
-GUARDED_PARTS_VERSION = 2
-"""The cluster version from which every leader guards the calls of parts."""
 
 _PREFIX = re.compile(rb"[\x00-\x7f]*:")
 """The names of parts are ASCII, and the first byte of a call is not."""

@@ -21,7 +21,7 @@ from typing import Final
 
 import msgspec
 
-from octopii.config import parse_address
+from octopii.base.network import parse_address
 from octopii.errors import ConfigError, PermissionDenied
 from octopii.wire import requests
 from octopii.wire.requests import KeepAlive, Request

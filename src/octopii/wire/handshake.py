@@ -488,7 +488,7 @@ def _check_member(hello: Hello, local: LocalIdentity, dialed: str) -> Refusal | 
         text = (
             f"node {hello.node_id} is {local.member_addresses[hello.node_id]:.100}, but connected as "
             f"{hello.address:.100} with a member list that shares no name with that of node {local.node_id}. If it "
-            "runs on a copy of a volume, see docs/disk-snapshots.md. If it has moved, list the other members too"
+            "runs on a copy of a volume, see docs/backups.md. If it has moved, list the other members too"
         )
         return _refuse(local, RefusalKind.WRONG_CLUSTER, text)
     if hello.node_id in local.removed_members:

@@ -14,7 +14,7 @@ from typing import Annotated, get_args
 import msgspec
 from msgspec import Meta
 
-from octopii.config import FRAME_OVERHEAD_BYTES
+from octopii.base.network import FRAME_OVERHEAD_BYTES
 from octopii.wire.conditions import Conditions
 from octopii.wire.entries import (
     MAX_COMMANDS_PER_BATCH,

@@ -50,6 +50,8 @@ class Claims:
     def __init__(self) -> None:
         self.outcomes: Final[deque[Outcome]] = deque()
         """Those that no reply has confirmed; at most one for each job that was claimed."""
+        self.begun: Final[set[tuple[int, int]]] = set()
+        """The job and the number of each attempt whose code may have begun, until the cluster knows of its end."""
         self.has_news: bool = False
         """Whether a claim is due even without room: for revoked jobs, to give some back, or for lack of a reply."""
         self._lease = self._sequence = self._revocations = 0
@@ -86,6 +88,7 @@ class Claims:
         """Return the next claim. `running` has the jobs whose code has not ended."""
         outcomes, kept, size = list[Outcome](), list[int](), 0
         for outcome in self.outcomes:
+            self.begun.discard((outcome.job, outcome.attempt))
             if size > MAX_OUTCOME_BYTES:
                 kept.append(outcome.job)
             else:
@@ -95,11 +98,14 @@ class Claims:
         self.handed, self._waits_for, self.next_wait = None, 0, math.inf
         self._may_find_jobs &= not room
         self.has_news, self._is_repeated, self._is_unanswered = False, self._is_unanswered, True
-        return Claim(self._lease, self._sequence, outcomes, running + kept, room)
+        goes_on = set(running)
+        interrupted = sorted(each for each in self.begun if each[0] not in goes_on)
+        return Claim(self._lease, self._sequence, outcomes, running + kept, room, interrupted)
 
     def on_reply(self, claim: Claim, claimed: Claimed) -> list[int]:
         """Handle the reply to the last claim. Returns the jobs whose outcomes are known to have come too late."""
         self._is_unanswered = False
+        self.begun.difference_update(claim.interrupted or ())
         self._may_find_jobs |= claimed.more and bool(claim.wanted)
         for _ in claim.outcomes:
             self.outcomes.popleft()

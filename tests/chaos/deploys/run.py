@@ -26,7 +26,7 @@ from tests.chaos.nemesis import RECOVERY_SECONDS
 from tests.chaos.run import show_logs
 from tests.chaos.store_clients import TTL, StoreClients
 from tests.cli.processes import WorkerProcess
-from tests.node.cluster import eventually
+from tests.waiting import eventually
 
 MIN_ROUNDS = 2
 """Even the shortest run deploys and rolls back."""

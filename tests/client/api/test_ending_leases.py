@@ -16,7 +16,7 @@ from octopii.client.api.leases import LeaseHandle
 from octopii.client.core.protocol import ClientProtocol
 from octopii.net.clock import boot_time
 from octopii.sql.client import turn
-from tests.releases.stored import wait_until
+from tests.waiting import wait_until
 
 TTL = 3600.0
 """No lease runs out during a test."""
@@ -33,7 +33,7 @@ class Outage:
         assert self.cluster.leader.list_locks()
         self.cluster.kill(1)
         for lease in leases:
-            lease._held.trusted_until = boot_time() + 0.05
+            lease.held.trusted_until = boot_time() + 0.05
 
     def end(self, client):
         """Start the node, after every finite deadline of the client has passed."""

@@ -1,6 +1,5 @@
 """A mirror's thread, its races, and its age. `tests/node/test_watch.py` has what users see of mirrors."""
 
-import asyncio
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -13,7 +12,7 @@ from octopii.machines import KvStateMachine
 from octopii.net.clock import boot_time
 from octopii.store.messages import Change, WatchedChanges
 from octopii.testing.cluster import LocalCluster
-from tests.node.cluster import until
+from tests.waiting import wait_until
 
 
 @pytest.mark.timeout(20)
@@ -26,7 +25,7 @@ def test_a_mirror_can_be_closed_during_an_update(
 
     def update(_group: object) -> None:
         updating.set()
-        asyncio.run(until(lambda: cluster.leader.status["subscriptions"] == 0, "the watch has ended"))
+        wait_until(lambda: cluster.leader.status["subscriptions"] == 0, "the watch has ended")
 
     with cluster.client.kv.mirror("") as mirror:
         monkeypatch.setattr(mirror, "_update", update)
@@ -64,12 +63,12 @@ def test_a_mirror_leaves_a_node_that_hangs(
     cluster = octopii_cluster(KvStateMachine)
     cluster.client.kv.put("a", "old")
     hung = cluster.leader.id
-    asyncio.run(until(lambda: cluster.addresses[hung] in repr(cluster.client).split(": ")[-1], "it uses the leader"))
+    wait_until(lambda: cluster.addresses[hung] in repr(cluster.client).split(": ")[-1], "it uses the leader")
     with cluster.client.kv.mirror("") as mirror:
         cluster.pause(hung)
         cluster.leader.kv.put("a", "new")
         written = boot_time()
-        asyncio.run(until(lambda: boot_time() - mirror.age > written, "the mirror is younger than the write"))
+        wait_until(lambda: boot_time() - mirror.age > written, "the mirror is younger than the write")
         assert mirror["a"] == b"new"
     assert len(stale_warnings(caplog)) == 1
 
@@ -85,9 +84,9 @@ def test_a_mirror_of_a_node_that_is_cut_off_warns_and_tells_its_age(
         def is_confirmed_after(time: float) -> Callable[[], bool]:
             return lambda: boot_time() - mirror.age > time
 
-        asyncio.run(until(is_confirmed_after(boot_time()), "the node has confirmed the mirror"))
+        wait_until(is_confirmed_after(boot_time()), "the node has confirmed the mirror")
         cluster.pause(3 - node.id)
-        asyncio.run(until(lambda: bool(stale_warnings(caplog)), "the node has warned"))
+        wait_until(lambda: bool(stale_warnings(caplog)), "the node has warned")
         assert mirror.age > 0.4
         cluster.resume()
-        asyncio.run(until(is_confirmed_after(boot_time()), "the node has confirmed the mirror again"))
+        wait_until(is_confirmed_after(boot_time()), "the node has confirmed the mirror again")

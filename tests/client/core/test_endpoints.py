@@ -148,6 +148,24 @@ def test_two_nodes_that_point_at_each_other_do_not_make_the_client_run(refusing:
         assert tries < 25
 
 
+@pytest.mark.parametrize(("then", "dialled"), [("", "c"), ("b leads again", None), ("close", None)])
+def test_a_hint_just_after_a_move_is_followed_later(then: str, dialled: str | None) -> None:
+    """A node names each leader only once, so the client would stay with a follower."""
+    links = EndpointSelector(["a"], rng=random.Random(1), settings=ConnectionSettings())
+    links.maybe_connect(0.0)
+    links.on_connected("a", 1, 0.0)
+    links.on_leader_hint(2, "b", 1.0)
+    links.on_connected("b", 2, 1.01)
+    links.on_leader_hint(3, "c", 1.02)
+    assert (links.dialled, links.next_wake(1.02, wanted=False)) == ([], 1.05)
+    if then == "close":
+        links.close()
+    elif then:
+        links.on_leader_hint(2, "b", 1.03)
+    links.tick(1.05)
+    assert links.dialled == ([dialled] if dialled else [])
+
+
 def test_a_node_that_keeps_to_itself_ignores_hints() -> None:
     """Without `follow_leader`, the client uses only the given address. The name of a leader ends the delay."""
     model = cluster(

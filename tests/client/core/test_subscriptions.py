@@ -5,6 +5,7 @@ import random
 
 import pytest
 
+from octopii.client.core.endpoints import Connect, Disconnect
 from octopii.client.core.protocol import ClientProtocol
 from octopii.client.core.subscriptions import PendingObservation, PendingSubscription, PendingWatch
 from octopii.errors import NoLeader, ShuttingDown, TooLarge, WrongCluster
@@ -389,3 +390,34 @@ def test_a_watch_is_as_current_as_what_its_user_has_handled() -> None:
     watch.request()  # drops the change
     watch.take()
     assert watch.current_at == 30.0
+
+
+def test_a_subscription_is_not_lost_with_a_connection_that_the_client_has_left() -> None:
+    """The client has switched to another node, which fails. Then the former node sends the first result."""
+    observer = Observer()
+    model, ((former, _),) = observer.model, observer.subscribed
+    other = model.addresses[model.addresses.index(former) - 1]
+    model.leader = model.addresses.index(other) + 1
+    model.reply(former, LeaderHint(model.leader, other))
+    observer.run(0.1)
+    model.break_link(other)
+    observer.push(b"1")
+    assert observer.outcome == [b"1"]
+    observer.next()
+    assert len(observer.subscribed) == 2
+    observer.push(b"2")
+    assert observer.outcome == [b"2"]
+
+
+def test_a_connection_stays_open_until_its_subscriptions_have_moved() -> None:
+    """The client may switch to another node within a poll, after it has looked for subscriptions to move."""
+    observer = Observer()
+    observer.push(b"1")
+    observer.next()
+    model, ((former, _),) = observer.model, observer.subscribed
+    inflight, other = model.protocol._inflight, model.addresses[model.addresses.index(former) - 1]
+    inflight.endpoints.on_leader_hint(model.addresses.index(other) + 1, other, model.now)
+    inflight.endpoints.on_connected(other, 0, model.now)
+    assert inflight.take_actions() == [Connect(other)]
+    assert Disconnect(former) in model.protocol.poll(model.now)
+    assert observer.subscription.address == other

@@ -8,18 +8,17 @@ import secrets
 import ssl
 import subprocess
 import threading
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from tests.integration.software import require
 from tests.node.cluster import free_addresses
-
-T = TypeVar("T")
+from tests.waiting import wait_until
 
 CHART = Path(__file__).resolve().parents[3] / "deploy/helm"
 
@@ -52,13 +51,8 @@ NAMESPACE = "shop"
 """Where the chart is installed. It enforces the Pod Security Standard `restricted`."""
 
 
-def wait_for(condition: Callable[[], T | None], what: str) -> T:
-    """Return the first true result of a function."""
-    deadline = time.monotonic() + WAIT_SECONDS
-    while not (result := condition()):
-        assert time.monotonic() < deadline, f"waited in vain for {what}"
-        time.sleep(POLL_SECONDS)
-    return result
+wait_for = partial(wait_until, seconds=WAIT_SECONDS, pause=POLL_SECONDS)
+"""`wait_until` at the pace of Kubernetes."""
 
 
 def run_helm(directory: Path, *arguments: object, values: dict[str, Any]) -> "subprocess.CompletedProcess[str]":

@@ -6,6 +6,7 @@ import logging
 import pytest
 
 from octopii.errors import ClusterHalted, OutcomeUnknown
+from octopii.replica.apply.work import LocalFailure
 from octopii.sim import SimulatedClient
 from octopii.sim.filesystem import survive_none
 from octopii.wire import requests
@@ -124,6 +125,29 @@ def test_an_entry_that_fails_everywhere_can_be_skipped() -> None:
     assert b"bad" not in cluster.nodes[1].state_machine.state.names
 
 
+def test_a_skipped_entry_has_no_acknowledged_command() -> None:
+    """Another caller's command has run before the one that halts every node. Its caller is not told that it has."""
+    cluster, client = failing_everywhere(5)
+    others = [cluster.client() for _ in range(8)]
+    for other in others:
+        cluster.write(other, 1)
+    asked = {b"%d" % number: other.propose(b"%d" % number, timeout=30.0) for number, other in enumerate(others)}
+    client.propose(b"bad", timeout=30.0)
+    index = stopped_at(cluster)
+    have_run = set(cluster.nodes[1].state_machine.state.names) & set(asked)
+    for node in cluster.nodes.values():
+        node.crash(survive_none)
+        node.skip_entries = frozenset({index})
+        node.start()
+    for each in asked.values():
+        cluster.wait(each)
+    cluster.settle()
+    skipped = have_run - set(cluster.nodes[1].state_machine.state.names)
+    assert skipped, "no command has shared the entry"
+    for name in skipped:
+        assert asked[name].result == [ApplyFailedResult("Skipped")] or isinstance(asked[name].error, OutcomeUnknown)
+
+
 def stop_all(cluster: Cluster) -> int:
     """Let all state machines stop at the command `bad`, also after a restart. Returns its log index."""
     for node in cluster.nodes.values():
@@ -145,6 +169,18 @@ def stopped_at(cluster: Cluster) -> int:
     return index
 
 
+def test_a_later_halt_of_the_cluster_does_not_repeat_the_cause(caplog: pytest.LogCaptureFixture) -> None:
+    """The node has logged the cause while the others still applied."""
+    cluster = Cluster(8)
+    cluster.write(cluster.client(), 3)
+    replica = cluster.nodes[1].replica
+    replica.availability.halt(LocalFailure(7, "no room"))
+    replica.status.warnings.log_changes()
+    replica.availability.check_cluster(all_halted=True, reaches_majority=True)
+    replica.status.warnings.log_changes()
+    assert (caplog.text.count("no room"), caplog.text.count("the cluster has halted")) == (1, 1)
+
+
 def test_leadership_stays_where_it_is_when_all_have_stopped(caplog: pytest.LogCaptureFixture) -> None:
     """Each node transfers leadership at most once. Then the term stays the same, and each node logs the halt once."""
     cluster = Cluster(8)
@@ -163,10 +199,8 @@ def test_leadership_stays_where_it_is_when_all_have_stopped(caplog: pytest.LogCa
             for record in caplog.records
             if record.levelno >= logging.ERROR and record.getMessage().startswith(f"node {node.id}: ")
         ]
-        assert [text.split(":")[1].strip() for text in errors] == [
-            f"has stopped applying at entry {index}",
-            "the cluster has halted",
-        ]
+        assert "".join(errors).count(f"has stopped applying at entry {index}") == 1
+        assert ["the cluster has halted" in text for text in errors] in ([True], [False, True])
     assert sum("is transferring leadership" in record.getMessage() for record in caplog.records) < len(cluster.nodes)
 
 

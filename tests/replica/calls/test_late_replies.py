@@ -11,6 +11,7 @@ from octopii.replica.calls.proposals import ProposalQueue
 from octopii.replica.calls.reads import QueryQueue
 from octopii.replica.cluster.peers import ConnectedProcesses
 from octopii.replica.core.actions import ActionQueue
+from octopii.replica.core.forwarded import ForwardedRequests
 from octopii.sim.nemesis.cluster import node_config
 from octopii.wire import peer_messages, requests
 from octopii.wire.entries import CommandBatch
@@ -102,12 +103,25 @@ def test_a_relayed_reply_counts_only_from_the_node_that_was_asked() -> None:
     leader = cluster.wait_for_leader()
     node, other = cluster.followers
     replies = cluster.request(node, requests.PeerProgressRequest(1, leader.id))
-    (number,) = node.replica.cluster.admin._forwarded
+    (number,) = node.replica.cluster.admin.forwarded.pending
     forged = peer_messages.ForwardedReply(requests.Done(number, 99))
     node.receive(other.id, forged)
-    assert number in node.replica.cluster.admin._forwarded
+    assert number in node.replica.cluster.admin.forwarded.pending
     cluster.world.run_until(lambda: bool(replies), what="the leader has replied")
     assert isinstance(replies[0], requests.StatusReply)
+
+
+def test_a_forwarded_request_gets_one_reply_from_its_peer_while_it_waits() -> None:
+    """The reply has the id that the client chose. A copy of it is dropped, as is a reply after the wait has ended."""
+    outbox = ActionQueue()
+    forwarded = ForwardedRequests(outbox, numbers(1))
+    forwarded.forward(2, "patient", requests.CompactRequest(7))
+    forwarded.forward(2, "late", requests.CompactRequest(7), deadline=1.0)
+    first, second = forwarded.pending
+    assert [each.origin for each in forwarded.take(lambda each: each.deadline < 2.0)] == ["late"]
+    for peer, number, index in [(3, first, 10), (2, second, 11), (2, 7, 12), (2, first, 13), (2, first, 14)]:
+        forwarded.handle_reply(peer, requests.Done(number, index))
+    assert outbox.take(None).replies == [("patient", requests.Done(7, 13))]
 
 
 def test_one_process_of_a_node_at_a_time() -> None:

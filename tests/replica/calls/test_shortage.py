@@ -233,6 +233,21 @@ def test_a_snapshot_that_does_not_fit_leaves_room_for_deletes():
     assert error_of(cluster, b"SET a 1") is None
 
 
+def test_the_warning_of_a_snapshot_to_free_space_ends_when_there_is_room():
+    """An idle node takes no further snapshot that would end it."""
+    cluster = new_cluster(members=1, disk_reserve_bytes=64 * KIB)
+    node = cluster.wait_for_leader()
+    for number in range(20):
+        assert error_of(cluster, b"SET %d %b" % (number, bytes(16 * KIB))) is None
+    node.applier.state_machine.snapshot = lambda: [bytes(KIB)] * 16 * len(node.applier.state_machine)
+    fill(node, 120 * KIB)
+    cluster.world.run(5.0)
+    assert "will retry" in warnings(node)["snapshot"]
+    fill(node, 10_000 * KIB)
+    cluster.world.run(5.0)
+    assert warnings(node) == {}
+
+
 def test_a_leader_with_room_does_not_fill_the_disks_of_its_majority():
     """Once they were full, no delete could be committed."""
     cluster = new_cluster()

@@ -3,6 +3,7 @@
 import pytest
 
 from octopii.errors import ShuttingDown
+from octopii.jobs.messages import GetOutcome
 from octopii.replica.apply.members import Member
 from octopii.replica.apply.work import (
     BatchResult,
@@ -362,6 +363,29 @@ def test_a_query_about_a_lock_runs_only_when_its_subject_has_changed() -> None:
     assert run() == set(queries)
     served.part.on_client_disconnected("ann")
     assert not served.part._store_queries._queries
+
+
+def test_only_the_share_of_time_delays_the_next_holder_of_a_lock() -> None:
+    """A change of a key or a job starts no run before the end of the interval."""
+    served = Served()
+
+    def is_run_after(seconds: float, subjects: list[str]) -> bool:
+        served.parts.clock.now += seconds
+        served.part.on_applied(applied(revision := next(revisions), store_revision=revision, store_subjects=subjects))
+        served.turn()
+        if not served.submitted:
+            return False
+        served.part.on_result(ObserveResult([b""] * len(served.submitted.pop().queries), 1e-5, True, None))
+        return True
+
+    revisions = iter(range(1, 10))
+    for number, query in enumerate((GetTurn("\0a", 1), GetKey("k"), GetOutcome(1))):
+        served.subscribe("ann", number, encode(query), for_store=True)
+    served.confirm_reads()
+    assert is_run_after(1.0, [])
+    assert not is_run_after(1e-4, ["\0b", "job 1"])
+    assert is_run_after(0.0, ["\0a"])
+    assert not is_run_after(1e-5, ["\0a"])
 
 
 def test_waiters_for_locks_have_limits_of_their_own(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -167,7 +167,8 @@ def test_a_claim_that_has_ended_gets_no_job(event, at_leader):
     cluster.pass_time()
     assert worker.call.done
     assert not any(
-        node.replica.calls.claims.by_worker or node.replica.calls.claims.forwarded for node in cluster.nodes.values()
+        node.replica.calls.claims.by_worker or node.replica.calls.claims.forwarded.pending
+        for node in cluster.nodes.values()
     )
     cluster.enqueue()
     assert not cluster.released()

@@ -250,7 +250,7 @@ def test_no_empty_cluster_is_created_while_another_node_has_a_backup_to_restore(
     cluster.by_name[C].replica.cluster.joining.restores = True
     cluster.world.run(LONG)
     assert all(node.replica.identity.is_empty for node in cluster.running)
-    assert all(f"start {A} with --restore" in waits_for(node) for node in cluster.running)
+    assert all(f"start {A} with octopii serve --restore" in waits_for(node) for node in cluster.running)
 
 
 def test_waiting_for_another_reason_is_not_logged_as_resolved(caplog):

@@ -87,25 +87,48 @@ def test_a_date_that_is_ahead_goes_on_at_half_speed() -> None:
     assert leader.time == pytest.approx((26.0, 0.0), abs=1e-3)
 
 
-def test_a_tick_counts_as_one_tick_at_most() -> None:
+def test_a_tick_counts_as_two_intervals_at_most() -> None:
     """A leader that was paused has missed the calls that would have kept things alive, so that time does not count."""
     leader = Leader()
     leader.run(1.0)
     before = leader.time[0]
     leader.clock.now += 60.0
-    assert leader.time[0] == pytest.approx(before + leader.config.tick_interval)
+    assert leader.time[0] == pytest.approx(before + 2 * leader.config.tick_interval)
     leader.replicated_clock.tick()
-    assert leader.time[0] <= before + 2 * leader.config.tick_interval
+    assert leader.time[0] == pytest.approx(before + 2 * leader.config.tick_interval)
+
+
+def test_time_never_runs_faster_than_the_clock() -> None:
+    """An entry that is written while a tick is overdue must not get a delay or a lease that ends too early."""
+    for lateness in (0.5, 1.5, 100.0):
+        leader = Leader()
+        leader.run(1.0)
+        leader.clock.now += (1 + lateness) * leader.config.tick_interval
+        before = leader.time[0]
+        leader.replicated_clock.tick()
+        leader.run(1.0)
+        assert leader.time[0] - before == pytest.approx(1.0)
 
 
 def test_late_ticks_lose_no_time() -> None:
-    """Timers are often late by a part of a tick. The next tick makes up for it."""
+    """Timers are often late by a part of a tick."""
     leader = Leader()
     tick = leader.config.tick_interval
     for number in range(1, 1001):
         leader.clock.now = leader.start + (number + 0.4 * (number % 3)) * tick
         leader.replicated_clock.tick()
     assert leader.time[0] == pytest.approx(1000 * tick, abs=2 * tick)
+
+
+def test_time_advances_between_ticks_after_a_pause() -> None:
+    """Otherwise it would move in steps of a tick, and the period of a rate would be wrong by that much."""
+    leader = Leader()
+    leader.run(1.0)
+    leader.clock.now += 60.0
+    leader.replicated_clock.tick()
+    before, half = leader.time[0], leader.config.tick_interval / 2
+    leader.clock.now += half
+    assert leader.time[0] == pytest.approx(before + half)
 
 
 def test_time_stands_still_while_no_calls_are_accepted() -> None:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from octopii.replica.integrity.replay import CHECKPOINT_SECONDS
+from octopii.replica.integrity.checkpointer import CHECKPOINT_SECONDS
 from octopii.wire.requests import (
     ChangeMembership,
     Consistency,

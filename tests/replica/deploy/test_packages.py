@@ -59,6 +59,7 @@ def test_a_new_version_of_a_package_gets_a_switch(create, kills):
     assert restart(cluster, 3, "a", STRICTER, rules="2", kills=kills)
     assert (states(cluster), order(cluster, 20)) == (["active", "active", "standby"], "a20")
     assert restart(cluster, 2, "a", STRICTER, rules="2", kills=kills)
+    cluster.settle()  # node 3 may return a moment after node 2
     assert (states(cluster), order(cluster, 1)) == (["standby", "active", "active"], "b1")
     assert not roll(cluster, "a", rules="1", kills=kills)
     assert [listed(cluster, each) for each in cluster.nodes] == [["a50", "a20", "b1"]] * 3

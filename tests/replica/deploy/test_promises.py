@@ -2,7 +2,10 @@
 
 import msgspec
 
+from octopii.errors import LogFull
+from octopii.replica.disk import checkpoint
 from octopii.version import CLUSTER_VERSION
+from octopii.wire.entries import CompareDigests
 from octopii.wire.peer_messages import MemberStatus
 from octopii.wire.requests import Consistency, Query, QueryReply
 from tests.replica.deploy.rollouts import Shop, active, is_ready, order, restart, start, started
@@ -20,6 +23,10 @@ def with_learner(members):
 def answers(cluster, node, consistency):
     query = Query(request_id=1, consistency=consistency, commands=[Shop.listed.encode()])
     return isinstance(cluster.reply(node, query), QueryReply)
+
+
+def refuse(*_):
+    raise LogFull("the disk is full", path="log", needed=1)
 
 
 def test_a_query_that_waits_behind_the_switch_gets_no_result():
@@ -61,6 +68,43 @@ def test_a_promise_is_reported_only_when_it_is_on_disk():
     node.stall_disk(False)
     cluster.world.run(0.3)
     assert node.replica.deploy.report.answered
+
+
+def test_a_promise_that_a_full_disk_has_delayed_needs_its_own_sync(monkeypatch):
+    """The sync that is running when it is written at last does not cover it."""
+    cluster = started()
+    node = cluster.nodes[3]
+    node.stop()
+    with monkeypatch.context() as patch:
+        patch.setattr(checkpoint, "replace_record", refuse)
+        start(cluster, 3, "b")
+        cluster.world.run(0.3)
+        writer = node.replica.core.writer
+        cluster.leader.replica.calls.proposals.propose_system(CompareDigests())  # any entry makes the node sync
+        cluster.world.run_until(lambda: writer.running_sync is not None)
+    earlier = writer.running_sync
+    node.replica.integrity.tick()
+    cluster.world.run_until(lambda: writer.running_sync is not earlier)
+    node.stall_disk(True)
+    cluster.world.run(0.3)
+    assert (node.replica.deploy.report.is_standby, node.replica.deploy.report.answered) == (True, None)
+    node.stall_disk(False)
+    cluster.world.run(0.3)
+    assert node.replica.deploy.report.answered
+
+
+def test_a_clean_stop_is_recorded_although_the_disk_was_full_just_before(monkeypatch):
+    """No tick lies between the end of the shortage and the stop."""
+    cluster = started(1)
+    node = cluster.nodes[1]
+    with monkeypatch.context() as patch:
+        patch.setattr(checkpoint, "replace_record", refuse)
+        order(cluster, 5)
+        cluster.world.run(1.5)
+    applied = node.replica.core.pipeline.applied_index
+    node.stop()
+    start(cluster, 1, "a")
+    assert node.replica.integrity.checkpointer.stopped_at >= applied
 
 
 def test_a_promise_holds_while_a_standby_leads():

@@ -7,7 +7,7 @@ import pytest
 
 from octopii import CommandError, NotApplied, TypedStateMachine, command, migrates, query
 from octopii.machines import KvStateMachine
-from octopii.replica.integrity.replay import CHECKPOINT_SECONDS
+from octopii.replica.integrity.checkpointer import CHECKPOINT_SECONDS
 from octopii.sim.world.node import Release
 from tests.replica.deploys import (
     add_learner,

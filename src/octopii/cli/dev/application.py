@@ -16,7 +16,7 @@ from octopii.errors import ConfigError
 
 INTERRUPT_SECONDS = 2.0
 TERMINATE_SECONDS = 10.0
-"""Seconds that the processes have to end after Ctrl-C, and then after SIGTERM."""
+"""Seconds that the processes have to end after a signal that they may have got too, and then after SIGTERM."""
 
 WATCH_SECONDS = 0.5
 """Seconds between two searches for descendants. One whose parent has ended could not be found any more."""
@@ -51,7 +51,7 @@ class Application:
         self._family &= {each.pid for each in running}
 
     def stop(self, *, is_interrupted: bool) -> None:
-        """End all its processes. If it `is_interrupted`, the terminal may already have told them."""
+        """End all its processes. If it `is_interrupted`, the same signal may already have reached them."""
         if is_interrupted:
             self._signal_until_gone(0, INTERRUPT_SECONDS)
         self._signal_until_gone(signal.SIGTERM, TERMINATE_SECONDS)

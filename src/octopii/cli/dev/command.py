@@ -13,11 +13,12 @@ from typing import Annotated
 
 import typer
 
+from octopii.base.network import parse_address
 from octopii.cli.common import DEFAULT_CLUSTER, DEFAULT_MACHINE, fail, one_line_errors
 from octopii.cli.dev.directory import NAME, DevDirectory
 from octopii.cli.dev.session import Session, say
 from octopii.cli.exit_codes import EXIT_NETWORK
-from octopii.config import parse_address
+from octopii.cli.stop_requests import StopRequests
 from octopii.errors import ConfigError
 from octopii.walrus.filesystem import require_unix
 
@@ -36,6 +37,7 @@ def dev(
     worker: Annotated[
         list[str] | None, typer.Option(metavar="MODULE", help="Run the tasks of this module; repeat for each.")
     ] = None,
+    renamed_from: Annotated[str, typer.Option(metavar="CLASS", help="Previous name of the class, if renamed.")] = "",
     reset: Annotated[bool, typer.Option("--reset", help=f"First delete the data in {NAME}.")] = False,
     bind: Annotated[str, typer.Option(metavar="HOST:PORT", help="Address of the node.")] = DEFAULT_CLUSTER,
     http: Annotated[str, typer.Option(metavar="HOST:PORT", help="Address of the status page.")] = "127.0.0.1:8001",
@@ -66,6 +68,7 @@ def dev(
                 name: value for name, value in os.environ.items() if not name.startswith(_OF_ANOTHER_CLUSTER)
             }
             options = {"bind": bind, "http": http, "data-dir": directory.data, "state-machine": state_machine}
+            options["renamed-from"] = renamed_from
             session = Session(
                 node=["serve", "--initial-leader", *(f"--{name}={value}" for name, value in options.items())],
                 worker=["worker", f"--grace={WORKER_GRACE}", "--", *worker] if worker else [],
@@ -80,10 +83,10 @@ def dev(
 def _run(session: Session, changes: Iterator[list[str]], *, has_command: bool) -> int:
     """Run until a signal comes or the application ends, and return the exit code. A second signal kills."""
     is_unattended = not os.isatty(0)  # as in CI, where nobody would correct an error
-    received: list[int] = []
+    received, requests = list[int](), StopRequests()
 
     def on_signal(number: int, _frame: object) -> None:
-        if received:
+        if requests.add_signal() and received:
             session.kill()
         received.append(number)
 
@@ -103,7 +106,7 @@ def _run(session: Session, changes: Iterator[list[str]], *, has_command: bool) -
                 raise ConfigError("without a terminal, octopii dev does not wait for a correction")
         return (128 + received[0]) * has_command if received else session.exit_code or 0
     finally:
-        session.stop(is_interrupted=signal.SIGINT in received)
+        session.stop(is_interrupted=bool(received))
 
 
 def _changed_files() -> Generator[list[str], None, None]:

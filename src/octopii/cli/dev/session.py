@@ -6,6 +6,7 @@ import sys
 import time
 from collections.abc import Mapping, Sequence
 
+from octopii.base.advice import DEV_VARIABLE, WAIT_FOR_REPLAY
 from octopii.cli.dev.application import Application
 from octopii.cli.dev.directory import DevDirectory
 from octopii.cli.dev.services import Service
@@ -14,9 +15,11 @@ from octopii.cli.terminal import one_line
 SLOW_START_SECONDS = 10.0
 """Seconds after which the user is told why the node does not serve yet."""
 
-_MISFIT = (
-    "the code does not fit the stored data, which is unchanged. Undo the edit, or add a migration (see "
-    "docs/migrations.md), or press Ctrl-C and start with --reset to delete the data"
+_RESET = "If the data does not matter, press Ctrl-C and start with --reset"
+_MISFIT = "the code does not fit the stored data, which is unchanged: add a migration (see docs/deploy.md)"
+_ACCEPTED = (
+    "the node has applied its latest commands again with the current code, and continues with the data; "
+    "these commands may have had another effect this time"
 )
 
 
@@ -47,42 +50,58 @@ class Session:
         self._status = ""
         self._complain_at: float | None = None
         self._has_served = False  # since the last restart
+        self._accepts_replay = False  # only in this run of the node
         self.has_failed: bool = False
-        """Whether the node or the worker has ended by itself."""
+        """Whether the node or the worker has ended by itself, or the node has halted at its start."""
 
     @property
     def exit_code(self) -> int | None:
         """That of the application, as a shell gives it; None until it has ended."""
         return None if self._application is None else self._application.exit_code
 
-    def restart(self) -> None:
+    def restart(self, *, accept_replay: bool = False) -> None:
         """Start the node anew. The worker follows when it serves."""
         self._stop_services()
         self._read_notices()
         self._directory.mark()
-        self._has_served = False
+        self._has_served, self._accepts_replay = False, accept_replay
         self._status, self._complain_at = "it has not started", time.monotonic() + SLOW_START_SECONDS
-        self._node = Service(self._node_arguments, {**self._environment, "NOTIFY_SOCKET": self._notices.getsockname()})
+        environment = {**self._environment, "NOTIFY_SOCKET": self._notices.getsockname(), DEV_VARIABLE: "1"}
+        self._node = Service([*self._node_arguments, *["--accept-replay"] * accept_replay], environment)
 
     def check(self) -> None:
         """React to what the processes have done. Raises `ConfigError` if the application cannot be started."""
         if self._node is not None and self._node.has_ended:
             node = self._node
             self._stop_services()
-            self.has_failed, is_misfit = True, not self._has_served and str(self._directory.data) in node.error
-            say(_MISFIT if is_misfit else "the node has stopped; save a file to start it again")
+            self.has_failed = True
+            say(self._advice_after(node.error))
         elif self._read_notices():
             self._complain_at, self._has_served = None, True
+            if self._accepts_replay:
+                say(_ACCEPTED)
             self._start_clients()
+        elif self._status.endswith(WAIT_FOR_REPLAY) and not self._accepts_replay:
+            self.restart(accept_replay=True)
+        elif self._node is not None and (self._node.is_halted or self._node.is_blocked):  # it has said what to do
+            self.has_failed |= self._node.is_halted and not self._has_served
         elif self._complain_at is not None and time.monotonic() > self._complain_at:
             self._complain_at = None
-            say(f"the node does not serve yet: {self._status}. If that lasts, {_MISFIT}")
+            say(f"the node does not serve yet: {self._status}")
         if self._application is not None:
             self._application.watch()
         if self._worker is not None and self._worker.has_ended:
             self._worker.stop()
             self._worker, self.has_failed = None, True
             say("the worker has stopped; save a file to start it again")
+
+    def _advice_after(self, error: str) -> str:
+        """Return what to do after the node has ended with this error."""
+        if self._has_served or str(self._directory.data) not in error:
+            return "the node has stopped; save a file to start it again"
+        if "cannot restore the snapshot" in error:
+            return f"{_MISFIT}. {_RESET}"
+        return f"the node has stopped, and its data is unchanged: follow the advice above. {_RESET}"
 
     def _read_notices(self) -> bool:
         """Return whether the node has just become ready."""
@@ -106,7 +125,7 @@ class Session:
         self._node = self._worker = self._complain_at = None
 
     def stop(self, *, is_interrupted: bool) -> None:
-        """End all processes, the node last. If it `is_interrupted`, the terminal may have told the application."""
+        """End all processes, the node last. If it `is_interrupted`, the application may have got the signal too."""
         if self._application is not None:
             self._application.stop(is_interrupted=is_interrupted)
         self._stop_services()

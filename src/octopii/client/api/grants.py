@@ -63,7 +63,7 @@ def grant_from_fence(fence: Fence, *, may_be_repetition: bool = False) -> Grant:
     The repetition of a call is sent in any case, because its first try may have been applied.
     """
     grant: Grant = check_fence(fence)._grant()
-    grant.lease._check_own()
+    grant.lease.check_own()
     if not may_be_repetition and (grant.is_released or grant.lease.is_lost):
         raise grant.not_held_error()
     return grant
@@ -88,7 +88,7 @@ class Holding(msgspec.Struct, eq=False):
     def is_held(self) -> bool:
         """Whether the lock is neither released nor lost."""
         lease = self.lease()
-        return lease is not None and lease._is_renewed
+        return lease is not None and lease.is_renewed
 
     @property
     def is_needed(self) -> bool:

@@ -111,6 +111,7 @@ class EndpointSelector:
         self._refusals = 0
         self._refused: dict[str, tuple[RefusedError, int]] = {}  # configured address -> last refusal, count in a row
         self._next_move = 0.0
+        self._early_hint: tuple[int, str] | None = None  # waits for `_next_move`, because no node repeats a hint
         self._untried_count = 0  # addresses left to try while the node in use does not reply
         self._is_redial_due = False  # whether the next dial is a second one of the address in use
         self._redials = 0  # in the current search
@@ -221,6 +222,7 @@ class EndpointSelector:
         If hints keep coming with refusals, a short wait remains. Otherwise a try would always be in flight, and a call
         that times out could not tell that it was not applied.
         """
+        self._early_hint = None
         if not leader:
             return
         endpoint = self._endpoints.get(self.current) if self.current is not None else None
@@ -233,6 +235,7 @@ class EndpointSelector:
         if not address or self._avoided.get(address, 0.0) > now or self._connecting is not None:
             return
         if now < self._next_move:
+            self._early_hint = leader, address
             return
         self._next_move = now + self._settings.reconnect_delay_min  # two nodes may each take the other for the leader
         self._add_discovered(address)
@@ -248,7 +251,7 @@ class EndpointSelector:
     @property
     def draining(self) -> bool:
         """Whether there are connections that the client has switched away from."""
-        return len(self._endpoints) > 1 and any(
+        return len(self._endpoints) > (self.current is not None) and any(
             endpoint.state is _State.DRAINING for endpoint in self._endpoints.values()
         )
 
@@ -265,14 +268,14 @@ class EndpointSelector:
         """Close all connections."""
         self.actions += [Disconnect(address) for address in self._endpoints]
         self._endpoints.clear()
-        self._connecting = None
+        self._connecting = self._early_hint = None
         self.current = None
 
     def next_wake(self, now: float, *, wanted: bool) -> float:
         """Return the next time at which there is work, or infinity. `wanted`: whether there is anything to send."""
-        wake = math.inf
+        wake = math.inf if self._early_hint is None else self._next_move
         if self._connecting is not None:
-            wake = self._connecting.since + self._connecting.timeout
+            wake = min(wake, self._connecting.since + self._connecting.timeout)
         if wanted and self.backoff_until > now and (self.current is not None or self._connecting is None):
             wake = min(wake, self.backoff_until)
         return wake
@@ -329,7 +332,9 @@ class EndpointSelector:
             self._back_off((self._failures - 1) // len(self._configured), now)
 
     def tick(self, now: float) -> None:
-        """Give up an address that takes too long to connect, and stop avoiding addresses whose time is over."""
+        """Follow a hint that came too early, give up an address that is slow to connect, and stop avoiding others."""
+        if self._early_hint is not None and now >= self._next_move:
+            self.on_leader_hint(*self._early_hint, now)
         if self._connecting is not None and now >= self._connecting.since + self._connecting.timeout:
             self.abandon(self._connecting.name, now)
         for address in [address for address, until in self._avoided.items() if until <= now]:

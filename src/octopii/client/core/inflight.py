@@ -418,7 +418,8 @@ class InflightRequests:
         """Return the actions to execute, in this order: send, dial, close."""
         endpoints = self.endpoints
         if endpoints.draining:
-            busy = {pending.address for pending in self._outstanding.values()} | {pin.address for pin in self._pins}
+            in_flight = (*self._outstanding.values(), *self.subscriptions.values())
+            busy = {pending.address for pending in in_flight} | {pin.address for pin in self._pins}
             for address in endpoints.close_drained(busy):
                 self._silent_since.pop(address, None)
         actions: list[SendRequests | ConnectionAction] = []

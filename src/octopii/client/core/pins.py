@@ -4,7 +4,8 @@ Usually the client closes the connection to a node that it has switched away fro
 `Pin` of the node exists. If the connection breaks, pinned queries go to the node in use, as all others do.
 """
 
-from octopii.client.core.session import PendingRequest
+from octopii.client.core.session import PendingCall, PendingRequest
+from octopii.wire.requests import Request
 
 
 class Pin:
@@ -12,8 +13,19 @@ class Pin:
 
     address: str = ""
 
+    def is_needed(self, result: bytes) -> bool:
+        """Whether queries follow this first result. If not, a spare connection may leave the pin without a node."""
+        return True
+
 
 class PinnedQuery(PendingRequest):
     """Carries a query with a pin."""
 
     pin: Pin
+
+
+def pending_request(call: PendingCall, request: Request, pin: Pin | None) -> PendingRequest:
+    """Return what carries a request, with its pin if it has one."""
+    if pin is None:
+        return PendingRequest(call=call, template=request)
+    return PinnedQuery(call=call, template=request, pin=pin)

@@ -38,7 +38,7 @@ from octopii.client.core.inflight import InflightRequests, SendRequests
 from octopii.client.core.lease_keeper import HeldLease, LeaseKeeper
 from octopii.client.core.limits import ClientLimits, ConnectionSettings
 from octopii.client.core.pending_calls import CallResult, FailedCall, FinishedCalls, PendingCalls
-from octopii.client.core.pins import Pin, PinnedQuery
+from octopii.client.core.pins import Pin, pending_request
 from octopii.client.core.retries import RetryPolicy
 from octopii.client.core.session import (
     PausedCommands,
@@ -185,21 +185,18 @@ class ClientProtocol:
         A request that is not limited is sent even if too many calls are in progress, and does not count among them.
         """
         call = self._calls.add([], size, deadline, is_limited)
-        if pin is None:
-            call.pending_send = PendingRequest(call=call, template=request)
-        else:
-            call.pending_send = PinnedQuery(call=call, template=request, pin=pin)
+        call.pending_send = pending_request(call, request, pin)
         self._inflight.submit(call.pending_send)
         return call.id
 
-    def adopt(self, request: Query, address: str, *, now: float, deadline: float) -> int:
+    def adopt(self, request: Query, address: str, *, now: float, deadline: float, pin: Pin | None = None) -> int:
         """Take over a query that was sent to the node at `address` on a spare connection; returns the call's id.
 
         Its request id is `FIRST_ADOPTED_ID` or more. Report its replies as coming from `address`, and the end of that
         connection with `resend`. Raises as `query` does.
         """
         call = self._calls.add([], sum(map(len, request.commands)), deadline, False)
-        call.pending_send = PendingRequest(call=call, template=request)
+        call.pending_send = pending_request(call, request, pin)
         self._inflight.adopt(call.pending_send, request.request_id, address, now)
         return call.id
 

@@ -3,15 +3,22 @@
 So it stops and deletes its files even if the tests are killed. In a process of its own, it is safe from their mocks.
 """
 
+import logging
 import pkgutil
 import sys
 import tempfile
 from functools import partial
+from typing import Any
 
-from octopii import BlockingNode, Config, NoFsync, sql
+from octopii import NoFsync, sql
 from octopii.machines import CompositeStateMachine
+from octopii.testing.cluster import LocalCluster
 
-_DISK_RESERVE_BYTES = 64 << 10  # tests should also run on a disk that is nearly full
+_SETTINGS: dict[str, Any] = {
+    "fsync_schedule": NoFsync(),
+    "election_timeout": 1.0,  # the default; a single node gains nothing from quick elections
+    "stop_timeout": 5.0,  # the data is deleted anyway, and a command may hang
+}
 
 
 def _serve(state_machine: str, part: str) -> None:
@@ -20,19 +27,14 @@ def _serve(state_machine: str, part: str) -> None:
     if part and isinstance(factory, type) and issubclass(factory, sql.SqliteStateMachine):
         for name in reversed(part.split(":")):
             factory = partial(CompositeStateMachine, {name: factory})
-    with tempfile.TemporaryDirectory(prefix="octopii-test-") as directory:
-        config = Config(
-            bind_addr="127.0.0.1:0",
-            data_dir=directory,
-            is_initial_leader=True,
-            fsync_schedule=NoFsync(),
-            disk_low_water_bytes=0,
-            disk_reserve_bytes=_DISK_RESERVE_BYTES,
-        )
-        with BlockingNode(config, factory()) as node:
-            output.write(f"{node.address}\n")
-            output.flush()
-            sys.stdin.readline()
+    with (
+        tempfile.TemporaryDirectory(prefix="octopii-test-") as directory,
+        LocalCluster(factory, directory=directory, nodes=1, **_SETTINGS) as cluster,
+    ):
+        output.write(f"{cluster.addresses[1]}\n")
+        output.flush()
+        sys.stdin.readline()
+        logging.disable(logging.WARNING)  # advice on saving the data would be of no use
 
 
 if __name__ == "__main__":

@@ -32,6 +32,13 @@ function jobRow(job, {state, task}) {
   ];
 }
 
+function whyNoJobs({state = "", queue, task, before}, counts) {
+  if (task && STATES.every(each => !counts[each])) {
+    return `No job${queue ? " of this queue" : ""} has a task named ${oneLine(task)}. The filter needs the full name, which usually begins with the module.`;
+  }
+  return `There are no ${before ? "older " : ""}${state} jobs ${queue || task ? describeFilter({queue, task}) : ""}`.trim() + ".";
+}
+
 const jobsView = {
   title: () => "Jobs",
   command: ({state, queue, task}) => commandLine("job list", {state, queue, task}),
@@ -53,8 +60,7 @@ const jobsView = {
     }
   },
   body: (parameters, found) => [
-    listCard(["Task", "Queue", "State", "Attempts", ""], found.jobs.map(job => jobRow(job, parameters)), "jobs",
-      `There are no ${parameters.before ? "older " : ""}${parameters.state ?? ""} jobs ${parameters.queue || parameters.task ? describeFilter(parameters) : ""}`.trim() + "."),
+    listCard(["Task", "Queue", "State", "Attempts", ""], found.jobs.map(job => jobRow(job, parameters)), "jobs", whyNoJobs(parameters, found.counts)),
     pager("jobs", parameters, "before", found.next, ["Newest", "Older"]),
   ],
 };

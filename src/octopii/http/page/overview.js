@@ -151,7 +151,8 @@ function showOverview() {
     if (!$("overview").hidden) document.title = `⚠ ${$("headline").textContent}`;
     return;
   }
-  const all = members(status), [headline, summary] = describe(status, all), warnings = Object.entries(status.warnings);
+  const all = members(status), [headline, summary] = describe(status, all);
+  const warnings = Object.entries(status.warnings).filter(([key]) => !(status.cluster_halted && ["apply", "deploy"].includes(key)));
   const isWell = !warnings.length && !jobWarnings().length && all.every(member => !member.away) && status.leader;
   if (!$("overview").hidden) document.title = `${isWell ? "" : "⚠ "}${headline} · Octopii`;
   patch($("headline"), [new Text(headline)]);

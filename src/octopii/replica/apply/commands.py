@@ -33,12 +33,11 @@ from octopii.state_machine import StateMachine, unwrap
 from octopii.version import TRANSACTIONS_VERSION
 from octopii.wire.entries import (
     ApplyFailedResult,
+    BatchWithConditions,
     BatchWithHeaders,
     CommandBatch,
     CommandErrorResult,
     CommandResult,
-    ConditionalBatch,
-    ConditionalStoreBatch,
     DeclaredErrorResult,
     StoreBatch,
     WaitingClaim,
@@ -108,95 +107,73 @@ class CommandRunner:
         """The last entry for which this process has run the user's code."""
 
     def run_batch(self, entry: Entry, batch: CommandBatch, position: int, report: ApplyReport) -> None:
-        """Run a batch that begins at `position` in its entry, unless its session or its conditions rule that out."""
-        state = self._state
+        """Take a batch that begins at `position` in its entry through the three stages: admit, run and record."""
+        reply = self._admit(entry.index, batch)
+        if reply is None:
+            results = self._run(entry.index, batch, position, report)
+            if self._state.failure is not None:
+                return
+            self._record(entry.index, batch, position, results)
+            report.commands += len(results)
+            reply = BatchResult(batch.session, batch.base_sequence, results)
+        report.results.append(reply)
+
+    # --- admit --------------------------------------------------------------------------------------------------------
+
+    def _admit(self, index: int, batch: CommandBatch) -> BatchResult | None:
+        """Return None if the batch has to run. If its session, a pause or a condition prevents that, return why."""
+        state, session, first = self._state, batch.session, batch.base_sequence
+        now_ns = state.time.monotonic
         verdict, cached = state.sessions.begin(
-            batch.session,
-            first=batch.base_sequence,
-            count=len(batch.commands),
-            acked=batch.acked,
-            now_ns=state.time.monotonic,
+            session, first=first, count=len(batch.commands), acked=batch.acked, now_ns=now_ns
         )
-        batch_results = report.results
-        is_stopped = (state.paused_at or not state.gate.is_open) and not isinstance(batch, StoreBatch)
-        if is_stopped and verdict is NEW and not self._may_run(entry.index):
-            verdict = BatchVerdict.PAUSED
         if verdict is not NEW:
-            batch_results.append(BatchResult(batch.session, batch.base_sequence, cached, verdict))
-            return
+            return BatchResult(session, first, cached, verdict)
+        is_stopped = (state.paused_at or not state.gate.is_open) and not isinstance(batch, StoreBatch)
+        if is_stopped and not self._may_run(index):
+            return BatchResult(session, first, cached, BatchVerdict.PAUSED)
         if not batch.commands:
-            batch_results.append(BatchResult(batch.session, batch.base_sequence, []))
-            return
-        keys, now_ns = state.built_in.idempotency, state.time.monotonic
-        conditional = batch if type(batch) is ConditionalBatch or type(batch) is ConditionalStoreBatch else None
-        headers = None
-        if type(batch) is BatchWithHeaders:
-            conditional, headers = batch, {position + first: each for first, each in batch.headers.items()}
-        if conditional is not None and (
-            instead := check_conditions(conditional, state.built_in, now_ns, state.program)
+            return BatchResult(session, first, [])
+        if isinstance(batch, BatchWithConditions) and (
+            instead := check_conditions(batch, state.built_in, now_ns, state.program)
         ):
-            state.sessions.record(batch.session, first=batch.base_sequence, results=instead)
-            batch_results.append(BatchResult(batch.session, batch.base_sequence, instead))
-            return
-        if entry.index in self._skip_entries:
-            full_results: list[CommandResult] = [ApplyFailedResult("Skipped")] * len(batch.commands)
-        elif type(batch) is StoreBatch or type(batch) is ConditionalStoreBatch:
-            built_in, minimum_ttl = state.built_in, batch.minimum_ttl_ns / 1e9
-            full_results = self._run_commands(
-                entry, batch.commands, position, lambda command: built_in.apply(command, minimum_ttl), report
-            )
-        else:
-            self.last_command_index, state.is_initial = entry.index, False
-            full_results = self._run_commands(entry, batch.commands, position, self._apply_command, report, headers)
-        if state.failure is not None:
-            return
-        report.commands += len(full_results)
-        cached, kinds = (
-            full_results,
-            {type(full_results[0])} if len(full_results) == 1 else set(map(type, full_results)),
-        )
-        if ApplyFailedResult in kinds:
-            cached = [ApplyFailedResult(a.exception) if type(a) is ApplyFailedResult else a for a in full_results]
-        if conditional is not None:
-            keep_result(conditional, keys, now_ns, state.program, cached[0])
-        compared = state.writes.take_results(cached, entry.index, position) if self._tally.methods else cached
-        if kinds != _ONLY_BYTES and state.built_in.version >= TRANSACTIONS_VERSION:
-            compared = [each if type(each) is bytes else REJECTED for each in compared]
-        elif DeclaredErrorResult in kinds:  # two versions of a program may differ in which errors are declared
-            compared = [CommandErrorResult(a.text) if type(a) is DeclaredErrorResult else a for a in cached]
-        state.add_results(compared)
-        if self._tally.changed_rows:
-            state.add_results([state.writes.take_changed_rows()])
-        state.sessions.record(batch.session, first=batch.base_sequence, results=cached)
-        batch_results.append(BatchResult(batch.session, batch.base_sequence, full_results))
+            state.sessions.record(session, first=first, results=instead)
+            return BatchResult(session, first, instead)
+        return None
 
     def _may_run(self, index: int) -> bool:
         """Whether the user's code runs for this entry: commands may be paused, held, or those of another program."""
         state = self._state
         return not state.paused_at and (state.gate.is_open or state.gate.admits(index))
 
+    # --- run ----------------------------------------------------------------------------------------------------------
+
+    def _run(self, index: int, batch: CommandBatch, position: int, report: ApplyReport) -> list[CommandResult]:
+        """Pass the commands to the built-in state or to the user's state machine, unless the entry is skipped."""
+        if index in self._skip_entries:
+            return [ApplyFailedResult("Skipped")] * len(batch.commands)
+        if isinstance(batch, StoreBatch):
+            built_in, minimum_ttl = self._state.built_in, batch.minimum_ttl_ns / 1e9
+            return self._run_commands(index, batch, position, lambda each: built_in.apply(each, minimum_ttl), report)
+        self.last_command_index, self._state.is_initial = index, False
+        return self._run_commands(index, batch, position, self._apply_command, report)
+
     def _run_commands(
-        self,
-        entry: Entry,
-        commands: list[bytes],
-        position: int,
-        apply: Callable[[bytes], bytes],
-        report: ApplyReport,
-        headers: dict[int, bytes] | None = None,
+        self, index: int, batch: CommandBatch, position: int, apply: Callable[[bytes], bytes], report: ApplyReport
     ) -> list[CommandResult]:
-        """Run commands from `position` in their entry on. The keys of `headers` are such positions, too."""
+        """Run the commands, until one stops this replica. Every call in this loop is paid for by every command."""
         state = self._state
         results: list[CommandResult] = []
         append, at, timer = results.append, state.driver.enter_command, self._timer
         slow, room, running = self._slow_seconds, MAX_BATCH_RESULT_BYTES, self._running
+        headers = batch.headers if type(batch) is BatchWithHeaders else None
         began = before = timer()
         enqueued, is_typed = self.outbox.calls, state.program.callers is not None
-        for command in commands:
-            at(position)
+        for number, command in enumerate(batch.commands):
+            at(position + number)
             running.command = command
-            if headers and position in headers:
-                self.outbox.headers = headers[position]
-            position += 1
+            if headers and number in headers:
+                self.outbox.headers = headers[number]
             try:
                 if is_typed and command[:MARK_BYTES] == REFUSED and (logged := state.program.refusal(command)):
                     raise logged
@@ -207,25 +184,15 @@ class CommandRunner:
                     self._commit_jobs()
                 room -= len(result)
                 append(result if room >= 0 else _NO_ROOM)
-            except CommandError as refusal:
-                if self._stops_at_migrated(entry.index, refusal):
-                    break
-                if state.program.lacks_command(command, refusal, state.built_in.version):
-                    state.failure = missing_command_failure(entry.index, state.state_machine, refusal)
-                    break
-                append(command_error_result(refusal))
             except BaseException as error:  # noqa: BLE001  (SystemExit and the like must not end the apply thread)
-                if is_local_error(error):
-                    state.fail(entry.index, error)
+                if (rejection := self._result_from_error(index, command, error)) is None:
                     break
-                if self._stops_at_migrated(entry.index, error):
-                    break
-                append(state.exception_result("apply", entry.index, error))
+                append(rejection)
             if enqueued:
                 self.outbox.discard()
             now = timer()
             if now - before > slow:
-                report.slow.append((entry.index, len(command), now - before))
+                report.slow.append((index, len(command), now - before))
             before = now
         if enqueued:  # by a command that has stopped this replica
             self.outbox.discard()
@@ -233,15 +200,49 @@ class CommandRunner:
         report.seconds += before - began
         return results
 
+    def _result_from_error(self, index: int, command: bytes, error: BaseException) -> CommandResult | None:
+        """Follow the table at the top of this file. Return None if the error has stopped this replica."""
+        state = self._state
+        if not isinstance(error, CommandError) and is_local_error(error):
+            state.fail(index, error)
+        elif state.sessions.is_migrated_entry:
+            state.failure = migrated_failure(index, error)
+        elif not isinstance(error, CommandError):
+            return state.exception_result("apply", index, error)
+        elif state.program.lacks_command(command, error, state.built_in.version):
+            state.failure = missing_command_failure(index, state.state_machine, error)
+        else:
+            return command_error_result(error)
+        return None
+
     def _commit_jobs(self) -> None:
         """Make the jobs of a command that has succeeded. Replicas compare them like results."""
         self._state.add_results([self.outbox.commit()])
 
-    def _stops_at_migrated(self, index: int, error: BaseException) -> bool:
-        state = self._state
-        if state.sessions.is_migrated_entry:
-            state.failure = migrated_failure(index, error)
-        return state.failure is not None
+    # --- record -------------------------------------------------------------------------------------------------------
+
+    def _record(self, index: int, batch: CommandBatch, position: int, results: list[CommandResult]) -> None:
+        """Keep the results for the idempotency key and the session, and add them to the digest that replicas compare.
+
+        The text of an unexpected exception may differ between replicas, so none of the three gets it.
+        """
+        state, cached = self._state, results
+        kinds = {type(results[0])} if len(results) == 1 else set(map(type, results))
+        if ApplyFailedResult in kinds:
+            cached = [ApplyFailedResult(a.exception) if type(a) is ApplyFailedResult else a for a in results]
+        if isinstance(batch, BatchWithConditions):
+            keep_result(batch, state.built_in.idempotency, state.time.monotonic, state.program, cached[0])
+        compared = state.writes.take_results(cached, index, position) if self._tally.methods else cached
+        if kinds != _ONLY_BYTES and state.built_in.version >= TRANSACTIONS_VERSION:
+            compared = [each if type(each) is bytes else REJECTED for each in compared]
+        elif DeclaredErrorResult in kinds:  # two versions of a program may differ in which errors are declared
+            compared = [CommandErrorResult(a.text) if type(a) is DeclaredErrorResult else a for a in cached]
+        state.add_results(compared)
+        if self._tally.changed_rows:
+            state.add_results([state.writes.take_changed_rows()])
+        state.sessions.record(batch.session, first=batch.base_sequence, results=cached)
+
+    # --- compaction ---------------------------------------------------------------------------------------------------
 
     def compact(self, index: int) -> None:
         """Run the `compact` of the user's state machine. Its exceptions mean the same as those of a command."""

@@ -40,9 +40,7 @@ class EntryRunner:
     def apply(self, work: ApplyWork) -> ApplyResult:
         """Apply the entries that the state does not include yet, until one of them stops this replica."""
         state = self._state
-        self._report = report = ApplyReport()
-        built_in, store = state.built_in, state.built_in.store
-        revision_before = store.revision
+        self._report, revision_before = ApplyReport(), state.built_in.store.revision
         for entry in work.entries:
             if state.failure is not None:
                 break
@@ -51,6 +49,12 @@ class EntryRunner:
             self._apply_entry(entry, work)
             if self.expected is not None and self.expected.index == state.index:
                 self._check_replay(self.expected)
+        return self._take_result(revision_before)
+
+    def _take_result(self, revision_before: int) -> ApplyResult:
+        """Tell the node's thread what the entries have changed, and reset the built-in state's notes of that."""
+        state, report = self._state, self._report
+        built_in, store = state.built_in, state.built_in.store
         lease_changes, store.lease_changes, ends = store.lease_changes, [], store.lease_ends
         have_jobs_changed, built_in.have_jobs_changed = built_in.have_jobs_changed, False
         have_keys_changed, built_in.idempotency.has_changed = built_in.idempotency.has_changed, False
@@ -121,7 +125,7 @@ class EntryRunner:
             state.sessions.is_migrated_entry = bool(payload.items) and type(payload.items[-1]) is codec.Migrated
             if state.built_in.idempotency.next_expiry_ns < time.monotonic:
                 state.built_in.idempotency.expire(time.monotonic)
-            position = 0
+            position, earlier_results = 0, len(report.results)
             for item in payload.items:
                 if isinstance(item, CommandBatch):
                     self._commands.run_batch(entry, item, position, report)
@@ -130,6 +134,8 @@ class EntryRunner:
                     self._apply_system(entry, item, changes)
                     position += 1
                 if state.failure is not None:
+                    # The operator may skip the whole entry, so none of its commands may be acknowledged.
+                    del report.results[earlier_results:]
                     return
             if self._comparison is not None:  # once, even if the entry asks several times: one digest per index
                 self._digest(entry.index, self._comparison)
@@ -145,12 +151,7 @@ class EntryRunner:
     ) -> None:
         state, report = self._state, self._report
         if isinstance(item, codec.OpenSession):
-            session = state.sessions.open(item, index=entry.index, now_ns=state.time.monotonic)
-            report.opened.append(
-                OpenedSession(item.nonce, None)
-                if session is None
-                else OpenedSession(item.nonce, session.id, session.ttl_ns)
-            )
+            report.opened.append(self._open_session(entry.index, item))
         elif isinstance(item, codec.CloseSession):
             state.sessions.close(item.session, item.principal)
         elif isinstance(item, codec.Compact):
@@ -194,6 +195,11 @@ class EntryRunner:
         else:
             state.members.bind_storage(item.node_id, item.storage_id)
             report.members_changed = True
+
+    def _open_session(self, index: int, item: codec.OpenSession) -> OpenedSession:
+        if (session := self._state.sessions.open(item, index=index, now_ns=self._state.time.monotonic)) is None:
+            return OpenedSession(item.nonce, None)
+        return OpenedSession(item.nonce, session.id, session.ttl_ns)
 
     def _run_claims(self, claims: list[codec.WaitingClaim]) -> None:
         """Give jobs to idle workers. Replicas compare what they get, like the result of any claim."""

@@ -67,6 +67,7 @@ class Standing(msgspec.Struct, frozen=True):
 
     - `has_state` says that the replica runs that program and has missed nothing. Otherwise it must not answer.
     - `first_missed` and `last_missed` are the entries from which it lacks the true state, and up to which; 0 if none.
+      The first is 1 if the replica has no true state at all, as after it has dropped it.
     - `has_replayed` says that it has run the missed commands with its own program: all, and no cancelled one.
     - `is_inherited` says that the state contains no command that this process has run before a program was named.
     - `follows_missed` says that it has crossed the last switch after commands that were cancelled, or vouched for.
@@ -81,6 +82,11 @@ class Standing(msgspec.Struct, frozen=True):
     is_inherited: bool = False
     follows_missed: bool = False
     hashes: dict[str, int] = {}
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether the replica holds the true state of an earlier entry, and only a snapshot can bring it forward."""
+        return self.first_missed > 1 and not self.has_replayed
 
 
 UNNAMED: Final = Standing()
@@ -190,6 +196,10 @@ class ProgramGate:
     def can_stand_by(self, active: ActiveProgram) -> bool:
         """Whether the log names a program, in a snapshot with this active program or after it."""
         return self.local is not None and bool(active.name or self.local.was_named)
+
+    def on_dropped(self) -> None:
+        """The user's state may be gone, so it covers no entry any more."""
+        self._update(replace(self.standing, first_missed=1))
 
     def on_restored(self, active: ActiveProgram, index: int, *, has_commands: bool, is_skipped: bool = False) -> None:
         """A snapshot has replaced the state.

@@ -9,7 +9,7 @@ means that the member was added but has never connected. The leader records the 
 
 import msgspec
 
-from octopii.config import is_wildcard
+from octopii.base.network import is_wildcard
 from octopii.raft import (
     ConfState,
 )

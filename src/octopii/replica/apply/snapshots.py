@@ -106,35 +106,42 @@ class SnapshotRunner:
         """
         state = self._state
         if manifest.active_version > state.command_version:
-            state.failure = version_failure(manifest.index, manifest.active_version, state.command_version)
-            return RestoreResult(manifest, state.failure)
+            return self._fail(manifest, version_failure(manifest.index, manifest.active_version, state.command_version))
         try:
             own, built_in_data, sessions_data = _split_payload(manifest, data)
             sessions = decode_sessions(sessions_data, count=manifest.sessions)
             built_in = self._create_built_in()
             built_in.restore(built_in_data)
             if built_in.version > built_in.command_version:
-                state.failure = cluster_version_failure(manifest.index, built_in.version, built_in.command_version)
-                return RestoreResult(manifest, state.failure)
+                failure = cluster_version_failure(manifest.index, built_in.version, built_in.command_version)
+                return self._fail(manifest, failure)
             attached = _decode_attachment(built_in.attachment, manifest.members.cluster_id)
             if lacking := state.program.transactional.set_activated(attached.transactional):
-                state.failure = keyword_failure(manifest.index, lacking)
-                return RestoreResult(manifest, state.failure)
+                return self._fail(manifest, keyword_failure(manifest.index, lacking))
             # The user's `restore` may replay commands, so it needs the rules of the snapshot.
             state.driver.set_cluster_version(built_in.version, state.program.transactional.in_effect)
         except Exception as error:  # noqa: BLE001  (the replica then stops applying)
-            state.failure = _restore_failure(manifest, error)
-            return RestoreResult(manifest, state.failure)
+            return self._fail(manifest, _restore_failure(manifest, error))
         is_standby = not state.gate.runs_commands_of(attached.program, manifest.index)
         skipped = self._restore_user_state(manifest, own, is_standby=is_standby)
         if skipped is not None and not (may_skip and state.gate.can_stand_by(attached.program)):
-            state.failure = skipped
-            return RestoreResult(manifest, skipped)
+            return self._fail(manifest, skipped)
+        state.sessions.restore(sessions)
+        return self._install(manifest, built_in, attached, skipped)
+
+    def _fail(self, manifest: SnapshotManifest, failure: LocalFailure) -> RestoreResult:
+        self._state.failure = failure
+        return RestoreResult(manifest, failure)
+
+    def _install(
+        self, manifest: SnapshotManifest, built_in: BuiltInState, attached: _Attachment, skipped: LocalFailure | None
+    ) -> RestoreResult:
+        """Replace the rest of the state, once nothing can fail any more. `skipped` is why the user's is missing."""
+        state = self._state
         if state.failure is not None and state.failure.cause is FailureCause.COMMAND:
             state.failure = None  # the snapshot is past the command that this program lacks
         built_in.use_clock(state.state_machine.clock)
         state.built_in = built_in
-        state.sessions.restore(sessions)
         state.paused_at = attached.paused_at
         state.driver.has_read_clock |= attached.has_read_clock
         state.members = manifest.members.copy()
@@ -176,6 +183,17 @@ class SnapshotRunner:
         failure = self._restore_user_state(manifest, _split_payload(manifest, data)[0], is_standby=True)
         self._state.writes.start()
         return RestoreResult(manifest, failure, is_trial=True)
+
+    def drop_outdated(self) -> None:
+        """Free a state that has missed commands, so that the next restore need not do that while commands wait.
+
+        Only a typed class without its own `snapshot` can be freed; any other keeps its state until that restore.
+        """
+        state = self._state
+        if state.gate.standing.is_outdated:
+            state.gate.on_dropped()
+            if not state.is_initial:  # such a state may have to outlast the next restore
+                state.program.reset_fields()
 
     def _restore_user_state(
         self, manifest: SnapshotManifest, data: memoryview, *, is_standby: bool

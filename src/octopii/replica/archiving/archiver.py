@@ -8,7 +8,7 @@ from functools import partial
 from octopii.replica.archiving import tasks
 from octopii.replica.archiving.lanes import Lane, RunTask
 from octopii.replica.archiving.layout import Generation, Store
-from octopii.replica.archiving.uploader import GAP, SURVEY_SECONDS, Destination, Uploader
+from octopii.replica.archiving.uploader import GAP, SURVEY_SECONDS, Destination, Phase, Uploader
 from octopii.replica.core.group import Core
 from octopii.replica.deploy.standby import Standby
 from octopii.replica.disk.times import to_milliseconds
@@ -97,12 +97,13 @@ class Archiver:
         if to is None or not self.is_connected:
             return
         availability = node.availability
+        leading = None if self._uploader is None or self._uploader.phase is Phase.FINISHING else self._uploader
         if node.leadership.is_leader and availability.refusal is None and self._standby.term == node.raft.term:
-            if self._uploader is None or self._uploader.term != node.raft.term or self._uploader.final_index < math.inf:
+            if leading is None or leading.term != node.raft.term:
                 self._begin(to)
-        elif self._uploader is not None and self._uploader.final_index == math.inf:
+        elif leading is not None:
             has_state = availability.exclusion is None and availability.unconfirmed is None
-            self._uploader.final_index = applied if has_state else self._uploader.archived_index
+            leading.finish(applied if has_state else leading.archived_index)
         uploader, arrivals = self._uploader, self._arrivals
         if uploader is None:
             return
@@ -122,7 +123,7 @@ class Archiver:
 
     def _begin(self, to: Destination) -> None:
         if self._uploader is not None:
-            self._uploader.final_index = 0
+            self._uploader.finish(0)
         for lane in (to.log, to.snapshots, to.pruning):
             lane.reset()
         self._awaited = None
@@ -175,7 +176,7 @@ class Archiver:
             )
         self.is_connected = False
         if self._uploader is not None:
-            self._uploader.final_index = 0
+            self._uploader.finish(0)
 
     # --- for operators ------------------------------------------------------------------------------------------------
 

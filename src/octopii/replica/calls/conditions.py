@@ -56,7 +56,7 @@ class ConditionalProposals:
         if key is not None:
             if len(given.commands) != 1:
                 error = NotApplied(f"an idempotency key is for one command, not for {len(given.commands)}")
-                node.outbox.reply(origin, node.leadership.failure(error, request.request_id))
+                node.refuse(origin, request.request_id, error)
                 return
             if not node.config.uses_tls or is_node_principal(principal):
                 principal = key.principal

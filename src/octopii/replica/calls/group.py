@@ -39,7 +39,7 @@ class CallGroup:
         self.queries.tick()
         if self.subscriptions.by_client:
             self.subscriptions.tick()
-        if self.claims.by_worker or self.claims.forwarded:
+        if self.claims.by_worker or self.claims.forwarded.pending:
             self.claims.tick()
         self.upgrades.tick()
         if not self.cluster_upgrades.is_idle:
@@ -69,7 +69,7 @@ class CallGroup:
         """Continue with the versions and the pause of a snapshot."""
         self.upgrades.on_activated(result.manifest.active_version)
         self.cluster_upgrades.on_restored(result)
-        self.proposals.is_paused = result.paused_at > 0
+        self.proposals.follow_pause(result.paused_at)
 
     def end_in_flight(self, reason: str) -> None:
         """The node has begun to refuse calls: end the commands and subscriptions that it has accepted."""

@@ -5,7 +5,8 @@ and all of them together get at most `MAX_SHARE` of the apply thread's time. A r
 that are left go first in the next one.
 
 A query about a lock has a subject, an attempt or a queue, and runs only when the store reports a change of that. So
-those who wait cost nothing until it is their turn.
+those who wait cost nothing until it is their turn. The lock is idle until its next holder hears of that, so such a
+change starts the next run as early as `MAX_SHARE` allows. That run includes whatever else is due.
 
 Nothing is stored for a subscription but a digest of the last result that was sent. So a subscription may skip results,
 and always reaches the newest one.
@@ -21,6 +22,7 @@ import xxhash
 from octopii.replica.apply.work import ObserveResult, ObserveWork
 from octopii.replica.calls.subscription import Subscription
 from octopii.replica.core.actions import ActionQueue
+from octopii.store.messages import RESERVED
 from octopii.wire.entries import CommandResult
 from octopii.wire.requests import QueryReply, encode_result, is_interrupted, limit_result
 
@@ -62,6 +64,7 @@ class ObservedQueries:
         self._runs = 0
         self._running: list[bytes] = []
         self._not_before = 0.0
+        self._has_share_at = 0.0  # from then on, `MAX_SHARE` allows another run
         self.slow_query: bytes | None = None
         """The query that is known to be running."""
         self.next_run: float | None = None
@@ -95,7 +98,10 @@ class ObservedQueries:
         """Commands have changed the state, and these subjects. None stands for all: a snapshot was restored."""
         self._has_changed = True
         for subject in self._queries if subjects is None else subjects:
-            self._due.update(self._queries.get(subject, ()))
+            if queries := self._queries.get(subject):
+                self._due.update(queries)
+                if subject is not None and subject.startswith(RESERVED):  # a lock, and not a job
+                    self._not_before = self._has_share_at
 
     def maybe_run(self, now: float) -> None:
         """Run what is due, unless it is too early."""
@@ -122,7 +128,8 @@ class ObservedQueries:
         self._running, self.slow_query = [], None
         self._due = dict.fromkeys([*left, *self._due])
         if not any(map(is_interrupted, result.results)):  # the others have waited long enough for that one
-            self._not_before = max(self._not_before, now + result.seconds * (1 / MAX_SHARE - 1))
+            self._has_share_at = now + result.seconds * (1 / MAX_SHARE - 1)
+            self._not_before = max(self._not_before, self._has_share_at)
         for query, found in zip(finished, result.results, strict=True):
             if is_interrupted(found):
                 for each in self._observers(query):

@@ -205,6 +205,18 @@ class ProposalQueue:
         """Number and bytes of the commands that this node has accepted, and that have no result yet."""
         return self._waiting_calls, self._waiting_bytes
 
+    def follow_pause(self, paused_at: int) -> None:
+        """The applied log has paused the user's commands at this entry; 0 if they run."""
+        self.is_paused = paused_at > 0
+
+    def hold_for(self, program: str) -> None:
+        """The applied log holds the user's commands for this program; empty if they run."""
+        self.held_for = program
+
+    def require_verdicts(self, *, are_needed: bool) -> None:
+        """Say whether this leader has to give a verdict on its next entries."""
+        self.needs_verdicts = are_needed
+
     # --- accepting ----------------------------------------------------------------------------------------------
 
     def propose(self, origin: Origin, request: Propose) -> None:
@@ -224,7 +236,7 @@ class ProposalQueue:
         item = OpenSession(nonce=request.nonce, ttl_ns=request.ttl_ns, principal=principal)
         error = self._node.availability.write_refusal or self._check_overload(ITEM_OVERHEAD_BYTES)
         if error is not None:
-            self._node.outbox.reply(origin, self._node.leadership.failure(error, request.request_id))
+            self._node.refuse(origin, request.request_id, error)
             return
         self._accept(item, request.nonce, Waiter(origin, request.request_id), ITEM_OVERHEAD_BYTES)
 
@@ -239,13 +251,11 @@ class ProposalQueue:
     def compact(self, origin: Origin, request: CompactRequest) -> None:
         """Compact on request. Only a leader gets this call; other nodes forward the request."""
         if self._node.availability.write_refusal is not None:
-            self._node.outbox.reply(
-                origin, self._node.leadership.failure(self._node.availability.write_refusal, request.request_id)
-            )
+            self._node.refuse(origin, request.request_id, self._node.availability.write_refusal)
             return
         if len(self._compactions) + len(self._compactions_packed) >= MAX_COMPACTIONS:
             error = Overloaded(f"{MAX_COMPACTIONS} requests to compact are already waiting", limit="max_compactions")
-            self._node.outbox.reply(origin, self._node.leadership.failure(error, request.request_id))
+            self._node.refuse(origin, request.request_id, error)
             return
         self._compactions.append(Waiter(origin, request.request_id))
         self._enqueue(Compact(), ITEM_OVERHEAD_BYTES)
@@ -538,7 +548,7 @@ class ProposalQueue:
                     "recently; close clients that you no longer need, or raise max_sessions",
                     limit="max_sessions",
                 )
-                self._node.outbox.reply(waiter.origin, self._node.leadership.failure(error, waiter.request_id))
+                self._node.refuse(waiter.origin, waiter.request_id, error)
 
     def _fail(self, key: ProposalKey | None, failure: Failure) -> None:
         if isinstance(key, tuple) and key in self._waiting:

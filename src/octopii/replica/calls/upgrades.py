@@ -109,7 +109,9 @@ class UpgradeCoordinator:
             late = [waiting for waiting in self._waiting if waiting.until <= now]
             self._waiting = [waiting for waiting in self._waiting if waiting.until > now]
             for waiting in late:
-                self._refuse(waiting.origin, waiting.request, self._refusal(waiting.request, waiting.min_version))
+                self._node.refuse(
+                    waiting.origin, waiting.request.request_id, self._refusal(waiting.request, waiting.min_version)
+                )
 
     def _maybe_activate(self) -> None:
         own_id = self._node.config.node_id
@@ -138,7 +140,7 @@ class UpgradeCoordinator:
         if min_version <= self.active_version or self._node.availability.write_refusal is not None:
             accept(origin, request)
         elif len(self._waiting) >= MAX_WAITING_PROPOSALS or self._waiting_bytes + size > MAX_WAITING_BYTES:
-            self._refuse(origin, request, self._refusal(request, min_version))
+            self._node.refuse(origin, request.request_id, self._refusal(request, min_version))
         else:
             until = self._node.clock.now + min(self._node.config.election_timeout, MAX_WAIT_SECONDS)
             self._waiting.append(DeferredProposal(min_version, origin, request, size, until, accept))
@@ -162,10 +164,7 @@ class UpgradeCoordinator:
         self._proposed = 0  # a queued activation is dropped with them
         waiting, self._waiting = self._waiting, []
         for each in waiting:
-            self._refuse(each.origin, each.request, error)
-
-    def _refuse(self, origin: Origin, request: Propose, error: OctopiiError) -> None:
-        self._node.outbox.reply(origin, self._node.leadership.failure(error, request.request_id))
+            self._node.refuse(each.origin, each.request.request_id, error)
 
     def _lagging_members(self, version: int) -> str:
         """Describe which members keep a version from being activated, as far as this node knows."""

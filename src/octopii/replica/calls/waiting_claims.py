@@ -22,13 +22,13 @@ from octopii.errors import CommandError, NotApplied, OctopiiError, OutcomeUnknow
 from octopii.jobs.messages import Claim, Enqueue, EnqueueMany, Tick
 from octopii.replica.apply.work import ApplyResult
 from octopii.replica.core.actions import Origin, PeerOrigin
+from octopii.replica.core.forwarded import ForwardedRequests, PendingRequest
 from octopii.replica.core.local_node import LocalNode
 from octopii.store.messages import decode_command
 from octopii.version import WAITING_CLAIMS_VERSION
 from octopii.wire.entries import EntryItem, RunClaims, StoreBatch, WaitingClaim
 from octopii.wire.handshake import hash_names
-from octopii.wire.peer_messages import ForwardedRequest
-from octopii.wire.requests import WAIT_SECONDS, Done, JobsReply, Reply, Unrequested, WaitForJobs
+from octopii.wire.requests import WAIT_SECONDS, Done, JobsReply, Reply, WaitForJobs
 
 MAX_WAITING_CLAIMS = 256
 """Maximum claims that the leader keeps. Each costs it two requests a second, and it searches them for each entry
@@ -36,6 +36,8 @@ with new jobs. Further workers get their jobs one write later."""
 
 MAX_FORWARDED_CLAIMS = 2 * MAX_WAITING_CLAIMS
 """Maximum requests that a follower has passed on. During a renewal, a worker has two."""
+
+_ENDED = "the wait has ended"
 
 _TAGS: Final = frozenset(
     msgspec.msgpack.encode(each.__struct_config__.tag) for each in (Enqueue, EnqueueMany, Tick, Claim)
@@ -48,7 +50,7 @@ class PendingClaim(msgspec.Struct):
 
     origin: Origin
     request: WaitForJobs
-    expires_at: float
+    deadline: float
     is_packed: bool = False
 
 
@@ -57,25 +59,23 @@ class WaitingClaims:
 
     def __init__(self, node: LocalNode, request_numbers: Iterator[int], cluster_version: Callable[[], int]) -> None:
         self._node = node
-        self._request_numbers = request_numbers
         self._cluster_version = cluster_version
         self.by_worker: Final[dict[int, PendingClaim]] = {}
         """As leader, the claims in the order in which they get jobs."""
-        self.forwarded: Final[dict[int, PendingClaim]] = {}
-        """As follower, the requests that the leader has got, by their number there."""
+        self.forwarded: Final = ForwardedRequests(node.outbox, request_numbers)
+        """As follower, the requests that the current leader has got. A change of leader or term ends them."""
 
     # --- requests -----------------------------------------------------------------------------------------------------
 
     def handle_request(self, origin: Origin, request: WaitForJobs) -> None:
         """Keep, renew or withdraw a claim, or pass the request on to the leader."""
-        node = self._node
-        pending = PendingClaim(origin, request, node.clock.now + WAIT_SECONDS)
+        node, deadline = self._node, self._node.clock.now + WAIT_SECONDS
         if (error := self._check(origin, request.claim)) is not None:
-            self._reply(pending, node.leadership.failure(error, 0))
+            node.refuse(origin, request.request_id, error)
         elif node.leadership.is_leader:
-            self._keep(pending)
+            self._keep(PendingClaim(origin, request, deadline))
         else:
-            self.forwarded[self._forward(request)] = pending
+            self.forwarded.forward(node.leadership.leader, origin, request, deadline)
 
     def _check(self, origin: Origin, claim: WaitingClaim) -> OctopiiError | None:
         """Return why the claim cannot wait. No such error makes the client pause, or move to another node."""
@@ -85,7 +85,7 @@ class WaitingClaims:
             is_full = len(self.by_worker) >= MAX_WAITING_CLAIMS and claim.worker not in self.by_worker
         else:
             is_ready = bool(leadership.leader) and availability.exclusion is None and not isinstance(origin, PeerOrigin)
-            is_full = len(self.forwarded) >= MAX_FORWARDED_CLAIMS
+            is_full = len(self.forwarded.pending) >= MAX_FORWARDED_CLAIMS
         if not is_ready:
             return NotApplied(f"node {leadership.node_id} cannot let a claim wait at the moment")
         if is_full:
@@ -107,18 +107,6 @@ class WaitingClaims:
         if not claim.wanted and not new.is_packed:
             self._end(claim.worker, Done(0))
 
-    def _forward(self, request: WaitForJobs) -> int:
-        number = next(self._request_numbers)
-        self._node.outbox.send(self._node.leadership.leader, ForwardedRequest(replace(request, request_id=number)))
-        return number
-
-    def handle_forwarded_reply(self, peer: int, reply: Reply) -> None:
-        """Pass on the leader's reply, if it is one to a claim."""
-        if peer != self._node.leadership.leader or isinstance(reply, Unrequested):
-            return
-        if (pending := self.forwarded.pop(reply.request_id, None)) is not None:
-            self._reply(pending, reply)
-
     def _reply(self, pending: PendingClaim, reply: Reply) -> None:
         self._node.outbox.reply(pending.origin, replace(reply, request_id=pending.request.request_id))
 
@@ -133,7 +121,7 @@ class WaitingClaims:
         for pending in self.by_worker.values():
             if not jobs:
                 break
-            if pending.is_packed or now >= pending.expires_at:
+            if pending.is_packed or now >= pending.deadline:
                 continue
             room = wanted = pending.request.claim.wanted
             for task in [task for task in jobs if task in pending.request.tasks]:  # a false match only costs time
@@ -180,13 +168,13 @@ class WaitingClaims:
     def tick(self) -> None:
         """End the requests that were not renewed: their worker may be frozen."""
         now = self._node.clock.now
-        self._end_where(lambda pending: now >= pending.expires_at)
+        self._end_where(lambda pending: now >= pending.deadline)
 
     def on_client_disconnected(self, origin: Origin) -> None:
         """Drop the claims of a connection, also at the leader."""
-        for pending in self.forwarded.values():
-            if pending.origin == origin:
-                self._forward(WaitForJobs(0, replace(pending.request.claim, wanted=0), b""))
+        for pending in self.forwarded.pending.values():
+            if pending.origin == origin and isinstance(pending.request, WaitForJobs):
+                self.forwarded.send(pending.peer, WaitForJobs(0, replace(pending.request.claim, wanted=0), b""))
         self._end_where(lambda pending: pending.origin == origin)
 
     def on_peer_disconnected(self, peer: int) -> None:
@@ -197,10 +185,11 @@ class WaitingClaims:
         """Drop all claims, because another node leads, or this one refuses calls."""
         self._end_where(lambda _: True)
 
-    def _end_where(self, condition: Callable[[PendingClaim], bool]) -> None:
-        for table in (self.by_worker, self.forwarded):
-            for key in [key for key, pending in table.items() if condition(pending)]:
-                self._reply(table.pop(key), self._node.leadership.failure(OutcomeUnknown("the wait has ended"), 0))
+    def _end_where(self, condition: Callable[[PendingClaim | PendingRequest], bool]) -> None:
+        for worker in [worker for worker, pending in self.by_worker.items() if condition(pending)]:
+            self._end(worker, self._node.leadership.failure(OutcomeUnknown(_ENDED), 0))
+        for each in self.forwarded.take(condition):
+            self._node.refuse(each.origin, each.request.request_id, OutcomeUnknown(_ENDED))
 
 
 def _job_commands(items: list[EntryItem]) -> Iterable[object]:

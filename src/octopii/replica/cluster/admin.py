@@ -8,10 +8,11 @@ in progress.
 import json
 import math
 from collections.abc import Callable, Iterator
+from typing import Final
 
 import msgspec
 
-from octopii.config import is_wildcard
+from octopii.base.network import is_wildcard
 from octopii.errors import ConfigError, NoLeader, NotApplied, OctopiiError, Overloaded
 from octopii.raft import (
     ChangeInProgress,
@@ -27,12 +28,12 @@ from octopii.replica.calls.proposals import ProposalQueue, Waiter
 from octopii.replica.cluster.leadership import LeadershipTransfer
 from octopii.replica.cluster.peers import Peers
 from octopii.replica.core.actions import Origin, PeerOrigin
+from octopii.replica.core.forwarded import ForwardedRequests, PendingRequest
 from octopii.replica.core.local_node import LocalNode
 from octopii.replica.core.peer_health import PeerHealthTable
 from octopii.replica.snapshot.snapshot_transfer import SnapshotSender
 from octopii.wire import requests
 from octopii.wire.entries import MemberInfo, SetPause, UpdateAddress, encode_members
-from octopii.wire.peer_messages import ForwardedReply, ForwardedRequest
 from octopii.wire.requests import Done, FailureKind, KeepAlive, MemberOperation, StatusReply, TimedRequest
 
 MAX_FORWARDED_REQUESTS = 1024
@@ -303,15 +304,6 @@ class LeaderRequests:
 # --- forwarding and waiting -------------------------------------------------------------------------------------------
 
 
-class PendingForwardedRequest(msgspec.Struct):
-    """A request from `origin` that was forwarded to the leader, `peer`. A change of leader sets its `deadline`."""
-
-    peer: int
-    origin: Origin
-    request: requests.Request
-    deadline: float = math.inf
-
-
 class PendingChange(msgspec.Struct, frozen=True):
     """A request that waits for a change. It fails at `deadline` (monotonic seconds)."""
 
@@ -331,17 +323,17 @@ class Admin:
         proposals: ProposalQueue,
     ) -> None:
         self._node = node
-        self._request_numbers = request_numbers
         self._leader_requests = leader_requests
         self._proposals = proposals
-        self._forwarded: dict[int, PendingForwardedRequest] = {}
+        self.forwarded: Final = ForwardedRequests(node.outbox, request_numbers)
+        """The requests that wait for the leader. Only a change of leader gives them a deadline."""
         self._waiting: list[PendingChange] = []
 
     def handle_request(self, origin: Origin, request: requests.Request) -> None:
         """Serve or forward a request."""
         if isinstance(request, requests.Campaign):
             if self._node.availability.exclusion is not None:
-                self._refuse(origin, request.request_id, self._node.availability.exclusion)
+                self._node.refuse(origin, request.request_id, self._node.availability.exclusion)
                 return
             self._node.raft.campaign()
             self._node.outbox.reply(origin, Done(request.request_id))
@@ -357,7 +349,7 @@ class Admin:
         try:
             result = self._leader_requests.serve(request)
         except OctopiiError as error:
-            self._refuse(origin, request.request_id, error)
+            self._node.refuse(origin, request.request_id, error)
             return
         if isinstance(result, ExpectedChange):
             assert isinstance(request, TimedRequest)
@@ -365,38 +357,19 @@ class Admin:
         else:
             self._node.outbox.reply(origin, result)
 
-    def _refuse(self, origin: Origin, request_id: int, error: OctopiiError) -> None:
-        self._node.outbox.reply(origin, self._node.leadership.failure(error, request_id))
-
     def forward(self, origin: Origin, request: LeaderRequest | requests.CompactRequest | KeepAlive) -> None:
         """As follower, let the leader serve a request."""
-        leader = self._node.leadership.leader
-        if (
-            self._node.availability.exclusion is not None
-        ):  # this node takes no part in the cluster, so it knows no leader
-            self._refuse(origin, request.request_id, self._node.availability.exclusion)
+        node, leader = self._node, self._node.leadership.leader
+        if node.availability.exclusion is not None:  # this node takes no part in the cluster, so it knows no leader
+            node.refuse(origin, request.request_id, node.availability.exclusion)
         elif isinstance(origin, PeerOrigin) or not leader:
-            error = self._node.leadership.no_leader(f"node {self._node.config.node_id} is not the leader")
-            self._refuse(origin, request.request_id, error)
-        elif len(self._forwarded) >= MAX_FORWARDED_REQUESTS:
+            error = node.leadership.no_leader(f"node {node.config.node_id} is not the leader")
+            node.refuse(origin, request.request_id, error)
+        elif len(self.forwarded.pending) >= MAX_FORWARDED_REQUESTS:
             text = f"{MAX_FORWARDED_REQUESTS} requests are already waiting for the leader"
-            self._refuse(origin, request.request_id, Overloaded(text, limit="max_forwarded_requests"))
+            node.refuse(origin, request.request_id, Overloaded(text, limit="max_forwarded_requests"))
         else:
-            number = next(self._request_numbers)
-            self._forwarded[number] = PendingForwardedRequest(leader, origin, request)
-            self._node.outbox.send(leader, ForwardedRequest(msgspec.structs.replace(request, request_id=number)))
-
-    def handle_forwarded_reply(self, peer: int, message: ForwardedReply) -> None:
-        """Pass on the leader's reply to a forwarded request."""
-        reply = message.reply
-        if isinstance(reply, requests.Unrequested):
-            return
-        forwarded = self._forwarded.get(reply.request_id)
-        if forwarded is None or forwarded.peer != peer:
-            return  # nothing waits for it any longer
-        del self._forwarded[reply.request_id]
-        request_id = forwarded.request.request_id
-        self._node.outbox.reply(forwarded.origin, msgspec.structs.replace(reply, request_id=request_id))
+            self.forwarded.forward(leader, origin, request)
 
     def fail_forwarded(
         self,
@@ -405,8 +378,7 @@ class Admin:
         due_by: float = math.inf,
     ) -> None:
         """Fail forwarded requests, except leadership transfers: this node sees itself how these end."""
-        for number in [number for number, each in self._forwarded.items() if each.deadline <= due_by]:
-            each = self._forwarded.pop(number)
+        for each in self.forwarded.take(lambda each: each.deadline <= due_by):
             if isinstance(each.request, requests.TransferLeader):
                 self._wait(each.origin, each.request, ExpectedChange("leader", each.request.node_id))
             else:
@@ -443,7 +415,7 @@ class Admin:
         was the leader, it cannot tell how its membership changes end.
         """
         now, leader = self._node.clock.now, self._node.leadership.leader
-        for each in self._forwarded.values():
+        for each in self.forwarded.pending.values():
             waits = isinstance(each.request, requests.ChangeMembership)
             each.deadline = min(each.deadline, now + self._node.config.election_timeout if waits else now)
         self.fail_forwarded(_LEADER_CHANGED, due_by=now)
@@ -475,15 +447,16 @@ class Admin:
     def _finish_own_removal(self, index: int) -> None:
         """Reply to those who have asked this node for its removal. The leader no longer talks to it."""
         removal = requests.MemberChange(operation=MemberOperation.REMOVE, node_id=self._node.config.node_id)
-        for number, each in list(self._forwarded.items()):
-            if isinstance(each.request, requests.ChangeMembership) and each.request.changes == [removal]:
-                del self._forwarded[number]
-                self._finish([Waiter(each.origin, each.request.request_id)], index)
+
+        def asks_for_it(each: PendingRequest) -> bool:
+            return isinstance(each.request, requests.ChangeMembership) and each.request.changes == [removal]
+
+        self._finish([Waiter(each.origin, each.request.request_id) for each in self.forwarded.take(asks_for_it)], index)
 
     def tick(self) -> None:
         """Fail the requests that have passed their deadline, and continue leadership transfers."""
         now = self._node.clock.now
-        if self._forwarded:
+        if self.forwarded.pending:
             self.fail_forwarded(_LEADER_CHANGED, due_by=now)
         late = [each for each in self._waiting if each.deadline < now]
         if late:

@@ -105,7 +105,7 @@ class AdmissionControl:
         if not node.leadership.is_leader or not wants_id:
             return _Decision("")
         if not node.config.members:
-            return _Decision(f"the leader, node {node.config.node_id}, runs without --members, and admits nobody")
+            return _Decision(f"the leader, node {node.config.node_id}, has no list of members, and admits nobody")
         holders = self._holders(name)
         for holder in holders:
             if members.by_id[holder].storage_id == hello.storage_id:

@@ -218,7 +218,7 @@ class ClusterBootstrap:
     def prohibition(self) -> str:
         """Why this node takes no part in creating an empty cluster, and what to do; empty if it does."""
         heard_from = self._node.directory.identity.identity.heard_from
-        remedy = "Start the members that have data, or restore a backup with --restore"
+        remedy = "Start the members that have data, or restore a backup with octopii serve --restore"
         if not self._node.config.allow_bootstrap:
             return f"allow_bootstrap is off (--no-bootstrap), so it creates no empty cluster. {remedy}"
         if heard_from:
@@ -335,8 +335,8 @@ class ClusterBootstrap:
             address = self._peers.address(config.node_id) or "HOST:PORT"
             return f"{who}; to add it, run: octopii member add {config.node_id} {address}"
         return (
-            f"{who}: it is waiting for the node that is started with --initial-leader. If there is none, restart one "
-            "of the nodes with this option"
+            f"{who}: it is waiting for the node that is started with --initial-leader (is_initial_leader when "
+            "embedded). If there is none, restart one of the nodes with this option"
         )
 
     def join(self, peer: int, kind: MessageType) -> bool:

@@ -73,7 +73,7 @@ class ClusterGroup:
 
     def tick_requests(self) -> None:
         """Go on with the requests of operators, and expire them."""
-        if self.relay.pending:
+        if self.relay.forwarded.pending:
             self.relay.tick()
         self.admin.tick()
         self.leader_requests.tick()
@@ -92,7 +92,7 @@ class ClusterGroup:
                 self.admission.tick()
             jobs = pipeline.job_usage
             if jobs.wakeup < math.inf or jobs.wakeup_date < math.inf:
-                self.maintenance.wake_jobs(jobs)
+                self.maintenance.wake_jobs(jobs, is_tick=True)
             if self._node.clock.now >= self.maintenance.next_saving:
                 self.maintenance.save_time(
                     pipeline.applied_time,

@@ -215,7 +215,7 @@ class Joining:
             awaits_backup=is_alone and is_prohibited,
         )
         if self._runs_other_class(hello):
-            text = f"the cluster runs the state machine {self._class_names[0]:.100}; correct --state-machine"
+            text = f"the cluster runs the state machine {self._class_names[0]:.100}; start this node with it"
             admission = msgspec.structs.replace(admission, node_id=0, text=text)
         return msgspec.structs.replace(self._hello(), admission=admission)
 
@@ -290,21 +290,21 @@ class Joining:
         for name in self._others:
             report = self._reports[name]
             if report.hello.address != name:
-                return f"the node at {name} calls itself {report.hello.address}; correct --members or its --advertise"
+                return f"the node at {name} calls itself {report.hello.address}; correct its address or the list"
             if not (report.admission.is_free or (report.admission.awaits_backup and self.restores)):
                 return f"{name} has heard of an existing cluster, or may create no empty one; see its log output"
             if report.hello.members != own_list:
                 return f"{name} has another member list; a new cluster needs the same list, in the same order, on all"
             if self._runs_other_class(report.hello):
                 return (
-                    f"{name} runs another state machine than {self._class_names[0]}; give all the same --state-machine"
+                    f"{name} runs another state machine than {self._class_names[0]}; start all nodes with the same one"
                 )
         first, *_ = names = self._node.config.members
         with_backup = [name for name in names if self._reports[name].admission.restores]
         if with_backup and first not in with_backup:
             return (
                 f"{with_backup[0]} has a backup, but only the first listed node restores one: start {first} with "
-                "--restore and a copy of that file"
+                "octopii serve --restore and a copy of that file"
             )
         return ""
 
@@ -321,5 +321,5 @@ class Joining:
             return f"{self._cluster_witness} belongs to a cluster that lists this node; start this node with that list"
         return (
             f"{self._cluster_witness} has data, but this node finds no leader that could admit it. Start the other "
-            "members. If a majority has lost its data, see 'Loss of a majority' in docs/restore.md"
+            "members. If a majority has lost its data, see 'Loss of a majority' in docs/backups.md"
         )

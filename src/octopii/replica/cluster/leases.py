@@ -122,8 +122,7 @@ class LeaseTimers:
         """As a new leader, count every lease from now on. Clients repeat the keep-alives that have no answer."""
         waiting, self.waiting = self.waiting, []
         for each in waiting:
-            failure = self._node.leadership.failure(self._node.leadership.no_leader(), each.request_id)
-            self._node.outbox.reply(each.origin, failure)
+            self._node.refuse(each.origin, each.request_id, self._node.leadership.no_leader())
         self._start_all()
 
     def _start_all(self) -> None:
@@ -161,7 +160,7 @@ class LeaseTimers:
             text = f"{MAX_WAITING_KEEP_ALIVES} keep-alives are waiting for a heartbeat round"
             error = Overloaded(text, limit="max_waiting_keep_alives")
         if error is not None:
-            self._node.outbox.reply(origin, self._node.leadership.failure(error, request.request_id))
+            self._node.refuse(origin, request.request_id, error)
             return
         now, timers = self._now, self._timers
         for lease in request.leases:

@@ -17,6 +17,9 @@ MAX_UNSAVED_RETENTION_SECONDS = 300.0
 """The same if only finished jobs or idempotency keys wait for their deletion. That lasts for days after each use, and
 nobody notices minutes more."""
 
+WAKE_MARGIN_SECONDS = 1e-6
+"""Seconds by which a wake-up between ticks is late, so that rounding does not make it early."""
+
 
 class LeaderMaintenance:
     """What only a leader does from time to time: it has the replicas compared and the state compacted, and sends
@@ -40,6 +43,8 @@ class LeaderMaintenance:
         self._asks_wakeup = False  # whether the state machine may have another wake-up than the one known
         self._wakeup: float | None = None
         self._next_job_entry = node.clock.now
+        self.next_wake: float | None = None
+        """When the time of a job or a rate comes, if that is before the next tick. Call `wake_jobs` then."""
         self.next_saving: float = node.clock.now
         """When to call `save_time` again, by this node's clock."""
 
@@ -105,11 +110,18 @@ class LeaderMaintenance:
             for peer in self._node.raft.peers():
                 self._maybe_send_snapshot(peer, self._node.directory.snapshots.newest)
 
-    def wake_jobs(self, jobs: JobUsage) -> None:
-        """Write an entry if the time of a job has come, unless the last one is on its way."""
+    def wake_jobs(self, jobs: JobUsage, *, is_tick: bool) -> None:
+        """Write an entry if the time of a job has come, unless the last one is on its way.
+
+        A tick may set `next_wake`, because a rate would otherwise lose up to a tick in each period. That call sets no
+        further one, so there are at most two such entries in a tick.
+        """
         node, time = self._node, self._clock.read()
-        is_due = jobs.wakeup <= time.monotonic / 1e9 or jobs.wakeup_date <= time.utc / 1e9
-        if is_due and node.availability.write_refusal is None and node.clock.now >= self._next_job_entry:
+        left = min(jobs.wakeup - time.monotonic / 1e9, jobs.wakeup_date - time.utc / 1e9)
+        is_soon = is_tick and 0 < left < node.config.tick_interval
+        self.next_wake = node.clock.now + left + WAKE_MARGIN_SECONDS if is_soon else None
+        may_write = node.leadership.is_leader and node.availability.write_refusal is None
+        if left <= 0 and may_write and node.clock.now >= self._next_job_entry:
             self._next_job_entry = node.clock.now + node.config.election_timeout
             self._propose(ExpireLeases(node.raft.term, []))
 

@@ -23,7 +23,8 @@ from typing import Final
 
 import msgspec
 
-from octopii.config import Config, is_wildcard
+from octopii.base.network import is_wildcard
+from octopii.config import Config
 from octopii.replica.apply.members import member_address
 from octopii.replica.cluster.histories import HistoryCheck
 from octopii.replica.core.local_node import LocalNode
@@ -121,7 +122,7 @@ class Peers:
         self._node.logger.warning(
             "has none of the addresses in its log (%s) in its settings, so it does not dial them: they may be those of "
             "the cluster that its volume was copied from. If only this node has moved, add a running member to its "
-            "settings. For a copy, see docs/disk-snapshots.md",
+            "settings. For a copy, see 'Clone a cluster' in docs/backups.md",
             ", ".join(sorted(in_log)),
         )
         return in_log

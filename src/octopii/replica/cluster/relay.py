@@ -1,14 +1,15 @@
 """Passes a request about one member on to that member, for operators who reach the cluster through one port."""
 
 from collections.abc import Iterator
+from typing import Final
 
 import msgspec
 
 from octopii.errors import CallTimeout, ConnectionLost, NotApplied, OctopiiError, Overloaded
 from octopii.replica.core.actions import Origin, PeerOrigin
+from octopii.replica.core.forwarded import ForwardedRequests
 from octopii.replica.core.local_node import LocalNode
-from octopii.wire.peer_messages import ForwardedRequest
-from octopii.wire.requests import ForceSnapshot, Reply, StatusRequest, Unrequested
+from octopii.wire.requests import ForceSnapshot, StatusRequest
 
 RelayableRequest = StatusRequest | ForceSnapshot
 
@@ -19,60 +20,40 @@ STATUS_ELECTIONS = 2
 """Election timeouts that a member has for its status."""
 
 
-class RelayedRequest(msgspec.Struct, frozen=True):
-    """A request from `origin` that was sent to `member`. It fails at `deadline` (monotonic seconds)."""
-
-    member: int
-    origin: Origin
-    request_id: int
-    deadline: float
-
-
 class RequestRelay:
     """The requests that this node has passed on. A member serves them like those that a follower forwards."""
 
     def __init__(self, node: LocalNode, request_numbers: Iterator[int]) -> None:
         self._node = node
-        self._request_numbers = request_numbers
-        self.pending: dict[int, RelayedRequest] = {}
+        self.forwarded: Final = ForwardedRequests(node.outbox, request_numbers)
 
     def relay(self, origin: Origin, request: RelayableRequest) -> None:
         """Send a request to the other member that it names, or refuse it."""
         node, member = self._node, request.member
+        if (error := self._check(origin, member)) is not None:
+            node.refuse(origin, request.request_id, error)
+            return
         deadline = node.clock.now + STATUS_ELECTIONS * node.config.election_timeout
         if isinstance(request, ForceSnapshot):
             deadline += node.deadline(request) - node.clock.now  # the member says best why it has timed out
-        relayed = RelayedRequest(member, origin, request.request_id, deadline)
-        if member not in node.directory.membership.members.by_id:
-            self._fail(relayed, NotApplied(f"node {member} is not a member of the cluster"))
-        elif member not in node.connected or isinstance(origin, PeerOrigin):
-            self._fail(relayed, NotApplied(f"node {node.config.node_id} is not connected to node {member}"))
-        elif len(self.pending) >= MAX_RELAYED_REQUESTS:
-            text = f"{MAX_RELAYED_REQUESTS} requests are already waiting for other members"
-            self._fail(relayed, Overloaded(text, limit="max_relayed_requests"))
-        else:
-            number = next(self._request_numbers)
-            self.pending[number] = relayed
-            node.outbox.send(member, ForwardedRequest(msgspec.structs.replace(request, request_id=number, member=0)))
+        self.forwarded.forward(member, origin, msgspec.structs.replace(request, member=0), deadline)
 
-    def handle_reply(self, peer: int, reply: Reply) -> None:
-        """Pass on a member's reply, if a request waits for it."""
-        if isinstance(reply, Unrequested):
-            return
-        relayed = self.pending.get(reply.request_id)
-        if relayed is not None and relayed.member == peer:
-            del self.pending[reply.request_id]
-            self._node.outbox.reply(relayed.origin, msgspec.structs.replace(reply, request_id=relayed.request_id))
+    def _check(self, origin: Origin, member: int) -> OctopiiError | None:
+        node = self._node
+        if member not in node.directory.membership.members.by_id:
+            return NotApplied(f"node {member} is not a member of the cluster")
+        if member not in node.connected or isinstance(origin, PeerOrigin):
+            return NotApplied(f"node {node.config.node_id} is not connected to node {member}")
+        if len(self.forwarded.pending) >= MAX_RELAYED_REQUESTS:
+            text = f"{MAX_RELAYED_REQUESTS} requests are already waiting for other members"
+            return Overloaded(text, limit="max_relayed_requests")
+        return None
 
     def tick(self) -> None:
         """Fail the requests whose member is gone or late."""
-        for number, relayed in list(self.pending.items()):
-            if relayed.member not in self._node.connected:
-                self._fail(
-                    self.pending.pop(number), ConnectionLost(f"the connection to node {relayed.member} was lost")
-                )
-            elif relayed.deadline < self._node.clock.now:
-                self._fail(self.pending.pop(number), CallTimeout(f"node {relayed.member} has not replied in time"))
-
-    def _fail(self, relayed: RelayedRequest, error: OctopiiError) -> None:
-        self._node.outbox.reply(relayed.origin, self._node.leadership.failure(error, relayed.request_id))
+        node = self._node
+        for each in self.forwarded.take(lambda each: each.peer not in node.connected or each.deadline < node.clock.now):
+            error: OctopiiError = CallTimeout(f"node {each.peer} has not replied in time")
+            if each.peer not in node.connected:
+                error = ConnectionLost(f"the connection to node {each.peer} was lost")
+            node.refuse(each.origin, each.request.request_id, error)

@@ -4,6 +4,7 @@ from collections.abc import Callable
 
 import msgspec
 
+from octopii.base.advice import WAIT_FOR_REPLAY
 from octopii.errors import (
     ClusterHalted,
     DiskFull,
@@ -14,7 +15,7 @@ from octopii.errors import (
     RemovedNode,
     ShuttingDown,
 )
-from octopii.replica.apply.work import LocalFailure
+from octopii.replica.apply.work import FailureCause, LocalFailure
 from octopii.wire.failures import failure_from_error
 from octopii.wire.handshake import SharedSettings
 from octopii.wire.requests import Failure
@@ -121,6 +122,10 @@ class Availability:
         """Whether so many other voters have no disk space at all that no entry could be committed."""
         self.stall: ApplyStall | None = None
         """Set by the driver while a call of the state machine takes long."""
+        self.is_under_dev: bool = False
+        """Whether `octopii dev` runs the node. It restarts the node by itself, and lacks the options of `serve`."""
+        self.command_remedy: str = ""
+        """What to do about a command that halts or blocks a node of `octopii dev` or of a test; empty for others."""
 
     def _update(self) -> None:
         before = self.write_refusal
@@ -152,6 +157,11 @@ class Availability:
         """Whether this node knows that it was removed from the cluster."""
         return isinstance(self.exclusion, RemovedNode) and not self._leadership.has_no_cluster
 
+    @property
+    def has_confirmed_state(self) -> bool:
+        """Whether the node applies the log, and is neither a standby nor waits for a confirmation."""
+        return self.failure is None and self.unconfirmed is None
+
     def halt(self, failure: LocalFailure) -> None:
         """The state machine has stopped at an error that is local to this node."""
         self.failure = failure
@@ -172,13 +182,20 @@ class Availability:
 
     def _refuse_halted(self, failure: LocalFailure, *, whole_cluster: bool) -> None:
         node_id = self._leadership.node_id
-        text = f"node {node_id} has stopped applying at entry {failure.index}: {failure.reason}; {failure.remedy}"
+        remedy = failure.remedy
+        if failure.cause is FailureCause.LOCAL_ERROR and self.command_remedy:
+            remedy = self.command_remedy
+        elif failure.cause is FailureCause.REPLAY and self.is_under_dev:
+            remedy = WAIT_FOR_REPLAY
+        text = f"node {node_id} has stopped applying at entry {failure.index}: {failure.reason}; {remedy}"
         self.halt_text = text
         self.cluster_halt = (
             f"the cluster has halted: no reachable member applies commands; {text}" if whole_cluster else ""
         )
         refusal = NodeHalted(text) if self._is_halt_final else ShuttingDown(text)
         self._halt = ClusterHalted(self.cluster_halt) if whole_cluster else refusal
+        if remedy == WAIT_FOR_REPLAY:  # calls wait, as during any restart
+            self._halt = ShuttingDown(text)
         self._update()
 
     def check_cluster(self, *, all_halted: bool, reaches_majority: bool) -> None:
@@ -194,6 +211,12 @@ class Availability:
         if error is None:
             self.waits_for_confirmation = ""
         self._update()
+
+    def wait_for_confirmation(self, advice: str) -> None:
+        """No member confirms the replay, so tell callers and the status what an operator has to do."""
+        assert self.unchecked_code is not None
+        self.waits_for_confirmation = advice
+        self.set_unchecked_code(ShuttingDown(advice))
 
     def set_standby(self, error: ShuttingDown | None) -> None:
         """Refuse calls with `error` while the node stands by; None once it answers."""

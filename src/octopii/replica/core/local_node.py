@@ -7,6 +7,7 @@ from collections.abc import Callable
 import msgspec
 
 from octopii.config import Config
+from octopii.errors import OctopiiError
 from octopii.raft import RaftConfig, RawNode
 from octopii.replica.core.actions import ActionQueue, Origin
 from octopii.replica.core.availability import Availability, Leadership
@@ -112,6 +113,10 @@ class LocalNode(msgspec.Struct, frozen=True):
         """The code of this node and the connected ones, by ascending id. Only members count."""
         present = (self.connected | {self.config.node_id}) & self.directory.membership.members.by_id.keys()
         return {member: self.programs[member] for member in sorted(present & self.programs.keys())}
+
+    def refuse(self, origin: Origin, request_id: int, error: OctopiiError) -> None:
+        """Reply to a request with an error, and with the leader's address as a hint."""
+        self.outbox.reply(origin, self.leadership.failure(error, request_id))
 
     def deadline(self, request: TimedRequest) -> float:
         """When to stop working on a request that has just arrived, in monotonic seconds."""

@@ -26,6 +26,10 @@ class PeerHealth(msgspec.Struct, frozen=True):
         return self.applied_index > 0 and not (self.halted_at or self.has_lost_entries or is_in_doubt)
 
 
+_UNKNOWN = PeerHealth(disk_low=True, halted_at=0, applied_index=0, has_lost_entries=False)
+"""A member that has not reported counts as neither working nor halted, and not as having space."""
+
+
 class PeerHealthTable:
     """The last known status of the other members."""
 
@@ -73,28 +77,23 @@ class PeerHealthTable:
 
     def is_working(self, peer: int) -> bool:
         """Whether a peer is connected, and was working at its last status."""
-        health = self._peers.get(peer)
-        return peer in self._node.connected and health is not None and health.is_working
+        return peer in self._node.connected and self._peers.get(peer, _UNKNOWN).is_working
 
     def is_unconfirmed(self, peer: int) -> bool:
         """Whether a peer was still checking its state after a change of its code, at its last status."""
-        health = self._peers.get(peer)
-        return health is not None and health.is_unconfirmed
+        return self._peers.get(peer, _UNKNOWN).is_unconfirmed
 
     def is_standby(self, peer: int) -> bool:
         """Whether a peer stood by at its last status."""
-        health = self._peers.get(peer)
-        return health is not None and health.is_standby
+        return self._peers.get(peer, _UNKNOWN).is_standby
 
     def has_disk_space(self, peer: int) -> bool:
         """Whether a peer's disk had space at its last status."""
-        health = self._peers.get(peer)
-        return health is not None and not health.disk_low
+        return not self._peers.get(peer, _UNKNOWN).disk_low
 
     def applied_index(self, peer: int) -> int:
         """The last entry that a peer had applied at its last status; 0 if unknown."""
-        health = self._peers.get(peer)
-        return health.applied_index if health is not None else 0
+        return self._peers.get(peer, _UNKNOWN).applied_index
 
     @property
     def newest_applied(self) -> int:
@@ -103,5 +102,4 @@ class PeerHealthTable:
 
     def halted_at(self, peer: int) -> int:
         """The entry at which a peer stopped applying; 0 if it applies or is unknown."""
-        health = self._peers.get(peer)
-        return health.halted_at if health is not None else 0
+        return self._peers.get(peer, _UNKNOWN).halted_at

@@ -3,8 +3,8 @@
 A state machine has two clocks. Both show the time of the entry that is being applied:
 
     monotonic   For everything that lasts. The seconds for which the cluster has had a leader that accepts calls. The
-                leader counts them by its own monotonic clock, and at most one tick per tick. So a leader that was
-                paused, or a cluster that had none, ends nothing: clients could not call meanwhile.
+                leader counts them by its own monotonic clock, and at most two intervals per tick. So a leader that
+                was paused, or a cluster that had none, ends nothing: clients could not call meanwhile.
     utc         For dates. The lower median of the voters' wall clocks. A voter whose clock is unknown counts as the
                 lowest, so a minority of wrong clocks changes nothing. While the clocks of a majority are unknown, this
                 clock advances with the monotonic one. It never goes back. While it is ahead of the voters, it advances
@@ -57,10 +57,9 @@ class ReplicatedClock:
         node = self._node
         if node.leadership.is_leader:
             self._advance()
-        else:
-            self._counted_until = node.clock.now
+        # A tick may be late by one interval. Any further time is lost: to make up for it would end durations early.
         is_counting = node.leadership.is_leader and node.availability.write_refusal is None
-        self._countable = node.config.tick_interval if is_counting else 0.0
+        self._counted_until, self._countable = node.clock.now, 2 * node.config.tick_interval if is_counting else 0.0
         self._voters_ahead = self._median_ahead()
 
     def read(self) -> ReplicatedTime:
@@ -73,8 +72,7 @@ class ReplicatedClock:
         now = self._node.clock.now
         passed = min(now - self._counted_until, self._countable)
         self._countable -= passed
-        # What a late tick could not count is made up for by the next one. After a pause, it is lost, except for a tick.
-        self._counted_until = max(self._counted_until + passed, now - self._node.config.tick_interval)
+        self._counted_until += passed
         step = int(passed * 1e9)
         if self._voters_ahead is None:
             utc = self._time.utc + step

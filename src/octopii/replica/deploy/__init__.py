@@ -6,9 +6,9 @@ command of its predecessor: it inherits a snapshot. `apply/gate.py` enforces tha
 1. **Name.** Once all members run the same program and have `rolling_deploys`, the leader names it in the log. A
    new cluster names that of the majority, before its first command (`naming.py`).
 2. **Standby.** A member with another program stores the log and votes, but runs none of the user's commands, takes no
-   snapshot and answers nothing (`standby.py`). It passes its callers on to an active member (`relay.py`). Its snapshots
-   are those of the active program (`fetch.py`), so it can always be restarted with that. If it wins an election, it
-   hands over.
+   snapshot and answers nothing (`roles.py`, `standby.py`). It passes its callers on to an active member (`relay.py`).
+   Its snapshots are those of the active program (`fetch.py`), so it can always be restarted with that. If it wins an
+   election, it hands over.
 3. **Hold.** When a majority of the voters runs the same other program, the leader holds the commands. Queries, keys and
    locks go on. The standbys load a snapshot that has all commands.
 4. **Switch.** When a majority has loaded it with the same result, the leader logs the switch, and hands over. The first

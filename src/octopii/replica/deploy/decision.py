@@ -70,6 +70,7 @@ def majority_program(reports: Mapping[int, DeployStatus], voters: frozenset[int]
 
 def decide(facts: Facts) -> Decision:
     """Return the next step; None if there is nothing to do but wait for reports."""
+    assert facts.leader in facts.reports, "a leader has its own report"
     if not facts.active.name:
         return _name(facts)
     if facts.reports[facts.leader].is_standby:

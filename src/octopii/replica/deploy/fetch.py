@@ -5,11 +5,15 @@ to prepare   Commands are held for its program, or a leader with its program is 
 to try       It has to show that its program can load the state. The snapshot of its own clean stop will do,
              unless the program cannot load that one (`fallback.py`).
 to trim      Its log has become long. It keeps this snapshot without loading it, because it may be unable to.
+
+A loaded state is of no use once an active leader has applied a later command: any switch has to include that command.
+The standby frees such a state before it reports `has_loaded`, because commands would otherwise wait for that.
 """
 
-from octopii.replica.apply.work import SnapshotManifest
+from octopii.replica.apply.work import DropWork, SnapshotManifest
 from octopii.replica.cluster.catch_up import CatchUp
 from octopii.replica.core.group import Core
+from octopii.replica.deploy.fallback import StateFallback
 from octopii.replica.deploy.standby import Standby
 from octopii.wire.peer_messages import DeployStatus, SnapshotRequest
 
@@ -17,14 +21,14 @@ from octopii.wire.peer_messages import DeployStatus, SnapshotRequest
 class SnapshotFetcher:
     """Requests and loads snapshots while this node stands by."""
 
-    def __init__(self, core: Core, standby: Standby, catch_up: CatchUp) -> None:
-        self._node, self._pipeline, self._standby, self._catch_up = core.node, core.pipeline, standby, catch_up
+    def __init__(self, core: Core, standby: Standby, fallback: StateFallback, catch_up: CatchUp) -> None:
+        self._node, self._pipeline = core.node, core.pipeline
+        self._standby, self._fallback, self._catch_up = standby, fallback, catch_up
         directory = core.node.directory
         self._durable = self._own = directory.snapshots.newest
         saved = directory.checkpoints.newest
         self._was_stopped = saved is not None and saved.is_final
         self._is_recent = False  # whether a snapshot from the leader was loaded
-        self._is_skipped = False
         self._needed = 0  # the lowest index of a snapshot that has to be loaded; 0 if none has
         self._lowest = 0  # any snapshot before this index has been loaded, or too many entries follow it
         self._wanted = 0  # the lowest index of one that has to be received; 0 if none has
@@ -42,10 +46,10 @@ class SnapshotFetcher:
         """A snapshot is on disk."""
         self._durable = manifest
 
-    def on_restored(self, manifest: SnapshotManifest, *, is_skipped: bool) -> None:
-        """A snapshot has replaced the state. `is_skipped` says that this program could not load it."""
+    def on_restored(self, manifest: SnapshotManifest) -> None:
+        """A snapshot has replaced the state. Call this after the same method of the fallback."""
         self._is_recent = self._is_recent or manifest is not self._own
-        self._is_skipped, self.has_loaded = is_skipped, self.has_loaded and not is_skipped
+        self.has_loaded = self.has_loaded and self._fallback.skipped is None
         self._needed, self._lowest = 0, manifest.index + 1
         if self._loading_since:
             self.load_seconds = max(self.load_seconds, self._node.clock.now - self._loading_since)
@@ -54,10 +58,15 @@ class SnapshotFetcher:
     def step(self, leader: DeployStatus | None) -> None:
         """Ask for a snapshot, or load one. `leader` is the report of the leader, if that is another node."""
         node, standing = self._node, self._standby.standing
+        assert self._standby.is_on, "a node that serves keeps its state"
         if self._pipeline.is_restoring or not self._catch_up.is_done or not standing.active.name:
             return
+        is_led_by_active = leader is not None and leader.has_state and not leader.is_standby
+        if standing.is_outdated and is_led_by_active and not self._standby.has_served:
+            node.outbox.submit(DropWork())  # a repeated one does nothing
+            return
         is_own_recent = self._standby.has_served or (self._was_stopped and self._own is not None)
-        if not self._is_skipped and (not standing.first_missed or self._is_recent or is_own_recent):
+        if self._fallback.skipped is None and (not standing.first_missed or self._is_recent or is_own_recent):
             self.has_loaded = True
         needed = self._needed_index(leader)
         needed = min(self._needed or needed, needed)  # under load, a moving goal would never be reached

@@ -42,9 +42,9 @@ class DeployGroup:
         self._node = node = core.node
         self._pipeline, self._calls, self._snapshots, self._integrity = core.pipeline, calls, snapshots, integrity
         self._send_status = send_status
-        self.standby: Final = Standby(core, integrity.replay, cluster.catch_up, calls.end_in_flight)
-        self.fetcher: Final = SnapshotFetcher(core, self.standby, cluster.catch_up)
+        self.standby: Final = Standby(core, integrity, cluster.catch_up, calls.end_in_flight)
         self.fallback: Final = StateFallback(core, snapshots.receiver, cluster.catch_up, halt)
+        self.fetcher: Final = SnapshotFetcher(core, self.standby, self.fallback, cluster.catch_up)
         self.naming: Final = Naming(node, self.standby, calls.cluster_upgrades, integrity)
         self.switch: Final = SwitchCoordinator(
             core, snapshots, cluster, self.standby, self.naming, calls.proposals.propose_system
@@ -86,16 +86,16 @@ class DeployGroup:
 
     def on_restored(self, result: RestoreResult) -> None:
         """A snapshot has replaced the state."""
-        self.standby.index, self.standby.term = result.manifest.index, result.manifest.term
-        self.fetcher.on_restored(result.manifest, is_skipped=result.skipped is not None)
+        self.standby.advance_to(result.manifest.index, result.manifest.term)
         self.fallback.on_restored(result)
+        self.fetcher.on_restored(result.manifest)
         self.follow(result.standing)
 
     def follow(self, standing: Standing) -> None:
         """The standing has changed. Call this before any result of the same work item is used."""
         before, active = self.standby.standing.active, standing.active
         self.standby.follow(standing)
-        self._calls.proposals.held_for = active.held_for
+        self._calls.proposals.hold_for(active.held_for)
         if active.since != before.since and active.name:
             is_first = adds_packages(active.name, to=before.name) if before.name else not standing.is_inherited
             self._integrity.on_program_named(active.since, is_first=is_first)
@@ -115,34 +115,58 @@ class DeployGroup:
 
     def step(self) -> None:
         """Do what is due, and tell the others if the report of this node has changed."""
-        node, standby = self._node, self.standby
-        works = node.availability.failure is None and node.availability.exclusion is None
-        if works and not node.availability.is_stopping:
-            leader = self._current_reports().get(node.leadership.leader) if not node.leadership.is_leader else None
-            if not self._pipeline.is_restoring:
-                was_on = standby.is_on
-                standby.step(leader)
-                if was_on and not standby.is_on:
-                    self._integrity.verdicts.on_confirmed()
-            if standby.is_on:
-                self.fetcher.step(leader)
-                self.fallback.step(leader)
+        availability = self._node.availability
+        is_working = availability.failure is None and availability.exclusion is None
+        if is_working and not availability.is_stopping:
+            self._advance_standby()
         self.report = self._create_report()
-        reports, active = self.reports, standby.standing.active
-        self.relay.use({peer for peer, each in reports.items() if self._answers(peer, each)} if standby.is_on else ())
+        reports = self.reports
+        self.relay.use(
+            {peer for peer, each in reports.items() if self._answers(peer, each)} if self.standby.is_on else ()
+        )
         self.naming.step(reports)
-        if works and node.leadership.is_leader and not self._pipeline.is_restoring and self._may_decide:
+        if is_working and self._node.leadership.is_leader:
+            self._decide()
+        self._announce()
+        self.unnamed_warning = self.naming.warning(reports)
+        self.is_idle = self._is_at_rest(reports)
+
+    def _advance_standby(self) -> None:
+        """Change the role of this node, or get it the state that it lacks."""
+        leadership, standby = self._node.leadership, self.standby
+        leader = None if leadership.is_leader else self._current_reports().get(leadership.leader)
+        if not self._pipeline.is_restoring:
+            was_on = standby.is_on
+            standby.step(leader)
+            if was_on and not standby.is_on:
+                self._integrity.verdicts.on_confirmed()
+        if standby.is_on:
+            self.fetcher.step(leader)
+            self.fallback.step(leader)
+
+    def _decide(self) -> None:
+        """As leader, take the next step of the deploy, unless the checks of `integrity/` have to end first."""
+        if self._pipeline.is_restoring:
+            return
+        is_checked = self.standby.is_on or self._node.availability.unconfirmed is None
+        if is_checked if self.standby.standing.active.name else self.naming.may_name:
             self.switch.step(self._current_reports(), is_new=self.naming.is_new and self._calls.proposer.packed is None)
-        news = node.raft.term, replace(self.report, covered=min(self.report.covered, active.held_at))
+
+    def _announce(self) -> None:
+        """Send a report that has changed. What the state covers is news only up to the entry of a hold."""
+        active = self.standby.standing.active
+        news = self._node.raft.term, replace(self.report, covered=min(self.report.covered, active.held_at))
         if news != self._announced and active.name:
             self._announced = news
             self._send_status()
-        self.unnamed_warning = self.naming.warning(reports)
-        own = reports[node.config.node_id]
-        self.is_idle = (
-            standby.is_settled
+
+    def _is_at_rest(self, reports: Mapping[int, DeployStatus]) -> bool:
+        """Whether all members answer with the same program, and the log has its final name."""
+        active, own = self.standby.standing.active, reports[self._node.config.node_id]
+        return (
+            self.standby.is_settled
             and not (active.held_at or self.switch.problem)
-            and bool(active.name or not node.config.rolling_deploys)
+            and bool(active.name or not self._node.config.rolling_deploys)
             and not self.naming.awaits_rename(reports)
             and all(replace(each, packages=own.packages, versions=own.versions) == own for each in reports.values())
         )
@@ -151,12 +175,6 @@ class DeployGroup:
         status = self.statuses.get(peer)
         is_current = report.since >= self.standby.standing.active.since and report.has_state
         return is_current and status is not None and not status.program.is_unconfirmed
-
-    @property
-    def _may_decide(self) -> bool:
-        if self.standby.standing.active.name:
-            return self.standby.is_on or self._node.availability.unconfirmed is None
-        return self.naming.may_name
 
     def _current_reports(self) -> dict[int, DeployStatus]:
         """The reports from this term that are about the same active program."""

@@ -13,6 +13,7 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
+from octopii.base.advice import removal_advice
 from octopii.program import describe_package_differences
 from octopii.replica.apply.gate import PACKAGES_MARK
 from octopii.replica.calls.upgrades import ClusterUpgrades
@@ -60,7 +61,7 @@ class Naming:
     def is_new(self) -> bool:
         """Whether no command of the user has run since the cluster was created, or restored from a backup."""
         newest = self._node.directory.snapshots.newest
-        return (newest is None or bool(newest.members.pending_voters)) and not self._integrity.replay.has_run_commands
+        return (newest is None or bool(newest.members.pending_voters)) and not self._integrity.has_run_commands
 
     @property
     def may_name(self) -> bool:
@@ -150,13 +151,13 @@ class Naming:
             if each.program not in ("", own)
         ]
         reasons += [f"node {member} runs an older release" for member, each in reports.items() if not each.program]
-        reasons += [f"node {member} is absent" for member in absent]
+        reasons += [f"node {member} is absent or has halted" for member in absent]
         if not reasons:
             return ""
         return (
             f"the log names no program yet, so a change of commands needs octopii deploy pause: node {own_id} runs "
             f"{own}, but {', '.join(reasons)}; start all members with the same one"
-            + (f", or remove one that is lost with: octopii member remove {absent[0]}" if absent else "")
+            + (f"; {removal_advice(absent[0])}" if absent else "")
         )
 
     def _packages_warning(self, reports: Reports) -> str:
@@ -165,7 +166,7 @@ class Naming:
         reasons = describe_package_differences({member: each.versions for member, each in known.items()})
         for member in sorted(self._members - known.keys()):
             if member not in reports:
-                reasons.append(f"node {member} is absent")
+                reasons.append(f"node {member} is absent or has halted")
             elif reports[member].program != own.program:
                 reasons.append(f"node {member} runs other code")
             else:

@@ -8,15 +8,11 @@ can pass its callers on.
 
 from collections.abc import Mapping
 
+from octopii.base.advice import removal_advice
 from octopii.replica.core.local_node import LocalNode
 from octopii.replica.deploy.decision import majority_program
 from octopii.replica.deploy.standby import Standby
 from octopii.wire.peer_messages import DeployStatus
-
-
-def removal_advice(member: int) -> str:
-    """What to do about a lost member. It may have answered any command, so no switch can do without the old program."""
-    return f"remove it before you go on with the deploy: octopii member remove {member}"
 
 
 class DeployProgress:
@@ -44,7 +40,7 @@ class DeployProgress:
         if len(serving & voters) < (2 if len(voters) > 2 else 1):
             remedy = f"restart the other standbys with program {own} first"
             if absent := voters - node.connected - {node.config.node_id}:
-                remedy = f"start node {min(absent)}; if it is lost, {removal_advice(min(absent))}"
+                remedy = f"start node {min(absent)}; {removal_advice(min(absent))}"
             return f"the next restart could stop the last voter with the active program {active}; {remedy}"
         self._was_ready = True
         return ""

@@ -4,7 +4,7 @@
 the commands after the highest of these. So the node first records on disk that it stands by. From then on it answers
 nothing, whatever program it is restarted with, until it has caught up with a leader that is active itself: such a
 leader cancels nothing, and a later one asks again. A new member begins in the same way, because its log may contain
-commands that a later entry cancels.
+commands that a later entry cancels. `roles.py` has these rules as pure functions.
 """
 
 from collections.abc import Callable
@@ -13,36 +13,39 @@ from octopii.errors import ShuttingDown
 from octopii.replica.apply.gate import UNNAMED, Standing, adds_packages
 from octopii.replica.cluster.catch_up import CatchUp
 from octopii.replica.core.group import Core
-from octopii.replica.integrity.replay import ReplayCheck
+from octopii.replica.deploy.roles import Role, Situation, Step, must_stand_by, next_step
+from octopii.replica.integrity.group import IntegrityGroup
 from octopii.wire.peer_messages import DeployStatus
 
 
 class Standby:
     """The role of this node in a deploy; see the module's docstring."""
 
-    def __init__(self, core: Core, replay: ReplayCheck, catch_up: CatchUp, on_begin: Callable[[str], None]) -> None:
+    def __init__(
+        self, core: Core, integrity: IntegrityGroup, catch_up: CatchUp, on_begin: Callable[[str], None]
+    ) -> None:
         """`on_begin(reason)` has to end the calls in progress."""
-        self._node, self._writer = core.node, core.writer
-        self._replay, self._catch_up, self._on_begin = replay, catch_up, on_begin
+        self._node, self._catch_up, self._on_begin = core.node, catch_up, on_begin
+        self._replay, self._checkpointer = integrity.replay, integrity.checkpointer
         self._local = core.node.directory.local_program
         self._checkpoints = core.node.directory.checkpoints
         self._is_new = core.node.directory.identity.is_empty
-        self._awaited_sync = 0  # makes the newest change of the role durable
-        self._is_leaving = False
         self._served_as = ""  # the name under which this process has last answered calls
         self._name = self._local.name + self._local.packages
+        self.role: Role = Role.SERVING
         self.standing: Standing = UNNAMED
         self.index: int = 0
         """The entry that `standing` is about. It goes back when an earlier snapshot is loaded."""
         self.term: int = 0
         saved = self._checkpoints.newest
         if saved is not None and saved.is_standby:
+            self.role = Role.STANDING_BY
             self._refuse_calls()
 
     @property
     def is_on(self) -> bool:
-        """Whether this node stands by."""
-        return self._node.availability.standby is not None
+        """Whether this node refuses calls as a standby."""
+        return self.role is not Role.SERVING
 
     @property
     def is_settled(self) -> bool:
@@ -59,6 +62,10 @@ class Standby:
         """Whether this node has the active program."""
         return self._local.runs(self.standing.active.name)
 
+    def advance_to(self, index: int, term: int) -> None:
+        """The state is that at this entry."""
+        self.index, self.term = index, term
+
     def follow(self, standing: Standing) -> None:
         """The standing has changed. Call this before any result of the same work item is used."""
         before, self.standing = self.standing, standing
@@ -67,59 +74,65 @@ class Standby:
         saved = self._checkpoints.newest
         has_changed = saved is not None and bool(saved.program) and not self._local.runs(saved.program)
         has_joined = self._is_new and not before.active.name and not self._catch_up.is_done
-        has_lost_state = not standing.has_state and (self._is_leaving or not self.is_on)
-        if has_lost_state or ((has_changed or has_joined) and not self.is_on):
+        if must_stand_by(self.role, has_state=standing.has_state, may_be_foreign=has_changed or has_joined):
             self._begin(is_new=has_joined)
         elif self.is_on and standing.active.name != before.active.name:
             self._refuse_calls()
 
     def _begin(self, *, is_new: bool) -> None:
         node, active = self._node, self.standing.active.name
-        self._is_leaving = False
+        self.role = Role.STANDING_BY
         self._on_begin(self._refuse_calls())
         self._checkpoints.update(is_standby=True)
         if is_new:  # it has answered nothing for another program
             self._checkpoints.update(program=self._local.name)
-        self._awaited_sync = self._writer.require_sync()
+        self._checkpointer.require_sync()
         if active and not self.runs_active:
             node.logger.info("stands by with program %s, while %s is active", self._name, active)
 
     def _refuse_calls(self) -> str:
         node, own, active = self._node, self._name, self.standing.active.name
-        text = f"node {node.config.node_id} is catching up with the active program"
+        text = f"node {node.config.node_id} does not serve yet: it is catching up with the cluster"
         if active and not self.runs_active:
-            text = f"node {node.config.node_id} stands by with program {own}; only members with program {active} answer"
+            text = (
+                f"node {node.config.node_id} is a standby: it runs program {own}, and only members with the active "
+                f"program {active} serve calls"
+            )
         node.availability.set_standby(ShuttingDown(text))
         self._replay.publish()
         return text
 
-    @property
-    def _is_durable(self) -> bool:
-        return self._checkpoints.is_written and self._writer.has_synced(self._awaited_sync)
-
     def step(self, leader: DeployStatus | None) -> None:
         """Answer again if that is safe. `leader` is the report of the leader, if it is from the current term."""
-        node = self._node
-        if not self._checkpoints.is_written:
-            self._checkpoints.update()
-            self._awaited_sync = self._writer.require_sync()
-        elif not self.is_on:
-            if not self.is_settled and node.availability.unconfirmed is None:
-                self._served_as = self.standing.active.name
-                self._checkpoints.update(program=self._served_as)
-                self._writer.require_sync()
-        elif not self._is_leaving:
-            follows_active = node.leadership.is_leader or (leader is not None and not leader.is_standby)
-            if self.standing.has_state and self.term == node.raft.term and follows_active:
+        node, active = self._node, self.standing.active
+        assert self.is_on == (node.availability.standby is not None), "a standby refuses calls, and only a standby"
+        situation = Situation(
+            role=self.role,
+            is_written=self._checkpoints.is_written,
+            is_durable=self._checkpointer.is_durable,
+            has_new_name=active.name not in ("", self._served_as),
+            is_confirmed=not self._replay.is_pending,
+            has_state=self.standing.has_state,
+            is_caught_up=self.term == node.raft.term,
+            follows_active=node.leadership.is_leader or (leader is not None and not leader.is_standby),
+        )
+        match next_step(situation):
+            case Step.RECORD_PROGRAM:
+                self._served_as = active.name
+                self._checkpoints.update(program=active.name)
+                self._checkpointer.require_sync()
+            case Step.RETURN:
                 if self.standing.is_inherited:
-                    self._replay.inherit(since=self.standing.active.since)
-                self._checkpoints.update(program=self.standing.active.name, is_standby=False, is_final=False)
-                self._is_leaving, self._awaited_sync = True, self._writer.require_sync()
-        elif self._is_durable:
-            self._is_leaving, self._served_as = False, self.standing.active.name
-            node.availability.set_standby(None)
-            self._replay.publish()
-            node.logger.info("serves with the active program %s", self._served_as)
+                    self._replay.inherit(since=active.since)
+                self._checkpoints.update(program=active.name, is_standby=False, is_final=False)
+                self._checkpointer.require_sync()
+                self.role = Role.RETURNING
+            case Step.SERVE:
+                assert self.runs_active or not active.name, "only the active program answers"
+                self.role, self._served_as = Role.SERVING, active.name
+                node.availability.set_standby(None)
+                self._replay.publish()
+                node.logger.info("serves with the active program %s", active.name)
 
     @property
     def covered(self) -> int:
@@ -133,8 +146,10 @@ class Standby:
     def answered(self) -> int | None:
         """The last entry for which this node may have answered, or has a snapshot; None if it can promise nothing."""
         directory, saved = self._node.directory, self._checkpoints.newest
-        if saved is None or not saved.is_standby or not self._is_durable or directory.identity.identity.lost:
+        if self.role is not Role.STANDING_BY or not self._checkpointer.is_durable or directory.identity.identity.lost:
             return None
+        assert saved is not None
+        assert saved.is_standby, "a promise is on disk before it is reported"
         newest = directory.snapshots.newest.index if directory.snapshots.newest is not None else 0
         active = self.standing.active.name
         if saved.program not in ("", active) and not adds_packages(active, to=saved.program):
@@ -144,5 +159,5 @@ class Standby:
     @property
     def vouches(self) -> bool:
         """Whether the replay with this program may stand for the state: by a checkpoint, or the operator's word."""
-        is_confirmed = self._replay.is_alone and self._node.availability.unchecked_code is None
+        is_confirmed = self._replay.is_alone and not self._replay.is_pending
         return self.standing.has_replayed and (self._node.config.accept_replay or is_confirmed)

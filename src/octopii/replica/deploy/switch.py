@@ -2,12 +2,12 @@
 
 from collections.abc import Callable, Mapping
 
+from octopii.base.advice import removal_advice
 from octopii.replica.apply.gate import adds_packages
 from octopii.replica.cluster.group import ClusterGroup
 from octopii.replica.core.group import Core
 from octopii.replica.deploy.decision import Decision, Facts, GiveUp, HandOver, NoState, decide
 from octopii.replica.deploy.naming import Naming
-from octopii.replica.deploy.progress import removal_advice
 from octopii.replica.deploy.standby import Standby
 from octopii.replica.snapshot.group import SnapshotGroup
 from octopii.wire.entries import EntryItem, NameProgram, SetHold, SwitchProgram
@@ -51,6 +51,7 @@ class SwitchCoordinator:
     def step(self, reports: Mapping[int, DeployStatus], *, is_new: bool) -> None:
         """As leader, decide and act. `reports` are those that `Facts` asks for."""
         node, standby, now = self._node, self._standby, self._node.clock.now
+        assert node.leadership.is_leader
         if standby.term != node.raft.term or node.raft.conf_state.voters_outgoing:
             return
         situation = node.raft.term, standby.standing.active
@@ -126,9 +127,12 @@ class SwitchCoordinator:
         if adds_packages(active, to=node.directory.local_program.name) and not self._standby.runs_active:
             packages = active.removeprefix(f"{node.directory.local_program.name}-")
             text += f'Only its installed packages differ; look for "packages {packages}" in earlier log output. '
-        text += "If a command halts that node, restart it with the --skip-entry that its message names. "
+        text += (
+            "If a command halts that node, restart it with the --skip-entry that its message names (skip_entries when "
+            "embedded). "
+        )
         if absent := node.directory.membership.members.by_id.keys() - node.connected - {node.config.node_id}:
-            text += f"If node {min(absent)} is lost, then {removal_advice(min(absent))}. "
+            text += f"But {removal_advice(min(absent))}. "
         return text + (
             "If you cannot run that program, start one voter with --accept-replay (accept_replay=True when embedded) "
             "to go on with what its code makes of the log"

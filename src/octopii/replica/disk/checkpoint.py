@@ -79,7 +79,7 @@ class CheckpointStore:
         self.newest: Checkpoint | None = last_record(log, self._topic, decode_checkpoint)
         """None in a directory of release 1.0."""
         self.is_written: bool = True
-        """False while the disk has no room for `newest`; save it again later."""
+        """False from a write that found the disk full until `write` succeeds. That write needs a sync of its own."""
         self.history: CommittedHistory = (self.newest or self._first).history
         """Becomes part of the next checkpoint that is written."""
 
@@ -89,9 +89,14 @@ class CheckpointStore:
 
     def save(self, checkpoint: Checkpoint) -> None:
         """Replace the checkpoint; durable with the next sync."""
-        if checkpoint == self.newest and self.is_written:
-            return
-        self.newest = checkpoint = msgspec.structs.replace(checkpoint, history=self.history)
+        is_due = self.is_written and checkpoint != self.newest
+        self.newest = checkpoint
+        if is_due:
+            self.write()
+
+    def write(self) -> None:
+        """Write the newest checkpoint if the disk has room."""
+        self.newest = checkpoint = msgspec.structs.replace(self.newest or self._first, history=self.history)
         try:
             replace_record(self._log, self._topic, msgspec.msgpack.encode(checkpoint))
         except LogFull:

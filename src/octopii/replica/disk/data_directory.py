@@ -26,7 +26,7 @@ from octopii.replica.disk.identity import IdentityStore, LostLogEnd
 from octopii.replica.disk.log_repair import cut_topic, repair_log
 from octopii.replica.disk.membership import MembershipStore
 from octopii.replica.disk.snapshots import SnapshotStore, is_payload_name
-from octopii.replica.disk.storage import LogStore
+from octopii.replica.disk.storage import LogStore, sync_log
 from octopii.walrus import Log, StrictlyAtOnce
 from octopii.walrus.filesystem import FileSystem
 
@@ -157,28 +157,7 @@ class DataDirectory:
         """What was done about corrupt entries of the Raft log, or a corrupt snapshot."""
         self.has_lost_snapshot: bool = False
         """Whether the newest snapshot was corrupt at the open. It is found again until another one is recorded."""
-        try:
-            log = Log(
-                config.effective_data_dir,
-                vfs=vfs,
-                consistency=StrictlyAtOnce(),
-                fsync_schedule=config.fsync_schedule,
-                max_entry_bytes=LOG_MAX_ENTRY_BYTES,
-                block_bytes=block_bytes,
-                segment_blocks=segment_blocks,
-                lossy_topics=frozenset({f"{TOPIC_PREFIX}/log"}),
-            )
-        except CorruptLogError as error:
-            raise _with_remedy(error, config) from error.__cause__
-        except LogInUse as error:
-            text = (
-                f"the data directory {error.path} is in use by another node: stop the process that uses it, or choose"
-                " another data_dir (--data-dir); several workers of one application cannot each embed a node, so run"
-                " one octopii serve on the host, and give each worker a Client"
-            )
-            if _is_default_of_position(config):
-                text += ". The directory is named after the position in --members, so give all nodes the same order"
-            raise LogInUse(text, path=error.path) from None
+        log = _open_log(config, vfs, block_bytes=block_bytes, segment_blocks=segment_blocks)
         self.log: Final = log
         self.path: str = log.path
         try:
@@ -380,6 +359,32 @@ class DataDirectory:
         sync_log(self.log)
 
 
+def _open_log(config: Config, vfs: FileSystem, *, block_bytes: int, segment_blocks: int) -> Log:
+    """Open the log of a node. The errors say what the operator has to do."""
+    try:
+        return Log(
+            config.effective_data_dir,
+            vfs=vfs,
+            consistency=StrictlyAtOnce(),
+            fsync_schedule=config.fsync_schedule,
+            max_entry_bytes=LOG_MAX_ENTRY_BYTES,
+            block_bytes=block_bytes,
+            segment_blocks=segment_blocks,
+            lossy_topics=frozenset({f"{TOPIC_PREFIX}/log"}),
+        )
+    except CorruptLogError as error:
+        raise _with_remedy(error, config) from error.__cause__
+    except LogInUse as error:
+        text = (
+            f"the data directory {error.path} is in use by another node: stop the process that uses it, or choose"
+            " another data_dir (--data-dir); several workers of one application cannot each embed a node, so run"
+            " one octopii serve on the host, and give each worker a Client"
+        )
+        if _is_default_of_position(config):
+            text += ". The directory is named after its place in the member list, so give all nodes the same order"
+        raise LogInUse(text, path=error.path) from None
+
+
 def derived_name(program: Program, *, with_packages: bool = True) -> str:
     """Return the name of a program that the user has not named."""
     return "-".join((program.code, *program.runtime)) + (packages_digest(program) if with_packages else "")
@@ -428,11 +433,3 @@ def _with_remedy(error: CorruptLogError, config: Config) -> CorruptLogError:
     return CorruptLogError(
         f"{error}; {remedy}", path=error.path, position=error.position, topic=error.topic, offsets=error.offsets
     )
-
-
-def sync_log(log: Log) -> None:
-    """Sync a log and wait."""
-    ticket = log.begin_sync()
-    if ticket is not None:
-        ticket.run()
-        log.finish_sync(ticket)

@@ -25,7 +25,7 @@ import msgspec
 from octopii.errors import CorruptLogError, LogFull
 from octopii.replica.disk.identity import IdentityStore, LostLogEnd
 from octopii.replica.disk.membership import decode_membership
-from octopii.replica.disk.storage import decode_entry_record, decode_hard_state, last_record
+from octopii.replica.disk.storage import decode_entry_record, decode_hard_state, last_record, sync_log
 from octopii.walrus import Log
 from octopii.walrus.salvage import read_intact
 
@@ -58,10 +58,10 @@ def repair_log(log: Log, error: CorruptLogError, *, prefix: str, identity: Ident
         if _is_only_voter(log, prefix, identity.identity.node_id):
             raise error
         identity.record_lost(_keep_rest(log, prefix, corrupt.start))
-        _sync(log)
+        sync_log(log)
     last = log.next_offset(topic) - 1
     log.truncate_from(topic, corrupt.start)
-    _sync(log)
+    sync_log(log)
     return f"entry {corrupt.start} of its log is corrupt: it gets entries {corrupt.start} to {last} from the leader"
 
 
@@ -89,10 +89,3 @@ def _keep_rest(log: Log, prefix: str, start: int) -> LostLogEnd:
             log.truncate_from(cut, kept_before)  # the next start tries again
             raise
     return LostLogEnd(max(term, last_term), last_term, last)
-
-
-def _sync(log: Log) -> None:
-    ticket = log.begin_sync()
-    if ticket is not None:
-        ticket.run()
-        log.finish_sync(ticket)

@@ -33,6 +33,14 @@ from octopii.wire.frames import MalformedMessage
 T = TypeVar("T")
 
 
+def sync_log(log: Log) -> None:
+    """Sync a log and wait."""
+    ticket = log.begin_sync()
+    if ticket is not None:
+        ticket.run()
+        log.finish_sync(ticket)
+
+
 def last_record(log: Log, topic: str, decode: Callable[[bytes], T]) -> T | None:
     """The newest record of a topic, or None.
 

@@ -1,11 +1,12 @@
 """The checks that decide whether this node may serve its state. Each answers one question.
 
     Is my state the one that was acknowledged, now that I have applied my log again, perhaps with other code?
-        `replay.py`. It compares the replay with a checkpoint, and has other members confirm the rest. Until then, the
-        node is *unconfirmed*, and refuses calls.
+        `checkpointer.py` compares the replay with a checkpoint, and `replay.py` has other members confirm the rest.
+        Until then, the node is *unconfirmed*, and refuses calls. `confirmation.py` has the rules as a pure function.
 
     Do the members still have the same state?
         `divergence.py`. It compares their digests at the same log entry, and halts a node that a majority contradicts.
+        `votes.py` counts, and `differences.py` words the reports.
 
     Whose state counts if the members run different code, or no majority agrees?
         `verdicts.py`. The leader logs its digests, and a node that differs from them halts.

@@ -17,14 +17,13 @@ itself: a majority does not show which code was right. An unconfirmed member (`r
 nor has one that has halted. No majority judges a difference that a verdict of the leader covers, or will cover.
 """
 
-from collections import Counter
 from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
 import msgspec
 
 from octopii.environment import RESULT_MARK
-from octopii.replica.apply.work import ApplyResult, FailureCause, LocalFailure
+from octopii.replica.apply.work import ApplyResult, FailureCause, LocalFailure, RestoreResult
 from octopii.replica.apply.write_digests import (
     MAX_NAMED_FIELDS,
     Column,
@@ -35,18 +34,21 @@ from octopii.replica.apply.write_digests import (
 )
 from octopii.replica.core.local_node import LocalNode
 from octopii.replica.core.peer_health import PeerHealthTable
-from octopii.replica.integrity.hash_seeds import describe_hash_seeds
+from octopii.replica.integrity.differences import (
+    REPLICATED_SOURCES,
+    describe_hash_seeds,
+    describe_member,
+    describe_programs,
+    describe_writes,
+    name_nodes,
+)
 from octopii.replica.integrity.suspects import NO_MAJORITY, Suspects
+from octopii.replica.integrity.votes import NoMajority, cast_votes, column_values, count_votes
 from octopii.wire.entries import CompareWrites, EntryItem
 from octopii.wire.peer_messages import MemberStatus
 
 MAX_COMPARED = 16
 """Comparisons that are remembered. A member that lags by up to this many is still compared."""
-
-RESULTS_BYTES = 8
-"""The first bytes of a digest, which cover the results. Those that cover the state follow."""
-
-_REPLICATED_SOURCES = "commands have to take the time from self.clock, and random values from self.rng"
 
 
 class _Discredited(Comparison, frozen=True):
@@ -83,8 +85,7 @@ class DivergenceDetector:
         self.suspects: Final = Suspects(node)
         self.has_news: bool = False
         """Whether a leader has to call `maybe_propose`."""
-        self.awaits_verdict: bool = False
-        """Whether the leader has yet to give its verdict on an applied entry."""
+        self._awaits_verdict = False
         self.verdict_index: int = 0
         """The entry that has the last verdict."""
         self._proposed_after = 0  # the comparison after which this leader has asked for another one
@@ -110,6 +111,14 @@ class DivergenceDetector:
         if status.digest_index and peer in self._node.directory.membership.members.by_id:
             comparison = Comparison(status.digest_index, status.digest, status.writes, hashes=status.hashes)
             self._record(peer, comparison, halted_at=status.halted_at)
+
+    def on_awaited(self, awaited: Comparison | None) -> None:
+        """`awaited` is the applied entry on which the leader has yet to give its verdict; None if there is none."""
+        self._awaits_verdict = awaited is not None
+
+    def on_restored(self, result: RestoreResult) -> None:
+        """Continue with the verdicts of a snapshot."""
+        self._awaits_verdict, self.verdict_index = result.awaited is not None, result.verdict_index
 
     def on_verdict(self, judgement: Judgement) -> None:
         """This node has applied a verdict, which ends a dispute."""
@@ -208,67 +217,45 @@ class DivergenceDetector:
                 continue
             if differing := [peer for peer in found if found[peer]]:
                 names = sorted({name for each in found.values() for name in each})[:MAX_NAMED_FIELDS]
+                programs = describe_programs(self._node, [own_id, *witnesses], after=0)
                 text = (
                     f"node {own_id} has applied entries {after + 1} to {index} with another effect than "
-                    f"node{'s' * (len(differing) > 1)} {_listed(differing)}, in {', '.join(names)}: "
-                    f"{self._describe_programs([own_id, *witnesses], after=0) or 'they were applied with other code'}"
+                    f"{name_nodes(differing)}, in {', '.join(names)}: "
+                    f"{programs or 'they were applied with other code'}"
                 )
                 verdict = Verdict(failure=LocalFailure(index, text, FailureCause.DIVERGENCE, is_between_programs=True))
             else:
                 verdict = Verdict(unchecked_index=index)
         return verdict
 
-    def _describe_programs(self, members: Iterable[int], *, after: int) -> str:
-        """Say how the code of these members has differed since an entry; empty if it has not, as far as is known."""
-        known = self._node.programs
-        programs = {member: known[member] for member in sorted(members) if member in known and known[member].code}
-        if len({each.code for each in programs.values()}) > 1:
-            codes = (f"node {member} ran {each.code}" for member, each in programs.items())
-            return f"they ran different code ({', '.join(codes)})"
-        if len({each.runtime for each in programs.values()} - {""}) > 1:
-            runtimes = (f"node {member} ran {each.runtime or 'unknown ones'}" for member, each in programs.items())
-            return f"they ran different versions of Python, SQLite or installed packages ({', '.join(runtimes)})"
-        if len({max(each.since, after) for each in programs.values()}) > 1:
-            changes = (f"node {member} after entry {each.since}" for member, each in programs.items())
-            return f"they have run different code, and changed it at different entries ({', '.join(changes)})"
-        return ""
-
     def _compare(self, index: int) -> None:
         """Compare all known digests of one index."""
         conf, reports = self._node.raft.conf_state, self._confirmed_reports(index)
         voting = {member: each for member, each in reports.items() if type(each) is not _Discredited}
-        differ = _differ(voting.values())
-        if differ and (self.awaits_verdict or index < self.verdict_index):
-            return
-        if voting and not differ:  # the members that a verdict has left may be no majority
-            for member in reports.keys() - voting.keys() - self.diverged.keys():
-                if self.compared_index.get(member, 0) <= index:
-                    self._report_if_different(member, sorted(voting), index)
         columns = differing_writes(voting.values())
-        votes = _votes(voting, columns)
-        present = self._node.connected | {self._node.config.node_id}
-        right = None
-        for voters in (conf.voters, conf.voters_outgoing):  # in a joint membership, both majorities have to agree
-            if not voters:
-                continue
-            known = Counter(votes[voter] for voter in voters if voter in votes)
-            vote, count = known.most_common(1)[0] if known else (None, 0)
-            silent = set(voters) - voting.keys()
-            if differ:  # a difference is reported without waiting for a member that has no say
-                silent &= self._possible_voters() - reports.keys()
-            if 2 * (count + len(silent)) <= len(voters):
-                self._report_undecided(index, columns, {member for each in columns for member in _values(voting, each)})
-                return
-            if 2 * count <= len(voters) or right not in (None, vote):
-                return
-            right = vote
-        if right is None or (self._disputing & present) - reports.keys():
+        differ = bool(columns) or len({each.digest for each in voting.values()}) > 1
+        if differ and (self._awaits_verdict or index < self.verdict_index):
             return
-        self.agreed_index = max(self.agreed_index, index)
-        if index >= self._undecided_index:
-            self.undecided, self._disputing = "", set()
-            self.suspects.on_agreed(NO_MAJORITY, index)
-        self._mark_diverged(sorted(member for member in votes if votes[member] == right), index)
+        if voting and not differ:
+            self._report_halted(reports.keys() - voting.keys(), sorted(voting), index)
+        awaited = {*conf.voters, *conf.voters_outgoing} - voting.keys()
+        if differ:  # a difference is reported without waiting for a member that has no say
+            awaited &= self._possible_voters() - reports.keys()
+        votes = cast_votes(voting, columns)
+        winner = count_votes(votes, (conf.voters, conf.voters_outgoing), awaited)
+        present = self._node.connected | {self._node.config.node_id}
+        if winner is NoMajority.POSSIBLE:
+            self._report_undecided(
+                index, columns, {member for each in columns for member in column_values(voting, each)}
+            )
+        elif winner is not NoMajority.YET and self._disputing & present <= reports.keys():
+            self._on_agreed([member for member in sorted(votes) if votes[member] == winner], index)
+
+    def _report_halted(self, halted: set[int], right: list[int], index: int) -> None:
+        """Compare halted members with those that apply, which may be no majority after a verdict."""
+        for member in halted - self.diverged.keys():
+            if self.compared_index.get(member, 0) <= index:
+                self._report_if_different(member, right, index)
 
     def _possible_voters(self) -> set[int]:
         """The nodes whose digests may still arrive."""
@@ -279,11 +266,11 @@ class DivergenceDetector:
     def _report_undecided(self, index: int, columns: list[Column], disputing: set[int]) -> None:
         if index < max(self.agreed_index, self._undecided_index):
             return
-        programs = self._describe_programs(self._confirmed_reports(index), after=self.agreed_index)
+        programs = describe_programs(self._node, self._confirmed_reports(index), after=self.agreed_index)
         advice = programs and f"{programs}; no state is discarded, see docs/deploy-with-a-pause.md"
         if columns:
-            advice = advice or _REPLICATED_SOURCES
-            found = f"nodes {_listed(disputing)} {self._describe(NO_MAJORITY, index, columns)}; {advice}"
+            advice = advice or REPLICATED_SOURCES
+            found = f"{name_nodes(disputing)} {describe_writes(self.suspects, NO_MAJORITY, index, columns)}; {advice}"
         else:
             digests = [f"node {member}: {each.digest.hex()}" for member, each in sorted(self._digests[index].items())]
             found = f"{', '.join(digests)}; {advice or 'find out what differs between the nodes'}"
@@ -291,7 +278,12 @@ class DivergenceDetector:
         self.undecided = f"the state machines have diverged at entry {index}, and no majority agrees: {found}"
         self._undecided_index, self._disputing = index, disputing
 
-    def _mark_diverged(self, majority: list[int], index: int) -> None:
+    def _on_agreed(self, majority: list[int], index: int) -> None:
+        """A majority agrees, which ends an earlier dispute. Every member that differs has diverged."""
+        self.agreed_index = max(self.agreed_index, index)
+        if index >= self._undecided_index:
+            self.undecided, self._disputing = "", set()
+            self.suspects.on_agreed(NO_MAJORITY, index)
         for member in self._confirmed_reports(index):
             if self.compared_index.get(member, 0) > index:
                 continue
@@ -302,44 +294,25 @@ class DivergenceDetector:
 
     def _report_if_different(self, member: int, right: list[int], index: int) -> bool:
         """Report a member if it differs from those that are right, and return whether it does."""
-        reports, whom = self._digests[index], f"node{'s' * (len(right) > 1)} {_listed(right)}"
-        if what := self._describe_member(member, reports[member], [reports[each] for each in right], whom):
-            programs = self._describe_programs([member, *right], after=self.suspects.agreed_index(member))
+        reports, whom = self._digests[index], name_nodes(right)
+        if what := describe_member(self.suspects, member, reports[member], [reports[each] for each in right], whom):
+            programs = describe_programs(self._node, [member, *right], after=self.suspects.agreed_index(member))
             self._report_diverged(member, index, what, programs)
         return bool(what)
 
     def report_overruled(self, judgement: Judgement) -> None:
         """Halt this node, whose digests differ from those of a verdict."""
         own, leader, code = self._node.config.node_id, judgement.verdict.leader, judgement.verdict.code
-        what = self._describe_member(own, judgement.own, [judgement.right], f"leader {leader}")
-        programs = self._describe_programs([own, leader], after=self.suspects.agreed_index(own))
+        what = describe_member(self.suspects, own, judgement.own, [judgement.right], f"leader {leader}")
+        programs = describe_programs(self._node, [own, leader], after=self.suspects.agreed_index(own))
         what += "; the leader's verdict counts, because callers may have its results"
         own_code = self._node.directory.program.code
         if code and own_code and code != own_code:
             programs = f"they ran different code (node {leader} ran {code}, node {own} ran {own_code})"
             what += f"; if no member serves, first start node {leader} with code {code}"
         elif not programs:
-            what += f"; {_REPLICATED_SOURCES}"
+            what += f"; {REPLICATED_SOURCES}"
         self._report_diverged(own, judgement.verdict.index, what, programs)
-
-    def _describe_member(self, member: int, own: Comparison, right: list[Comparison], whom: str) -> str:
-        """Say how the digests of a member differ from the right ones, those of `whom`; empty if they agree."""
-        found = []
-        if own.digest != right[0].digest:
-            what = "results" if own.digest[:RESULTS_BYTES] != right[0].digest[:RESULTS_BYTES] else "state"
-            found.append(f"its {what} differ from those of {whom}")
-        if columns := differing_writes([own, *right]):
-            found.append(f"compared with {whom}, it {self._describe(member, own.index, columns)}")
-        return "; ".join(found)
-
-    def _describe(self, member: int, index: int, columns: list[Column]) -> str:
-        written = field_names(key for key, _ in columns if RESULT_MARK not in key)
-        names = written or field_names(key for key, _ in columns)
-        fields = ", ".join(map(repr, names[:MAX_NAMED_FIELDS])) + (" and others" if names[MAX_NAMED_FIELDS:] else "")
-        began = self.suspects.describe(member, index, baseline=min(index - 1, *(since for _, since in columns)))
-        if not written:
-            return f"returned different results from {fields}; {began}"
-        return f"wrote different values to the {'fields' if names[1:] else 'field'} {fields}; {began}"
 
     def _report_diverged(self, member: int, index: int, what: str, programs: str) -> None:
         what = describe_hash_seeds(self._node) + what
@@ -354,10 +327,6 @@ class DivergenceDetector:
     def has_diverged(self) -> bool:
         """Whether this node has diverged."""
         return self._node.config.node_id in self.diverged
-
-
-def _differ(reports: Collection[Comparison]) -> bool:
-    return len({each.digest for each in reports}) > 1 or bool(differing_writes(reports))
 
 
 def _differences(one: Comparison, other: Comparison) -> list[str]:
@@ -378,29 +347,6 @@ def _covers(own: Comparison, other: Comparison) -> bool:
         for key, digests in other.writes.items()
         if RESULT_MARK not in key
     )
-
-
-def _values(reports: dict[int, Comparison], column: Column) -> dict[int, int]:
-    """Return a digest of writes, for each member that has it."""
-    key, since = column
-    return {member: each.writes[key][since] for member, each in reports.items() if since in each.writes.get(key, ())}
-
-
-def _votes(reports: dict[int, Comparison], differing: list[Column]) -> dict[int, tuple[object, ...]]:
-    """Return a value for each member, equal for those that agree in everything.
-
-    A member has none if it lacks a digest that is needed to tell two others apart: it cannot know which is right.
-    """
-    votes: dict[int, tuple[object, ...]] = {member: (each.digest,) for member, each in reports.items()}
-    for values in sorted((_values(reports, column) for column in differing), key=len, reverse=True):
-        refined = {member: (*vote, values.get(member)) for member, vote in votes.items()}
-        if len({refined[member] for member in values}) > len({votes[member] for member in values}):
-            votes = refined
-    return {member: vote for member, vote in votes.items() if None not in vote}
-
-
-def _listed(members: Iterable[int]) -> str:
-    return ", ".join(map(str, sorted(members)))
 
 
 def _share_baseline(digests: Iterable[dict[int, int]]) -> bool:

@@ -3,10 +3,11 @@
 from collections.abc import Callable
 from typing import Final
 
-from octopii.replica.apply.work import FailureCause, LocalFailure, RestoreResult
+from octopii.replica.apply.work import ApplyResult, FailureCause, LocalFailure, RestoreResult
 from octopii.replica.calls.group import CallGroup
 from octopii.replica.cluster.group import ClusterGroup
 from octopii.replica.core.group import Core
+from octopii.replica.integrity.checkpointer import Checkpointer
 from octopii.replica.integrity.divergence import DivergenceDetector
 from octopii.replica.integrity.replay import ReplayCheck
 from octopii.replica.integrity.resync import Resync
@@ -32,10 +33,8 @@ class IntegrityGroup:
         self.divergence: Final = DivergenceDetector(node, core.health, on_diverged=halt)
         self.resync: Final = Resync(node, self.divergence, pipeline, snapshots.snapshotter, snapshots.sender, propose)
         self.verdicts: Final = Verdicts(node, calls, core.health, self.divergence, snapshots.snapshotter)
-        self.replay: Final = ReplayCheck(
-            node, pipeline, core.writer, core.health, self.divergence, self.resync, cluster.catch_up,
-            core.request_numbers, halt=halt,
-        )  # fmt: skip
+        self.checkpointer: Final = Checkpointer(core, cluster.catch_up, self.divergence.suspects)
+        self.replay: Final = ReplayCheck(core, self.checkpointer, self.divergence, self.resync, cluster.catch_up, halt)
         if node.config.accept_replay:  # once it is confirmed, so that the next start needs no flag
             snapshots.snapshotter.request("a replay was accepted")
 
@@ -44,24 +43,38 @@ class IntegrityGroup:
         self.resync.tick()
         if self.divergence.suspects.unread:
             self.divergence.read_suspects()
-        if self.replay.is_active:
-            was_unconfirmed = self._availability.unconfirmed is not None
+        if not self._directory.checkpoints.is_written:
+            self.checkpointer.write_delayed()
+        elif self.replay.is_pending and self._availability.failure is None:
             self.replay.tick()
-            if was_unconfirmed and self._availability.unconfirmed is None:
+            if self._availability.unconfirmed is None:
                 self.verdicts.on_confirmed()
+        elif self.checkpointer.is_active and self._availability.has_confirmed_state:
+            self.checkpointer.tick()
         if not self._directory.has_remembered_program and self._has_accepted_program():
             self._directory.remember_state_machine()
 
+    @property
+    def has_run_commands(self) -> bool:
+        """Whether this process has run the user's code for an entry."""
+        return self.checkpointer.last_command_index > 0
+
     def _has_accepted_program(self) -> bool:
         """Whether nothing is left that could refuse this start: snapshot, checkpoint or confirmation."""
-        saved, availability = self._directory.checkpoints.newest, self._availability
-        if availability.failure or availability.unconfirmed or self._pipeline.is_restoring:
-            return False
-        return saved is None or self._pipeline.applied_index >= saved.digests.index
+        is_replayed = not self._pipeline.is_restoring and self._pipeline.applied_index >= self.checkpointer.index
+        return is_replayed and self._availability.has_confirmed_state
+
+    def on_applied(self, result: ApplyResult) -> None:
+        """Entries have been applied, and their callers have the results that need no verdict."""
+        self.replay.on_applied(result)
+        self.checkpointer.on_applied(result)
+        if result.standing.has_state:
+            self.divergence.on_applied(result)
 
     def on_restored(self, result: RestoreResult) -> None:
         """A snapshot has replaced the state. If a resync has asked for it, the node serves again."""
         self.replay.on_restored(result.manifest.index, is_inherited=result.standing.is_inherited)
+        self.checkpointer.on_restored(result.manifest.index)
         self.verdicts.on_restored(result)
         if self.resync.on_restored(result.manifest):
             self._availability.resume()
@@ -75,12 +88,12 @@ class IntegrityGroup:
         """
         if not is_first:
             self.divergence.forget_before(index)
-        elif self.replay.has_run_commands:
+        elif self.has_run_commands:
             self._snapshotter.request("the log has named its program", is_routine=True)
 
     def on_halted(self, failure: LocalFailure) -> None:
         """The node has stopped applying. Begin a resync if the leader's state is a remedy for this failure."""
         is_new = self.replay.has_never_served
         if failure.cause is FailureCause.DIVERGENCE or (failure.cause is FailureCause.COMMAND and is_new):
-            self.replay.on_diverged(failure)
+            self.checkpointer.on_diverged(failure)
             self.resync.start(failure, has_never_served=is_new)

@@ -53,7 +53,7 @@ class Verdicts:
     def on_applied(self, result: ApplyResult) -> None:
         """Entries have been applied that await a verdict, or have one. No caller has their results yet."""
         self._awaited, self._applied_term = result.awaited, result.term
-        self._detector.awaits_verdict = result.awaited is not None
+        self._detector.on_awaited(result.awaited)
         for each in result.judgements if result.standing.has_state else ():
             self._detector.on_verdict(each)
             self._has_asked = False
@@ -68,12 +68,10 @@ class Verdicts:
     def on_restored(self, result: RestoreResult) -> None:
         """A snapshot has replaced the state. No overruled member takes one."""
         self._awaited, self.overruled = result.awaited, None
-        self._detector.awaits_verdict = result.awaited is not None
-        self._detector.verdict_index = result.verdict_index
+        self._detector.on_restored(result)
 
     def _maybe_halt(self) -> None:
-        availability = self._node.availability
-        if self.overruled is not None and availability.failure is None and availability.unconfirmed is None:
+        if self.overruled is not None and self._node.availability.has_confirmed_state:
             self._detector.report_overruled(self.overruled)
 
     def on_confirmed(self) -> None:
@@ -104,7 +102,7 @@ class Verdicts:
             return
         confirmed = [each for each in node.connected_programs().values() if each.code and not each.is_unconfirmed]
         codes = {(each.code, each.runtime) for each in confirmed}
-        self._proposals.needs_verdicts = is_disputed or len(codes) > 1
+        self._proposals.require_verdicts(are_needed=is_disputed or len(codes) > 1)
         if node.availability.write_refusal is not None:  # what was queued is dropped
             self._proposed_index, self._has_asked = 0, False
         if is_disputed and not self._has_asked and node.availability.refusal is None:
@@ -118,6 +116,7 @@ class Verdicts:
             return
         if self._applied_term != node.raft.term:
             return  # the rest of the log may have a verdict against this node
+        assert self.overruled is None, "a state that was overruled cannot become the right one"
         self._proposed_index = own.index
         code = node.directory.program.code
         self._proposals.propose_system(LeaderVerdict(own.index, node.config.node_id, code, own.digest, own.writes))

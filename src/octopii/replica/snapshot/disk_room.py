@@ -15,7 +15,7 @@ from octopii.replica.core.local_node import LocalNode
 from octopii.replica.core.usage import NEARLY_FULL_PART
 from octopii.replica.snapshot.retention import Retention
 from octopii.replica.snapshot.snapshot_transfer import SnapshotReceiver
-from octopii.replica.snapshot.snapshotter import APPLY_PER_SNAPSHOT_TIME, Snapshotter
+from octopii.replica.snapshot.snapshotter import APPLY_PER_SNAPSHOT_TIME, DISK_IS_LOW, Snapshotter
 
 URGENT_RETRY_SECONDS = 1.0
 """Minimum seconds between two snapshots on a low disk while the cluster refuses writes."""
@@ -118,7 +118,7 @@ class DiskRoom:
         self._began = self._ended = now
         if self._may_fit():
             self._tried_index, self._is_trying = self._pipeline.applied_index, True
-            snapshotter.request("the disk is nearly full")
+            snapshotter.request(DISK_IS_LOW)
 
     def _may_fit(self) -> bool:
         """Whether a snapshot is worth trying. Only a try shows how much of a state in memory has been deleted."""

@@ -38,7 +38,7 @@ class SnapshotDownloads:
         if download is None:
             which = f"at entry {request.index}" if request.index else "yet"
             error = NotApplied(f"node {self._node.config.node_id} has no snapshot {which}")
-            self._node.outbox.reply(origin, self._node.leadership.failure(error, request.request_id))
+            self._node.refuse(origin, request.request_id, error)
             return
         download.last_used = self._node.clock.now
         manifest = download.manifest

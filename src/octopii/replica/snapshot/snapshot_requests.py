@@ -126,4 +126,4 @@ class SnapshotRequests:
 
     def _fail(self, context: bytes, error: OctopiiError) -> None:
         pending = self.waiting.pop(context)
-        self._node.outbox.reply(pending.origin, self._node.leadership.failure(error, pending.request_id))
+        self._node.refuse(pending.origin, pending.request_id, error)

@@ -49,6 +49,9 @@ GIVE_UP_SECONDS = 600.0
 """Seconds without any message about a transfer after which it fails. The log is kept until then. Raft requests another
 snapshot when it hears from the peer."""
 
+SnapshotReply = SnapshotResume | SnapshotProgress | SnapshotDone | SnapshotRefused
+"""What the receiver of a snapshot tells the sender."""
+
 WRONG_CHECKSUM = "the checksum of the snapshot is wrong"
 """The text of a refusal after which the leader takes another snapshot: its own file is probably corrupt."""
 
@@ -107,7 +110,7 @@ class SnapshotSender:
             ),
         )
 
-    def handle(self, peer: int, message: SnapshotResume | SnapshotProgress | SnapshotDone | SnapshotRefused) -> None:
+    def handle(self, peer: int, message: SnapshotReply) -> None:
         """The peer wants the bytes from a position on, has those before a position, has all, or refuses."""
         sending = self._outgoing.get(peer)
         if isinstance(message, SnapshotRefused):

@@ -23,6 +23,9 @@ APPLY_PER_SNAPSHOT_TIME = 10
 SNAPSHOT_BYTES_PER_SECOND = 20 << 20
 """The speed that is assumed at most. After a start, only the size of the last snapshot is known."""
 
+DISK_IS_LOW = "the disk is nearly full"
+"""The reason for a snapshot that is only meant to free space."""
+
 
 class Snapshotter:
     """Takes this node's snapshots."""
@@ -44,6 +47,7 @@ class Snapshotter:
         self._covered_bytes = 0  # `entry_bytes` when the snapshot in progress began
         self._retry_seconds = FIRST_RETRY_SECONDS
         self._is_request_routine = True
+        self._last_reason = ""
         self._apply_seconds = 0.0  # since the newest snapshot
         self._covered_index = 0  # the last entry of the snapshot in progress
         self._covered_seconds = 0.0  # the part of `_apply_seconds` up to that entry
@@ -106,6 +110,8 @@ class Snapshotter:
         config, pipeline = self._node.config, self._pipeline
         if not self.can_begin:
             return
+        if self._last_reason == DISK_IS_LOW and not self._node.directory.disk_space.is_low:
+            self.failure_reason = ""  # that snapshot is no longer needed, so no retry would end the warning
         newest = self._node.directory.snapshots.newest.index if self._node.directory.snapshots.newest is not None else 0
         entries = pipeline.applied_index - newest
         reason = self._requested
@@ -124,7 +130,7 @@ class Snapshotter:
         if entries <= 0:
             self._on_finished(newest, "")
             return
-        self._began = self._node.clock.now
+        self._began, self._last_reason = self._node.clock.now, reason
         self._covered_bytes, self.entry_bytes = self.entry_bytes, 0
         self._covered_index, self._covered_seconds = pipeline.dispatched_index, self._apply_seconds
         self._node.outbox.submit(SnapshotWork(reason, self.is_routine))

@@ -63,8 +63,12 @@ class Warnings(msgspec.Struct):
                 continue  # it waits for something else now
             self.node.logger.change("resolved: %s", self.logged[key].partition(": ")[0], kind=f"resolved {key}")
         for key in sorted(warnings.keys() - self.logged.keys()):
-            level = logging.ERROR if key in SEVERE else logging.WARNING
-            self.node.logger.change("%s", warnings[key], kind=f"warning {key}", level=level)
+            if "cluster" in warnings and key in ("apply", "deploy"):
+                continue  # the warning about the cluster has the cause and the remedy
+            text, level = warnings[key], logging.ERROR if key in SEVERE else logging.WARNING
+            if key == "cluster" and "apply" in self.logged:  # the cause is in the log output already
+                text = text.removesuffix(f"; {warnings['apply']}")
+            self.node.logger.change("%s", text, kind=f"warning {key}", level=level)
         self.logged = warnings
         self.node.logger.tick()
 
@@ -77,7 +81,7 @@ class Warnings(msgspec.Struct):
             "cluster": self.node.availability.cluster_halt,
             "unconfirmed": self.node.availability.waits_for_confirmation,
             "paused": PAUSED_TEXT if self.core.pipeline.paused_at else "",
-            "deploy": self.deploy.switch.problem,
+            "deploy": "" if self.node.availability.is_under_dev else self.deploy.switch.problem,
             "program": self.deploy.unnamed_warning,
             "accept-replay": self._accept_replay_warning(),
             "disks": str(self.node.availability.disks_full or self.calls.shortage.disk_error or ""),
@@ -193,7 +197,7 @@ class Warnings(msgspec.Struct):
         )
 
     def _accept_replay_warning(self) -> str:
-        if not self.node.config.accept_replay:
+        if not self.node.config.accept_replay or self.node.availability.is_under_dev:
             return ""
         return (
             f"node {self.node.config.node_id} runs with accept_replay: remove it before the next start, or a change of "

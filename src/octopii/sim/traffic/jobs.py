@@ -1,4 +1,4 @@
-"""Programs that enqueue, cancel and retry jobs, and workers that run them, time out, lose replies and die.
+"""Programs that enqueue, cancel and retry jobs, and workers that run them, time out, lose replies, stop and die.
 
 The workers decide with the code of real ones when to claim, and which tick to send. What must hold:
 
@@ -10,6 +10,8 @@ The workers decide with the code of real ones when to claim, and which tick to s
     limits      no more jobs run at a time, or start in a period, than the limits of their task allow
     unique      no two equal unique jobs wait, and no request is merged into a job that had started
     dates       no job starts before its date, and none for the first time after it has expired
+    order       no job without a date passes an earlier one of its task, key and priority; from cluster version 4 on,
+                not even one that has returned from a worker, and an attempt that has not begun does not count
     job ids     none is used twice, also after the cluster was restored from a backup
 
 The state of the cluster is the built-in state of the reference (`sim/checks/invariants.py`).
@@ -24,10 +26,9 @@ from typing import Any, Final
 
 import msgspec
 
-from octopii.client.api.calls import result_bytes, subscribe
 from octopii.client.api.jobs import JobCalls
 from octopii.client.api.leases import LeaseHandle
-from octopii.client.core.subscriptions import PendingObservation
+from octopii.client.api.worker_calls import WorkerCalls
 from octopii.errors import LeaseEnded, OctopiiError, VersionNotActive
 from octopii.jobs import messages
 from octopii.jobs.messages import (
@@ -41,8 +42,9 @@ from octopii.jobs.messages import (
     Work,
 )
 from octopii.jobs.queries import run_query
+from octopii.jobs.states import JobStates
 from octopii.jobs.task_jobs import MAX_LOSSES, SUSPECT_LOSSES
-from octopii.jobs.tasks import Task
+from octopii.jobs.tasks import Task, TaskSchedule
 from octopii.jobs.ticks import IntervalTicks
 from octopii.sim.checks.invariants import Violation
 from octopii.sim.traffic.programs import Program
@@ -50,7 +52,7 @@ from octopii.sim.world.client import SimulatedClient
 from octopii.sim.world.node import World
 from octopii.store.built_in import BuiltInState
 from octopii.store.messages import FIRST_CLIENT_LEASE, encode
-from octopii.version import JOB_CONTROLS_VERSION
+from octopii.version import JOB_CONTROLS_VERSION, JOB_ORDER_VERSION
 from octopii.wire.handshake import MINIMUM_TTL_ELECTIONS
 from octopii.wire.requests import JobsReply, WaitForJobs
 from octopii.worker.claims import Claims
@@ -72,6 +74,9 @@ PAUSE_SECONDS = 0.3
 WORKER_SECONDS = 8.0
 """Mean time after which a worker dies, or loses its lease and joins again."""
 
+STOP_CHANCE = 0.15
+"""The probability that a worker gets SIGTERM while a claim with jobs is on its way."""
+
 STEP_SECONDS = 0.03
 """Time between two looks of a worker at its own state."""
 
@@ -91,9 +96,12 @@ class JobLedger:
         self.requests: dict[bytes, EnqueueOptions] = {}
         """The options of the limited jobs that are not unique, by their arguments."""
         self._starts: dict[str, list[float]] = {}  # the monotonic times, by the key for which the limits count
+        self._followed_at = 0.0  # the monotonic time of the last change
         self.built_in: BuiltInState | None = None
         self.jobs: dict[int, JobRecord] = {}
         self.may_expire: set[int] = set()
+        self.in_order: set[int] = set()
+        """The jobs that were due when they were made, and have had no reason to lose their place since."""
         self._newest = 0  # the highest id in any cluster so far
         self._seen: set[int] = set()
         self._origins: set[tuple[bytes, float]] = set()  # the arguments or the tick of each job
@@ -105,10 +113,10 @@ class JobLedger:
             raise Violation("jobs", f"the backup lacks job {min(lost)}")
         self.built_in, self.jobs = built_in, dict(built_in.jobs.index.jobs)
         self._seen, self._origins, self._attempts = set(self.jobs), set(), set()
-        self._starts = {}
+        self._starts, self.in_order, self._followed_at = {}, set(), 0.0
 
     def follow(self, built_in: BuiltInState) -> None:
-        """Check what the reference has applied."""
+        """Check what the reference has applied, which may be several entries."""
         self.built_in, jobs = built_in, built_in.jobs.index.jobs
         if jobs == self.jobs:
             return
@@ -124,27 +132,47 @@ class JobLedger:
                 raise Violation("results", f"the result of attempt {_decode(job.result)} is recorded for {job}")
             if old is not None and job.state != "succeeded" and job.headers != old.headers:
                 raise Violation("headers", f"{old} has become {job}")
-            if job.task == LIMITED and job.state == "running" and (old is None or old.attempts < job.attempts):
-                self._check_start(job, jobs)
+            is_behind = job.failures or job.postponements or job.losses >= SUSPECT_LOSSES
+            if is_behind or job.state == "delayed" or (job.attempts and built_in.version < JOB_ORDER_VERSION):
+                self.in_order.discard(job.id)
+            if job.state == "running" and (old is None or old.attempts < job.attempts):
+                if job.task == LIMITED:
+                    self._check_start(job, jobs, built_in.jobs.states)
+                self._check_order(job, jobs)
         waiting = Counter((job.limit_key, job.arguments) for job in jobs.values() if _is_mergeable(job))
         if max(waiting.values(), default=0) > 1:
             raise Violation(
                 "unique", f"several unique jobs wait with key and arguments {waiting.most_common(1)[0][0]!r}"
             )
-        self.jobs = dict(jobs)
+        self.jobs, self._followed_at = dict(jobs), built_in.jobs.states.monotonic
 
-    def _check_start(self, job: JobRecord, jobs: dict[int, JobRecord]) -> None:
-        limits = self.limits
+    def _has_never_run(self, job: JobRecord) -> bool:
+        """Whether the cluster can know that no worker has begun the job."""
+        return job.id in self.in_order and not job.losses and (job.id, 1) not in self._attempts
+
+    def _check_order(self, job: JobRecord, jobs: dict[int, JobRecord]) -> None:
+        if job.attempts > 1 and self._has_never_run(job):
+            raise Violation("order", f"{job} has used an attempt that has not begun")
+        asked = self.requests.get(job.arguments)
+        if job.losses >= SUSPECT_LOSSES or (asked is not None and asked.at):  # an outage moves a date's place forward
+            return
+        for other in (jobs[each] for each in sorted(self.in_order & self.jobs.keys() & jobs.keys()) if each < job.id):
+            is_rival = (other.task, other.limit_key, other.priority) == (job.task, job.limit_key, job.priority)
+            if is_rival and other.state == "queued" and other is self.jobs[other.id]:  # it has waited all the time
+                raise Violation("order", f"{job} has started before {other}")
+
+    def _check_start(self, job: JobRecord, jobs: dict[int, JobRecord], states: JobStates) -> None:
+        limits, now = self.limits, states.monotonic
         key = job.limit_key if limits.per_key else ""
         running = [each for each in jobs.values() if each.task == LIMITED and each.state == "running"]
         if sum(not limits.per_key or each.limit_key == key for each in running) > limits.max_running:
             raise Violation("limits", f"{job} is one job too many for {limits}")
         starts = self._starts.setdefault(key, [])
-        if 0 < limits.rate <= sum(start + limits.period > job.at for start in starts):
+        if 0 < limits.rate <= sum(start + limits.period > now for start in starts):
             raise Violation("limits", f"{job} starts too soon for {limits}, after {starts[-limits.rate :]}")
-        starts.append(job.at)
+        starts.append(now if job.started_at == states.date else self._followed_at)  # the earliest time that is possible
         asked = self.requests.get(job.arguments)  # a retry by hand takes it out
-        if asked is not None and job.attempts == 1:
+        if asked is not None and (job.attempts == 1 or self._has_never_run(job)):
             due = asked.at or job.enqueued_at
             if job.started_at < due or (asked.expires and job.started_at >= due + asked.expires):
                 raise Violation("dates", f"{job} has started against {asked}")
@@ -156,6 +184,7 @@ class JobLedger:
             raise Violation("ticks" if job.scheduled_at else "jobs", f"{job} was made twice, or too early")
         self._newest = job.id
         self._seen.add(job.id)
+        self.in_order.add(job.id)
         if not job.key and not _is_unique(job):  # a key is free again when its job has expired
             self._origins.add((job.arguments, job.scheduled_at))
         elif job.key and sum(each.key == job.key for each in jobs.values()) > 1:
@@ -242,23 +271,26 @@ class SimulatedWorker:
             )
             with suppress(OctopiiError):
                 await self._join(program, lease)
-                await self._claim_jobs(program, lease)
+                if (claimed := await self._claim_jobs(program, lease)) is not None:
+                    await self._stop(program, lease, claimed)
+                    break
                 if self._rng.random() < 0.5:
                     break
-            lease._release()
+            lease.release()
+            self._owner.ledger.in_order -= self._running.keys()  # the worker cannot take them while their code goes on
             self._running = dict.fromkeys(self._running, False)
             await program.sleep(RETRY_SECONDS)
         self._world.at(0.0, partial(self._owner.replace, self, self._tasks))
 
     async def _join(self, program: Program, lease: LeaseHandle) -> None:
-        lease._hold()
-        schedule = self._owner.ticks.definition
+        lease.hold()
+        schedule = self._owner.schedule.ticks.definition
         tasks = [messages.DeclaredTask(name, "default", schedule if name == "report" else "") for name in self._tasks]
         previous, ledger = 0 if self._lease is None else self._lease.id, self._owner.ledger
 
         async def add(tasks: list[messages.DeclaredTask]) -> None:
             command = messages.AddWorker(lease.id, lease.ttl, self._client.name, tasks, previous, self._rank)
-            self._rank = _decode(await JobCalls(program)._command(command, None))
+            self._rank = await WorkerCalls(program).register(command)
 
         try:
             await add([*tasks, messages.DeclaredTask(LIMITED, "default", "", ledger.limits)])
@@ -272,8 +304,7 @@ class SimulatedWorker:
         self._launch(partial(self._observe, lease))
 
     async def _observe(self, lease: LeaseHandle, program: Program) -> None:
-        query = PendingObservation(query=encode(messages.GetWork(lease.id)), for_store=True)
-        news = subscribe(program, query, lambda found: _decode(result_bytes(found[0]), type=Work | None), lease.ttl)
+        news = WorkerCalls(program).observe_work(lease.id, lease.ttl)
         with suppress(OctopiiError):
             async with aclosing(news):
                 async for work in news:
@@ -281,14 +312,14 @@ class SimulatedWorker:
                         break
                     self._seen = work
                     self._claims.on_work(work)
-        lease._release()
+        lease.release()
 
-    async def _claim_jobs(self, program: Program, lease: LeaseHandle) -> None:
-        """Return when it is time for a fault. Raises `LeaseEnded`."""
+    async def _claim_jobs(self, program: Program, lease: LeaseHandle) -> messages.Claimed | None:
+        """Return when it is time for a fault; for SIGTERM, with the reply that is on its way. Raises `LeaseEnded`."""
         owner, rng = self._owner, self._rng
         ends_at = self._world.now + rng.expovariate(1 / WORKER_SECONDS)
         while self._world.now < ends_at or not owner.is_active:
-            if not lease._is_renewed:
+            if not lease.is_renewed:
                 raise lease.error
             room = self._concurrency - sum(self._running.values())
             if self._claims.handed_jobs_fit(room):
@@ -301,23 +332,42 @@ class SimulatedWorker:
                     owner.ledger.on_sleep(lease.id, self._seen, set(self._running), is_waiting=self._open_waits > 0)
                 if request := self._claims.maybe_wait(room, self._world.now, is_busy=bool(self._running)):
                     self._open_waits += 1
-                    JobCalls(program)._wait_for_jobs(request, partial(self._on_wait_ended, request))
+                    WorkerCalls(program).wait_for_jobs(request, partial(self._on_wait_ended, request))
                 await program.sleep(STEP_SECONDS)
                 continue
-            claim = self._claims.begin(list(self._running), room)
             timeout = rng.random() * 0.005 if owner.is_active and rng.random() < 0.15 else None  # loses the reply
             try:
-                claimed = _decode(await JobCalls(program)._command(claim, timeout), type=messages.Claimed)
+                claimed = await self._claim(program, list(self._running), room, timeout)
             except LeaseEnded:
                 raise
             except OctopiiError:
                 owner.counts["lost replies"] += 1
                 await program.sleep(STEP_SECONDS)
                 continue
-            owner.counts["late outcomes"] += len(self._claims.on_reply(claim, claimed))
-            self._running.update((job, False) for job in claimed.revoked if job in self._running)
+            if claimed.jobs and owner.is_active and rng.random() < STOP_CHANCE:
+                return claimed
             for job in claimed.jobs:
                 self._begin(job)
+        return None
+
+    async def _claim(self, program: Program, running: list[int], room: int, timeout: float | None) -> messages.Claimed:
+        claim = self._claims.begin(running, room)
+        claimed = await WorkerCalls(program).claim(claim, timeout)
+        self._owner.counts["late outcomes"] += len(self._claims.on_reply(claim, claimed))
+        self._running.update((job, False) for job in claimed.revoked if job in self._running)
+        return claimed
+
+    async def _stop(self, program: Program, lease: LeaseHandle, claimed: messages.Claimed) -> None:
+        """Stop as after SIGTERM. Without a grace time, the worker does not wait for the jobs of its last claim."""
+        if grace := self._rng.choice((0.0, 0.0, 0.2)):
+            for job in claimed.jobs:
+                self._begin(job)
+            await program.sleep(grace)
+        self._owner.counts["stops"] += 1
+        self._running = dict.fromkeys(self._running, False)
+        with suppress(OctopiiError):
+            await self._claim(program, [], 0, None)
+            await lease.end()
 
     def _on_wait_ended(self, request: WaitForJobs, reply: object) -> None:
         if isinstance(reply, JobsReply) and self._owner.is_active and self._rng.random() < 0.2:
@@ -329,6 +379,7 @@ class SimulatedWorker:
     def _begin(self, job: ClaimedJob) -> None:
         self._owner.ledger.on_claimed(job, is_running=job.id in self._running)
         self._running[job.id] = True
+        self._claims.begun.add((job.id, job.attempt))
         seconds = self._rng.choice((0.0, 0.1, 0.5, 2.0)) * self._rng.random()
         if self._rng.random() < 0.2:  # its thread goes on after the timeout
             self._world.at(seconds / 4, partial(self._report, job, may_succeed=False))
@@ -359,14 +410,14 @@ class SimulatedWorker:
 
     async def _send_ticks(self, program: Program) -> None:
         """Send ticks for a record that may be stale, by a clock that may be ahead."""
-        calls, owner, date = JobCalls(program), self._owner, 0.0
+        calls, owner, date = WorkerCalls(program), self._owner, 0.0
         while owner.is_active:
             await program.sleep(self._rng.random() * TICK_SECONDS)
             with suppress(OctopiiError):
                 record = await calls._read(messages.GetSchedule("report"), ScheduleRecord | None, None, "stale")
                 if record is not None:
                     now = max(date, record.next_at) + self._rng.random() * 1.5 * TICK_SECONDS
-                    date = _decode(await calls._command(next_tick(owner.report, owner.ticks, record, now), None))
+                    date = await calls.tick(next_tick(owner.schedule, record, now))
 
 
 class JobPrograms:
@@ -377,8 +428,8 @@ class JobPrograms:
         self._new_client = new_client
         self.rng: Final = random.Random(f"job programs {seed}")
         self.ttl: float = MINIMUM_TTL_ELECTIONS * max(node.config.election_timeout for node in world.nodes.values())
-        self.report: Task[[], None] = Task(lambda: None, name="report", every=TICK_SECONDS, overlap=seed % 2 == 0)
-        self.ticks: Final = IntervalTicks(TICK_SECONDS)
+        report: Task[[], None] = Task(lambda: None, name="report", every=TICK_SECONDS, overlap=seed % 2 == 0)
+        self.schedule: Final = TaskSchedule(report, IntervalTicks(TICK_SECONDS), 0, 0.0)
         self.ledger: Final = JobLedger(LIMITS[seed // 2 % len(LIMITS)])
         self.has_limited_task: bool = False
         self.is_active: bool = False
@@ -448,6 +499,7 @@ class JobPrograms:
                 if rng.random() < 0.2:
                     running = [job.id for job in self.ledger.jobs.values() if job.state == "running"]
                     job = rng.choice(last[-3:] + running * 3)  # the outcome of a running one may come too late
+                    self.ledger.in_order.discard(job)
                     await calls._command(messages.CancelJob(job), None)
                     if rng.random() < 0.7:
                         if job in self.ledger.jobs:

@@ -321,26 +321,7 @@ class SimulatedNode:
         self.applier.queries.max_bytes = self.max_query_bytes
         world.trace.note(world.now, self.id, "starts")
         try:
-            rng = random.Random(world.rng.random())
-            directory = DataDirectory(
-                self.config,
-                vfs=self.vfs,
-                storage_id=world.rng.randbytes(ID_BYTES),
-                program=msgspec.structs.replace(
-                    describe_program(state_machine),
-                    name=self.class_name,
-                    code=self.release.code,
-                    runtime=self.release.runtime,
-                    packages=dict(self.release.packages),
-                    cluster_version=self.cluster_version,
-                ),
-                block_bytes=BLOCK_BYTES,
-                segment_blocks=SEGMENT_BLOCKS,
-            )
-            self.applier.state.gate.local = directory.local_program
-            self.replica = replica = ObservedReplica(
-                directory.config, directory, self._connections(), rng=rng, now=self.now, wall=self.wall
-            )
+            self.replica = replica = self._open_replica(state_machine)
         except PowerLoss:
             self.crash()
             return
@@ -370,6 +351,28 @@ class SimulatedNode:
         self.enter(_nothing)
         self.keep_connections()
         self._tick_later()
+
+    def _open_replica(self, state_machine: StateMachine) -> ObservedReplica:
+        """Open the data directory with the program of this node's release."""
+        rng, storage_id = random.Random(self.world.rng.random()), self.world.rng.randbytes(ID_BYTES)
+        program = msgspec.structs.replace(
+            describe_program(state_machine),
+            name=self.class_name,
+            code=self.release.code,
+            runtime=self.release.runtime,
+            packages=dict(self.release.packages),
+            cluster_version=self.cluster_version,
+        )
+        directory = DataDirectory(
+            self.config,
+            vfs=self.vfs,
+            storage_id=storage_id,
+            program=program,
+            block_bytes=BLOCK_BYTES,
+            segment_blocks=SEGMENT_BLOCKS,
+        )
+        self.applier.state.gate.local = directory.local_program
+        return ObservedReplica(directory.config, directory, self._connections(), rng=rng, now=self.now, wall=self.wall)
 
     def on_opened(self) -> None:
         """Called when the node has a new replica, before the observer sees it."""
@@ -596,8 +599,9 @@ class SimulatedNode:
         if not self.up:
             return
         calls = self.replica.calls
-        claims = [*calls.claims.by_worker.values(), *calls.claims.forwarded.values()]
-        if origin in calls.subscriptions.by_client or any(each.origin == origin for each in claims):
+        claiming = [each.origin for each in calls.claims.by_worker.values()]
+        claiming += [each.origin for each in calls.claims.forwarded.pending.values()]
+        if origin in calls.subscriptions.by_client or origin in claiming:
             self.later(0.0, lambda: self.enter(lambda: self.replica.on_client_disconnected(origin)))
 
     def _send(self, peer: int, messages: list[NodeMessage]) -> None:

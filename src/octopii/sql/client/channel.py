@@ -11,7 +11,7 @@ from octopii.client.api.calls import Calls, query_kind, result_bytes
 from octopii.client.api.lock_list import find_holder
 from octopii.client.core.pins import Pin
 from octopii.errors import ApplyFailed, CommandError, OctopiiError, OutcomeUnknown, QueryNotSupported, TooLarge
-from octopii.sql.client.results import query_alone
+from octopii.sql.client.results import TrialPin, query_alone
 from octopii.sql.client.turn import Turn
 from octopii.sql.exceptions import error_from_call, error_from_failure, error_from_refused_jobs, wrong_state_machine
 from octopii.sql.messages import (
@@ -72,7 +72,8 @@ class Channel:
                 result = await self._calls._begin_one(query_kind(consistency), shared, self.timeout)
                 reply = decode_reply(result_bytes(result))
             if isinstance(reply, IsSlow):
-                data, self.pin = self._encode(query), Pin()
+                data = self._encode(query)
+                self.pin = Pin() if isinstance(query, Read) else TrialPin()
                 reply = decode_reply(await query_alone(self._calls, consistency, data, self.timeout, self.pin))
         except (CommandError, QueryNotSupported, msgspec.DecodeError) as error:
             raise wrong_state_machine(error) from None
@@ -128,12 +129,15 @@ class Channel:
             turn, query = self._turn, Try(create(self._turn_id))
             if turn is None:
                 return await self.query(query)
-            if turn.is_granted:
-                return await self.query(query, "linearizable")
-            # A node that sees this connection as the holder has applied all earlier transactions.
-            reply = await self.query(query, "stale")
-            turn.is_granted = isinstance(reply, Tried) and reply.counters is not None  # release 1.0 does not look
-            return reply if turn.is_granted else Busy()
+            if not turn.is_granted:
+                return Busy()
+            if not turn.is_lost:
+                # A node that sees this connection as the holder has applied all earlier transactions.
+                reply = await self.query(query, "stale")
+                if isinstance(reply, Tried) and reply.counters is not None:  # release 1.0 does not look
+                    return reply
+            # This node lags behind the one that granted the turn, or is of release 1.0; or the turn may have run out.
+            return await self.query(query, "linearizable")
 
         return await self._send(send, holder)
 

@@ -8,10 +8,11 @@ from typing import Final
 
 import msgspec
 
+from octopii import BlockingClient
 from octopii.client.api.calls import Calls, Operation, query_kind, result_bytes
 from octopii.client.core.pins import Pin
 from octopii.errors import OctopiiError
-from octopii.sql.messages import Discard, Failure, Fetch, Page, PagedResult, Row, decode_reply, encode
+from octopii.sql.messages import Discard, Failure, Fetch, Page, PagedResult, Row, decode_reply, encode, is_paged_try
 from octopii.sql.pages import LENGTH_BYTES
 from octopii.typed import ConsistencyName
 
@@ -22,11 +23,23 @@ _STALE: Final = query_kind("stale")
 _decode_rows: Final = msgspec.msgpack.Decoder(list[Row]).decode
 
 
+class TrialPin(Pin):
+    """The pin of a statement in a transaction. Such statements try the spare connection, as few have paged results."""
+
+    def is_needed(self, result: bytes) -> bool:
+        """Whether this is a result that only its node can continue."""
+        return is_paged_try(result)
+
+
 async def query_alone(
     calls: Calls, consistency: ConsistencyName, query: bytes, timeout: float | None, pin: Pin | None = None
 ) -> bytes:
     """Send a query in a request of its own. Those that share one get their results together, after the slowest."""
     commands, kind = [query], query_kind(consistency)
+    if isinstance(pin, TrialPin) and not pin.address and isinstance(calls, BlockingClient):  # not for later pages
+        result = calls._query_directly(kind, query, timeout, pin)
+        if result is not None:
+            return result_bytes(result)
     operation = Operation[bytes](
         lambda protocol, deadline: protocol.query(commands, consistency=kind, deadline=deadline, pin=pin),
         lambda results: result_bytes(results[0]),

@@ -15,6 +15,8 @@ from collections import abc, deque
 from collections.abc import Iterable
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
+from itertools import chain, repeat
+from operator import itemgetter, length_hint
 from typing import Any, Final
 from uuid import UUID
 
@@ -30,6 +32,9 @@ from octopii.typed.evolution.shapes import UNSET_KEY, Shape, ShapeNode, alternat
 UNKNOWN: Final[Shape] = [ShapeNode("Any")]
 """The shape of what was stored without one."""
 
+MIN_BULK_ITEMS = 8
+"""Items from which a container is checked as a whole. Fewer are converted faster one by one."""
+
 _FROM_TEXT: Final[dict[str, Any]] = {cls.__name__: cls for cls in (Decimal, UUID, datetime, date, time, timedelta)}
 _ARRAYS: Final[dict[str, Any]] = {"list": list, "tuple...": tuple, "set": SortedSet, "frozenset": SortedFrozenSet}
 _SCALARS: Final[dict[str, tuple[type, ...]]] = {
@@ -38,6 +43,9 @@ _SCALARS: Final[dict[str, tuple[type, ...]]] = {
     "Decimal": (Decimal, str, int),
 }  # fmt: skip
 """For each kind of simple value, the classes that it can be stored from."""
+
+_UNCONVERTED: Final = {"None": type(None), "bool": bool, "int": int, "float": float, "str": str, "bytes": bytes}
+"""The kinds whose plain values are stored as they are, with their classes. Most values of a state are of these."""
 
 _MAP_HEAD_BYTES: Final = {**dict.fromkeys(range(0x80, 0x90), 1), 0xDE: 3, 0xDF: 5}
 """By the first byte of a MessagePack map, the bytes before its first key."""
@@ -59,6 +67,29 @@ class MemberName(str):
     """The name of an enum's member. In a union with `str`, only the class tells it from text."""
 
     __slots__ = ()
+
+
+def _are_unconverted(values: Iterable[Any], shape: Shape, at: int) -> bool:
+    """Whether many values are the same in both forms: simple ones, or records of such with all fields in their order.
+
+    It runs no line of Python for each value. If it is false, the values are converted one by one, which finds errors.
+    """
+    if length_hint(values) < MIN_BULK_ITEMS:
+        return False
+    if (node := shape[at]).kind != "record":
+        return _are_simple(values, shape, at)
+    return (
+        not (node.is_array or node.tag_field is not None)
+        and all(field.key == field.name != UNSET_KEY for field in node.fields)
+        and {dict, PlainRecord}.issuperset(map(type, values))
+        and {str}.issuperset(map(type, chain.from_iterable(values)))
+        and {tuple(field.name for field in node.fields)}.issuperset(map(tuple, values))
+        and all(_are_simple(map(itemgetter(field.name), values), shape, field.node) for field in node.fields)
+    )
+
+
+def _are_simple(values: Iterable[Any], shape: Shape, at: int) -> bool:
+    return {_UNCONVERTED.get(shape[each].kind) for each in alternatives(shape, at)}.issuperset(map(type, values))
 
 
 # --- from stored values -----------------------------------------------------------------------------------------------
@@ -94,6 +125,8 @@ def _hashable(value: Any) -> Any:
 
 def _plain(value: Any, shape: Shape, at: int) -> Any:
     node = shape[at]
+    if node.kind in _UNCONVERTED:
+        return value
     if node.kind == "union":
         members = [shape[each] for each in node.items if is_stored_as(value, shape[each])]
         node = next((each for each in members if each.kind == type(value).__name__), members[0] if members else node)
@@ -103,13 +136,14 @@ def _plain(value: Any, shape: Shape, at: int) -> Any:
     if kind == "record":
         return _plain_record(value, shape, node)
     if kind == "dict":
-        key_at, item_at = node.items
-        return _complete({_plain(k, shape, key_at): _plain(v, shape, item_at) for k, v in value.items()}, value)
+        (key_at, item_at), pairs = node.items, dict(value.items())
+        plain = zip(_plain_items(pairs, shape, key_at), _plain_items(pairs.values(), shape, item_at))
+        return _complete(dict(plain), value)
     if kind in _ARRAYS:
-        return _complete(_ARRAYS[kind]([_plain(item, shape, node.items[0]) for item in value]), value)
+        return _complete(_ARRAYS[kind]([*_plain_items(value, shape, node.items[0])]), value)
     if kind == "deque":
         items, maxlen = (value["items"], value["maxlen"]) if isinstance(value, dict) else (value, None)
-        return deque([_plain(item, shape, node.items[0]) for item in items], maxlen)
+        return deque([*_plain_items(items, shape, node.items[0])], maxlen)
     if kind == "tuple":
         return tuple([_plain(item, shape, each) for item, each in zip(value, node.items, strict=True)])
     if kind == "enum":  # `_missing_` can make members without a name
@@ -117,6 +151,12 @@ def _plain(value: Any, shape: Shape, at: int) -> Any:
     if kind == "flag":
         return _plain_flag(value, node)
     return msgspec.convert(value, _FROM_TEXT[kind]) if kind in _FROM_TEXT else value
+
+
+def _plain_items(values: Iterable[Any], shape: Shape, at: int) -> Iterable[Any]:
+    if not _are_unconverted(values, shape, at):
+        return map(_plain, values, repeat(shape), repeat(at))
+    return map(PlainRecord, values) if shape[at].kind == "record" else values
 
 
 def _complete(plain: Any, stored: Any) -> Any:
@@ -179,14 +219,16 @@ def stored_from_plain(value: Any, shape: Shape, where: str, at: int = 0) -> Any:
 
     Raises `ValueError`, which names `where` or a field within it, for whatever does not fit or would be lost.
     """
+    if type(value) is _UNCONVERTED.get(shape[at].kind):
+        return value
     value = _without_class(value, shape, at)
     node = _choose(value, shape, at, where)
     kind = node.kind
     if kind == "record":
         return _stored_record(value, shape, node)
     if kind == "dict":
-        keys = [stored_from_plain(key, shape, f"a key of {where}", node.items[0]) for key in value]
-        stored = dict(zip(keys, [stored_from_plain(item, shape, where, node.items[1]) for item in value.values()]))
+        keys = [*_stored_items(value, shape, f"a key of {where}", node.items[0])]
+        stored = dict(zip(keys, [*_stored_items(value.values(), shape, where, node.items[1])]))
         if len(stored) != len(value):
             raise ValueError(f"{where} has several keys that are equal once they are stored")
         return stored
@@ -194,7 +236,7 @@ def stored_from_plain(value: Any, shape: Shape, where: str, at: int = 0) -> Any:
         return tuple([stored_from_plain(item, shape, where, each) for item, each in zip(value, node.items)])
     if node.items:
         source = SortedSet(value) if type(value) in (set, frozenset) else value
-        items = tuple([stored_from_plain(item, shape, where, node.items[0]) for item in source])
+        items = tuple(_stored_items(source, shape, where, node.items[0]))
         maxlen = getattr(value, "maxlen", None) if kind == "deque" else None
         return items if maxlen is None else {"maxlen": maxlen, "items": items}
     if kind == "enum":
@@ -207,6 +249,12 @@ def stored_from_plain(value: Any, shape: Shape, where: str, at: int = 0) -> Any:
         except msgspec.ValidationError:
             raise ValueError(f"{where} cannot hold {shown(value)}: it is declared as {kind}") from None
     return str(value) if type(value) is MemberName else value
+
+
+def _stored_items(values: Iterable[Any], shape: Shape, where: str, at: int) -> Iterable[Any]:
+    if _are_unconverted(values, shape, at):
+        return values
+    return map(stored_from_plain, values, repeat(shape), repeat(where), repeat(at))
 
 
 def _without_class(value: Any, shape: Shape, at: int) -> Any:
@@ -240,6 +288,8 @@ def _stored_class(cls: Any) -> tuple[Codec, Shape]:
 
 def _choose(value: Any, shape: Shape, at: int, where: str) -> ShapeNode:
     """Return the node that takes a plain value: that at `at`, or the member of a union that is most like it."""
+    if (node := shape[at]).kind != "union" and _takes(node, value):
+        return node
     nodes = [shape[each] for each in alternatives(shape, at) if _takes(shape[each], value)]
     if len(nodes) > 1:
         kinds = _own_kinds(value)

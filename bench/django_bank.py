@@ -1,0 +1,112 @@
+"""The Django application of `django_requests`, in processes that each keep one connection.
+
+Standard input has a line of JSON with the database and the number of processes, and then one for each measurement:
+the request, the processes that make it, and the seconds. Each measurement prints its requests per second.
+"""
+
+import json
+import multiprocessing
+import random
+import sys
+import time
+from collections.abc import Callable
+from multiprocessing.connection import Connection
+
+import django
+from django.conf import settings
+from django.db import connection, models, transaction
+
+ACCOUNTS = 1000
+
+if __name__ == "__main__":  # models need the settings
+    DATABASE, PROCESSES = json.loads(sys.stdin.readline())
+    settings.configure(DATABASES={"default": DATABASE}, USE_TZ=True)
+    django.setup()
+
+
+class Account(models.Model):
+    name = models.CharField(max_length=50)
+    balance = models.IntegerField(default=0)
+
+    class Meta:
+        app_label = "bank"
+
+
+class Entry(models.Model):
+    account = models.ForeignKey(Account, models.CASCADE)
+    amount = models.IntegerField()
+    note = models.CharField(max_length=100)
+    created = models.DateTimeField(auto_now_add=True)
+
+    class Meta:
+        app_label = "bank"
+
+
+def create() -> int:
+    Entry.objects.create(account_id=random.randint(1, ACCOUNTS), amount=1, note="x" * 50)
+    return 1
+
+
+def page() -> int:
+    for _ in range(30):
+        Account.objects.get(pk=random.randint(1, ACCOUNTS))
+    return 0
+
+
+def transfer() -> int:
+    with transaction.atomic():
+        numbers = sorted(random.sample(range(1, ACCOUNTS + 1), 2))  # in this order, row locks cannot deadlock
+        accounts = [Account.objects.select_for_update().get(pk=number) for number in numbers]
+        for account, change in zip(accounts, (-1, 1), strict=True):
+            account.balance += change
+            account.save(update_fields=["balance"])
+        return create()
+
+
+def create_many() -> int:
+    with transaction.atomic():
+        return sum(create() for _ in range(200))
+
+
+REQUESTS: dict[str, Callable[[], int]] = {each.__name__: each for each in (create, page, transfer, create_many)}
+"""Each returns the number of entries that it has added."""
+
+
+def _serve(pipe: Connection) -> None:
+    for _ in range(5):  # a client of Octopii opens its second connection after some queries
+        page()
+    pipe.send(None)
+    while True:
+        name, until = pipe.recv()
+        added = [REQUESTS[name]()]
+        while time.monotonic() < until:
+            added.append(REQUESTS[name]())
+        pipe.send(added)
+
+
+def main() -> None:
+    with connection.schema_editor() as editor:
+        editor.create_model(Account)
+        editor.create_model(Entry)
+    Account.objects.bulk_create(Account(id=number, name=f"account {number}") for number in range(1, ACCOUNTS + 1))
+    connection.close()
+    pipes, entries = [], 0
+    for _ in range(PROCESSES):
+        ours, theirs = multiprocessing.Pipe()
+        multiprocessing.get_context("fork").Process(target=_serve, args=(theirs,), daemon=True).start()
+        theirs.close()
+        pipes.append(ours)
+        ours.recv()
+    for name, processes, seconds in map(json.loads, sys.stdin):
+        began = time.monotonic()
+        for pipe in pipes[:processes]:
+            pipe.send((name, began + seconds))
+        added = [each for pipe in pipes[:processes] for each in pipe.recv()]
+        entries += sum(added)
+        print(len(added) / (time.monotonic() - began), flush=True)
+    found = Account.objects.aggregate(sum=models.Sum("balance"))["sum"], Entry.objects.count()
+    assert found == (0, entries), f"the balances and the number of entries are {found} instead of {(0, entries)}"
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,59 @@
+"""The same Django application on three `octopii serve`, and on PostgreSQL with a synchronous standby."""
+
+import contextlib
+import json
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any
+
+from bench import measure, octopii_cluster
+from bench.measure import Effort, Row
+from bench.peers import postgresql
+
+SECONDS = 1.5
+"""Length of one measurement."""
+
+PROCESSES = 8
+REQUESTS = {
+    "create()": ("create", 1),
+    f"create(), {PROCESSES} processes": ("create", PROCESSES),
+    "a page with 30 SELECTs": ("page", 1),
+    "atomic() with two reads and three writes": ("transfer", 1),
+    f"atomic() with two reads and three writes, {PROCESSES} processes": ("transfer", PROCESSES),
+    "atomic() with 200 INSERTs": ("create_many", 1),
+}
+"""The function in `django_bank`, and the number of processes that call it."""
+
+
+@contextlib.contextmanager
+def _application(database: dict[str, Any]) -> Iterator[Callable[[str, int, float], float]]:
+    """Yield a function that measures a request. At the end, the application checks that no write is lost."""
+    command, pipes = [sys.executable, "-m", "bench.django_bank"], {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen(command, cwd=measure.WORK.parent.parent, text=True, **pipes) as process:
+
+        def rate(*order: object) -> float:
+            print(json.dumps(order), file=process.stdin, flush=True)
+            line = process.stdout.readline()
+            assert line, "the application has died"
+            return float(line)
+
+        print(json.dumps([database, PROCESSES]), file=process.stdin, flush=True)
+        yield rate
+    assert process.returncode == 0, "the application has failed"
+
+
+def rows(effort: Effort) -> Iterator[Row]:
+    """One row for each kind of request."""
+    with contextlib.ExitStack() as stack:
+        address, _ = stack.enter_context(octopii_cluster.serving("--state-machine=octopii.django:DjangoSqlite"))
+        databases = {octopii_cluster.NAME: {"ENGINE": "octopii.django.db", "NAME": address, "OPTIONS": {"timeout": 60}}}
+        if effort.peers and postgresql.is_available():
+            databases.update([stack.enter_context(postgresql.running())])
+        note = postgresql.MISSING if effort.peers and len(databases) == 1 else ""
+        rates = {name: stack.enter_context(_application(database)) for name, database in databases.items()}
+        for title, request in REQUESTS.items():
+            contestants = {name: partial(rate, *request, SECONDS * effort.share) for name, rate in rates.items()}
+            figures = measure.take_turns(contestants, rounds=effort.rounds)
+            yield Row(title=f"Django: {title}", unit="requests/s", figures=figures, note=note, digits=1)

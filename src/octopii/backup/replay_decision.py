@@ -1,0 +1,107 @@
+"""Decides whether a program may replay a history. Other code than the cluster's may lead to another state.
+
+A history only collects the facts. A data directory and an archive record different ones, so each has its own rules.
+"""
+
+import msgspec
+
+from octopii.program import Program
+from octopii.replica.disk.data_directory import code_in_name, derived_name, is_derived_name
+
+_RISK = "which may lead to another state"
+
+
+class DirectoryFacts(msgspec.Struct, frozen=True):
+    """What a data directory knows about the commands after entry `start`."""
+
+    start: int
+    programs: set[str]
+    """The programs that have applied them; "" for an unnamed one."""
+    code: str | None = None
+    """The code that has taken the next snapshot; without one, the code that has last served."""
+    last_program: str = ""
+    """The program that has last served. It only counts without a next snapshot."""
+    next_snapshot: int = 0
+    """The index of the next snapshot; 0 if there is none."""
+    differs: bool = False
+    """Whether a trial replay has led to another state than that snapshot has."""
+
+
+class ArchiveFacts(msgspec.Struct, frozen=True):
+    """What an archive knows about the commands after entry `start`."""
+
+    start: int
+    codes: dict[str, set[str]]
+    """The code of each program that has applied them; "" for an unnamed program, and for unknown code."""
+    has_several_seeds: bool = False
+
+
+ReplayFacts = DirectoryFacts | ArchiveFacts
+
+
+class Decision(msgspec.Struct, frozen=True):
+    """Why the replay is refused, or why it is in doubt. Without either, the program may replay."""
+
+    refusal: str = ""
+    warning: str = ""
+
+
+def decide(facts: ReplayFacts, program: Program) -> Decision:
+    """Refuse code that is known to differ, unless a trial speaks for it. Warn unless it is known to be the same."""
+    if isinstance(facts, ArchiveFacts):
+        return _decide_archive(facts, program)
+    if not facts.programs:
+        return Decision()
+    if others := sorted(each for each in facts.programs if code_in_name(each) not in ("", program.code)):
+        text = f"the log has commands of program {others[0]} after entry {facts.start}, but this is code {program.code}"
+        return Decision(refusal=f"{text}, {_RISK}")
+    if facts.differs:
+        text = f"this code does not lead to the state and results that the node had at entry {facts.next_snapshot}"
+        return Decision(refusal=text)
+    if not all(map(code_in_name, facts.programs)):
+        return _decide_by_node(facts, program.code)
+    others = sorted(each for each in facts.programs if not is_derived_name(each, program))
+    text = f"program {', '.join(others)} has applied the entries after {facts.start}"
+    return Decision(warning=f"{text}, but this is {derived_name(program)}, {_RISK}") if others else Decision()
+
+
+def _decide_by_node(facts: DirectoryFacts, code: str) -> Decision:
+    """The names in the log do not tell the code, so go by the code that the node has run."""
+    entries, applied_by = f"the entries after {facts.start}", facts.code
+    if not facts.next_snapshot:  # the code that has last served has applied only the commands of its own program
+        others = sorted(each for each in facts.programs - {"", facts.last_program} if not code_in_name(each))
+        if others and facts.last_program and code == applied_by:
+            text = f"the log has commands of program {others[0]}, but this is the code of {facts.last_program}"
+            return Decision(refusal=f"{text}, {_RISK}")
+        applied_by = None if set(others) == facts.programs else applied_by
+    if not (code and applied_by):
+        text = f"it is not known whether this code has applied {entries}"
+        return Decision(warning=f"{text}; other code may have led to another state")
+    if code == applied_by:
+        return Decision()
+    text = f"code {applied_by} has applied {entries}, but this is code {code}"
+    if not facts.next_snapshot:
+        return Decision(refusal=f"{text}, {_RISK}")
+    trial = f"both lead to the same state at entry {facts.next_snapshot}, but may differ before it"
+    return Decision(warning=f"{text}; {trial}")
+
+
+def _decide_archive(facts: ArchiveFacts, program: Program) -> Decision:
+    entries, doubts = f"the commands after entry {facts.start}", []
+    for name, codes in sorted(facts.codes.items()):
+        if program.code and (others := sorted(codes - {program.code, ""})):
+            needed = _describe_program(name, others[0])
+            return Decision(refusal=f"{entries} need {needed}, but this is code {program.code}, {_RISK}")
+        if not program.code or "" in codes:
+            doubts.append(f"it is not known whether this code has applied {entries}")
+        elif code_in_name(name) and not is_derived_name(name, program):
+            doubts.append(f"program {name} has applied {entries}, but this is {derived_name(program)}")
+    if facts.has_several_seeds:
+        doubts.append(f"members with different hash seeds have applied {entries}")
+    return Decision(warning="; ".join(doubts))
+
+
+def _describe_program(name: str, code: str) -> str:
+    if not name:
+        return f"code {code}"
+    return f"program {name}" if code_in_name(name) else f"program {name}, code {code}"

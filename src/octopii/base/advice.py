@@ -1,0 +1,17 @@
+"""Advice that several parts give, or recognise, in the same words."""
+
+from typing import Final
+
+DEV_VARIABLE: Final = "_OCTOPII_DEV"
+"""`octopii dev` sets this environment variable for its node, and for no other process. It is not a setting."""
+
+CORRECT_AND_SAVE: Final = "correct the code and save it, and octopii dev restarts the node"
+"""What the node of `octopii dev` advises if a command halts it, or does not return."""
+
+WAIT_FOR_REPLAY: Final = "octopii dev restarts the node to accept the replay"
+"""What that node says if it cannot check the commands that it has applied again."""
+
+
+def removal_advice(member: int) -> str:
+    """What to do about a lost member. It may have answered any command, so no switch can do without the old program."""
+    return f"if node {member} is lost and you want to deploy without it, first run: octopii member remove {member}"

@@ -1,0 +1,124 @@
+"""The settings and attributes of a connection, which are the same with threads and with asyncio."""
+
+import sqlite3
+from collections.abc import Callable
+from typing import Any, Final, Literal, TypeAlias
+
+from octopii.base.fork import leave_at_fork
+from octopii.base.units import Duration, to_seconds
+from octopii.client.api.calls import Calls
+from octopii.client.api.operations import check_timeout
+from octopii.sql.client.channel import Channel
+from octopii.sql.client.converters import Converter
+from octopii.sql.client.results import LargeResults
+from octopii.sql.client.transactions import TransactionRunner
+from octopii.typed import ConsistencyName
+
+BUSY_TIMEOUT = 30.0
+"""Default seconds that a writer waits for the turn. It outlasts the ttl of a holder that was killed."""
+
+_ISOLATION_LEVELS: Final = ("", "DEFERRED", "IMMEDIATE", "EXCLUSIVE", "SERIALIZABLE")
+
+RowFactory = Callable[[Any, Any], Any]
+TransactionMode: TypeAlias = Literal["optimistic", "locking"]
+
+
+class ConnectionBase:
+    """Checks the settings of a connection, and creates the `TransactionRunner` that does its work."""
+
+    def __init__(
+        self,
+        calls: Calls,
+        *,
+        autocommit: bool | None,
+        foreign_keys: bool,
+        consistency: ConsistencyName,
+        timeout: Duration | None,
+        closes: bool,
+        transactions: TransactionMode = "optimistic",
+        isolation_level: str | None = "",
+        busy_timeout: Duration | None = None,
+        detect_types: int = 0,
+        part: str | None = None,
+    ) -> None:
+        if transactions not in ("optimistic", "locking"):
+            raise ValueError(f'transactions has to be "locking" or "optimistic", not {transactions!r}')
+        if part is not None and not (isinstance(part, str) and part.isascii() and all(part.split(":"))):
+            raise ValueError(f"part has to be the name of a part of a CompositeStateMachine, not {part!r}")
+        prefix = b"" if part is None else f"{part}:".encode()
+        timeout = None if timeout is None else check_timeout(timeout)
+        busy_timeout = max(BUSY_TIMEOUT, timeout or 0) if busy_timeout is None else to_seconds(busy_timeout)
+        if isinstance(busy_timeout, bool) or not isinstance(busy_timeout, int | float) or not busy_timeout >= 0:
+            raise ValueError(f'busy_timeout has to be a number of seconds, or like "15s", not {busy_timeout!r}')
+        level, is_locking = _check_isolation_level(isolation_level), transactions == "locking"
+        if is_locking and autocommit is False:  # for `sqlite3`, this means that reads begin a transaction, too
+            level = "SERIALIZABLE"
+        else:
+            autocommit = autocommit or isolation_level is None
+        self._calls = calls
+        self._closes_client = closes
+        self._detect_types = detect_types
+        self._channel = Channel(
+            calls, consistency=consistency, timeout=timeout, busy_timeout=busy_timeout, prefix=prefix
+        )
+        self._runner = TransactionRunner(
+            calls,
+            self._channel,
+            LargeResults(calls, timeout, prefix),
+            is_locking=is_locking,
+            autocommit=autocommit,
+            isolation_level=level,
+            foreign_keys=foreign_keys,
+        )
+        self.row_factory: RowFactory | None = None
+        """Converts the rows of new cursors: `sqlite3.Row`, or a function of the cursor and a tuple."""
+        self.text_factory: Converter = str
+        """Converts the UTF-8 of each text in a result."""
+        leave_at_fork(self)
+
+    def leave_to_parent(self) -> None:
+        """In a forked process, leave the open transaction, the turn and the large results to the parent."""
+        self._runner.leave_to_parent()
+
+    @property
+    def in_transaction(self) -> bool:
+        """Whether a transaction has begun."""
+        return self._runner.in_transaction
+
+    @property
+    def total_changes(self) -> int:
+        """The number of rows that this connection has inserted, updated or deleted."""
+        return self._runner.total_changes
+
+    @property
+    def autocommit(self) -> bool:
+        """Whether each statement outside of BEGIN and COMMIT is a transaction of its own."""
+        return self._runner.autocommit
+
+    @autocommit.setter
+    def autocommit(self, autocommit: bool) -> None:
+        self._runner.set_mode(autocommit=autocommit, isolation_level=self._runner.isolation_level)
+
+    @property
+    def isolation_level(self) -> str | None:
+        """None for `autocommit`. With "SERIALIZABLE", any statement begins a transaction, also a SELECT."""
+        return None if self.autocommit else self._runner.isolation_level
+
+    @isolation_level.setter
+    def isolation_level(self, level: str | None) -> None:
+        checked = _check_isolation_level(level)
+        if level is None and self.in_transaction:
+            self._commit_for_autocommit()
+        self._runner.set_mode(autocommit=level is None, isolation_level=checked)
+
+    def _commit_for_autocommit(self) -> None:
+        raise sqlite3.ProgrammingError("isolation_level = None would commit the transaction: await commit() first")
+
+
+def _check_isolation_level(level: str | None) -> str:
+    if level is not None and not isinstance(level, str):
+        raise TypeError(f"isolation_level has to be a str or None, not {level!r}")
+    if (checked := (level or "").upper()) not in _ISOLATION_LEVELS:
+        names = ", ".join(map(repr, _ISOLATION_LEVELS))
+        raise ValueError(f"isolation_level has to be None or one of {names}, not {level!r}")
+    return checked
