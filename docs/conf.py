@@ -8,14 +8,15 @@ from pathlib import Path
 from sphinx.application import Sphinx
 
 ROOT = Path(__file__).resolve().parent.parent
-sys.path.insert(0, str(ROOT / "src"))
+sys.path[:0] = [str(ROOT / "src"), str(ROOT)]
 
 from octopii.version import __version__  # noqa: E402 - found through the path above
+from tests.reference import commands  # noqa: E402 - likewise
 
 project = "Octopii"
 author = "the Octopii authors"
 release = __version__
-extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinxcontrib.mermaid"]
+extensions = ["myst_parser", "sphinx.ext.autodoc"]
 
 html_theme = "furo"
 html_title = f"Octopii {release}"
@@ -26,7 +27,6 @@ html_css_files = ["site.css"]
 html_js_files = ["site.js"]
 
 myst_heading_anchors = 4  # the anchors that repository hosts give to headings, so that links work in both places
-myst_fence_as_directive = ["mermaid"]
 
 # Docstrings put code in single backticks, as Markdown does. A name that the reference has becomes a link.
 default_role = "py:obj"
@@ -45,6 +45,12 @@ INCLUDED = {"ARCHITECTURE.md": "architecture.md", "CHANGELOG.md": "changes.md", 
 def _link_included_pages(_app: Sphinx, _page: str, source: list[str]) -> None:
     """Let links to pages outside this directory lead to their place in the site."""
     source[0] = re.sub(r"\]\(\.\./(\w+\.md)", lambda match: f"]({INCLUDED.get(match[1], '../' + match[1])}", source[0])
+
+
+def _add_help_of_commands(_app: Sphinx, page: str, source: list[str]) -> None:
+    """Continue commands.md with the `--help` of every command, of which the repository keeps no copy."""
+    if page == "commands":
+        source[0] += "\n" + commands()
 
 
 def _keep_indented_blocks(
@@ -72,5 +78,6 @@ def _skip_names_of_others(
 def setup(app: Sphinx) -> None:
     """Register the functions above."""
     app.connect("source-read", _link_included_pages)
+    app.connect("source-read", _add_help_of_commands)
     app.connect("autodoc-process-docstring", _keep_indented_blocks)
     app.connect("autodoc-skip-member", _skip_names_of_others)

@@ -1,6 +1,7 @@
-"""Writes docs/reference.md from the code: `python -m tests.reference` in the project's directory.
+"""Writes the tables of docs/reference.md from the code: `python -m tests.reference` in the project's directory.
 
-The command line comes from the parser itself, the settings from `Config` with the text below each field.
+The settings come from `Config` with the text below each field. The help of the commands comes from the parser itself,
+and is in no file: docs/conf.py adds it to the page `commands` of the site.
 """
 
 import ast
@@ -9,6 +10,7 @@ import itertools
 import re
 import typing
 from collections.abc import Sequence
+from fractions import Fraction
 from pathlib import Path
 
 import msgspec
@@ -22,39 +24,20 @@ from octopii.replica.status.report import format_fsync_schedule
 
 PAGE = Path(__file__).resolve().parent.parent / "docs" / "reference.md"
 
-HEAD = """\
-# Reference
-
-This page lists all [settings](#settings), [errors](#errors-of-a-call), [commands](#commands) and
-[exit codes](#exit-status). [Operations](operations.md) explains when to use them.
-`python -m tests.reference` generates the page from the code; do not edit it by hand.
-"""
-
 CONNECTION_OPTIONS = ("--cluster", "--timeout", "--tls-ca", "--tls-cert", "--tls-key", "--tls-node-names")
 
 COMMANDS_HEAD = """\
-Every command has `--help`. Those that call a cluster take these options, shown below as `[CONNECTION OPTIONS]`. A
-command lists one of them again only if its default differs.
+The commands that call a cluster take these options, shown below as `[CONNECTION OPTIONS]`. A command lists one of them
+again only if its default differs.
 """
 
 _OPTION = re.compile(r"\n  (--[a-z-]+) .*(?:\n {3,}.*)*")
 
-ERRORS_HEAD = """\
-[Connect a client](clients.md#errors) explains the groups of errors, and what to do about each. The column
-"retryable" shows the class attribute of that name. All of these classes are in `octopii.errors`.
-
-"""
-
-OTHER_ERRORS_HEAD = """\
-These errors come from locks, jobs, settings and the write-ahead log. SQL raises
-[the exceptions of `sqlite3`](sql.md#errors).
-
-"""
-
-SETTINGS_HEAD = """\
-These are the fields of `Config`. The TOML file of `octopii serve --config` uses the same names, and
-[Input](input.md) shows how to write durations and sizes.
-"""
+UNITS = {
+    "bytes": {"PiB": 1 << 50, "TiB": 1 << 40, "GiB": 1 << 30, "MiB": 1 << 20, "KiB": 1 << 10, "B": 1},
+    "seconds": {"d": 86_400, "h": 3_600, "s": 1, "ms": 0.001},
+}
+"""The units in which the table of settings shows sizes and durations, the largest first. `Config` accepts them all."""
 
 MAIN_SETTINGS = (
     "members",
@@ -72,15 +55,22 @@ MAIN_SETTINGS = (
 
 
 def page() -> str:
-    """The whole page."""
-    shared = [option[0] for option in _OPTION.finditer(_help_of(["propose"])) if option[1] in CONNECTION_OPTIONS]
-    parts = [HEAD, "## Settings\n", _settings(), *_errors()]
-    parts += ["## Commands\n", COMMANDS_HEAD, f"```text{''.join(shared)}\n```\n", *_commands([], shared)]
-    parts += ["## Exit status\n", _exit_codes()]
-    return "\n".join(parts)
+    """The page, with a new table below each heading whose table comes from the code."""
+    text = PAGE.read_text(encoding="utf-8")
+    for heading, table in {**_settings(), **_errors(), "Exit status": _exit_codes()}.items():
+        old = re.search(rf"^#+ {heading}\n(?:[^#|\n].*\n|\n)*((?:\|.*\n)+)", text, re.MULTILINE)
+        assert old is not None, f"the page has no table below the heading {heading!r}"
+        text = text[: old.start(1)] + table + text[old.end(1) :]
+    return text
 
 
 # --- commands ---------------------------------------------------------------------------------------------------
+
+
+def commands() -> str:
+    """The help of every command, as Markdown."""
+    shared = [option[0] for option in _OPTION.finditer(_help_of(["propose"])) if option[1] in CONNECTION_OPTIONS]
+    return "\n".join([COMMANDS_HEAD, f"```text{''.join(shared)}\n```\n", *_commands([], shared)])
 
 
 def _help_of(words: list[str]) -> str:
@@ -103,7 +93,7 @@ def _commands(words: list[str], shared: list[str]) -> list[str]:
     """A section for each command below `words`, in the order of the help."""
     text = _help_of(words)
     if "\nCommands:\n" not in text:
-        return [f"### `octopii {' '.join(words)}`\n\n```text\n{_without(text, shared)}\n```\n"]
+        return [f"## `octopii {' '.join(words)}`\n\n```text\n{_without(text, shared)}\n```\n"]
     names = re.findall(r"^  ([a-z][a-z-]*)  ", text.split("\nCommands:\n")[1], re.MULTILINE)
     return [section for name in names for section in _commands([*words, name], shared)]
 
@@ -122,14 +112,11 @@ def _exit_codes() -> str:
 # --- errors -----------------------------------------------------------------------------------------------------
 
 
-def _errors() -> list[str]:
-    """A section for the exceptions that a call may raise, and one for all others."""
+def _errors() -> dict[str, str]:
+    """A table of the exceptions that a call may raise, and one of all others, by heading."""
     of_calls = _with_subclasses([NotApplied, OutcomeUnknown, Rejected, ResultNotKept])
     others = [kind for kind in _with_subclasses([OctopiiError]) if kind not in of_calls]
-    return [
-        *("## Errors of a call\n", ERRORS_HEAD + _error_table(of_calls)),
-        *("## Other errors\n", OTHER_ERRORS_HEAD + _error_table(others)),
-    ]
+    return {"Errors of a call": _error_table(of_calls), "Other errors": _error_table(others)}
 
 
 def _with_subclasses(kinds: Sequence[type[OctopiiError]]) -> list[type[OctopiiError]]:
@@ -142,7 +129,7 @@ def _error_table(kinds: Sequence[type[OctopiiError]]) -> str:
     rows = [("exception", "is a", "retryable", "meaning")]
     for kind in kinds:
         bases = ", ".join(f"`{base.__name__}`" for base in kind.__bases__)
-        meaning = " ".join((kind.__doc__ or "").split())
+        meaning = " ".join((kind.__doc__ or "").split("\n\n")[0].split())  # the API has the further paragraphs
         rows.append((f"`{kind.__name__}`", bases, "yes" if kind.retryable else "no", meaning))
     return _table(rows)
 
@@ -150,10 +137,9 @@ def _error_table(kinds: Sequence[type[OctopiiError]]) -> str:
 # --- settings ---------------------------------------------------------------------------------------------------
 
 
-def _settings() -> str:
-    """Every field of `Config` with its range, default and the text below it."""
-    hints = typing.get_type_hints(config.Config, include_extras=True)
-    defaults = {field.name: _field_default(field) for field in msgspec.structs.fields(config.Config)}
+def _settings() -> dict[str, str]:
+    """Tables of every field of `Config` with its default, its range and the text below it, by heading."""
+    fields = {field.name: field for field in msgspec.structs.fields(config.Config)}
     texts = _field_texts()
     others = [name for name in texts if name not in MAIN_SETTINGS]
     groups = {
@@ -161,11 +147,9 @@ def _settings() -> str:
         "Further settings": [name for name in others if not _is_limit(name)],
         "Limits": [name for name in others if _is_limit(name)],
     }
-    parts = [SETTINGS_HEAD]
-    for title, names in groups.items():
-        rows = [(f"`{name}`", defaults[name], _range(hints[name]), texts[name]) for name in names]
-        parts += [f"### {title}\n", _table([("setting", "default", "from, to", "meaning"), *rows])]
-    return "\n".join([*parts, 'In a TOML file, `peers` is a table: write `[peers]`, and below it `2 = "host:port"`.\n'])
+    rows = {name: (f"`{name}`", _default(fields[name]), _range(fields[name]), _linked(texts[name])) for name in texts}
+    head = ("setting", "default", "range", "meaning")
+    return {title: _table([head, *(rows[name] for name in names)]) for title, names in groups.items()}
 
 
 def _is_limit(name: str) -> bool:
@@ -184,7 +168,17 @@ def _field_texts() -> dict[str, str]:
     return texts
 
 
-def _field_default(field: msgspec.structs.FieldInfo) -> str:
+def _linked(text: str) -> str:
+    """The text with a link, under the page's title, wherever it cites a page."""
+
+    def link(cited: re.Match[str]) -> str:
+        title = re.findall(r"^# (.+)", (PAGE.parent / cited[1]).read_text(encoding="utf-8"), re.MULTILINE)[0]
+        return f"[{title}]({cited[0].removeprefix('docs/')})"
+
+    return re.sub(r"docs/([\w-]+\.md)(#[\w-]+)?", link, text)
+
+
+def _default(field: msgspec.structs.FieldInfo) -> str:
     value = field.default_factory() if field.default is msgspec.NODEFAULT else field.default
     if value in (None, {}, ()):
         return ""
@@ -193,29 +187,30 @@ def _field_default(field: msgspec.structs.FieldInfo) -> str:
     if isinstance(value, str):
         return f'`"{value}"`'
     if isinstance(value, int | float):
-        return f"`{value:_}`" if isinstance(value, int) else f"`{value:g}`"
+        return _quantity(value, _bounds(field))
     return f'`"{format_fsync_schedule(value)}"`'
 
 
-def _range(hint: object) -> str:
-    metas = [meta for meta in typing.get_args(hint) if isinstance(meta, msgspec.Meta)]
-    if not metas or metas[0].ge is None or metas[0].le is None:
+def _bounds(field: msgspec.structs.FieldInfo) -> msgspec.Meta:
+    return next((meta for meta in typing.get_args(field.type) if isinstance(meta, msgspec.Meta)), msgspec.Meta())
+
+
+def _range(field: msgspec.structs.FieldInfo) -> str:
+    bounds = _bounds(field)
+    if bounds.ge is None or bounds.le is None:
         return ""
-    unit = f" {metas[0].extra['unit']}" if metas[0].extra else ""
-    if unit == " bytes":
-        return f"{_size(metas[0].ge)}, {_size(metas[0].le)}"
-    return f"{_number(metas[0].ge)}, {_number(metas[0].le)}{unit}"
+    return f"{_quantity(bounds.ge, bounds)} to {_quantity(bounds.le, bounds)}"
 
 
-def _size(size: float) -> str:
-    for power, unit in ((5, "PiB"), (4, "TiB"), (3, "GiB"), (2, "MiB"), (1, "KiB")):
-        if size and size % 1024**power == 0:
-            return f"{size // 1024**power} {unit}"
-    return f"{_number(size)} B" if size else "0"
-
-
-def _number(value: float) -> str:
-    return f"{value:_}" if isinstance(value, int) else f"{value:g}"
+def _quantity(value: float, bounds: msgspec.Meta) -> str:
+    """A number in the largest unit that leaves it whole. A huge count is written as a power of two."""
+    for unit, factor in UNITS.get((bounds.extra or {}).get("unit", ""), {}).items():
+        if value and (count := Fraction(str(value)) / Fraction(str(factor))).denominator == 1:
+            return f"{count}{unit}"
+    for power in range(32, 65):
+        if value in (2**power, 2**power - 1):
+            return f"2<sup>{power}</sup>" + ("" if value == 2**power else " - 1")
+    return f"{value:,}"
 
 
 def _table(rows: Sequence[Sequence[str]]) -> str:

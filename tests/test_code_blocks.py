@@ -4,7 +4,6 @@ python        `tests/test_docs.py` runs it as a program
 py            `tests/test_manual_pages.py` runs it, if its page is in `IN_ONE_PROCESS`
 sh            `tests/integration/test_shell_blocks.py` runs it, except for `NOT_RUN` in `tests/documents.py`
 {directive}   `make docs` runs it
-mermaid       only the reader's browser draws it; a test below checks its names
 all others    need a row in `TESTED_BY`
 """
 
@@ -36,26 +35,53 @@ TESTED_BY = {
     "docs/clients.md": dict.fromkeys(
         ('"greeting", "hello"', "timeout=30", "tls_ca_file"), "test_the_clients_of_the_page_on_clients_connect"
     ),
-    "docs/development.md": {"Flask(__name__)": "test_the_flask_application_of_the_page_follows_edits"},
+    "docs/application-tests.md": {
+        "command_sequences": "test_the_manual_s_test_of_determinism_passes",
+        "import create_app": "test_the_manual_s_test_of_an_application_passes",
+        "cache_clear": "test_the_manual_s_fixture_replaces_a_cached_client",
+    }
+    | dict.fromkeys(("class Stocktaking", "workload=Stocktaking"), "test_the_manual_s_simulation_passes"),
     "docs/django.md": dict.fromkeys(
         ("INSTALLED_APPS", "manage.py migrate", "dbshell", "django.tasks import", "@octopii.task"),
         "test_a_project_moves_in_from_sqlite",
     )
     | {"octopii dev": "test_octopii_dev_runs_a_project"},
     "docs/backups.md": dict.fromkeys(
-        ("kv put", "--restore", "--until"), "test_the_commands_of_the_page_on_backups_work"
-    ),
-    "docs/coordination.md": {"holders     waiters": "test_the_page_on_coordination"},
-    "docs/elections.md": {"def lifespan": "test_the_parts_of_web_applications_work"},
+        ("kv put", "--restore s3:", "history s3:", "before.backup"), "test_the_commands_of_the_page_on_backups_work"
+    )
+    | dict.fromkeys(
+        (
+            "save /backup/octopii-monday",
+            "prune",
+            "octopii\nmv ",
+            "--restore /backup/octopii",
+            "history /var",
+            "/before",
+        ),
+        "test_a_backup_is_restored",
+    )
+    | dict.fromkeys(
+        ("data /backup/survivor", "--restore /backup/survivor"),
+        "test_a_new_cluster_continues_with_the_data_of_the_last_node",
+    )
+    | {"/backup/archived": "test_an_archive_that_is_newer_than_the_last_node_is_chosen"}
+    | {"copy-of-node-1": "test_a_disk_snapshot_is_restored"},
+    "docs/coordination.md": {
+        "holders     waiters": "test_the_page_on_coordination",
+        "def lifespan": "test_the_parts_of_web_applications_work",
+    },
     "docs/http.md": {
         "new EventSource": "test_a_page_follows_keys_through_restarts_and_gaps",
         "proxy_pass": "test_a_page_follows_keys_through_restarts_and_gaps",
-        "scrape_configs": "test_prometheus_reads_what_the_page_on_http_shows",
-        "histogram_quantile": "test_prometheus_reads_what_the_page_on_http_shows",
     },
-    "docs/jobs.md": {"oldest  workers": "test_the_page_on_jobs"},
-    "docs/retries.md": {"raise Retry": "test_the_task_of_the_manual_decides_about_its_retries"},
-    "docs/schedules.md": {"next run": "test_the_page_on_schedules"},
+    "docs/status.md": {
+        "scrape_configs": "test_prometheus_reads_what_the_page_on_metrics_shows",
+        "histogram_quantile": "test_prometheus_reads_what_the_page_on_metrics_shows",
+    },
+    "docs/jobs.md": {
+        "oldest  workers": "test_the_page_on_jobs",
+        "raise Retry": "test_the_task_of_the_manual_decides_about_its_retries",
+    },
     "docs/kubernetes.md": dict.fromkeys(("issuerRef", "modules:"), "test_the_commands_of_the_page_work"),
     "docs/operations.md": {
         "certs init --dir": "test_three_nodes_are_deployed_with_tls",
@@ -66,27 +92,29 @@ TESTED_BY = {
         "4   10.0.0.3:5001": "test_a_lost_disk_and_a_lost_host_are_replaced",
         "until curl": "test_another_supervisor_waits_until_a_node_is_ready",
         "status --cluster": "test_three_nodes_are_deployed_with_tls",
-        "member remove": "test_a_lost_disk_and_a_lost_host_are_replaced",
-    },
-    "docs/certificates.md": {"both.pem": "test_the_authority_is_rotated"}
-    | dict.fromkeys(("certs show", "node-9", "certs renew", "certs revoke"), "test_planned_work_goes_by_the_recipes"),
-    "docs/monitoring.md": {
-        "octopii status": "test_three_nodes_are_deployed_with_tls",
-        "disk free": "test_three_nodes_are_deployed_with_tls",
-        "INFO node 1": "test_the_log_output_on_the_page_has_the_words_of_the_code",
-    },
-    "docs/restore.md": dict.fromkeys(
-        ("snapshot save", "--restore /backup/octopii-monday", "octopii history", "--until"), "test_a_backup_is_restored"
-    )
-    | {"--restore /backup/survivor": "test_a_new_cluster_continues_with_the_data_of_the_last_node"},
-    "docs/node-ids.md": {
+        "member remove 10.": "test_a_lost_disk_and_a_lost_host_are_replaced",
+        "issue node-4": "test_planned_work_goes_by_the_recipes",
+        "member set 10.0.0.1:5001,10.0.0.2:5001,10.0.0.3:5001\n": "test_a_member_list_grows_and_shrinks",
+        ",10.0.0.4:5001": "test_a_member_list_grows_and_shrinks",
         "[peers]": "test_the_settings_file_is_one",
         "member replace": "test_a_node_is_replaced",
         "member add": "test_a_node_is_added_and_another_one_leaves",
         "member leave": "test_a_node_is_added_and_another_one_leaves",
-        "member remove": "test_a_node_is_added_and_another_one_leaves",
+        "member remove 4": "test_a_node_is_added_and_another_one_leaves",
     },
-    "docs/troubleshooting.md": {"--skip-entry": "test_a_command_that_stops_a_replica_can_be_skipped"},
+    "docs/monitoring.md": {
+        "octopii status": "test_three_nodes_are_deployed_with_tls",
+        "disk free": "test_three_nodes_are_deployed_with_tls",
+        "INFO node 1": "test_the_log_output_on_the_page_has_the_words_of_the_code",
+        "octopii serve": "test_the_routes_of_the_status_page_can_be_called",
+        "curl": "test_the_routes_of_the_status_page_can_be_called",
+        "otel.instrument": "test_the_first_example_of_the_manual_uses_the_global_provider",
+        "POST /orders": "test_opentelemetry_instrument_traces_greenlets_and_child_processes",
+        "uvicorn shop": "test_opentelemetry_instrument_traces_greenlets_and_child_processes",
+    },
+    "docs/troubleshooting.md": dict.fromkeys(
+        ("--skip-entry", "--every-node"), "test_a_command_that_stops_a_replica_can_be_skipped"
+    ),
     "docs/deploy.md": dict.fromkeys(
         ("active on nodes 1, 2", "is holding commands", "stands by on node 1"), "test_the_page_shows_a_real_deploy"
     )
@@ -100,20 +128,22 @@ TESTED_BY = {
         ("--state-machine inventory:Inventory\n", "--renamed-from", "--program"),
         "test_a_class_is_added_named_and_renamed",
     ),
-    "docs/deployment-models.md": {"# flags.py": "test_the_parts_of_web_applications_work"},
-    "docs/security.md": {"tls_clients =": "test_the_settings_for_another_authority_are_valid"},
+    "docs/index.md": {"# flags.py": "test_the_parts_of_web_applications_work"},
+    "docs/security.md": {
+        "tls_clients =": "test_the_settings_for_another_authority_are_valid",
+        "both.pem": "test_the_authority_is_rotated",
+        "revoke node-3": "test_a_leaked_key_is_replaced_and_expired_certificates_are_renewed",
+        "certs renew": "test_a_leaked_key_is_replaced_and_expired_certificates_are_renewed",
+    }
+    | dict.fromkeys(("certs show", "node-9", "revoke client-web"), "test_planned_work_goes_by_the_recipes"),
     "docs/simulation.md": {
         "seed 0, profile": "test_the_story_in_the_page_on_simulation_is_such_as_its_program_tells",
-        "def test_the_shop": "test_the_test_of_the_shop_passes",
     },
-    "docs/tracing.md": {"otel.instrument": "test_the_first_example_of_the_manual_uses_the_global_provider"}
-    | dict.fromkeys(
-        ("POST /orders", "uvicorn shop"), "test_opentelemetry_instrument_traces_greenlets_and_child_processes"
-    ),
     "docs/tutorial.md": {
         "import pytest": "test_the_tutorial_can_be_typed",
         "seats belong to bob": "test_the_tutorial_can_be_typed",
-    },
+    }
+    | dict.fromkeys(("class Shop", "Flask(__name__)"), "test_the_flask_application_of_the_page_follows_edits"),
 }
 """For each page: words that only one of its blocks has, and the test that reads this block."""
 
@@ -123,8 +153,7 @@ COMMANDS = [command for block in BLOCKS for command in block.commands]
 def is_covered(block: Block) -> bool:
     """Whether a test takes care of this block."""
     return (
-        block.language in ("python", "mermaid", "{eval-rst}", "{include}", "{toctree}")
-        or block.page == "docs/reference.md"  # generated; `tests/test_reference.py` compares all of it
+        block.language in ("python", "{eval-rst}", "{include}", "{toctree}")
         or (block.language == "py" and block.page in IN_ONE_PROCESS)
         or runs_in_a_shell(block)
         or (block.language == "sh" and not any(map(can_run, block.commands)))
@@ -172,14 +201,6 @@ def test_commands_that_cannot_run_are_valid(monkeypatch: pytest.MonkeyPatch) -> 
             assert set(re.findall(r"[\[,](\w+)", command)) <= set(extras), command
 
 
-def test_diagrams_declare_their_participants() -> None:
-    """Mermaid would silently draw a further participant for a wrong name."""
-    for block in BLOCKS:
-        if block.language == "mermaid":
-            used = {name for arrow in re.findall(r"(\w+)->>(\w+):", block.text) for name in arrow}
-            assert used == set(re.findall(r"participant (\w+)", block.text)), str(block)
-
-
 def test_the_picture_of_the_layers_has_every_package() -> None:
     """No package below src/octopii is missing."""
     packages = {path.parent.name for path in ROOT.glob("src/octopii/*/__init__.py")}
@@ -189,7 +210,7 @@ def test_the_picture_of_the_layers_has_every_package() -> None:
 def test_the_log_output_on_the_page_has_the_words_of_the_code() -> None:
     """The words between the numbers of each line are in the code of the replica."""
     code = "".join(path.read_text(encoding="utf-8") for path in ROOT.glob("src/octopii/replica/**/*.py"))
-    (output,) = blocks("docs/monitoring.md", "text")[1:]
+    (output,) = [text for text in blocks("docs/monitoring.md", "text") if " INFO " in text]
     parts = [part.strip() for line in output.splitlines() for part in re.split(r"[\d.:;]+", line.split(": ", 1)[1])]
     assert [part for part in parts if part not in code] == []
 

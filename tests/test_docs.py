@@ -1,6 +1,7 @@
 """The Python code in the documents runs, each block in an empty directory."""
 
 import re
+import signal
 import struct
 import subprocess
 import sys
@@ -38,15 +39,14 @@ def test_the_code_in_the_documents_runs(place: str, tmp_path: Path) -> None:
         code = re.sub(rf"{address}\b", free, code)
     (tmp_path / "program.py").write_text(code, encoding="utf-8")
     runner = ["-m", "pytest", "--assert=plain", "-p", "no:cacheprovider"] if "(octopii_cluster)" in code else []
-    ran = subprocess.run(
-        [sys.executable, "-W", "error", *runner, "program.py"],
-        cwd=tmp_path,
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
-    )
-    assert ran.returncode == 0, ran.stdout + ran.stderr
+    command = [sys.executable, "-X", "faulthandler", "-W", "error", *runner, "program.py"]
+    with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as ran:
+        try:
+            output, _ = ran.communicate(timeout=60)
+        except subprocess.TimeoutExpired:
+            ran.send_signal(signal.SIGABRT)  # it prints where its threads are
+            output, _ = ran.communicate()
+    assert ran.returncode == 0, output
 
 
 @pytest.mark.integration
@@ -120,7 +120,7 @@ def _field_names(record, documented, prefix=""):
 
 def test_the_table_of_status_fields_is_complete(octopii_cluster):
     """docs/status.md has a row for every field of a leader's status, and for no other."""
-    documented = set(_row_names("docs/status.md"))
+    documented = {name for name in _row_names("docs/status.md") if not name.startswith("octopii_")}  # not the metrics
     assert set(_field_names(octopii_cluster(nodes=1).leader.status, documented)) == documented
 
 
@@ -145,9 +145,10 @@ def test_a_backup_can_be_read_as_its_page_describes(octopii_cluster, tmp_path):
 
 
 def test_every_page_is_in_the_navigation() -> None:
-    """docs/index.md lists every page of docs/, so that readers find it."""
+    """docs/index.md lists every page of docs/, so that readers find it. An orphan only points to another page."""
     listed = (ROOT / "docs/index.md").read_text(encoding="utf-8").splitlines()
-    assert {page.stem for page in ROOT.glob("docs/*.md")} - {"index", *listed} == set()
+    pages = {page.stem for page in ROOT.glob("docs/*.md") if "\norphan: true\n" not in page.read_text(encoding="utf-8")}
+    assert pages - {"index", *listed} == set()
 
 
 def test_the_walk_through_the_tree_names_only_what_is_there() -> None:

@@ -10,11 +10,11 @@ from unittest import mock
 
 import pytest
 
-from octopii import BlockingWorker, Client, Retry, task
+from octopii import BlockingWorker, Client, Retry
 from octopii.testing.cluster import LocalCluster
 from tests.cli.processes import invoke
 from tests.documents import IN_ONE_PROCESS, blocks
-from tests.node.test_lock_mistakes import wait_until
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 
@@ -31,7 +31,7 @@ def type_page(cluster, capsys):
     """A function that runs the blocks of a page, and returns their names. A comment after `print` is its output."""
     with contextlib.ExitStack() as stack:
 
-        def run(page, *, leave_out=(), after_each=lambda names: None, **names):
+        def run(page, *, leave_out=(), **names):
             names["__name__"] = "page"
             for text in blocks(page, "py"):
                 if not any(words in text for words in leave_out):
@@ -40,16 +40,16 @@ def type_page(cluster, capsys):
                         stack.enter_context(names["client"])
                     printed = capsys.readouterr().out.splitlines()
                     assert set(re.findall(r"print\(.*\)  # (.*)", text)) <= set(printed), text
-                    after_each(names)
             return names
 
         yield run
 
 
-def module_of(page, name):
-    """Return the first program of a page as a module."""
+def module_of(page, name, words):
+    """Return the only program of a page that contains these words, as a module."""
     module = ModuleType(name)
-    exec(blocks(page, "python")[0], vars(module))
+    (text,) = [text for text in blocks(page, "python") if words in text]
+    exec(text, vars(module))
     return module
 
 
@@ -57,7 +57,7 @@ def assert_shows(cluster, page, *command):
     """A command prints the lines of the page's sample output, apart from numbers and the name of the host."""
 
     def words(text):
-        return [re.sub(r"\S+:\d+ |\d+", " ", line + " ").split() for line in text.splitlines()]
+        return [re.sub(r"\S+:\d+ |\d+", " ", line + " ").split() for line in text.splitlines() if line]
 
     ran = invoke(*command, "--cluster", cluster.addresses[1])
     printed = words(ran.stdout.decode())
@@ -70,43 +70,33 @@ def test_every_page_has_a_test():
 
 
 def test_the_page_on_jobs(cluster, type_page, monkeypatch):
-    """The worker has only `mailer.py`. A second one runs the task that passes its id on."""
-    monkeypatch.setitem(sys.modules, "mailer", mailer := module_of("docs/jobs.md", "mailer"))
-    with BlockingWorker(cluster.client, mailer):
-        names = type_page("docs/jobs.md", payments=mock.Mock())
-        wait_until(lambda: not cluster.client.jobs.list(queue="mail", state="queued"))
-        assert_shows(cluster, "docs/jobs.md", "job", "status")
-    assert [(job.key, job.state) for job in cluster.client.jobs.list(task="page.sync")] == [
+    """The first worker has only `mailer.py`. Further ones run the page's other tasks, and its schedules."""
+    monkeypatch.setitem(sys.modules, "mailer", mailer := module_of("docs/jobs.md", "mailer", "def send_receipt"))
+    client = cluster.client
+    with BlockingWorker(client, mailer):
+        names = type_page("docs/jobs.md", payments=mock.Mock(), resize=mock.Mock())
+        wait_until(lambda: not client.jobs.list(queue="mail", state="queued"))
+        scheduled = [names[name] for name in ("take_sample", "say_good_morning", "refresh_prices")]
+        with BlockingWorker(client, module_of("docs/jobs.md", "reports", "def nightly_report"), *scheduled):
+            wait_until(lambda: sum(each.next_run is not None for each in client.jobs.status().schedules) == 5)
+            assert_shows(cluster, "docs/jobs.md", "job", "status")
+    assert [(job.key, job.state) for job in client.jobs.list(task="page.sync")] == [
         ("acme", "queued"),
         (None, "delayed"),
     ]
-    with BlockingWorker(cluster.client, names["charge"]):
-        job = cluster.client.enqueue(names["charge"], 7)
+    with BlockingWorker(client, names["charge"], names["deliver"], names["resize_all"]):
+        job = client.enqueue(names["charge"], 7)
         job.result()
+        assert client.enqueue(names["deliver"], 7).result(timeout=30) == "delivered in attempt 3"
+        client.enqueue(names["resize_all"], ["a", "b"]).result()
     names["payments"].charge.assert_called_once_with(7, idempotency_key=str(job.id))
-
-
-def test_the_page_on_retries(cluster, type_page):
-    """The worker starts as soon as the first task is defined."""
-    with contextlib.ExitStack() as stack:
-
-        def start_worker(names):
-            if "worker" not in names:
-                names["worker"] = stack.enter_context(BlockingWorker(cluster.client, names["deliver"]))
-
-        names = type_page("docs/retries.md", after_each=start_worker, client=cluster.client, resize=mock.Mock())
-    with BlockingWorker(cluster.client, names["resize_all"]):
-        cluster.client.enqueue(names["resize_all"], ["a", "b"]).result()
     assert names["resize"].call_count == 2
 
 
-def test_the_page_on_schedules(cluster, type_page):
-    """The cluster accepts all its schedules."""
-    names = type_page("docs/schedules.md", task=task)
-    tasks = [names[name] for name in ("take_sample", "say_good_morning", "refresh_prices")]
-    with BlockingWorker(cluster.client, module_of("docs/schedules.md", "reports"), *tasks):
-        wait_until(lambda: sum(each.next_run is not None for each in cluster.client.jobs.status().schedules) == 5)
-        assert_shows(cluster, "docs/schedules.md", "job", "status")
+def test_the_page_on_keys(type_page):
+    """Its transaction has made both changes."""
+    kv = type_page("docs/keys.md")["kv"]
+    assert [kv.get(key).value for key in ("config/limit", "config/old-limit")] == [b"20", b"10"]
 
 
 def test_the_page_on_workers(type_page, monkeypatch):
@@ -128,17 +118,17 @@ def test_the_page_on_coordination(cluster, type_page):
     """The other database gets the text and the token."""
     with contextlib.closing(sqlite3.connect(":memory:")) as database:
         database.execute("CREATE TABLE report AS SELECT '' AS body, 0 AS token")
-        names = type_page("docs/coordination.md", database=database)
+        names = type_page("docs/coordination.md", leave_out=("lifespan",), database=database)
         assert database.execute("SELECT body FROM report WHERE token > 0").fetchall() == [("all is well",)]
     with names["client"].lock("report"):
         assert_shows(cluster, "docs/coordination.md", "locks")
 
 
-def test_the_page_on_elections(cluster, type_page):
-    """Each of its functions runs in a term, and stops at the end of it."""
+def test_the_elections_of_the_page_on_coordination(cluster, type_page):
+    """Each of its functions runs in a term of office, and stops at the end of it."""
     scheduler, step = mock.Mock(), mock.Mock()
     others = {"AsyncIOScheduler": lambda: scheduler, "send_reminders": None, "import_next_file": step}
-    names = type_page("docs/elections.md", leave_out=("lifespan",), **others)
+    names = type_page("docs/coordination.md", leave_out=("lifespan", "lock.token"), **others)
 
     async def lead(run, has_begun):
         job = asyncio.create_task(run)

@@ -1,4 +1,4 @@
-"""The table of metrics in docs/http.md: `python -m tests.http.metrics_table` writes it from the code."""
+"""The table of metrics in docs/status.md: `python -m tests.http.metrics_table` writes it from the code."""
 
 import re
 import tempfile
@@ -9,7 +9,7 @@ from octopii.http.job_reader import JobReport
 from octopii.http.metrics import metric_families
 from octopii.machines import KvStateMachine
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "http.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs" / "status.md"
 TABLE = re.compile(r"(?<=\n)\| metric \|.*?\n(?=\n)", re.DOTALL)
 
 

@@ -38,9 +38,9 @@ FILES = {
     "mail.py": blocks("README.md", "python")[1],
     "theatre.py": blocks("docs/tutorial.md", "python")[0],
     "mailer.py": blocks("docs/jobs.md", "python")[0],
-    "reports.py": blocks("docs/schedules.md", "python")[0],
-    "shop.py": blocks("docs/simulation.md", "python")[1],
-    "composite/shop.py": program("docs/state-machines.md", "class Items").partition("with tempfile")[0],
+    "reports.py": program("docs/jobs.md", "def nightly_report"),
+    "stocktaking.py": next(text for text in blocks("docs/application-tests.md", "py") if "class Stocktaking" in text),
+    "composite/shop.py": program("docs/guide.md", "class Items").partition("with tempfile")[0],
     "test_node.py": "import octopii\ndef test_it_is_empty(): assert octopii.BlockingClient().kv.get('a') is None",
     "orders.py": program("docs/walrus.md", "except CorruptLogError"),
 }
@@ -60,11 +60,10 @@ BEFORE = {
     "octopii propose $'SUBMIT": f"{NODE} --state-machine octopii.machines:TaskQueueStateMachine",
     "octopii call shop:Items": f"cd composite\n{NODE} --state-machine shop:Shop --bind 127.0.0.1:5002\n"
     "export OCTOPII_CLUSTER=127.0.0.1:5002",
+    "octopii sql --cluster": "octopii serve --members 127.0.0.1:5001 --state-machine octopii.sql:SqliteStateMachine",
     'octopii sql ".restore': "sqlite3 old.db 'CREATE TABLE old (a)'\noctopii sql 'DROP TABLE job'",
     "sqlite3 old.db .dump": "sqlite3 old.db 'ALTER TABLE old RENAME TO older'",
     "octopii wal salvage": "python orders.py",
-    "octopii snapshot export copy": "octopii serve --initial-leader --data-dir copy-of-node-1 --bind 10.0.0.1:7001",
-    "octopii snapshot export copy-of-node-1": "octopii kv put colour green --cluster 10.0.0.1:7001",
     "octopii certs issue": "octopii certs init",
     "curl -N": "octopii kv put config/colour green",
 }
@@ -179,8 +178,10 @@ def test_the_commands_of_a_page_can_be_typed(page: str, tmp_path: Path) -> None:
         assert re.search(f"^{pattern}$", printed, re.MULTILINE), (line, printed)
 
 
-def test_the_test_of_the_shop_passes(tmp_path: Path) -> None:
-    """pytest runs the test that the page on simulation shows, with fewer seeds."""
-    (tmp_path / "shop.py").write_text(FILES["shop.py"], encoding="utf-8")
-    (tmp_path / "test_shop.py").write_text(blocks("docs/simulation.md", "py")[0], encoding="utf-8")
+def test_the_manual_s_simulation_passes(tmp_path: Path) -> None:
+    """pytest runs the simulation that the page on testing an application shows, with fewer seeds."""
+    (test,) = [text for text in blocks("docs/application-tests.md", "py") if "workload=Stocktaking" in text]
+    (tmp_path / "inventory.py").write_text(program("docs/guide.md", "def count"), encoding="utf-8")
+    (tmp_path / "stocktaking.py").write_text(FILES["stocktaking.py"], encoding="utf-8")
+    (tmp_path / "test_inventory.py").write_text(test, encoding="utf-8")
     subprocess.run([sys.executable, "-m", "pytest", "--sim-seeds", "2"], cwd=tmp_path, check=True)
