@@ -40,7 +40,13 @@ def tick() -> None:
     begin()
 
 
-@task(retries=100)
+@task(queue="deaths")
+def work_beside_the_killer(number: int) -> tuple[int, int]:
+    """Outlast `kill_worker`. The queue is without `tick`, which would share the last death now and then."""
+    return work(number, 1.0)
+
+
+@task(queue="deaths", retries=100)
 def kill_worker() -> None:
     """End the process, as a crash in a C library does."""
     begin()

@@ -162,11 +162,11 @@ def test_a_late_result_is_refused(site):
 
 def test_a_job_that_kills_its_workers_fails_alone(site):
     """The jobs that have died with it twice succeed."""
-    innocent = [site.client.enqueue(job_tasks.work, number, 1.0) for number in range(2)]
-    killer, worker = site.client.enqueue(job_tasks.kill_worker), site.start_worker()
+    innocent = [site.client.enqueue(job_tasks.work_beside_the_killer, number) for number in range(2)]
+    killer, worker = site.client.enqueue(job_tasks.kill_worker), site.start_worker("deaths")
     for _ in range(3):
         assert worker.process.wait(TIMEOUT_SECONDS) == -signal.SIGKILL
-        worker = site.start_worker()
+        worker = site.start_worker("deaths")
     with pytest.raises(JobFailed, match="WorkerLost: 3 workers have died"):
         killer.result(TIMEOUT_SECONDS)
     assert [job.result(TIMEOUT_SECONDS) for job in innocent] == [(0, 3), (1, 3)]
