@@ -126,9 +126,8 @@ def test_a_new_holder_reads_the_last_commit_after_a_fault_at_the_handover(cluste
     assert (sorted(found), read(holder), first.locked()) == ([1, 2], 3, True)
 
 
-def test_a_new_holder_does_not_wait_for_the_thread_of_its_client(cluster, connect, monkeypatch):
+def test_a_new_holder_does_not_wait_for_the_thread_of_its_client(no_hand_over, cluster, connect, monkeypatch):
     """That thread ends the subscription while the first statement runs."""
-    monkeypatch.setattr(direct, "PATIENCE_SECONDS", TIMEOUT)
     holder, waiter, unsubscribe, has_run = connect(), connect(), ClientProtocol.unsubscribe, threading.Event()
     monkeypatch.setattr(ClientProtocol, "unsubscribe", lambda *given: has_run.wait() and unsubscribe(*given))
     subscriptions = node_driver(cluster.leader).replica.calls.subscriptions
@@ -201,12 +200,11 @@ def test_a_holder_that_has_lost_its_turn_does_not_trust_a_node_that_lags(connect
 
 @pytest.mark.parametrize("is_before", [False, True])
 def test_pages_of_a_statement_on_the_spare_connection_survive_a_transfer(
-    cluster, connect, at_next_statement, monkeypatch, is_before
+    no_hand_over, cluster, connect, at_next_statement, monkeypatch, is_before
 ):
     """The client moves to the new leader before the reply has reached its caller, or after that."""
     for name, value in (("MIN_FREE_BYTES", 0), ("MAX_RESULT_BYTES", 2000), ("PAGE_BYTES", 1001)):
         monkeypatch.setattr(pages, name, value)
-    monkeypatch.setattr(direct, "PATIENCE_SECONDS", TIMEOUT)
     db = connect()
 
     def move():

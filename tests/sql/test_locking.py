@@ -327,15 +327,14 @@ def calls(monkeypatch):
 @pytest.mark.parametrize("is_explicit", [False, True])
 @pytest.mark.parametrize("has_spare", [False, True])
 def test_a_transaction_needs_one_call_for_each_statement_and_two_entries(
-    cluster, connect, runs, calls, monkeypatch, has_spare, is_explicit
+    cluster, connect, runs, calls, no_hand_over, monkeypatch, has_spare, is_explicit
 ):
     """One entry takes the turn and one commits. No statement waits for a round of heartbeats, or runs twice.
 
     With a spare connection, no statement needs the client's thread.
     """
     monkeypatch.setattr(direct, "QUERIES_BEFORE_DIALLING", 0 if has_spare else 100)
-    for name in ("PATIENCE_SECONDS", "DIAL_SECONDS"):
-        monkeypatch.setattr(direct, name, 60.0)
+    monkeypatch.setattr(direct, "DIAL_SECONDS", 60.0)
     with BlockingClient(cluster.addresses[1]) as client, sql.connect(client, transactions="locking") as db:
         db.execute("INSERT INTO t (n) VALUES (1)")
         db.commit()
