@@ -30,8 +30,8 @@ SOURCES = Path(sys.prefix) / "sources"
 MANUAL = ROOT / "docs" / "applications.md"
 SQLITE, OCTOPII = "django.db.backends.sqlite3", "octopii.django.db"
 
-MAX_RUN_SECONDS = 600
-"""A run that takes longer fails, so that the whole target stays short enough to be used."""
+MAX_RUN_SECONDS = 1800
+"""Ends a run that hangs. Wagtail's tests, the longest run, need ten minutes on a slow and busy host."""
 
 WITHOUT_NETWORK = ["unshare", "--map-root-user", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
 """Runs a command in a network namespace that has only a loopback interface."""
@@ -43,7 +43,8 @@ def execute(application, run, engine):
     results = log.with_suffix(".jsonl")
     results.write_text("")
     with ExitStack() as stack:
-        directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        # After a timeout, the node of Django's test runner may still be stopping.
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
         database = str(directory / "application.db")
         if engine == OCTOPII and run.has_three_nodes:
             state_machine = DjangoSqlite if application.uses_django else SqliteStateMachine
