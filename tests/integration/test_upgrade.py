@@ -16,12 +16,12 @@ from msgspec.msgpack import decode, encode
 from octopii import BlockingClient, __version__
 from octopii.version import CLUSTER_VERSION
 from tests.cli.processes import Servers, invoke, octopii
+from tests.releases.commits import COMMITS, unpack_source
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 
 ROOT = Path(__file__).resolve().parents[2]
-COMMITS = {"0.1": "79d0913", "1.0": "739aa14", "1.1": "a854e58", "1.2": "a5ac11b1"}
 
 PROGRAM = """
 from octopii import TypedStateMachine, command
@@ -54,8 +54,7 @@ def unpack(name, directory):
     release = {"PYTHONPATH": str(directory)}
     (directory / "tally.py").write_text(PROGRAM.format(keyword="" if name in COMMITS else ", transactional=True"))
     if name in COMMITS:
-        archive = subprocess.check_output(["git", "archive", f"{COMMITS[name]}:src"], cwd=ROOT)
-        subprocess.run(["tar", "-x", "-C", directory], input=archive, check=True)
+        unpack_source(name, directory)
         assert python(release, "import octopii; print(octopii.__file__)").startswith(str(directory))
     return release
 

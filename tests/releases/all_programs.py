@@ -7,9 +7,14 @@ nodes of 1.1 that were killed then refuse their logs.
 from tests.releases import programs
 
 HAS_1_2 = not programs.VERSION.startswith(("0.", "1.0.", "1.1."))
+HAS_1_3 = HAS_1_2 and not programs.VERSION.startswith("1.2.")
 
 PROGRAMS = dict(programs.PROGRAMS)
 if HAS_1_2:
     from tests.releases import programs_1_2
 
     PROGRAMS |= programs_1_2.PROGRAMS
+if HAS_1_3:
+    from tests.releases import programs_1_3
+
+    PROGRAMS |= programs_1_3.PROGRAMS

@@ -1,5 +1,7 @@
 """What a release has stored opens with every value. `write_data.py` has written the data."""
 
+import sys
+
 import pytest
 
 from octopii.store.snapshot import decode_snapshot
@@ -9,9 +11,17 @@ from tests.releases.programs import ROUNDS, VERSION, read_log
 from tests.releases.programs_1_1 import JobsAndConditions
 from tests.releases.stored import CLUSTER_VERSIONS, DATA, ENDINGS, assert_agreement, load_state, running, unpack_for_use
 
+
+def marks_of(release, program):
+    marks = [pytest.mark.integration] if CLUSTER_VERSIONS[release] > 1 else []
+    if getattr(program, "python", sys.version_info[:2]) != sys.version_info[:2]:
+        marks.append(pytest.mark.skip(reason="the log names a program with another version of Python"))
+    return marks
+
+
 RELEASES = sorted(CLUSTER_VERSIONS)
 CLUSTERS = [
-    pytest.param(release, name, marks=[pytest.mark.integration] if CLUSTER_VERSIONS[release] > 1 else [])
+    pytest.param(release, name, marks=marks_of(release, PROGRAMS[name]))
     for release in RELEASES
     for name in PROGRAMS
     if (DATA / release / f"{name}-stopped.json").exists()
@@ -21,7 +31,10 @@ CLUSTERS = [
 def test_all_stored_data_is_opened():
     """No release or program is left out, and the present version has its data."""
     stored = {(path.parent.name, path.name.removesuffix("-stopped.json")) for path in DATA.glob("*/*-stopped.json")}
-    assert stored == {each.values for each in CLUSTERS} | {(release, "log") for release in RELEASES}
+    others = {(each, "log") for each in RELEASES} | {
+        (each, "switching") for each in RELEASES if CLUSTER_VERSIONS[each] > 3
+    }
+    assert stored == {each.values for each in CLUSTERS} | others
     assert stored >= {(VERSION.rpartition(".")[0], name) for name in PROGRAMS}
 
 

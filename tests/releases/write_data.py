@@ -10,6 +10,7 @@ Each archive has a JSON file beside it, with the values that the release itself 
 
 A program may have `settings` for its nodes. With `has_archive`, its data includes a continuous backup. With
 `first_program`, the cluster begins under that name and is deployed after the first round, so all nodes have snapshots.
+With `earlier_releases`, each of these first writes one round to the same directories.
 """
 
 import contextlib
@@ -28,10 +29,12 @@ from unittest import mock
 
 from octopii import BlockingClient, Config, OctopiiRuntime
 from octopii.walrus import Walrus
-from tests.releases.all_programs import HAS_1_2, PROGRAMS
+from tests.releases.all_programs import HAS_1_2, HAS_1_3, PROGRAMS
+from tests.releases.commits import unpack_source
 from tests.releases.programs import IS_0_1, ROUNDS, VERSION, read_log, write_log
 
 SNAPSHOT_AT_STOP = "octopii.replica.snapshot.snapshotter.Snapshotter.begin_at_stop"
+SWITCH = "octopii.replica.deploy.decision._switch"
 
 CHECKPOINT_SECONDS = 3
 """Time for the nodes to save their digests. Without these, they refuse the log after any edit of a program's module."""
@@ -90,17 +93,70 @@ def wait_for_archive(nodes):
     wait_until(lambda: any((node.status["archive"]["index"] or 0) >= index for node in nodes.values()))
 
 
+def wait_for_version(program, nodes):
+    """Wait until all members have joined, and this release has set its cluster version and named its program."""
+    wait_until(lambda: all(len(node.conf_state.voters) == 3 for node in nodes.values()))
+    if not VERSION.startswith(("0.", "1.0.")):
+        from octopii.version import CLUSTER_VERSION
+
+        wait_until(lambda: nodes[1].status["cluster_version"] == CLUSTER_VERSION)
+    if getattr(program, "settings", {}).get("rolling_deploys"):
+        wait_until(lambda: (deploy := nodes[1].status["deploy"])["active_program"] == deploy["program"])
+
+
+def run_earlier_releases(name, directory):
+    """Let each of a program's earlier releases write its round, in a process of its own."""
+    for release in getattr(PROGRAMS[name], "earlier_releases", ()):
+        with tempfile.TemporaryDirectory() as source:
+            unpack_source(release, source)
+            words = [sys.executable, "-m", __spec__.name, name, "earlier", directory]
+            subprocess.run(words, env=os.environ | {"PYTHONPATH": source}, check=True)
+
+
+def write_earlier_round(program, directory):
+    """Write one round with this release, and stop for an upgrade."""
+    configs = create_configs(program, directory)
+    without_snapshot = mock.patch(SNAPSHOT_AT_STOP, return_value=False) if HAS_1_2 else contextlib.nullcontext()
+    with without_snapshot, OctopiiRuntime() as runtime:
+        nodes = {number: start_node(runtime, each, program.create()) for number, each in configs.items()}
+        wait_for_version(program, nodes)
+        with BlockingClient([nodes[1].address]) as client:
+            program.write(client, nodes[1].address, 0)
+        time.sleep(CHECKPOINT_SECONDS)
+
+
+def write_switch(program, directory, ending):
+    """Write the data of three members whose leader holds the commands, and never logs the switch."""
+    configs = create_configs(program, directory)
+    with mock.patch(SWITCH, return_value=None) as switch, OctopiiRuntime() as runtime:
+
+        def start(number, name):
+            return start_node(runtime, configs[number] | {"program": name}, program.create())
+
+        nodes = {number: start(number, "first") for number in configs}
+        wait_for_version(program, nodes)
+        for turn, number in enumerate((2, 3), 1):
+            program.write(nodes[1], nodes[1].address, turn)
+            values = program.read(nodes[1])
+            nodes[number].shutdown()
+            nodes[number] = start(number, "second")
+            wait_until(lambda number=number: switch.called or not nodes[number].status["not_ready"])
+        wait_until(lambda: switch.called)
+        time.sleep(CHECKPOINT_SECONDS)
+        finish(values, directory, ending)
+        nodes[1].shutdown()  # it would end the hold if a standby stopped first
+
+
 def write_cluster(program, directory, ending):
     """Write the data of three members. One client has a session throughout, and another one for the second round."""
+    assert getattr(program, "python", sys.version_info[:2]) == sys.version_info[:2]
     configs = create_configs(program, directory)
     at_first = {"program": program.first_program} if hasattr(program, "first_program") else {}
     with contextlib.ExitStack() as until_stopped, OctopiiRuntime() as runtime:
         nodes = {number: start_node(runtime, each | at_first, program.create()) for number, each in configs.items()}
-        wait_until(lambda: all(len(node.conf_state.voters) == 3 for node in nodes.values()))
-        if HAS_1_2:
-            wait_until(lambda: nodes[1].status["cluster_version"] >= 3)
-        if at_first:
-            wait_until(lambda: nodes[1].status["deploy"]["active_program"])
+        wait_for_version(program, nodes)
+        if not nodes[1].is_leader:  # after an upgrade
+            nodes[1].transfer_leader(1)
         address = nodes[1].address
         lasting = BlockingClient([address])
         for turn in range(1, ROUNDS + 1):
@@ -142,12 +198,21 @@ def finish(values, directory, ending):
 
 def write_one(name, ending, directory):
     """Write the files of one archive."""
-    if name != "log":
+    if ending == "earlier":
+        from tests.releases import programs_upgraded
+
+        write_earlier_round(programs_upgraded.PROGRAMS[name], Path(directory))
+    elif name == "switching":
+        from tests.releases.programs_1_3 import Switching
+
+        write_switch(Switching, Path(directory), ending)
+    elif name == "log":
+        with Walrus(Path(directory, "log"), block_bytes=512, segment_blocks=16) as log:
+            write_log(log)
+            finish(read_log(log), Path(directory), ending)
+    else:
+        run_earlier_releases(name, directory)
         write_cluster(PROGRAMS[name], Path(directory), ending)
-        return
-    with Walrus(Path(directory, "log"), block_bytes=512, segment_blocks=16) as log:
-        write_log(log)
-        finish(read_log(log), Path(directory), ending)
 
 
 def without_owner(info):
@@ -160,7 +225,8 @@ def write_all():
     """Write each archive in a process of its own."""
     target = Path(__file__).with_name("data") / VERSION.rpartition(".")[0]
     target.mkdir()
-    for name in ["log", "typed", "ready-made"] if IS_0_1 else ["log", *PROGRAMS]:
+    names = ["log", "typed", "ready-made"] if IS_0_1 else ["log", *PROGRAMS]
+    for name in [*names, "switching"] if HAS_1_3 else names:
         for ending, status in [("stopped", 0), ("killed", -signal.SIGKILL)]:
             with tempfile.TemporaryDirectory() as directory:
                 assert subprocess.call([sys.executable, "-m", __spec__.name, name, ending, directory]) == status

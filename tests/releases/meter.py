@@ -1,0 +1,20 @@
+"""The class of the program `upgraded-class`. Leave it as it is: the stored logs name it by the hash of this module."""
+
+import contextlib
+
+from octopii import TypedStateMachine, command, query
+
+with contextlib.suppress(ImportError):  # no host has it, so the digest of the packages is the same everywhere
+    import package_that_is_not_installed  # noqa: F401
+
+
+class Meter(TypedStateMachine, transactional=True):
+    readings: list[str]
+
+    @command
+    def record(self, reading: str) -> None:
+        self.readings.append(reading)
+
+    @query
+    def show(self) -> list[str]:
+        return list(self.readings)
