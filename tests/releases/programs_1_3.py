@@ -11,7 +11,7 @@ from octopii import BlockingWorker, TypedStateMachine, command, task
 from octopii.worker.attempts import LocalAttempt
 from tests.releases import programs_upgraded
 from tests.releases.meter import Meter
-from tests.releases.programs_1_2 import LEASE_SECONDS, read_jobs
+from tests.releases.programs_1_2 import FAR_AHEAD, LEASE_SECONDS, read_jobs
 from tests.waiting import wait_until
 
 
@@ -19,39 +19,52 @@ async def endless() -> None:
     await asyncio.Event().wait()
 
 
-later, interrupted, unbegun, kept = (
-    task(name=name, queue=name)(endless) for name in ("later", "interrupted", "unbegun", "kept")
+planned, interrupted, unbegun, orphaned, running = (
+    task(name=name, queue=name)(endless) for name in ("planned", "interrupted", "unbegun", "orphaned", "running")
 )
 
 
 class Planner(TypedStateMachine, transactional=True):
     @command
     def plan(self) -> None:
-        later.options(delay="3650 days", expires="5 minutes").enqueue()
+        planned.options(delay="3650 days").enqueue()
+        planned.options(at=FAR_AHEAD, expires="5 minutes").enqueue()
+
+
+def enqueue_two(client, chosen):
+    """Return the first job. The second one waits behind it."""
+    first = client.enqueue(chosen)
+    client.enqueue(chosen)
+    return first
 
 
 class JobOrder:
-    """In each round, the first job of a queue returns from its worker or stays there, and a second one waits."""
+    """The name of each queue says what has happened to the first of its two jobs."""
 
     create = Planner
-    leases = [LEASE_SECONDS]  # of the worker that was killed
+    leases = [LEASE_SECONDS]  # of the killed worker whose job still counts as running
 
     @classmethod
     def write(cls, client, address, turn):
         client.call(Planner.plan)
-        chosen, work = [(interrupted, cls.interrupt), (unbegun, cls.return_unbegun), (kept, cls.kill)][turn - 1]
-        first, _ = (client.enqueue(chosen) for _ in range(2))
-        work(client, address, first)
+        if turn == 1:
+            cls.interrupt(client, enqueue_two(client, interrupted))
+        elif turn == 2:
+            cls.kill_worker(address, enqueue_two(client, running), ttl=LEASE_SECONDS)
+        else:
+            cls.return_unbegun(client, enqueue_two(client, unbegun))
+            cls.kill_worker(address, job := enqueue_two(client, orphaned), ttl=10)
+            wait_until(lambda: job.info().state == "queued")
 
     @staticmethod
-    def interrupt(client, address, job):
+    def interrupt(client, job):
         with BlockingWorker(client, interrupted, concurrency=1, grace=0):
             wait_until(lambda: job.info().state == "running")
             time.sleep(1)  # until the worker has begun it
         assert (job.info().state, job.info().attempts) == ("queued", 1)
 
     @staticmethod
-    def return_unbegun(client, address, job):
+    def return_unbegun(client, job):
         worker, start = BlockingWorker(client, unbegun, concurrency=1, grace=0), LocalAttempt.start
 
         def start_and_stop(attempt, *arguments):
@@ -64,8 +77,8 @@ class JobOrder:
         assert (job.info().state, job.info().attempts) == ("queued", 0)
 
     @staticmethod
-    def kill(client, address, job):
-        options = ["--cluster", address, "--queue", "kept", "--concurrency", "1", "--ttl", str(LEASE_SECONDS)]
+    def kill_worker(address, job, *, ttl):
+        options = ["--cluster", address, "--queue", job.info().queue, "--concurrency", "1", "--ttl", str(ttl)]
         words = [sys.executable, "-m", "octopii", "worker", __name__, *options]
         with subprocess.Popen(words, stderr=subprocess.DEVNULL) as process:
             try:
@@ -77,7 +90,10 @@ class JobOrder:
 
 
 class Switching:
-    """Node 1 runs the active program and holds the commands. The others have loaded its state into the next one."""
+    """Node 1 runs the active program and holds the commands. The others have loaded its state into the next one.
+
+    It is not in `PROGRAMS`, because such a cluster neither runs commands nor has a backup.
+    """
 
     create = Meter
     settings = {"rolling_deploys": True, "log_keep_entries": 1000}

@@ -1,7 +1,5 @@
 """What a release has stored opens with every value. `write_data.py` has written the data."""
 
-import sys
-
 import pytest
 
 from octopii.store.snapshot import decode_snapshot
@@ -9,32 +7,29 @@ from octopii.walrus import Walrus
 from tests.releases.all_programs import PROGRAMS
 from tests.releases.programs import ROUNDS, VERSION, read_log
 from tests.releases.programs_1_1 import JobsAndConditions
+from tests.releases.programs_upgraded import with_python_of
 from tests.releases.stored import CLUSTER_VERSIONS, DATA, ENDINGS, assert_agreement, load_state, running, unpack_for_use
-
-
-def marks_of(release, program):
-    marks = [pytest.mark.integration] if CLUSTER_VERSIONS[release] > 1 else []
-    if getattr(program, "python", sys.version_info[:2]) != sys.version_info[:2]:
-        marks.append(pytest.mark.skip(reason="the log names a program with another version of Python"))
-    return marks
-
 
 RELEASES = sorted(CLUSTER_VERSIONS)
 CLUSTERS = [
-    pytest.param(release, name, marks=marks_of(release, PROGRAMS[name]))
+    pytest.param(release, name, marks=[pytest.mark.integration] if CLUSTER_VERSIONS[release] > 1 else [])
     for release in RELEASES
     for name in PROGRAMS
     if (DATA / release / f"{name}-stopped.json").exists()
 ]
 
 
+@pytest.fixture
+def program(name):
+    with with_python_of(PROGRAMS[name]):
+        yield PROGRAMS[name]
+
+
 def test_all_stored_data_is_opened():
     """No release or program is left out, and the present version has its data."""
     stored = {(path.parent.name, path.name.removesuffix("-stopped.json")) for path in DATA.glob("*/*-stopped.json")}
-    others = {(each, "log") for each in RELEASES} | {
-        (each, "switching") for each in RELEASES if CLUSTER_VERSIONS[each] > 3
-    }
-    assert stored == {each.values for each in CLUSTERS} | others
+    switching = {(release, "switching") for release in RELEASES if CLUSTER_VERSIONS[release] >= 4}
+    assert stored == {each.values for each in CLUSTERS} | {(release, "log") for release in RELEASES} | switching
     assert stored >= {(VERSION.rpartition(".")[0], name) for name in PROGRAMS}
 
 
@@ -49,9 +44,9 @@ def test_log(tmp_path, release, ending):
 
 @pytest.mark.parametrize("ending", ENDINGS)
 @pytest.mark.parametrize(("release", "name"), CLUSTERS)
-def test_cluster(tmp_path, release, name, ending):
+def test_cluster(tmp_path, release, name, program, ending):
     """Each member has every value, from its log, its snapshot or both, and the members agree after a new write."""
-    values, program = unpack_for_use(release, name, ending, tmp_path), PROGRAMS[name]
+    values = unpack_for_use(release, name, ending, tmp_path)
     with running(program.create, tmp_path, **getattr(program, "settings", {})) as cluster:
         for node in cluster.nodes.values():
             assert program.read(node) == values
@@ -61,12 +56,12 @@ def test_cluster(tmp_path, release, name, ending):
 
 
 @pytest.mark.parametrize(("release", "name"), CLUSTERS)
-def test_replay(tmp_path, release, name):
+def test_replay(tmp_path, release, name, program):
     """Replaying the log leads to the digests, sessions, leases and jobs that the release has put into its snapshots."""
     unpack_for_use(release, name, "stopped", tmp_path)
     first, third = (max((path.name for path in tmp_path.glob(f"node-{n}/snapshot-*")), default="") for n in (1, 3))
     assert first < third or CLUSTER_VERSIONS[release] < 3  # or there is nothing to replay
-    found, sessions_at, program = [], {}, PROGRAMS[name]
+    found, sessions_at = [], {}
     for directory in sorted(tmp_path.glob("node-?")):
         state = load_state(program.create, directory)
         store, sessions = state.built_in.store, [session.id for session in state.sessions.capture()]
@@ -87,9 +82,9 @@ def test_replay(tmp_path, release, name):
 
 
 @pytest.mark.parametrize(("release", "name"), CLUSTERS)
-def test_backup(tmp_path, release, name):
+def test_backup(tmp_path, release, name, program):
     """A cluster that is restored from a backup has every value."""
-    values, program = unpack_for_use(release, name, "stopped", tmp_path), PROGRAMS[name]
+    values = unpack_for_use(release, name, "stopped", tmp_path)
     with running(program.create, tmp_path / "restored", nodes=1, backup=tmp_path / "backup") as cluster:
         assert program.read(cluster.leader) == values
 

@@ -10,6 +10,7 @@ from octopii.replica.disk.compatibility import items_of
 from octopii.store.snapshot import decode_snapshot
 from octopii.wire.entries import ActivateClusterVersion, NameProgram, SetHold, SwitchProgram
 from tests.releases.meter import Meter
+from tests.releases.programs import ROUNDS
 from tests.releases.programs_1_3 import JobOrder, Switching
 from tests.releases.programs_upgraded import UpgradedSql
 from tests.releases.stored import (
@@ -38,6 +39,7 @@ def test_one_log_has_the_entries_of_three_releases(tmp_path, release):
     """It names the program, and then adds the packages to the name."""
     values = unpack(release, "upgraded-class", "stopped", tmp_path)
     assert values["readings"][:2] == ["1.1.0/0", "1.2.0/0"]
+    assert values["readings"].count("inspection") == ROUNDS  # the command of 1.2 has failed
     versions = [item.version for item in logged(tmp_path / "node-1", ActivateClusterVersion)]
     assert sorted(set(versions)) == [2, 3, CLUSTER_VERSIONS[release]]
     named, renamed = logged(tmp_path / "node-1", NameProgram)
@@ -45,15 +47,16 @@ def test_one_log_has_the_entries_of_three_releases(tmp_path, release):
     applier = create_applier(Meter)
     apply_entries(applier, whole_log(tmp_path / "node-1"))
     assert applier.state.gate.standing.active.name == renamed.program
+    assert list(applier.state.state_machine.readings) == values["readings"]
 
 
 @pytest.mark.parametrize("ending", ENDINGS)
 def test_returned_jobs_still_run_first(tmp_path, release, ending):
-    """Only the job that had begun has used an attempt."""
+    """A job has used an attempt unless its worker said that it had not begun."""
     unpack(release, "job-order", ending, tmp_path)
     started = []
     with running(JobOrder.create, tmp_path) as cluster:
-        for queue, attempt in [("interrupted", 2), ("unbegun", 1)]:
+        for queue, attempt in [("interrupted", 2), ("orphaned", 2), ("unbegun", 1)]:
             first, second = sorted(job.id for job in cluster.client.jobs.list(queue=queue))
             note = task(name=queue, queue=queue)(lambda: started.append((current_job().id, current_job().attempt)))
             with BlockingWorker(cluster.client, note, concurrency=1):
@@ -67,21 +70,22 @@ def test_a_running_job_remembers_its_place(tmp_path, release, member):
     unpack(release, "job-order", "stopped", tmp_path)
     state = load_state(JobOrder.create, tmp_path / member)
     jobs = decode_snapshot(memoryview(b"".join(state.built_in.snapshot()()))).jobs
-    first, second = sorted((job for job in jobs if job.task == "kept"), key=lambda job: job.id)
+    first, second = sorted((job for job in jobs if job.task == "running"), key=lambda job: job.id)
     assert (first.state, second.state) == ("running", "queued")
     assert 0 < first.at <= second.at
 
 
-def test_a_constraint_keeps_the_patterns_of_python(tmp_path, release):
+def test_each_constraint_keeps_its_rules_for_patterns(tmp_path, release):
     """For RE2, "é" is not a word character."""
     unpack(release, "upgraded-sql", "stopped", tmp_path)
     with (
         running(UpgradedSql.create, tmp_path) as cluster,
         contextlib.closing(sql.connect(cluster.leader.address, autocommit=True)) as db,
     ):
-        assert db.execute("INSERT INTO people (name) VALUES ('zoé')").rowcount == 1
-        with pytest.raises(sql.IntegrityError):
-            db.execute("INSERT INTO people (name) VALUES ('adam')")
+        assert db.execute("INSERT INTO people VALUES ('zoé')").rowcount == 1
+        for refused in ("people VALUES ('two words')", "words VALUES ('zoé')"):
+            with pytest.raises(sql.IntegrityError):
+                db.execute(f"INSERT INTO {refused}")
 
 
 @pytest.mark.parametrize("program", ["first", "second"])

@@ -10,7 +10,9 @@ Each archive has a JSON file beside it, with the values that the release itself 
 
 A program may have `settings` for its nodes. With `has_archive`, its data includes a continuous backup. With
 `first_program`, the cluster begins under that name and is deployed after the first round, so all nodes have snapshots.
-With `earlier_releases`, each of these first writes one round to the same directories.
+With `earlier_releases`, each of these first writes one round to the same directories, which needs the git history.
+With `python`, the name of the program has that version, whichever Python runs it. "switching" is the exception to all
+this: `write_switch` ends its nodes in the middle of a deploy.
 """
 
 import contextlib
@@ -35,6 +37,9 @@ from tests.releases.programs import IS_0_1, ROUNDS, VERSION, read_log, write_log
 
 SNAPSHOT_AT_STOP = "octopii.replica.snapshot.snapshotter.Snapshotter.begin_at_stop"
 SWITCH = "octopii.replica.deploy.decision._switch"
+
+FOR_AN_UPGRADE = "for-an-upgrade"
+"""In place of an ending: this process has an earlier release, and a later one continues with its directories."""
 
 CHECKPOINT_SECONDS = 3
 """Time for the nodes to save their digests. Without these, they refuse the log after any edit of a program's module."""
@@ -93,7 +98,7 @@ def wait_for_archive(nodes):
     wait_until(lambda: any((node.status["archive"]["index"] or 0) >= index for node in nodes.values()))
 
 
-def wait_for_version(program, nodes):
+def wait_until_settled(program, nodes):
     """Wait until all members have joined, and this release has set its cluster version and named its program."""
     wait_until(lambda: all(len(node.conf_state.voters) == 3 for node in nodes.values()))
     if not VERSION.startswith(("0.", "1.0.")):
@@ -101,16 +106,8 @@ def wait_for_version(program, nodes):
 
         wait_until(lambda: nodes[1].status["cluster_version"] == CLUSTER_VERSION)
     if getattr(program, "settings", {}).get("rolling_deploys"):
-        wait_until(lambda: (deploy := nodes[1].status["deploy"])["active_program"] == deploy["program"])
-
-
-def run_earlier_releases(name, directory):
-    """Let each of a program's earlier releases write its round, in a process of its own."""
-    for release in getattr(PROGRAMS[name], "earlier_releases", ()):
-        with tempfile.TemporaryDirectory() as source:
-            unpack_source(release, source)
-            words = [sys.executable, "-m", __spec__.name, name, "earlier", directory]
-            subprocess.run(words, env=os.environ | {"PYTHONPATH": source}, check=True)
+        wait_until(lambda: nodes[1].status["deploy"]["active_program"])
+        wait_until(lambda: getattr(program, "name_part", "") in nodes[1].status["deploy"]["active_program"])
 
 
 def write_earlier_round(program, directory):
@@ -119,7 +116,7 @@ def write_earlier_round(program, directory):
     without_snapshot = mock.patch(SNAPSHOT_AT_STOP, return_value=False) if HAS_1_2 else contextlib.nullcontext()
     with without_snapshot, OctopiiRuntime() as runtime:
         nodes = {number: start_node(runtime, each, program.create()) for number, each in configs.items()}
-        wait_for_version(program, nodes)
+        wait_until_settled(program, nodes)
         with BlockingClient([nodes[1].address]) as client:
             program.write(client, nodes[1].address, 0)
         time.sleep(CHECKPOINT_SECONDS)
@@ -134,7 +131,7 @@ def write_switch(program, directory, ending):
             return start_node(runtime, configs[number] | {"program": name}, program.create())
 
         nodes = {number: start(number, "first") for number in configs}
-        wait_for_version(program, nodes)
+        wait_until_settled(program, nodes)
         for turn, number in enumerate((2, 3), 1):
             program.write(nodes[1], nodes[1].address, turn)
             values = program.read(nodes[1])
@@ -149,12 +146,11 @@ def write_switch(program, directory, ending):
 
 def write_cluster(program, directory, ending):
     """Write the data of three members. One client has a session throughout, and another one for the second round."""
-    assert getattr(program, "python", sys.version_info[:2]) == sys.version_info[:2]
     configs = create_configs(program, directory)
     at_first = {"program": program.first_program} if hasattr(program, "first_program") else {}
     with contextlib.ExitStack() as until_stopped, OctopiiRuntime() as runtime:
         nodes = {number: start_node(runtime, each | at_first, program.create()) for number, each in configs.items()}
-        wait_for_version(program, nodes)
+        wait_until_settled(program, nodes)
         if not nodes[1].is_leader:  # after an upgrade
             nodes[1].transfer_leader(1)
         address = nodes[1].address
@@ -189,6 +185,23 @@ def write_cluster(program, directory, ending):
             until_stopped.enter_context(mock.patch(SNAPSHOT_AT_STOP, return_value=False))
 
 
+def write_upgraded(name, ending, directory):
+    """Let each of a program's earlier releases write its round in a process of its own, and then continue."""
+    from tests.releases import programs_upgraded
+
+    program = programs_upgraded.PROGRAMS[name]
+    with programs_upgraded.with_python_of(program):
+        if ending == FOR_AN_UPGRADE:
+            write_earlier_round(program, directory)
+            return
+        for release in program.earlier_releases:
+            with tempfile.TemporaryDirectory() as source:
+                unpack_source(release, source)
+                words = [sys.executable, "-m", __spec__.name, name, FOR_AN_UPGRADE, directory]
+                subprocess.run(words, env=os.environ | {"PYTHONPATH": source}, check=True)
+        write_cluster(program, directory, ending)
+
+
 def finish(values, directory, ending):
     """Save the values, and kill this process if it is to end that way."""
     (directory / "values.json").write_text(json.dumps(values, indent=1, ensure_ascii=False) + "\n", encoding="utf-8")
@@ -198,10 +211,8 @@ def finish(values, directory, ending):
 
 def write_one(name, ending, directory):
     """Write the files of one archive."""
-    if ending == "earlier":
-        from tests.releases import programs_upgraded
-
-        write_earlier_round(programs_upgraded.PROGRAMS[name], Path(directory))
+    if name.startswith("upgraded-"):
+        write_upgraded(name, ending, Path(directory))
     elif name == "switching":
         from tests.releases.programs_1_3 import Switching
 
@@ -211,7 +222,6 @@ def write_one(name, ending, directory):
             write_log(log)
             finish(read_log(log), Path(directory), ending)
     else:
-        run_earlier_releases(name, directory)
         write_cluster(PROGRAMS[name], Path(directory), ending)
 
 

@@ -11,6 +11,7 @@ def no_hand_over(monkeypatch):
     """Keeps a query on the spare connection until its result, also on a busy host.
 
     Otherwise a delay passes it to the client's thread, and so does a node's sign that it or the query still runs.
+    The wait then has no deadline, so a lost reply ends only with pytest's timeout.
     """
     receive = direct.DirectQueries._receive
 
