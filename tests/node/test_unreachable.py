@@ -5,7 +5,8 @@ import logging
 
 import pytest
 
-from octopii import Client, NoLeader
+from octopii import Client, ClientLimits, ConnectionSettings, NoLeader
+from tests.node.certificates import Certificates
 from tests.node.cluster import free_addresses
 
 
@@ -45,3 +46,22 @@ def test_the_warning_comes_at_once() -> None:
         asyncio.run(play())
     finally:
         logger.removeHandler(listener)
+
+
+@pytest.mark.integration
+def test_a_longer_connect_timeout_takes_effect(tmp_path) -> None:
+    """The server is slow with its TLS handshake. The client keeps waiting for it after the default timeout."""
+    limits = ClientLimits(connection=ConnectionSettings(connect_timeout=60.0))
+    tls, accepted = Certificates(tmp_path / "certs").client(), []
+
+    async def play() -> None:
+        async with await asyncio.start_server(lambda _, writer: accepted.append(writer), "127.0.0.1") as server:
+            address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+            async with Client(address, limits=limits, **tls) as client:
+                with pytest.raises(NoLeader):
+                    await client.propose("SET a 1", timeout=ConnectionSettings().connect_timeout + 1.5)
+            for writer in accepted:
+                writer.close()
+
+    asyncio.run(play())
+    assert len(accepted) == 1
