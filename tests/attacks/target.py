@@ -8,6 +8,7 @@ import sys
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path
+from typing import Any
 
 from octopii import Client
 from octopii.wire.access import ClientRole
@@ -30,10 +31,10 @@ MANY_DESCRIPTORS = min(65_536, resource.getrlimit(resource.RLIMIT_NOFILE)[1])
 class Target(ProcessCluster):
     """Nodes that cannot open more than `descriptors` files each."""
 
-    def __init__(self, directory: Path, size: int, descriptors: int) -> None:
+    def __init__(self, directory: Path, size: int, descriptors: int, **settings: object) -> None:
         super().__init__(directory, size)
         # A large cache would fill with the honest client's entries, and hide whether memory returns.
-        self._settings = {"entry_cache_bytes": 1 << 18}
+        self._settings = {"entry_cache_bytes": 1 << 18, **settings}
         self._descriptors = descriptors
         self._certificates = Certificates(directory / "certs")
         self._certificates.issue("node-9")
@@ -47,9 +48,9 @@ class Target(ProcessCluster):
         limited = ["sh", "-c", f'ulimit -n {self._descriptors} && exec "$@"', "sh", *super().command(node_id)]
         return [*limited, "--tls-ca", self._certificates.ca, "--tls-cert", certificate, "--tls-key", key]
 
-    def client(self, *addresses: str) -> Client:
+    def client(self, *addresses: str, **options: Any) -> Client:
         """Return a new honest client, by default of all nodes."""
-        return Client(addresses or self.all_addresses, timeout=TIMEOUT, **self._honest)
+        return Client(addresses or self.all_addresses, timeout=TIMEOUT, **self._honest, **options)
 
     def memory(self, field: str) -> list[float]:
         """Return a size in the kernel's status of each node, in MiB."""
@@ -80,9 +81,9 @@ class Target(ProcessCluster):
 
 
 @contextlib.asynccontextmanager
-async def running_target(directory: Path, *, size: int, descriptors: int) -> AsyncIterator[Target]:
+async def running_target(directory: Path, *, size: int, descriptors: int, **settings: object) -> AsyncIterator[Target]:
     """Run a cluster with a value of 1 MB. No node may end by itself."""
-    target = Target(directory, size, descriptors)
+    target = Target(directory, size, descriptors, **settings)
     try:
         await target.start()
         async with target.client() as client:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from octopii import Client, Config
+from octopii import Client, ClientLimits, Config, ConnectionSettings
 from octopii.node.descriptors import raise_descriptor_limit
 from tests.attacks.attacker import ATTACKS
 from tests.attacks.target import (
@@ -25,6 +25,7 @@ from tests.waiting import eventually, until
 MAX_MIB = 300
 ATTACK_SECONDS = 60.0
 CALM_SECONDS = 5.0
+CROWD_SECONDS = 180.0
 
 
 @pytest.mark.parametrize(
@@ -91,14 +92,19 @@ def test_a_cluster_withstands_a_minute_of_attack(tmp_path: Path, attack: str, de
 
 @pytest.mark.heavy
 def test_a_crowd_of_clients_does_not_prevent_an_election(tmp_path: Path) -> None:
-    """1,100 clients retry after the leader was killed. Each of them writes again, and the killed node returns."""
+    """1,100 clients retry after the leader was killed. Each of them writes again, and the killed node returns.
+
+    The clients share one thread, which needs up to 25 ms for the TLS handshakes of each. On a slow host, all of them
+    would exceed the usual time for a handshake together, again and again.
+    """
+    limits = ClientLimits(connection=ConnectionSettings(connect_timeout=CROWD_SECONDS))
 
     async def play() -> None:
         async with (
-            running_target(tmp_path, size=3, descriptors=MANY_DESCRIPTORS) as target,
+            running_target(tmp_path, size=3, descriptors=MANY_DESCRIPTORS, handshake_timeout=CROWD_SECONDS) as target,
             contextlib.AsyncExitStack() as stack,
         ):
-            clients = [await stack.enter_async_context(target.client()) for _ in range(1100)]
+            clients = [await stack.enter_async_context(target.client(limits=limits)) for _ in range(1100)]
             for first in range(0, len(clients), 20):
                 await asyncio.gather(*(client.propose(b"SET crowd before") for client in clients[first : first + 20]))
             leader = await target.leader(clients[0])
@@ -106,7 +112,7 @@ def test_a_crowd_of_clients_does_not_prevent_an_election(tmp_path: Path) -> None
             killed = time.monotonic()
 
             async def write(client: Client) -> float:
-                await client.propose(b"SET crowd after", timeout=ATTACK_SECONDS)
+                await client.propose(b"SET crowd after", timeout=CROWD_SECONDS)
                 return time.monotonic() - killed
 
             waits = await asyncio.gather(*map(write, clients))
