@@ -117,6 +117,7 @@ def test_a_crowd_of_clients_does_not_prevent_an_election(tmp_path: Path) -> None
 
             waits = await asyncio.gather(*map(write, clients))
             print(f"\nthe first write after {min(waits):.1f} s, the last after {max(waits):.1f} s")
+            assert min(waits) < ATTACK_SECONDS
             await target.start(leader)
             async with target.client(target.addresses[leader]) as client:
                 assert await client.query(b"GET crowd") == b"after"
