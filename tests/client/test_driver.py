@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 import octopii.client.driver
-from octopii import Client, NoLeader
+from octopii import Client, ClientLimits, ConfigError, ConnectionSettings, NoLeader
 from octopii.client.core.protocol import Disconnect
 from tests.node.cluster import TIMEOUT
 
@@ -81,3 +81,26 @@ def test_closing_ends_a_connection_that_the_client_has_left(monkeypatch: pytest.
     monkeypatch.setattr(octopii.client.driver, "CLOSE_SECONDS", 0.0)
     asyncio.run(main())
     transport.abort.assert_called_once()
+
+
+def test_a_dial_ends_when_the_client_gives_up_its_address(dialling: asyncio.Event) -> None:
+    """Otherwise it could open a connection that nobody uses, until the end of a long `connect_timeout`."""
+    limits = ClientLimits(connection=ConnectionSettings(connect_timeout=2 * TIMEOUT))
+
+    async def main() -> None:
+        async with Client("127.0.0.1:1", limits=limits) as client:
+            call = asyncio.ensure_future(client.query(b"GET key"))
+            await dialling.wait()
+            (dial,) = client._started()._tasks
+            client._started()._execute(Disconnect("127.0.0.1:1"))
+            await asyncio.sleep(0)
+            assert dial.cancelled()
+        await asyncio.gather(call, return_exceptions=True)
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("seconds", [0, -1.0, "0s"])
+def test_a_connect_timeout_has_to_leave_time(seconds) -> None:
+    with pytest.raises(ConfigError, match="connect_timeout has to be above 0"):
+        ConnectionSettings(connect_timeout=seconds)
