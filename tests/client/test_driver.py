@@ -102,5 +102,6 @@ def test_a_dial_ends_when_the_client_gives_up_its_address(dialling: asyncio.Even
 
 @pytest.mark.parametrize("seconds", [0, -1.0, "0s"])
 def test_a_connect_timeout_has_to_leave_time(seconds) -> None:
+    """With none, no call could succeed."""
     with pytest.raises(ConfigError, match="connect_timeout has to be above 0"):
         ConnectionSettings(connect_timeout=seconds)

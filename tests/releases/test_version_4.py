@@ -67,6 +67,7 @@ def test_returned_jobs_still_run_first(tmp_path, release, ending):
 
 @pytest.mark.parametrize("member", ["node-1", "node-3"], ids=["log", "snapshot"])
 def test_a_running_job_remembers_its_place(tmp_path, release, member):
+    """It would return there if the lease of its worker ended."""
     unpack(release, "job-order", "stopped", tmp_path)
     state = load_state(JobOrder.create, tmp_path / member)
     jobs = decode_snapshot(memoryview(b"".join(state.built_in.snapshot()()))).jobs
