@@ -1,6 +1,6 @@
 """A script that cron starts on every host at the same time, and whose work is done once a day.
 
-    OCTOPII_CLUSTER=10.0.0.1:7001,10.0.0.2:7001,10.0.0.3:7001 python nightly_report.py
+    OCTOPII_CLUSTER=10.0.0.1:5001,10.0.0.2:5001,10.0.0.3:5001 python nightly_report.py
 
 The lock lets one host work at a time. The key says that the work of today is done, for the hosts that come later. If a
 host dies while it works, the next one gets the lock and does the work.

@@ -1,6 +1,6 @@
 """A web application whose scheduled job runs once per interval, however many hosts and workers there are.
 
-    OCTOPII_CLUSTER=10.0.0.1:7001,10.0.0.2:7001,10.0.0.3:7001 uvicorn web_application:app --workers 4
+    OCTOPII_CLUSTER=10.0.0.1:5001,10.0.0.2:5001,10.0.0.3:5001 uvicorn web_application:app --workers 4
 
 One worker of all leads, and runs the job. The number of the last run is a key of the cluster, so the next leader
 continues after it. No run is begun twice. One is lost only if it fails, if its worker crashes, or if the cluster

@@ -36,7 +36,7 @@ ENQUEUE = """
 from mail import send_receipt
 from octopii import BlockingClient
 
-with BlockingClient("127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003") as client:
+with BlockingClient("127.0.0.1:5001,127.0.0.1:5002,127.0.0.1:5003") as client:
     client.enqueue(send_receipt, 7).result(timeout=60)
 """
 
@@ -95,9 +95,9 @@ def run_readme(environment: Path) -> None:
         python_line(ENQUEUE),
         f"exec {{output}}< <({python_line(election)}); grep -m 1 'this instance sends the invoices' <&$output",
         script_line(
-            "octopii serve --members 127.0.0.1:5002 --bind 127.0.0.1:5002 --data-dir page --http 127.0.0.1:8002"
+            "octopii serve --members 127.0.0.1:5004 --bind 127.0.0.1:5004 --data-dir page --http 127.0.0.1:8002"
         ),
-        "octopii kv put colour green --cluster 127.0.0.1:5002",
+        "octopii kv put colour green --cluster 127.0.0.1:5004",
         python_line(FETCH_STATUS_PAGE),
         python_line(with_sqlalchemy),
         python_line(with_functions),

@@ -1,13 +1,11 @@
 """Programs in `examples/`, and what the documents have a reader type: run as they stand, on real processes."""
 
 import asyncio
-import fcntl
 import os
 import re
 import shlex
 import subprocess
 import sys
-import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
@@ -63,22 +61,18 @@ def run(program: str | Path, directory: Path) -> str:
     return ran.stdout
 
 
-@contextmanager
-def running(document: str, directory: Path, *extra: str) -> Iterator[list[Server]]:
-    """The nodes that the document starts, in this directory; one test at a time, for the document's ports are fixed."""
-    with open(Path(tempfile.gettempdir()) / f"octopii-test-{Path(document).stem}.lock", "w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        with serving(serve_commands(document), directory, *extra) as servers:
-            yield servers
+def to_free_ports(document: str) -> Callable[[str], str]:
+    """Return what replaces the document's addresses in a text. A developer's nodes may listen on the default ports."""
+    address = re.compile(r"127\.0\.0\.1:\d+")
+    fixed = set(address.findall("".join(blocks(document, "sh"))))
+    free = dict(zip(fixed, free_addresses(len(fixed)), strict=True))
+    return lambda text: address.sub(lambda match: free[match[0]], text)
 
 
 @contextmanager
-def serving(commands: list[list[str]], directory: Path, *extra: str) -> Iterator[list[Server]]:
+def serving(commands: list[list[str]], directory: Path) -> Iterator[list[Server]]:
     """One node for each list of arguments of `octopii serve`."""
-    servers = [
-        Server([*command, *extra], directory / f"log-{number}", cwd=directory)
-        for number, command in enumerate(commands)
-    ]
+    servers = [Server(command, directory / f"log-{number}", cwd=directory) for number, command in enumerate(commands)]
     try:
         for server in servers:
             server.start()
@@ -104,9 +98,10 @@ def test_an_example_is_short(program: Path) -> None:
 
 def test_the_readme_s_three_processes_serve_its_client(tmp_path: Path) -> None:
     """README's machine, served by README's three commands, answers README's blocking program."""
-    state_machine, (client, election) = blocks("README.md", "python")[0], blocks("README.md", "py")
+    moved = to_free_ports("README.md")
+    state_machine, (client, election) = blocks("README.md", "python")[0], map(moved, blocks("README.md", "py"))
     (tmp_path / "inventory.py").write_text(state_machine)
-    with running("README.md", tmp_path):
+    with serving([list(map(moved, command)) for command in serve_commands("README.md")], tmp_path):
         assert run(client, tmp_path).splitlines() == ["2", "2"]
         with subprocess.Popen([sys.executable, "-u", "-c", election], stdout=subprocess.PIPE) as instance:
             assert instance.stdout is not None
@@ -117,13 +112,7 @@ def test_the_readme_s_three_processes_serve_its_client(tmp_path: Path) -> None:
 def test_the_tutorial_can_be_typed(tmp_path: Path) -> None:
     """Its tests pass, and its program sells every seat once while the leader is killed."""
     document = "docs/tutorial.md"
-    address = re.compile(r"127\.0\.0\.1:\d+")  # the page has the default ports, where a developer's nodes may listen
-    fixed = set(address.findall("".join(blocks(document, "sh"))))
-    free = dict(zip(fixed, free_addresses(len(fixed)), strict=True))
-
-    def moved(text: str) -> str:
-        return address.sub(lambda match: free[match[0]], text)
-
+    moved = to_free_ports(document)
     (tests,) = [block for block in blocks(document, "py") if "import pytest" in block]
     (program,) = [moved(block) for block in blocks(document, "py") if "seats belong to bob" in block]
     (tmp_path / "theatre.py").write_text(blocks(document, "python")[0])
