@@ -78,6 +78,7 @@ class JobOrder:
 
     @staticmethod
     def kill_worker(address, job, *, ttl):
+        """`programs_1_2.worker_process` runs only the tasks of its own module, which must not change."""
         options = ["--cluster", address, "--queue", job.info().queue, "--concurrency", "1", "--ttl", str(ttl)]
         words = [sys.executable, "-m", "octopii", "worker", __name__, *options]
         with subprocess.Popen(words, stderr=subprocess.DEVNULL) as process:

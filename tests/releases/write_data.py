@@ -211,7 +211,7 @@ def finish(values, directory, ending):
 
 def write_one(name, ending, directory):
     """Write the files of one archive."""
-    if name.startswith("upgraded-"):
+    if ending == FOR_AN_UPGRADE or hasattr(PROGRAMS.get(name), "earlier_releases"):
         write_upgraded(name, ending, Path(directory))
     elif name == "switching":
         from tests.releases.programs_1_3 import Switching
