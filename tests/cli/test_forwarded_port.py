@@ -78,6 +78,19 @@ def test_status_snapshots_and_deploys_reach_every_member(port: Port, tmp_path: P
 
 
 @pytest.mark.integration
+def test_a_member_that_is_down_keeps_no_other_from_its_snapshot(octopii_cluster):
+    """The error names the member, and does not claim that the cluster has no leader."""
+    cluster = octopii_cluster(KvStateMachine, election_timeout=1.0)
+    cluster.kill(1)
+    cluster.client.propose("SET colour green")
+    ran = invoke("snapshot", "create", "--every-node", "--timeout", 5, "--cluster", cluster.addresses[2])
+    assert [line.partition(b":")[0] for line in ran.stdout.splitlines()] == [b"node 2", b"node 3"]
+    assert ran.returncode == 3
+    assert b"no snapshot on node 1" in ran.stderr
+    assert b"leader" not in ran.stderr
+
+
+@pytest.mark.integration
 def test_members_and_leadership_change(port: Port, spare: BlockingNode) -> None:
     """Even the leader is replaced, and in the end the node behind the port."""
     cluster, follower = port
