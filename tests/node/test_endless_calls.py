@@ -255,12 +255,14 @@ def test_an_endless_command_fails_readiness_and_not_the_stop(
     """The status names entry, command, line and the way out, but no argument."""
     node = quick.leader
     node._thread.driver.replica.availability.command_remedy = ""  # as outside a test
+    node._thread.driver._monitor._applier.state.skip_entries = frozenset({1})
     with pytest.raises(CallTimeout):
         node.call(Book.export.options(timeout=0.1), "hunter2")
     text, index = wait_until_not_ready(node), node.status["commit_index"]
     assert f"command 'export' in entry {index}: export ({__file__}:" in text
     assert f"--skip-entry {index}" in text
     assert "--accept-replay" in text
+    assert "started to skip entry 1: keep" in text
     assert "hunter2" not in text
     monkeypatch.setattr(workers, "STOP_CALL_SECONDS", 0.05)
     node._thread.driver.config = node._thread.config.replace(stop_timeout=1)

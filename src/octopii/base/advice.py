@@ -15,3 +15,13 @@ WAIT_FOR_REPLAY: Final = "octopii dev restarts the node to accept the replay"
 def removal_advice(member: int) -> str:
     """What to do about a lost member. It may have answered any command, so no switch can do without the old program."""
     return f"if node {member} is lost and you want to deploy without it, first run: octopii member remove {member}"
+
+
+def skip_advice(skipped: frozenset[int]) -> str:
+    """What to add to the advice to skip an entry, on a node that skips these already. One may be a wrong index."""
+    if not skipped:
+        return ""
+    return (
+        f". This node was started to skip entry {' and '.join(map(str, sorted(skipped)))}: keep each entry that has "
+        "stopped the nodes before, and remove any other, because its commands may have been acknowledged"
+    )

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
+from octopii.base.advice import skip_advice
 from octopii.interpreter import thread_frame
 from octopii.node.interrupter import Interruption, user_frames
 from octopii.node.watchdog import MAX_FRAMES, describe_stack
@@ -153,6 +154,8 @@ class ApplyMonitor:
             remedy = _COMMAND_REMEDY if is_compaction else _OTHER_REMEDY
         else:
             call, remedy = f"a call after entry {index}", _OTHER_REMEDY
+        if remedy == _COMMAND_REMEDY:
+            remedy += skip_advice(self._applier.state.skip_entries)
         if self._queries is None and self._replica.availability.command_remedy:
             remedy = f"if it never returns, {self._replica.availability.command_remedy}"
         return ApplyStall(seconds, applied, place, f"does not return from {call}", remedy.format(index=index))

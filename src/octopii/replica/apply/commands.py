@@ -89,14 +89,12 @@ class CommandRunner:
         apply: Callable[[bytes], bytes],
         timer: Callable[[], float],
         slow_seconds: float,
-        skip_entries: frozenset[int],
     ) -> None:
         self._state = state
         self._running = running
         self._apply_command = apply
         self._timer = timer
         self._slow_seconds = slow_seconds
-        self._skip_entries = skip_entries
         self._tally = state.state_machine.clock.octopii_environment.writes
         self._has_compact = type(unwrap(state.state_machine)).compact is not StateMachine.compact
         self.outbox: Final = CommandJobs(
@@ -150,7 +148,8 @@ class CommandRunner:
 
     def _run(self, index: int, batch: CommandBatch, position: int, report: ApplyReport) -> list[CommandResult]:
         """Pass the commands to the built-in state or to the user's state machine, unless the entry is skipped."""
-        if index in self._skip_entries:
+        if index in self._state.skip_entries:
+            self._state.errors.warn(f"skips the commands in entry {index}, as it was started to do")
             return [ApplyFailedResult("Skipped")] * len(batch.commands)
         if isinstance(batch, StoreBatch):
             built_in, minimum_ttl = self._state.built_in, batch.minimum_ttl_ns / 1e9
@@ -247,7 +246,7 @@ class CommandRunner:
     def compact(self, index: int) -> None:
         """Run the `compact` of the user's state machine. Its exceptions mean the same as those of a command."""
         state = self._state
-        if index in self._skip_entries or not self._may_run(index):
+        if index in state.skip_entries or not self._may_run(index):
             return
         if self._has_compact:
             self.last_command_index, state.is_initial = index, False

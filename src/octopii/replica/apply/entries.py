@@ -27,10 +27,9 @@ from octopii.wire.entries import CommandBatch
 class EntryRunner:
     """Goes through the entries in order, and leaves their batches of commands to a `CommandRunner`."""
 
-    def __init__(self, state: ReplicatedState, commands: CommandRunner, skip_entries: frozenset[int]) -> None:
+    def __init__(self, state: ReplicatedState, commands: CommandRunner) -> None:
         self._state = state
         self._commands = commands
-        self._skip_entries = skip_entries
         self._tally = state.state_machine.clock.octopii_environment.writes
         self._report = ApplyReport()
         self._comparison: codec.CompareDigests | None = None  # what to do at the end of the current entry
@@ -101,8 +100,8 @@ class EntryRunner:
         """Stop if the entries up to here have had another effect than in the process that acknowledged them."""
         state = self._state
         self.expected = None
-        if expected.term != state.term or any(index <= state.index for index in self._skip_entries):
-            return  # a lost entry was replaced, or the operator has asked for another effect
+        if expected.term != state.term:
+            return  # a lost entry was replaced
         if not state.gate.has_run_all(state.index):
             return
         found = state.digests()

@@ -7,7 +7,7 @@ from octopii.replica.apply.work import FailureCause, LocalFailure
 from octopii.state_machine import StateMachine, unwrap
 
 
-def local_failure(index: int, error: BaseException) -> LocalFailure:
+def local_failure(index: int, error: BaseException, skip_entries: frozenset[int]) -> LocalFailure:
     """Return why a replica stops at an error for which `is_local_error` holds."""
     reason = f"{type(error).__name__}: {exception_text(error)}"
     if is_own_os_error(error):
@@ -15,7 +15,7 @@ def local_failure(index: int, error: BaseException) -> LocalFailure:
             " (an OSError that a command raises itself is a result only where transactional=True is in effect; in "
             "other classes, raise CommandError)"
         )
-    return LocalFailure(index, reason)
+    return LocalFailure(index, reason, skip_entries=skip_entries)
 
 
 def migrated_failure(index: int, error: BaseException | None) -> LocalFailure | None:

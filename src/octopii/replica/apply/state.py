@@ -38,8 +38,9 @@ _encode_results = msgspec.msgpack.Encoder().encode
 class ReplicatedState:
     """The state after entry `index`. Only `failure`, `is_initial` and `errors` differ between replicas."""
 
-    def __init__(self, state_machine: StateMachine, built_in: BuiltInState) -> None:
+    def __init__(self, state_machine: StateMachine, built_in: BuiltInState, skip_entries: frozenset[int]) -> None:
         self.state_machine = state_machine
+        self.skip_entries: Final = skip_entries
         self.built_in = built_in
         """A restored snapshot replaces this object."""
         self.sessions: Final = SessionTable(max_session_bytes=MAX_SESSION_CACHED_BYTES, max_bytes=MAX_CACHED_BYTES)
@@ -87,4 +88,4 @@ class ReplicatedState:
 
     def fail(self, index: int, error: BaseException) -> None:
         """Stop applying at an error for which `is_local_error` holds."""
-        self.failure = local_failure(index, error)
+        self.failure = local_failure(index, error, self.skip_entries)
