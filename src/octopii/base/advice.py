@@ -17,11 +17,16 @@ def removal_advice(member: int) -> str:
     return f"if node {member} is lost and you want to deploy without it, first run: octopii member remove {member}"
 
 
+def list_entries(indexes: frozenset[int]) -> str:
+    """Return the indexes for a sentence."""
+    return " and ".join(map(str, sorted(indexes)))
+
+
 def skip_advice(skipped: frozenset[int]) -> str:
     """What to add to the advice to skip an entry, on a node that skips these already. One may be a wrong index."""
     if not skipped:
         return ""
     return (
-        f". This node was started to skip entry {' and '.join(map(str, sorted(skipped)))}: keep each entry that has "
-        "stopped the nodes before, and remove any other, because its commands may have been acknowledged"
+        f". This node was started to skip entry {list_entries(skipped)}: keep each entry that an earlier message has "
+        "told you to skip, and remove any other, because its commands may have been acknowledged"
     )

@@ -1,5 +1,7 @@
 """Mistakes with `--skip-entry`, and the ways out that the messages name."""
 
+import re
+
 from msgspec.structs import replace
 
 from octopii.sim.filesystem import survive_all
@@ -54,7 +56,8 @@ def test_a_wrong_index_does_not_drop_an_acknowledged_command():
     restart(cluster, paid, bad)
     text = halt_text(cluster)
     assert "has not given what was acknowledged" in text
-    assert "--skip-entry" in text
+    assert f"has skipped entry {paid}, " in text
+    assert re.findall(r"--skip-entry \d+", text) == [], "the entry of the checkpoint must not be skipped too"
     restart(cluster, bad)
     write(cluster, b"later")
     assert all(b"paid" in node.state_machine.state.names for node in cluster.nodes.values())
@@ -65,7 +68,7 @@ def test_an_acknowledged_entry_is_skipped_if_the_replay_is_accepted():
     cluster = Cluster(2)
     bad = write(cluster, b"bad")
     restart(cluster, bad)
-    assert "--accept-replay" in halt_text(cluster)
+    assert "keep the option, and start them once with --accept-replay too" in halt_text(cluster)
     restart(cluster, bad, accept_replay=True)
     write(cluster, b"later")
     assert all(b"bad" not in node.state_machine.state.names for node in cluster.nodes.values())
@@ -95,7 +98,7 @@ def test_an_option_that_was_removed_too_early_is_named():
     restart(cluster, bad)
     write(cluster, b"paid")
     restart(cluster, failing=())
-    assert "--skip-entry" in halt_text(cluster)
+    assert "removed a --skip-entry" in halt_text(cluster)
     restart(cluster, bad, failing=())
     write(cluster, b"later")
     assert all(b"bad" not in node.state_machine.state.names for node in cluster.nodes.values())

@@ -103,6 +103,8 @@ class CommandRunner:
         """Has to be the active outbox while commands run."""
         self.last_command_index: int = 0
         """The last entry for which this process has run the user's code."""
+        self.skipped: frozenset[int] = frozenset()
+        """The entries that this process has skipped so far."""
 
     def run_batch(self, entry: Entry, batch: CommandBatch, position: int, report: ApplyReport) -> None:
         """Take a batch that begins at `position` in its entry through the three stages: admit, run and record."""
@@ -149,13 +151,17 @@ class CommandRunner:
     def _run(self, index: int, batch: CommandBatch, position: int, report: ApplyReport) -> list[CommandResult]:
         """Pass the commands to the built-in state or to the user's state machine, unless the entry is skipped."""
         if index in self._state.skip_entries:
-            self._state.errors.warn(f"skips the commands in entry {index}, as it was started to do")
+            self._note_skipped(index)
             return [ApplyFailedResult("Skipped")] * len(batch.commands)
         if isinstance(batch, StoreBatch):
             built_in, minimum_ttl = self._state.built_in, batch.minimum_ttl_ns / 1e9
             return self._run_commands(index, batch, position, lambda each: built_in.apply(each, minimum_ttl), report)
         self.last_command_index, self._state.is_initial = index, False
         return self._run_commands(index, batch, position, self._apply_command, report)
+
+    def _note_skipped(self, index: int) -> None:
+        self.skipped |= {index}
+        self._state.errors.warn(f"skips the commands in entry {index}, as it was started to do")
 
     def _run_commands(
         self, index: int, batch: CommandBatch, position: int, apply: Callable[[bytes], bytes], report: ApplyReport
@@ -246,7 +252,10 @@ class CommandRunner:
     def compact(self, index: int) -> None:
         """Run the `compact` of the user's state machine. Its exceptions mean the same as those of a command."""
         state = self._state
-        if index in state.skip_entries or not self._may_run(index):
+        if index in state.skip_entries:
+            self._note_skipped(index)
+            return
+        if not self._may_run(index):
             return
         if self._has_compact:
             self.last_command_index, state.is_initial = index, False

@@ -109,7 +109,8 @@ class EntryRunner:
             reason = (
                 f"applying the log again has not given what was acknowledged up to here; it differs in {differences}"
             )
-            state.failure = LocalFailure(state.index, reason, FailureCause.REPLAY)
+            cause = FailureCause.SKIPPED if (skipped := self._commands.skipped) else FailureCause.REPLAY
+            state.failure = LocalFailure(state.index, reason, cause, skip_entries=skipped)
         elif found.covers_fields(expected) and (found.writes or not self._tally.fields):
             self._report.checked_index = state.index
 
