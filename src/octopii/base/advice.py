@@ -18,8 +18,8 @@ def removal_advice(member: int) -> str:
 
 
 def list_entries(indexes: frozenset[int]) -> str:
-    """Return the indexes for a sentence."""
-    return " and ".join(map(str, sorted(indexes)))
+    """Return the entries as a part of a sentence."""
+    return " and ".join(f"entry {index}" for index in sorted(indexes))
 
 
 def skip_advice(skipped: frozenset[int]) -> str:
@@ -27,6 +27,6 @@ def skip_advice(skipped: frozenset[int]) -> str:
     if not skipped:
         return ""
     return (
-        f". This node was started to skip entry {list_entries(skipped)}: keep each entry that an earlier message has "
+        f". This node was started to skip {list_entries(skipped)}: keep each entry that an earlier message has "
         "told you to skip, and remove any other, because its commands may have been acknowledged"
     )

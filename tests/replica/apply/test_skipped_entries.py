@@ -56,7 +56,7 @@ def test_a_wrong_index_does_not_drop_an_acknowledged_command():
     restart(cluster, paid, bad)
     text = halt_text(cluster)
     assert "has not given what was acknowledged" in text
-    assert f"has skipped entry {paid}, " in text
+    assert f"has skipped entry {paid}. " in text
     assert re.findall(r"--skip-entry \d+", text) == [], "the entry of the checkpoint must not be skipped too"
     restart(cluster, bad)
     write(cluster, b"later")
@@ -89,6 +89,8 @@ def test_a_second_halt_names_the_entry_that_is_skipped_already(caplog):
     write(cluster, b"later")
     assert all(b"paid" in node.state_machine.state.names for node in cluster.nodes.values())
     assert [caplog.text.count(f"skips the commands in entry {each}") for each in (bad, worse)] == [3, 3]
+    restart(cluster, bad, failing=())
+    assert "put back one that you have removed" in halt_text(cluster)
 
 
 def test_an_option_that_was_removed_too_early_is_named():
