@@ -13,6 +13,9 @@ A program may have `settings` for its nodes. With `has_archive`, its data includ
 With `earlier_releases`, each of these first writes one round to the same directories, which needs the git history.
 With `python`, the name of the program has that version, whichever Python runs it. "switching" is the exception to all
 this: `write_switch` ends its nodes in the middle of a deploy.
+
+The members stop one by one. If two of them compare their digests after the third has stopped, which a busy host makes
+likely, `test_replay` finds other digests of writes on that member. Write the data again then.
 """
 
 import contextlib
