@@ -659,6 +659,8 @@ def test_a_command_that_stops_a_replica_can_be_skipped(tmp_path: Path, certifica
             deployment.start(host)
         assert deployment.run("query", "--timeout", TIMEOUT_SECONDS, "GET colour") == b"green"
         assert deployment.run("propose", "SET colour blue") == b"OK"
-    export = ["snapshot", "export", "data", "backup", "--state-machine", "greedy:Greedy", "--until", index]
+    export = ["snapshot", "export", "data", "backup", "--state-machine", "greedy:Greedy", "--skip-entry", index]
+    assert octopii(*export, cwd=tmp_path / "host-1").returncode == 0
+    export = ["snapshot", "export", "data", "earlier", "--state-machine", "greedy:Greedy", "--until", index]
     assert f"add --skip-entry {index}" in octopii(*export, cwd=tmp_path / "host-1").stderr.decode()
     assert octopii(*export, "--skip-entry", index, cwd=tmp_path / "host-1").returncode == 0

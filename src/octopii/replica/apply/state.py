@@ -36,7 +36,7 @@ _encode_results = msgspec.msgpack.Encoder().encode
 
 
 class ReplicatedState:
-    """The state after entry `index`. Only `failure`, `is_initial` and `errors` differ between replicas."""
+    """The state after entry `index`. Replicas differ only in `failure`, `is_initial`, `errors` and `skip_entries`."""
 
     def __init__(self, state_machine: StateMachine, built_in: BuiltInState, skip_entries: frozenset[int]) -> None:
         self.state_machine = state_machine
