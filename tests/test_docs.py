@@ -18,7 +18,7 @@ import octopii.sim
 import octopii.walrus
 from tests.cli.processes import invoke
 from tests.documents import BLOCKS, DOCUMENTS, ROOT, blocks
-from tests.node.cluster import free_addresses
+from tests.node.cluster import to_free_ports
 from tests.sampling import representatives
 
 _LINK = re.compile(r"\]\(([^)#]*)(?:#([^)]*))?\)")
@@ -33,10 +33,7 @@ FIRST_STEPS = [place for place in PROGRAMS if place.startswith(("README.md", "do
 @pytest.mark.parametrize("place", representatives(PROGRAMS, *FIRST_STEPS))
 def test_the_code_in_the_documents_runs(place: str, tmp_path: Path) -> None:
     """Each Python block is a whole program or test that ends without an error or a warning."""
-    code = PROGRAMS[place]
-    fixed = set(re.findall(r"127\.0\.0\.1:\d{4}\b", code))  # another test may use the same port at the same time
-    for address, free in zip(fixed, free_addresses(len(fixed)), strict=True):
-        code = re.sub(rf"{address}\b", free, code)
+    code = to_free_ports(PROGRAMS[place])(PROGRAMS[place])
     (tmp_path / "program.py").write_text(code, encoding="utf-8")
     runner = ["-m", "pytest", "--assert=plain", "-p", "no:cacheprovider"] if "(octopii_cluster)" in code else []
     command = [sys.executable, "-X", "faulthandler", "-W", "error", *runner, "program.py"]

@@ -18,7 +18,7 @@ from octopii import BlockingNode, Config
 from octopii.testing.cluster import LocalCluster
 from tests.cli.processes import OCTOPII, TIMEOUT_SECONDS, Server, invoke, octopii
 from tests.documents import BLOCKS, ROOT, blocks
-from tests.node.cluster import free_addresses
+from tests.node.cluster import to_free_ports
 from tests.sampling import representatives
 
 pytestmark = pytest.mark.integration
@@ -61,14 +61,6 @@ def run(program: str | Path, directory: Path) -> str:
     return ran.stdout
 
 
-def to_free_ports(document: str) -> Callable[[str], str]:
-    """Return what replaces the document's addresses in a text. A developer's nodes may listen on the default ports."""
-    address = re.compile(r"127\.0\.0\.1:\d+")
-    fixed = set(address.findall("".join(blocks(document, "sh"))))
-    free = dict(zip(fixed, free_addresses(len(fixed)), strict=True))
-    return lambda text: address.sub(lambda match: free[match[0]], text)
-
-
 @contextmanager
 def serving(commands: list[list[str]], directory: Path) -> Iterator[list[Server]]:
     """One node for each list of arguments of `octopii serve`."""
@@ -98,7 +90,7 @@ def test_an_example_is_short(program: Path) -> None:
 
 def test_the_readme_s_three_processes_serve_its_client(tmp_path: Path) -> None:
     """README's machine, served by README's three commands, answers README's blocking program."""
-    moved = to_free_ports("README.md")
+    moved = to_free_ports("".join(blocks("README.md", "sh")))
     state_machine, (client, election) = blocks("README.md", "python")[0], map(moved, blocks("README.md", "py"))
     (tmp_path / "inventory.py").write_text(state_machine)
     with serving([list(map(moved, command)) for command in serve_commands("README.md")], tmp_path):
@@ -112,7 +104,7 @@ def test_the_readme_s_three_processes_serve_its_client(tmp_path: Path) -> None:
 def test_the_tutorial_can_be_typed(tmp_path: Path) -> None:
     """Its tests pass, and its program sells every seat once while the leader is killed."""
     document = "docs/tutorial.md"
-    moved = to_free_ports(document)
+    moved = to_free_ports("".join(blocks(document, "sh")))
     (tests,) = [block for block in blocks(document, "py") if "import pytest" in block]
     (program,) = [moved(block) for block in blocks(document, "py") if "seats belong to bob" in block]
     (tmp_path / "theatre.py").write_text(blocks(document, "python")[0])

@@ -18,7 +18,7 @@ import pytest
 from tests.cli.processes import OCTOPII
 from tests.documents import BLOCKS, DOCUMENTS, ROOT, blocks, can_run, runs_in_a_shell
 from tests.integration.software import require
-from tests.node.cluster import free_addresses
+from tests.node.cluster import to_free_ports
 from tests.test_inline_commands import inline_commands, is_complete
 
 pytestmark = pytest.mark.integration
@@ -132,10 +132,8 @@ def script_from_page(page: str, *further_lines: str) -> str:
             lines.append("kill $dev; wait $dev || true")  # and so would `octopii dev`
         lines += [line for line in map(script_line, needed) if line not in lines]
         lines.append(script_line(command))
-    script, address = "\n".join([*lines, *further_lines]), re.compile(r"\b(?:127|10)\.0\.0\.\d+:\d+")
-    fixed = set(address.findall(script))
-    free = dict(zip(fixed, free_addresses(len(fixed)), strict=True))
-    return address.sub(lambda match: free[match[0]], script)
+    script = "\n".join([*lines, *further_lines])
+    return to_free_ports(script)(script)
 
 
 def pages_to_run() -> list[str]:

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import re
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any
@@ -22,6 +23,14 @@ def free_addresses(count: int) -> list[str]:
     """Return loopback addresses that stay reserved while this process runs."""
     _reserved.append(ReservedAddresses(count))
     return _reserved[-1].addresses
+
+
+def to_free_ports(example: str) -> Callable[[str], str]:
+    """Return what replaces the example's addresses in a text. Other nodes may listen on the ports that it names."""
+    address = re.compile(r"\b(?:127|10)\.0\.0\.\d+:[1-9]\d*")
+    fixed = set(address.findall(example))
+    free = dict(zip(fixed, free_addresses(len(fixed)), strict=True))
+    return lambda text: address.sub(lambda match: free[match[0]], text)
 
 
 def wait_for_cluster_version(cluster: LocalCluster) -> None:
