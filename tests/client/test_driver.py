@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 import octopii.client.driver
-from octopii import Client, ClientLimits, ConfigError, ConnectionSettings, NoLeader
+from octopii import Client, ClientLimits, ConnectionSettings, NoLeader
 from octopii.client.core.protocol import Disconnect
 from tests.node.cluster import TIMEOUT
 
@@ -101,7 +101,6 @@ def test_a_dial_ends_when_the_client_gives_up_its_address(dialling: asyncio.Even
 
 
 @pytest.mark.parametrize("seconds", [0, -1.0, "0s"])
-def test_a_connect_timeout_has_to_leave_time(seconds) -> None:
-    """With none, no call could succeed."""
-    with pytest.raises(ConfigError, match="connect_timeout has to be above 0"):
-        ConnectionSettings(connect_timeout=seconds)
+def test_a_connect_timeout_that_leaves_no_time_stands_for_the_default(seconds) -> None:
+    """Released versions accept such a value, and connect."""
+    assert ConnectionSettings(connect_timeout=seconds) == ConnectionSettings()
