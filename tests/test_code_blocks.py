@@ -65,7 +65,7 @@ TESTED_BY = {
         "test_a_new_cluster_continues_with_the_data_of_the_last_node",
     )
     | {"/backup/archived": "test_an_archive_that_is_newer_than_the_last_node_is_chosen"}
-    | {"copy-of-node-1": "test_a_disk_snapshot_is_restored"},
+    | {"copy-of-node-1": "test_a_disk_snapshot_is_restored", "before.db": "test_lost_rows_are_copied_from_a_file"},
     "docs/coordination.md": {
         "holders     waiters": "test_the_page_on_coordination",
         "def lifespan": "test_the_parts_of_web_applications_work",

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from octopii import BlockingNode, Config
+from octopii import BlockingNode, Config, sql
 from octopii.testing.cluster import LocalCluster
 from tests.cli.processes import OCTOPII, TIMEOUT_SECONDS, Server, invoke, octopii
 from tests.documents import BLOCKS, ROOT, blocks
@@ -196,6 +196,26 @@ def test_the_clients_of_the_page_on_clients_connect(
         exec(tls, names)
         with names["client"] as client:
             assert client.kv.put("greeting", "hello") > 0
+
+
+def test_lost_rows_are_copied_from_a_file(octopii_cluster, tmp_path, monkeypatch):
+    """The program of the page on backups keeps a later row, and inserts nothing while that row has a lost id."""
+    cluster = octopii_cluster(sql.SqliteStateMachine, nodes=1)
+    monkeypatch.setenv("OCTOPII_CLUSTER", cluster.addresses[1])
+    monkeypatch.chdir(tmp_path)
+    (program,) = blocks("docs/backups.md", "py")
+    db = sql.connect(cluster.client, autocommit=True)
+    db.execute("CREATE TABLE orders (id INTEGER PRIMARY KEY, item TEXT)")
+    db.execute("INSERT INTO orders VALUES (1, 'tea'), (2, 'rice')")
+    assert invoke("sql", ".backup before.db").returncode == 0
+    db.execute("DELETE FROM orders")
+    db.execute("INSERT INTO orders VALUES (2, 'salt')")
+    with pytest.raises(AssertionError, match="IntegrityError"):
+        run(program, tmp_path)
+    assert db.execute("SELECT * FROM orders").fetchall() == [(2, "salt")]
+    db.execute("UPDATE orders SET id = 3")
+    run(program, tmp_path)
+    assert db.execute("SELECT * FROM orders").fetchall() == [(1, "tea"), (2, "rice"), (3, "salt")]
 
 
 def test_the_executable_is_where_the_tests_look() -> None:
