@@ -100,7 +100,7 @@ def test_a_dial_ends_when_the_client_gives_up_its_address(dialling: asyncio.Even
     asyncio.run(main())
 
 
-@pytest.mark.parametrize("seconds", [0, -1.0, "0s"])
+@pytest.mark.parametrize("seconds", [0, -1.0, "0s", None, float("nan")])
 def test_a_connect_timeout_that_leaves_no_time_stands_for_the_default(seconds) -> None:
     """Released versions accept such a value, and connect."""
     assert ConnectionSettings(connect_timeout=seconds) == ConnectionSettings()

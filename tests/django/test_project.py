@@ -142,6 +142,21 @@ def test_tests_do_not_reach_the_cluster(project, octopii_cluster):
     assert (cluster.client.kv.get("flag"), cluster.client.jobs.list()) == (None, [])
 
 
+def test_a_worker_starts_while_the_cluster_is_down(project, octopii_cluster, tmp_path):
+    """It waits for the cluster, even if each SQL connection begins with a statement."""
+    cluster = octopii_cluster(DjangoSqlite, nodes=1, election_timeout=1.0)
+    project.use(cluster.addresses[1])
+    cluster.kill(1)
+    with (project.directory / "settings.py").open("a") as file:
+        file.write("DATABASES['default']['OPTIONS'] = {'timeout': 1, 'init_command': 'SELECT 1'}\n")
+    log = tmp_path / "log"
+    with log.open("w") as output, project.running(WORKER, stdout=output, stderr=output):
+        wait_long(lambda: re.search("worker has the task|OperationalError", log.read_text()), detail=log.read_text)
+        assert "OperationalError" not in log.read_text()
+        cluster.restart(1)
+        wait_long(lambda: "the worker runs" in log.read_text(), detail=log.read_text)
+
+
 def test_a_project_moves_in_from_sqlite(project, octopii_cluster):
     """It keeps its rows and its migrations. A worker with child processes runs the job of an earlier order."""
     project.run(MIGRATE)

@@ -45,13 +45,14 @@ class Queries(TestCase):
         assert Order.objects.aggregate(it=StdDev("id")) == {"it": 1}
 
     def test_patterns_are_those_of_python(self):
-        """A column can be the pattern too. Lookaround is an error, and the transaction continues."""
+        """A column can be the pattern too. Lookaround is an error. A custom lookup can still use Django's operator."""
         Order.objects.bulk_create(Order(item=each) for each in ("Zoë", "René", "Ren", "end\n", r"^\W"))
         self.assertRaisesMessage(DatabaseError, "no lookaround", Order.objects.filter(item__regex="a(?=b)").count)
         items = Order.objects.order_by("id").values_list("item", flat=True)
         assert list(items.filter(item__regex=r"^\w+$")) == ["Zoë", "René", "Ren", "end\n"]
         assert list(items.filter(item__iregex=r"\bren\b")) == ["Ren"]
         assert list(items.exclude(item__regex=F("item"))) == []
+        assert list(items.extra(where=[f"item {connection.operators['iregex']}"], params=["^zo"])) == ["Zoë"]
 
     def test_placeholders_and_the_record_of_queries(self):
         """Both styles work, and a percent sign is doubled only in a statement with parameters."""

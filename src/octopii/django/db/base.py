@@ -201,6 +201,13 @@ class DatabaseClient(BaseDatabaseClient):
         return [*shell_command(settings_dict), *parameters], None
 
 
+class Operators(dict[str, str]):
+    """Django calls `regex_lookup` only if the operator is absent. Custom lookups may still read it."""
+
+    def __missing__(self, name: str) -> str:
+        return str(base.DatabaseWrapper.operators[name])
+
+
 class DatabaseWrapper(base.DatabaseWrapper):
     """One thread's connection. `NAME` has the addresses of the nodes; without it, `OCTOPII_CLUSTER` has them."""
 
@@ -209,7 +216,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
     features_class = DatabaseFeatures
     ops_class = DatabaseOperations
     SchemaEditorClass = DatabaseSchemaEditor
-    operators = {name: text for name, text in base.DatabaseWrapper.operators.items() if "regex" not in name}
+    operators = Operators((name, text) for name, text in base.DatabaseWrapper.operators.items() if "regex" not in name)
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
