@@ -206,16 +206,16 @@ def test_lost_rows_are_copied_from_a_file(octopii_cluster, tmp_path, monkeypatch
     (program,) = blocks("docs/backups.md", "py")
     db = sql.connect(cluster.client, autocommit=True)
     db.execute("CREATE TABLE orders (id INTEGER PRIMARY KEY, item TEXT)")
-    db.execute("INSERT INTO orders VALUES (1, 'tea'), (2, 'rice')")
+    db.execute("INSERT INTO orders VALUES (2, 'oil'), (3, 'tea'), (4, 'rice')")
     assert invoke("sql", ".backup before.db").returncode == 0
-    db.execute("DELETE FROM orders")
-    db.execute("INSERT INTO orders VALUES (2, 'salt')")
+    db.execute("DELETE FROM orders WHERE id > 2")
+    db.execute("INSERT INTO orders VALUES (4, 'salt')")
     with pytest.raises(AssertionError, match="IntegrityError"):
         run(program, tmp_path)
-    assert db.execute("SELECT * FROM orders").fetchall() == [(2, "salt")]
-    db.execute("UPDATE orders SET id = 3")
+    assert db.execute("SELECT * FROM orders").fetchall() == [(2, "oil"), (4, "salt")]
+    db.execute("UPDATE orders SET id = 5 WHERE id = 4")
     run(program, tmp_path)
-    assert db.execute("SELECT * FROM orders").fetchall() == [(1, "tea"), (2, "rice"), (3, "salt")]
+    assert db.execute("SELECT * FROM orders").fetchall() == [(2, "oil"), (3, "tea"), (4, "rice"), (5, "salt")]
 
 
 def test_the_executable_is_where_the_tests_look() -> None:
