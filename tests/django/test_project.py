@@ -157,6 +157,15 @@ def test_a_worker_starts_while_the_cluster_is_down(project, octopii_cluster, tmp
         wait_long(lambda: "the worker runs" in log.read_text(), detail=log.read_text)
 
 
+def test_an_init_command_on_nodes_without_sql(project, octopii_cluster):
+    """Keys work, because they need no SQL. A query names the state machine for Django."""
+    project.use(octopii_cluster(nodes=1, election_timeout=1.0).addresses[1], init_command="SELECT 1")
+    shell = 'python manage.py shell -c "from django.db import connection; connection.{}"'
+    project.run(shell.format("cluster.kv.put('a', 'b')"))
+    error = project.run(shell.format("cursor()"), code=1).splitlines()
+    assert any("InterfaceError" in line and "octopii.django:DjangoSqlite" in line for line in error)
+
+
 def test_a_project_moves_in_from_sqlite(project, octopii_cluster):
     """It keeps its rows and its migrations. A worker with child processes runs the job of an earlier order."""
     project.run(MIGRATE)

@@ -10,7 +10,7 @@ from itertools import accumulate, chain
 from typing import Any, Final, Self
 
 from django.core.exceptions import ImproperlyConfigured, SynchronousOnlyOperation
-from django.db import DatabaseError, connections
+from django.db import Error, connections
 from django.db.backends.base.client import BaseDatabaseClient
 from django.db.backends.sqlite3 import base, features, operations, schema
 from django.utils.asyncio import async_unsafe
@@ -228,8 +228,9 @@ class DatabaseWrapper(base.DatabaseWrapper):
     @property
     def cluster(self) -> BlockingClient:
         """The client of this process, for keys, locks and jobs. Do not close it."""
-        # For a test without this database, Django starts no node, and lets these methods fail.
-        with suppress(SynchronousOnlyOperation, DatabaseError):  # in a coroutine, or in another thread
+        # For a test without this database, Django starts no node, and lets these methods fail an assertion.
+        # Their other errors concern only SQL, as in a coroutine, in another thread, or while the cluster is down.
+        with suppress(SynchronousOnlyOperation, ImproperlyConfigured, Error):
             self.ensure_connection()
             self.cursor().close()
         return find_client(self.settings_dict)
@@ -270,7 +271,11 @@ class DatabaseWrapper(base.DatabaseWrapper):
         )
         connection.database = self
         if script := self.settings_dict["OPTIONS"].get("init_command"):
-            connection.executescript(script)
+            try:
+                connection.executescript(script)
+            except sql.Error as error:
+                _name_state_machine(error)
+                raise
         return connection
 
     def create_cursor(self, name: str | None = None) -> Cursor:

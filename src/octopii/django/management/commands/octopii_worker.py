@@ -3,11 +3,9 @@
 import os
 import sys
 from argparse import ArgumentParser
-from contextlib import suppress
 from typing import Any, Final
 
 from django.core.management import BaseCommand
-from django.db import DatabaseError
 
 from octopii.cli import main
 from octopii.django.db.cluster import command_options
@@ -32,8 +30,7 @@ class Command(BaseCommand):
     def handle(self, *, database: str, **options: Any) -> None:
         """Run the worker."""
         connection = find_database(database)
-        with suppress(DatabaseError):  # the worker waits for a cluster that is down
-            connection.cursor().close()  # fails in a test without this database, which would run the real jobs
+        _ = connection.cluster  # fails in a test without this database, which would run the real jobs
         cluster = command_options(connection.settings_dict)
         given = [f"--{name}={value}" for name in _OPTIONS for value in options[name.replace("-", "_")]]
         os.environ["OCTOPII_DJANGO_DATABASE"] = database  # the children of --processes need it too
