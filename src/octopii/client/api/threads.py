@@ -6,15 +6,20 @@ native thread, and everything that it passes to the program goes through the hub
 
 import _thread
 import asyncio
+import atexit
 import concurrent.futures.thread
 import sys
 import threading
+import time
+import weakref
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from importlib import import_module
 from types import FrameType
-from typing import Any, TypeVar, cast
+from typing import Any, Final, TypeVar, cast
 
+from octopii.base.fork import call_after_fork
 from octopii.interpreter import current_stack, module_name
 
 if sys.platform != "win32":
@@ -22,10 +27,53 @@ if sys.platform != "win32":
 
 T = TypeVar("T")
 
+EXIT_WAIT_SECONDS = 0.5
+"""Maximum seconds that the exit of a program waits for event loops that are still running."""
+
+EXIT_POLL_SECONDS = 0.01
+"""Pause between two iterations of such a loop from then on."""
+
+_LOOPS: Final["weakref.WeakValueDictionary[int, asyncio.AbstractEventLoop]"] = weakref.WeakValueDictionary()
+call_after_fork(_LOOPS.clear)
+
 
 def new_event_loop() -> asyncio.AbstractEventLoop:
     """Return an event loop for a thread of Octopii's own. uvloop does not exist for Windows."""
-    return asyncio.new_event_loop() if sys.platform == "win32" else uvloop.new_event_loop()
+    loop = asyncio.new_event_loop() if sys.platform == "win32" else uvloop.new_event_loop()
+    _LOOPS[id(loop)] = loop
+    return loop
+
+
+@atexit.register
+def _poll_running_loops() -> None:
+    """Let the loops that nobody has closed wait in Python, where the interpreter can stop their threads when it ends.
+
+    A thread that waits inside uvloop would crash the process if an event arrived after that end. The loops cannot be
+    closed here, because later `atexit` functions and daemon threads may still need them.
+    """
+
+    def poll(loop: asyncio.AbstractEventLoop, pause: _thread.LockType) -> None:
+        pause.acquire(timeout=EXIT_POLL_SECONDS)  # it is never free; gevent replaces `time.sleep`
+        loop.call_soon(poll, loop, pause)
+
+    def begin(loop: asyncio.AbstractEventLoop, begun: _thread.LockType) -> None:
+        begun.release()
+        poll(loop, _held_native_lock())
+
+    deadline = time.monotonic() + EXIT_WAIT_SECONDS
+    for reference in _LOOPS.valuerefs():
+        if (loop := reference()) is not None and loop.is_running():
+            with suppress(RuntimeError):  # it has just been closed
+                loop.call_soon_threadsafe(begin, loop, begun := _held_native_lock())
+                begun.acquire(timeout=max(0.0, deadline - time.monotonic()))
+
+
+def _held_native_lock() -> _thread.LockType:
+    """Return an acquired lock that blocks a whole thread, even with gevent."""
+    allocate = import_module("gevent.monkey").get_original("_thread", "allocate_lock") if uses_gevent() else None
+    lock: _thread.LockType = (allocate or _thread.allocate_lock)()
+    lock.acquire()
+    return lock
 
 
 def uses_gevent() -> bool:
@@ -39,8 +87,7 @@ def start_native_thread(run: Callable[[Callable[[T], None]], None], name: str) -
 
     No other greenlet runs meanwhile, so the caller may hold a lock from before gevent's patches.
     """
-    native = partial(import_module("gevent.monkey").get_original, "_thread") if uses_gevent() else None
-    started = _thread.allocate_lock() if native is None else native("allocate_lock")()
+    started = _held_native_lock()
     values, errors = list[T](), list[BaseException]()
 
     def ready(value: T) -> None:
@@ -56,11 +103,10 @@ def start_native_thread(run: Callable[[Callable[[T], None]], None], name: str) -
             errors.append(error)  # for example, there was no free file descriptor
             started.release()
 
-    started.acquire()
-    if native is None:
-        threading.Thread(target=main, name=name, daemon=True).start()
+    if uses_gevent():
+        import_module("gevent.monkey").get_original("_thread", "start_new_thread")(main, ())
     else:
-        native("start_new_thread")(main, ())
+        threading.Thread(target=main, name=name, daemon=True).start()
     started.acquire()
     if errors:
         raise errors[0]

@@ -1,0 +1,37 @@
+"""A program may end without closing its client."""
+
+import platform
+import subprocess
+import sys
+
+import pytest
+
+pytestmark = [pytest.mark.integration, pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="needs glibc")]
+
+PROGRAM = """
+import atexit, ctypes, sys
+
+libc = ctypes.CDLL(None)
+libc["__cxa_atexit"](libc.sleep, ctypes.c_void_p(2), None)  # the process outlives its interpreter, as on a busy host
+{before}
+import octopii
+
+client = octopii.BlockingClient(sys.argv[1])
+client.kv.put("colour", "green")
+"""
+
+BEFORE = {
+    "plain": "",
+    "gevent": "import gevent.monkey; gevent.monkey.patch_all()",
+    "late call": "atexit.register(lambda: print(client.kv.get('colour').value.decode(), end=''))",
+}
+
+
+@pytest.mark.parametrize("case", BEFORE)
+def test_an_event_loop_that_is_still_running_does_not_crash_the_exit(octopii_cluster, case):
+    """It must not call into an interpreter that is gone, and it still serves the last `atexit` function."""
+    address = octopii_cluster(nodes=1, election_timeout=1.0).addresses[1]
+    command = [sys.executable, "-c", PROGRAM.format(before=BEFORE[case]), address]
+    ran = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert (ran.returncode, ran.stdout) == (0, "green" if case == "late call" else ""), ran.stderr
+    assert "Traceback" not in ran.stderr
