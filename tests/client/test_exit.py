@@ -24,6 +24,7 @@ BEFORE = {
     "plain": "",
     "gevent": "import gevent.monkey; gevent.monkey.patch_all()",
     "late call": "atexit.register(lambda: print(client.kv.get('colour').value.decode(), end=''))",
+    "late client": "atexit.register(lambda: octopii.BlockingClient(sys.argv[1]).kv.put('colour', 'red'))",
 }
 
 

@@ -30,17 +30,20 @@ T = TypeVar("T")
 EXIT_WAIT_SECONDS = 0.5
 """Maximum seconds that the exit of a program waits for event loops that are still running."""
 
-EXIT_POLL_SECONDS = 0.01
+EXIT_POLL_SECONDS = 0.001
 """Pause between two iterations of such a loop from then on."""
 
 _LOOPS: Final["weakref.WeakValueDictionary[int, asyncio.AbstractEventLoop]"] = weakref.WeakValueDictionary()
 call_after_fork(_LOOPS.clear)
+_is_exiting = False
 
 
 def new_event_loop() -> asyncio.AbstractEventLoop:
     """Return an event loop for a thread of Octopii's own. uvloop does not exist for Windows."""
     loop = asyncio.new_event_loop() if sys.platform == "win32" else uvloop.new_event_loop()
     _LOOPS[id(loop)] = loop
+    if _is_exiting:
+        loop.call_soon(_poll, loop, _held_native_lock())
     return loop
 
 
@@ -51,14 +54,12 @@ def _poll_running_loops() -> None:
     A thread that waits inside uvloop would crash the process if an event arrived after that end. The loops cannot be
     closed here, because later `atexit` functions and daemon threads may still need them.
     """
-
-    def poll(loop: asyncio.AbstractEventLoop, pause: _thread.LockType) -> None:
-        pause.acquire(timeout=EXIT_POLL_SECONDS)  # it is never free; gevent replaces `time.sleep`
-        loop.call_soon(poll, loop, pause)
+    global _is_exiting
+    _is_exiting = True
 
     def begin(loop: asyncio.AbstractEventLoop, begun: _thread.LockType) -> None:
         begun.release()
-        poll(loop, _held_native_lock())
+        _poll(loop, _held_native_lock())
 
     deadline = time.monotonic() + EXIT_WAIT_SECONDS
     for reference in _LOOPS.valuerefs():
@@ -66,6 +67,11 @@ def _poll_running_loops() -> None:
             with suppress(RuntimeError):  # it has just been closed
                 loop.call_soon_threadsafe(begin, loop, begun := _held_native_lock())
                 begun.acquire(timeout=max(0.0, deadline - time.monotonic()))
+
+
+def _poll(loop: asyncio.AbstractEventLoop, pause: _thread.LockType) -> None:
+    pause.acquire(timeout=EXIT_POLL_SECONDS)  # it is never free; gevent replaces `time.sleep`
+    loop.call_soon(_poll, loop, pause)
 
 
 def _held_native_lock() -> _thread.LockType:
