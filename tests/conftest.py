@@ -1,5 +1,6 @@
 """What all tests share: fixed random data, so that a failure seen once is seen again, and processes that start fast."""
 
+import contextlib
 import gc
 import logging
 import os
@@ -53,6 +54,18 @@ def pytest_configure(config: pytest.Config) -> None:
 def _own_root_for_inner_runs(tmp_path_factory):
     """A pytest that a test starts would delete the files of earlier runs at its end, which can outlast its timeout."""
     os.environ["PYTEST_DEBUG_TEMPROOT"] = str(tmp_path_factory.mktemp("runs"))
+
+
+@pytest.fixture
+def start_cluster(tmp_path):
+    """Return a function that starts `octopii serve` processes, and returns their `Servers` when all are ready.
+
+    It takes the arguments of `Servers`, with `tmp_path` as the directory. The nodes are killed at the end of the test.
+    """
+    from tests.cli.processes import running_cluster  # it imports the whole command line, which few tests need
+
+    with contextlib.ExitStack() as stack:
+        yield lambda size=3, **options: stack.enter_context(running_cluster(tmp_path, size, **options))
 
 
 def pytest_runtest_setup() -> None:

@@ -3,18 +3,21 @@
 import contextlib
 import logging
 import os
+import selectors
 import signal
 import subprocess
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from pathlib import Path
+from typing import Any
 
 from typer.testing import CliRunner
 
 from octopii import BlockingClient, NotApplied
 from octopii.cli.app import app
 from tests.node.cluster import free_addresses
-from tests.waiting import wait_until
+from tests.readiness import NodeProcess, wait_until_ready
+from tests.waiting import wait_long, wait_until
 
 OCTOPII = Path(sys.executable).with_name("octopii")
 
@@ -90,8 +93,15 @@ class Server:
     def start(self) -> str:
         """Start the process, and return the line that it prints when it listens."""
         self.spawn()
+        return self.wait_until_listening()
+
+    def wait_until_listening(self) -> str:
+        """Return the line that the process prints when it listens. Fail at once if it exits instead."""
         assert self.process is not None
         assert self.process.stdout is not None
+        with selectors.DefaultSelector() as selector:
+            selector.register(self.process.stdout, selectors.EVENT_READ)
+            wait_long(lambda: selector.select(1.0), "the node listens", pause=0, detail=lambda: self.log)
         line = self.process.stdout.readline().decode()
         assert "listens on" in line, self.log
         return line
@@ -100,6 +110,11 @@ class Server:
     def log(self) -> str:
         """Return its log output."""
         return self._log.read_text()
+
+    def as_node(self, address: str) -> NodeProcess:
+        """Return the started process in the form that `wait_until_ready` takes."""
+        assert self.process is not None
+        return NodeProcess(address, self.process, self._log.read_text)
 
     def end(self, number: int = signal.SIGTERM) -> int:
         """Send a signal, wait for the process, and return its exit status."""
@@ -111,10 +126,17 @@ class Server:
         return code
 
     def wait_for_log(self, text: str) -> None:
-        """Wait until its log output contains a text."""
-        wait_until(
-            lambda: text in self.log, f"{text!r} is logged", TIMEOUT_SECONDS, pause=0.02, detail=lambda: self.log
-        )
+        """Wait until its log output contains a text. Fail at once if the process has exited without it."""
+
+        def is_logged() -> bool:
+            assert self.process is not None
+            code = self.process.poll()  # before the log is read, because the text may be its last line
+            if text in self.log:
+                return True
+            assert code is None, f"the process has exited with status {code} without logging {text!r}:\n{self.log}"
+            return False
+
+        wait_until(is_logged, f"{text!r} is logged", TIMEOUT_SECONDS, pause=0.02, detail=lambda: self.log)
 
     def close(self) -> None:
         """Kill the process if it is running."""
@@ -125,29 +147,47 @@ class Server:
 
 
 class Servers:
-    """A cluster of `octopii serve` processes in one directory."""
+    """A cluster of `octopii serve` processes in one directory. Most tests get it from the fixture `start_cluster`.
+
+    Each node gets the arguments in `extra`, with its id in place of "{id}". If they turn on TLS, `tls` must have the
+    TLS arguments of a client. With `has_member_list`, the nodes get `--members` instead of ids and peers.
+    """
 
     def __init__(
-        self, directory: Path, size: int = 3, *, extra: tuple[object, ...] = (), cwd: Path | None = None
+        self,
+        directory: Path,
+        size: int = 3,
+        *,
+        extra: tuple[object, ...] = (),
+        cwd: Path | None = None,
+        has_http: bool = False,
+        has_member_list: bool = False,
+        tls: dict[str, Any] | None = None,
     ) -> None:
         self.directory = directory
         self.addresses = dict(enumerate(free_addresses(size), 1))
+        self.http = dict(enumerate(free_addresses(size), 1)) if has_http else {}
         self.servers: dict[int, Server] = {}
+        self._tls = tls or {}
         for node_id, address in self.addresses.items():
-            arguments: list[object] = [
-                "--node-id",
-                node_id,
-                "--bind",
-                address,
-                "--data-dir",
-                directory / f"node-{node_id}",
-            ]
-            for peer, its_address in self.addresses.items():
-                if peer != node_id:
-                    arguments += ["--peer", f"{peer}={its_address}"]
-            arguments += ["--initial-leader"] if node_id == 1 else []
+            arguments: list[object] = ["--bind", address, "--data-dir", directory / f"node-{node_id}"]
+            arguments += ["--members", self.cluster] if has_member_list else self._id_and_peers(node_id)
+            arguments += ["--http", self.http[node_id]] if has_http else []
             arguments += [str(one).replace("{id}", str(node_id)) for one in extra]
             self.servers[node_id] = Server(arguments, directory / f"node-{node_id}.log", cwd=cwd)
+
+    def _id_and_peers(self, node_id: int) -> list[object]:
+        arguments: list[object] = ["--node-id", node_id]
+        for peer, address in self.addresses.items():
+            if peer != node_id:
+                arguments += ["--peer", f"{peer}={address}"]
+        return [*arguments, "--initial-leader"] if node_id == 1 else arguments
+
+    @property
+    def urls(self) -> dict[int, str]:
+        """Return the URL of the HTTP server of each node."""
+        scheme = "https" if self._tls else "http"
+        return {node_id: f"{scheme}://{address}" for node_id, address in self.http.items()}
 
     @property
     def cluster(self) -> str:
@@ -155,22 +195,32 @@ class Servers:
         return ",".join(self.addresses.values())
 
     def start(self) -> None:
-        """Start all nodes, and wait until they listen. At the first start, also wait until all have joined.
-
-        Two of three nodes already answer calls, while the third may not even know its cluster.
-        """
-        is_first = all(server.process is None for server in self.servers.values())
+        """Start all nodes, and wait until they are ready."""
         for server in self.servers.values():
-            server.start()
-        if is_first and len(self.servers) > 1:
-            self.agree()
+            server.spawn()
+        for server in self.servers.values():
+            server.wait_until_listening()
+        self.wait_until_all_ready()
+
+    def wait_until_all_ready(self) -> None:
+        """Wait until all nodes are ready."""
+        wait_until_ready(self._nodes(), **self._tls)
+
+    def _nodes(self) -> list[NodeProcess]:
+        return [server.as_node(self.addresses[node_id]) for node_id, server in self.servers.items()]
+
+    def _assert_running(self) -> None:
+        for node in self._nodes():
+            node.assert_running()
 
     def agree(self) -> None:
         """Wait until every node has applied what the leader has committed."""
-        with BlockingClient(self.cluster, timeout=TIMEOUT_SECONDS) as client:
+        self._assert_running()
+        with BlockingClient(self.cluster, timeout=TIMEOUT_SECONDS, **self._tls) as client:
             index = client.read_index()
 
             def has_applied(node_id: int) -> bool:
+                self._assert_running()
                 with contextlib.suppress(NotApplied):  # the node in use is not connected to it yet
                     return bool(client.node_status(node_id=node_id)["applied_index"] >= index)
                 return False
@@ -188,6 +238,15 @@ class Servers:
         """Kill all processes."""
         for server in self.servers.values():
             server.close()
+
+
+@contextlib.contextmanager
+def running_cluster(directory: Path, size: int = 3, **options: Any) -> Iterator[Servers]:
+    """Start `Servers`, yield them when all are ready, and kill them at the end of the block."""
+    directory.mkdir(exist_ok=True)
+    with contextlib.closing(Servers(directory, size, **options)) as servers:
+        servers.start()
+        yield servers
 
 
 class WorkerProcess(Server):

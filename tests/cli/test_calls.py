@@ -7,14 +7,13 @@ import signal
 import subprocess
 import threading
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
 
 from octopii.machines import KvStateMachine
 from octopii.version import __version__
-from tests.cli.processes import OCTOPII, Servers, invoke, one_line
+from tests.cli.processes import OCTOPII, Servers, invoke, one_line, running_cluster
 from tests.node.cluster import free_addresses
 from tests.waiting import wait_until
 
@@ -24,11 +23,9 @@ pytestmark = pytest.mark.integration
 @pytest.fixture(scope="module")
 def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Servers]:
     """Start three nodes with the key-value store. Each test leaves unchanged what others rely on."""
-    servers = Servers(tmp_path_factory.mktemp("cluster"))
-    servers.start()
-    result("propose", "--cluster", servers.cluster, "SET ready yes")
-    yield servers
-    servers.close()
+    with running_cluster(tmp_path_factory.mktemp("cluster")) as servers:
+        result("propose", "--cluster", servers.cluster, "SET ready yes")
+        yield servers
 
 
 def result(*arguments: object, data: bytes | None = None) -> bytes:
@@ -189,37 +186,29 @@ def test_compaction_and_snapshots_are_asked_for(servers: Servers) -> None:
     assert min(taken) >= index
 
 
-def test_addresses_of_two_clusters_are_status_6(servers: Servers, tmp_path: Path) -> None:
+def test_addresses_of_two_clusters_are_status_6(servers: Servers, start_cluster) -> None:
     """If the nodes belong to two clusters, `status` says which node belongs to which."""
-    other = Servers(tmp_path, 1)
-    try:
-        other.start()
-        assert result("propose", "--cluster", other.cluster, "SET other yes") == b"OK"
-        ran = invoke("status", "--cluster", f"{servers.addresses[1]},{other.cluster}")
-        assert ran.returncode == 6
-        assert f"{other.cluster} belongs to cluster" in one_line(ran)
-    finally:
-        other.close()
+    other = start_cluster(1)
+    assert result("propose", "--cluster", other.cluster, "SET other yes") == b"OK"
+    ran = invoke("status", "--cluster", f"{servers.addresses[1]},{other.cluster}")
+    assert ran.returncode == 6
+    assert f"{other.cluster} belongs to cluster" in one_line(ran)
 
 
-def test_a_node_that_is_gone_cannot_lead(tmp_path: Path) -> None:
+def test_a_node_that_is_gone_cannot_lead(start_cluster) -> None:
     """`transfer-leader` to a voter that is down fails at once with status 3, and the leader stays."""
-    servers = Servers(tmp_path)
-    try:
-        servers.start()
-        result("propose", "--cluster", servers.cluster, "SET ready yes")
-        agreed = agreed_status(servers)
-        gone = 1 + agreed["leader"] % 3
-        servers.servers[gone].end(signal.SIGKILL)
-        result("propose", "--cluster", servers.cluster, "SET noticed yes")
-        ran = invoke("transfer-leader", "--cluster", servers.cluster, gone)
-        assert ran.returncode == 3
-        assert f"node {gone} is not connected to the leader" in one_line(ran)
-        assert result("propose", "--cluster", servers.cluster, "SET still led") == b"OK"
-        shown = result("status", "--cluster", servers.cluster).decode()
-        assert f"node {gone} at {servers.addresses[gone]}: Connection refused" in shown
-    finally:
-        servers.close()
+    servers = start_cluster()
+    result("propose", "--cluster", servers.cluster, "SET ready yes")
+    agreed = agreed_status(servers)
+    gone = 1 + agreed["leader"] % 3
+    servers.servers[gone].end(signal.SIGKILL)
+    result("propose", "--cluster", servers.cluster, "SET noticed yes")
+    ran = invoke("transfer-leader", "--cluster", servers.cluster, gone)
+    assert ran.returncode == 3
+    assert f"node {gone} is not connected to the leader" in one_line(ran)
+    assert result("propose", "--cluster", servers.cluster, "SET still led") == b"OK"
+    shown = result("status", "--cluster", servers.cluster).decode()
+    assert f"node {gone} at {servers.addresses[gone]}: Connection refused" in shown
 
 
 def test_a_stranger_cannot_be_promoted(servers: Servers) -> None:

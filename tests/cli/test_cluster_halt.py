@@ -2,13 +2,11 @@
 
 import json
 import re
-import time
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from tests.cli.processes import Servers, invoke, one_line
+from tests.cli.processes import Servers, invoke, octopii, one_line
 
 POISON = """
 from octopii import StateMachine
@@ -33,15 +31,10 @@ class Poison(StateMachine):
 
 
 @pytest.fixture
-def servers(tmp_path: Path) -> Iterator[Servers]:
+def servers(tmp_path: Path, start_cluster) -> Servers:
     """Start three nodes with a state machine that a command can stop."""
     (tmp_path / "poison.py").write_text(POISON)
-    servers = Servers(tmp_path, extra=("--state-machine", "poison:Poison"), cwd=tmp_path)
-    try:
-        servers.start()
-        yield servers
-    finally:
-        servers.close()
+    return start_cluster(extra=("--state-machine", "poison:Poison"), cwd=tmp_path)
 
 
 @pytest.mark.integration
@@ -53,9 +46,8 @@ def test_a_command_that_stops_every_node(servers: Servers) -> None:
     poison = invoke("propose", "poison", "--cluster", servers.cluster, "--timeout", 20)
     assert poison.returncode == 4, poison.stderr
     assert "the cluster has halted" in one_line(poison)
-    began = time.monotonic()
-    after = invoke("propose", "two", "--cluster", servers.cluster, "--timeout", 20)
-    assert time.monotonic() - began < 10
+    # The test does not wait for this timeout, so only the refusal can end the call.
+    after = octopii("propose", "two", "--cluster", servers.cluster, "--timeout", 3600)
     assert after.returncode == 3, after.stderr
     found = re.search(r"start every node with --skip-entry (\d+)", one_line(after))
     assert found is not None

@@ -32,9 +32,10 @@ ONE_NODE = ClientLimits(connection=ConnectionSettings(follow_leader=False))
 
 
 @pytest.mark.heavy
-def test_random_corruption_costs_nothing(tmp_path: Path) -> None:
+def test_random_corruption_costs_nothing(tmp_path: Path, start_cluster) -> None:
     """Each of 500 corruptions is repaired, hits nothing in use, or names the command that replaces the member."""
-    corrupt_often(tmp_path, CORRUPTIONS)
+    (tmp_path / "node.toml").write_text(SETTINGS)
+    corrupt_often(start_cluster(extra=("--config", tmp_path / "node.toml")), CORRUPTIONS)
 
 
 class Writer(threading.Thread):
@@ -59,16 +60,12 @@ class Writer(threading.Thread):
                 self.written += 1
 
 
-def corrupt_often(directory: Path, count: int) -> None:
+def corrupt_often(servers: Servers, count: int) -> None:
     """Corrupt one node after the other, print what has happened, and check all acknowledged writes at the end."""
     rng, outcomes = random.Random(1), Counter[tuple[str, str]]()
-    (directory / "node.toml").write_text(SETTINGS)
-    servers = Servers(directory, extra=("--config", directory / "node.toml"))
     writer = Writer(list(servers.addresses.values()))
     try:
-        servers.start()
         writer.start()
-        wait_until_all_work(servers)
         while outcomes.total() < count:
             kind, node_id = rng.choice(KINDS), rng.choice(list(servers.servers))
             if outcome := corrupt(servers, node_id, kind, rng):
@@ -87,7 +84,6 @@ def corrupt_often(directory: Path, count: int) -> None:
         print(f"all three members have all {writer.written} writes")
     finally:
         writer.stop.set()
-        servers.close()
         for (kind, outcome), times in sorted(outcomes.items()):
             print(f"{times:5} {kind}: {outcome}")
 

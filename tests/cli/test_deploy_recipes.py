@@ -41,9 +41,9 @@ def shop(tmp_path, certificates):  # noqa: F811
 def start(shop, *options):
     for host in HOSTS:
         shop.unit_options[host] = list(options)
-        shop.start(host)
+    shop.start_all()
     shop.run("kv", "put", "--timeout", TIMEOUT_SECONDS, "colour", "green")
-    wait_until(lambda: shop.is_ready() and all(each["state"] == "active" for each in deploys(shop)))
+    wait_until(lambda: all(each["state"] == "active" for each in deploys(shop)))
 
 
 def deploys(shop):

@@ -2,7 +2,6 @@
 
 import re
 import signal
-import time
 import urllib.error
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
@@ -10,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from octopii.cli.serve import CLOSE_SECONDS
-from tests.cli.processes import TIMEOUT_SECONDS, Servers, invoke, octopii
-from tests.node.cluster import free_addresses
+from octopii.cli.exit_codes import EXIT_SLOW_STOP
+from octopii.cli.node_process import CLOSE_SECONDS
+from tests.cli.processes import TIMEOUT_SECONDS, invoke, octopii
 
 PROGRAM = """
 import time
@@ -42,38 +41,34 @@ def readiness(address: str) -> int:
 
 @pytest.mark.integration
 @pytest.mark.parametrize("way_out", ["--skip-entry", "--accept-replay"])
-def test_the_way_out_of_an_endless_command(tmp_path: Path, way_out: str) -> None:
+def test_the_way_out_of_an_endless_command(tmp_path: Path, start_cluster, way_out: str) -> None:
     """No node is ready, SIGTERM ends each in time, and both remedies keep what was acknowledged."""
     (tmp_path / "export.py").write_text(PROGRAM)
     (tmp_path / "node.toml").write_text("stop_timeout = 1")
-    servers, probes = Servers(tmp_path, extra=("--state-machine", "export:Export"), cwd=tmp_path), free_addresses(3)
-    for server, address in zip(servers.servers.values(), probes, strict=True):
-        server.add("--http", address, "--config", "node.toml")
+    arguments = ("--state-machine", "export:Export", "--config", "node.toml")
+    servers = start_cluster(extra=arguments, cwd=tmp_path, has_http=True)
 
     def export(size: int, timeout: float) -> bytes:
         options = ("--cluster", servers.cluster, "--timeout", timeout)
         return octopii("call", "export:Export.export", f"size={size}", *options, cwd=tmp_path).stdout.strip()
 
-    try:
-        servers.start()
-        assert export(1, 20) == b"1"
-        assert export(0, 1) == b""
-        for server in servers.servers.values():
-            server.wait_for_log("does not return")
-        assert [readiness(address) for address in probes] == [503] * 3
-        status = " ".join(invoke("status", "--cluster", servers.cluster).stdout.decode().split())
-        found = re.search(r"command 'export' in entry (\d+): export \(\S*export.py:12\).*? --skip-entry \1,", status)
-        assert found is not None, status
+    assert export(1, 20) == b"1"
+    assert export(0, 1) == b""
+    for server in servers.servers.values():
+        server.wait_for_log("does not return")
+    assert [readiness(address) for address in servers.http.values()] == [503] * 3
+    status = " ".join(invoke("status", "--cluster", servers.cluster).stdout.decode().split())
+    found = re.search(r"command 'export' in entry (\d+): export \(\S*export.py:12\).*? --skip-entry \1,", status)
+    assert found is not None, status
 
-        began = time.monotonic()
-        with ThreadPoolExecutor() as pool:
-            list(pool.map(lambda server: server.end(signal.SIGTERM), servers.servers.values()))
-        assert time.monotonic() - began < 1 + CLOSE_SECONDS + 3
-        if way_out == "--accept-replay":
-            (tmp_path / "export.py").write_text(PROGRAM.replace("left = 1", "left = 1; assert size > 0"))
-        for server in servers.servers.values():
-            server.add(*([way_out, found[1]] if way_out == "--skip-entry" else [way_out]))
-        servers.start()
-        assert export(1, 20) == b"2"
-    finally:
-        servers.close()
+    with ThreadPoolExecutor() as pool:
+        codes = list(pool.map(lambda server: server.end(signal.SIGTERM), servers.servers.values()))
+    assert codes == [EXIT_SLOW_STOP] * 3
+    for server in servers.servers.values():
+        assert f"did not shut down within {1 + CLOSE_SECONDS:g} s" in server.log
+    if way_out == "--accept-replay":
+        (tmp_path / "export.py").write_text(PROGRAM.replace("left = 1", "left = 1; assert size > 0"))
+    for server in servers.servers.values():
+        server.add(*([way_out, found[1]] if way_out == "--skip-entry" else [way_out]))
+    servers.start()
+    assert export(1, 20) == b"2"

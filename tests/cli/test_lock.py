@@ -22,7 +22,7 @@ from octopii.cli.stop_requests import StopRequests
 from octopii.client.api.locks import BlockingLock, default_holder
 from octopii.machines import KvStateMachine
 from octopii.testing.cluster import LocalCluster
-from tests.cli.processes import OCTOPII, Servers, invoke, octopii, one_line, signal_another_thread
+from tests.cli.processes import OCTOPII, Servers, invoke, octopii, one_line, running_cluster, signal_another_thread
 
 pytestmark = pytest.mark.integration
 
@@ -30,10 +30,8 @@ pytestmark = pytest.mark.integration
 @pytest.fixture(scope="module")
 def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Servers]:
     """Start a node. Each test uses its own keys."""
-    servers = Servers(tmp_path_factory.mktemp("cluster"), size=1)
-    servers.start()
-    yield servers
-    servers.close()
+    with running_cluster(tmp_path_factory.mktemp("cluster"), 1) as servers:
+        yield servers
 
 
 def kv(servers: Servers, command: str, *arguments: object, data: bytes | None = None) -> str:
@@ -100,11 +98,9 @@ def test_a_program_runs_under_a_lock(servers: Servers, tmp_path: Path) -> None:
     assert tokens[0] < tokens[1]
 
 
-def test_signals_reach_the_program_and_the_queue(tmp_path: Path, request: pytest.FixtureRequest) -> None:
+def test_signals_reach_the_program_and_the_queue(tmp_path: Path, start_cluster, request: pytest.FixtureRequest) -> None:
     """A program handles SIGTERM itself. A command that waits leaves the queue, so that the next one need not wait."""
-    servers = Servers(tmp_path, size=1)  # without the keys of other tests
-    request.addfinalizer(servers.close)
-    servers.start()
+    servers = start_cluster(1)  # without the keys of other tests
     script = f"trap 'exit 9' TERM; touch {tmp_path}/runs; while true; do sleep 0.05; done"
     holder = subprocess.Popen(lock(servers, "other", "--", "sh", "-c", script), stdin=subprocess.DEVNULL)
     request.addfinalizer(holder.kill)

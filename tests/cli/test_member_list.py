@@ -12,6 +12,7 @@ from octopii import Client
 from tests.cli.processes import invoke
 from tests.node.cluster import TIMEOUT
 from tests.node.processes import ProcessCluster, retried, toml
+from tests.readiness import why_not_ready
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.integration
@@ -45,6 +46,7 @@ class Pods(ProcessCluster):
 
     async def status(self, position: int) -> dict:
         """Return the status of one process."""
+        self.node(position).assert_running()
         async with Client([self.addresses[position]]) as client:
             return await client.node_status(timeout=TIMEOUT)
 
@@ -57,7 +59,8 @@ class Pods(ProcessCluster):
             ids[:] = [status["id"] for status in statuses]
             wanted = {str(status["id"]): name for status, name in zip(statuses, self.names, strict=True)}
             return all(
-                not status["not_ready"] and {key: each["address"] for key, each in status["members"].items()} == wanted
+                not why_not_ready(status)
+                and {key: each["address"] for key, each in status["members"].items()} == wanted
                 for status in statuses
             )
 

@@ -7,9 +7,8 @@ import threading
 import pytest
 
 from octopii import BlockingClient, TypedStateMachine, command
-from tests.cli.processes import TIMEOUT_SECONDS, Servers, invoke, one_line
+from tests.cli.processes import invoke, one_line
 from tests.documents import BLOCKS
-from tests.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 
@@ -33,27 +32,15 @@ class Till(TypedStateMachine):
 
 
 @pytest.fixture
-def servers(tmp_path, request):
+def servers(tmp_path, start_cluster, request):
     (tmp_path / "till.py").write_text(SOURCE)
-    servers = Servers(tmp_path, request.param, extra=("--state-machine", "till:Till"), cwd=tmp_path)
-    try:
-        servers.start()
-        yield servers
-    finally:
-        servers.close()
+    return start_cluster(request.param, extra=("--state-machine", "till:Till"), cwd=tmp_path)
 
 
 def ready_nodes(servers):
     """Wait until all nodes serve, and return their status."""
-
-    def read():
-        return json.loads(invoke("status", "--cluster", servers.cluster, "--json").stdout)["nodes"]
-
-    def if_ready():
-        nodes = read()
-        return all(node.get("caught_up") for node in nodes) and nodes
-
-    return wait_until(if_ready, "all nodes serve", TIMEOUT_SECONDS, pause=0.1, detail=read)
+    servers.wait_until_all_ready()
+    return json.loads(invoke("status", "--cluster", servers.cluster, "--json").stdout)["nodes"]
 
 
 @pytest.mark.parametrize("servers", [3], indirect=True)
@@ -81,7 +68,7 @@ def test_commands_change_at_one_index_and_callers_only_wait(servers):
                     assert len({node["state_machine"]["code"] for node in ready_nodes(servers)}) == 2
                 server.end(signal.SIGKILL if node_id == 2 else signal.SIGTERM)
                 server.start()
-                ready_nodes(servers)
+                servers.wait_until_all_ready()
                 client.kv.put("restarted", str(node_id))
             before = len(totals)
             assert invoke(*resume).returncode == 0

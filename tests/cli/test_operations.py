@@ -28,6 +28,7 @@ from tests.cli.processes import OCTOPII, TIMEOUT_SECONDS, Server, invoke, octopi
 from tests.documents import ROOT
 from tests.integration.software import require
 from tests.node.cluster import free_addresses
+from tests.readiness import wait_until_ready, why_not_ready
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.integration
@@ -131,15 +132,35 @@ class Deployment:
     def is_ready(self) -> bool:
         """Whether three nodes have joined, and can serve."""
         nodes = json.loads(self.run("status", "--json"))["nodes"]
-        return len(nodes) == 3 and not any("error" in node or node["not_ready"] for node in nodes)
+        return len(nodes) == 3 and not any("error" in node or why_not_ready(node) for node in nodes)
+
+    def wait_until_all_ready(self) -> None:
+        """Wait until all started nodes are ready."""
+        wait_until_ready(
+            [server.as_node(self.addresses[host]) for host, server in self.servers.items()],
+            tls_ca_file=str(self.directory / self.environment["OCTOPII_TLS_CA"]),
+            tls_certificate_file=str(self.directory / self.environment["OCTOPII_TLS_CERT"]),
+            tls_key_file=str(self.directory / self.environment["OCTOPII_TLS_KEY"]),
+        )
 
     def start(self, node_id: int, *extra: object) -> None:
-        """Start a node."""
+        """Start a node, and wait until it listens."""
+        self._server(node_id, *extra).start()
+
+    def start_all(self) -> None:
+        """Start the nodes of the first three hosts, and wait until they are ready."""
+        for host in (1, 2, 3):
+            self._server(host).spawn()
+        for server in self.servers.values():
+            server.wait_until_listening()
+        self.wait_until_all_ready()
+
+    def _server(self, node_id: int, *extra: object) -> Server:
         if node_id not in self.servers:
             settings = self.settings(node_id)
             arguments = ["--config", settings, *self.unit_options.get(node_id, ()), *extra]
             self.servers[node_id] = Server(arguments, self.directory / f"node-{node_id}.log", cwd=settings.parent)
-        self.servers[node_id].start()
+        return self.servers[node_id]
 
     def run(self, *arguments: object) -> bytes:
         """Run a command of the page and return its output."""
@@ -217,10 +238,8 @@ def deployment(tmp_path: Path, certificates: Path, request: pytest.FixtureReques
     """Deploy three nodes as the page says, and store some data."""
     deployment = Deployment(tmp_path, certificates, getattr(request, "param", "operations"))
     try:
-        for node_id in (1, 2, 3):
-            deployment.start(node_id)
+        deployment.start_all()
         assert deployment.run("propose", "--timeout", TIMEOUT_SECONDS, "SET colour green") == b"OK"
-        wait_until(deployment.is_ready)
         yield deployment
     finally:
         deployment.close()
@@ -521,9 +540,8 @@ def test_an_archive_that_is_newer_than_the_last_node_is_chosen(tmp_path: Path, c
     with contextlib.closing(Deployment(tmp_path, certificates, "operations")) as deployment:
         for host in (1, 2, 3):
             deployment.unit_options[host] = ["--archive", archive]
-            deployment.start(host)
+        deployment.start_all()
         deployment.run("propose", "--timeout", TIMEOUT_SECONDS, "SET colour green")
-        wait_until(deployment.is_ready)
         deployment.servers[1].close()
         deployment.run("propose", "--timeout", TIMEOUT_SECONDS, "SET colour red")
         wait_until(lambda: b"colour red" in invoke("history", archive).stdout, "it is archived", TIMEOUT_SECONDS)
@@ -640,9 +658,8 @@ def test_a_command_that_stops_a_replica_can_be_skipped(tmp_path: Path, certifica
         for host in (1, 2, 3):
             (deployment.settings(host).parent / "greedy.py").write_text(greedy)
             deployment.unit_options[host] = ["--state-machine", "greedy:Greedy"]
-            deployment.start(host)
+        deployment.start_all()
         deployment.run("propose", "--timeout", TIMEOUT_SECONDS, "SET colour green")
-        wait_until(deployment.is_ready)
         operator = {"environment": deployment.environment, "cwd": tmp_path}
         assert invoke("propose", "--timeout", 2, "SET all memory", **operator).returncode in (3, 4)
         for host in (1, 2, 3):
@@ -650,7 +667,8 @@ def test_a_command_that_stops_a_replica_can_be_skipped(tmp_path: Path, certifica
         (index,) = set(re.findall(r"--skip-entry (\d+)", invoke("status", **operator).stdout.decode()))
         for host in (1, 2, 3):
             deployment.type(f"# On host {host}\n{skip.replace('81237', index)}")
-        wait_until(lambda: invoke("status", **operator).returncode == 0 and deployment.is_ready())
+        deployment.wait_until_all_ready()
+        wait_until(lambda: invoke("status", **operator).returncode == 0)
         deployment.type(take_snapshots)
         for host in (1, 2, 3):
             (tmp_path / f"host-{host}/options").unlink()

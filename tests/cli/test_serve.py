@@ -6,7 +6,6 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -18,6 +17,7 @@ from tests.cli.processes import Server, invoke, octopii, one_line
 from tests.http.requests import request
 from tests.node.cluster import free_addresses
 from tests.sampling import sample
+from tests.waiting import wait_long
 
 pytestmark = pytest.mark.integration
 
@@ -274,38 +274,42 @@ def test_a_founder_of_a_cluster_that_is_there_ends(tmp_path: Path) -> None:
         member.close()
 
 
-def test_a_node_that_does_not_end_is_ended(tmp_path: Path, address: str) -> None:
+STUCK = """
+import sys, threading, time
+from octopii.machines import KvStateMachine
+
+class Stuck(KvStateMachine):
+    def apply(self, command):
+        print("apply hangs", file=sys.stderr, flush=True)
+        time.sleep(1000)
+
+def join(thread, timeout=None, join=threading.Thread.join):
+    if thread.name == "shutdown":
+        with open("waits", "a") as waits:
+            print(timeout, file=waits)
+    join(thread, timeout)
+
+threading.Thread.join = join
+"""
+"""A state machine that hangs. The file `waits` gets the timeout of each wait for the shutdown."""
+
+
+def test_a_node_that_does_not_end_is_ended(tmp_path: Path, start_cluster) -> None:
     """If `apply` hangs after SIGTERM, the process exits with 10 after the documented time."""
     (tmp_path / "node.toml").write_text("stop_timeout = 1")
-    (tmp_path / "stuck.py").write_text(
-        "import time\n"
-        "from octopii.machines import KvStateMachine\n"
-        "class Stuck(KvStateMachine):\n"
-        "    def apply(self, command):\n"
-        "        print('stuck', flush=True)\n"
-        "        time.sleep(1000)\n"
-    )
-    arguments = [
-        "--state-machine",
-        "stuck:Stuck",
-        "--config",
-        tmp_path / "node.toml",
-        "--bind",
-        address,
-        "--data-dir",
-        tmp_path / "node",
-        "--initial-leader",
-    ]
-    server = Server(arguments, tmp_path / "node.log", cwd=tmp_path)
-    try:
-        server.start()
-        octopii("propose", "--cluster", address, "--timeout", 0.5, "SET a 1")
-        began = time.monotonic()
-        assert server.end(signal.SIGTERM) == 10
-        assert time.monotonic() - began < 15
-        assert "did not shut down within 6 s" in server.log
-    finally:
-        server.close()
+    (tmp_path / "stuck.py").write_text(STUCK)
+    servers = start_cluster(1, extra=("--state-machine", "stuck:Stuck", "--config", "node.toml"), cwd=tmp_path)
+    server = servers.servers[1]
+
+    def hangs() -> bool:
+        assert server.process.poll() is None, server.log
+        invoke("propose", "--cluster", servers.cluster, "--timeout", 0.5, "SET a 1")
+        return "apply hangs" in server.log
+
+    wait_long(hangs, "the command has reached the state machine")
+    assert server.end(signal.SIGTERM) == 10
+    assert sum(map(float, (tmp_path / "waits").read_text().split())) == 6
+    assert "did not shut down within 6 s" in server.log
 
 
 def test_the_version_is_told() -> None:

@@ -1,5 +1,6 @@
 """Backup and restore with the real executable: a saved snapshot is complete, and becomes a new cluster."""
 
+import contextlib
 import json
 import subprocess
 import sys
@@ -7,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.processes import Server, Servers, invoke, octopii, one_line
+from tests.cli.processes import Server, Servers, invoke, octopii, one_line, running_cluster
 from tests.node.cluster import free_addresses
 from tests.sampling import sample
 
@@ -20,9 +21,7 @@ VALUE = b"x" * 900_000  # several parts
 def saved(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return a snapshot that was saved from a cluster of three, which has been stopped."""
     directory = tmp_path_factory.mktemp("old")
-    servers = Servers(directory)
-    try:
-        servers.start()
+    with running_cluster(directory) as servers:
         assert invoke("propose", "--cluster", servers.cluster, "SET colour green").stdout == b"OK"
         assert invoke("propose", "--cluster", servers.cluster, "-", data=b"SET big " + VALUE).stdout == b"OK"
         ran = invoke("snapshot", "save", "--cluster", servers.cluster, directory / "saved")
@@ -30,8 +29,6 @@ def saved(tmp_path_factory: pytest.TempPathFactory) -> Path:
         again = invoke("snapshot", "save", "--cluster", servers.cluster, directory / "saved")
         assert (again.returncode, "already exists" in one_line(again)) == (2, True)
         servers.agree()  # tests export node 2, which a majority can do without
-    finally:
-        servers.close()
     assert [path.name for path in directory.glob("saved*")] == ["saved"]
     return directory / "saved"
 
@@ -39,20 +36,17 @@ def saved(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def test_a_snapshot_becomes_a_new_cluster(saved: Path, tmp_path: Path) -> None:
     """Three empty nodes, one of them with `--restore`, have all the data and accept writes."""
     servers = Servers(tmp_path)
-    servers.servers[1].close()
     arguments = ["--bind", servers.addresses[1], "--data-dir", tmp_path / "node-1", "--restore", saved]
     for peer in (2, 3):
         arguments += ["--peer", f"{peer}={servers.addresses[peer]}"]
     servers.servers[1] = Server(arguments, tmp_path / "node-1.log")
-    try:
+    with contextlib.closing(servers):
         servers.start()
         assert invoke("query", "--cluster", servers.cluster, "GET big").stdout == VALUE
         assert invoke("propose", "--cluster", servers.cluster, "SET colour blue").stdout == b"OK"
         nodes = json.loads(invoke("status", "--cluster", servers.cluster, "--json").stdout)["nodes"]
         assert len({node["cluster_id"] for node in nodes}) == 1
         assert all(node["snapshot"]["index"] > 0 for node in nodes)
-    finally:
-        servers.close()
 
 
 def test_a_restored_node_starts_again(saved: Path, tmp_path: Path) -> None:

@@ -3,13 +3,14 @@
 import asyncio
 import socket
 import sys
-import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from octopii.client import open_sessions
 from octopii.client.open_sessions import EXIT_SECONDS, SessionToClose
+from octopii.net import blocking
 from tests.node.cluster import TIMEOUT, running
 from tests.waiting import until
 
@@ -73,12 +74,24 @@ def test_a_program_that_closes_no_client_leaves_no_session(tmp_path: Path, progr
     asyncio.run(play())
 
 
-def test_a_frozen_node_does_not_hold_up_the_end() -> None:
-    """If a node does not respond, its session is left to expire."""
-    with socket.create_server(("127.0.0.1", 0)) as frozen:
-        for session in range(1, 4):
+def test_a_frozen_node_does_not_hold_up_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
+    """If nodes do not respond, their sessions are left to expire. All waits together take `EXIT_SECONDS`."""
+    waits: list[float] = []
+
+    class SilentSocket(socket.socket):
+        def recv(self, _size: int) -> bytes:
+            assert self.gettimeout() is not None, "it would wait forever"
+            waits.append(self.gettimeout())
+            raise TimeoutError
+
+    clock = SimpleNamespace(monotonic=lambda: sum(waits), sleep=waits.append)
+    monkeypatch.setattr(open_sessions, "time", clock)
+    monkeypatch.setattr(open_sessions, "_OPEN", {})
+    monkeypatch.setattr(blocking, "time", clock)
+    monkeypatch.setattr(blocking, "socket", SimpleNamespace(**vars(socket) | {"socket": SilentSocket}))
+    with socket.create_server(("127.0.0.1", 0)) as first, socket.create_server(("127.0.0.1", 0)) as second:
+        for session, frozen in enumerate([first, first, first, second], 1):
             address = f"127.0.0.1:{frozen.getsockname()[1]}"
             open_sessions.register(SessionToClose(None, cluster_id=bytes([session]), node=address, session=session))
-        began = time.monotonic()
         open_sessions.close_all()
-        assert time.monotonic() - began < EXIT_SECONDS + 0.3
+    assert sum(waits) == EXIT_SECONDS

@@ -22,7 +22,7 @@ import pytest
 from octopii import BlockingClient, sql
 from octopii.django import DjangoSqlite
 from octopii.version import CLUSTER_VERSION
-from tests.cli.processes import Servers, invoke
+from tests.cli.processes import invoke
 from tests.cli.test_dev import Dev, get, is_reachable
 from tests.django.project.parts import Both
 from tests.documents import blocks
@@ -206,7 +206,7 @@ def test_nodes_with_another_state_machine(project, octopii_cluster, state_machin
     assert "octopii.sql:" not in error
 
 
-def test_no_request_fails_and_no_job_is_lost_when_the_leader_is_killed(project, tmp_path):
+def test_no_request_fails_and_no_job_is_lost_when_the_leader_is_killed(project, tmp_path, start_cluster):
     """Three nodes with TLS, gunicorn with a query before its fork, and a worker. Four customers keep buying."""
     certs = tmp_path / "certs"
     for words in CERTIFICATES:
@@ -214,12 +214,9 @@ def test_no_request_fails_and_no_job_is_lost_when_the_leader_is_killed(project, 
     tls = {"tls_ca_file": "ca.pem", "tls_certificate_file": "client-web.pem", "tls_key_file": "client-web.key"}
     tls = {name: str(certs / file) for name, file in tls.items()}
     files = (f"--tls-ca={certs}/ca.pem", f"--tls-cert={certs}/node-{{id}}.pem", f"--tls-key={certs}/node-{{id}}.key")
-    servers = Servers(tmp_path, extra=("--state-machine=octopii.django:DjangoSqlite", *files))
+    servers = start_cluster(extra=("--state-machine=octopii.django:DjangoSqlite", *files), tls=tls)
     project.use(servers.cluster, "DATABASES['default']['CONN_MAX_AGE'] = 600\n", **tls)
     with contextlib.ExitStack() as stack:
-        stack.callback(servers.close)
-        for server in servers.servers.values():
-            server.start()
         client = stack.enter_context(BlockingClient(servers.cluster, timeout=60, **tls))
         project.run(MIGRATE)
         listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))

@@ -15,7 +15,6 @@ from octopii import BlockingClient, ClientLimits, CommandError, ConnectionSettin
 from tests.cli.processes import TIMEOUT_SECONDS, Servers
 from tests.integration import shop
 from tests.integration.shop import Shop
-from tests.node.cluster import free_addresses
 from tests.waiting import wait_until
 
 PINNED = ClientLimits(connection=ConnectionSettings(follow_leader=False))
@@ -65,11 +64,9 @@ class Rollout(Servers):
     """Three nodes with default timeouts and HTTP. With `certificates`, they use TLS."""
 
     def __init__(self, directory, machine="shop:Shop", certificates=None):
-        super().__init__(directory, extra=("--state-machine", machine))
-        self.http = dict(enumerate(free_addresses(3), 1))
+        super().__init__(directory, extra=("--state-machine", machine), has_http=True)
         self._certificates = certificates
         for node_id, server in self.servers.items():
-            server.add("--http", self.http[node_id])
             if certificates is not None:
                 ca, certificate, key = certificates.node(node_id).values()
                 server.add("--tls-ca", ca, "--tls-cert", certificate, "--tls-key", key)
@@ -112,6 +109,7 @@ class Rollout(Servers):
         """Pass at the first moment at which the chart's readiness probe could."""
 
         def probe():
+            self.servers[node_id].as_node(self.addresses[node_id]).assert_running()
             status, reasons = self.request(node_id, "GET", "/readyz")
             return status == 200 or reasons
 

@@ -21,12 +21,10 @@ CALLERS = 32
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[Servers]:
+def cluster(start_cluster) -> Servers:
     """Three nodes with default settings."""
     arguments = ("--state-machine", "octopii.sql:SqliteStateMachine")
-    with contextlib.closing(Servers(tmp_path, extra=arguments)) as cluster:
-        cluster.start()
-        yield cluster
+    return start_cluster(extra=arguments)
 
 
 @contextlib.contextmanager

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from octopii import BlockingClient, JobFailed, NotApplied, OutcomeUnknown
-from tests.cli.processes import TIMEOUT_SECONDS, Servers, WorkerProcess
+from tests.cli.processes import TIMEOUT_SECONDS, WorkerProcess, running_cluster
 from tests.integration import job_tasks
 from tests.waiting import wait_until
 
@@ -29,9 +29,7 @@ class Site:
         self.directory, self._closing, self._numbers = directory, closing, itertools.count()
         (directory / "journal").touch()
         (directory / "node.toml").write_text("election_timeout = 0.2\nheartbeat_interval = 0.04\n")
-        self.nodes = Servers(directory, extra=("--config", directory / "node.toml"))
-        closing.callback(self.nodes.close)
-        self.nodes.start()
+        self.nodes = closing.enter_context(running_cluster(directory, extra=("--config", directory / "node.toml")))
         self.client = closing.enter_context(BlockingClient(self.nodes.cluster))
 
     def start_worker(self, queue="default"):

@@ -17,10 +17,9 @@ import yaml  # type: ignore[import-untyped]
 from octopii import BlockingClient
 from octopii.http.job_reader import JobReport
 from octopii.http.metrics import _job_metrics
-from tests.cli.processes import Server, octopii
+from tests.cli.processes import Server, octopii, running_cluster
 from tests.documents import blocks
 from tests.http.requests import request
-from tests.integration.cluster import serving
 from tests.integration.software import require
 from tests.node.cluster import free_addresses
 from tests.waiting import wait_until
@@ -109,13 +108,13 @@ def test_prometheus_scrapes_every_node(tmp_path: Path) -> None:
     No alert fires in a healthy cluster. When a node is killed, its alert begins; when all are, a critical one.
     """
     promtool = require("promtool")
-    with serving(tmp_path) as (cluster, urls):
-        for url in urls.values():
+    with running_cluster(tmp_path, has_http=True) as cluster:
+        for url in cluster.urls.values():
             checked = subprocess.run(
                 [promtool, "check", "metrics"], input=request(url, "/metrics").body, capture_output=True, check=False
             )
             assert (checked.returncode, checked.stdout + checked.stderr) == (0, b"")
-        targets = [url.removeprefix("http://") for url in urls.values()]
+        targets = [url.removeprefix("http://") for url in cluster.urls.values()]
         with prometheus(tmp_path, write_settings(tmp_path, targets)) as server:
             wait_for_scrape(lambda: value_of(server, 'sum(up{job="octopii"})') == 3, "Prometheus reaches all nodes")
             wait_for_scrape(lambda: value_of(server, "sum(octopii_is_leader)") == 1, "one node leads")
@@ -139,8 +138,8 @@ def test_prometheus_scrapes_every_node(tmp_path: Path) -> None:
 def test_prometheus_reads_what_the_page_on_metrics_shows(tmp_path: Path) -> None:
     """It scrapes a cluster with the page's configuration, and the page's expression gives a latency."""
     [settings], [expression] = blocks("docs/status.md", "yaml"), blocks("docs/status.md", "text")
-    with serving(tmp_path) as (cluster, urls), BlockingClient(cluster.cluster) as client:
-        for node_id, url in urls.items():
+    with running_cluster(tmp_path, has_http=True) as cluster, BlockingClient(cluster.cluster) as client:
+        for node_id, url in cluster.urls.items():
             settings = settings.replace(f"10.0.0.{node_id}:8001", url.removeprefix("http://"))
         (tmp_path / "page.yml").write_text(settings + "global: {scrape_interval: 1s}\n", encoding="utf-8")
 

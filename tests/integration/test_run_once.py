@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.processes import Servers
 from tests.node.cluster import free_addresses
 from tests.waiting import wait_long
 
@@ -29,9 +28,9 @@ def wait_for_runs(path: Path, count: int) -> None:
     wait_long(lambda: len(runs_in(path)) >= goal)
 
 
-def test_the_job_of_a_web_application_runs_once_per_interval(tmp_path: Path) -> None:
+def test_the_job_of_a_web_application_runs_once_per_interval(tmp_path: Path, start_cluster) -> None:
     """Two hosts with two workers each: no run is skipped or repeated, also over restarts and the loss of a node."""
-    servers = Servers(tmp_path)
+    servers = start_cluster()
     invoices = tmp_path / "invoices.txt"
     environment = os.environ | {
         "OCTOPII_CLUSTER": servers.cluster,
@@ -47,7 +46,6 @@ def test_the_job_of_a_web_application_runs_once_per_interval(tmp_path: Path) -> 
         return f"http://{host}:{port}/"
 
     try:
-        servers.start()
         urls = [start_host(), start_host()]
         wait_for_runs(invoices, 8)
         for host in hosts[:2]:  # one of them leads
@@ -63,23 +61,18 @@ def test_the_job_of_a_web_application_runs_once_per_interval(tmp_path: Path) -> 
         for host in hosts:
             host.terminate()
             host.wait(30)
-        servers.close()
     runs = runs_in(invoices)
     assert runs == list(range(runs[0], runs[0] + len(runs)))
 
 
-def test_a_script_of_cron_works_once_a_day(tmp_path: Path) -> None:
+def test_a_script_of_cron_works_once_a_day(tmp_path: Path, start_cluster) -> None:
     """Five hosts start it at the same time, and one more later."""
-    servers = Servers(tmp_path)
+    servers = start_cluster()
     report = tmp_path / "report.txt"
     environment = os.environ | {"OCTOPII_CLUSTER": servers.cluster, "REPORT": str(report)}
     command = [sys.executable, str(EXAMPLES / "nightly_report.py")]
-    try:
-        servers.start()
-        processes = [subprocess.Popen(command, env=environment, stdout=subprocess.PIPE) for _ in range(5)]
-        shown = [process.communicate(timeout=60)[0] for process in processes]
-        shown.append(subprocess.run(command, env=environment, capture_output=True, check=True, timeout=60).stdout)
-    finally:
-        servers.close()
+    processes = [subprocess.Popen(command, env=environment, stdout=subprocess.PIPE) for _ in range(5)]
+    shown = [process.communicate(timeout=60)[0] for process in processes]
+    shown.append(subprocess.run(command, env=environment, capture_output=True, check=True, timeout=60).stdout)
     assert sorted(shown) == [b"another host has written the report\n"] * 5 + [b"wrote the report\n"]
     assert len(report.read_text().splitlines()) == 1

@@ -9,8 +9,7 @@ from typing import Any
 import pytest
 
 from octopii import BlockingClient, BlockingWorker, JobFailed, task
-from tests.cli.processes import Server, Servers
-from tests.integration.cluster import serving
+from tests.cli.processes import Server, Servers, running_cluster
 from tests.integration.software import require
 
 sync_api = pytest.importorskip("playwright.sync_api", reason="playwright is missing: run make integration")
@@ -49,16 +48,16 @@ def test_the_page_shows_what_happens(browser: Any, tmp_path: Path) -> None:
 
     It never asks another server for anything, and the browser has no reason to complain.
     """
-    with serving(tmp_path) as (cluster, urls):
+    with running_cluster(tmp_path, has_http=True) as cluster:
         leader = leader_of(cluster)
-        watched, stopped = [node_id for node_id in urls if node_id != leader]
+        watched, stopped = [node_id for node_id in cluster.urls if node_id != leader]
         page = browser.new_page()
         asked: list[str] = []
         complaints: list[str] = []
         page.on("request", lambda request: asked.append(request.url))
         page.on("console", lambda message: complaints.append(message.text))
         page.on("pageerror", lambda error: complaints.append(str(error)))
-        page.goto(urls[watched])
+        page.goto(cluster.urls[watched])
         expect = sync_api.expect
         headline = page.locator("h1")
         expect(headline).to_have_text("All 3 nodes are in sync", timeout=20_000)
@@ -75,7 +74,7 @@ def test_the_page_shows_what_happens(browser: Any, tmp_path: Path) -> None:
 
         leader = leader_of(cluster)
         if leader == watched:
-            page.goto(urls[stopped])
+            page.goto(cluster.urls[stopped])
             expect(headline).to_have_text("All 3 nodes are in sync", timeout=20_000)
         cluster.servers[leader].end(signal.SIGKILL)
         killed = page.locator(f"[data-node='{leader}'].away")
@@ -83,15 +82,15 @@ def test_the_page_shows_what_happens(browser: Any, tmp_path: Path) -> None:
         expect(page.locator(".role", has_text="Leader")).to_be_visible(timeout=20_000)
         expect(headline).to_have_text(f"Node {leader} does not respond")
         assert complaints == []
-        assert {url.split("/")[2] for url in asked} <= {url.removeprefix("http://") for url in urls.values()}
+        assert {url.split("/")[2] for url in asked} <= {url.removeprefix("http://") for url in cluster.urls.values()}
 
 
 def test_charts_have_a_true_time_scale_and_a_legend(browser: Any, tmp_path: Path) -> None:
     """After half a minute without samples, as in a hidden tab, the earlier ones stand in the middle."""
-    with serving(tmp_path) as (_, urls):
+    with running_cluster(tmp_path, has_http=True) as cluster:
         page, expect = browser.new_page(), sync_api.expect
         page.clock.set_fixed_time(1000)
-        page.goto(urls[1])
+        page.goto(cluster.urls[1])
         expect(page.locator("#rate .line")).to_have_attribute("d", re.compile(r"^M60\.00,"), timeout=20_000)
         page.clock.set_fixed_time(1030)
         expect(page.locator("#rate .line")).to_have_attribute("d", re.compile(r"^M30\.00,.*L60\.00,"), timeout=20_000)
@@ -134,12 +133,12 @@ def test_the_page_shows_queues_and_schedules(browser: Any, tmp_path: Path) -> No
     stranded = task(name=markup, queue=markup)(refuse)
     mail = task(name="shop.send_receipt", queue="mail")(refuse)
     nightly = task(name="shop.yearly_report", cron="0 2 1 1 *", timezone="Europe/Berlin")(refuse)
-    with serving(tmp_path) as (cluster, urls), BlockingClient(cluster.cluster) as client:
+    with running_cluster(tmp_path, has_http=True) as cluster, BlockingClient(cluster.cluster) as client:
         page, expect = browser.new_page(timezone_id="UTC"), sync_api.expect
         complaints: list[str] = []
         page.on("console", lambda message: complaints.append(message.text))
         page.on("pageerror", lambda error: complaints.append(str(error)))
-        page.goto(urls[1])
+        page.goto(cluster.urls[1])
         expect(page.locator("h1")).to_have_text("All 3 nodes are in sync", timeout=20_000)
         expect(page.locator("#queues")).to_be_hidden()
         for _ in range(3):

@@ -6,13 +6,15 @@ import json
 import subprocess
 import sys
 from collections.abc import AsyncIterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from octopii import Client, NotApplied, OutcomeUnknown
 from octopii.testing.cluster import FAST_SETTINGS
 from tests.node.cluster import TIMEOUT, free_addresses
-from tests.waiting import eventually
+from tests.readiness import NodeProcess, wait_until_ready
+from tests.waiting import eventually, until
 
 
 def toml(settings: dict[str, Any]) -> str:
@@ -51,11 +53,9 @@ class ProcessCluster:
         for node_id in chosen:
             output = self.processes[node_id].stdout
             assert output is not None
-            try:
-                line = await asyncio.wait_for(loop.run_in_executor(None, output.readline), self.start_seconds)
-            except TimeoutError:
-                raise AssertionError(f"node {node_id} does not listen after {self.start_seconds:g} s") from None
-            assert "listens on" in line, self.log_of(node_id)
+            line = loop.run_in_executor(None, output.readline)
+            await until(line.done, f"node {node_id} listens", self.start_seconds, detail=partial(self.log_of, node_id))
+            assert "listens on" in line.result(), self.log_of(node_id)
 
     def command(self, node_id: int) -> list[str]:
         """Return the command that starts a node."""
@@ -107,15 +107,13 @@ class ProcessCluster:
             if process.stdout is not None:
                 process.stdout.close()
 
+    def node(self, node_id: int) -> NodeProcess:
+        """Return a started node in the form that `wait_until_ready` takes."""
+        return NodeProcess(self.addresses[node_id], self.processes[node_id], partial(self.log_of, node_id))
+
     async def all_joined(self) -> None:
-        """Wait until every node has a part of the log. From then on, any majority can elect a leader."""
-        for address in self.all_addresses:
-            async with Client([address]) as client:
-
-                async def joined(client: Client = client) -> bool:
-                    return int((await client.node_status(timeout=1.0))["last_index"]) > 0
-
-                await eventually(joined, f"the node at {address} has joined")
+        """Wait until all nodes are ready. From then on, any majority can elect a leader."""
+        await asyncio.to_thread(wait_until_ready, [self.node(node_id) for node_id in self.addresses])
 
     async def leader(self, client: Client) -> int:
         """Return the id of the leader, according to the running nodes."""
@@ -140,7 +138,7 @@ class ProcessCluster:
 
 @contextlib.asynccontextmanager
 async def running_processes(directory: Path, size: int = 3, **settings: Any) -> AsyncIterator[ProcessCluster]:
-    """Run a cluster of processes that accepts calls, and kill all of them at the end."""
+    """Run a cluster of processes that are all ready, and kill all of them at the end."""
     cluster = ProcessCluster(directory, size, **settings)
     try:
         await cluster.start()

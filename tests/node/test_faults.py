@@ -41,6 +41,9 @@ BREAKS = {
 }
 """The method of the replica, or of the applier, that fails."""
 
+ENDLESS_SECONDS = 3600.0
+"""A timeout that no test waits for, so that only the failure of the node can end a call."""
+
 NEED_APPLY = ("the result of work", "the apply thread")
 """What breaks only once the apply thread goes on; by then the call that it was busy with may have its answer."""
 
@@ -59,12 +62,11 @@ def test_a_fault_of_the_node_s_own_ends_it_with_a_clear_error(
         cluster = Cluster(tmp_path, 1)
         state_machine = Gate()
         # A long election timeout, so that the call that is held is not sent again meanwhile.
-        node = OctopiiNode(cluster.config(1, election_timeout=10.0), state_machine)
+        node = OctopiiNode(cluster.config(1, election_timeout=10.0, call_timeout=ENDLESS_SECONDS), state_machine)
         await node.start()
         assert await node.propose(b"x", timeout=TIMEOUT) == b"1"
-        held = asyncio.create_task(node.propose(b"hold", timeout=TIMEOUT))
+        held = asyncio.create_task(node.propose(b"hold"))
         await until(state_machine.entered.is_set, "apply has the command")
-        loop = asyncio.get_running_loop()
         part = Applier if where == "the apply thread" else node_driver(node).replica
         monkeypatch.setattr(part, BREAKS[where], _boom)
         if where in NEED_APPLY:
@@ -73,17 +75,18 @@ def test_a_fault_of_the_node_s_own_ends_it_with_a_clear_error(
                 with pytest.raises((OutcomeUnknown, ShuttingDown)):
                     await node.query(b"", timeout=TIMEOUT)
             await until(lambda: node.failure is not None, "the node has failed")  # or the next call may succeed, too
-        began = loop.time()
         if where == "a client's request":
             async with Client(node.address) as client:
                 with pytest.raises((NotApplied, OutcomeUnknown)):
                     await client.propose(b"y", timeout=1.0)
             await until(lambda: node.failure is not None, "the node has failed", 5.0)
-        later = asyncio.create_task(node.propose(b"y", timeout=TIMEOUT))
+        later = asyncio.create_task(node.propose(b"y"))
         await until(lambda: node.failure is not None, "the node has failed")
+        await until(later.done, "the later call has ended")
         [ended] = await asyncio.gather(later, return_exceptions=True)
         assert isinstance(ended, OutcomeUnknown | ShuttingDown)
         assert "dynamo" in str(ended)
+        await until(held.done, "the held call has ended")
         [ended] = await asyncio.gather(held, return_exceptions=True)
         if where not in NEED_APPLY:
             assert isinstance(ended, OutcomeUnknown), "it is in the log"
@@ -91,9 +94,10 @@ def test_a_fault_of_the_node_s_own_ends_it_with_a_clear_error(
         else:
             assert ended == b"2" or isinstance(ended, OutcomeUnknown)
         for call in (node.propose(b"x"), node.query(b""), node.read_index()):
+            refused = asyncio.ensure_future(call)
+            await until(refused.done, "the call is refused")
             with pytest.raises(ShuttingDown, match="dynamo"):
-                await call
-        assert loop.time() - began < TIMEOUT / 2
+                await refused
         state_machine.gate.set()
         await node.shutdown()
         monkeypatch.undo()

@@ -13,7 +13,7 @@ import pytest
 
 from octopii import BadCertificate, BlockingClient, Client, Config, OctopiiNode, PermissionDenied, task
 from octopii.testing.cluster import FAST_SETTINGS
-from tests.cli.processes import Servers, WorkerProcess, invoke, one_line
+from tests.cli.processes import WorkerProcess, invoke, one_line
 from tests.http.requests import request
 from tests.node.authorities import CLIENT, MAPPING, NODES, ROOT, SERVER, TEAM, Issued, authority, mount
 from tests.node.cluster import TIMEOUT, Cluster, free_addresses, running
@@ -181,14 +181,17 @@ def greet() -> None:
 
 
 @pytest.mark.integration
-def test_the_command_line_a_worker_and_http_use_the_mapping(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_command_line_a_worker_and_http_use_the_mapping(
+    tmp_path: Path, start_cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Over HTTP, clients without a common name do not share their idempotency keys."""
     (tmp_path / "shop.py").write_text(PROGRAM)
     ca, certificate, key = mount(tmp_path / "node", Issued(TEAM, NODES, "127.0.0.1")).values()
-    (http,) = free_addresses(1)
     options = ("--tls-ca", ca, "--tls-cert", certificate, "--tls-key", key, "--tls-node-names", NODES)
     options += ("--tls-clients", "app.shop=write, view.shop=read,", "--tls-clients", "ops.shop=admin")
-    servers = Servers(tmp_path, 1, extra=(*options, "--http", http, "--state-machine", "shop:Tickets"), cwd=tmp_path)
+    options += ("--state-machine", "shop:Tickets")
+    tls = mount(tmp_path / "probe", Issued(TEAM, "view.shop", usages=[CLIENT])) | {"tls_node_names": [NODES]}
+    servers = start_cluster(1, extra=options, cwd=tmp_path, has_http=True, tls=tls)
     worker = WorkerProcess(["shop"], tmp_path / "worker.log", cwd=tmp_path)
 
     def become(name: str) -> None:
@@ -201,12 +204,11 @@ def test_the_command_line_a_worker_and_http_use_the_mapping(tmp_path: Path, monk
         context.verify_flags = ssl.VERIFY_X509_PARTIAL_CHAIN
         context.load_cert_chain(*list(mount(tmp_path / "http", Issued(TEAM, name)).values())[1:])
         sent = {"Content-Type": "application/json", "Idempotency-Key": "one"}
-        reply = request(f"https://{http}/", "/v1/call/sell", method="POST", body=b"{}", headers=sent, tls=context)
+        reply = request(servers.urls[1], "/v1/call/sell", method="POST", body=b"{}", headers=sent, tls=context)
         return json.loads(reply.body) if reply.status == 200 else reply.status
 
     monkeypatch.setenv("OCTOPII_CLUSTER", servers.cluster)
     try:
-        servers.start()
         become("app.shop")
         assert "--tls-node-names" in one_line(invoke("kv", "put", "a", "1"))
         monkeypatch.setenv("OCTOPII_TLS_NODE_NAMES", NODES)
@@ -221,4 +223,3 @@ def test_the_command_line_a_worker_and_http_use_the_mapping(tmp_path: Path, monk
         assert [sell(name) for name in names] == [1, 2, 1, 403, 403, 403]
     finally:
         worker.close()
-        servers.close()

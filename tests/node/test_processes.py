@@ -207,19 +207,23 @@ def test_an_orderly_end_hands_leadership_over(tmp_path: Path) -> None:
     """After SIGTERM, another node leads at once in the next term, and no call fails."""
 
     async def play() -> None:
-        settings: dict[str, Any] = {"election_timeout": 5.0, "heartbeat_interval": 0.25}
-        async with running_processes(tmp_path, **settings) as cluster, Client(cluster.all_addresses) as client:
+        # No call lasts until an election or a repeated request, so only the transfer lets it succeed.
+        settings: dict[str, Any] = {"election_timeout": 3 * TIMEOUT, "heartbeat_interval": 0.25}
+        limits = ClientLimits(request_timeout=3 * TIMEOUT)
+        async with (
+            running_processes(tmp_path, **settings) as cluster,
+            Client(cluster.all_addresses, limits=limits) as client,
+        ):
             await retried(client, b"SET n 0")
             leader = await cluster.leader(client)
-            loop = asyncio.get_running_loop()
+            term = (await client.node_status())["term"]
             ending = asyncio.create_task(cluster.end(leader))
-            began = loop.time()
             count = 0
             while not ending.done() or count < 20:
                 await client.propose(b"SET n %d" % count, timeout=TIMEOUT)
                 count += 1
             await ending
-            assert loop.time() - began < 5.0
+            assert (await client.node_status())["term"] == term + 1
             assert await cluster.leader(client) != leader
 
     asyncio.run(play())

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import socket
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -13,7 +14,7 @@ from octopii.net.connection import Connection, Frames, dial
 from octopii.wire.handshake import Hello, client_handshake
 from tests.node.cluster import ELECTION_TIMEOUT, TIMEOUT, Cluster, running
 from tests.node.slow_link import SlowLink
-from tests.waiting import eventually, until
+from tests.waiting import eventually, until, wait_until
 
 pytestmark = pytest.mark.integration
 
@@ -116,7 +117,7 @@ def test_two_of_three_members_move_at_once(tmp_path: Path) -> None:
 def test_a_name_with_a_dead_address_is_reached_at_the_other_one(tmp_path: Path) -> None:
     """The first address drops all packets, and the second one is tried while the first is still open."""
 
-    async def main() -> float:
+    async def main() -> None:
         loop = asyncio.get_running_loop()
         async with running(tmp_path, size=1) as cluster:
             port = int(cluster.addresses[1].rpartition(":")[2])
@@ -134,17 +135,21 @@ def test_a_name_with_a_dead_address_is_reached_at_the_other_one(tmp_path: Path) 
                     return list(found)
 
                 loop.getaddrinfo = resolve  # type: ignore[assignment, method-assign]
-                began = loop.time()
                 hello = asyncio.Event()
                 connection = Connection(
                     Notifier(hello), lambda _name: client_handshake(b"", uses_tls=False, certificate=None)
                 )
-                await dial(f"node.example:{port}", connection, tls=None, timeout=10.0)
+                with mock.patch.object(loop, "time", return_value=loop.time()) as clock:
+                    dialling = asyncio.create_task(dial(f"node.example:{port}", connection, tls=None, timeout=10.0))
+                    for _ in range(40):  # the clock of the loop advances by two seconds, and then stands still
+                        await asyncio.sleep(0)
+                        clock.return_value += 0.05
+                    await asyncio.to_thread(wait_until, dialling.done, "the second address is reached")
+                await dialling
                 await asyncio.wait_for(hello.wait(), TIMEOUT)
                 connection.close()
-                return loop.time() - began
 
-    assert asyncio.run(main()) < 5.0
+    asyncio.run(main())
 
 
 @pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="this host has no IPv6")

@@ -4,13 +4,18 @@ import subprocess
 import sys
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
 
 import pytest
 
 from octopii import BlockingNode, Config
 from octopii.machines import KvStateMachine
+from octopii.net.clock import boot_time
+from octopii.node.driver import LAST_SYNC_SECONDS
 from tests.node.cluster import free_addresses
 from tests.sampling import sample
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 
@@ -24,14 +29,43 @@ def snapshot_files(directory):
     return sorted(path.name for path in directory.glob("snapshot-*"))
 
 
+class StopClock:
+    """The clock of a node during its stop. Only the test advances it, so a stop that waits too long never ends."""
+
+    def __init__(self):
+        self.seconds = 0.0
+        self._began = 0.0
+
+    def _now(self):
+        return self._began + self.seconds
+
+    def stop_node(self, node):
+        """Shut a node down on this clock."""
+        self._began = boot_time()
+        with ThreadPoolExecutor(1) as pool, mock.patch("octopii.node.driver.boot_time", self._now):
+            stopping = pool.submit(node.shutdown)
+            wait_until(stopping.done, "the node has stopped")
+            stopping.result()
+
+
 @pytest.mark.parametrize("form", sample(["call", "generator", "frozen view"], "generator"))
 def test_an_endless_snapshot_is_abandoned(tmp_path, caplog, form):
     """The next node has the state from the log. If the snapshot ends after all, it leaves the directory alone."""
-    release, stuck = threading.Event(), []
+    clock = StopClock()
+    release = threading.Event()
+    stuck = []
+
+    def join(timeout=None):
+        if not release.is_set():
+            assert timeout is not None, "the stop would wait for the snapshot forever"
+            clock.seconds += timeout
+        threading.Thread.join(stuck[0], timeout)
 
     def wait():
         stuck.append(threading.current_thread())
-        release.wait(20.0)
+        stuck[0].join = join
+        clock.seconds += settings.stop_timeout - LAST_SYNC_SECONDS / 2  # only the last sync has time left
+        release.wait(60.0)
         return b"late"
 
     def chunks():
@@ -51,8 +85,8 @@ def test_an_endless_snapshot_is_abandoned(tmp_path, caplog, form):
     try:
         with BlockingNode(settings, Stuck()) as node:
             node.propose(b"SET a 1")
-            began = time.monotonic()
-        assert time.monotonic() - began < 4.0
+            clock.stop_node(node)
+        assert clock.seconds < 4.0
         assert "stops without a snapshot (it did not end in time; raise stop_timeout, which is 1 s)" in caplog.text
         assert snapshot_files(tmp_path) == []
         with BlockingNode(settings, Stuck()) as node:
@@ -66,16 +100,17 @@ def test_an_endless_snapshot_is_abandoned(tmp_path, caplog, form):
 
 def test_a_stop_waits_for_the_snapshot_of_a_large_state(tmp_path):
     """A million records take over five seconds. The stop ends with the snapshot, long before its timeout."""
+    clock = StopClock()
 
     class Large(KvStateMachine):
         def snapshot(self):
-            time.sleep(6.0)
+            clock.seconds += 6.0
+            time.sleep(6.0)  # the waits for threads use the real clock
             return super().snapshot()
 
     with BlockingNode(config(tmp_path), Large()) as node:
         node.propose(b"SET a 1")
-        began = time.monotonic()
-    assert time.monotonic() - began < 30.0
+        clock.stop_node(node)
     assert len(snapshot_files(tmp_path)) == 1
 
 
@@ -89,8 +124,8 @@ def test_a_node_that_fails_during_its_stop_waits_no_longer(tmp_path, caplog):
 
     with BlockingNode(config(tmp_path).replace(stop_timeout=20), Failing()) as node:
         node.propose(b"SET a 1")
-        driver, began = node._thread.driver, time.monotonic()
-    assert time.monotonic() - began < 10.0
+        driver = node._thread.driver
+        StopClock().stop_node(node)
     assert "stop_timeout" not in caplog.text
 
 

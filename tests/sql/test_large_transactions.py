@@ -36,7 +36,6 @@ from octopii.sql.messages import (
 from octopii.store import messages as store_messages
 from octopii.store.built_in import BuiltInState
 from octopii.testing.cluster import LocalCluster
-from tests.cli.processes import Servers
 from tests.node.cluster import wait_for_cluster_version
 from tests.sql.member import Member
 from tests.sql.test_size import anonymous_memory_mib
@@ -317,19 +316,17 @@ def test_cluster_version_1_applies_what_release_1_0_applies():
 
 
 @pytest.mark.heavy
-def test_300_mib_in_one_transaction(tmp_path):
+def test_300_mib_in_one_transaction(start_cluster):
     """Three processes take little memory, and keep their leader."""
-    cluster = Servers(tmp_path, extra=("--state-machine", "octopii.sql:SqliteStateMachine"))
-    with closing(cluster):
-        cluster.start()
-        with closing(sql.connect(cluster.cluster, transactions="locking", timeout=120)) as db:
-            db.execute(TABLE)
-            term, start = db._calls.node_status()["term"], time.monotonic()
-            db.executemany(INSERT, ((f"{n:300}",) for n in range(1 << 20)))
-            db.execute("CREATE INDEX by_n ON t (substr(n, 290))")
-            memory = max(map(anonymous_memory_mib, cluster.servers.values()))
-            db.commit()
-            print(f"{time.monotonic() - start:.0f} s, {memory} MiB")
-            assert db.execute(COUNT).fetchall() == [(1 << 20,)]
-            assert db._calls.node_status()["term"] == term
-            assert memory < 300
+    cluster = start_cluster(extra=("--state-machine", "octopii.sql:SqliteStateMachine"))
+    with closing(sql.connect(cluster.cluster, transactions="locking", timeout=120)) as db:
+        db.execute(TABLE)
+        term, start = db._calls.node_status()["term"], time.monotonic()
+        db.executemany(INSERT, ((f"{n:300}",) for n in range(1 << 20)))
+        db.execute("CREATE INDEX by_n ON t (substr(n, 290))")
+        memory = max(map(anonymous_memory_mib, cluster.servers.values()))
+        db.commit()
+        print(f"{time.monotonic() - start:.0f} s, {memory} MiB")
+        assert db.execute(COUNT).fetchall() == [(1 << 20,)]
+        assert db._calls.node_status()["term"] == term
+        assert memory < 300

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from octopii import BlockingClient, sql
-from tests.cli.processes import Server, Servers
+from tests.cli.processes import Server
 from tests.node.cluster import free_addresses
 
 SIZE_MIB = 2048
@@ -58,17 +58,16 @@ def anonymous_memory_mib(server: Server) -> int:
 
 
 @pytest.mark.heavy
-def test_a_large_database(tmp_path: Path) -> None:
+def test_a_large_database(tmp_path: Path, start_cluster) -> None:
     """Nodes take little memory. Commits go on while a snapshot is taken and sent to an empty node, without election."""
     arguments = ("--state-machine", "octopii.sql:SqliteStateMachine")
-    cluster = Servers(tmp_path, extra=arguments)
+    cluster = start_cluster(extra=arguments)
     (address,) = free_addresses(1)
     peers = [f"--peer={node_id}={peer}" for node_id, peer in cluster.addresses.items()]
     new = Server(
         ["--node-id", 4, "--bind", address, "--data-dir", tmp_path / "node-4", *peers, *arguments], tmp_path / "4.log"
     )
-    try:
-        cluster.start()
+    with closing(new):
         with BlockingClient(cluster.cluster, timeout=600.0) as client:
             db = sql.connect(client, autocommit=True)
             db.executescript("CREATE TABLE small (n); INSERT INTO small VALUES (0); CREATE TABLE big (data BLOB);")
@@ -91,6 +90,3 @@ def test_a_large_database(tmp_path: Path) -> None:
             assert client.node_status()["term"] == term
             assert observer.memory_mib <= MAX_MEMORY_MIB
             assert observer.longest_pause <= MAX_PAUSE_SECONDS
-    finally:
-        cluster.close()
-        new.close()
