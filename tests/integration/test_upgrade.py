@@ -7,7 +7,6 @@ import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 from unittest import mock
 
 import pytest
@@ -17,11 +16,10 @@ from octopii import BlockingClient, __version__
 from octopii.version import CLUSTER_VERSION
 from tests.cli.processes import Servers, invoke, octopii
 from tests.releases.commits import COMMITS, unpack_source
+from tests.releases.history import require_history
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.integration
-
-ROOT = Path(__file__).resolve().parents[2]
 
 PROGRAM = """
 from octopii import TypedStateMachine, command
@@ -49,11 +47,10 @@ def releases(tmp_path_factory):
 
 def unpack(name, directory):
     """Put a release and the module `tally` into a directory, and return the environment that selects them."""
-    if not (ROOT / ".git").exists():
-        pytest.skip("needs the history of the project: run it in a clone")
     release = {"PYTHONPATH": str(directory)}
     (directory / "tally.py").write_text(PROGRAM.format(keyword="" if name in COMMITS else ", transactional=True"))
     if name in COMMITS:
+        require_history(name)
         unpack_source(name, directory)
         assert python(release, "import octopii; print(octopii.__file__)").startswith(str(directory))
     return release

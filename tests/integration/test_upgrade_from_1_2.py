@@ -1,13 +1,15 @@
-"""A running cluster of release 1.2, whose log names a program, is upgraded and then deploys."""
+"""A running cluster of release 1.2 or later, whose log names a program, is upgraded and then deploys."""
 
 import pytest
 
 from octopii import BlockingClient
-from octopii.version import CLUSTER_VERSION
+from octopii.version import CLUSTER_VERSION, DEPLOYS_VERSION, PACKAGES_VERSION
 from tests.cli.processes import TIMEOUT_SECONDS
 from tests.integration.rollouts import Customer, Rollout, assert_all_have, marks, receipts, release, wait_for
 from tests.integration.test_upgrade import python, releases  # noqa: F401  (a fixture)
 from tests.integration.test_upgrade_from_1_1 import versions
+from tests.releases.commits import COMMITS
+from tests.releases.stored import CLUSTER_VERSIONS
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
 
@@ -21,9 +23,12 @@ import sortedcontainers
 """An installed package is no part of a program's name in 1.2."""
 
 
-def test_a_cluster_is_upgraded_goes_back_half_way_and_then_deploys(tmp_path, releases):  # noqa: F811
+@pytest.mark.parametrize("earlier", [each for each in COMMITS if CLUSTER_VERSIONS[each] >= DEPLOYS_VERSION])
+def test_a_cluster_is_upgraded_goes_back_half_way_and_then_deploys(tmp_path, releases, earlier):  # noqa: F811
     """No call fails or counts twice, and a lock is kept. The upgrade itself makes no node a standby."""
-    old, upgraded = release(tmp_path, suffix=SUFFIX, base=releases["1.2"]), release(tmp_path, suffix=SUFFIX)
+    old = release(tmp_path, suffix=SUFFIX, base=releases[earlier])
+    upgraded = release(tmp_path, suffix=SUFFIX)
+    old_version = CLUSTER_VERSIONS[earlier]
 
     def names():
         return {cluster.status(node_id)["deploy"]["active_program"] for node_id in cluster.servers}
@@ -36,13 +41,19 @@ def test_a_cluster_is_upgraded_goes_back_half_way_and_then_deploys(tmp_path, rel
                 cluster.roll(environment, node_ids)
                 client.transfer_leader(3)  # the others get entries of this release
                 customer.wait_for_orders()
-                assert (versions(cluster), cluster.states(), names()) == ([3] * 3, ["active"] * 3, {name})
+                assert versions(cluster) == [old_version] * 3
+                assert cluster.states() == ["active"] * 3
+                assert names() == {name}
                 for node_id in cluster.servers:  # the leader checks the description of the other release
                     assert cluster.request(node_id, "POST", "/v1/call/echo", "{}") == (200, b'["hello"]')
 
             cluster.roll(upgraded, (3, 1))
-            wait_for(lambda: (versions(cluster), name in names()), ([CLUSTER_VERSION] * 3, False))
-            assert all(each.startswith(name) for each in names())  # with the digest of the packages
+            wait_for(lambda: versions(cluster), [CLUSTER_VERSION] * 3)
+            if old_version < PACKAGES_VERSION:  # the name gets the digest of the packages
+                wait_for(lambda: name in names(), False)
+                assert all(each.startswith(name) for each in names())
+            else:
+                assert names() == {name}
             assert cluster.states() == ["active"] * 3
             customer.wait_for_orders()
 

@@ -35,7 +35,7 @@ from unittest import mock
 from octopii import BlockingClient, Config, OctopiiRuntime
 from octopii.walrus import Walrus
 from tests.releases.all_programs import HAS_1_2, HAS_1_3, PROGRAMS
-from tests.releases.commits import unpack_source
+from tests.releases.commits import MissingHistory, check_history, unpack_source
 from tests.releases.programs import IS_0_1, ROUNDS, VERSION, read_log, write_log
 
 SNAPSHOT_AT_STOP = "octopii.replica.snapshot.snapshotter.Snapshotter.begin_at_stop"
@@ -234,8 +234,19 @@ def without_owner(info):
     return info
 
 
+def check_earlier_releases():
+    """Exit unless git can read each release that a program needs."""
+    try:
+        for program in PROGRAMS.values():
+            for release in getattr(program, "earlier_releases", ()):
+                check_history(release)
+    except MissingHistory as error:
+        sys.exit(str(error))
+
+
 def write_all():
     """Write each archive in a process of its own."""
+    check_earlier_releases()
     target = Path(__file__).with_name("data") / VERSION.rpartition(".")[0]
     target.mkdir()
     names = ["log", "typed", "ready-made"] if IS_0_1 else ["log", *PROGRAMS]
