@@ -13,7 +13,7 @@ from octopii.replica.cluster.catch_up import CatchUp
 from octopii.replica.cluster.expiry import IdleExpiry
 from octopii.replica.cluster.histories import HistoryCheck
 from octopii.replica.cluster.joining import Joining
-from octopii.replica.cluster.leadership import ElectionLogger, LeadershipTransfer
+from octopii.replica.cluster.leadership import ElectionLogger, LeadershipTransfer, maybe_campaign_alone
 from octopii.replica.cluster.leases import LeaseTimers
 from octopii.replica.cluster.maintenance import LeaderMaintenance
 from octopii.replica.cluster.measurements import PeerMeasurementTable
@@ -67,6 +67,8 @@ class ClusterGroup:
         """Go on with creating or joining the cluster, and with connecting to its members."""
         if self._node.availability.exclusion is None:
             self.bootstrap.tick()
+            if not self._node.leadership.leader:
+                maybe_campaign_alone(self._node)
         if self._node.config.members:
             self.joining.tick()
         self.peers.tick()

@@ -29,6 +29,18 @@ SLOW_SYNC_ELECTIONS = 2
 """Election timeouts after which a leader's sync counts as slow."""
 
 
+def maybe_campaign_alone(node: LocalNode) -> None:
+    """Let the only node of a cluster campaign without waiting for an election timeout.
+
+    A sole voter that knows of other nodes does wait. Its disk may be an old copy, and only they can tell it so.
+    """
+    is_only_member = node.directory.membership.members.by_id.keys() == {node.config.node_id}
+    names_other_nodes = bool(node.config.peers) or len(node.config.members) > 1
+    # A candidate is waiting for its own vote to reach the disk, and a new term would void that vote.
+    if is_only_member and not names_other_nodes and node.raft.role is Role.FOLLOWER:
+        node.raft.campaign()
+
+
 class ElectionLogger:
     """Logs changes of leadership as one node sees them."""
 
