@@ -47,6 +47,7 @@ ROWS = (
     "job_processes",
     "cluster_failover",
     "cluster_idle",
+    "node_start",
     "cluster_slow_links",
     "cluster_attacks",
     "cluster_memory",

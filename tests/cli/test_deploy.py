@@ -18,9 +18,9 @@ import yaml  # type: ignore[import-untyped]
 from octopii import Config
 from octopii.cli.app import app
 from octopii.cli.exit_codes import FINAL
-from octopii.cli.serve import grace_seconds
+from octopii.cli.node_process import grace_seconds
 from octopii.cli.systemd import ServiceNotifier
-from octopii.node.own_entry import find_entry
+from octopii.own_entry import find_entry
 from octopii.version import __version__
 from tests.cli.processes import OCTOPII, Server
 from tests.integration.software import require

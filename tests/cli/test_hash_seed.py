@@ -11,9 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from octopii import BlockingClient
+from octopii import BlockingClient, Config
 from octopii.cli.common import load_machine
+from octopii.cli.hash_seed import first_seed
 from tests.cli.processes import OCTOPII, TIMEOUT_SECONDS, Server, Servers, invoke, octopii
+from tests.cli.test_dev import Dev
 from tests.node.cluster import free_addresses
 
 PROGRAM = """
@@ -83,14 +85,20 @@ def address_of(server: Server) -> str:
 
 @pytest.mark.integration
 @pytest.mark.parametrize("has_list", [False, True])
-def test_members_agree_on_the_order_of_a_set(tmp_path, has_list):
+@pytest.mark.parametrize("share_a_host", [False, True])
+def test_members_agree_on_the_order_of_a_set(tmp_path, has_list, share_a_host):
     """They also do when they replay it after a crash. Each process keeps its id, and says once that it listens."""
     servers = Servers(tmp_path, extra=MACHINE, cwd=tmp_path)
     for node_id, address in servers.addresses.items() if has_list else ():
         arguments = ["--members", servers.cluster, "--bind", address, *MACHINE]
         servers.servers[node_id] = Server(arguments, tmp_path / f"{node_id}.log", cwd=tmp_path)
+    if not share_a_host:  # each begins with a seed of its own
+        for node_id, server in servers.servers.items():
+            server._command[:0] = ["env", "OCTOPII_RESTARTED=at-start", f"PYTHONHASHSEED={node_id}"]
     try:
         servers.start()
+        restarts = sum(server.log.count("restarts, to join") for server in servers.servers.values())
+        assert restarts == (0 if share_a_host and sys.platform == "linux" else 2)
         call(tmp_path, "shuffle", servers.cluster)
         before = orders(servers)
         assert len(before) == 1
@@ -189,6 +197,51 @@ def test_a_process_that_cannot_start_again_serves_with_its_own_seed(tmp_path, st
         log = process.stderr.read()
     assert "listens on" in line, log
     assert reason in log if reason else "hash seed" not in log
+
+
+def test_serve_loads_the_node_only_after_its_restart(server, monkeypatch):
+    """That holds for a new data directory, and for one from which it has to read the seed."""
+    monkeypatch.setenv("PYTHONPROFILEIMPORTTIME", "1")
+    for starts in (1, 2):
+        with BlockingClient(address_of(server), timeout=TIMEOUT_SECONDS) as client:
+            client.read_index()
+        server.end()
+        assert server.log.count(" octopii.config\n") == 2 * starts
+        for module in ("octopii.node.driver", "octopii.client.client", "octopii.replica.apply.applier"):
+            assert server.log.count(f" {module}\n") == starts
+
+
+@pytest.mark.parametrize("members", ["127.0.0.1:5001", "a.example:5001,b.example:5001"])
+def test_first_seed_is_random_unless_several_nodes_share_loopback(members):
+    """Other users of a host cannot compute it then."""
+    config = Config(members=members, insecure=True)
+    assert len({first_seed(config) for _ in range(3)}) > 1
+
+
+def test_first_seed_on_loopback_does_not_follow_from_the_addresses_alone(tmp_path, monkeypatch):
+    """Anyone could guess those. Without a boot id, the seed is random."""
+    config = Config(members="127.0.0.1:5001,127.0.0.1:5002")
+    boot_id = tmp_path / "boot_id"
+    monkeypatch.setattr("octopii.cli.hash_seed._BOOT_ID", boot_id)
+    seeds = {first_seed(config), first_seed(config)}
+    for text in ("one boot", "the next boot"):
+        boot_id.write_text(text)
+        seeds |= {first_seed(config), first_seed(config)}
+    assert len(seeds) == 4
+
+
+@pytest.mark.integration
+def test_dev_starts_its_node_with_the_seed_of_the_cluster(tmp_path, monkeypatch):
+    """So a save costs one start of Python."""
+    monkeypatch.setenv("PYTHONPROFILEIMPORTTIME", "1")
+    with contextlib.closing(Dev(tmp_path, *MACHINE)) as dev:
+        dev.expect("listens on")
+        letters = call(tmp_path, "shuffle", dev.bind)
+        (tmp_path / "other.py").write_text("")
+        dev.expect("listens on")
+        assert call(tmp_path, "shuffle", dev.bind) == letters
+    output = (tmp_path / "output").read_text()
+    assert output.count(" octopii.own_entry\n") == output.count(" octopii.node.driver\n") >= 2
 
 
 def test_a_command_in_another_program_never_replaces_it(tmp_path, monkeypatch):

@@ -9,7 +9,7 @@ import pytest
 from octopii import BlockingNode, Config, ConfigError
 from octopii.base.network import parse_address
 from octopii.net.certificates import create_authority, issue_certificate
-from octopii.node.own_entry import with_own_entry
+from octopii.own_entry import with_own_entry
 from octopii.wire.access import CertificateFields, NameMapping
 from octopii.wire.handshake import ConnectionKind, Handshake, Hello, LocalIdentity, check_hello
 from octopii.wire.peer_messages import MemberStatus

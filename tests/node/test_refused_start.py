@@ -7,7 +7,7 @@ import pytest
 from octopii import BlockingNode, Config, ConfigError, TypedStateMachine, command
 from octopii.machines import CounterStateMachine, KvStateMachine
 from octopii.program import description
-from octopii.replica.disk.data_directory import TOPIC_PREFIX
+from octopii.replica.disk.storage import TOPIC_PREFIX
 from octopii.walrus import Log
 from tests.node.cluster import free_addresses
 from tests.waiting import wait_until

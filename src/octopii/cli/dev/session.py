@@ -10,6 +10,7 @@ from octopii.base.advice import DEV_VARIABLE, WAIT_FOR_REPLAY
 from octopii.cli.dev.application import Application
 from octopii.cli.dev.directory import DevDirectory
 from octopii.cli.dev.services import Service
+from octopii.cli.hash_seed import seed_variables
 from octopii.cli.terminal import one_line
 
 SLOW_START_SECONDS = 10.0
@@ -67,6 +68,7 @@ class Session:
         self._has_served, self._accepts_replay = False, accept_replay
         self._status, self._complain_at = "it has not started", time.monotonic() + SLOW_START_SECONDS
         environment = {**self._environment, "NOTIFY_SOCKET": self._notices.getsockname(), DEV_VARIABLE: "1"}
+        environment |= seed_variables(self._directory.data)
         self._node = Service([*self._node_arguments, *["--accept-replay"] * accept_replay], environment)
 
     def check(self) -> None:

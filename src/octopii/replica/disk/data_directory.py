@@ -26,12 +26,9 @@ from octopii.replica.disk.identity import IdentityStore, LostLogEnd
 from octopii.replica.disk.log_repair import cut_topic, repair_log
 from octopii.replica.disk.membership import MembershipStore
 from octopii.replica.disk.snapshots import SnapshotStore, is_payload_name
-from octopii.replica.disk.storage import LogStore, sync_log
+from octopii.replica.disk.storage import TOPIC_PREFIX, LogStore, sync_log
 from octopii.walrus import Log, StrictlyAtOnce
 from octopii.walrus.filesystem import FileSystem
-
-TOPIC_PREFIX = "group-1"
-"""Begins the names of all topics. The number is that of the Raft group; there is only one today."""
 
 ANY_PROGRAM = "unnamed"
 """The program of a node without `rolling_deploys`, or with unknown code. Such nodes count as running the same."""

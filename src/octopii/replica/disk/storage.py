@@ -79,6 +79,9 @@ def unreadable(log: Log, topic: str, offset: int, error: Exception) -> CorruptLo
 _ENTRY = struct.Struct("<QB")
 _HARD_STATE = struct.Struct("<QQ")
 
+TOPIC_PREFIX = "group-1"
+"""Begins the names of all topics. The number is that of the Raft group; there is only one today."""
+
 SCAN_BYTES = 4 << 20
 """Bytes of log read at a time at open, to collect the terms."""
 
