@@ -1,4 +1,4 @@
-"""Small disks that tests can fill. Each is a tmpfs for one node's directory, if this process may mount one."""
+"""Small disks for tests, if this process may mount them: a tmpfs, or a real file system in an image file."""
 
 import contextlib
 import os
@@ -38,6 +38,36 @@ class SmallDisk:
     def close(self) -> None:
         """Unmount the disk."""
         subprocess.run(["umount", "--lazy", str(self.directory)], capture_output=True, check=False)
+
+
+class LoopVolume:
+    """A file system in an image file. The kernel frees its loop device when it is unmounted."""
+
+    def __init__(self, directory: Path, mkfs: str, size_bytes: int) -> None:
+        """Create the image next to `directory`, and format it with the program `mkfs`."""
+        self.directory = directory
+        self.image = directory.with_suffix(".image")
+        directory.mkdir()
+        with self.image.open("xb") as image:
+            image.truncate(size_bytes)
+        subprocess.run([mkfs, "-q", self.image], capture_output=True, check=True)
+
+    def mount(self) -> None:
+        """Mount the volume. Raises `OSError` without root, a loop device or the kernel's driver."""
+        command = ["mount", "-o", "loop", self.image, self.directory]
+        done = subprocess.run(command, capture_output=True, text=True, check=False)
+        if done.returncode:
+            raise OSError(done.stderr.strip())
+
+    def unmount(self) -> None:
+        """Unmount the volume, which nothing may be using."""
+        subprocess.run(["umount", self.directory], check=True)
+
+    def close(self) -> None:
+        """Unmount the volume if it is mounted, and delete the image."""
+        subprocess.run(["umount", "--lazy", self.directory], capture_output=True, check=False)
+        self.image.unlink()
+        self.directory.rmdir()  # fails if the volume is still mounted
 
 
 def may_mount(directory: Path) -> bool:

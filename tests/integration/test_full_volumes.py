@@ -11,6 +11,7 @@ from octopii import BlockingClient, BlockingNode, Config, OutcomeUnknown
 from octopii.cli.exit_codes import EXIT_LOG
 from octopii.walrus import LogFull, LogPoisoned, SyncTicket, Walrus
 from octopii.walrus.filesystem import RealFileSystem, is_copy_on_write
+from tests.chaos.disks import LoopVolume
 from tests.cli.processes import Server, octopii, one_line
 from tests.integration.software import require
 from tests.node.cluster import free_addresses
@@ -22,17 +23,12 @@ pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("mounts")]
 def volume(request, tmp_path):
     """An empty volume in an image file: btrfs, unless the test names another kind."""
     kind = getattr(request, "param", "btrfs")
-    image, directory = tmp_path / "image", tmp_path / "volume"
-    directory.mkdir()
-    image.touch()
-    os.truncate(image, 400 << 20)
-    subprocess.run([require(f"mkfs.{kind}"), "-q", image], check=True, capture_output=True)
-    mounted = subprocess.run(["mount", "-o", "loop", image, directory], check=False, capture_output=True, text=True)
-    if mounted.returncode:
-        pytest.skip(f"needs root, and a kernel with {kind}: {mounted.stderr}")
-    yield directory
-    subprocess.run(["umount", "--lazy", directory], check=True)
-    image.unlink()
+    with contextlib.closing(LoopVolume(tmp_path / "volume", require(f"mkfs.{kind}"), 400 << 20)) as volume:
+        try:
+            volume.mount()
+        except OSError as error:
+            pytest.skip(f"needs root, and a kernel with {kind}: {error}")
+        yield volume.directory
 
 
 def commit(volume):
