@@ -7,8 +7,10 @@
 #   make test-newest   the test suite with the newest version of every dependency
 #   make test-django   the Django package with Django 6, on a Python that is new enough
 #   make check         format, lint, types, tidiness
+#   make release-check all that .ci/run leaves out, in shards; SHARDS="docs upgrades" chooses some
+#   make shards        the shards, and which of them have passed
 #   make integration   slow tests, Prometheus, a browser; as root, it installs packages and mounts volumes
-#   make heavy         the long and large versions of all other tests, about two hours
+#   make heavy         the long and large versions of all other tests, several hours
 #   make applications  Wagtail and four other applications, on a cluster and on an SQLite file
 #   make sim           1,000 seeds of the simulator, about 15 minutes
 #   make chaos         real processes, and a nemesis
@@ -25,6 +27,15 @@ BIN    := $(VENV)/bin
 # Order and random data of the tests follow from this number: `make test SEED=7`, or `SEED=random` for a new one.
 SEED   ?= 1
 ARGS   ?=
+# For `make integration` and `make heavy`: one part of tests/checks/shards.py, and the programs to install for it.
+PART     :=
+PROGRAMS := $(if $(PART),,all)
+# Set by tests/checks/steps.py, which repeats a test that has timed out only in the targets that use these options.
+REPORTS  :=
+checks_options := -p tests.checks.plugin $(PART:%=--part=%) $(if $(REPORTS),--reports='$(REPORTS)')
+
+# Most environments compile only the modules that their tests import, and have to keep the result.
+unexport PYTHONDONTWRITEBYTECODE
 
 ifeq ($(SEED),random)
 seed_option :=
@@ -32,14 +43,15 @@ else
 seed_option := --randomly-seed=$(SEED)
 endif
 
-SUPPORTED := 3.11 3.12 3.13 3.14 3.15
-# Where .ci/run installs the versions that this host lacks.
+VERSIONS := 3.11 3.12 3.13 3.14 3.15
+# Where `make pythons` installs the versions that this host lacks.
 CONDA := $(CURDIR)/.venv/conda-forge
-# The interpreter of one version, if there is one that runs: by its name, as pyenv installs it, or as .ci/run does.
+# The interpreter of one version, if there is one that runs: by its name, as pyenv installs it, or from conda-forge.
 find_python = $(shell for python in python$(1) "$$HOME"/.pyenv/versions/$(1).*/bin/python \
 	"$(CONDA)/python$(1)/bin/python$(1)"; do "$$python" -c '' 2>/dev/null && echo "$$python" && break; done; true)
+FOUND_PYTHONS = $(foreach version,$(VERSIONS),$(call find_python,$(version)))
 # Interpreters of `make test-all` and `make test-pythons`, for example PYTHONS="python3.12 /opt/python3.14/bin/python3".
-PYTHONS ?= $(foreach version,$(SUPPORTED),$(call find_python,$(version)))
+PYTHONS ?= $(FOUND_PYTHONS)
 # What may differ between versions of Python: annotations, syntax trees, frames, bytecode, the internals of asyncio,
 # and the order of everything.
 PORTABLE := tests/typed tests/test_state_machine.py tests/machine_api/test_snapshot_format.py tests/test_docs.py \
@@ -50,6 +62,9 @@ PORTABLE := tests/typed tests/test_state_machine.py tests/machine_api/test_snaps
 # Large cases in these files. They do not depend on the version, and `make integration` runs them once.
 NOT_PORTABLE := tests/cli/sql/test_dumps.py::test_a_database_above_the_size_of_a_command \
 	tests/test_docs.py::test_the_story_in_the_page_on_simulation_is_such_as_its_program_tells
+# What a new Python is most likely to break, for `make test-newest-python`.
+FRAGILE := tests/test_interpreter.py tests/program tests/client/test_exit.py tests/typed/test_annotations.py \
+	tests/typed/test_short_annotations.py tests/django/test_functions.py tests/django/test_patterns.py
 # The parts that work without a real node, for `make test-quick`. Pytest refuses a path that no longer exists.
 QUICK := tests/raft tests/walrus tests/wire tests/store tests/typed tests/machines tests/program tests/replica \
 	tests/client/core tests/backup
@@ -63,33 +78,57 @@ DEPENDENT := tests/cli/test_help.py tests/cli/test_kv.py tests/cli/test_certs.py
 	tests/node/test_certificate_files.py tests/http/test_server.py tests/http/test_carriers.py::test_both_carry_the_same \
 	tests/node/test_tls.py::test_a_cluster_and_its_clients_speak_over_mutual_tls
 
-.PHONY: demo test test-quick test-all test-pythons missing-pythons test-floors test-newest integration check docs dist
+.PHONY: demo test test-quick test-all test-pythons pythons test-floors test-newest integration check docs dist
 .PHONY: test-django format bench sim heavy applications chaos mutants install clean
+.PHONY: release-check shards which-python programs test-newest-python test-last-release
 .DEFAULT_GOAL := help
 
 help: ; @sed -n 's/^#   make/  make/p' Makefile
 .PHONY: help
 
-install: $(VENV)/.ready
-
-# Built beside a stamp, so that an install that was cut short is done again. Wheels only: nothing is compiled.
-$(VENV)/.ready: pyproject.toml constraints.txt
+define require_python
 	@test -n "$(PYTHON)" || { echo "make: Python 3.11 or newer is needed: set PYTHON=/path/to/python3.11" >&2; exit 1; }
 	@"$(PYTHON)" -c 'import sys; sys.exit(sys.version_info < (3, 11) and "make: $(PYTHON) is older than Python 3.11")'
-	test -x $(BIN)/python || "$(PYTHON)" -m venv $(VENV)
+endef
+
+which-python:
+	$(require_python)
+	@echo "$(PYTHON)"
+
+# Without site-packages (-S), where another package called `tests` would hide this project's folder.
+release-check:
+	$(require_python)
+	@"$(PYTHON)" -S -m tests.checks release "$(SHARDS)"
+
+shards:
+	$(require_python)
+	@"$(PYTHON)" -S -m tests.checks list "$(SHARDS)"
+
+install: $(VENV)/.ready
+
+# An attempt that has failed leaves an environment without pip, and maybe with links to another interpreter.
+# PYTHON may be one of these links, if the environment is active.
+$(BIN)/pip:
+	$(require_python)
+	python=$$("$(PYTHON)" -c 'import os, sys; print(os.path.realpath(sys.executable))') \
+		&& rm -rf $(BIN)/python $(BIN)/python3* $(VENV)/lib/python3*/site-packages/pip-*.dist-info \
+		&& "$$python" -m venv $(VENV)
+
+# Built beside a stamp, so that an install that was cut short is done again. Wheels only: nothing is compiled.
+$(VENV)/.ready: pyproject.toml constraints.txt $(BIN)/pip
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --only-binary :all: -c constraints.txt setuptools
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --only-binary :all: -c constraints.txt \
-		--no-build-isolation -e '.[dev,django,http,sql]'
+		--no-build-isolation $(PIP_OPTIONS) -e '.[dev,django,http,sql]'
 	$(BIN)/python -m compileall -q -j 0 src
 	@touch $@
 
 # A browser driver, a fuzzer, the oldest and the newest SQLAlchemy 2.0, and an older SQLite, for `make integration`.
 $(VENV)/.ready-integration: $(VENV)/.ready
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --only-binary :all: -c constraints.txt \
-		--no-build-isolation -e '.[dev,django,http,sql,integration]'
+		--no-build-isolation --no-compile -e '.[dev,django,http,sql,integration]'
 	set -e; for version in 2.0.40 2.0.59; do \
 		$(BIN)/python -m pip install --quiet --disable-pip-version-check --only-binary :all: --no-deps --upgrade \
-			--target $(VENV)/sqlalchemy/$$version sqlalchemy==$$version; \
+			--no-compile --target $(VENV)/sqlalchemy/$$version sqlalchemy==$$version; \
 	done
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --only-binary :all: --no-deps --upgrade \
 		--target $(VENV)/apsw/3.51 apsw==3.51.3.0
@@ -128,11 +167,11 @@ test-quick: $(VENV)/.ready
 
 # Each interpreter has an environment of its own, .venv/python3.N.
 test-all:
-	@test -n "$(strip $(PYTHONS))" || { echo "make: no Python 3.11 to 3.15 found: set PYTHONS" >&2; exit 1; }
+	@test -n "$(strip $(PYTHONS))" || { echo "make: found no Python $(VERSIONS): install it, or set PYTHONS" >&2; exit 1; }
 	@set -e; for python in $(PYTHONS); do \
 		version=$$("$$python" -c 'import sys; print("python%d.%d" % sys.version_info[:2])'); \
 		echo "== $$version: $$python"; \
-		$(MAKE) --no-print-directory test VENV=.venv/$$version PYTHON="$$python"; \
+		$(MAKE) --no-print-directory test VENV=.venv/$$version PYTHON="$$python" PIP_OPTIONS=--no-compile; \
 	done
 
 # This and `make test-floors` include the tests marked `integration`: `make integration` has only one environment.
@@ -142,15 +181,33 @@ test-pythons:
 		ARGS="-m 'not heavy' $(PORTABLE) $(NOT_PORTABLE:%=--deselect %) $(ARGS)"
 
 # Django 6, which has `django.tasks`, needs Python 3.12 or newer. The other commands run these tests with Django 5.2.
-DJANGO_PYTHON ?= $(firstword $(foreach version,$(filter-out 3.11,$(SUPPORTED)),$(call find_python,$(version))))
+DJANGO_PYTHON ?= $(firstword $(foreach version,$(filter-out 3.11,$(VERSIONS)),$(call find_python,$(version))))
 DJANGO_MARKS ?= not heavy
 
 test-django:
 	@test -n "$(DJANGO_PYTHON)" || { echo "make: Django 6 needs Python 3.12 or newer: set DJANGO_PYTHON" >&2; exit 1; }
-	@$(MAKE) --no-print-directory test-all PYTHONS="$(DJANGO_PYTHON)" ARGS="-m '$(DJANGO_MARKS)' tests/django $(ARGS)"
+	@$(MAKE) --no-print-directory test-all PYTHONS="$(DJANGO_PYTHON)" \
+		ARGS="$(checks_options) -m '$(DJANGO_MARKS)' tests/django $(ARGS)"
 
-missing-pythons:
-	@echo $(foreach version,$(SUPPORTED),$(if $(call find_python,$(version)),,$(version)))
+# Few systems have every supported Python, and conda-forge does.
+pythons:
+	@set -e; for version in $(foreach version,$(VERSIONS),$(if $(call find_python,$(version)),,$(version))); do \
+		if command -v micromamba >/dev/null; then \
+			micromamba create --quiet --yes --prefix "$(CONDA)/python$$version" \
+				--override-channels --channel conda-forge "python=$$version"; \
+		else \
+			echo "make: Python $$version is missing: install it, or install micromamba" >&2; \
+		fi; \
+	done
+
+# Without micromamba, this takes the newest Python that the host has. The inner make looks for it, after the install.
+test-newest-python:
+	@$(MAKE) --no-print-directory pythons VERSIONS=$(lastword $(VERSIONS))
+	@$(MAKE) --no-print-directory test-all PYTHONS='$$(lastword $$(PYTHON) $$(FOUND_PYTHONS))' \
+		ARGS="$(checks_options) -n 2 -m 'not heavy' $(FRAGILE) $(ARGS)"
+
+test-last-release: $(VENV)/.ready-integration
+	$(BIN)/python -m tests.releases.last_release $(ARGS)
 
 # An environment with the minimum versions of pyproject.toml. It compiles only the modules that the tests import.
 FLOORS := $(VENV)/floors
@@ -167,7 +224,7 @@ $(FLOORS)/.ready: $(VENV)/.ready tests/floors.py
 
 # The oldest Typer imports names that today's Click deprecates.
 test-floors: $(FLOORS)/.ready
-	env -u PYTHONDONTWRITEBYTECODE $(FLOORS)/bin/python -m pytest -n 3 --dist worksteal $(seed_option) \
+	$(FLOORS)/bin/python -m pytest -n 3 --dist worksteal $(seed_option) $(checks_options) \
 		-m 'not heavy' -W "ignore:'click.:DeprecationWarning" $(DEPENDENT) $(ARGS)
 
 # An environment with the newest version of every package, as users get them. Each run resolves them again.
@@ -190,10 +247,13 @@ check: $(VENV)/.ready
 	$(BIN)/python -m pytest -q -p no:randomly tests/test_tidy.py tests/test_exports.py \
 		tests/test_interpreter.py::test_no_other_module_uses_internal_attributes
 
+programs: $(VENV)/.ready
+	$(BIN)/python -m tests.integration.software $(PROGRAMS)
+
 # Most of these tests wait. Those with the same `xdist_group` run one after another, on one worker.
-integration: $(VENV)/.ready-integration
-	$(BIN)/python -m tests.integration.software
-	$(BIN)/python -m pytest -n 3 --dist loadgroup -m 'integration and not heavy' $(seed_option) --timeout=900 $(ARGS)
+integration: $(VENV)/.ready-integration programs
+	$(BIN)/python -m pytest -n 3 --dist loadgroup -m 'integration and not heavy' $(seed_option) --timeout=900 \
+		$(checks_options) $(ARGS)
 
 format: $(VENV)/.ready
 	$(BIN)/ruff format .
@@ -217,10 +277,10 @@ bench: $(VENV)/.ready-bench
 sim: $(VENV)/.ready
 	$(BIN)/octopii sim --profile all --seeds 1000 --jobs 2 $(ARGS)
 
-heavy: $(VENV)/.ready
+heavy: $(VENV)/.ready-integration $(if $(PART),programs)
 	HYPOTHESIS_PROFILE=explore $(BIN)/python -m pytest -n 2 --dist worksteal -m 'heavy or hypothesis' $(seed_option) \
-		--timeout=7200 -o tmp_path_retention_policy=failed $(ARGS)
-	$(if $(ARGS),,$(MAKE) --no-print-directory test-django DJANGO_MARKS=heavy)
+		--timeout=7200 -o tmp_path_retention_policy=failed $(checks_options) $(ARGS)
+	$(if $(ARGS)$(PART),,$(MAKE) --no-print-directory test-django DJANGO_MARKS=heavy)
 
 # Other people's applications have an environment of their own. ARGS names some of them.
 APPLICATIONS := $(VENV)/applications

@@ -96,6 +96,17 @@ def test_the_project_has_files_to_check() -> None:
     assert "pyproject.toml" in paths
 
 
+def test_project_files_are_found_without_the_program_git(tmp_path, monkeypatch) -> None:
+    """What .gitignore names stays out."""
+    (tmp_path / ".gitignore").write_text("build/\n__pycache__/\n")
+    for path in ("src/a.py", "src/__pycache__/a.pyc", "build/release-check/docs", ".git/HEAD"):
+        (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / path).touch()
+    monkeypatch.setattr(tidy, "ROOT", tmp_path)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    assert tidy.project_files() == [".gitignore", "src/a.py"]
+
+
 ACTIVE_VERSION = r"(?:cluster_version(?:_of\([\w.]+\)|\(\))?|built_in\.version|upgrades\.(?:active|next)_version)\)*"
 COMPARISON = re.compile(rf"{ACTIVE_VERSION} (?:[<>]=?|[=!]=) (\w+)")
 

@@ -19,6 +19,10 @@ PAUSE_SECONDS = 0.01
 """Time between two checks. Pass a longer `pause` for a condition that is expensive to check."""
 
 
+class WaitTimeout(AssertionError):
+    """A condition has not come true in time. The checks may repeat a test that fails with this error."""
+
+
 def wait_until(
     condition: Callable[[], T | None],
     what: str = "",
@@ -77,9 +81,9 @@ async def eventually(ask: Callable[[], Awaitable[bool]], what: str, seconds: flo
 
 def _failure(
     condition: Callable[[], object], what: str, seconds: float, detail: Callable[[], object] | None
-) -> AssertionError:
+) -> WaitTimeout:
     try:
         what = what or inspect.getsource(condition).strip()
     except (OSError, TypeError):  # a built-in function or a partial has no source
         what = repr(condition)
-    return AssertionError(f"not within {seconds:g} s: {what}" + (f"\n{detail()}" if detail else ""))
+    return WaitTimeout(f"not within {seconds:g} s: {what}" + (f"\n{detail()}" if detail else ""))

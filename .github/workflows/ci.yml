@@ -15,32 +15,16 @@ concurrency:
 jobs:
   ci:
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
-    # The integration tests install Debian's packages, mount volumes and create network namespaces. They would be
-    # skipped without root and these privileges. Loop devices appear in the host's /dev, and the init process reaps
-    # the orphans of processes that tests kill.
-    container:
-      image: debian:12
-      options: --privileged --init
-      volumes:
-        - /dev:/dev
-    env:
-      LANG: C.UTF-8
+    timeout-minutes: 30
     steps:
-      # Before the checkout, which makes no clone if git is missing.
-      - name: Install Python 3.11, make and git
-        env:
-          DEBIAN_FRONTEND: noninteractive
-        run: |
-          apt-get update -qq
-          apt-get install -qq --yes --no-install-recommends \
-            ca-certificates git make netbase procps python3 python3-venv sqlite3 systemd tzdata
-          git config --system --add safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/checkout@v5
         with:
-          fetch-depth: 0 # the upgrade tests take earlier releases from the history
+          fetch-depth: 0 # the upgrade test takes the last release from the history
           persist-credentials: false
-      # For the other Pythons, and for the programs that Debian lacks.
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      # For the newest Python.
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none

@@ -1,7 +1,7 @@
 """The programs of others that the integration tests use, each from Debian or from conda-forge.
 
-`python -m tests.integration.software` installs the missing ones, if it may. `make integration` runs it first. A test
-whose program is still missing is skipped.
+`python -m tests.integration.software PROGRAM...` installs those that are missing, if it may; `all` names every program.
+`make integration` runs it first. A test whose program is still missing is skipped.
 """
 
 import os
@@ -23,6 +23,7 @@ PACKAGES = {
     "nginx": "nginx",
     "pgrep": "procps",
     "sqlite3": "sqlite3",
+    "systemd-analyze": "systemd",
     "bwrap": "bubblewrap",
     "ip": "iproute2",
     "initdb": "postgresql",
@@ -63,9 +64,9 @@ def require(program: str) -> str:
     return path
 
 
-def install_missing_from_conda() -> None:
+def install_missing_from_conda(programs: list[str]) -> None:
     """Install the missing packages with micromamba; without it, say what is missing."""
-    missing = [program for program in CONDA_PACKAGES if find(program) is None]
+    missing = [program for program in programs if find(program) is None]
     if not missing:
         return
     if shutil.which("micromamba") is None:
@@ -76,9 +77,9 @@ def install_missing_from_conda() -> None:
     subprocess.run(["micromamba", action, *options, *sorted({CONDA_PACKAGES[each] for each in missing})], check=True)
 
 
-def install_missing() -> None:
+def install_missing(programs: list[str]) -> None:
     """Install the missing packages as root on Debian; otherwise say what is missing."""
-    missing = sorted({package for program, package in PACKAGES.items() if find(program) is None})
+    missing = sorted({PACKAGES[program] for program in programs if find(program) is None})
     if not missing:
         return
     if os.geteuid() != 0 or shutil.which("apt-get") is None:
@@ -91,5 +92,6 @@ def install_missing() -> None:
 
 
 if __name__ == "__main__":
-    install_missing()
-    install_missing_from_conda()
+    wanted = [*PACKAGES, *CONDA_PACKAGES] if sys.argv[1:] == ["all"] else sys.argv[1:]
+    install_missing([program for program in wanted if program not in CONDA_PACKAGES])
+    install_missing_from_conda([program for program in wanted if program in CONDA_PACKAGES])

@@ -24,7 +24,7 @@ def test_actionlint_accepts_the_workflows() -> None:
 
 
 def test_the_workflows_call_targets_that_exist() -> None:
-    """Otherwise the weekly workflow would be the first to notice a renamed target."""
+    """Otherwise the nightly workflow would be the first to notice a renamed target."""
     text = "".join(path.read_text(encoding="utf-8") for path in WORKFLOWS)
     called = set(re.findall(r"run: make ([\w-]+)", text))
     assert called

@@ -1,0 +1,99 @@
+"""The program behind `.ci/run`, `make release-check` and `make shards`. It needs only the standard library."""
+
+import argparse
+import fnmatch
+import hashlib
+import signal
+import sys
+
+from tests.checks.shards import SHARDS
+from tests.checks.steps import StepRunner, format_duration
+from tests.tidy import ROOT, project_files
+
+RECORDS = ROOT / "build" / "release-check"
+"""Has a file for each shard that has passed: the hash of the project's files, and then the results of its steps."""
+
+
+def run_gate(commands: list[str]) -> bool:
+    """Run all steps, also after a failure, and return whether all have passed."""
+    runner = StepRunner()
+    results = [runner.run(command) for command in commands]
+    has_passed = all(result.has_passed for result in results)
+    total = format_duration(sum(result.seconds for result in results))
+    print(f"\n== the gate has {'passed' if has_passed else 'FAILED'} in {total}", *results, sep="\n")
+    return has_passed
+
+
+def run_shards(patterns: list[str]) -> bool:
+    """Run the shards that have not passed with the present files, and return whether all have passed now."""
+    summary = []
+    failed = []
+    for name in _select(patterns):
+        files = _hash_files()
+        if _passed_with(name) == files:
+            summary.append(f"{name}: has passed with these files; to run it again, delete {RECORDS / name}")
+            continue
+
+        (RECORDS / name).unlink(missing_ok=True)
+        shard = SHARDS[name]
+        runner = StepRunner(may_skip=shard.may_skip, may_repeat=shard.may_repeat)
+        results = [runner.run(command) for command in shard.commands]
+        lines = "\n".join(map(str, results))
+        summary.append(f"{name}:\n{lines}")
+        if all(result.has_passed for result in results):
+            RECORDS.mkdir(parents=True, exist_ok=True)
+            (RECORDS / name).write_text(f"{files}\n{lines}\n")
+        else:
+            failed.append(name)
+
+    print("\n== summary", *summary, sep="\n")
+    if failed:
+        print(f'to repeat the shards that have FAILED, run: make release-check SHARDS="{" ".join(failed)}"')
+    return not failed
+
+
+def list_shards(patterns: list[str]) -> bool:
+    """Print the name of each shard, and whether it has passed."""
+    states = {None: "not passed yet", _hash_files(): "passed"}
+    for name in _select(patterns):
+        print(f"{name:18}{states.get(_passed_with(name), 'passed before the last change')}")
+    return True
+
+
+def _select(patterns: list[str]) -> list[str]:
+    """Return the shards that match any of these patterns, or all shards if there is no pattern."""
+    names = []
+    for pattern in " ".join(patterns).replace(",", " ").split() or ["*"]:
+        found = fnmatch.filter(SHARDS, pattern)
+        if not found:
+            sys.exit(f"there is no shard {pattern!r}; the shards are: {' '.join(SHARDS)}")
+        names += found
+    return list(dict.fromkeys(names))
+
+
+def _passed_with(name: str) -> str | None:
+    """Return the hash of the files with which a shard has passed."""
+    record = RECORDS / name
+    return record.read_text().partition("\n")[0] if record.exists() else None
+
+
+def _hash_files() -> str:
+    digests = [(path, hashlib.sha256((ROOT / path).read_bytes()).hexdigest()) for path in project_files()]
+    return hashlib.sha256(repr(digests).encode()).hexdigest()
+
+
+def main() -> None:
+    """Run one action, and exit with 1 if a step has failed."""
+    actions = {"gate": run_gate, "release": run_shards, "list": list_shards}
+    parser = argparse.ArgumentParser(prog="python -m tests.checks", description=__doc__)
+    parser.add_argument("action", choices=actions)
+    parser.add_argument("words", nargs="*", help="the commands of the gate, or names and patterns of shards")
+    options = parser.parse_args()
+    try:
+        sys.exit(not actions[options.action](options.words))
+    except KeyboardInterrupt:
+        sys.exit(128 + signal.SIGINT)
+
+
+if __name__ == "__main__":
+    main()

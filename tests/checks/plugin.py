@@ -1,0 +1,105 @@
+"""The pytest plugin of the checks: it selects the tests of one part, and tells timeouts from other failures."""
+
+import asyncio
+import dataclasses
+import json
+import math
+import subprocess
+import time
+from pathlib import Path
+
+import pytest
+
+from tests.checks.shards import TABLES, find_part, slice_names
+from tests.checks.steps import OUTCOMES_FILE, REPEAT_FILE, Outcomes
+from tests.waiting import WaitTimeout
+
+TIMEOUTS = (TimeoutError, WaitTimeout, subprocess.TimeoutExpired)
+
+TABLE_OF_PART = {
+    each: table for table in TABLES.values() for name, part in table.items() for each in slice_names(name, part)
+}
+
+_DEADLINE = pytest.StashKey[float]()
+
+
+def pytest_addoption(parser):
+    """Add the options behind PART and REPORTS in the Makefile."""
+    parser.addoption("--part", choices=list(TABLE_OF_PART), help="run only the tests of the gate or of one shard")
+    parser.addoption("--reports", type=Path, help="the directory that this run shares with tests/checks/steps.py")
+
+
+def pytest_configure(config):
+    """Record the outcomes in the process that gets the reports of all workers."""
+    if config.option.reports and not hasattr(config, "workerinput"):
+        config.pluginmanager.register(Recorder(config.option.reports / OUTCOMES_FILE))
+
+
+def pytest_collection_modifyitems(config, items):
+    """Keep the tests of the part, or only the test that is to be repeated."""
+    part = config.option.part
+    if part:
+        items[:] = [item for item in items if find_part(TABLE_OF_PART[part], _node_id(item)) == part]
+    if config.option.reports and (config.option.reports / REPEAT_FILE).exists():
+        repeated = (config.option.reports / REPEAT_FILE).read_text()
+        items[:] = [item for item in items if _node_id(item) == repeated]
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_timeout_set_timer(item, settings):
+    """Note when pytest-timeout will end the test. It does that with `pytest.fail`, and has no exception of its own."""
+    item.stash[_DEADLINE] = time.monotonic() + settings.timeout
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item, call):
+    """Mark the report of a timeout. Only a worker has the exception, but the attribute travels with the report."""
+    report = yield
+    is_overdue = time.monotonic() >= item.stash.get(_DEADLINE, math.inf)
+    timeouts = (*TIMEOUTS, pytest.fail.Exception) if is_overdue else TIMEOUTS
+    if call.excinfo is not None and _is_only_timeout(call.excinfo.value, timeouts):
+        report.timed_out_test = _node_id(item)
+    return report
+
+
+class Recorder:
+    """Writes the `Outcomes` of a run that has reached its end."""
+
+    def __init__(self, path):
+        self._path = path
+        self._outcomes = Outcomes()
+
+    def pytest_collectreport(self, report):
+        self._outcomes.other_failures += report.failed
+
+    def pytest_testnodedown(self, error):
+        self._outcomes.other_failures += error is not None
+
+    def pytest_runtest_logreport(self, report):
+        self._outcomes.skipped += report.skipped and not hasattr(report, "wasxfail")
+        if not report.failed:
+            return
+        if not hasattr(report, "timed_out_test"):
+            self._outcomes.other_failures += 1
+        elif report.timed_out_test not in self._outcomes.timed_out:  # its teardown may time out too
+            self._outcomes.timed_out.append(report.timed_out_test)
+
+    def pytest_sessionfinish(self, session, exitstatus):
+        has_stopped_early = session.shouldfail or session.shouldstop
+        if exitstatus in (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED) and not has_stopped_early:
+            self._path.write_text(json.dumps(dataclasses.asdict(self._outcomes)))
+
+
+def _is_only_timeout(error, timeouts):
+    """Whether this is a timeout that hides no other error, as a timeout in a `finally` block can."""
+    if not isinstance(error, timeouts):
+        return False
+    while error := error.__cause__ or error.__context__:
+        if not isinstance(error, (*timeouts, asyncio.CancelledError)):
+            return False
+    return True
+
+
+def _node_id(item):
+    """Return the node id without the group that xdist appends."""
+    return f"{item.parent.nodeid}::{item.name}"

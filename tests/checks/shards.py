@@ -1,0 +1,243 @@
+"""The shards of `make release-check`, and which of the slower tests belongs to which shard or to the gate.
+
+`make test` runs the tests without a marker. The two tables here divide the others into *parts*. An entry is a folder,
+a file or a test below tests/, and the longest entry that matches decides. Each part but `GATE` is a shard.
+"""
+
+import zlib
+from dataclasses import dataclass
+
+from tests.releases.commits import LAST_RELEASE
+
+GATE = "gate"
+EVERYTHING_ELSE = ""
+
+
+@dataclass(frozen=True)
+class Part:
+    """Tests that run together."""
+
+    entries: tuple[str, ...]
+    programs: str = ""
+    """The programs of `tests/integration/software.py` that are installed first."""
+    may_skip: bool = True
+    """False where a skipped test means that root, a program or the git history is missing."""
+    may_repeat: bool = True
+    """False where faults strike at random, and a loss of data can look like a timeout."""
+    slices: int = 1
+    """A long part is cut into this many shards, NAME-1 and so on."""
+
+
+@dataclass(frozen=True)
+class Shard:
+    """Commands that take up to about 15 minutes on two cores."""
+
+    commands: tuple[str, ...]
+    may_skip: bool = True
+    may_repeat: bool = True
+
+
+INTEGRATION = {
+    GATE: Part(
+        (
+            EVERYTHING_ELSE,
+            "cli/test_calls.py",
+            "cli/test_history.py",
+            "cli/test_job.py",
+            "cli/test_lock.py",
+            "cli/test_wal.py",
+            "cli/test_hash_seed.py::test_members_agree_on_the_order_of_a_set[False-True]",
+            "cli/test_restored_store.py::test_a_restored_cluster_continues_with_keys_and_locks",
+            "integration/test_rolling_deploys.py::test_a_bug_fix_is_rolled_forwards_and_back_and_then_a_migration",
+            "integration/test_upgrade_from_1_2.py::test_a_cluster_is_upgraded_goes_back_half_way_and_then_deploys"
+            f"[{LAST_RELEASE}]",
+        )
+    ),
+    "command-line": Part(("cli",), programs="sqlite3"),
+    "manual": Part(
+        (
+            "integration/test_shell_blocks.py",
+            "test_cluster_fixture.py",
+            "test_docs.py",
+            "test_examples.py",
+            "test_manual_pages.py",
+        ),
+        programs="curl pgrep sqlite3",
+        may_skip=False,
+    ),
+    "state-machines": Part(
+        (
+            "test_testing.py",
+            "test_typed_determinism.py",
+            "typed/test_machine.py",
+            "typed/test_plain_python.py",
+            "typed/test_snapshot.py",
+            "typed/test_quick_commit.py",
+            "typed/test_record_classes.py",
+        )
+    ),
+    "recipes": Part(("cli/test_deploy_recipes.py", "cli/test_operations.py"), programs="curl", may_skip=False),
+    "upgrades": Part(
+        (
+            "integration/test_errors_with_1_1.py",
+            "integration/test_jobs_with_1_1.py",
+            "integration/test_sql_upgrade.py",
+            "integration/test_upgrade.py",
+            "integration/test_upgrade_from_1_1.py",
+            "integration/test_upgrade_from_1_2.py",
+            "releases/test_history.py",
+            "releases/test_last_release.py",
+        ),
+        may_skip=False,
+    ),
+    "deploys": Part(
+        ("integration/test_deploy_repairs.py", "integration/test_rolling_deploys.py", "integration/test_standby.py"),
+        may_skip=False,
+    ),
+    "orms": Part(("django", "integration/test_sql_reads.py", "integration/test_sqlalchemy.py"), may_skip=False),
+    "workers": Part(
+        (
+            "cli/test_worker_processes.py",
+            "integration/test_idempotency.py",
+            "integration/test_job_failures.py",
+            "integration/test_process_pools.py",
+            "integration/test_run_once.py",
+            "integration/test_tracing.py",
+            "integration/test_worker_applications.py",
+        ),
+        programs="initdb pgrep",
+        may_skip=False,
+    ),
+    "http": Part(
+        (
+            "integration/test_api.py",
+            "integration/test_fastapi.py",
+            "integration/test_gunicorn.py",
+            "integration/test_prometheus.py",
+            "integration/test_proxy_and_browser.py",
+            "integration/test_status_page.py",
+            "integration/test_status_views.py",
+        ),
+        programs="chromium nginx prometheus promtool",
+        may_skip=False,
+    ),
+    "platforms": Part(
+        (
+            "checks/test_makefile.py",
+            "checks/test_steps.py",
+            "cli/test_deploy.py",
+            "integration/test_macos.py",
+            "integration/test_windows.py",
+            "integration/test_workflows.py",
+        ),
+        programs="actionlint docker-compose promtool systemd-analyze",
+        may_skip=False,
+    ),
+    "kubernetes": Part(
+        ("integration/test_helm_chart.py", "integration/test_helm_cluster.py"),
+        programs="bwrap etcd helm ip kube-apiserver kube-controller-manager kube-scheduler",
+        may_skip=False,
+    ),
+    "storage": Part(
+        ("cli/test_archive.py", "integration/test_archive_in_s3.py", "integration/test_full_volumes.py"),
+        programs="curl mkfs.btrfs mkfs.ext4 mkfs.xfs weed",
+        may_skip=False,
+    ),
+    "power-cuts": Part(("integration/power",), programs="mkfs.ext4 mkfs.xfs", may_skip=False, may_repeat=False),
+    "nodes": Part(
+        (
+            "node/test_collector.py",
+            "node/test_full_memory.py",
+            "node/test_many_waiters.py",
+            "node/test_other_authority.py",
+            "node/test_processes.py",
+            "node/test_stalls.py",
+            "test_readiness.py",
+        )
+    ),
+    "faults": Part(
+        ("attacks", "chaos", "mutants", "jobs/test_simulated_jobs.py", "sim", "walrus/test_crash.py"),
+        programs="ip",
+        may_repeat=False,
+    ),
+}
+"""The tests marked `integration`. The gate has those that cost about a second or less, and need no other program."""
+
+HEAVY = {
+    "heavy-sim": Part(("sim",), slices=6),
+    "heavy-replica": Part(("raft", "replica"), slices=3),
+    "heavy-mutants": Part(("mutants",)),
+    "heavy-walrus": Part(("walrus",)),
+    "heavy-sql": Part(("sql",), slices=2),
+    "heavy-orms": Part(("django", "integration/test_sqlalchemy.py")),
+    "heavy-faults": Part(("attacks", "chaos"), programs="ip", may_repeat=False),
+    "heavy-nodes": Part(("cli", "http", "integration", "node")),
+    "heavy-other": Part((EVERYTHING_ELSE,)),
+}
+"""The tests marked `heavy`, and all property tests, which search for new examples there."""
+
+TABLES = {"integration": INTEGRATION, "heavy": HEAVY}
+"""By the target of the Makefile that runs a table's tests."""
+
+SEEDS_PER_SHARD = 250
+
+
+def matches(entry: str, test: str) -> bool:
+    """Whether an entry of a table covers the test with this node id."""
+    path = f"tests/{entry}".removesuffix("/")
+    return test == path or test.startswith((f"{path}/", f"{path}::", f"{path}["))
+
+
+def slice_names(name: str, part: Part) -> list[str]:
+    """Return the names under which the tests of a part run."""
+    return [name] if part.slices == 1 else [f"{name}-{number}" for number in range(1, part.slices + 1)]
+
+
+def find_part(table: dict[str, Part], test: str) -> str:
+    """Return the name under which the test with this node id runs."""
+    _, name = max((len(entry), name) for name, part in table.items() for entry in part.entries if matches(entry, test))
+    names = slice_names(name, table[name])
+    return names[zlib.crc32(test.encode()) % len(names)]
+
+
+def _shards_of_parts(target: str) -> dict[str, Shard]:
+    return {
+        each: Shard((f"make {target} PART={each} PROGRAMS='{part.programs}'",), part.may_skip, part.may_repeat)
+        for name, part in TABLES[target].items()
+        for each in slice_names(name, part)
+        if name != GATE
+    }
+
+
+def _python_shard(version: str) -> Shard:
+    return Shard(
+        (
+            f"make pythons VERSIONS={version}",
+            f"make test-all VERSIONS={version}",
+            f"make test-pythons VERSIONS={version}",
+        )
+    )
+
+
+SHARDS = {
+    "docs": Shard(("make docs",)),
+    "last-release": Shard(("make test-last-release",)),
+    **_shards_of_parts("integration"),
+    "floors": Shard(("make test-floors",)),
+    "newest": Shard(("make test-newest",)),
+    **{f"python-{version}": _python_shard(version) for version in ("3.12", "3.13", "3.14", "3.15")},
+    "django-6": Shard(("make pythons VERSIONS=3.12", "make test-django")),
+    "dist": Shard(("make pythons", "make dist")),
+    **{
+        f"sim-{number}": Shard((f"make sim ARGS='--first-seed {first} --seeds {SEEDS_PER_SHARD}'",))
+        for number, first in enumerate(range(0, 1000, SEEDS_PER_SHARD), 1)
+    },
+    "chaos": Shard(("make programs PROGRAMS=ip", "make chaos")),
+    "applications-1": Shard(("make programs PROGRAMS=ip", "make applications ARGS=wagtail")),
+    "applications-2": Shard(
+        ("make programs PROGRAMS=ip", "make applications ARGS='django-allauth djangorestframework optuna jupyterhub'")
+    ),
+    **_shards_of_parts("heavy"),
+    "heavy-django-6": Shard(("make pythons VERSIONS=3.12", "make test-django DJANGO_MARKS=heavy")),
+}
+"""All shards, in the order in which they run."""

@@ -1,0 +1,61 @@
+"""The gate and the release check, with a small Makefile in place of the project's."""
+
+import pytest
+
+from tests.checks import __main__ as checks
+from tests.checks.shards import Shard
+
+
+@pytest.fixture(autouse=True)
+def runs(tmp_path, monkeypatch):
+    """Return a function for the targets that have run. The target `two` fails until the file `repaired` exists."""
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "Makefile").write_text("one three: ; echo $@ $(ARGS) >> runs\ntwo: ; echo $@ >> runs; ls repaired\n")
+    (tmp_path / "source.py").touch()
+    monkeypatch.setattr(checks, "ROOT", tmp_path)
+    monkeypatch.setattr(checks, "RECORDS", tmp_path / "records")
+    monkeypatch.setattr(checks, "project_files", lambda: ["source.py"])
+    monkeypatch.setattr(checks, "SHARDS", {name: Shard((f"make {name}",)) for name in ("one", "two", "three")})
+    return lambda: (tmp_path / "runs").read_text().split()
+
+
+def test_gate_continues_after_a_failed_step_and_then_fails(capsys):
+    """Its summary has the result and the time of each step."""
+    assert not checks.run_gate(["make two", "make three"])
+    summary = [line.split() for line in capsys.readouterr().out.splitlines()[-2:]]
+    assert [(words[0], words[-1]) for words in summary] == [("FAILED", "two"), ("passed", "three")]
+    assert all(":" in words[1] for words in summary)
+
+
+def test_release_check_resumes_with_the_shards_that_have_not_passed(runs, tmp_path):
+    """A failure does not keep the later shards from running."""
+    assert not checks.run_shards([""])
+    (tmp_path / "repaired").touch()
+    assert checks.run_shards([""])
+    assert runs() == ["one", "two", "three", "two"]
+
+
+def test_shard_runs_again_after_a_file_has_changed(runs, tmp_path, capsys):
+    """Until then, the list says that its result is old."""
+    assert checks.run_shards(["one"])
+    (tmp_path / "source.py").write_text("changed")
+    checks.list_shards(["one"])
+    assert capsys.readouterr().out.endswith("passed before the last change\n")
+    assert checks.run_shards(["one"])
+    assert runs() == ["one", "one"]
+
+
+def test_shards_are_chosen_by_name_or_pattern(runs):
+    """A mistyped name stops the run before its first shard."""
+    with pytest.raises(SystemExit, match="no shard 'tow'; the shards are: one two three"):
+        checks.run_shards(["one tow"])
+    assert checks.run_shards(["th*,one three"])
+    assert runs() == ["three", "one"]
+
+
+def test_shard_ignores_arguments_that_would_leave_out_tests(runs, monkeypatch):
+    """`make release-check ARGS=...` sets these two variables."""
+    monkeypatch.setenv("ARGS", "tests/raft")
+    monkeypatch.setenv("MAKEFLAGS", " -- ARGS=tests/raft")
+    assert checks.run_shards(["one"])
+    assert runs() == ["one"]

@@ -1,0 +1,139 @@
+"""Each test belongs to the gate or to a shard, and their commands run it."""
+
+import functools
+import re
+import shlex
+import subprocess
+import sys
+from collections import Counter
+
+import pytest
+
+from tests.applications.runs import APPLICATIONS
+from tests.checks.shards import GATE, INTEGRATION, SHARDS, TABLES, find_part, matches
+from tests.integration.software import CONDA_PACKAGES, PACKAGES
+from tests.tidy import ROOT
+
+GATE_COMMANDS = re.findall(r'^ +"(make .*)"', (ROOT / ".ci/run").read_text(), re.MULTILINE)
+COMMANDS = [*GATE_COMMANDS, *(command for shard in SHARDS.values() for command in shard.commands)]
+
+LIST_MARKERS = """
+import pytest
+
+class Lister:
+    def pytest_itemcollected(self, item):
+        items.append(item)
+
+items = []
+assert pytest.main(["--collect-only", "-qqq", "-p", "no:randomly"], plugins=[Lister()]) == 0
+for item in items:
+    print("test", " ".join(mark.name for mark in item.iter_markers()), item.nodeid, sep="\\t")
+"""
+
+with_all_tests = pytest.mark.xdist_group("collection")
+
+
+@functools.cache
+def markers_by_test():
+    """Collect all tests of the project."""
+    output = subprocess.check_output([sys.executable, "-c", LIST_MARKERS], cwd=ROOT, text=True)
+    rows = [line.split("\t", 2) for line in output.splitlines() if line.startswith("test\t")]
+    return {test: frozenset(markers.split()) for _, markers, test in rows}
+
+
+@functools.cache
+def marked(expression):
+    """Return the tests that pytest's option -m selects."""
+    code = compile(expression, "-m", "eval")
+    return {test for test, markers in markers_by_test().items() if eval(code, {}, Counter(markers))}
+
+
+@functools.cache
+def part_of(target, test):
+    return find_part(TABLES[target], test)
+
+
+@functools.cache
+def selected_by(command):
+    """Return the tests that a call of `make test`, `make integration` or `make heavy` would run."""
+    _, target, *variables = shlex.split(command)
+    dry_run = ["env", "-u", "MAKEFLAGS", "make", "--dry-run", target, "ARGS=", *variables]
+    printed = subprocess.check_output(dry_run, cwd=ROOT, text=True).replace("\\\n", "")
+    (options,) = re.findall(r" -m pytest (.*)", printed)
+    tests = marked(re.search(r"-m '(.*?)'", options)[1]) - set(re.findall(r"--deselect (\S+)", options))
+    part = re.search(r"--part=(\S+)", options)
+    return {test for test in tests if part is None or part_of(target, test) == part[1]}
+
+
+def commands_of(*targets):
+    return [command for command in COMMANDS if command.split()[1] in targets]
+
+
+@pytest.mark.integration
+@with_all_tests
+def test_each_test_belongs_to_the_gate_or_to_a_shard():
+    """The only test that the three targets leave out is part of `make check`."""
+    selections = [selected_by(command) for command in commands_of("test", *TABLES)]
+    assert all(selections)
+    assert set(markers_by_test()).difference(*selections) == {"tests/test_tidy.py::test_the_tree_is_tidy"}
+    assert "make check" in GATE_COMMANDS
+
+
+@pytest.mark.integration
+@with_all_tests
+@pytest.mark.parametrize("target", TABLES)
+def test_each_entry_of_a_table_names_tests_that_exist(target):
+    """Otherwise a renamed test would silently move into the gate, or out of it."""
+    tests = set().union(*map(selected_by, commands_of(target)))
+    entries = [entry for part in TABLES[target].values() for entry in part.entries]
+    assert len(entries) == len(set(entries))
+    assert [entry for entry in entries if not any(matches(entry, test) for test in tests)] == []
+
+
+@pytest.mark.integration
+def test_option_part_selects_the_tests_of_the_table():
+    """The gate has one of the rolling deploys."""
+    options = ["--collect-only", "-q", "-p", "tests.checks.plugin", f"--part={GATE}"]
+    command = [sys.executable, "-m", "pytest", *options, "tests/integration/test_rolling_deploys.py"]
+    output = subprocess.check_output(command, cwd=ROOT, text=True)
+    assert re.findall(r"::(\w+)", output) == ["test_a_bug_fix_is_rolled_forwards_and_back_and_then_a_migration"]
+
+
+def test_files_with_whole_deployments_or_other_programs_have_a_shard():
+    """A new file would end up in the gate, which has no time for it and installs no program."""
+    files = [
+        str(path.relative_to(ROOT))
+        for path in ROOT.glob("tests/**/test_*.py")
+        if path.is_relative_to(ROOT / "tests/integration")
+        or re.search(r"software import .*\brequire", path.read_text())
+    ]
+    unassigned = [file for file in files if find_part(INTEGRATION, file) == GATE]
+    assert unassigned == [], "add these files to a shard in tests/checks/shards.py"
+
+
+@pytest.mark.parametrize(
+    "file", ["node/test_locks.py", "node/test_watch.py", "sql/test_failover.py", "releases/test_data.py"]
+)
+def test_gate_has_the_main_guarantees(file):
+    """These are locks, watches, SQL during a failover, and the data of all releases."""
+    assert find_part(INTEGRATION, f"tests/{file}") == GATE
+
+
+def test_commands_name_targets_and_programs_that_exist():
+    """Otherwise the nightly run would be the first to notice."""
+    targets = re.findall(r"^([\w-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE)
+    assert commands_of(*targets) == COMMANDS
+    programs = " ".join(re.findall(r"PROGRAMS='?([^'\n]*)", "\n".join(COMMANDS))).split()
+    assert set(programs) == {*PACKAGES, *CONDA_PACKAGES}
+
+
+def test_each_application_has_a_shard():
+    """The shards name them one by one."""
+    named = " ".join(shlex.split(command)[2].removeprefix("ARGS=") for command in commands_of("applications"))
+    assert sorted(named.split()) == sorted(application.name for application in APPLICATIONS)
+
+
+def test_each_shard_is_in_the_table_for_contributors():
+    """CONTRIBUTING.md says for which changes to run it."""
+    text = (ROOT / "CONTRIBUTING.md").read_text()
+    assert [name for name in SHARDS if f"`{name}`" not in text and f"`{name.rpartition('-')[0]}-*`" not in text] == []
