@@ -10,9 +10,11 @@ from collections.abc import Iterator
 from functools import partial
 
 from bench.measure import Effort, Row, scratch_directory, take_turns
+from tests.cli.processes import invoke
 from tests.node.cluster import free_addresses
 
 _SEEDS = {"octopii": "random", "with PYTHONHASHSEED": "7"}
+_TLS_OPTIONS = ("--tls-ca=certs/ca.pem", "--tls-cert=certs/node-1.pem", "--tls-key=certs/node-1.key")
 _TIMEOUT_SECONDS = 60.0
 
 
@@ -20,6 +22,7 @@ def rows(effort: Effort) -> Iterator[Row]:
     """The CPU time of a new cluster and of a restart, and how long a single node is away."""
     for title, measure in (
         ("three new nodes on loopback: CPU time until all are ready", _new_cluster),
+        ("three new nodes with TLS, of which two restart to join", partial(_new_cluster, uses_tls=True)),
         ("restart of a single node: CPU time until it is ready", lambda seed: _restart(seed)[0]),
         ("restart of a single node: time until it is ready", lambda seed: _restart(seed)[1]),
     ):
@@ -27,9 +30,12 @@ def rows(effort: Effort) -> Iterator[Row]:
         yield Row(title=title, unit="s", digits=2, figures=take_turns(contestants, rounds=effort.rounds))
 
 
-def _new_cluster(seed: str) -> float:
+def _new_cluster(seed: str, *, uses_tls: bool = False) -> float:
     with scratch_directory() as directory:
-        return _start(directory, free_addresses(3), seed)[0]
+        if uses_tls:
+            invoke("certs", "init", cwd=directory).check_returncode()
+            invoke("certs", "issue", "node-1", "--host", "127.0.0.1", cwd=directory).check_returncode()
+        return _start(directory, free_addresses(3), seed, _TLS_OPTIONS if uses_tls else ())[0]
 
 
 def _restart(seed: str) -> tuple[float, float]:
@@ -39,7 +45,7 @@ def _restart(seed: str) -> tuple[float, float]:
         return _start(directory, addresses, seed)
 
 
-def _start(directory: str, addresses: list[str], seed: str) -> tuple[float, float]:
+def _start(directory: str, addresses: list[str], seed: str, options: tuple[str, ...] = ()) -> tuple[float, float]:
     """Run nodes until each has reported that it is ready, as to systemd. Returns CPU time and elapsed time."""
     cpu_before = _cpu_seconds_of_children()
     began = time.monotonic()
@@ -51,7 +57,11 @@ def _start(directory: str, addresses: list[str], seed: str) -> tuple[float, floa
         for address in addresses:
             command = [sys.executable, "-m", "octopii", "serve", "--bind", address, "--members", ",".join(addresses)]
             node = subprocess.Popen(
-                command, cwd=directory, env=environment, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
+                [*command, *options],
+                cwd=directory,
+                env=environment,
+                stdout=subprocess.DEVNULL,
+                stderr=subprocess.DEVNULL,
             )
             stack.enter_context(node)
             stack.callback(node.kill)

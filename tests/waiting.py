@@ -19,8 +19,11 @@ PAUSE_SECONDS = 0.01
 """Time between two checks. Pass a longer `pause` for a condition that is expensive to check."""
 
 
-class WaitTimeout(AssertionError):
-    """A condition has not come true in time. The checks may repeat a test that fails with this error."""
+class SlowStart(AssertionError):
+    """A process still runs, but is not ready in time. The checks may repeat a test that fails with this error.
+
+    No other failed wait is repeated, because its condition may be false for a wrong value or a lost event.
+    """
 
 
 def wait_until(
@@ -30,6 +33,7 @@ def wait_until(
     *,
     pause: float = PAUSE_SECONDS,
     detail: Callable[[], object] | None = None,
+    error: type[AssertionError] = AssertionError,
 ) -> T:
     """Return the first true result of `condition`, or fail after `seconds`.
 
@@ -38,7 +42,7 @@ def wait_until(
     deadline = time.monotonic() + seconds
     while not (result := condition()):
         if time.monotonic() > deadline:
-            raise _failure(condition, what, seconds, detail)
+            raise error(_failure(condition, what, seconds, detail))
         time.sleep(pause)
     return result
 
@@ -54,6 +58,7 @@ async def until(
     *,
     pause: float = PAUSE_SECONDS,
     detail: Callable[[], object] | None = None,
+    error: type[AssertionError] = AssertionError,
 ) -> Any:
     """Like `wait_until`, but the event loop keeps running, and the condition may be a coroutine function."""
     deadline = time.monotonic() + seconds
@@ -64,7 +69,7 @@ async def until(
         if result:
             return result
         if time.monotonic() > deadline:
-            raise _failure(condition, what, seconds, detail)
+            raise error(_failure(condition, what, seconds, detail))
         await asyncio.sleep(pause)
 
 
@@ -79,11 +84,9 @@ async def eventually(ask: Callable[[], Awaitable[bool]], what: str, seconds: flo
     await until(holds, what, seconds, pause=2 * PAUSE_SECONDS)
 
 
-def _failure(
-    condition: Callable[[], object], what: str, seconds: float, detail: Callable[[], object] | None
-) -> WaitTimeout:
+def _failure(condition: Callable[[], object], what: str, seconds: float, detail: Callable[[], object] | None) -> str:
     try:
         what = what or inspect.getsource(condition).strip()
     except (OSError, TypeError):  # a built-in function or a partial has no source
         what = repr(condition)
-    return WaitTimeout(f"not within {seconds:g} s: {what}" + (f"\n{detail()}" if detail else ""))
+    return f"not within {seconds:g} s: {what}" + (f"\n{detail()}" if detail else "")

@@ -34,7 +34,7 @@ SETTINGS: dict[str, Any] = {
 
 PREPARED = """
 import sys
-import octopii.cli.serve, octopii.cli.node_process, tests.chaos.machine
+import octopii.cli.serve, tests.chaos.machine
 from octopii.cli import main
 print("prepared", flush=True)
 if sys.stdin.readline():  # empty at the end of the run

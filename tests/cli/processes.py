@@ -16,8 +16,8 @@ from typer.testing import CliRunner
 from octopii import BlockingClient, NotApplied
 from octopii.cli.app import app
 from tests.node.cluster import free_addresses
-from tests.readiness import NodeProcess, wait_until_ready
-from tests.waiting import wait_long, wait_until
+from tests.readiness import NodeProcess, has_crashed_unnoticed, wait_until_ready
+from tests.waiting import SlowStart, wait_long, wait_until
 
 OCTOPII = Path(sys.executable).with_name("octopii")
 
@@ -101,7 +101,9 @@ class Server:
         assert self.process.stdout is not None
         with selectors.DefaultSelector() as selector:
             selector.register(self.process.stdout, selectors.EVENT_READ)
-            wait_long(lambda: selector.select(1.0), "the node listens", pause=0, detail=lambda: self.log)
+            wait_long(
+                lambda: selector.select(1.0), "the node listens", pause=0, detail=lambda: self.log, error=SlowStart
+            )
         line = self.process.stdout.readline().decode()
         assert "listens on" in line, self.log
         return line
@@ -139,18 +141,19 @@ class Server:
         wait_until(is_logged, f"{text!r} is logged", TIMEOUT_SECONDS, pause=0.02, detail=lambda: self.log)
 
     def close(self) -> None:
-        """Kill the process if it is running."""
-        if self.process is not None and self.process.poll() is None:
-            self.end(signal.SIGKILL)
-        elif self.process is not None and self.process.stdout is not None:
-            self.process.stdout.close()
+        """Kill the process if it is running. Fail if it has crashed."""
+        if self.process is not None:
+            has_crashed = has_crashed_unnoticed(self.process)
+            code = self.end(signal.SIGKILL)
+            assert not has_crashed, f"the process has crashed with status {code}:\n{self.log}"
 
 
 class Servers:
     """A cluster of `octopii serve` processes in one directory. Most tests get it from the fixture `start_cluster`.
 
     Each node gets the arguments in `extra`, with its id in place of "{id}". If they turn on TLS, `tls` must have the
-    TLS arguments of a client. With `has_member_list`, the nodes get `--members` instead of ids and peers.
+    TLS arguments of a client. With `has_member_list`, the nodes get `--members` instead of ids and peers. With
+    `has_own_seeds`, each begins with a different hash seed, as on separate hosts, and has to restart to join.
     """
 
     def __init__(
@@ -162,6 +165,7 @@ class Servers:
         cwd: Path | None = None,
         has_http: bool = False,
         has_member_list: bool = False,
+        has_own_seeds: bool = False,
         tls: dict[str, Any] | None = None,
     ) -> None:
         self.directory = directory
@@ -174,7 +178,8 @@ class Servers:
             arguments += ["--members", self.cluster] if has_member_list else self._id_and_peers(node_id)
             arguments += ["--http", self.http[node_id]] if has_http else []
             arguments += [str(one).replace("{id}", str(node_id)) for one in extra]
-            self.servers[node_id] = Server(arguments, directory / f"node-{node_id}.log", cwd=cwd)
+            prefix = ["env", "OCTOPII_RESTARTED=at-start", f"PYTHONHASHSEED={node_id}"] if has_own_seeds else []
+            self.servers[node_id] = Server(arguments, directory / f"node-{node_id}.log", cwd=cwd, prefix=prefix)
 
     def _id_and_peers(self, node_id: int) -> list[object]:
         arguments: list[object] = ["--node-id", node_id]
@@ -236,8 +241,9 @@ class Servers:
 
     def close(self) -> None:
         """Kill all processes."""
-        for server in self.servers.values():
-            server.close()
+        with contextlib.ExitStack() as closing:
+            for server in self.servers.values():
+                closing.callback(server.close)
 
 
 @contextlib.contextmanager

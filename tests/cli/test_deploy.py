@@ -18,7 +18,7 @@ import yaml  # type: ignore[import-untyped]
 from octopii import Config
 from octopii.cli.app import app
 from octopii.cli.exit_codes import FINAL
-from octopii.cli.node_process import grace_seconds
+from octopii.cli.serve import grace_seconds
 from octopii.cli.systemd import ServiceNotifier
 from octopii.own_entry import find_entry
 from octopii.version import __version__

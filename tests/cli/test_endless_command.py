@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from octopii.cli.exit_codes import EXIT_SLOW_STOP
-from octopii.cli.node_process import CLOSE_SECONDS
+from octopii.cli.serve import CLOSE_SECONDS
 from tests.cli.processes import TIMEOUT_SECONDS, invoke, octopii
 
 PROGRAM = """

@@ -11,9 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from octopii import BlockingClient, Config
+from octopii import BlockingClient, Config, ConfigError
+from octopii.cli import early_seed
 from octopii.cli.common import load_machine
-from octopii.cli.hash_seed import first_seed
+from octopii.cli.hash_seed import HashSeed, first_seed
 from tests.cli.processes import OCTOPII, TIMEOUT_SECONDS, Server, Servers, invoke, octopii
 from tests.cli.test_dev import Dev
 from tests.node.cluster import free_addresses
@@ -88,13 +89,7 @@ def address_of(server: Server) -> str:
 @pytest.mark.parametrize("share_a_host", [False, True])
 def test_members_agree_on_the_order_of_a_set(tmp_path, has_list, share_a_host):
     """They also do when they replay it after a crash. Each process keeps its id, and says once that it listens."""
-    servers = Servers(tmp_path, extra=MACHINE, cwd=tmp_path)
-    for node_id, address in servers.addresses.items() if has_list else ():
-        arguments = ["--members", servers.cluster, "--bind", address, *MACHINE]
-        servers.servers[node_id] = Server(arguments, tmp_path / f"{node_id}.log", cwd=tmp_path)
-    if not share_a_host:  # each begins with a seed of its own
-        for node_id, server in servers.servers.items():
-            server._command[:0] = ["env", "OCTOPII_RESTARTED=at-start", f"PYTHONHASHSEED={node_id}"]
+    servers = Servers(tmp_path, extra=MACHINE, cwd=tmp_path, has_member_list=has_list, has_own_seeds=not share_a_host)
     try:
         servers.start()
         restarts = sum(server.log.count("restarts, to join") for server in servers.servers.values())
@@ -207,14 +202,67 @@ def test_serve_loads_the_node_only_after_its_restart(server, monkeypatch):
             client.read_index()
         server.end()
         assert server.log.count(" octopii.config\n") == 2 * starts
-        for module in ("octopii.node.driver", "octopii.client.client", "octopii.replica.apply.applier"):
+        for module in ("typer.main", "octopii.node.driver", "octopii.client.driver", "octopii.replica.apply.applier"):
             assert server.log.count(f" {module}\n") == starts
 
 
-@pytest.mark.parametrize("members", ["127.0.0.1:5001", "a.example:5001,b.example:5001"])
-def test_first_seed_is_random_unless_several_nodes_share_loopback(members):
+@pytest.mark.parametrize(
+    "options",
+    [
+        "",
+        "--node-id=2 --peer 1=127.0.0.1:1 --peer=3=127.0.0.1:3 --http 127.0.0.1:0",
+        "--members 127.0.0.1:1,127.0.0.1:2 --bind 127.0.0.1:2 --insecure-views",
+        "--members a.example:1,b.example:1 --advertise b.example:1 --insecure",
+        "--bind 0.0.0.0:1 --advertise a.example:1 --tls-ca ca --tls-cert cert --tls-key key --data-dir ~/data",
+        "--config node.toml",
+        "--config node.toml --data-dir first --data-dir last",
+    ],
+)
+def test_early_restart_reads_the_options_as_serve_does(tmp_path, monkeypatch, options):
+    """Otherwise the node would restart twice."""
+    found = []
+
+    def match_node(_seed, config, file):
+        found.append((config.effective_data_dir, config.members, config.peers, config.bind_addr, config.uses_tls, file))
+        raise ConfigError("far enough")
+
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "node.toml").write_text("node_id = 7")
+    monkeypatch.setattr(HashSeed, "match_node", match_node)
+    monkeypatch.setattr(early_seed, "may_restart", lambda: True)
+    monkeypatch.setattr("octopii.cli.serve.server_context", lambda _: None)
+    early_seed.maybe_restart_early(options.split())
+    invoke("serve", *options.split())
+    early, late = found
+    assert early == late
+
+
+@pytest.mark.parametrize(
+    "options", ["--bind", "--node-id one", "--peer 2", "--config=", "--insecure=yes", "-", "-=1", "--=1"]
+)
+def test_early_restart_leaves_bad_options_to_serve(monkeypatch, capsys, options):
+    """It neither prints an error nor exits."""
+    monkeypatch.setattr(early_seed, "may_restart", lambda: True)
+    early_seed.maybe_restart_early(options.split())
+    assert capsys.readouterr() == ("", "")
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"members": "127.0.0.1:5001"},
+        {"members": "a.example:5001,b.example:5001", "insecure": True},
+        {
+            "members": "127.0.0.1:5001,127.0.0.1:5002",
+            "tls_ca_file": "a",
+            "tls_certificate_file": "b",
+            "tls_key_file": "c",
+        },
+    ],
+)
+def test_first_seed_is_random_unless_several_nodes_share_loopback_without_tls(settings):
     """Other users of a host cannot compute it then."""
-    config = Config(members=members, insecure=True)
+    config = Config(**settings)
     assert len({first_seed(config) for _ in range(3)}) > 1
 
 

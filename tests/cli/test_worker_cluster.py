@@ -8,7 +8,7 @@ import pytest
 from sqlalchemy import create_engine
 
 from octopii import BlockingClient, ConfigError
-from octopii.cli.cluster_options import Cluster
+from octopii.cli.common import Cluster
 from tests.cli.processes import TIMEOUT_SECONDS, Server, WorkerProcess
 from tests.node.certificates import Certificates
 from tests.node.cluster import free_addresses

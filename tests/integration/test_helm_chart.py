@@ -13,7 +13,7 @@ import pytest
 import yaml  # type: ignore[import-untyped]
 
 from octopii import Config
-from octopii.cli.node_process import grace_seconds
+from octopii.cli.serve import grace_seconds
 from tests.cli.processes import OCTOPII
 from tests.documents import BLOCKS, blocks
 from tests.integration.kubernetes.control_plane import CHART, ApiError, ControlPlane, control_plane, run_helm, wait_for

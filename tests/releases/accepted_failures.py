@@ -31,11 +31,7 @@ class AcceptedFailure:
         return f"accepted, because {self.reason.value}: {self.explanation}"
 
 
-ACCEPTED: dict[str, AcceptedFailure] = {
-    "tests/cli/test_worker_cluster.py": AcceptedFailure(
-        Reason.USES_INTERNALS, "It imports `Cluster`, which has moved from `cli/common.py` to `cli/cluster_options.py`."
-    ),
-}
+ACCEPTED: dict[str, AcceptedFailure] = {}
 """By pytest's node id in the last release. Empty it when you add a release to `COMMITS`. For example:
 
     "tests/sql/test_pages.py::test_x[1]": AcceptedFailure(Reason.USES_INTERNALS, "It patches a limit that has moved."),

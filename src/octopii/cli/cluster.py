@@ -5,8 +5,15 @@ from typing import Annotated
 import msgspec
 import typer
 
-from octopii.cli.cluster_options import Cluster, cluster_command
-from octopii.cli.common import JsonOption, argument_bytes, print_change, print_json, print_result
+from octopii.cli.common import (
+    Cluster,
+    JsonOption,
+    argument_bytes,
+    cluster_command,
+    print_change,
+    print_json,
+    print_result,
+)
 from octopii.cli.terminal import print_json_text, print_text
 from octopii.cli.typed_calls import load_method, parse_arguments, printable_result, with_key, with_whole_result
 from octopii.errors import ConfigError

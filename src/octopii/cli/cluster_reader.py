@@ -10,7 +10,7 @@ from functools import partial
 from types import TracebackType
 from typing import Any
 
-from octopii.cli.cluster_options import Cluster
+from octopii.cli.common import Cluster
 from octopii.client.client import BlockingClient
 from octopii.errors import ConfigError, NoLeader, OctopiiError, RefusedError, WrongCluster
 

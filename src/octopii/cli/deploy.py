@@ -5,9 +5,8 @@ from typing import Annotated, Final
 
 import typer
 
-from octopii.cli.cluster_options import Cluster, cluster_command
 from octopii.cli.cluster_reader import STATUS_TIMEOUT, ClusterReader, Node
-from octopii.cli.common import JsonOption, fail, print_change
+from octopii.cli.common import Cluster, JsonOption, cluster_command, fail, print_change
 from octopii.cli.exit_codes import EXIT_FAILED
 from octopii.cli.rollout import is_standby
 

@@ -6,7 +6,9 @@ import ssl
 import time
 from collections.abc import Mapping
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
 
 from octopii.base.network import is_loopback, parse_address
 from octopii.config import Config
@@ -17,6 +19,17 @@ from octopii.node.certificate import server_context
 
 if TYPE_CHECKING:
     from octopii.http import HttpServer
+
+HttpOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="HOST:PORT", help="Serve the status page, probes, metrics and calls over HTTP; see docs/http.md."
+    ),
+]
+InsecureViewsOption = Annotated[
+    bool,
+    typer.Option("--insecure-views", help="Without TLS, let other hosts see and change jobs on the status page."),
+]
 
 
 def http_server(

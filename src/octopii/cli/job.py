@@ -9,8 +9,7 @@ from typing import Annotated, Final, Literal
 import msgspec
 import typer
 
-from octopii.cli.cluster_options import Cluster, cluster_command
-from octopii.cli.common import JsonOption, fail, print_change
+from octopii.cli.common import Cluster, JsonOption, cluster_command, fail, print_change
 from octopii.cli.exit_codes import EXIT_FAILED, EXIT_USAGE
 from octopii.cli.json_values import json_from_value
 from octopii.cli.terminal import one_line, print_error, print_text

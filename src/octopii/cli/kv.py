@@ -11,8 +11,16 @@ from typing import Annotated, Any, Final, cast
 
 import typer
 
-from octopii.cli.cluster_options import Cluster, cluster_command
-from octopii.cli.common import JsonOption, argument_bytes, duration_option, fail, print_json, print_result
+from octopii.cli.common import (
+    Cluster,
+    JsonOption,
+    argument_bytes,
+    cluster_command,
+    duration_option,
+    fail,
+    print_json,
+    print_result,
+)
 from octopii.cli.exit_codes import EXIT_FAILED, EXIT_USAGE, exit_code_for
 from octopii.cli.terminal import print_json_text, write_bytes
 from octopii.client.api.calls import blocking

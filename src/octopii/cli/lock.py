@@ -14,8 +14,7 @@ from typing import Annotated
 
 import typer
 
-from octopii.cli.cluster_options import Cluster, cluster_command
-from octopii.cli.common import duration_option, fail
+from octopii.cli.common import Cluster, cluster_command, duration_option, fail
 from octopii.cli.exit_codes import EXIT_FAILED, EXIT_UNAVAILABLE, EXIT_USAGE
 from octopii.cli.processes import running_processes
 from octopii.cli.stop_requests import WAKE_SECONDS, StopRequests

@@ -4,8 +4,7 @@ import msgspec
 from rich.table import Table
 
 from octopii import BlockingClient
-from octopii.cli.cluster_options import Cluster, cluster_command
-from octopii.cli.common import JsonOption, print_json, table_console
+from octopii.cli.common import Cluster, JsonOption, cluster_command, print_json, table_console
 from octopii.cli.terminal import escape_controls
 from octopii.client.api.calls import blocking
 from octopii.client.api.lock_list import LockInfo, find_holder

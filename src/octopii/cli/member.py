@@ -11,8 +11,16 @@ from typing import Annotated, Any, Final
 import typer
 from rich.table import Table
 
-from octopii.cli.cluster_options import Cluster, cluster_command
-from octopii.cli.common import JsonOption, fail, one_line_errors, print_change, print_json, table_console
+from octopii.cli.common import (
+    Cluster,
+    JsonOption,
+    cluster_command,
+    fail,
+    one_line_errors,
+    print_change,
+    print_json,
+    table_console,
+)
 from octopii.cli.exit_codes import EXIT_FAILED, EXIT_NOT_APPLIED, EXIT_USAGE
 from octopii.cli.terminal import escape_controls
 from octopii.client.api.operations import promote_learner, remove_node

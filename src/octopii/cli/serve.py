@@ -2,49 +2,66 @@
 
 Standard output gets one line, when the node listens. Log output goes to standard error. It has only what an operator
 needs to know, and stays empty while everything works.
-
-This module reads the settings, and decides the hash seed. That may restart the process, which then repeats all of its
-imports. So whatever needs a node or a client belongs in `node_process.py`.
 """
 
+import contextlib
+import errno
+import os
+import signal
+import socket
+import sys
+import threading
+import time
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from types import FrameType
+from typing import Annotated, Any, Literal, NoReturn
 
 import typer
 
-from octopii.base.network import split_addresses
-from octopii.cli.common import DEFAULT_MACHINE, RenamedFromOption, file_option, one_line_errors
-from octopii.cli.hash_seed import HashSeed, first_seed
-from octopii.cli.imports import frozen_imports
-from octopii.cli.log_output import LogFormatOption, set_up_logging
+from octopii.cli.common import DEFAULT_MACHINE, fail, file_option, load_machine, one_line_errors
+from octopii.cli.exit_codes import (
+    EXIT_LOG,
+    EXIT_NETWORK,
+    EXIT_REFUSED,
+    EXIT_SLOW_STOP,
+    EXIT_USAGE,
+    exit_code_for,
+)
+from octopii.cli.hash_seed import HashSeed, hold_signals, release_signals
+from octopii.cli.http import HttpOption, InsecureViewsOption, http_server
+from octopii.cli.log_output import LogFormatOption, OwnOutput, set_up_logging
+from octopii.cli.offline import RenamedFromOption
+from octopii.cli.restore import DISK_ERRORS, Restore
+from octopii.cli.settings import parse_peers, parse_tls_clients, read_settings
+from octopii.cli.systemd import ServiceNotifier
 from octopii.config import Config
-from octopii.errors import ConfigError
-from octopii.own_entry import with_own_entry
+from octopii.errors import CorruptLogError, ShuttingDown
+from octopii.node import BlockingNode
+from octopii.node.archive import open_archive
+from octopii.node.certificate import server_context
+from octopii.node.collector import limit_gc_pauses
+from octopii.node.descriptors import raise_descriptor_limit
+from octopii.node.driver import OtherHashSeed, Readmitted
+from octopii.node.memory import limit_retained_memory
+from octopii.replica.core.node_logger import NodeLogger
+from octopii.state_machine import StateMachine
 
+CLOSE_SECONDS = 5.0
+"""Seconds after `stop_timeout` for closing the node; then the process exits without it."""
 
-def parse_peers(peers: list[str]) -> dict[int, str]:
-    """Parse "2=HOST:PORT" options; raises `ConfigError`."""
-    found: dict[int, str] = {}
-    for text in peers:
-        node_id, equals, address = text.partition("=")
-        if not equals or not node_id.isascii() or not node_id.isdigit():
-            raise ConfigError(f'--peer has to be "ID=HOST:PORT", not {text!r}', field="peers")
-        if int(node_id) in found:
-            raise ConfigError(f"--peer names node {node_id} twice", field="peers")
-        found[int(node_id)] = address
-    return found
+_EXIT_SECONDS = 10.0
+"""Further seconds that a service manager should leave to the process: a large state takes a while to free."""
 
+_WATCH_SECONDS = 0.5
+"""Interval at which a running node is checked for failures."""
 
-def parse_tls_clients(options: list[str]) -> dict[str, str]:
-    """Parse "NAME=ROLE,..." options; raises `ConfigError`."""
-    found: dict[str, str] = {}
-    for text in split_addresses(",".join(options)):
-        name, equals, role = map(str.strip, text.rpartition("="))
-        if not equals:
-            raise ConfigError(f'--tls-clients has to be "NAME=ROLE,...", not {text!r}', field="tls_clients")
-        if found.setdefault(name, role) != role:
-            raise ConfigError(f"--tls-clients gives {name!r} two roles; keep one", field="tls_clients")
-    return found
+_UNUSABLE_ADDRESSES = {
+    errno.EADDRINUSE: "it is in use by another process",
+    errno.EADDRNOTAVAIL: "it is not an address of this host",
+    errno.EACCES: "this user is not permitted to listen there",
+}
 
 
 TlsNodeNamesOption = Annotated[
@@ -54,16 +71,6 @@ TlsNodeNamesOption = Annotated[
 TlsClientsOption = Annotated[
     list[str] | None,
     typer.Option(metavar="NAME=ROLE,...", help="Names in clients' certificates, each with read, write or admin."),
-]
-HttpOption = Annotated[
-    str | None,
-    typer.Option(
-        metavar="HOST:PORT", help="Serve the status page, probes, metrics and calls over HTTP; see docs/http.md."
-    ),
-]
-InsecureViewsOption = Annotated[
-    bool,
-    typer.Option("--insecure-views", help="Without TLS, let other hosts see and change jobs on the status page."),
 ]
 MembersOption = Annotated[
     str | None,
@@ -183,30 +190,221 @@ def serve(
             overrides["peers"] = parse_peers(peer)
         if tls_clients:
             overrides["tls_clients"] = parse_tls_clients(tls_clients)
-        chosen = _read_settings(config, overrides)
+        chosen = read_settings(config, overrides)
+        server_context(chosen)  # report bad TLS files before creating the data directory
+        open_archive(chosen)
         seed = HashSeed()
-        seed.match(chosen.effective_data_dir, if_empty=seed.id_prefix or first_seed(chosen), settings=config)
-        with frozen_imports():
-            from octopii.cli.node_process import run_node
-
-        run_node(
-            chosen,
-            state_machine,
-            seed,
-            output,
-            renamed_from=renamed_from,
-            skip_entries=skip_entry or [],
-            backup=restore,
-            http=http,
-            insecure_views=insecure_views,
+        seed.match_node(chosen, config)
+        new_node = partial(BlockingNode, chosen, skip_entries=frozenset(skip_entry or ()), renamed_from=renamed_from)
+        replay = [f"--state-machine={state_machine}", *(f"--skip-entry={each}" for each in skip_entry or ())]
+        replay += ["--accept-replay"] * chosen.accept_replay + [f"--renamed-from={renamed_from}"]
+        restorer = None if restore is None else Restore(str(restore), seed.id_prefix, replay)
+        _serve(
+            new_node, state_machine, chosen, seed, output, restore=restorer, http=http, insecure_views=insecure_views
         )
 
 
-def _read_settings(file: Path | None, options: dict[str, Any]) -> Config:
-    """Combine the settings file with the options, and find the node's entry in the member list."""
-    config = Config.from_toml(file, **options) if file is not None else Config(**options)
-    if config.members and "node_id" in options:
-        raise ConfigError("with --members, the cluster assigns the ids: remove --node-id", field="node_id")
-    if config.rolling_deploys is None:
-        config = config.replace(rolling_deploys=True)
-    return with_own_entry(config, may_choose_bind=file is None and "bind_addr" not in options)
+def _serve(
+    new_node: Callable[[StateMachine], BlockingNode],
+    state_machine: str,
+    config: Config,
+    seed: HashSeed,
+    output: OwnOutput,
+    *,
+    restore: Restore | None,
+    http: str | None,
+    insecure_views: bool,
+) -> None:
+    """Load the state machine, and run nodes with it until a signal comes."""
+    stop = _StopSignal()
+    if seed.has_listened:
+        stop.install(config)
+        release_signals()
+    loaded = load_machine(state_machine)
+    output.attach()  # its module may have set up logging
+    if restore is not None:
+        if restore.is_archive:  # its export has to end with this process
+            stop.install(config)
+        restore.prepare(config, stop.received)
+    is_quiet = seed.has_listened  # it has said all that before its restart
+    if not is_quiet:
+        _report_missing_tls(NodeLogger(config.node_id, time.monotonic), config)
+    while not stop.received:  # again if the cluster has taken back a node that it had removed
+        node = new_node(loaded)
+        node._thread.id_prefix = seed.id_prefix
+        if restore is not None and config.members:
+            node._thread.restore = restore
+        _run(node, config, http, stop, seed, restore, is_quiet=is_quiet, insecure_views=insecure_views)
+        is_quiet = False
+        loaded = loaded if stop.received else load_machine(state_machine)
+
+
+class _StopSignal:
+    """Notes SIGTERM and SIGINT."""
+
+    def __init__(self) -> None:
+        self.received: list[int] = []
+        self._running = threading.Lock()  # no `Event`: its `set` waits for a lock that the interrupted `wait` may hold
+        self._running.acquire()
+        self.interrupt: Callable[[], None] | None = None
+        """Ends what the main thread waits for instead of `wait`."""
+
+    def install(self, config: Config) -> None:
+        """Handle the signals from now on."""
+        for number in (signal.SIGTERM, signal.SIGINT):
+            signal.signal(number, self.handle)
+        if config.uses_tls:  # tools send it after they have renewed a certificate; the node notices that by itself
+            signal.signal(signal.SIGHUP, lambda _number, _frame: None)
+
+    def handle(self, number: int, _frame: FrameType | None) -> None:
+        """The signal handler."""
+        self.received.append(number)  # logging here could wait for a lock that the interrupted code holds
+        if self.interrupt is not None:
+            self.interrupt()
+        with contextlib.suppress(RuntimeError):  # a second signal
+            self._running.release()
+
+    def wait(self, seconds: float) -> bool:
+        """Return whether a signal has come within this time."""
+        return self._running.acquire(timeout=seconds)
+
+
+def _report_missing_tls(logger: NodeLogger, config: Config) -> None:
+    """Log who has access to a node without TLS."""
+    text = "has no TLS, so everyone %s is an administrator of the cluster; see octopii certs --help"
+    if config.uses_tls:
+        return
+    if config.insecure:
+        logger.warning(text, f"who can connect to {config.bind_addr}")
+    else:
+        logger.info(text, "on this host")
+
+
+def _run(
+    node: BlockingNode,
+    config: Config,
+    http: str | None,
+    stop: _StopSignal,
+    seed: HashSeed,
+    restore: Restore | None,
+    *,
+    is_quiet: bool,
+    insecure_views: bool,
+) -> None:
+    """Start the node, watch it, and shut it down. The HTTP server runs all the time, so that probes get a reason."""
+    server = http_server(node, config, http, insecure_views=insecure_views)
+    with contextlib.ExitStack() as closing:
+        if restore is not None:
+            closing.callback(restore.close)
+        try:
+            started = closing.enter_context(server)
+        except OSError as error:
+            _cannot_listen(error, str(http), "--http")
+        url = started.url if started is not None else ""
+        _start(node, config, stop)
+        address = node._thread.first_address
+        if not is_quiet:
+            print(f"node {node.id} listens on {address}{url and f', status page: {url}'}", flush=True)
+        _watch(node, stop, restore)
+    if isinstance(node.failure, OtherHashSeed):
+        hold_signals()
+        if not stop.received:
+            NodeLogger(node.id, time.monotonic).info("restarts, to join its cluster with the same hash seed")
+            same_ports = _keep_port("--bind", config.bind_addr, address) + _keep_port("--http", http, url.rstrip("/"))
+            seed.restart_to_join(node.failure.cluster_id, same_ports)
+
+
+def _keep_port(option: str, given: str | None, announced: str) -> list[str]:
+    """Return the option for listening on the announced port again, if the system has chosen that."""
+    host, _, port = (given or "").rpartition(":")
+    return [f"{option}={host}:{announced.rpartition(':')[2]}"] if port == "0" else []
+
+
+def _start(node: BlockingNode, config: Config, stop: _StopSignal) -> None:
+    raise_descriptor_limit()
+    limit_retained_memory()
+    limit_gc_pauses()
+    stop.install(config)
+    stop.interrupt = node._thread.request_stop  # a start may wait long for the state of another member
+    try:
+        node.start()
+    except OSError as error:
+        _cannot_start(error, config)
+    except ShuttingDown:
+        if stop.received:
+            raise typer.Exit from None
+        raise
+    finally:
+        stop.interrupt = None
+
+
+def _watch(node: BlockingNode, stop: _StopSignal, restore: Restore | None) -> None:
+    """Report to systemd until a signal comes or the node fails, and shut the node down."""
+    config = node._thread.config
+    notifier, status = ServiceNotifier(os.environ), dict[str, Any]()
+    while not stop.wait(_WATCH_SECONDS):
+        config = node._thread.config  # with a member list, the id may have changed
+        if node.failure is not None:
+            failure = node.failure
+            _shut_down(node, config)
+            if isinstance(failure, Readmitted | OtherHashSeed):
+                return
+            if isinstance(failure, CorruptLogError):  # it may be in the part that can be repaired
+                text = "start it again: it repairs its log from the other members, or names the remedy"
+                fail(f"node {config.node_id} has stopped: {failure}; {text}", EXIT_LOG)
+            fail(f"node {config.node_id} has stopped: {failure}", exit_code_for(failure))
+        try:
+            if restore is not None:
+                restore.poll_export(config)
+            status = node.status
+        except typer.Exit:
+            _shut_down(node, config)
+            raise
+        except (ShuttingDown, TimeoutError):  # look again later; if it never replies, the watchdog ends the process
+            if restore is not None and restore.is_running and status:
+                notifier.report(status)  # copying a large backup keeps the node's thread busy
+            continue
+        # A removed node may be taken back. One with another history has to be seen, and not restarted.
+        stays = (config.members and status["was_removed"]) or status["has_other_history"]
+        if status["refused"] is not None and not stays:
+            _shut_down(node, config)
+            fail(f"node {config.node_id} cannot join the cluster: {status['refused']}", EXIT_REFUSED)
+        notifier.report(status)
+    NodeLogger(node.id, time.monotonic).info("received %s and stops", signal.Signals(stop.received[0]).name)
+    notifier.stopping(grace_seconds(config))
+    _shut_down(node, config)
+    if restore is not None:
+        restore.poll_export(config, stop.received)
+
+
+def grace_seconds(config: Config) -> float:
+    """Return how long a service manager has to wait after SIGTERM. The files in `deploy/` use the same sum."""
+    return config.stop_timeout + CLOSE_SECONDS + _EXIT_SECONDS
+
+
+def _shut_down(node: BlockingNode, config: Config) -> None:
+    """Shut down gracefully. If that takes too long, for example because a disk hangs, exit; the log recovers later."""
+    ending = threading.Thread(target=node.shutdown, name="shutdown", daemon=True)
+    ending.start()
+    seconds = config.stop_timeout + CLOSE_SECONDS
+    ending.join(seconds)
+    if ending.is_alive():
+        text = f"octopii: node {config.node_id} did not shut down within {seconds:g} s; exiting without it"
+        print(text, file=sys.stderr, flush=True)
+        os._exit(EXIT_SLOW_STOP)  # `sys.exit` would wait for the thread that hangs
+
+
+def _cannot_start(error: OSError, config: Config) -> NoReturn:
+    """Print why the operating system refused to let the node start, and exit."""
+    if error.filename is None and (error.errno in _UNUSABLE_ADDRESSES or isinstance(error, socket.gaierror)):
+        _cannot_listen(error, config.bind_addr, "--bind")
+    if error.errno in DISK_ERRORS:
+        fail(f"node {config.node_id} cannot start in {config.effective_data_dir}: {error}; check its disk", EXIT_LOG)
+    fail(f"node {config.node_id} cannot start in {config.effective_data_dir}: {error}; check --data-dir", EXIT_USAGE)
+
+
+def _cannot_listen(error: OSError, address: str, option: str) -> NoReturn:
+    """Print why the operating system does not let the process listen on an address, and exit."""
+    reason = _UNUSABLE_ADDRESSES.get(error.errno or 0)
+    remedy = f"{error.strerror}; check {option}" if reason is None else f"{reason}; choose another {option}"
+    fail(f"cannot listen on {address}: {remedy}", EXIT_NETWORK)

@@ -13,9 +13,8 @@ from rich.table import Table
 from rich.text import Text
 
 from octopii.base.advice import removal_advice
-from octopii.cli.cluster_options import Cluster, cluster_command
 from octopii.cli.cluster_reader import STATUS_TIMEOUT, ClusterReader, Node
-from octopii.cli.common import JsonOption, fail, print_json, table_console
+from octopii.cli.common import Cluster, JsonOption, cluster_command, fail, print_json, table_console
 from octopii.cli.exit_codes import EXIT_FAILED, EXIT_NOT_APPLIED, EXIT_REFUSED
 from octopii.cli.rollout import describe_rollout, is_standby, waits_for_operator
 from octopii.cli.terminal import escape_controls

@@ -6,8 +6,7 @@ from typing import Annotated
 
 import typer
 
-from octopii.cli.cluster_options import Cluster, cluster_command
-from octopii.cli.common import JsonOption, fail
+from octopii.cli.common import Cluster, JsonOption, cluster_command, fail
 from octopii.cli.exit_codes import EXIT_FAILED, EXIT_REJECTED, exit_code_for
 from octopii.errors import ConfigError, OctopiiError
 
