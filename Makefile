@@ -23,6 +23,7 @@
 PYTHON ?= $(shell /usr/bin/python3.11 -c 'import ensurepip' 2>/dev/null && echo /usr/bin/python3.11 \
 	|| command -v python3.11 || command -v python3)
 VENV   ?= .venv
+$(if $(strip $(VENV)),,$(error VENV is empty: name a directory, or unset the variable))
 BIN    := $(VENV)/bin
 # Order and random data of the tests follow from this number: `make test SEED=7`, or `SEED=random` for a new one.
 SEED   ?= 1
@@ -62,7 +63,7 @@ PORTABLE := tests/typed tests/test_state_machine.py tests/machine_api/test_snaps
 # Large cases in these files. They do not depend on the version, and `make integration` runs them once.
 NOT_PORTABLE := tests/cli/sql/test_dumps.py::test_a_database_above_the_size_of_a_command \
 	tests/test_docs.py::test_the_story_in_the_page_on_simulation_is_such_as_its_program_tells
-# What a new Python is most likely to break, for `make test-newest-python`.
+# What a new Python is most likely to break, for `make test-newest-python`. Its environment has no gevent.
 FRAGILE := tests/test_interpreter.py tests/program tests/client/test_exit.py tests/typed/test_annotations.py \
 	tests/typed/test_short_annotations.py tests/django/test_functions.py tests/django/test_patterns.py
 # The parts that work without a real node, for `make test-quick`. Pytest refuses a path that no longer exists.
@@ -111,7 +112,8 @@ install: $(VENV)/.ready
 $(BIN)/pip:
 	$(require_python)
 	python=$$("$(PYTHON)" -c 'import os, sys; print(os.path.realpath(sys.executable))') \
-		&& rm -rf $(BIN)/python $(BIN)/python3* $(VENV)/lib/python3*/site-packages/pip-*.dist-info \
+		&& if test -f "$(VENV)/pyvenv.cfg"; then \
+			rm -rf "$(BIN)"/python "$(BIN)"/python3* "$(VENV)"/lib/python3*/site-packages/pip-*.dist-info; fi \
 		&& "$$python" -m venv $(VENV)
 
 # Built beside a stamp, so that an install that was cut short is done again. Wheels only: nothing is compiled.
@@ -196,15 +198,15 @@ pythons:
 			micromamba create --quiet --yes --prefix "$(CONDA)/python$$version" \
 				--override-channels --channel conda-forge "python=$$version"; \
 		else \
-			echo "make: Python $$version is missing: install it, or install micromamba" >&2; \
+			echo "make: Python $$version is missing: install it, or install micromamba" >&2; exit 1; \
 		fi; \
 	done
 
 # Without micromamba, this takes the newest Python that the host has. The inner make looks for it, after the install.
 test-newest-python:
-	@$(MAKE) --no-print-directory pythons VERSIONS=$(lastword $(VERSIONS))
+	@$(MAKE) --no-print-directory pythons VERSIONS=$(lastword $(VERSIONS)) || ! command -v micromamba >/dev/null
 	@$(MAKE) --no-print-directory test-all PYTHONS='$$(lastword $$(PYTHON) $$(FOUND_PYTHONS))' \
-		ARGS="$(checks_options) -n 2 -m 'not heavy' $(FRAGILE) $(ARGS)"
+		ARGS="$(checks_options) -n 2 -m 'not heavy' -k 'not gevent' $(FRAGILE) $(ARGS)"
 
 test-last-release: $(VENV)/.ready-integration
 	$(BIN)/python -m tests.releases.last_release $(ARGS)

@@ -1,10 +1,11 @@
 """The fixture for clusters of processes returns when all nodes are ready, and tells a crash from a timeout."""
 
+import os
 import signal
 
 import pytest
 
-from tests.cli.processes import running_cluster
+from tests.cli.processes import Server, running_cluster
 from tests.http.requests import request
 from tests.readiness import why_not_ready
 
@@ -25,10 +26,9 @@ def test_readiness_needs_a_voter_that_serves_and_has_caught_up(change, reason):
 
 
 @pytest.mark.integration
-def test_running_cluster_yields_ready_nodes_and_kills_them(tmp_path, monkeypatch):
+def test_running_cluster_yields_ready_nodes_and_kills_them(tmp_path):
     """The first probe of each node succeeds, although two nodes had to restart with the cluster's hash seed."""
-    monkeypatch.delenv("PYTHONHASHSEED", raising=False)
-    with running_cluster(tmp_path, has_http=True, has_member_list=True) as cluster:
+    with running_cluster(tmp_path, has_http=True, has_member_list=True, has_own_seeds=True) as cluster:
         assert [request(url, "/readyz").status for url in cluster.urls.values()] == [200] * 3
     assert [server.process.returncode for server in cluster.servers.values()] == [-signal.SIGKILL] * 3
 
@@ -52,3 +52,12 @@ def test_start_cluster_fails_with_the_log_of_a_node_that_cannot_start(start_clus
     with pytest.raises(AssertionError, match="no_such_module") as failure:
         start_cluster(1, extra=("--state-machine", "no_such_module:Shop"))
     assert failure.type is AssertionError
+
+
+def test_server_fails_the_test_at_its_end_if_it_has_crashed(tmp_path):
+    """Otherwise the test would only fail with a call's timeout, and could be repeated."""
+    server = Server((), tmp_path / "log", prefix=["sh", "-c", "echo a bug >&2; exit 70"])
+    server.spawn()
+    os.waitid(os.P_PID, server.process.pid, os.WEXITED | os.WNOWAIT)
+    with pytest.raises(AssertionError, match=r"crashed with status 70:\s+a bug"):
+        server.close()

@@ -19,7 +19,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          fetch-depth: 0 # the upgrade test takes the last release from the history
+          fetch-depth: 0 # some tests take earlier releases from the history
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:

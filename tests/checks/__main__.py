@@ -3,6 +3,7 @@
 import argparse
 import fnmatch
 import hashlib
+import os
 import signal
 import sys
 
@@ -11,7 +12,7 @@ from tests.checks.steps import StepRunner, format_duration
 from tests.tidy import ROOT, project_files
 
 RECORDS = ROOT / "build" / "release-check"
-"""Has a file for each shard that has passed: the hash of the project's files, and then the results of its steps."""
+"""Has a file for each shard that has passed: the hash of its inputs, and then the results of its steps."""
 
 
 def run_gate(commands: list[str]) -> bool:
@@ -29,8 +30,8 @@ def run_shards(patterns: list[str]) -> bool:
     summary = []
     failed = []
     for name in _select(patterns):
-        files = _hash_files()
-        if _passed_with(name) == files:
+        inputs = _hash_inputs()
+        if _passed_with(name) == inputs:
             summary.append(f"{name}: has passed with these files; to run it again, delete {RECORDS / name}")
             continue
 
@@ -42,7 +43,7 @@ def run_shards(patterns: list[str]) -> bool:
         summary.append(f"{name}:\n{lines}")
         if all(result.has_passed for result in results):
             RECORDS.mkdir(parents=True, exist_ok=True)
-            (RECORDS / name).write_text(f"{files}\n{lines}\n")
+            (RECORDS / name).write_text(f"{inputs}\n{lines}\n")
         else:
             failed.append(name)
 
@@ -54,7 +55,7 @@ def run_shards(patterns: list[str]) -> bool:
 
 def list_shards(patterns: list[str]) -> bool:
     """Print the name of each shard, and whether it has passed."""
-    states = {None: "not passed yet", _hash_files(): "passed"}
+    states = {None: "not passed yet", _hash_inputs(): "passed"}
     for name in _select(patterns):
         print(f"{name:18}{states.get(_passed_with(name), 'passed before the last change')}")
     return True
@@ -72,14 +73,15 @@ def _select(patterns: list[str]) -> list[str]:
 
 
 def _passed_with(name: str) -> str | None:
-    """Return the hash of the files with which a shard has passed."""
+    """Return the hash of the inputs with which a shard has passed."""
     record = RECORDS / name
     return record.read_text().partition("\n")[0] if record.exists() else None
 
 
-def _hash_files() -> str:
+def _hash_inputs() -> str:
     digests = [(path, hashlib.sha256((ROOT / path).read_bytes()).hexdigest()) for path in project_files()]
-    return hashlib.sha256(repr(digests).encode()).hexdigest()
+    choices = [os.environ.get(name) for name in ("PYTHON", "SEED")]
+    return hashlib.sha256(repr([digests, choices]).encode()).hexdigest()
 
 
 def main() -> None:

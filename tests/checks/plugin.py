@@ -10,11 +10,15 @@ from pathlib import Path
 
 import pytest
 
+from octopii import JobNotFinished, LockTimeout
 from tests.checks.shards import TABLES, find_part, slice_names
 from tests.checks.steps import OUTCOMES_FILE, REPEAT_FILE, Outcomes
-from tests.waiting import WaitTimeout
+from tests.waiting import SlowStart
 
-TIMEOUTS = (TimeoutError, WaitTimeout, subprocess.TimeoutExpired)
+TIMEOUTS = (TimeoutError, SlowStart, subprocess.TimeoutExpired)
+
+RESULTS = (JobNotFinished, LockTimeout)
+"""These are a `TimeoutError` too, but a lost job or a lock that was never released looks the same."""
 
 TABLE_OF_PART = {
     each: table for table in TABLES.values() for name, part in table.items() for each in slice_names(name, part)
@@ -63,36 +67,45 @@ def pytest_runtest_makereport(item, call):
 
 
 class Recorder:
-    """Writes the `Outcomes` of a run that has reached its end."""
+    """Writes the `Outcomes` of a run.
+
+    If all of its failures are timeouts, pytest exits with 0 and leaves the verdict to the step. So any other status
+    is final, even that of a crash after the last test.
+    """
 
     def __init__(self, path):
         self._path = path
         self._outcomes = Outcomes()
+        self._has_other_failure = False
 
     def pytest_collectreport(self, report):
-        self._outcomes.other_failures += report.failed
+        self._has_other_failure |= report.failed
+        self._outcomes.skipped += report.skipped
 
     def pytest_testnodedown(self, error):
-        self._outcomes.other_failures += error is not None
+        self._has_other_failure |= error is not None
 
     def pytest_runtest_logreport(self, report):
         self._outcomes.skipped += report.skipped and not hasattr(report, "wasxfail")
         if not report.failed:
             return
         if not hasattr(report, "timed_out_test"):
-            self._outcomes.other_failures += 1
+            self._has_other_failure = True
         elif report.timed_out_test not in self._outcomes.timed_out:  # its teardown may time out too
             self._outcomes.timed_out.append(report.timed_out_test)
 
     def pytest_sessionfinish(self, session, exitstatus):
+        with self._path.open("x") as file:  # a second run in one step must not hide the timeouts of the first
+            json.dump(dataclasses.asdict(self._outcomes), file)
         has_stopped_early = session.shouldfail or session.shouldstop
-        if exitstatus in (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED) and not has_stopped_early:
-            self._path.write_text(json.dumps(dataclasses.asdict(self._outcomes)))
+        has_only_timeouts = self._outcomes.timed_out and not self._has_other_failure
+        if exitstatus == pytest.ExitCode.TESTS_FAILED and has_only_timeouts and not has_stopped_early:
+            session.exitstatus = pytest.ExitCode.OK
 
 
 def _is_only_timeout(error, timeouts):
     """Whether this is a timeout that hides no other error, as a timeout in a `finally` block can."""
-    if not isinstance(error, timeouts):
+    if not isinstance(error, timeouts) or isinstance(error, RESULTS):
         return False
     while error := error.__cause__ or error.__context__:
         if not isinstance(error, (*timeouts, asyncio.CancelledError)):

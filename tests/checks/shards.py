@@ -48,12 +48,13 @@ INTEGRATION = {
             "cli/test_wal.py",
             "cli/test_hash_seed.py::test_members_agree_on_the_order_of_a_set[False-True]",
             "cli/test_restored_store.py::test_a_restored_cluster_continues_with_keys_and_locks",
+            "node/test_processes.py::test_a_killed_leader_loses_and_doubles_nothing",
             "integration/test_rolling_deploys.py::test_a_bug_fix_is_rolled_forwards_and_back_and_then_a_migration",
             "integration/test_upgrade_from_1_2.py::test_a_cluster_is_upgraded_goes_back_half_way_and_then_deploys"
             f"[{LAST_RELEASE}]",
         )
     ),
-    "command-line": Part(("cli",), programs="sqlite3"),
+    "command-line": Part(("cli",), may_skip=False),
     "manual": Part(
         (
             "integration/test_shell_blocks.py",
@@ -170,7 +171,7 @@ HEAVY = {
     "heavy-walrus": Part(("walrus",)),
     "heavy-sql": Part(("sql",), slices=2),
     "heavy-orms": Part(("django", "integration/test_sqlalchemy.py")),
-    "heavy-faults": Part(("attacks", "chaos"), programs="ip", may_repeat=False),
+    "heavy-faults": Part(("attacks", "chaos"), programs="ip"),
     "heavy-nodes": Part(("cli", "http", "integration", "node")),
     "heavy-other": Part((EVERYTHING_ELSE,)),
 }
@@ -200,9 +201,11 @@ def find_part(table: dict[str, Part], test: str) -> str:
     return names[zlib.crc32(test.encode()) % len(names)]
 
 
-def _shards_of_parts(target: str) -> dict[str, Shard]:
+def _shards_of_parts(target: str, *, may_repeat: bool = True) -> dict[str, Shard]:
     return {
-        each: Shard((f"make {target} PART={each} PROGRAMS='{part.programs}'",), part.may_skip, part.may_repeat)
+        each: Shard(
+            (f"make {target} PART={each} PROGRAMS='{part.programs}'",), part.may_skip, may_repeat and part.may_repeat
+        )
         for name, part in TABLES[target].items()
         for each in slice_names(name, part)
         if name != GATE
@@ -221,7 +224,7 @@ def _python_shard(version: str) -> Shard:
 
 SHARDS = {
     "docs": Shard(("make docs",)),
-    "last-release": Shard(("make test-last-release",)),
+    "last-release": Shard(("make programs PROGRAMS='initdb pgrep sqlite3'", "make test-last-release")),
     **_shards_of_parts("integration"),
     "floors": Shard(("make test-floors",)),
     "newest": Shard(("make test-newest",)),
@@ -237,7 +240,7 @@ SHARDS = {
     "applications-2": Shard(
         ("make programs PROGRAMS=ip", "make applications ARGS='django-allauth djangorestframework optuna jupyterhub'")
     ),
-    **_shards_of_parts("heavy"),
+    **_shards_of_parts("heavy", may_repeat=False),  # a repeat would draw other examples
     "heavy-django-6": Shard(("make pythons VERSIONS=3.12", "make test-django DJANGO_MARKS=heavy")),
 }
 """All shards, in the order in which they run."""

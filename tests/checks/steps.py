@@ -20,16 +20,15 @@ OUTCOMES_FILE = "outcomes.json"
 REPEAT_FILE = "repeat"
 """If this file exists, the plugin runs only the test that it names."""
 
-_NARROWING_VARIABLES = ("ARGS", "PART", "PYTEST_ADDOPTS", "MAKEFLAGS")
+_NARROWING_VARIABLES = ("ARGS", "DJANGO_MARKS", "DJANGO_PYTHON", "MAKEFLAGS", "PYTEST_ADDOPTS", "PYTHONS")
 """With these, a step could pass without having run all of its tests."""
 
 
 @dataclass
 class Outcomes:
-    """The tests of one run of pytest that have not passed."""
+    """The tests of one run of pytest that have timed out, or were skipped."""
 
     timed_out: list[str] = field(default_factory=list)
-    other_failures: int = 0
     skipped: int = 0
 
 
@@ -59,9 +58,9 @@ class StepRunner:
         """Run a step, with its output on the terminal."""
         print(f"\n== {command}", flush=True)
         began = time.monotonic()
-        has_passed, outcomes = _make(command)
-        result = StepResult(command, has_passed)
-        if self._may_repeat and outcomes.timed_out and not outcomes.other_failures:
+        has_succeeded, outcomes = _make(command)
+        result = StepResult(command, has_succeeded and not outcomes.timed_out)
+        if has_succeeded and outcomes.timed_out and self._may_repeat:
             self._repeat(result, outcomes.timed_out)
         if outcomes.skipped and not self._may_skip:
             result.has_passed = False
@@ -80,8 +79,8 @@ class StepRunner:
         result.has_passed = True
         for test in tests:
             print(f"\n== once more, alone: {test}", flush=True)
-            has_passed, outcomes = _make(result.command, only=test)
-            has_passed = has_passed and not outcomes.skipped
+            has_succeeded, outcomes = _make(result.command, only=test)
+            has_passed = has_succeeded and outcomes == Outcomes()
             result.has_passed &= has_passed
             result.remarks.append(f"timed out, then {'passed' if has_passed else 'FAILED'} alone: {test}")
 
@@ -92,7 +91,7 @@ def format_duration(seconds: float) -> str:
 
 
 def _make(command: str, *, only: str = "") -> tuple[bool, Outcomes]:
-    """Return whether a command has succeeded, and what its tests have reported."""
+    """Return whether a command has succeeded apart from timeouts, and what its tests have reported."""
     environment = {name: value for name, value in os.environ.items() if name not in _NARROWING_VARIABLES}
     with tempfile.TemporaryDirectory() as reports:
         if only:

@@ -49,7 +49,7 @@ def marked(expression):
 
 
 @functools.cache
-def part_of(target, test):
+def find_cached_part(target, test):
     return find_part(TABLES[target], test)
 
 
@@ -62,10 +62,10 @@ def selected_by(command):
     (options,) = re.findall(r" -m pytest (.*)", printed)
     tests = marked(re.search(r"-m '(.*?)'", options)[1]) - set(re.findall(r"--deselect (\S+)", options))
     part = re.search(r"--part=(\S+)", options)
-    return {test for test in tests if part is None or part_of(target, test) == part[1]}
+    return {test for test in tests if part is None or find_cached_part(target, test) == part[1]}
 
 
-def commands_of(*targets):
+def find_commands(*targets):
     return [command for command in COMMANDS if command.split()[1] in targets]
 
 
@@ -73,7 +73,7 @@ def commands_of(*targets):
 @with_all_tests
 def test_each_test_belongs_to_the_gate_or_to_a_shard():
     """The only test that the three targets leave out is part of `make check`."""
-    selections = [selected_by(command) for command in commands_of("test", *TABLES)]
+    selections = [selected_by(command) for command in find_commands("test", *TABLES)]
     assert all(selections)
     assert set(markers_by_test()).difference(*selections) == {"tests/test_tidy.py::test_the_tree_is_tidy"}
     assert "make check" in GATE_COMMANDS
@@ -84,7 +84,7 @@ def test_each_test_belongs_to_the_gate_or_to_a_shard():
 @pytest.mark.parametrize("target", TABLES)
 def test_each_entry_of_a_table_names_tests_that_exist(target):
     """Otherwise a renamed test would silently move into the gate, or out of it."""
-    tests = set().union(*map(selected_by, commands_of(target)))
+    tests = set().union(*map(selected_by, find_commands(target)))
     entries = [entry for part in TABLES[target].values() for entry in part.entries]
     assert len(entries) == len(set(entries))
     assert [entry for entry in entries if not any(matches(entry, test) for test in tests)] == []
@@ -122,14 +122,14 @@ def test_gate_has_the_main_guarantees(file):
 def test_commands_name_targets_and_programs_that_exist():
     """Otherwise the nightly run would be the first to notice."""
     targets = re.findall(r"^([\w-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE)
-    assert commands_of(*targets) == COMMANDS
+    assert find_commands(*targets) == COMMANDS
     programs = " ".join(re.findall(r"PROGRAMS='?([^'\n]*)", "\n".join(COMMANDS))).split()
     assert set(programs) == {*PACKAGES, *CONDA_PACKAGES}
 
 
 def test_each_application_has_a_shard():
     """The shards name them one by one."""
-    named = " ".join(shlex.split(command)[2].removeprefix("ARGS=") for command in commands_of("applications"))
+    named = " ".join(shlex.split(command)[2].removeprefix("ARGS=") for command in find_commands("applications"))
     assert sorted(named.split()) == sorted(application.name for application in APPLICATIONS)
 
 
@@ -137,3 +137,9 @@ def test_each_shard_is_in_the_table_for_contributors():
     """CONTRIBUTING.md says for which changes to run it."""
     text = (ROOT / "CONTRIBUTING.md").read_text()
     assert [name for name in SHARDS if f"`{name}`" not in text and f"`{name.rpartition('-')[0]}-*`" not in text] == []
+
+
+def test_each_further_python_has_a_shard():
+    """The gate has the oldest version."""
+    _, *versions = re.search(r"^VERSIONS := (.*)", (ROOT / "Makefile").read_text(), re.MULTILINE)[1].split()
+    assert [name for name in SHARDS if name.startswith("python-")] == [f"python-{each}" for each in versions]

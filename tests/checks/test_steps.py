@@ -16,9 +16,9 @@ test: ; $(run)
 """
 
 PRELUDE = """
-import asyncio, os, pathlib, subprocess, time
+import asyncio, atexit, os, pathlib, subprocess, time
 import pytest
-from tests.waiting import wait_until
+from tests.waiting import SlowStart, wait_until
 
 def is_first_run(name):
     with open("runs", "a") as runs:
@@ -56,7 +56,7 @@ def write_tests(tmp_path, monkeypatch):
 def test_timeouts_are_repeated_once_and_alone(write_tests):
     """The result names both outcomes of each test."""
     runs = write_tests(
-        "wait_until(bool, seconds=0)",
+        "wait_until(bool, seconds=0, error=SlowStart)",
         "subprocess.run(['sleep', '60'], timeout=0.01)",
         "asyncio.run(asyncio.wait_for(asyncio.sleep(60), 0.01))",
         "pass",
@@ -96,6 +96,8 @@ def test_second_timeout_fails_the_step(write_tests):
         ("time_out_after_a_wrong_value()", "make integration"),
         ("os._exit(1)", "make integration"),
         ("os._exit(1)", WITH_WORKER),
+        ("wait_until(lambda: 1 == 2, seconds=0)", "make integration"),
+        ("atexit.register(os._exit, 139)", "make integration"),
         ("pass", "make test"),
     ],
 )

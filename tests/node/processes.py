@@ -13,8 +13,8 @@ from typing import Any
 from octopii import Client, NotApplied, OutcomeUnknown
 from octopii.testing.cluster import FAST_SETTINGS
 from tests.node.cluster import TIMEOUT, free_addresses
-from tests.readiness import NodeProcess, wait_until_ready
-from tests.waiting import eventually, until
+from tests.readiness import NodeProcess, has_crashed_unnoticed, wait_until_ready
+from tests.waiting import SlowStart, eventually, until
 
 
 def toml(settings: dict[str, Any]) -> str:
@@ -54,7 +54,13 @@ class ProcessCluster:
             output = self.processes[node_id].stdout
             assert output is not None
             line = loop.run_in_executor(None, output.readline)
-            await until(line.done, f"node {node_id} listens", self.start_seconds, detail=partial(self.log_of, node_id))
+            await until(
+                line.done,
+                f"node {node_id} listens",
+                self.start_seconds,
+                detail=partial(self.log_of, node_id),
+                error=SlowStart,
+            )
             assert "listens on" in line.result(), self.log_of(node_id)
 
     def command(self, node_id: int) -> list[str]:
@@ -145,7 +151,9 @@ async def running_processes(directory: Path, size: int = 3, **settings: Any) -> 
         await cluster.all_joined()
         yield cluster
     finally:
+        crashed = [node_id for node_id, process in cluster.processes.items() if has_crashed_unnoticed(process)]
         cluster.kill()
+        assert not crashed, f"node {crashed[0]} has crashed:\n{cluster.log_of(crashed[0])}"
 
 
 async def retried(client: Client, command: bytes) -> bytes:

@@ -20,11 +20,17 @@ SELECTION = (
     "tests/sql/test_*.py",
     "tests/cli/sql/test_*.py",
     "tests/django/test_*.py",
+    "tests/integration/test_sql_reads.py",
+    "tests/integration/test_sqlalchemy.py",
     # Jobs and workers
     "tests/jobs/test_*.py",
     "tests/cli/test_job.py",
     "tests/cli/test_log_output.py",
     "tests/cli/test_worker*.py",
+    "tests/integration/test_job_failures.py",
+    "tests/integration/test_process_pools.py",
+    "tests/integration/test_run_once.py",
+    "tests/integration/test_worker_applications.py",
     # Clients, and their calls to real nodes
     "tests/client/**/test_*.py",
     "tests/node/test_arguments.py",
