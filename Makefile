@@ -1,7 +1,7 @@
 # The same commands on a desk and in CI. Each works first on a fresh clone, with nothing there but make and Python 3.11.
 #
 #   make demo          watch it work
-#   make test          the test suite, under 3 minutes
+#   make test          the test suite, about 3 minutes on two fast cores
 #   make test-quick    the parts below the node, about a minute
 #   make test-all      the test suite on every Python from 3.11 to 3.15 that is there
 #   make test-newest   the test suite with the newest version of every dependency
@@ -98,6 +98,7 @@ which-python:
 
 # Without site-packages (-S), where another package called `tests` would hide this project's folder.
 release-check:
+	$(if $(ARGS)$(SHARD)$(filter-out $@,$(MAKECMDGOALS)),$(error choose shards with SHARDS="NAME ..."; make shards lists them))
 	$(require_python)
 	@"$(PYTHON)" -S -m tests.checks release "$(SHARDS)"
 
@@ -254,8 +255,8 @@ programs: $(VENV)/.ready
 
 # Most of these tests wait. Those with the same `xdist_group` run one after another, on one worker.
 integration: $(VENV)/.ready-integration programs
-	$(BIN)/python -m pytest -n 3 --dist loadgroup -m 'integration and not heavy' $(seed_option) --timeout=900 \
-		$(checks_options) $(ARGS)
+	$(BIN)/python -m pytest -n 3 --dist loadgroup -m 'integration and not heavy' $(seed_option) \
+		--timeout=$(if $(filter gate,$(PART)),240,900) $(checks_options) $(ARGS)
 
 format: $(VENV)/.ready
 	$(BIN)/ruff format .

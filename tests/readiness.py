@@ -11,13 +11,13 @@ from dataclasses import dataclass
 from typing import Any
 
 from octopii import BlockingClient, ClientLimits, ConnectionSettings, NotApplied, OutcomeUnknown
-from octopii.cli.exit_codes import EXIT_BUG, EXIT_FAILED
+from octopii.cli.exit_codes import EXIT_BUG, EXIT_CORRUPT, EXIT_FAILED, EXIT_LOG
 from tests.waiting import SlowStart, wait_long
 
 STATUS_SECONDS = 5.0
 """Timeout of one request for a status. Between two requests, the wait notices a node that has exited."""
 
-CRASH_CODES = (EXIT_BUG, EXIT_FAILED, -signal.SIGABRT, -signal.SIGBUS, -signal.SIGSEGV)
+CRASH_CODES = (EXIT_BUG, EXIT_CORRUPT, EXIT_FAILED, EXIT_LOG, -signal.SIGABRT, -signal.SIGBUS, -signal.SIGSEGV)
 
 ONE_NODE = ClientLimits(connection=ConnectionSettings(follow_leader=False, retry_unreachable=False))
 

@@ -16,7 +16,7 @@ import pytest
 
 from octopii import BlockingNode, Config, sql
 from octopii.testing.cluster import LocalCluster
-from tests.cli.processes import OCTOPII, TIMEOUT_SECONDS, Server, invoke, octopii
+from tests.cli.processes import OCTOPII, TIMEOUT_SECONDS, Server, close_all, invoke, octopii
 from tests.documents import BLOCKS, ROOT, blocks
 from tests.node.cluster import to_free_ports
 from tests.sampling import representatives
@@ -70,8 +70,7 @@ def serving(commands: list[list[str]], directory: Path) -> Iterator[list[Server]
             server.start()
         yield servers
     finally:
-        for server in servers:
-            server.close()
+        close_all(servers)
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ import os
 import signal
 import sys
 
-from tests.checks.shards import SHARDS
+from tests.checks.shards import NEED_ROOT, SHARDS
 from tests.checks.steps import StepRunner, format_duration
 from tests.tidy import ROOT, project_files
 
@@ -27,30 +27,42 @@ def run_gate(commands: list[str]) -> bool:
 
 def run_shards(patterns: list[str]) -> bool:
     """Run the shards that have not passed with the present files, and return whether all have passed now."""
+    names = _select(patterns)
+    print(f"== {len(names)} of {len(SHARDS)} shards: {' '.join(names)}")
     summary = []
-    failed = []
-    for name in _select(patterns):
-        inputs = _hash_inputs()
-        if _passed_with(name) == inputs:
-            summary.append(f"{name}: has passed with these files; to run it again, delete {RECORDS / name}")
-            continue
+    left = list(names)
+    try:
+        for name in names:
+            has_passed, report = _run_shard(name)
+            summary.append(f"{name}:\n{report}")
+            if has_passed:
+                left.remove(name)
+    finally:  # also after Ctrl-C
+        print("\n== summary", *summary, sep="\n")
+        if left:
+            print(f'these shards have not passed: make release-check SHARDS="{" ".join(left)}"')
+    return not left
 
-        (RECORDS / name).unlink(missing_ok=True)
-        shard = SHARDS[name]
-        runner = StepRunner(may_skip=shard.may_skip, may_repeat=shard.may_repeat)
-        results = [runner.run(command) for command in shard.commands]
-        lines = "\n".join(map(str, results))
-        summary.append(f"{name}:\n{lines}")
-        if all(result.has_passed for result in results):
-            RECORDS.mkdir(parents=True, exist_ok=True)
-            (RECORDS / name).write_text(f"{inputs}\n{lines}\n")
-        else:
-            failed.append(name)
 
-    print("\n== summary", *summary, sep="\n")
-    if failed:
-        print(f'to repeat the shards that have FAILED, run: make release-check SHARDS="{" ".join(failed)}"')
-    return not failed
+def _run_shard(name: str) -> tuple[bool, str]:
+    """Return whether the shard has passed, now or earlier, and its part of the summary."""
+    shard = SHARDS[name]
+    record = RECORDS / name
+    inputs = _hash_inputs()
+    if _passed_with(name) == inputs:
+        return True, f"passed earlier with the same files; to run it again, delete {record}"
+    if name in NEED_ROOT and os.geteuid() != 0:
+        return False, "FAILED: it needs root; run it as root in a container or a virtual machine"
+
+    record.unlink(missing_ok=True)
+    runner = StepRunner(may_skip=shard.may_skip, may_repeat=shard.may_repeat)
+    results = [runner.run(command) for command in shard.commands]
+    report = "\n".join(map(str, results))
+    has_passed = all(result.has_passed for result in results)
+    if has_passed:
+        RECORDS.mkdir(parents=True, exist_ok=True)
+        record.write_text(f"{inputs}\n{report}\n")
+    return has_passed, report
 
 
 def list_shards(patterns: list[str]) -> bool:

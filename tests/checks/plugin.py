@@ -3,28 +3,22 @@
 import asyncio
 import dataclasses
 import json
-import math
 import subprocess
-import time
 from pathlib import Path
 
 import pytest
 
-from octopii import JobNotFinished, LockTimeout
+from octopii import CallTimeout
 from tests.checks.shards import TABLES, find_part, slice_names
 from tests.checks.steps import OUTCOMES_FILE, REPEAT_FILE, Outcomes
 from tests.waiting import SlowStart
 
-TIMEOUTS = (TimeoutError, SlowStart, subprocess.TimeoutExpired)
-
-RESULTS = (JobNotFinished, LockTimeout)
-"""These are a `TimeoutError` too, but a lost job or a lock that was never released looks the same."""
+TIMEOUTS = (CallTimeout, SlowStart, subprocess.TimeoutExpired)
+"""A plain `TimeoutError` and pytest's own time limit are left out: they also end a wait for a value that is wrong."""
 
 TABLE_OF_PART = {
     each: table for table in TABLES.values() for name, part in table.items() for each in slice_names(name, part)
 }
-
-_DEADLINE = pytest.StashKey[float]()
 
 
 def pytest_addoption(parser):
@@ -49,19 +43,11 @@ def pytest_collection_modifyitems(config, items):
         items[:] = [item for item in items if _node_id(item) == repeated]
 
 
-@pytest.hookimpl(tryfirst=True)
-def pytest_timeout_set_timer(item, settings):
-    """Note when pytest-timeout will end the test. It does that with `pytest.fail`, and has no exception of its own."""
-    item.stash[_DEADLINE] = time.monotonic() + settings.timeout
-
-
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item, call):
     """Mark the report of a timeout. Only a worker has the exception, but the attribute travels with the report."""
     report = yield
-    is_overdue = time.monotonic() >= item.stash.get(_DEADLINE, math.inf)
-    timeouts = (*TIMEOUTS, pytest.fail.Exception) if is_overdue else TIMEOUTS
-    if call.excinfo is not None and _is_only_timeout(call.excinfo.value, timeouts):
+    if call.excinfo is not None and _is_only_timeout(call.excinfo.value):
         report.timed_out_test = _node_id(item)
     return report
 
@@ -103,12 +89,12 @@ class Recorder:
             session.exitstatus = pytest.ExitCode.OK
 
 
-def _is_only_timeout(error, timeouts):
+def _is_only_timeout(error):
     """Whether this is a timeout that hides no other error, as a timeout in a `finally` block can."""
-    if not isinstance(error, timeouts) or isinstance(error, RESULTS):
+    if not isinstance(error, TIMEOUTS):
         return False
     while error := error.__cause__ or error.__context__:
-        if not isinstance(error, (*timeouts, asyncio.CancelledError)):
+        if not isinstance(error, (*TIMEOUTS, TimeoutError, asyncio.CancelledError)):
             return False
     return True
 

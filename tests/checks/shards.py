@@ -180,6 +180,9 @@ HEAVY = {
 TABLES = {"integration": INTEGRATION, "heavy": HEAVY}
 """By the target of the Makefile that runs a table's tests."""
 
+NEED_ROOT = ("kubernetes", "power-cuts", "storage")
+"""These shards mount volumes, or create network devices."""
+
 SEEDS_PER_SHARD = 250
 
 

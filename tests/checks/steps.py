@@ -50,9 +50,8 @@ class StepRunner:
     """Runs steps that share one limit of repeats."""
 
     def __init__(self, *, may_skip: bool = True, may_repeat: bool = True) -> None:
-        self._may_repeat = may_repeat
         self._may_skip = may_skip
-        self._repeats_left = MAX_REPEATS
+        self._repeats_left = MAX_REPEATS if may_repeat else 0
 
     def run(self, command: str) -> StepResult:
         """Run a step, with its output on the terminal."""
@@ -60,8 +59,10 @@ class StepRunner:
         began = time.monotonic()
         has_succeeded, outcomes = _make(command)
         result = StepResult(command, has_succeeded and not outcomes.timed_out)
-        if has_succeeded and outcomes.timed_out and self._may_repeat:
+        if has_succeeded and 0 < len(outcomes.timed_out) <= self._repeats_left:
             self._repeat(result, outcomes.timed_out)
+        else:
+            result.remarks += [f"timed out, and not repeated: {test}" for test in outcomes.timed_out]
         if outcomes.skipped and not self._may_skip:
             result.has_passed = False
             result.remarks.append(f"skipped tests: {outcomes.skipped}; the lines with SKIPPED say what they need")
@@ -71,10 +72,6 @@ class StepRunner:
         return result
 
     def _repeat(self, result: StepResult, tests: list[str]) -> None:
-        if len(tests) > self._repeats_left:
-            result.remarks.append(f"more than {MAX_REPEATS} tests have timed out, so these are not repeated")
-            return
-
         self._repeats_left -= len(tests)
         result.has_passed = True
         for test in tests:

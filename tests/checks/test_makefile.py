@@ -1,4 +1,4 @@
-"""The Makefile recovers from an installation that has failed."""
+"""The Makefile recovers from an installation that has failed, and refuses costly mistakes."""
 
 import subprocess
 import sys
@@ -19,3 +19,10 @@ def test_make_repairs_an_environment_without_pip(tmp_path, is_active):
     assert " -m venv " in subprocess.check_output(["make", "--dry-run", "install", *variables], cwd=ROOT, text=True)
     subprocess.run(["make", tmp_path / "bin/pip", *variables], cwd=ROOT, check=True)
     assert str(tmp_path) in subprocess.check_output([python, "-m", "pip", "--version"], text=True)
+
+
+@pytest.mark.parametrize("mistake", ["ARGS=orms", "SHARD=orms", "orms"])
+def test_release_check_refuses_a_shard_that_is_named_in_the_wrong_way(mistake):
+    """It would run all shards, for hours."""
+    command = ["make", "--dry-run", "release-check", mistake]
+    assert "choose shards with SHARDS=" in subprocess.run(command, cwd=ROOT, capture_output=True, text=True).stderr

@@ -1,9 +1,12 @@
 """The gate and the release check, with a small Makefile in place of the project's."""
 
+from unittest.mock import Mock
+
 import pytest
 
 from tests.checks import __main__ as checks
 from tests.checks.shards import Shard
+from tests.checks.steps import StepResult, StepRunner
 
 
 @pytest.fixture(autouse=True)
@@ -54,8 +57,25 @@ def test_shards_are_chosen_by_name_or_pattern(runs):
 
 
 def test_shard_ignores_arguments_that_would_leave_out_tests(runs, monkeypatch):
-    """`make release-check ARGS=...` sets these two variables."""
+    """They can come from the shell, or from an outer make."""
     monkeypatch.setenv("ARGS", "tests/raft")
     monkeypatch.setenv("MAKEFLAGS", " -- ARGS=tests/raft")
     assert checks.run_shards(["one"])
     assert runs() == ["one"]
+
+
+def test_shard_that_needs_root_says_so_before_it_starts(runs, monkeypatch, capsys):
+    """The other shards still run."""
+    monkeypatch.setattr(checks, "NEED_ROOT", ("one",))
+    monkeypatch.setattr("os.geteuid", lambda: 1000)
+    assert not checks.run_shards(["one three"])
+    assert "it needs root" in capsys.readouterr().out
+    assert runs() == ["three"]
+
+
+def test_interrupted_run_names_the_shards_that_are_left(monkeypatch, capsys):
+    """Ctrl-C ends the second shard here."""
+    monkeypatch.setattr(StepRunner, "run", Mock(side_effect=[StepResult("make one", True), KeyboardInterrupt]))
+    with pytest.raises(KeyboardInterrupt):
+        checks.run_shards([""])
+    assert capsys.readouterr().out.endswith('SHARDS="two three"\n')

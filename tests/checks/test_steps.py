@@ -10,14 +10,15 @@ from tests.tidy import ROOT
 pytestmark = pytest.mark.integration
 
 MAKEFILE = f"""
-run := "{sys.executable}" -m pytest -q --disable-plugin-autoload -p xdist -p timeout -n 0 $(ARGS)
+run := "{sys.executable}" -m pytest -q --disable-plugin-autoload -p xdist -n 0 $(ARGS)
 integration: ; $(run) -p tests.checks.plugin --reports=$(REPORTS)
 test: ; $(run)
 """
 
 PRELUDE = """
-import asyncio, atexit, os, pathlib, subprocess, time
+import asyncio, atexit, os, pathlib, subprocess
 import pytest
+from octopii import CallTimeout
 from tests.waiting import SlowStart, wait_until
 
 def is_first_run(name):
@@ -29,9 +30,9 @@ def time_out_after_a_wrong_value():
     try:
         assert 1 == 2
     finally:
-        raise TimeoutError
+        raise CallTimeout('no reply')
 """
-TIMEOUT = "raise TimeoutError"
+TIMEOUT = "raise CallTimeout('no reply')"
 WITH_WORKER = "make integration ARGS='-n 1 --dist loadgroup'"
 
 
@@ -58,7 +59,7 @@ def test_timeouts_are_repeated_once_and_alone(write_tests):
     runs = write_tests(
         "wait_until(bool, seconds=0, error=SlowStart)",
         "subprocess.run(['sleep', '60'], timeout=0.01)",
-        "asyncio.run(asyncio.wait_for(asyncio.sleep(60), 0.01))",
+        TIMEOUT,
         "pass",
     )
     result = StepRunner().run("make integration")
@@ -71,12 +72,6 @@ def test_timeout_of_a_worker_is_repeated(write_tests):
     """A group changes the node id of the test there."""
     write_tests(TIMEOUT, mark="xdist_group('mounts')")
     assert StepRunner().run(WITH_WORKER).has_passed
-
-
-def test_timeout_of_pytest_is_repeated(write_tests):
-    """It ends a test that hangs."""
-    write_tests("time.sleep(60)", mark="timeout(2)")
-    assert StepRunner().run("make integration").has_passed
 
 
 def test_second_timeout_fails_the_step(write_tests):
@@ -92,7 +87,7 @@ def test_second_timeout_fails_the_step(write_tests):
     ("statement", "command"),
     [
         ("assert 1 == 2", "make integration"),
-        ("pytest.fail('Timeout')", "make integration ARGS=--timeout=600"),
+        ("asyncio.run(asyncio.wait_for(asyncio.Event().wait(), 0))", "make integration"),
         ("time_out_after_a_wrong_value()", "make integration"),
         ("os._exit(1)", "make integration"),
         ("os._exit(1)", WITH_WORKER),
@@ -105,14 +100,17 @@ def test_other_failures_are_never_repeated(write_tests, statement, command):
     """These are wrong values, crashes, and anything in `make test`. A timeout beside them changes nothing."""
     runs = write_tests(TIMEOUT, statement)
     result = StepRunner().run(command)
-    assert (result.has_passed, result.remarks) == (False, [])
+    assert not result.has_passed
+    assert "alone" not in str(result)
     assert runs.read_text().split()[:2] == ["0", "1"]
 
 
 def test_timeout_is_final_where_it_can_hide_a_loss(write_tests):
     """After a power cut, nodes with corrupt data never become ready."""
     write_tests(TIMEOUT)
-    assert not StepRunner(may_repeat=False).run("make integration").has_passed
+    result = StepRunner(may_repeat=False).run("make integration")
+    assert not result.has_passed
+    assert result.remarks == ["timed out, and not repeated: test_it.py::test_0"]
 
 
 def test_repeats_are_limited_over_all_steps(write_tests):

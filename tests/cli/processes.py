@@ -148,6 +148,13 @@ class Server:
             assert not has_crashed, f"the process has crashed with status {code}:\n{self.log}"
 
 
+def close_all(servers: Iterable[Server]) -> None:
+    """Kill all processes, even if one of them has crashed and so fails the test."""
+    with contextlib.ExitStack() as closing:
+        for server in servers:
+            closing.callback(server.close)
+
+
 class Servers:
     """A cluster of `octopii serve` processes in one directory. Most tests get it from the fixture `start_cluster`.
 
@@ -241,9 +248,7 @@ class Servers:
 
     def close(self) -> None:
         """Kill all processes."""
-        with contextlib.ExitStack() as closing:
-            for server in self.servers.values():
-                closing.callback(server.close)
+        close_all(self.servers.values())
 
 
 @contextlib.contextmanager

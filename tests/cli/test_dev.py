@@ -346,12 +346,13 @@ def test_its_node_never_returns_to_an_older_snapshot(tmp_path, monkeypatch):
         pass
 
 
-def test_a_slow_start_is_not_blamed_on_the_code(monkeypatch, capsys):
+def test_a_slow_start_is_not_blamed_on_the_code(tmp_path, monkeypatch, capsys):
     """The host may be busy, and the data is as it should be."""
     monkeypatch.setattr(session, "Service", lambda *_: Mock(has_ended=False, is_halted=False, is_blocked=False))
     monkeypatch.setattr(session, "SLOW_START_SECONDS", -1.0)
     notices = Mock(**{"recv.side_effect": BlockingIOError})
-    slow = session.Session(node=[], worker=[], application=[], environment={}, directory=Mock(), notices=notices)
+    directory = Mock(data=tmp_path / "node")
+    slow = session.Session(node=[], worker=[], application=[], environment={}, directory=directory, notices=notices)
     slow.restart()
     slow.check()
     assert capsys.readouterr().err == "octopii dev: the node does not serve yet: it has not started\n"

@@ -24,7 +24,7 @@ from octopii import BlockingClient, Config, DiskFull
 from octopii.cli.common import DEFAULT_MACHINE
 from octopii.cli.exit_codes import FINAL
 from octopii.net.certificates import issue_certificate
-from tests.cli.processes import OCTOPII, TIMEOUT_SECONDS, Server, invoke, octopii, one_line
+from tests.cli.processes import OCTOPII, TIMEOUT_SECONDS, Server, close_all, invoke, octopii, one_line
 from tests.documents import ROOT
 from tests.integration.software import require
 from tests.node.cluster import free_addresses
@@ -229,8 +229,7 @@ class Deployment:
 
     def close(self) -> None:
         """Kill all processes."""
-        for server in self.servers.values():
-            server.close()
+        close_all(self.servers.values())
 
 
 @pytest.fixture

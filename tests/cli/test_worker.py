@@ -11,7 +11,7 @@ import pytest
 
 from octopii import JobFailed
 from octopii.cli.stop_requests import SAME_REQUEST_SECONDS
-from tests.cli.processes import TIMEOUT_SECONDS, WorkerProcess, invoke, one_line, signal_another_thread
+from tests.cli.processes import TIMEOUT_SECONDS, WorkerProcess, close_all, invoke, one_line, signal_another_thread
 from tests.node.cluster import free_addresses
 
 TASKS = """
@@ -79,8 +79,7 @@ def start(octopii_cluster, directory):
         return workers[-1], cluster.client, importlib.import_module("bakery")
 
     yield start
-    for worker in workers:
-        worker.close()
+    close_all(workers)
 
 
 @pytest.mark.integration

@@ -12,7 +12,7 @@ import pytest
 
 from octopii import BlockingClient, JobCancelled, JobFailed
 from octopii.cli.stop_requests import SAME_REQUEST_SECONDS
-from tests.cli.processes import TIMEOUT_SECONDS, WorkerProcess
+from tests.cli.processes import TIMEOUT_SECONDS, WorkerProcess, close_all
 from tests.integration.test_upgrade import releases, servers, start  # noqa: F401  (the first is a fixture)
 from tests.node.test_locks import FAST
 from tests.waiting import wait_until
@@ -167,8 +167,7 @@ def factory(octopii_cluster, tmp_path, monkeypatch):
     made = Factory(cluster.client, cluster.addresses[1], tmp_path)
     yield made
     del sys.modules["factory"]
-    for worker in made.workers:
-        worker.close()
+    close_all(made.workers)
 
 
 def test_a_child_runs_jobs_as_a_thread_does(factory):

@@ -1,7 +1,7 @@
 """The programs of others that the integration tests use, each from Debian or from conda-forge.
 
-`python -m tests.integration.software PROGRAM...` installs those that are missing, if it may; `all` names every program.
-`make integration` runs it first. A test whose program is still missing is skipped.
+`python -m tests.integration.software PROGRAM...` installs those that are missing, and fails if it may not.
+With `all`, as in `make integration`, it installs what it can. A test whose program is still missing is skipped.
 """
 
 import os
@@ -48,7 +48,8 @@ CONDA_PREFIX = Path(sys.prefix) / "conda"
 
 def find(program: str) -> str | None:
     """Return the path of a program, or None if it is missing."""
-    servers = os.pathsep.join(map(str, Path("/usr/lib/postgresql").glob("*/bin")))  # Debian keeps these off the PATH
+    # Debian keeps these off a user's PATH.
+    servers = os.pathsep.join(["/usr/sbin", *map(str, Path("/usr/lib/postgresql").glob("*/bin"))])
     return (
         shutil.which(program, path=CONDA_PREFIX / "bin") or shutil.which(program) or shutil.which(program, path=servers)
     )
@@ -70,7 +71,7 @@ def install_missing_from_conda(programs: list[str]) -> None:
     if not missing:
         return
     if shutil.which("micromamba") is None:
-        print(f"some tests will be skipped: install micromamba, or put {', '.join(missing)} on PATH", file=sys.stderr)
+        print(f"some tests cannot run: install micromamba, or put {', '.join(missing)} on PATH", file=sys.stderr)
         return
     action = "install" if (CONDA_PREFIX / "conda-meta").exists() else "create"
     options = ["--quiet", "--yes", "--prefix", str(CONDA_PREFIX), "--override-channels", "--channel", "conda-forge"]
@@ -83,7 +84,7 @@ def install_missing(programs: list[str]) -> None:
     if not missing:
         return
     if os.geteuid() != 0 or shutil.which("apt-get") is None:
-        print(f"some tests will be skipped: install the Debian packages {' '.join(missing)}", file=sys.stderr)
+        print(f"some tests cannot run: install the Debian packages {' '.join(missing)}", file=sys.stderr)
         return
     quietly = {**os.environ, "DEBIAN_FRONTEND": "noninteractive", "RUNLEVEL": "1"}  # start no services
     subprocess.run(["apt-get", "update", "-qq"], env=quietly, check=True)
@@ -92,6 +93,8 @@ def install_missing(programs: list[str]) -> None:
 
 
 if __name__ == "__main__":
-    wanted = [*PACKAGES, *CONDA_PACKAGES] if sys.argv[1:] == ["all"] else sys.argv[1:]
+    wants_all = sys.argv[1:] == ["all"]
+    wanted = [*PACKAGES, *CONDA_PACKAGES] if wants_all else sys.argv[1:]
     install_missing([program for program in wanted if program not in CONDA_PACKAGES])
     install_missing_from_conda([program for program in wanted if program in CONDA_PACKAGES])
+    sys.exit(not wants_all and not all(map(find, wanted)))

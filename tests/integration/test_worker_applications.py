@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from octopii import JobFailed, task
-from tests.cli.processes import TIMEOUT_SECONDS, WorkerProcess
+from tests.cli.processes import TIMEOUT_SECONDS, WorkerProcess, close_all
 from tests.documents import blocks
 from tests.integration.software import require
 from tests.node.cluster import free_addresses
@@ -99,8 +99,7 @@ def start(octopii_cluster, tmp_path):
         return workers[-1], cluster.client
 
     yield start
-    for worker in workers:
-        worker.close()
+    close_all(workers)
 
 
 def stub(name, function=lambda: None):

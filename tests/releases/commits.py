@@ -45,7 +45,7 @@ def unpack_source(release, directory):
 
 def unpack_without_source(release, directory):
     """Put all of a release but `src` into a directory, where its tests can also read the earlier releases."""
-    for each in COMMITS:
+    for each in reversed(COMMITS):
         check_history(each)
     _unpack(release, "", directory)
     shutil.rmtree(directory / "src")

@@ -1,7 +1,7 @@
 """Restarts `octopii serve` for its hash seed before it loads Typer and the node, which are most of its start.
 
-This is only a shortcut. `serve` checks the seed again with the complete settings, and reports all errors. So a command
-line that is misread here costs one more restart, and nothing else.
+This is only a shortcut. `serve` reads the complete settings, reports all errors, and restarts again if the cluster in
+its data directory has a different seed. A node without a cluster keeps the first seed that it gets here.
 """
 
 import argparse

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from octopii import BlockingClient, NotApplied, OutcomeUnknown, sql
 from tests.chaos.disks import LoopVolume
-from tests.cli.processes import TIMEOUT_SECONDS, Server
+from tests.cli.processes import TIMEOUT_SECONDS, Server, close_all
 from tests.integration.power import ledger
 from tests.integration.power.cuts import cut_power
 from tests.integration.power.tracing import Trace
@@ -112,8 +112,7 @@ class Cluster:
 
     def close(self) -> None:
         """Kill all nodes."""
-        for server in self._servers:
-            server.close()
+        close_all(self._servers)
 
     def _keep_writing(self, write: Callable[[BlockingClient, int], None], done: threading.Event) -> None:
         with BlockingClient(self._members, timeout=CALL_SECONDS) as client:
