@@ -113,6 +113,7 @@ AcceptReplayOption = Annotated[
 ]
 
 
+# `early_seed.py` also parses the options for the data directory, the addresses and TLS.
 def serve(
     members: MembersOption = None,
     node_id: Annotated[
@@ -166,7 +167,6 @@ def serve(
         --members 127.0.0.1:5001,127.0.0.1:5002,127.0.0.1:5003
     """
     output = set_up_logging(log_format)
-    # `early_seed.py` also parses the options for the data directory, the addresses and TLS.
     settings = {
         "members": members,
         "node_id": node_id,
