@@ -168,7 +168,7 @@ HEAVY = {
     "heavy-sim": Part(("sim",), slices=6),
     "heavy-replica": Part(("raft", "replica"), slices=3),
     "heavy-mutants": Part(("mutants",)),
-    "heavy-walrus": Part(("walrus",)),
+    "heavy-walrus": Part(("walrus",), slices=3),
     "heavy-sql": Part(("sql",), slices=2),
     "heavy-orms": Part(("django", "integration/test_sqlalchemy.py")),
     "heavy-faults": Part(("attacks", "chaos"), programs="ip"),
