@@ -620,7 +620,7 @@ MUTANTS = [
         profile="removals",
     ),
     Mutant(
-        "calls before bootstrap", 20, REPLICA + "calls.proposals:EntryProposer._may_propose", propose_during_bootstrap
+        "calls before bootstrap", 20, REPLICA + "calls.proposer:EntryProposer._may_propose", propose_during_bootstrap
     ),
 ]
 

@@ -212,5 +212,10 @@ class ProgramGate:
         self._update(Standing(active, is_inherited=bool(active.name), hashes=hashes))
         may_have_diverged = self.local is not None and index <= self.local.diverged_until
         if is_skipped or ((has_commands or may_have_diverged) and not is_own):
-            for missed in (1, index + 1):
-                self._miss(missed, is_replayed=self._replays(index) and not is_skipped)
+            self.miss_all(index, may_vouch=not is_skipped)
+
+    def miss_all(self, index: int, *, may_vouch: bool = True) -> None:
+        """The state at this entry is not the true one, so only a later snapshot can give the replica that."""
+        for missed in (1, index + 1):
+            self._miss(missed, is_replayed=self._replays(index) and may_vouch)
+        self.on_dropped()

@@ -11,6 +11,7 @@ from octopii.raft import ConfState
 from octopii.replica.apply.failures import local_failure
 from octopii.replica.apply.gate import ProgramGate
 from octopii.replica.apply.members import Members
+from octopii.replica.apply.receipts import ReceiptBook
 from octopii.replica.apply.sessions import SessionTable
 from octopii.replica.apply.state_machine_errors import StateMachineErrorLog, exception_text
 from octopii.replica.apply.work import LocalFailure
@@ -67,6 +68,7 @@ class ReplicatedState:
         self.driver: Final = ClockDriver(state_machine, on_warning=self.errors.warn)
         self.program: Final = RunningProgram(state_machine)
         self.writes: Final = WriteDigests(state_machine, self.program)
+        self.receipts: Final = ReceiptBook(self.writes)
         self.gate: Final = ProgramGate(self.writes.all_hashes)
         self.driver.set_cluster_version(built_in.version, self.program.transactional.in_effect)
         self.driver.set_active_version(self.active_version)

@@ -5,8 +5,10 @@ from typing import Final
 from octopii.errors import OctopiiError
 from octopii.replica.apply.work import RestoreResult
 from octopii.replica.calls.conditions import ConditionalProposals
-from octopii.replica.calls.proposals import EntryProposer, ProposalQueue
+from octopii.replica.calls.proposals import ProposalQueue
+from octopii.replica.calls.proposer import EntryProposer
 from octopii.replica.calls.reads import QueryQueue
+from octopii.replica.calls.result_checks import ResultChecksCoordinator
 from octopii.replica.calls.shortage import Shortage
 from octopii.replica.calls.subscriptions import Subscriptions
 from octopii.replica.calls.upgrades import ClusterUpgrades, UpgradeCoordinator
@@ -28,7 +30,8 @@ class CallGroup:
         self.proposals: Final = ProposalQueue(node, numbers, guard=guard, shortage=self.shortage, claims=self.claims)
         self.proposer: Final = EntryProposer(node, self.proposals, core.writer, core.pipeline, core.replicated_clock)
         self.upgrades: UpgradeCoordinator = UpgradeCoordinator(node, self.proposals, program.command_version)
-        self.cluster_upgrades: ClusterUpgrades = ClusterUpgrades(node, self.proposals)
+        self.result_checks: Final = ResultChecksCoordinator(node, self.proposals.propose_system)
+        self.cluster_upgrades: ClusterUpgrades = ClusterUpgrades(node, self.proposals, self.result_checks)
         self.conditional: Final = ConditionalProposals(node, self.upgrades, self.cluster_upgrades)
         self.queries: Final = QueryQueue(node, core.pipeline, numbers)
         self.subscriptions: Final = Subscriptions(node, core.health, core.pipeline, numbers)
@@ -48,6 +51,7 @@ class CallGroup:
     def on_member_status(self, peer: int, status: peer_messages.MemberStatus) -> None:
         """Note which versions a member supports, and what it is short of."""
         self.shortage.on_member_status(peer, status)
+        self.result_checks.reported[peer] = status.result_checks
         self.upgrades.on_peer_version(peer, status.command_version)
         self.cluster_upgrades.on_member_status(peer, status)
 
@@ -55,6 +59,7 @@ class CallGroup:
         """Forget the versions of a member, because it may come back with another program."""
         self.claims.on_peer_disconnected(peer)
         self.shortage.on_peer_disconnected(peer)
+        self.result_checks.reported.pop(peer, None)
         self.upgrades.on_peer_disconnected(peer)
         self.cluster_upgrades.on_peer_disconnected(peer)
 
@@ -70,6 +75,12 @@ class CallGroup:
         self.upgrades.on_activated(result.manifest.active_version)
         self.cluster_upgrades.on_restored(result)
         self.proposals.follow_pause(result.paused_at)
+
+    def discard_unagreed(self) -> None:
+        """No receipt will confirm the results that wait for one. Queries run again, and clients repeat commands."""
+        if self.proposals.unagreed:
+            self.proposals.fail_in_flight("the node's state was replaced while the call was in flight")
+        self.queries.repeat_unagreed()
 
     def end_in_flight(self, reason: str) -> None:
         """The node has begun to refuse calls: end the commands and subscriptions that it has accepted."""

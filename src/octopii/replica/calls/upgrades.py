@@ -26,9 +26,10 @@ import xxhash
 from octopii.errors import NoLeader, OctopiiError, VersionNotActive
 from octopii.replica.apply.work import ApplyResult, RestoreResult
 from octopii.replica.calls.proposals import ProposalQueue
+from octopii.replica.calls.result_checks import ResultChecksCoordinator
 from octopii.replica.core.actions import Origin
 from octopii.replica.core.local_node import LocalNode
-from octopii.version import TRANSACTIONS_VERSION
+from octopii.version import RECEIPTS_VERSION, TRANSACTIONS_VERSION
 from octopii.wire.entries import ActivateClusterVersion, ActivateVersion, BatchWithConditions
 from octopii.wire.peer_messages import MemberStatus
 from octopii.wire.requests import Propose
@@ -196,8 +197,9 @@ class ClusterUpgrades(UpgradeCoordinator):
 
     _subject = "Octopii's formats"
 
-    def __init__(self, node: LocalNode, proposals: ProposalQueue) -> None:
+    def __init__(self, node: LocalNode, proposals: ProposalQueue, result_checks: ResultChecksCoordinator) -> None:
         program = node.directory.program
+        self._result_checks = result_checks
         super().__init__(node, proposals, program.cluster_version)
         self.declared: tuple[str, ...] = program.transactional
         self.declared_hash: bytes = xxhash.xxh3_64_digest("\n".join(self.declared).encode()) if self.declared else b""
@@ -307,6 +309,8 @@ class ClusterUpgrades(UpgradeCoordinator):
         if item is None or node.availability.write_refusal is not None:
             return
         self._proposed, self._proposed_classes = item.version, item.transactional
+        if self.active_version < RECEIPTS_VERSION <= item.version:
+            self._result_checks.on_activating()  # first, because the activation goes to the front of the queue
         self._proposals.propose_system(item)
         if not self._inherited_index:
             classes = f" and transactional=True for {', '.join(item.transactional)}" if item.transactional else ""

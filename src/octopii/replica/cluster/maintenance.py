@@ -92,6 +92,11 @@ class LeaderMaintenance:
         elif len({each.code for each in programs} - {""}) > 1:
             self._next_comparison = node.clock.now
 
+    def on_member_halted(self, index: int) -> None:
+        """Compare at once, so that the status of every member can say how that one differs."""
+        if index > self._compared_index:
+            self._next_comparison = self._node.clock.now
+
     def tick(self) -> None:
         """Do what is due."""
         now = self._node.clock.now

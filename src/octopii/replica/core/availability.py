@@ -80,8 +80,8 @@ class Availability:
     3. It has stopped applying (`failure`). It keeps its log and its vote. Clients try another node, unless the cluster
        has halted: this node and all voters that it is connected to have stopped, and together they are a majority. The
        halt ends when a voter that applies is connected again, usually after a restart.
-    4. Its state is `unconfirmed`: it is a `standby` (`octopii.replica.deploy`), or it has `unchecked_code`
-       (`octopii.replica.integrity.replay`).
+    4. Its state is `unconfirmed`: it is a `standby` (`octopii.replica.deploy`), it has `unchecked_code`
+       (`octopii.replica.integrity.replay`), or a receipt has `contradicted` it, and it has not halted for that yet.
     5. It belongs to no cluster, and cannot create one by itself.
     6. It leads, and a disk that each commit needs has no space at all. Queries are still served.
 
@@ -109,6 +109,7 @@ class Availability:
         self._is_halt_final = False
         self.standby: ShuttingDown | None = None
         self.unchecked_code: ShuttingDown | None = None
+        self.contradicted: ShuttingDown | None = None
         self.unconfirmed: ShuttingDown | None = None
         self.waits_for_confirmation: str = ""
         """What an operator has to do about an unconfirmed state; empty if nothing."""
@@ -129,7 +130,7 @@ class Availability:
 
     def _update(self) -> None:
         before = self.write_refusal
-        self.unconfirmed = self.standby or self.unchecked_code
+        self.unconfirmed = self.standby or self.unchecked_code or self.contradicted
         self.refusal = self._shutdown or self.exclusion or self._halt or self.unconfirmed or self._no_cluster
         self.write_refusal = self.refusal or self.disks_full
         if self.write_refusal is not None and self.write_refusal is not before:
@@ -217,6 +218,11 @@ class Availability:
         assert self.unchecked_code is not None
         self.waits_for_confirmation = advice
         self.set_unchecked_code(ShuttingDown(advice))
+
+    def set_contradicted(self, error: ShuttingDown | None) -> None:
+        """Refuse calls with `error` until it is decided what follows from a receipt; None once it is."""
+        self.contradicted = error
+        self._update()
 
     def set_standby(self, error: ShuttingDown | None) -> None:
         """Refuse calls with `error` while the node stands by; None once it answers."""

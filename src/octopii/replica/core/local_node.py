@@ -10,6 +10,7 @@ from octopii.config import Config
 from octopii.errors import OctopiiError
 from octopii.raft import RaftConfig, RawNode
 from octopii.replica.core.actions import ActionQueue, Origin
+from octopii.replica.core.agreement import Agreement
 from octopii.replica.core.availability import Availability, Leadership
 from octopii.replica.core.node_logger import NodeLogger
 from octopii.replica.core.statistics import Statistics
@@ -107,6 +108,7 @@ class LocalNode(msgspec.Struct, frozen=True):
     """Fingerprints of Python's hash seed, by node; 0 if unknown. The driver enters that of this node."""
     diverged: dict[int, str] = msgspec.field(default_factory=dict)
     """By member, how its state differs from the others. Only the `DivergenceDetector` and `Resync` write this."""
+    agreement: Agreement = msgspec.field(default_factory=Agreement)
     statistics: Statistics = msgspec.field(default_factory=Statistics)
 
     def connected_programs(self) -> dict[int, CodeStatus]:

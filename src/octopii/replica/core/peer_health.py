@@ -18,6 +18,7 @@ class PeerHealth(msgspec.Struct, frozen=True):
     has_lost_entries: bool
     is_unconfirmed: bool = False
     is_standby: bool = False
+    accepted_index: int = 0
 
     @property
     def is_working(self) -> bool:
@@ -42,7 +43,7 @@ class PeerHealthTable:
         has_lost = status.log_index > 0 and (status.log_term, status.log_index) < (status.lost_term, status.lost_index)
         self._peers[peer] = PeerHealth(
             status.disk_low, status.halted_at, status.applied_index, has_lost, status.program.is_unconfirmed,
-            status.deploy.is_standby,
+            status.deploy.is_standby, status.accepted_index,
         )  # fmt: skip
         self._node.programs[peer] = status.program
         self._node.hash_seeds[peer] = status.hash_seed
@@ -79,6 +80,10 @@ class PeerHealthTable:
         """Whether a peer is connected, and was working at its last status."""
         return peer in self._node.connected and self._peers.get(peer, _UNKNOWN).is_working
 
+    def is_serving(self, peer: int) -> bool:
+        """Whether a peer is working, and answers calls itself."""
+        return self.is_working(peer) and not self.is_unconfirmed(peer)
+
     def is_unconfirmed(self, peer: int) -> bool:
         """Whether a peer was still checking its state after a change of its code, at its last status."""
         return self._peers.get(peer, _UNKNOWN).is_unconfirmed
@@ -99,6 +104,11 @@ class PeerHealthTable:
     def newest_applied(self) -> int:
         """The last entry that any connected member had applied at its last status."""
         return max(map(self.applied_index, self._node.connected), default=0)
+
+    @property
+    def newest_accepted(self) -> int:
+        """The last entry with a receipt that a connected member has given up; 0 if there is none."""
+        return max([self._peers.get(peer, _UNKNOWN).accepted_index for peer in self._node.connected], default=0)
 
     def halted_at(self, peer: int) -> int:
         """The entry at which a peer stopped applying; 0 if it applies or is unknown."""

@@ -1,6 +1,9 @@
 """Words the reports of a divergence: what differs between members, and what may be the cause."""
 
+import enum
 from collections.abc import Iterable
+
+import msgspec
 
 from octopii.environment import RESULT_MARK
 from octopii.replica.apply.write_digests import MAX_NAMED_FIELDS, Column, Comparison, differing_writes, field_names
@@ -34,20 +37,39 @@ def describe_hash_seeds(node: LocalNode) -> str:
     )
 
 
-def describe_programs(node: LocalNode, members: Iterable[int], *, after: int) -> str:
-    """Say how the code of these members has differed since an entry; empty if it has not, as far as is known."""
+class DifferenceKind(enum.Enum):
+    """How the programs of members differ. The value has the words for that, and those for one member."""
+
+    CODE = "ran different code", "ran"
+    RUNTIME = "ran different versions of Python, SQLite or installed packages", "ran"
+    HISTORY = "have run different code, and changed it at different entries", "after entry"
+
+
+class ProgramDifference(msgspec.Struct, frozen=True):
+    """What each member has had."""
+
+    kind: DifferenceKind
+    by_member: dict[int, object]
+
+    def __str__(self) -> str:
+        summary, verb = self.kind.value
+        members = (f"node {member} {verb} {value}" for member, value in self.by_member.items())
+        return f"they {summary} ({', '.join(members)})"
+
+
+def compare_programs(node: LocalNode, members: Iterable[int], *, after: int) -> ProgramDifference | None:
+    """Return how the code of these members has differed since an entry; None if it has not, as far as is known."""
     known = node.programs
-    programs = {member: known[member] for member in sorted(members) if member in known and known[member].code}
-    if len({each.code for each in programs.values()}) > 1:
-        codes = (f"node {member} ran {each.code}" for member, each in programs.items())
-        return f"they ran different code ({', '.join(codes)})"
-    if len({each.runtime for each in programs.values()} - {""}) > 1:
-        runtimes = (f"node {member} ran {each.runtime or 'unknown ones'}" for member, each in programs.items())
-        return f"they ran different versions of Python, SQLite or installed packages ({', '.join(runtimes)})"
-    if len({max(each.since, after) for each in programs.values()}) > 1:
-        changes = (f"node {member} after entry {each.since}" for member, each in programs.items())
-        return f"they have run different code, and changed it at different entries ({', '.join(changes)})"
-    return ""
+    programs = [(member, known[member]) for member in sorted(members) if member in known and known[member].code]
+    if len({each.code for _, each in programs}) > 1:
+        return ProgramDifference(DifferenceKind.CODE, {member: each.code for member, each in programs})
+    if len({each.runtime for _, each in programs} - {""}) > 1:
+        return ProgramDifference(
+            DifferenceKind.RUNTIME, {member: each.runtime or "unknown ones" for member, each in programs}
+        )
+    if len({max(each.since, after) for _, each in programs}) > 1:
+        return ProgramDifference(DifferenceKind.HISTORY, {member: each.since for member, each in programs})
+    return None
 
 
 def describe_member(suspects: Suspects, member: int, own: Comparison, right: list[Comparison], whom: str) -> str:

@@ -61,7 +61,7 @@ class Verdicts:
                 self.overruled = each
             elif self.overruled is None:
                 self._proposals.release(each.verdict.index)
-        self._maybe_halt()
+        self.maybe_halt()
         if self._node.leadership.is_leader:
             self._maybe_give_verdict()
 
@@ -70,7 +70,8 @@ class Verdicts:
         self._awaited, self.overruled = result.awaited, None
         self._detector.on_restored(result)
 
-    def _maybe_halt(self) -> None:
+    def maybe_halt(self) -> None:
+        """Halt if a verdict has overruled this node, and no other check is pending."""
         if self.overruled is not None and self._node.availability.has_confirmed_state:
             self._detector.report_overruled(self.overruled)
 
@@ -78,7 +79,7 @@ class Verdicts:
         """With `accept_replay`, a verdict counts only if another member serves: the right state may be lost."""
         if self._node.config.accept_replay and not any(map(self._health.is_working, self._node.connected)):
             self.overruled = None
-        self._maybe_halt()
+        self.maybe_halt()
 
     # --- on the leader ------------------------------------------------------------------------------------------------
 

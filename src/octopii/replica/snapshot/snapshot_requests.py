@@ -3,7 +3,7 @@
 A request is served like a linearizable query, on any member:
 
 1. The leader confirms that it still leads, and names a read index (Raft thesis, section 6.4).
-2. This node applies the entries up to that index.
+2. This node applies the entries up to that index, and agrees with the leader's receipts for them.
 3. The first durable snapshot at that index or a later one is the result. An older one in progress has to end first.
 
 Without a leader, the request is refused, and the client tries again. A stale request needs none: its index is that of
@@ -36,6 +36,7 @@ class PendingSnapshot(msgspec.Struct):
     origin: Origin
     request_id: int
     deadline: float
+    is_stale: bool
     index: int | None = None
     """The entry that the snapshot has to include; None until the leader has named it."""
     asked_at: float = 0.0
@@ -60,13 +61,15 @@ class SnapshotRequests:
     def handle_request(self, origin: Origin, request: ForceSnapshot) -> None:
         """Accept or refuse a request."""
         context = next(self._request_numbers).to_bytes(8, "little")
-        pending = self.waiting[context] = PendingSnapshot(origin, request.request_id, self._node.deadline(request))
+        is_stale = request.consistency is Consistency.STALE
+        pending = PendingSnapshot(origin, request.request_id, self._node.deadline(request), is_stale)
+        self.waiting[context] = pending
         if self._node.availability.refusal is not None:
             self._fail(context, self._node.availability.refusal)
         elif len(self.waiting) > MAX_WAITING_REQUESTS:
             text = f"{MAX_WAITING_REQUESTS} requests are already waiting for a snapshot"
             self._fail(context, Overloaded(text, limit="max_waiting_requests"))
-        elif request.consistency is Consistency.STALE:
+        elif is_stale:
             pending.index = self._pipeline.dispatched_index
         else:
             self._ask_leader(context)
@@ -89,11 +92,16 @@ class SnapshotRequests:
         if not self._snapshotter.can_begin:
             return
         applied = self._pipeline.applied_index
-        ready = [each for each in self.waiting.values() if each.index is not None and each.index <= applied]
+        ready = [each for each in self.waiting.values() if self._is_served_by(each, applied)]
         for each in ready:
             each.has_begun = True
         if ready:
             self._snapshotter.request("requested by a client", is_routine=True)
+
+    def _is_served_by(self, pending: PendingSnapshot, index: int) -> bool:
+        if pending.index is None or pending.index > index:
+            return False
+        return pending.is_stale or pending.index <= self._node.agreement.agreed_index
 
     def on_snapshot(self, index: int, error: str) -> None:
         """A snapshot at entry `index` is durable on this node, or could not be taken."""
@@ -102,7 +110,7 @@ class SnapshotRequests:
                 self._fail(context, self._node.availability.refusal)
             elif error and each.has_begun:
                 self._fail(context, NotApplied(error))
-            elif not error and each.index is not None and each.index <= index:
+            elif not error and self._is_served_by(each, index):
                 del self.waiting[context]
                 self._node.outbox.reply(each.origin, Done(each.request_id, index))
 

@@ -80,4 +80,7 @@ class StatusExchange(msgspec.Struct):
             disk_full=is_disk_low and (self.node.directory.disk_space.is_critical or self.core.writer.is_disk_full),
             hash_seed=self.node.hash_seeds.get(self.node.config.node_id, 0),
             committed=self.cluster.histories.point,
+            result_checks=self.calls.result_checks.own,
+            awaited_index=self.node.agreement.awaited_index if self.node.availability.refusal is None else 0,
+            accepted_index=self.integrity.contradictions.accepted_index if failure is None else 0,
         )

@@ -95,6 +95,8 @@ class Readiness:
     def _missing_progress(self) -> str:
         if self._node.availability.standby is not None:
             return self._deploy.progress.missing(self._deploy.reports)
+        if self._node.agreement.contradiction is not None:
+            return "its state differs from the acknowledged results"
         if self._node.availability.unconfirmed is not None:
             return "its code has changed, and its state is not confirmed yet"
         if self._deploy.naming.is_awaited and self._catch_up.is_done:

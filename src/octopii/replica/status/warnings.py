@@ -96,6 +96,11 @@ class Warnings(msgspec.Struct):
             "certificate": self.node.connections.certificate_warning(),
             "clock": self._clock_warning(),
         }
+        if self.node.availability.failure is not None and self.integrity.resync.waits_for_operator:
+            found["resync"] = (
+                f"node {node_id} does not resync: a majority may share its state, and the leader may be the one that "
+                "is wrong; start the voters that are down, or choose one of the remedies for its halt"
+            )
         members = self.node.directory.membership.members.by_id
         if (
             node_id in members

@@ -49,7 +49,7 @@ from octopii.replica.apply.work import (
     Work,
     WorkResult,
 )
-from octopii.replica.calls.proposals import MAX_UNAPPLIED_BYTES
+from octopii.replica.calls.proposer import MAX_UNAPPLIED_BYTES
 from octopii.sim.checks.clock_check import ClockCheck, WrongTime
 from octopii.sim.checks.program_log import ProgramLog
 from octopii.sim.world.client import ClientCall

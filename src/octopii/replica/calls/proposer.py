@@ -1,0 +1,103 @@
+"""`EntryProposer`: the leader's way from the queued commands, and from its receipts, into the log."""
+
+from octopii.raft import ProposalDropped
+from octopii.replica.calls.proposals import ProposalQueue
+from octopii.replica.core.apply_pipeline import ApplyPipeline, ProposedEntry
+from octopii.replica.core.local_node import LocalNode
+from octopii.replica.core.replicated_clock import ReplicatedClock
+from octopii.replica.core.writer import ReadyWriter
+from octopii.wire.entries import EntryPayload, Receipt, ResultChecks, encode_entry
+
+MAX_UNAPPLIED_BYTES = 64 << 20
+"""Maximum bytes of entries dispatched to the apply thread and not applied yet. Above it, the leader proposes no more.
+"""
+
+MAX_UNAPPLIED_ENTRIES = 1024
+"""The same as a number of entries, in a cluster with receipts. A follower that is faster keeps one open for each."""
+
+
+class EntryProposer:
+    """As leader, packs the queued commands into log entries."""
+
+    def __init__(
+        self,
+        node: LocalNode,
+        queue: ProposalQueue,
+        writer: ReadyWriter,
+        pipeline: ApplyPipeline,
+        clock: ReplicatedClock,
+    ) -> None:
+        self._node = node
+        self._queue = queue
+        self._writer = writer
+        self._pipeline = pipeline
+        self._clock = clock
+        self.packed: ProposedEntry | None = None
+        """An entry that the Raft core has not accepted yet."""
+        self._waits_since: float | None = None  # when queued commands could first not be proposed
+        self.receipt: Receipt | None = None
+        """The receipt that the next entry has to carry."""
+        self.next_wake: float | None = None
+        """When to call `log_receipt`; None if the receipt can wait for any entry."""
+
+    def run(self) -> None:
+        """Propose what is queued. What arrives during a sync waits, and shares the next entry."""
+        now = self._node.clock.now
+        if self._writer.running_sync is not None or not self._may_propose():
+            if self._waits_since is None:
+                self._waits_since = now
+            return
+        while True:
+            if self.packed is None:
+                if not self._queue.queue:
+                    return
+                payload = self._queue.take_entry(self._clock.read())
+                if self.receipt is not None:
+                    payload.items.append(self.receipt)
+                self.packed = ProposedEntry(payload, encode_entry(payload))
+            try:
+                index = self._node.raft.propose_batch([self.packed.data])
+            except ProposalDropped:
+                if self._waits_since is None:
+                    self._waits_since = now
+                return  # the core accepts the entry once others have been committed
+            self._pipeline.proposed[index] = self.packed
+            if self.packed.payload.items[-1] is self.receipt:
+                self.receipt = self.next_wake = None
+            waited = now - self._waits_since if self._waits_since is not None else 0.0
+            self._node.statistics.on_proposed(index, now, waited=waited)
+            self.packed = self._waits_since = None
+
+    def log_receipt(self) -> None:
+        """Propose the receipt that no entry has carried yet, without waiting for a running sync."""
+        node = self._node
+        if self.receipt is None:
+            return
+        self.next_wake = node.clock.now + node.config.tick_interval  # in case it fails
+        payload = EntryPayload(self._clock.read(), [self.receipt])
+        entry = ProposedEntry(payload, encode_entry(payload))
+        try:
+            index = node.raft.propose_batch([entry.data])
+        except ProposalDropped:
+            return
+        self._pipeline.proposed[index] = entry
+        self.receipt = self.next_wake = None
+
+    def _may_propose(self) -> bool:
+        """Whether the leader may propose commands.
+
+        Not before all initial members are voters, and not with a full disk or a long apply queue.
+        """
+        unapplied = self._pipeline.dispatched_index - self._pipeline.applied_index
+        return (
+            self._pipeline.dispatched_bytes <= MAX_UNAPPLIED_BYTES
+            and (unapplied < MAX_UNAPPLIED_ENTRIES or self._node.agreement.receipts.checks is ResultChecks.MAJORITY)
+            and not self._writer.is_disk_full
+            and not self._node.directory.membership.members.pending_voters
+        )
+
+    def on_leadership_lost(self) -> None:
+        """Drop the entry that was not accepted. Its commands are in flight, so their callers have been told."""
+        self.packed = self.receipt = self.next_wake = None
+        self._pipeline.proposed.clear()
+        self._queue.on_leadership_lost()

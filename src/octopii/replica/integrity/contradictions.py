@@ -1,0 +1,128 @@
+"""What a node does whose state differs from a receipt in the log.
+
+It refuses calls at once, and counts as unconfirmed. It halts when it has caught up with the log and passed the other
+checks: these may replace its state, and a later entry may say that an operator has given up that receipt.
+
+An operator does so by starting a voter with `accept_replay` while no member serves the acknowledged state. That voter
+reports it, and the leader logs `AcceptReplay`. All members then take a new receipt, and only that one counts. So
+neither a restart nor a new member needs the flag, and the former leader halts before it answers again.
+"""
+
+import enum
+from collections.abc import Callable
+
+from octopii.errors import ShuttingDown
+from octopii.replica.apply.receipts import Contradiction
+from octopii.replica.cluster.catch_up import CatchUp
+from octopii.replica.core.group import Core
+from octopii.replica.integrity.divergence import DivergenceDetector
+from octopii.replica.integrity.replay import ReplayCheck
+from octopii.replica.integrity.resync import Resync
+from octopii.replica.integrity.verdicts import Verdicts
+from octopii.wire.entries import AcceptReplay, CompareDigests, EntryItem
+
+
+class _Step(enum.Enum):
+    WAIT = enum.auto()
+    FETCH_SNAPSHOT = enum.auto()
+    ACCEPT = enum.auto()
+    HALT = enum.auto()
+
+
+class ContradictionHandler:
+    """Follows a node from a `Contradiction` to its halt, or to the end of that contradiction."""
+
+    def __init__(
+        self,
+        core: Core,
+        catch_up: CatchUp,
+        replay: ReplayCheck,
+        detector: DivergenceDetector,
+        resync: Resync,
+        verdicts: Verdicts,
+        propose: Callable[[EntryItem], None],
+    ) -> None:
+        self._node = core.node
+        self._health = core.health
+        self._catch_up = catch_up
+        self._replay = replay
+        self._detector = detector
+        self._resync = resync
+        self._verdicts = verdicts
+        self._propose = propose
+        self._was_empty = core.node.directory.identity.is_empty
+        self._is_from_replay = False  # whether it was found before the node served
+        self._next_proposal = core.node.clock.now
+        self.current: Contradiction | None = None
+        self.accepted_index: int = 0
+        """The entry with the receipt that this node has given up; 0 if there is none."""
+
+    def follow(self, contradiction: Contradiction | None) -> None:
+        """The applied state has a different contradiction than `current`, or none."""
+        availability = self._node.availability
+        self.current = contradiction
+        self._is_from_replay = not self._catch_up.is_done or availability.unconfirmed is not None
+        if contradiction is None:
+            self._set_refusal(None)
+            self._verdicts.on_confirmed()
+        elif availability.failure is None:
+            text = f"node {self._node.config.node_id} does not serve: it differs from the acknowledged results"
+            self._set_refusal(ShuttingDown(text))
+
+    def _set_refusal(self, error: ShuttingDown | None) -> None:
+        self._node.availability.set_contradicted(error)
+        self._replay.publish()
+
+    def step(self) -> None:
+        """Decide, if the node still refuses calls for a contradiction and nothing else has halted it."""
+        availability = self._node.availability
+        found = self.current
+        if found is None or availability.contradicted is None or availability.failure is not None:
+            return
+        match self._decide(found):
+            case _Step.FETCH_SNAPSHOT:
+                self._resync.fetch_unchecked()
+            case _Step.ACCEPT:
+                self.accepted_index = found.logged_at
+                text = "has accept_replay, and gives up what was acknowledged from entry %d on: it differs in %s"
+                self._node.logger.warning(text, found.first, found.differences)
+                self._set_refusal(None)
+                self._verdicts.on_confirmed()
+            case _Step.HALT:
+                self._set_refusal(None)
+                self._verdicts.maybe_halt()  # a verdict also tells which code the leader ran
+                if availability.failure is None:
+                    self._detector.report_contradiction(found)
+
+    def _decide(self, found: Contradiction) -> _Step:
+        node = self._node
+        health = self._health
+        if not self._catch_up.is_done or self._replay.is_pending or node.availability.standby is not None:
+            return _Step.WAIT
+        if self._is_given_up():
+            return _Step.WAIT  # for `AcceptReplay`
+        if not self._is_from_replay:
+            return _Step.HALT
+
+        membership = node.directory.membership.newest
+        serving = [peer for peer in node.connected if health.is_serving(peer)]
+        if self._was_empty and membership is not None and membership.index > found.last and serving:
+            return _Step.FETCH_SNAPSHOT  # a new member has no state to lose, and the hosts may have changed since
+        if not (node.config.accept_replay and node.raft.is_voter):
+            return _Step.HALT
+        if any(health.applied_index(peer) >= found.logged_at for peer in serving):
+            return _Step.HALT
+        return _Step.WAIT if serving else _Step.ACCEPT
+
+    def _is_given_up(self) -> bool:
+        """Whether a member has given up a receipt, and the applied log does not say so yet."""
+        newest = max(self.accepted_index, self._health.newest_accepted)
+        return newest > self._node.agreement.receipts.accepted_at
+
+    def maybe_propose(self) -> None:
+        """As a leader that has applied an entry of its term, log that a member has given up a receipt."""
+        node = self._node
+        if self._is_given_up() and node.availability.refusal is None and node.clock.now >= self._next_proposal:
+            self._next_proposal = node.clock.now + node.config.election_timeout
+            self._propose(AcceptReplay())
+            self._propose(CompareDigests())  # the earlier comparisons no longer count
