@@ -68,8 +68,9 @@ def test_schedules_reach_deep_states() -> None:
     assert lost > 20
 
 
-def test_a_failing_schedule_is_shrunk_to_a_scenario() -> None:
+def test_a_failing_schedule_is_shrunk_to_a_scenario(tmp_path, monkeypatch) -> None:
     """With a known bug, the report says how to repeat the failure, and has a smaller scenario that fails too."""
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     mutant = next(mutant for mutant in MUTANTS if mutant.name == "learner campaigns")
     with planted(mutant):
         for seed in range(FIXED_SEEDS):
