@@ -165,6 +165,12 @@ class Cluster:
         """Wait until all nodes have applied the same entries."""
         self.world.run_until(lambda: self.applied(*nodes), what="all have applied what is committed")
 
+    def commit_receipts(self) -> None:
+        """Wait until the leader has logged its receipts, and all nodes have applied them."""
+        leader = self.wait_for_leader()
+        self.world.run_until(lambda: not leader.applier.state.receipts.state.open, what="the receipts are committed")
+        self.settle()
+
     # --- the end ------------------------------------------------------------------------------------------------
 
     def recover(self) -> None:

@@ -112,7 +112,7 @@ def attacked_cluster() -> Cluster:
     """Return a running cluster whose nodes have a snapshot."""
     cluster = Cluster(2)
     cluster.write(cluster.client(), 5)
-    cluster.settle()
+    cluster.commit_receipts()
     for node in cluster.nodes.values():
         cluster.reply(node, requests.ForceSnapshot(1))
     return cluster
@@ -214,6 +214,7 @@ def test_what_may_not_stand_in_a_log_is_not_taken_from_a_follower(item: EntryIte
     """A second bootstrap or an oversized entry would stop every replica, also after a restart."""
     cluster = Cluster(2)
     cluster.write(cluster.client())
+    cluster.commit_receipts()
     leader, follower = cluster.wait_for_leader(), cluster.followers[0]
     last = leader.replica.store.last_index()
     results: list[object] = []

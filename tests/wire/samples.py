@@ -66,6 +66,12 @@ VERDICT_ITEMS: list[codec.EntryItem] = [
 ]
 CLAIM_ITEMS: list[codec.EntryItem] = [codec.RunClaims([codec.WaitingClaim(1 << 62, 7, 8)])]
 RENAME_ITEMS: list[codec.EntryItem] = [codec.RenameProgram("c0de-py3.11-pkg1", "c0de-py3.11")]
+RECEIPT = codec.Receipt(9, 2**32 - 1, 7, 8, {5: 6})
+RECEIPT_ITEMS: list[codec.EntryItem] = [
+    codec.SetResultChecks(codec.ResultChecks.VERDICTS),
+    codec.AcceptReplay(),
+    RECEIPT,
+]
 HEADER_ITEMS: list[codec.EntryItem] = [
     codec.BatchWithHeaders(session=7, base_sequence=3, acked=2, commands=[b"a", b"b"], headers={1: b"\x81\xa1a\xa1b"})
 ]
@@ -158,6 +164,7 @@ PEER_MESSAGES: list[peer_messages.PeerMessage] = [
     peer_messages.RelayedRequest(5, "client", requests.ReadIndex(1)),
     peer_messages.RelayedReply(5, requests.Done(1, 9)),
     peer_messages.TunnelState(5, is_closed=True),
+    RECEIPT,
 ]
 ENTRIES = [Entry(3, 11, EntryKind.NORMAL, b"data"), Entry(4, 12, EntryKind.MEMBERSHIP, b"")]
 RAFT = [
@@ -206,6 +213,7 @@ DECODERS: dict[str, tuple[Callable[[Any], bytes], Callable[[bytes], Any], list[A
                 HEADER_ITEMS,
                 CLAIM_ITEMS,
                 RENAME_ITEMS,
+                RECEIPT_ITEMS,
             )
         ],
     ),

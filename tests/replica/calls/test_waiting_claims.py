@@ -84,6 +84,7 @@ def test_one_entry_adds_a_job_and_starts_it(at_leader):
     cluster = Jobs()
     worker = cluster.join(at_leader=at_leader)
     cluster.write(worker.client)
+    cluster.commit_receipts()
     before = cluster.leader.replica.raft.last_index
     first = worker.wait().call
     worker.wait()

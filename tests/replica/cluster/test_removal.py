@@ -109,9 +109,11 @@ def test_the_leader_is_removed_although_its_successor_applies_slowly() -> None:
     """The request reaches the successor before that has applied the entries of the term before."""
     cluster = Cluster(1)
     client, leader = cluster.client(), cluster.wait_for_leader()
+    writer = cluster.client()  # it changes its node when its call is late, which would end the request
     cluster.write(client)
+    cluster.write(writer)
     cluster.world.conditions.job_time = (0.5, 0.5)
-    client.propose(cluster.name())
+    writer.propose(cluster.name())
     cluster.world.run(0.05)
     asked = client.request(removal(leader.id), timeout=10.0)
     cluster.wait(asked)

@@ -86,7 +86,7 @@ def test_followers_apply_within_a_moment_when_nothing_else_happens() -> None:
     cluster.world.run_until(lambda: call.done, what="the call is answered")
     index = leader.replica.core.pipeline.applied_index
     cluster.world.run(DEFER_SECONDS + GROUP_SECONDS + 0.02)
-    assert [node.replica.core.pipeline.applied_index for node in cluster.followers] == [index, index]
+    assert min(node.replica.core.pipeline.applied_index for node in cluster.followers) >= index
 
 
 # --- spare members ----------------------------------------------------------------------------------------------------

@@ -41,7 +41,7 @@ def marking(*machines, **settings):
 
 def test_the_snapshot_of_a_member_that_has_diverged_is_not_inherited():
     """It was taken before the comparison, and no command follows it."""
-    cluster = marking(Marks, Marks, partial(Marks, b"X"), digest_interval=3.0)
+    cluster = marking(Marks, Marks, partial(Marks, b"X"), digest_interval=3.0, result_checks="majority")
     assert result(cluster, b"1") == b"a1"
     take_snapshots(cluster, 3)
     cluster.world.run_until(lambda: 3 in halted(cluster))

@@ -139,7 +139,7 @@ FAULTS: dict[str, Result] = {
 @pytest.mark.parametrize("on_leader", [True, False])
 def test_one_replica_that_differs_is_found_named_and_halted(fault: str, on_leader: bool) -> None:
     """It stops serving and leading, and the status of every member names it. The others continue."""
-    cluster = Cluster(1, digest_interval=0.5)
+    cluster = Cluster(1, digest_interval=0.5, result_checks="majority")
     node = cluster.wait_for_leader() if on_leader else cluster.followers[0]
     clock = node.applier.state_machine.clock
     faulty = node.applier.state.state_machine = Faulty(cluster.ledger, FAULTS[fault])
@@ -304,7 +304,9 @@ def test_a_resync_that_power_fails_is_done_again() -> None:
 
 def test_nobody_is_sent_the_state_of_a_leader_that_has_come_apart() -> None:
     """A diverged leader that cannot be replaced sends no snapshot. Members that need one wait for another leader."""
-    cluster = Cluster(31, members=5, digest_interval=0.5, snapshot_every_entries=10, log_keep_entries=0)
+    cluster = Cluster(
+        31, members=5, digest_interval=0.5, result_checks="majority", snapshot_every_entries=10, log_keep_entries=0
+    )
     client = cluster.client()
     away = cluster.followers[0]
     away.crash(survive_none)

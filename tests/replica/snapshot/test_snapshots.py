@@ -265,7 +265,7 @@ def test_a_crash_at_each_step_of_taking_a_snapshot_loses_nothing(survives: Survi
     client = cluster.client(at=cluster.wait_for_leader().id)
     for number in range(1, 60):
         cluster.write(client)
-        cluster.settle()
+        cluster.commit_receipts()
         epoch = node.incarnation
         node.vfs.faults.before = None
         crash_at(node, number)

@@ -1,0 +1,258 @@
+"""A member that differs from a receipt halts, says why, and each of its remedies works."""
+
+import pytest
+
+from octopii.errors import ConfigError
+from octopii.replica.apply.work import FailureCause
+from octopii.replica.integrity import receipts
+from tests.replica.archiving.archives import attach, catch_up, restore
+from tests.replica.deploys import add_learner, halted, result, take_snapshots, warnings
+from tests.replica.integrity.prices import VISIT, buy, everywhere, priced, served, start, started
+
+RESYNC = {"on_divergence": "resync", "result_checks": "receipts"}
+
+
+def split(*, snapshots=0, **settings):
+    """Return a cluster whose followers have halted, and its archive. The leader has sold twice for 100."""
+    cluster = started(100, 90, 90, **settings)
+    store = attach(cluster)
+    catch_up(cluster)
+    buy(cluster)
+    for _ in range(snapshots):
+        result(cluster, VISIT)
+        take_snapshots(cluster, 1)
+    buy(cluster)
+    cluster.world.run(1.0)
+    assert list(halted(cluster)) == [2, 3]
+    return cluster, store
+
+
+def go_back(cluster):
+    for node_id in (2, 3):
+        start(cluster, node_id, 100)
+    return 100, [100, 100], {}
+
+
+def finish_the_change(cluster):
+    for node_id in (2, 3, 1):
+        start(cluster, node_id, 90, program="price-90")
+        cluster.world.run(3.0)
+    return 90, [100, 100], {"program": "price-90"}
+
+
+def choose_the_majority(cluster):
+    for node in cluster.nodes.values():
+        node.stop()
+    for node_id in (2, 3):
+        start(cluster, node_id, 90, accept_replay=True)
+    cluster.world.run(6.0)
+    start(cluster, 1, 90, accept_replay=True, **RESYNC)
+    return 90, [90, 90], {}
+
+
+@pytest.mark.parametrize("snapshots", [{}, {"snapshots": 2, "log_keep_entries": 0}], ids=["log", "snapshots"])
+@pytest.mark.parametrize("remedy", [go_back, finish_the_change, choose_the_majority])
+def test_remedy_leaves_a_cluster_that_needs_no_flag(remedy, snapshots):
+    cluster, store = split(**snapshots)
+    price, sold, settings = remedy(cluster)
+    assert served(cluster) == everywhere(*sold)
+    assert buy(cluster) == price
+    sold.append(price)
+    catch_up(cluster)
+    assert restore(store, priced(price)()).state_machine.sold == sold
+
+    for node in cluster.nodes.values():
+        node.kill()
+    for node_id in (1, 2, 3):
+        start(cluster, node_id, price, on_divergence="halt")
+    assert served(cluster) == everywhere(*sold)
+    cluster.changes |= settings
+    add_learner(cluster, 4, priced(price), "a")
+    assert served(cluster) == everywhere(*sold) | {4: sold}
+    assert not warnings(cluster, "divergence")
+
+
+def test_halt_names_entries_commands_field_and_remedies():
+    cluster = started(100, 90, 90)
+    buy(cluster)
+    index = cluster.leader.applier.last_command_index
+    cluster.world.run(0.1)
+    text = cluster.nodes[2].replica.availability.halt_text
+    assert f"in the field 'sold', the results of buy(); it began in entries {index} to {index} (commands: buy)" in text
+    for remedy in ("undo that", "--program", "--accept-replay"):
+        assert remedy in text
+
+
+def test_leader_names_the_halted_members_before_the_next_interval():
+    cluster, _ = split()
+    assert sorted(cluster.leader.replica.node.diverged) == [2, 3]
+
+
+@pytest.mark.parametrize("flags", [{}, {"accept_replay": True}])
+def test_restart_alone_ends_no_halt_while_the_leader_serves(flags):
+    cluster, _ = split()
+    for node_id in (2, 3):
+        start(cluster, node_id, 90, **flags)
+    assert served(cluster) == {1: [100, 100]}
+
+
+def test_one_voter_with_accept_replay_chooses_for_all_that_share_its_state():
+    cluster, _ = split()
+    cluster.nodes[1].kill()
+    start(cluster, 2, 90, accept_replay=True)
+    cluster.world.run(6.0)
+    start(cluster, 3, 90)
+    assert served(cluster) == {2: [90, 90], 3: [90, 90]}
+
+
+def test_former_leader_halts_in_an_idle_cluster_that_has_chosen_the_majority():
+    cluster, _ = split()
+    cluster.nodes[1].stop()
+    for node_id in (2, 3):
+        start(cluster, node_id, 90, accept_replay=True)
+    cluster.world.run(6.0)
+    start(cluster, 1, 100)
+    assert served(cluster) == {2: [90, 90], 3: [90, 90]}
+
+
+def test_leftover_accept_replay_gives_up_no_later_receipt():
+    cluster = started(100, 100, 100, result_checks="verdicts")
+    for node_id in (2, 3):
+        start(cluster, node_id, 90, accept_replay=True)
+        cluster.world.run(3.0)
+    buy(cluster)
+    cluster.nodes[1].kill()
+    assert served(cluster) == {}
+
+
+# --- resync -----------------------------------------------------------------------------------------------------------
+
+
+def test_resync_keeps_a_state_that_a_majority_may_share():
+    cluster, _ = split(**RESYNC)
+    assert served(cluster) == {1: [100, 100]}
+    assert len(warnings(cluster, "resync")) == 2
+
+
+@pytest.mark.parametrize("prices", [(100, 100, 90), (100, 80, 90)])
+def test_resync_replaces_the_state_of_a_minority(prices):
+    cluster = started(*prices, **RESYNC)
+    buy(cluster)
+    assert served(cluster) == everywhere(100)
+
+
+def test_resync_with_accept_replay_replaces_the_state_of_a_majority():
+    cluster, _ = split()
+    for node_id in (2, 3):
+        start(cluster, node_id, 90, accept_replay=True, on_divergence="resync")
+    assert served(cluster) == everywhere(100, 100)
+
+
+def test_new_member_takes_a_snapshot_if_all_hosts_have_changed_since():
+    cluster = started(100, 100, 100, log_keep_entries=10_000)
+    buy(cluster)
+    cluster.commit_receipts()
+    for node_id in (1, 2, 3):
+        start(cluster, node_id, 90)
+        cluster.world.run(2.0)
+    add_learner(cluster, 4, priced(90), "a")
+    assert served(cluster)[4] == [100]
+
+
+# --- restarts ---------------------------------------------------------------------------------------------------------
+
+
+def with_wrong_snapshots(monkeypatch):
+    """Return a cluster whose followers have stopped between a differing command and its receipt."""
+    cluster = started(100, 90, 90)
+    with monkeypatch.context() as patch:
+        patch.setattr(receipts, "RECEIPT_SECONDS", 0.3)
+        buy(cluster)
+    cluster.settle()
+    for node_id in (2, 3):
+        cluster.nodes[node_id].stop()
+    cluster.world.run(0.3)
+    return cluster
+
+
+def test_snapshot_before_the_receipt_hides_no_difference(monkeypatch):
+    cluster = with_wrong_snapshots(monkeypatch)
+    start(cluster, 2, 100)
+    assert served(cluster) == {1: [100]}
+
+
+def test_snapshot_before_the_receipt_is_not_inherited(monkeypatch):
+    cluster = with_wrong_snapshots(monkeypatch)
+    finish_the_change(cluster)
+    assert served(cluster) == everywhere(100)
+
+
+@pytest.fixture(params=[0.05, 2.0], ids=["before a checkpoint", "after a checkpoint"])
+def crashed_alone(request):
+    """A single node that has sold for 100, crashed, and started with the price 90."""
+    cluster = started(100)
+    result(cluster, VISIT)
+    cluster.world.run(0.3)
+    buy(cluster)
+    cluster.world.run(request.param)
+    cluster.nodes[1].kill()
+    start(cluster, 1, 90)
+    cluster.world.run(2.0)
+    return cluster
+
+
+def test_single_node_halts_after_a_crash(crashed_alone):
+    failure = crashed_alone.nodes[1].replica.availability.failure
+    assert failure.cause is FailureCause.REPLAY
+    assert "the field 'sold'" in failure.reason
+    assert "(commands: buy)" in failure.reason
+
+
+@pytest.mark.parametrize(("price", "flags"), [(100, {}), (90, {"accept_replay": True})])
+def test_single_node_goes_back_or_accepts_the_replay(crashed_alone, price, flags):
+    start(crashed_alone, 1, price, **flags)
+    assert served(crashed_alone) == {1: [price]}
+    crashed_alone.nodes[1].kill()
+    start(crashed_alone, 1, price)
+    assert served(crashed_alone) == {1: [price]}
+
+
+def test_skipped_entry_that_was_acknowledged_halts_the_node():
+    cluster = started(100)
+    result(cluster, VISIT)
+    cluster.world.run(0.3)
+    buy(cluster)
+    cluster.commit_receipts()
+    node = cluster.nodes[1]
+    node.skip_entries = frozenset({node.applier.last_command_index})
+    node.kill()
+    node.start()
+    cluster.world.run(2.0)
+    assert node.replica.availability.failure.cause is FailureCause.SKIPPED
+
+
+# --- archives ---------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("ends_at_command", [False, True])
+def test_restore_with_another_price_is_refused(ends_at_command):
+    cluster = started(100, 100, 100)
+    store = attach(cluster)
+    catch_up(cluster)
+    buy(cluster)
+    until = cluster.leader.applier.last_command_index if ends_at_command else None
+    cluster.commit_receipts()
+    catch_up(cluster)
+    with pytest.raises(ConfigError, match=r"the field 'sold'.*--accept-replay"):
+        restore(store, priced(90)(), until)
+
+
+def test_restore_checks_the_verdicts_of_cluster_version_4():
+    cluster = started(100, 100, 100, cluster_version=4)
+    store = attach(cluster)
+    catch_up(cluster)
+    cluster.leader.replica.calls.proposals.require_verdicts(are_needed=True)
+    buy(cluster)
+    catch_up(cluster)
+    with pytest.raises(ConfigError, match="the field 'sold'"):
+        restore(store, priced(90)())

@@ -1,0 +1,296 @@
+"""What a leader has acknowledged stands, although other members compute something else."""
+
+from functools import partial
+
+import pytest
+
+from octopii import StateMachine
+from octopii.replica.calls import proposer
+from octopii.replica.disk.compatibility import items_of
+from octopii.replica.integrity import receipts
+from octopii.version import CLUSTER_VERSION
+from octopii.wire import requests
+from octopii.wire.entries import Compact, CompareDigests, Receipt
+from octopii.wire.requests import Consistency
+from tests.probe import Probe, call
+from tests.replica.deploy.test_failed_checks import Marks
+from tests.replica.deploys import halted, result, running
+from tests.replica.integrity.prices import BUY, LISTED, VISIT, buy, client_at, everywhere, served, start, started
+
+STRICT = pytest.mark.parametrize("checks", ["receipts", "verdicts"])
+
+
+@pytest.fixture
+def late_receipts(monkeypatch):
+    """Call it, and a receipt waits for another entry for as long as a test takes."""
+    return partial(monkeypatch.setattr, receipts, "RECEIPT_SECONDS", 100.0)
+
+
+def logged(node, after=0):
+    """Return the types of the items in each entry."""
+    store = node.replica.store
+    return [[type(item) for item in items_of(each)] for each in store.entries_from(max(after + 1, store.first_index()))]
+
+
+def checks_of(cluster):
+    cluster.world.run(3.0)
+    return cluster.leader.replica.status.report()["digest"]["result_checks"]
+
+
+# --- whose results count ----------------------------------------------------------------------------------------------
+
+
+@STRICT
+def test_changed_followers_do_not_outvote_the_leader(checks):
+    cluster = started(100, 90, 90, result_checks=checks, digest_interval=0.5)
+    assert buy(cluster) == 100
+    assert served(cluster) == {1: [100]}
+
+
+def test_changed_followers_outvote_the_leader_with_majority():
+    cluster = started(100, 90, 90, result_checks="majority", digest_interval=0.5)
+    assert buy(cluster) == 100
+    assert served(cluster) == {2: [90], 3: [90]}
+
+
+def test_receipts_cover_a_class_on_bytes():
+    cluster = running(Marks, *[partial(Marks, b"X")] * 2, cluster_version=CLUSTER_VERSION)
+    assert result(cluster, b"1") == b"a1"
+    cluster.world.run(2.0)
+    assert list(halted(cluster)) == [2, 3]
+
+
+def test_receipts_cover_the_common_fields_of_different_classes():
+    other = partial(Probe, fields=("names/2", "ids/1"), local="odd")
+    cluster = running(Probe, other, other, cluster_version=CLUSTER_VERSION)
+    result(cluster, call("set", "x"))
+    cluster.world.run(2.0)
+    assert not halted(cluster)
+    result(cluster, call("stamp"))
+    cluster.world.run(2.0)
+    assert list(halted(cluster)) == [2, 3]
+
+
+def test_comparison_does_not_count_before_the_receipt():
+    cluster = started(100, 90, 90)
+    leader = cluster.leader
+    leader.slow_apply = 1.0
+    cluster.clients[0].propose(BUY, timeout=10.0)
+    cluster.world.run(0.1)
+    leader.enter(lambda: leader.replica.calls.proposals.propose_system(CompareDigests()))
+    cluster.world.run(0.5)
+    leader.slow_apply = 0.0
+    assert served(cluster) == {1: [100]}
+
+
+def test_leader_that_dies_before_its_receipt_loses_the_result():
+    """This is the window that the manual names."""
+    cluster = started(100, 90, 90)
+    buy(cluster)
+    cluster.nodes[1].kill()
+    assert served(cluster) == {2: [90], 3: [90]}
+
+
+def test_leader_with_verdicts_may_die_at_once():
+    cluster = started(100, 90, 90, result_checks="verdicts")
+    buy(cluster)
+    cluster.nodes[1].kill()
+    assert served(cluster) == {}
+
+
+def test_leader_logs_its_receipt_before_a_transfer(late_receipts):
+    cluster = started(100, 90, 90)
+    late_receipts()
+    buy(cluster)
+    cluster.request(cluster.leader, requests.TransferLeader(1, 2))
+    cluster.world.run(0.5)
+    assert list(halted(cluster)) == [2, 3]
+
+
+@pytest.mark.parametrize("members", [1, 3])
+def test_leader_commits_its_receipt_before_it_stops(members, late_receipts):
+    cluster = started(*[100] * members)
+    late_receipts()
+    buy(cluster)
+    node = cluster.nodes[1]
+    proposing = node.replica.calls.proposer
+    raft = node.replica.raft
+    answered = raft.last_index
+    node.stop()
+    assert proposing.receipt is None
+    assert raft.committed > answered
+
+
+# --- followers --------------------------------------------------------------------------------------------------------
+
+
+@STRICT
+def test_changed_follower_returns_no_result(checks):
+    cluster = started(100, 90, 100, result_checks=checks)
+    asked = client_at(cluster, 2).propose(BUY, timeout=2.0)
+    cluster.wait(asked)
+    assert asked.result is None
+
+
+def read(consistency):
+    return requests.Query(request_id=1, consistency=consistency, commands=[LISTED], timeout_ns=10**9)
+
+
+@pytest.mark.parametrize("asked", [read(Consistency.LINEARIZABLE), read(Consistency.LEASE), requests.ForceSnapshot(1)])
+@pytest.mark.parametrize("price", [100, 90])
+def test_follower_reads_ahead_of_the_log_only_if_it_agrees(price, asked, late_receipts):
+    cluster = started(100, price, 100)
+    late_receipts()
+    buy(cluster)
+    assert isinstance(cluster.reply(cluster.nodes[2], asked), requests.Failure) == (price == 90)
+
+
+def test_stale_read_waits_for_no_receipt(late_receipts):
+    cluster = started(100, 100, 100)
+    late_receipts()
+    buy(cluster)
+    cluster.settle()
+    assert isinstance(cluster.reply(cluster.nodes[2], read(Consistency.STALE)), requests.QueryReply)
+
+
+def test_follower_answers_without_a_second_entry(late_receipts):
+    cluster = started(100, 100, 100)
+    client = client_at(cluster, 2)
+    cluster.commit_receipts()
+    late_receipts()
+    before = cluster.leader.replica.raft.last_index
+    cluster.wait(client.propose(BUY))
+    assert cluster.leader.replica.raft.last_index == before + 1
+
+
+def test_follower_that_has_dropped_heard_receipts_uses_the_log(monkeypatch):
+    monkeypatch.setattr(receipts, "MAX_HEARD", 1)
+    cluster = started(100, 100, 100)
+    client = client_at(cluster, 2)
+    cluster.nodes[2].slow_apply = 0.05
+    calls = []
+    for _ in range(5):
+        calls.append(client.propose(BUY))
+        cluster.world.run(0.01)
+    cluster.wait(*calls)
+    assert [each.error for each in calls] == [None] * 5
+
+
+def test_open_receipts_are_limited_while_the_leader_is_slow(monkeypatch):
+    monkeypatch.setattr(proposer, "MAX_UNAPPLIED_ENTRIES", 4)
+    cluster = started(100, 100, 100)
+    clients = [client_at(cluster, 1) for _ in range(10)]
+    cluster.commit_receipts()
+    cluster.leader.slow_apply = 1.0
+    for client in clients:
+        client.propose(VISIT)
+        cluster.world.run(0.02)
+    assert len(cluster.nodes[2].applier.state.receipts.state.open) == 4
+
+
+# --- entries ----------------------------------------------------------------------------------------------------------
+
+
+def test_isolated_write_costs_one_further_entry():
+    cluster = started(100, 100, 100)
+    before = cluster.leader.replica.raft.last_index
+    buy(cluster)
+    cluster.world.run(5.0)
+    assert logged(cluster.leader, before + 1) == [[Receipt]]
+
+
+class Compacting(Probe):
+    def compact(self):
+        if self.local:
+            self.apply(call("stamp"))
+
+
+def test_idle_cluster_writes_no_entry_for_the_receipt_of_a_compaction():
+    cluster = running(*[Compacting] * 3, cluster_version=CLUSTER_VERSION, compact_interval=1.0)
+    cluster.world.run(3.0)
+    before = cluster.leader.replica.raft.last_index
+    cluster.world.run(5.0)
+    assert {each[0] for each in logged(cluster.leader, before)} == {Compact}
+
+
+def test_compaction_that_differs_halts_followers_of_an_idle_cluster():
+    odd = partial(Compacting, local="odd")
+    cluster = running(Compacting, odd, odd, cluster_version=CLUSTER_VERSION, compact_interval=3.0)
+    cluster.world.run_until(lambda: cluster.nodes[1].applier.last_command_index)
+    cluster.world.run(1.0)
+    assert list(halted(cluster)) == [2, 3]
+
+
+@pytest.mark.parametrize("settings", [{"cluster_version": 4}, {"result_checks": "majority"}])
+def test_log_has_no_receipts_without_them(settings):
+    cluster = started(100, 100, 100, **settings)
+    assert not any(Receipt in each for each in logged(cluster.leader))
+
+
+class Dice(StateMachine):
+    def apply(self, command):
+        return self.rng.randbytes(8)
+
+    def snapshot(self):
+        return b""
+
+    def restore(self, data):
+        pass
+
+
+def test_command_gets_the_same_random_numbers_after_a_restore():
+    cluster = running(Dice, Dice, Dice, cluster_version=CLUSTER_VERSION)
+    result(cluster, b"first")
+    node = cluster.nodes[2]
+    cluster.reply(node, requests.ForceSnapshot(1))
+    result(cluster, b"again")
+    cluster.commit_receipts()
+    node.enter(lambda: node.replica.core.pipeline.rewind_to(node.replica.directory.snapshots.newest))
+    cluster.world.run(1.0)
+    assert not halted(cluster)
+
+
+# --- the setting ------------------------------------------------------------------------------------------------------
+
+
+def test_result_checks_follow_the_strictest_voter():
+    cluster = started(100, 100, 100, result_checks="majority")
+    for checks in ("verdicts", "receipts", "majority"):
+        start(cluster, 3, 100, result_checks=checks)
+        assert checks_of(cluster) == checks
+
+
+def test_result_checks_of_a_voter_hold_while_it_is_down():
+    cluster = started(100, 100, 100)
+    start(cluster, 3, 100, result_checks="verdicts")
+    cluster.world.run(2.0)
+    cluster.nodes[3].stop()
+    for node_id in (1, 2):
+        start(cluster, node_id, 100)
+    assert checks_of(cluster) == "verdicts"
+
+
+def test_resync_defaults_to_majority_and_names_the_risk(caplog):
+    cluster = started(100, 100, 100, on_divergence="resync")
+    assert checks_of(cluster) == "majority"
+    assert "replace acknowledged results" in caplog.text
+
+
+def test_logged_receipt_stays_binding_with_majority():
+    cluster = started(100, 90, 90)
+    buy(cluster)
+    cluster.world.run(1.0)
+    for node_id, price in ((1, 100), (2, 90), (3, 90)):
+        start(cluster, node_id, price, result_checks="majority")
+    assert served(cluster) == {1: [100]}
+
+
+def test_cluster_of_version_4_gets_receipts_with_its_last_member():
+    cluster = started(100, 100, 100, cluster_version=4)
+    for node in cluster.nodes.values():
+        assert checks_of(cluster) == "majority"
+        node.cluster_version = CLUSTER_VERSION
+        start(cluster, node.id, 100)
+        buy(cluster)
+    assert checks_of(cluster) == "receipts"
+    assert served(cluster) == everywhere(100, 100, 100)
