@@ -1,18 +1,22 @@
 """An archive in object storage is read through outages, and written over a slow uplink."""
 
+import contextlib
 import os
 import signal
 import subprocess
+import time
 
 import pytest
 
+from octopii import BlockingClient, ConfigError
 from octopii.backup import bucket, outages
 from octopii.backup.stores import open_store
 from tests.cli.faulty_s3 import URL, faulty_s3
-from tests.cli.processes import OCTOPII, invoke, one_line
+from tests.cli.processes import OCTOPII, Server, invoke, one_line
 from tests.cli.test_archive import archive as archive
 from tests.cli.test_history import MACHINE, NAMES, state
 from tests.node.cluster import free_addresses
+from tests.waiting import wait_long
 
 
 @pytest.fixture
@@ -25,7 +29,8 @@ def server(archive, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("fault", "ending"), [(503, ""), (429, ".log"), (500, "snapshot"), ("break", ".log"), ("break", "snapshot")]
+    ("fault", "ending"),
+    [(503, ""), (522, ""), (429, ".log"), (500, "snapshot"), ("break", ".log"), ("break", "snapshot")],
 )
 def test_an_export_waits_for_the_end_of_an_outage_and_says_so(server, tmp_path, fault, ending):
     """The server's text cannot control the terminal."""
@@ -121,3 +126,62 @@ def test_a_large_upload_gets_more_time_than_a_small_one(server, monkeypatch, siz
     server.upload_seconds = 30.0
     with pytest.raises(OSError, match="timed out"):
         store.write("small", [b"x"], 1)
+
+
+@pytest.mark.parametrize(
+    "seconds", [0.3, pytest.param(60.0, marks=[pytest.mark.integration, pytest.mark.timeout(300)])]
+)
+def test_an_upload_in_parts_survives_an_outage(server, monkeypatch, seconds):
+    """Otherwise a large snapshot would have to begin again."""
+    monkeypatch.setattr(bucket, "PART_BYTES", 1000)
+    store, data = open_store(URL), os.urandom(3000)
+    end = time.monotonic() + seconds
+    server.fault = lambda method, _: 503 if method == "PUT" and time.monotonic() < end else None
+    store.write("large", [data], len(data))
+    assert server.objects["shop/large"] == data
+
+
+def test_an_upload_in_one_request_reports_an_outage_at_once(server):
+    """The node repeats such an upload itself, and its warning has the cause meanwhile."""
+    faults = [503]
+    server.fault = lambda *_: faults.pop() if faults else None
+    with pytest.raises(outages.Outage, match="Status503"):
+        open_store(URL).write("large", [bytes(2 << 20)], 2 << 20)
+
+
+@pytest.mark.integration
+def test_a_node_warns_and_stops_while_a_part_is_repeated(server, tmp_path):
+    """Neither waits for the end of the retries."""
+    (address,) = free_addresses(1)
+    arguments = ["--members", address, "--data-dir", tmp_path / "node", "--archive", "s3://bucket/large"]
+    server.fault = lambda *_: 403  # until the state is large
+    with contextlib.closing(Server(arguments, tmp_path / "log")) as node:
+        node.start()
+        with BlockingClient(address, timeout=60.0) as client:
+            for number in range(20):
+                client.propose(b"SET key-%d %s" % (number, b"x" * 500_000))
+            server.fault = lambda method, _: 503 if method == "PUT" else None
+            wait_long(lambda: any(method == "POST" for method, *_ in server.requests))
+            wait_long(lambda: "s behind" in client.node_status()["warnings"].get("archive", ""))
+        assert node.end() == 0
+        assert "may lack entries" in node.log
+
+
+def test_a_redirect_is_reported_as_a_wrong_region(server):
+    """S3 replies with 301 and no location. That is no reason to wait."""
+    server.fault = lambda *_: 301
+    error = one_line(invoke("history", URL))
+    assert "AWS_REGION" in error
+    assert "never replied" not in error
+
+
+@pytest.mark.parametrize("name", ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_REGION"])
+@pytest.mark.parametrize("ending", ["\n", "\r"])
+def test_a_key_with_a_newline_is_refused_until_that_is_removed(server, monkeypatch, name, ending):
+    """The error has the name of the variable, but not its value."""
+    monkeypatch.setenv(name, f"hunter2{ending}")
+    with pytest.raises(ConfigError, match=f"{name} contains a newline") as refusal:
+        open_store(URL)
+    assert "hunter2" not in str(refusal.value)
+    monkeypatch.setenv(name, "hunter2")
+    assert open_store(URL).list("")

@@ -32,10 +32,12 @@ LARGE_TIMEOUT_SECONDS = 510.0
 
 RETRIES = 3
 RETRY_SECONDS = 10.0
-UPLOAD_RETRY_SECONDS = 240.0
-"""obstore repeats a request at once, within these seconds from its start. Our callers wait out longer outages.
+"""obstore repeats a request at once, within these seconds from its start. Our callers wait out longer outages."""
 
-A part that fails would take the whole upload with it. It is repeated for nearly the five minutes that obstore permits.
+PART_RETRIES = 2400
+UPLOAD_RETRY_SECONDS = 240.0
+"""A part that fails would take the whole upload with it, so it is repeated for most of the five minutes that obstore
+permits. obstore stops at either limit, and its shortest pause is 0.1 s.
 """
 
 FIRST_REPLY_SECONDS = 30.0
@@ -48,7 +50,8 @@ MAX_ERROR_CHARACTERS = 400
 
 _ENDPOINTS = ("AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT")
 _ADDRESS_REMEDY = "check the credentials and the address, such as AWS_ENDPOINT_URL with its http:// or https://"
-_BUSY_STATUSES = ("408", "429", "500", "502", "503", "504")
+_SIGNING_VARIABLES = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_REGION")
+_BUSY_STATUS_PREFIXES = ("408", "429", "5")
 
 
 class BucketStore:
@@ -60,20 +63,26 @@ class BucketStore:
         for name, endpoint in endpoints.items():
             if re.fullmatch(r"https?://[!-~]+", endpoint) is None:
                 raise ConfigError(f"{name} has to be a URL that begins with https:// or http://", field="archive")
+        for name in _SIGNING_VARIABLES:
+            if url.startswith("s3:") and not os.environ.get(name, "").isprintable():  # obstore panics at such a header
+                text = f"{name} contains a newline or another control character; remove it, for example with echo -n"
+                raise ConfigError(text, field="archive")
+
         self._allows_http = any(each.startswith("http://") for each in endpoints.values())
         self._has_replied, self._reply_due = False, time.monotonic() + FIRST_REPLY_SECONDS
         try:
-            self._store = self._create_client(TIMEOUT_SECONDS, RETRY_SECONDS)
-            self._large_uploads = self._create_client(LARGE_TIMEOUT_SECONDS, UPLOAD_RETRY_SECONDS)
+            self._store = self._create_client(TIMEOUT_SECONDS, RETRIES, RETRY_SECONDS)
+            self._large_uploads = self._create_client(LARGE_TIMEOUT_SECONDS, RETRIES, UPLOAD_RETRY_SECONDS)
+            self._multipart_uploads = self._create_client(LARGE_TIMEOUT_SECONDS, PART_RETRIES, UPLOAD_RETRY_SECONDS)
         except (BaseError, ValueError) as error:
             raise ConfigError(f"cannot use the archive {url}: {_describe(error)}", field="archive") from None
 
-    def _create_client(self, timeout: float, retry_seconds: float) -> "ObjectStore":
+    def _create_client(self, timeout: float, max_retries: int, retry_seconds: float) -> "ObjectStore":
         # The usual limit on a whole request would end the download of a large snapshot.
         options: ClientConfig = {"timeout": timedelta(days=1), "read_timeout": timedelta(seconds=timeout)}
         if self._allows_http:
             options["allow_http"] = True
-        retries: RetryConfig = {"max_retries": RETRIES, "retry_timeout": timedelta(seconds=retry_seconds)}
+        retries: RetryConfig = {"max_retries": max_retries, "retry_timeout": timedelta(seconds=retry_seconds)}
         return from_url(self.location, client_options=options, retry_config=retries)
 
     def list(self, directory: str) -> list[str]:
@@ -104,12 +113,13 @@ class BucketStore:
 
     def write(self, path: str, chunks: Iterable[bytes], size: int) -> None:
         """Create an object."""
-        part, client = max(PART_BYTES, size // MAX_PARTS), self._large_uploads if size > LARGE_BYTES else self._store
         with self._os_errors():
             if size <= PART_BYTES:
+                client = self._large_uploads if size > LARGE_BYTES else self._store
                 client.put(path, b"".join(chunks), use_multipart=False)
             else:
-                client.put(path, iter(chunks), chunk_size=part, max_concurrency=PARTS_IN_FLIGHT)
+                part = max(PART_BYTES, size // MAX_PARTS)
+                self._multipart_uploads.put(path, iter(chunks), chunk_size=part, max_concurrency=PARTS_IN_FLIGHT)
 
     def delete(self, directory: str) -> None:
         """Delete the objects below a prefix. The snapshot goes first, as in a directory."""
@@ -127,7 +137,11 @@ class BucketStore:
             status = re.search(r"status code: (\d+)", str(error))  # obstore has no attribute for it
             text, may_pass = _describe(error), isinstance(error, GenericError)
             if status is not None:
-                self._has_replied, may_pass = True, status[1] in _BUSY_STATUSES
+                self._has_replied = True
+                may_pass = status[1].startswith(_BUSY_STATUS_PREFIXES)
+            elif "BareRedirect" in str(error):  # obstore has neither a class nor a status for this reply
+                may_pass = False
+                text = "the server has replied with a redirect; set AWS_REGION to the region of the bucket"
             elif may_pass and not self._has_replied:
                 was_dropped = re.findall(r"kind: (\w+)", str(error))[:1] in (["Request"], ["Interrupted"])
                 may_pass = was_dropped and time.monotonic() < self._reply_due
