@@ -21,6 +21,11 @@ def add(store, index, last, *, term=1, hour=None):
     return generation
 
 
+def last_listed(store):
+    """The generation with which `octopii history` ends. It lists only a few generations, and compares no files."""
+    return list(Catalog(store).spans_since(10_000 * HOUR))[-1].generation
+
+
 def aged(generations):
     store = MemoryStore()
     for number in range(1, generations + 1):
@@ -29,14 +34,13 @@ def aged(generations):
 
 
 @pytest.mark.parametrize(
-    ("until", "index", "requests"), [(None, 0, 7), (45, 40, 8), (from_milliseconds(45 * HOUR), 40, 8)]
+    ("until", "index", "requests"), [(None, 1680, 172), (45, 40, 9), (from_milliseconds(45 * HOUR), 40, 9)]
 )
-def test_the_listings_of_an_export_do_not_depend_on_the_age_of_the_archive(until, index, requests):
-    """A week has 168 generations."""
-    for generations in (10, 168):
-        store = aged(generations)
-        assert Catalog(store).find(until).generation.index == (index or 10 * generations)
-        assert store.requests == requests
+def test_an_export_lists_each_generation_up_to_its_state_once(until, index, requests):
+    """A week has 168 generations. No file is read unless it overlaps another."""
+    store = aged(168)
+    assert Catalog(store).find(until).generation.index == index
+    assert store.requests == requests
 
 
 def test_a_history_since_a_time_lists_no_generations_long_before_it():
@@ -53,6 +57,7 @@ def test_late_snapshots_of_former_leaders_do_not_hide_the_newest_state():
     for index, last in [(61, 61), (62, 63), (64, 64), (65, 65), (66, 67), (68, 68)]:
         add(store, index, last)
     assert [Catalog(store).find(until).generation for until in (None, 69)] == [continued] * 2
+    assert last_listed(store) == continued
 
 
 def test_a_later_generation_of_an_earlier_term_is_a_contradiction():
@@ -70,7 +75,7 @@ def test_generations_with_gaps_between_them_do_not_hide_one_that_reaches_further
     continued = add(store, 60, 100)
     for index in range(61, 80, 2):
         add(store, index, index + 1)
-    assert Catalog(store).find(None).generation == continued
+    assert Catalog(store).find(None).generation == last_listed(store) == continued
 
 
 @pytest.mark.parametrize("terms", [[2] * 5, [2, 3, 4, 5, 6]])
@@ -81,7 +86,7 @@ def test_the_generations_of_a_copy_do_not_hide_the_original(terms):
     add(store, 61, 61)
     for number, term in enumerate(terms, 7):
         add(store, 10 * number, 10 * number + 10, term=term)
-    assert [Catalog(store).find(until).generation for until in (None, 115)] == [original] * 2
+    assert last_listed(store) == original
     add(store, 120, 6000, term=terms[-1])
     with pytest.raises(ConfigError, match="contradict each other"):
         Catalog(store).find(None)
@@ -94,7 +99,7 @@ def test_a_copy_with_the_same_term_shows_in_the_times():
     add(store, 62, 81, hour=200)
     for index in range(60, 120, 10):
         add(store, index + 1, index + 11)
-    assert Catalog(store).find(None).generation == original
+    assert last_listed(store) == original
 
 
 def test_a_contradiction_is_found_many_generations_later():
