@@ -5,6 +5,7 @@ import shlex
 from collections import deque
 from functools import partial
 
+from octopii.base.network import is_wildcard
 from octopii.replica.archiving import tasks
 from octopii.replica.archiving.lanes import Lane, RunTask
 from octopii.replica.archiving.layout import Generation, Store
@@ -67,9 +68,19 @@ class Archiver:
             hash_seed=hash_seed,
             skip_entries=skip_entries,
             other_code=others[-1] if others else None,
+            moved_index=self._node.directory.store.last_index() if self._has_moved() else 0,
         )
         self._snapshots.retention.archive_needs = self._needed_index
         self.is_connected = True
+
+    def _has_moved(self) -> bool:
+        """Whether the settings share no address with the log. A leader soon writes the new addresses into the log."""
+        config = self._node.config
+        in_log = {each.address for each in self._node.directory.membership.members.by_id.values()}
+        in_settings = {config.effective_advertise_addr, *config.members, *config.peers.values()}
+        if len(in_settings) == 1 < len(in_log) or is_wildcard(config.effective_advertise_addr):
+            return False  # the settings do not say where the members are
+        return any(in_log) and in_log.isdisjoint(in_settings)
 
     def _needed_index(self, has_space: bool) -> int | None:
         if self._uploader is None:
