@@ -121,6 +121,23 @@ def test_two_running_clusters_settle_in_separate_histories():
         assert_has_own_history(each)
 
 
+def test_two_clusters_that_choose_the_same_new_history_do_not_both_leave_it():
+    """Otherwise they could meet again in every further history."""
+    clusters = original_and_copy()
+    for each, count in zip(clusters, (3, 6), strict=True):
+        each.write(count)
+    store = clusters[0].store
+    store.broken = {"write"}  # so that neither sees the choice of the other
+    for each in clusters:
+        each.world.run_until(lambda each=each: each.replica.archiver.report()["history"].endswith(".2"))
+    store.broken = set()
+    for each in clusters:
+        each.write()
+    for each in clusters:
+        survey(each)
+    assert sorted(each.replica.archiver.report()["history"][-2:] for each in clusters) == [".2", ".3"]
+
+
 def test_a_leader_knows_its_generations_after_a_break_within_its_term():
     """A node that refuses calls for a while gets a new uploader."""
     archived = Archived(members=1)

@@ -19,13 +19,14 @@ def move(archived, node_ids):
     archived.client = archived.cluster.client()
 
 
-def test_a_cluster_that_has_moved_continues_its_history():
+def test_a_cluster_that_has_moved_continues_its_history(monkeypatch):
     """It has no warning, and a restore needs no option."""
+    monkeypatch.setattr(uploader, "SURVEY_SECONDS", 2.0)
     archived = Archived()
     archived.write()
     move(archived, {1, 2, 3})
     archived.write()
-    archived.world.run(uploader.BUSY_SURVEY_SECONDS + 5)
+    archived.world.run(8.0)
     assert not archived.warnings
     assert archived.restored() == archived.names
 
