@@ -11,7 +11,7 @@ from octopii.replica.core.usage import MemoryUsage
 from octopii.sim.world.node import BLOCK_BYTES, SEGMENT_BLOCKS
 from octopii.store.messages import FIRST_CLIENT_LEASE, KeyChange, Write, encode
 from tests.replica.clusters import KIB, Cluster
-from tests.replica.deploys import add_learner
+from tests.replica.deploys import add_learner, take_snapshots
 from tests.replica.disk.test_disk import fill
 
 MAX_MEMORY = 128 << 20
@@ -197,6 +197,10 @@ def test_deleting_data_leads_out_of_disks_that_it_has_filled(uses_keys):
         assert write(number, None) is None
     cluster.world.run(3.0)
     assert write(0, b"again") is None
+    for node in cluster.nodes.values():
+        if warnings(node).keys() == {"limit-disk"}:  # its last snapshot came before most deletes, so follow the advice
+            take_snapshots(cluster, node.id)
+    cluster.world.run(0.5)
     assert [warnings(node) for node in cluster.nodes.values()] == [{}] * 3
 
 

@@ -276,6 +276,7 @@ def test_a_crash_at_each_step_of_taking_a_snapshot_loses_nothing(survives: Survi
             break
         node.start()
         cluster.settle()
+        cluster.reply(node, requests.ForceSnapshot(1))  # or each crash leaves the next snapshot a file more to delete
     else:
         raise AssertionError("a snapshot takes more operations than that?")
     assert number > 8

@@ -108,7 +108,8 @@ class PeerHealthTable:
     @property
     def newest_accepted(self) -> int:
         """The last entry with a receipt that a connected member has given up; 0 if there is none."""
-        return max([self._peers.get(peer, _UNKNOWN).accepted_index for peer in self._node.connected], default=0)
+        members = self._node.connected & self._node.directory.membership.members.by_id.keys()
+        return max([self._peers.get(peer, _UNKNOWN).accepted_index for peer in members], default=0)
 
     def halted_at(self, peer: int) -> int:
         """The entry at which a peer stopped applying; 0 if it applies or is unknown."""

@@ -105,7 +105,7 @@ class ContradictionHandler:
             return _Step.HALT
 
         membership = node.directory.membership.newest
-        serving = [peer for peer in node.connected if health.is_serving(peer)]
+        serving = [peer for peer in node.directory.membership.members.by_id if health.is_serving(peer)]
         if self._was_empty and membership is not None and membership.index > found.last and serving:
             return _Step.FETCH_SNAPSHOT  # a new member has no state to lose, and the hosts may have changed since
         if not (node.config.accept_replay and node.raft.is_voter):
