@@ -4,11 +4,12 @@ import msgspec
 import pytest
 
 from octopii.backup.replay_decision import ArchiveFacts, Decision, DirectoryFacts, decide
-from octopii.program import Program
+from octopii.program import Program, ProgramName
 
 CODE, OTHER = "a" * 12, "b" * 12
 PROGRAM = msgspec.structs.replace(Program(), code=CODE, runtime=("py3.12",))
-OWN_NAME, OTHER_PYTHON, OTHER_NAME = f"{CODE}-py3.12", f"{CODE}-py3.11", f"{OTHER}-py3.12"
+OWN_NAME, OTHER_PYTHON, OTHER_NAME = map(ProgramName.parse, (f"{CODE}-py3.12", f"{CODE}-py3.11", f"{OTHER}-py3.12"))
+UNNAMED, V1, V2 = map(ProgramName.parse, ("", "v1", "v2"))
 CONSENT = Decision()
 
 CASES = {
@@ -26,29 +27,32 @@ CASES = {
         DirectoryFacts(5, {OWN_NAME}, CODE, next_snapshot=9, differs=True),
         Decision(refusal="does not lead to the state and results that the node had at entry 9"),
     ),
-    "the node has run this code": (DirectoryFacts(5, {""}, CODE), CONSENT),
-    "the node has run unknown code": (DirectoryFacts(5, {""}), Decision(warning="it is not known")),
-    "the node has run other code": (DirectoryFacts(5, {""}, OTHER), Decision(refusal=f"code {OTHER} has applied")),
+    "the node has run this code": (DirectoryFacts(5, {UNNAMED}, CODE), CONSENT),
+    "the node has run unknown code": (DirectoryFacts(5, {UNNAMED}), Decision(warning="it is not known")),
+    "the node has run other code": (DirectoryFacts(5, {UNNAMED}, OTHER), Decision(refusal=f"code {OTHER} has applied")),
     "a trial speaks for other code": (
-        DirectoryFacts(5, {""}, OTHER, next_snapshot=9),
+        DirectoryFacts(5, {UNNAMED}, OTHER, next_snapshot=9),
         Decision(warning="both lead to the same state at entry 9"),
     ),
-    "the user has named this program": (DirectoryFacts(5, {"v2"}, CODE, "v2"), CONSENT),
+    "the user has named this program": (DirectoryFacts(5, {V2}, CODE, V2), CONSENT),
     "this code belongs to another name": (
-        DirectoryFacts(5, {"v1", "v2"}, CODE, "v2"),
+        DirectoryFacts(5, {V1, V2}, CODE, V2),
         Decision(refusal="commands of program v1, but this is the code of v2"),
     ),
     "the node's code belongs to another name": (
-        DirectoryFacts(5, {"v1"}, OTHER, "v2"),
+        DirectoryFacts(5, {V1}, OTHER, V2),
         Decision(warning="it is not known"),
     ),
-    "this code has taken the next snapshot": (DirectoryFacts(5, {"v1"}, CODE, next_snapshot=9), CONSENT),
+    "this code has taken the next snapshot": (DirectoryFacts(5, {V1}, CODE, next_snapshot=9), CONSENT),
     "an archive without commands": (ArchiveFacts(5, {}), CONSENT),
-    "an archive of this code": (ArchiveFacts(5, {"": {CODE}, "v1": {CODE}, OWN_NAME: {CODE}}), CONSENT),
-    "an archive of unknown code": (ArchiveFacts(5, {"": {"", CODE}}), Decision(warning="it is not known")),
-    "an archive of other code": (ArchiveFacts(5, {"": {CODE, OTHER}}), Decision(refusal=f"need code {OTHER}, but")),
+    "an archive of this code": (ArchiveFacts(5, {UNNAMED: {CODE}, V1: {CODE}, OWN_NAME: {CODE}}), CONSENT),
+    "an archive of unknown code": (ArchiveFacts(5, {UNNAMED: {"", CODE}}), Decision(warning="it is not known")),
+    "an archive of other code": (
+        ArchiveFacts(5, {UNNAMED: {CODE, OTHER}}),
+        Decision(refusal=f"need code {OTHER}, but"),
+    ),
     "an archive of a program that the user has named": (
-        ArchiveFacts(5, {"": {""}, "v1": {OTHER}}),
+        ArchiveFacts(5, {UNNAMED: {""}, V1: {OTHER}}),
         Decision(refusal=f"need program v1, code {OTHER}, but"),
     ),
     "an archive of another program": (
@@ -72,7 +76,7 @@ def test_the_facts_decide_between_refusal_warning_and_consent(case):
     assert expected.warning in found.warning
 
 
-@pytest.mark.parametrize("facts", [DirectoryFacts(5, {""}, OTHER), ArchiveFacts(5, {"": {OTHER}})])
+@pytest.mark.parametrize("facts", [DirectoryFacts(5, {UNNAMED}, OTHER), ArchiveFacts(5, {UNNAMED: {OTHER}})])
 def test_a_program_whose_code_is_unknown_gets_a_warning(facts):
     """It may be the code that has applied the commands."""
     assert decide(facts, Program()).warning.startswith("it is not known")

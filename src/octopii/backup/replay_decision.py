@@ -5,8 +5,7 @@ A history only collects the facts. A data directory and an archive record differ
 
 import msgspec
 
-from octopii.program import Program
-from octopii.replica.disk.data_directory import code_in_name, derived_name, is_derived_name
+from octopii.program import Program, ProgramName
 
 _RISK = "which may lead to another state"
 
@@ -15,11 +14,11 @@ class DirectoryFacts(msgspec.Struct, frozen=True):
     """What a data directory knows about the commands after entry `start`."""
 
     start: int
-    programs: set[str]
-    """The programs that have applied them; "" for an unnamed one."""
+    programs: set[ProgramName]
+    """The programs that have applied them; the name of an unnamed one is empty."""
     code: str | None = None
     """The code that has taken the next snapshot; without one, the code that has last served."""
-    last_program: str = ""
+    last_program: ProgramName = ProgramName()
     """The program that has last served. It only counts without a next snapshot."""
     next_snapshot: int = 0
     """The index of the next snapshot; 0 if there is none."""
@@ -31,8 +30,8 @@ class ArchiveFacts(msgspec.Struct, frozen=True):
     """What an archive knows about the commands after entry `start`."""
 
     start: int
-    codes: dict[str, set[str]]
-    """The code of each program that has applied them; "" for an unnamed program, and for unknown code."""
+    codes: dict[ProgramName, set[str]]
+    """The code of each program that has applied them; "" for unknown code."""
     has_several_seeds: bool = False
 
 
@@ -52,25 +51,26 @@ def decide(facts: ReplayFacts, program: Program) -> Decision:
         return _decide_archive(facts, program)
     if not facts.programs:
         return Decision()
-    if others := sorted(each for each in facts.programs if code_in_name(each) not in ("", program.code)):
+    if others := sorted(each for each in facts.programs if each.code not in ("", program.code)):
         text = f"the log has commands of program {others[0]} after entry {facts.start}, but this is code {program.code}"
         return Decision(refusal=f"{text}, {_RISK}")
     if facts.differs:
         text = f"this code does not lead to the state and results that the node had at entry {facts.next_snapshot}"
         return Decision(refusal=text)
-    if not all(map(code_in_name, facts.programs)):
+    if not all(each.code for each in facts.programs):
         return _decide_by_node(facts, program.code)
-    others = sorted(each for each in facts.programs if not is_derived_name(each, program))
+    own = ProgramName.from_program(program)
+    others = sorted(str(each) for each in facts.programs if not each.stands_for(own))
     text = f"program {', '.join(others)} has applied the entries after {facts.start}"
-    return Decision(warning=f"{text}, but this is {derived_name(program)}, {_RISK}") if others else Decision()
+    return Decision(warning=f"{text}, but this is {own}, {_RISK}") if others else Decision()
 
 
 def _decide_by_node(facts: DirectoryFacts, code: str) -> Decision:
     """The names in the log do not tell the code, so go by the code that the node has run."""
     entries, applied_by = f"the entries after {facts.start}", facts.code
     if not facts.next_snapshot:  # the code that has last served has applied only the commands of its own program
-        others = sorted(each for each in facts.programs - {"", facts.last_program} if not code_in_name(each))
-        if others and facts.last_program and code == applied_by:
+        others = sorted(each for each in facts.programs - {facts.last_program} if each.base and not each.code)
+        if others and facts.last_program.base and code == applied_by:
             text = f"the log has commands of program {others[0]}, but this is the code of {facts.last_program}"
             return Decision(refusal=f"{text}, {_RISK}")
         applied_by = None if set(others) == facts.programs else applied_by
@@ -94,14 +94,14 @@ def _decide_archive(facts: ArchiveFacts, program: Program) -> Decision:
             return Decision(refusal=f"{entries} need {needed}, but this is code {program.code}, {_RISK}")
         if not program.code or "" in codes:
             doubts.append(f"it is not known whether this code has applied {entries}")
-        elif code_in_name(name) and not is_derived_name(name, program):
-            doubts.append(f"program {name} has applied {entries}, but this is {derived_name(program)}")
+        elif name.code and not name.stands_for(own := ProgramName.from_program(program)):
+            doubts.append(f"program {name} has applied {entries}, but this is {own}")
     if facts.has_several_seeds:
         doubts.append(f"members with different hash seeds have applied {entries}")
     return Decision(warning="; ".join(doubts))
 
 
-def _describe_program(name: str, code: str) -> str:
-    if not name:
+def _describe_program(name: ProgramName, code: str) -> str:
+    if not name.base:
         return f"code {code}"
-    return f"program {name}" if code_in_name(name) else f"program {name}, code {code}"
+    return f"program {name}" if name.code else f"program {name}, code {code}"

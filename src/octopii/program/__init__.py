@@ -4,6 +4,7 @@ This is the only way from `replica/` and `node/` to the internals of `typed/`, a
 
     Program          What a program is: its name, code, commands and their shapes. It is described once, at the start,
                      and holds no state, so the node's thread may use it.
+    ProgramName      The name under which the log knows a program, in its parts.
     ProgramRecord    What a data directory remembers of each program that has run in it.
     RunningProgram   What the apply thread asks about the object that it runs.
 
@@ -14,6 +15,7 @@ packages two nodes differ.
 from octopii.program.calls import call_name, peek_name
 from octopii.program.description import Program, describe_program
 from octopii.program.errors import is_failed_check
+from octopii.program.names import ProgramName, packages_digest
 from octopii.program.packages import describe_package_differences
 from octopii.program.running import BOOKKEEPING_FUNCTIONS, RunningProgram
 from octopii.program.shapes import ProgramRecord
@@ -30,6 +32,7 @@ __all__ = [
     "REFUSED",
     "RESTORING",
     "Program",
+    "ProgramName",
     "ProgramRecord",
     "RunningProgram",
     "call_name",
@@ -40,6 +43,7 @@ __all__ = [
     "is_failed_check",
     "is_local_error",
     "is_own_os_error",
+    "packages_digest",
     "peek_name",
     "plain_calls",
     "plain_size",

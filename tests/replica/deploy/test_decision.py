@@ -43,7 +43,7 @@ def to(*voters):
 
 B, READY, KILLED = standby(), standby(covered=30), standby(covered=20)
 X, Y = (standby(covered=30, hashes={"orders": value}) for value in (1, 2))
-P, Q = replace(A, packages="-pkg1"), replace(A, packages="-pkg2")
+P, Q = replace(A, packages="-pkg00000001"), replace(A, packages="-pkg00000002")
 NEW = {"is_new": True, "excused": frozenset({3})}
 
 CASES = [
@@ -55,13 +55,19 @@ CASES = [
     case("it waits for an unknown member", NONE, [A, A, None], None, is_new=True),
     case("but not for an excused one", NONE, [A, A, None], NameProgram("a"), **NEW),
     case("unless its log may have commands", NONE, [A, A, None], None, is_at_end=False, **NEW),
-    case("equal packages join the name", RUNNING, [P, P, P], RenameProgram("a-pkg1", "a"), may_rename=True),
+    case("equal packages join the name", RUNNING, [P, P, P], RenameProgram("a-pkg00000001", "a"), may_rename=True),
     case("not before the cluster version", RUNNING, [P, P, P], None),
     case("not while they differ", RUNNING, [P, P, Q], None, may_rename=True),
     case("not without a member", RUNNING, [P, P, P, None], None, may_rename=True),
-    case("not beside a standby", RUNNING, [P, P, standby(packages="-pkg1")], None, may_rename=True),
+    case("not beside a standby", RUNNING, [P, P, standby(packages="-pkg00000001")], None, may_rename=True),
     case("not during a hold", SWITCHED, [P, P, P], SetHold(5, 5, ""), may_rename=True),
-    case("and only once", ActiveProgram("a-pkg1", 5), [replace(P, program="a-pkg1")] * 3, None, may_rename=True),
+    case(
+        "and only once",
+        ActiveProgram("a-pkg00000001", 5),
+        [replace(P, program="a-pkg00000001")] * 3,
+        None,
+        may_rename=True,
+    ),
     case("a minority stands by", RUNNING, [A, A, B], None),
     case("learners do not count", RUNNING, [A, A, B, B, B], None),
     case("three programs", RUNNING, [A, B, standby("c")], None),

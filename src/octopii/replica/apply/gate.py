@@ -15,9 +15,6 @@ from msgspec.structs import replace
 
 from octopii.wire.entries import NameProgram, RenameProgram, SetHold, SwitchProgram
 
-PACKAGES_MARK = "-pkg"
-"""Precedes the digest of the installed packages in the name of a program."""
-
 
 class ActiveProgram(msgspec.Struct, array_like=True, frozen=True):
     """The replicated part: the commands after entry `since` belong to the program `name`; empty if none was named.
@@ -55,11 +52,6 @@ class LocalProgram(msgspec.Struct, frozen=True):
     def runs(self, name: str) -> bool:
         """Whether a name in the log stands for this program."""
         return name == self.name + self.packages or (name == self.name and not self.had_other_packages)
-
-
-def adds_packages(name: str, *, to: str) -> bool:
-    """Whether the name of a program is another name followed by a digest of packages."""
-    return name.startswith(to + PACKAGES_MARK)
 
 
 class Standing(msgspec.Struct, frozen=True):

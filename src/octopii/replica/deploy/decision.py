@@ -5,6 +5,7 @@ from collections.abc import Iterable, Mapping
 
 import msgspec
 
+from octopii.program import ProgramName
 from octopii.replica.apply.gate import ActiveProgram
 from octopii.replica.apply.write_digests import MAX_NAMED_FIELDS, field_names
 from octopii.wire.entries import NameProgram, RenameProgram, SetHold, SwitchProgram
@@ -90,11 +91,13 @@ def _name(facts: Facts) -> NameProgram | None:
 
 def _rename(facts: Facts) -> RenameProgram | None:
     """Add the packages to the name once all members answer with the same ones."""
-    active, packages = facts.active, facts.reports[facts.leader].packages
-    if not (facts.may_rename and packages) or active.held_at or active.name.endswith(packages):
+    active = facts.active
+    packages = facts.reports[facts.leader].packages
+    if not (facts.may_rename and packages) or active.held_at or ProgramName.parse(active.name).packages:
         return None
     same = {member for member, each in facts.reports.items() if each.packages == packages and not each.is_standby}
-    return RenameProgram(active.name + packages, active.name) if same >= facts.members else None
+    renamed = ProgramName.from_report(active.name, packages)
+    return RenameProgram(str(renamed), active.name) if same >= facts.members else None
 
 
 def _decide_as_active(facts: Facts) -> Decision:

@@ -14,8 +14,7 @@ from collections.abc import Mapping
 from msgspec.structs import replace
 
 from octopii.base.advice import removal_advice
-from octopii.program import describe_package_differences
-from octopii.replica.apply.gate import PACKAGES_MARK
+from octopii.program import ProgramName, describe_package_differences
 from octopii.replica.calls.upgrades import ClusterUpgrades
 from octopii.replica.core.local_node import LocalNode
 from octopii.replica.deploy.decision import majority_program
@@ -33,18 +32,23 @@ UNNAMED_ELECTIONS = 10
 Reports = Mapping[int, DeployStatus]
 
 
-def with_packages(reports: Reports, active: str, voters: frozenset[int], *, is_new: bool) -> Reports:
+def with_packages(reports: Reports, active: ProgramName, voters: frozenset[int], *, is_new: bool) -> Reports:
     """Return the reports under cluster version 4: with the packages in the names, unless that would strand members."""
+    running = {member: each for member, each in reports.items() if each.program == str(active)}
     joined = {
-        member: each if each.program == active else replace(each, program=each.program + each.packages)
+        member: replace(each, program=str(ProgramName.from_report(each.program, each.packages)))
         for member, each in reports.items()
-    }
-    if PACKAGES_MARK in active:
+    } | running
+    if active.packages:
         return joined
-    if running := [each for each in reports.values() if each.program == active]:
-        return reports if any(each.packages for each in running) else joined
-    are_equal = len({each.program for each in joined.values()}) == len({each.program for each in reports.values()})
-    return joined if are_equal or (is_new and not active and majority_program(joined, voters)) else reports
+    if running:
+        # Until the rename, the hosts may differ in their packages, so no longer name might get a majority.
+        return reports if any(each.packages for each in running.values()) else joined
+
+    splits_nobody = len({each.program for each in joined.values()}) == len({each.program for each in reports.values()})
+    # Before the first command, a minority with other packages has answered nothing, and can stand by.
+    is_first = is_new and not active.base and majority_program(joined, voters)
+    return joined if splits_nobody or is_first else reports
 
 
 class Naming:
@@ -99,12 +103,12 @@ class Naming:
         """Return the reports with the names that the log has, or would have, for their programs."""
         if self._upgrades.next_version < PACKAGES_VERSION or not any(each.packages for each in reports.values()):
             return reports
-        return with_packages(reports, self._standby.standing.active.name, self._voters, is_new=self.is_new)
+        return with_packages(reports, self._standby.active_name, self._voters, is_new=self.is_new)
 
     def awaits_rename(self, reports: Reports) -> bool:
         """Whether the members report the same packages, and the name of the active program lacks them."""
         own = reports[self._node.config.node_id].packages
-        is_renamed = self._standby.standing.active.name.endswith(own)
+        is_renamed = own in ("", self._standby.active_name.packages)
         return not is_renamed and all(each.packages == own for each in reports.values())
 
     def step(self, reports: Reports) -> None:

@@ -10,7 +10,8 @@ commands that a later entry cancels. `roles.py` has these rules as pure function
 from collections.abc import Callable
 
 from octopii.errors import ShuttingDown
-from octopii.replica.apply.gate import UNNAMED, Standing, adds_packages
+from octopii.program import ProgramName
+from octopii.replica.apply.gate import UNNAMED, Standing
 from octopii.replica.cluster.catch_up import CatchUp
 from octopii.replica.core.group import Core
 from octopii.replica.deploy.roles import Role, Situation, Step, must_stand_by, next_step
@@ -31,7 +32,9 @@ class Standby:
         self._checkpoints = core.node.directory.checkpoints
         self._is_new = core.node.directory.identity.is_empty
         self._served_as = ""  # the name under which this process has last answered calls
-        self._name = self._local.name + self._local.packages
+        self.own_name: ProgramName = ProgramName.from_report(self._local.name, self._local.packages)
+        self.active_name: ProgramName = ProgramName()
+        """The name in `standing`."""
         self.role: Role = Role.SERVING
         self.standing: Standing = UNNAMED
         self.index: int = 0
@@ -69,6 +72,7 @@ class Standby:
     def follow(self, standing: Standing) -> None:
         """The standing has changed. Call this before any result of the same work item is used."""
         before, self.standing = self.standing, standing
+        self.active_name = ProgramName.parse(standing.active.name)
         if not standing.active.name and standing.has_state:
             return
         saved = self._checkpoints.newest
@@ -88,10 +92,10 @@ class Standby:
             self._checkpoints.update(program=self._local.name)
         self._checkpointer.require_sync()
         if active and not self.runs_active:
-            node.logger.info("stands by with program %s, while %s is active", self._name, active)
+            node.logger.info("stands by with program %s, while %s is active", self.own_name, active)
 
     def _refuse_calls(self) -> str:
-        node, own, active = self._node, self._name, self.standing.active.name
+        node, own, active = self._node, self.own_name, self.standing.active.name
         text = f"node {node.config.node_id} does not serve yet: it is catching up with the cluster"
         if active and not self.runs_active:
             text = (
@@ -152,7 +156,7 @@ class Standby:
         assert saved.is_standby, "a promise is on disk before it is reported"
         newest = directory.snapshots.newest.index if directory.snapshots.newest is not None else 0
         active = self.standing.active.name
-        if saved.program not in ("", active) and not adds_packages(active, to=saved.program):
+        if saved.program not in ("", active) and not self.active_name.adds_packages(to=saved.program):
             return newest
         return max(newest, saved.digests.index) if saved.is_final else None
 

@@ -3,7 +3,6 @@
 from collections.abc import Callable, Mapping
 
 from octopii.base.advice import removal_advice
-from octopii.replica.apply.gate import adds_packages
 from octopii.replica.cluster.group import ClusterGroup
 from octopii.replica.core.group import Core
 from octopii.replica.deploy.decision import Decision, Facts, GiveUp, HandOver, NoState, decide
@@ -124,7 +123,10 @@ class SwitchCoordinator:
             f"the cluster serves nobody: no voter has the state of the active program {active}, and no other program "
             "may apply its commands; start one voter with that program. "
         )
-        if adds_packages(active, to=node.directory.local_program.name) and not self._standby.runs_active:
+        if (
+            self._standby.active_name.adds_packages(to=node.directory.local_program.name)
+            and not self._standby.runs_active
+        ):
             packages = active.removeprefix(f"{node.directory.local_program.name}-")
             text += f'Only its installed packages differ; look for "packages {packages}" in earlier log output. '
         text += (

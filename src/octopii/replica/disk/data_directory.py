@@ -2,17 +2,14 @@
 
 import contextlib
 import math
-import re
 from collections.abc import Callable
 from typing import Final
 
-import xxhash
-
 from octopii.config import Config
 from octopii.errors import ConfigError, CorruptLogError, LogInUse
-from octopii.program import Program
+from octopii.program import Program, ProgramName
 from octopii.raft import HardState
-from octopii.replica.apply.gate import PACKAGES_MARK, LocalProgram, adds_packages
+from octopii.replica.apply.gate import LocalProgram
 from octopii.replica.apply.work import SnapshotManifest
 from octopii.replica.disk.checkpoint import Checkpoint, CheckpointStore
 from octopii.replica.disk.compatibility import (
@@ -240,17 +237,18 @@ class DataDirectory:
         """A node without other members checks a replay against its checkpoint, because nobody else has answered."""
         config, program = self.config, self.program
         is_exact = bool(config.rolling_deploys and program.code and not config.program)
-        name = derived_name(program, with_packages=False) if is_exact else config.program or ANY_PROGRAM
+        name = ProgramName.from_program(program) if is_exact else ProgramName(config.program or ANY_PROGRAM)
         replays_until = math.inf if config.accept_replay else self.store.last_index() if self.is_only_member else 0
-        saved, packages = self.checkpoints.newest or Checkpoint(None), packages_digest(program) if is_exact else ""
+        saved = self.checkpoints.newest or Checkpoint(None)
+        served_as = ProgramName.parse(saved.program)
         return LocalProgram(
-            name,
+            name.base,
             config.node_id,
             is_exact,
             replays_until,
             saved.diverged_until,
-            packages,
-            had_other_packages=is_exact and adds_packages(saved.program, to=name) and saved.program != name + packages,
+            name.packages,
+            had_other_packages=is_exact and served_as.adds_packages(to=name.base) and served_as != name,
             was_named=bool(saved.program),
         )
 
@@ -380,28 +378,6 @@ def _open_log(config: Config, vfs: FileSystem, *, block_bytes: int, segment_bloc
         if _is_default_of_position(config):
             text += ". The directory is named after its place in the member list, so give all nodes the same order"
         raise LogInUse(text, path=error.path) from None
-
-
-def derived_name(program: Program, *, with_packages: bool = True) -> str:
-    """Return the name of a program that the user has not named."""
-    return "-".join((program.code, *program.runtime)) + (packages_digest(program) if with_packages else "")
-
-
-def is_derived_name(name: str, program: Program) -> bool:
-    """Whether a name in the log stands for this program. One without packages stands for any."""
-    return name in (derived_name(program), derived_name(program, with_packages=False))
-
-
-def packages_digest(program: Program) -> str:
-    """Return the end of a derived name that stands for the packages; empty if the program needs none."""
-    digest = xxhash.xxh3_64_hexdigest(ascii(sorted(program.packages.items())).encode())
-    return PACKAGES_MARK + digest[:8] if program.packages else ""
-
-
-def code_in_name(program: str) -> str:
-    """Return the hash of the code that the name of a program was derived from; empty if the user has chosen it."""
-    derived = re.match(r"([0-9a-f]{12})-py3\.", program)
-    return derived[1] if derived else ""
 
 
 def _is_default_of_position(config: Config) -> bool:
