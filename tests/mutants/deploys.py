@@ -175,7 +175,7 @@ _TABLE: list[tuple[str, str, Build, str]] = [
     ),
     (
         "a standby is always ready", "octopii.replica.deploy.progress:DeployProgress.missing",
-        lambda right: lambda progress, reports: "", "a_third_program",
+        lambda right: lambda progress, reports: None, "a_third_program",
     ),
     ("a standby keeps leading", f"{_DECISION}:decide", keep_leading, "a_standby_that_wins"),
 ]  # fmt: skip

@@ -369,3 +369,13 @@ def test_no_program_is_named_before_all_members_have_cluster_version_3():
         assert restart(cluster, node.id, "a")
     cluster.world.run(1.0)
     assert active(cluster) == "a"
+
+
+def test_standby_stays_ready_although_nobody_has_asked_before():
+    """Readiness does not depend on when a probe comes."""
+    cluster = started()
+    start(cluster, 3, "b")
+    cluster.world.run(3.0)
+    cluster.nodes[2].stop()
+    cluster.world.run(3.0)
+    assert cluster.nodes[3].replica.status.readiness.missing() == []

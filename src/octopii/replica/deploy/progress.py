@@ -6,44 +6,95 @@ and the last member with the old program is not stopped before it. A node that h
 can pass its callers on.
 """
 
+import enum
 from collections.abc import Mapping
 
+import msgspec
+
 from octopii.base.advice import removal_advice
+from octopii.program import ProgramName
 from octopii.replica.core.local_node import LocalNode
 from octopii.replica.deploy.decision import majority_program
 from octopii.replica.deploy.standby import Standby
 from octopii.wire.peer_messages import DeployStatus
 
 
+class Obstacle(enum.Enum):
+    """What keeps a standby from being ready."""
+
+    CATCHING_UP = enum.auto()
+    NO_ACTIVE_MEMBER = enum.auto()
+    STATE_NOT_LOADED = enum.auto()
+    SWITCH_DUE = enum.auto()
+    LAST_ACTIVE_VOTER = enum.auto()
+
+
+class NotReady(msgspec.Struct, frozen=True):
+    """Why a standby with the program `own` is not ready. `str` puts it into words."""
+
+    obstacle: Obstacle
+    own: ProgramName
+    active: ProgramName
+    absent_voters: frozenset[int]
+
+    def __str__(self) -> str:
+        match self.obstacle:
+            case Obstacle.CATCHING_UP:
+                return "it is catching up with the active program"
+            case Obstacle.NO_ACTIVE_MEMBER:
+                return f"it runs program {self.own}, and reaches no member with the active one, {self.active}"
+            case Obstacle.STATE_NOT_LOADED:
+                return f"its program {self.own} has not loaded the state yet"
+            case Obstacle.SWITCH_DUE:
+                return f"the cluster has not switched to its program {self.own} yet"
+            case Obstacle.LAST_ACTIVE_VOTER:
+                remedy = f"restart the other standbys with program {self.own} first"
+                if absent := min(self.absent_voters, default=0):
+                    remedy = f"start node {absent}; {removal_advice(absent)}"
+                return f"the next restart could stop the last voter with the active program {self.active}; {remedy}"
+
+
 class DeployProgress:
     """Reads the state of a deploy. `reports` are those of this node and the connected members."""
 
     def __init__(self, node: LocalNode, standby: Standby) -> None:
-        self._node, self._standby = node, standby
+        self._node = node
+        self._standby = standby
         self._was_ready = False
 
-    def missing(self, reports: Mapping[int, DeployStatus]) -> str:
-        """Why a standby is not ready; empty if it is."""
-        node, active = self._node, self._standby.standing.active.name
-        own, voters = reports[node.config.node_id].program, frozenset(node.raft.conf_state.voters)
+    def step(self, reports: Mapping[int, DeployStatus]) -> None:
+        """Note that this standby is ready, so that the restart of the next node does not end that."""
+        node = self._node
+        # A node that is still joining may complete the majority of its program once it votes.
+        is_joining = node.config.members and not node.raft.is_voter
+        if node.leadership.leader and not is_joining and self.missing(reports) is None:
+            self._was_ready = True
+
+    def missing(self, reports: Mapping[int, DeployStatus]) -> NotReady | None:
+        """Why a standby is not ready; None if it is."""
+        node = self._node
+        own = reports[node.config.node_id]
+        active = self._standby.standing.active.name
+        voters = frozenset(node.raft.conf_state.voters)
         serving = {member for member, each in reports.items() if each.program == active and not each.is_standby}
-        if active in ("", own):
-            return "it is catching up with the active program"
-        if not serving:
-            return f"it runs program {own}, and reaches no member with the active one, {active}"
-        if self._was_ready or self._standby.has_served:
-            return ""
-        if not reports[node.config.node_id].has_loaded:
-            return f"its program {own} has not loaded the state yet"
-        if majority_program(reports, voters) == own:
-            return f"the cluster has not switched to its program {own} yet"
-        if len(serving & voters) < (2 if len(voters) > 2 else 1):
-            remedy = f"restart the other standbys with program {own} first"
-            if absent := voters - node.connected - {node.config.node_id}:
-                remedy = f"start node {min(absent)}; {removal_advice(min(absent))}"
-            return f"the next restart could stop the last voter with the active program {active}; {remedy}"
-        self._was_ready = True
-        return ""
+
+        if active in ("", own.program):
+            obstacle = Obstacle.CATCHING_UP
+        elif not serving:
+            obstacle = Obstacle.NO_ACTIVE_MEMBER
+        elif self._was_ready or self._standby.has_served:
+            return None
+        elif not own.has_loaded:
+            obstacle = Obstacle.STATE_NOT_LOADED
+        elif majority_program(reports, voters) == own.program:
+            obstacle = Obstacle.SWITCH_DUE
+        elif len(serving & voters) < (2 if len(voters) > 2 else 1):  # a cluster of two has no voter to spare
+            obstacle = Obstacle.LAST_ACTIVE_VOTER
+        else:
+            return None
+
+        absent = voters - node.connected - {node.config.node_id}
+        return NotReady(obstacle, ProgramName.parse(own.program), self._standby.active_name, absent)
 
     def report(self, reports: Mapping[int, DeployStatus]) -> dict[str, object]:
         """The part "deploy" of the status."""

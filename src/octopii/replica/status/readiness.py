@@ -94,7 +94,7 @@ class Readiness:
 
     def _missing_progress(self) -> str:
         if self._node.availability.standby is not None:
-            return self._deploy.progress.missing(self._deploy.reports)
+            return str(self._deploy.progress.missing(self._deploy.reports) or "")
         if self._node.agreement.contradiction is not None:
             return "its state differs from the acknowledged results"
         if self._node.availability.unconfirmed is not None:
