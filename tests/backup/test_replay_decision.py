@@ -11,6 +11,8 @@ PROGRAM = msgspec.structs.replace(Program(), code=CODE, runtime=("py3.12",))
 OWN_NAME, OTHER_PYTHON, OTHER_NAME = map(ProgramName.parse, (f"{CODE}-py3.12", f"{CODE}-py3.11", f"{OTHER}-py3.12"))
 UNNAMED, V1, V2 = map(ProgramName.parse, ("", "v1", "v2"))
 CONSENT = Decision()
+RULES = {"rules": "1.0"}
+WITH_RULES = ProgramName.from_program(msgspec.structs.replace(PROGRAM, packages=RULES))
 
 CASES = {
     "no commands": (DirectoryFacts(5, set(), OTHER), CONSENT),
@@ -44,6 +46,18 @@ CASES = {
         Decision(warning="it is not known"),
     ),
     "this code has taken the next snapshot": (DirectoryFacts(5, {V1}, CODE, next_snapshot=9), CONSENT),
+    "other packages follow unnamed commands": (
+        DirectoryFacts(5, {UNNAMED, WITH_RULES}, CODE, package_lists=[RULES]),
+        Decision(warning="needs rules==1.0 (here: no rules); acknowledged writes can change"),
+    ),
+    "a trial with other packages differs": (
+        DirectoryFacts(5, {WITH_RULES}, CODE, next_snapshot=9, differs=True, package_lists=[RULES]),
+        Decision(refusal="needs rules==1.0"),
+    ),
+    "an archive with a wrong list of packages": (
+        ArchiveFacts(5, {WITH_RULES: {CODE}}, package_lists=[{"rules": "0.9"}]),
+        Decision(warning="another state; acknowledged writes can change"),
+    ),
     "an archive without commands": (ArchiveFacts(5, {}), CONSENT),
     "an archive of this code": (ArchiveFacts(5, {UNNAMED: {CODE}, V1: {CODE}, OWN_NAME: {CODE}}), CONSENT),
     "an archive of unknown code": (ArchiveFacts(5, {UNNAMED: {"", CODE}}), Decision(warning="it is not known")),
@@ -61,7 +75,7 @@ CASES = {
     ),
     "an archive with two doubts": (
         ArchiveFacts(5, {OTHER_PYTHON: {CODE}}, has_several_seeds=True),
-        Decision(warning=f"but this is {OWN_NAME}; members with different hash seeds"),
+        Decision(warning=f"but this is {OWN_NAME}, which may lead to another state; members with different hash seeds"),
     ),
 }
 

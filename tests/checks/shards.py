@@ -92,7 +92,12 @@ INTEGRATION = {
         may_skip=False,
     ),
     "deploys": Part(
-        ("integration/test_deploy_repairs.py", "integration/test_rolling_deploys.py", "integration/test_standby.py"),
+        (
+            "integration/test_deploy_repairs.py",
+            "integration/test_package_lists.py",
+            "integration/test_rolling_deploys.py",
+            "integration/test_standby.py",
+        ),
         may_skip=False,
     ),
     "orms": Part(("django", "integration/test_sql_reads.py", "integration/test_sqlalchemy.py"), may_skip=False),

@@ -2,7 +2,7 @@
 
 import pytest
 
-from octopii.program import Program, ProgramName
+from octopii.program import Program, ProgramName, describe_needed_packages
 
 CODE = "a75ec42b7c55"
 
@@ -28,3 +28,17 @@ def test_derived_name_is_that_of_release_1_3():
 def test_chosen_name_that_contains_pkg_adds_no_packages():
     """A change from `--program shop` to `--program shop-pkgs` is a switch, and not a rename."""
     assert not ProgramName.parse("shop-pkgs").adds_packages(to="shop")
+
+
+@pytest.mark.parametrize(
+    ("needed", "installed", "text"),
+    [
+        ({"a": "1 (source 0f)", "b": "3"}, {"a": "2 (source 1e)", "b": "3"}, "a==1 (here: a==2)"),
+        ({"a": "1 (source 0f)"}, {"a": "1 (source 1e)"}, "a==1 (here: other files)"),
+        ({"a": "source 0f"}, {"a": "source 1e"}, "a (here: other files)"),
+        ({"a": "1", "b": "not installed"}, {"b": "2"}, "a==1 (here: no a), no b (here: b==2)"),
+    ],
+)
+def test_needed_packages_are_written_as_requirements(needed, installed, text):
+    """The hash of the files would mean nothing to pip."""
+    assert describe_needed_packages(needed, installed) == text

@@ -3,11 +3,14 @@
 A history only collects the facts. A data directory and an archive record different ones, so each has its own rules.
 """
 
+from collections.abc import Iterable, Sequence
+
 import msgspec
 
-from octopii.program import Program, ProgramName
+from octopii.program import Program, ProgramName, describe_needed_packages
 
 _RISK = "which may lead to another state"
+_CONSEQUENCE = "acknowledged writes can change or be lost in this replay"
 
 
 class DirectoryFacts(msgspec.Struct, frozen=True):
@@ -24,6 +27,8 @@ class DirectoryFacts(msgspec.Struct, frozen=True):
     """The index of the next snapshot; 0 if there is none."""
     differs: bool = False
     """Whether a trial replay has led to another state than that snapshot has."""
+    package_lists: Sequence[dict[str, str]] = ()
+    """The lists of packages that it has, of any programs."""
 
 
 class ArchiveFacts(msgspec.Struct, frozen=True):
@@ -33,6 +38,8 @@ class ArchiveFacts(msgspec.Struct, frozen=True):
     codes: dict[ProgramName, set[str]]
     """The code of each program that has applied them; "" for unknown code."""
     has_several_seeds: bool = False
+    package_lists: Sequence[dict[str, str]] = ()
+    """The lists of packages that it has, of any programs."""
 
 
 ReplayFacts = DirectoryFacts | ArchiveFacts
@@ -47,22 +54,41 @@ class Decision(msgspec.Struct, frozen=True):
 
 def decide(facts: ReplayFacts, program: Program) -> Decision:
     """Refuse code that is known to differ, unless a trial speaks for it. Warn unless it is known to be the same."""
-    if isinstance(facts, ArchiveFacts):
-        return _decide_archive(facts, program)
+    decision = _decide_archive(facts, program) if isinstance(facts, ArchiveFacts) else _decide_directory(facts, program)
+    return Decision(warning=f"{decision.warning}; {_CONSEQUENCE}") if decision.warning else decision
+
+
+def _decide_directory(facts: DirectoryFacts, program: Program) -> Decision:
     if not facts.programs:
         return Decision()
     if others := sorted(each for each in facts.programs if each.code not in ("", program.code)):
         text = f"the log has commands of program {others[0]} after entry {facts.start}, but this is code {program.code}"
         return Decision(refusal=f"{text}, {_RISK}")
+
+    doubts = _describe_other_environments(facts.programs, facts, program)
     if facts.differs:
         text = f"this code does not lead to the state and results that the node had at entry {facts.next_snapshot}"
-        return Decision(refusal=text)
+        return Decision(refusal="; ".join([text, *doubts]))
     if not all(each.code for each in facts.programs):
-        return _decide_by_node(facts, program.code)
+        by_node = _decide_by_node(facts, program.code)
+        if by_node.refusal:
+            return by_node
+        doubts.append(by_node.warning)
+    return Decision(warning="; ".join(filter(None, doubts)))
+
+
+def _describe_other_environments(names: Iterable[ProgramName], facts: ReplayFacts, program: Program) -> list[str]:
+    """Return a doubt for each program with this code, but with other packages or another Python or SQLite."""
     own = ProgramName.from_program(program)
-    others = sorted(str(each) for each in facts.programs if not each.stands_for(own))
-    text = f"program {', '.join(others)} has applied the entries after {facts.start}"
-    return Decision(warning=f"{text}, but this is {own}, {_RISK}") if others else Decision()
+    doubts = []
+    for name in sorted(names):
+        if name.code and not name.stands_for(own):
+            text = f"program {name} has applied the entries after {facts.start}, but this is {own}, {_RISK}"
+            packages = name.find_packages(facts.package_lists)
+            if packages and (needed := describe_needed_packages(packages, program.packages)):
+                text += f"; that program needs {needed}"
+            doubts.append(text)
+    return doubts
 
 
 def _decide_by_node(facts: DirectoryFacts, code: str) -> Decision:
@@ -87,15 +113,16 @@ def _decide_by_node(facts: DirectoryFacts, code: str) -> Decision:
 
 
 def _decide_archive(facts: ArchiveFacts, program: Program) -> Decision:
-    entries, doubts = f"the commands after entry {facts.start}", []
+    entries = f"the commands after entry {facts.start}"
+    doubts = []
     for name, codes in sorted(facts.codes.items()):
         if program.code and (others := sorted(codes - {program.code, ""})):
             needed = _describe_program(name, others[0])
             return Decision(refusal=f"{entries} need {needed}, but this is code {program.code}, {_RISK}")
         if not program.code or "" in codes:
             doubts.append(f"it is not known whether this code has applied {entries}")
-        elif name.code and not name.stands_for(own := ProgramName.from_program(program)):
-            doubts.append(f"program {name} has applied {entries}, but this is {own}")
+        else:
+            doubts += _describe_other_environments([name], facts, program)
     if facts.has_several_seeds:
         doubts.append(f"members with different hash seeds have applied {entries}")
     return Decision(warning="; ".join(doubts))

@@ -16,7 +16,7 @@ from octopii.program.calls import call_name, peek_name
 from octopii.program.description import Program, describe_program
 from octopii.program.errors import is_failed_check
 from octopii.program.names import ProgramName, packages_digest
-from octopii.program.packages import describe_package_differences
+from octopii.program.packages import describe_needed_packages, describe_package_differences
 from octopii.program.running import BOOKKEEPING_FUNCTIONS, RunningProgram
 from octopii.program.shapes import ProgramRecord
 from octopii.typed.call_marks import CHECKED, MARK_BYTES, REFUSED, plain_calls, plain_size
@@ -38,6 +38,7 @@ __all__ = [
     "call_name",
     "count_items",
     "describe_classes",
+    "describe_needed_packages",
     "describe_package_differences",
     "describe_program",
     "is_failed_check",

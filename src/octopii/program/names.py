@@ -1,7 +1,7 @@
 """The name of a program, such as `a75ec42b7c55-py3.11-pkg5d1f03c2`. The log, the disk and messages have its string."""
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Self
 
 import msgspec
@@ -49,6 +49,10 @@ class ProgramName(msgspec.Struct, frozen=True, order=True):
     def stands_for(self, other: Self) -> bool:
         """Whether a program with the other name may apply the commands that the log has under this name."""
         return self.base == other.base and self.packages in ("", other.packages)
+
+    def find_packages(self, lists: Iterable[dict[str, str]]) -> dict[str, str]:
+        """Return the list with the digest in this name; empty if there is none. So a wrong list is never shown."""
+        return next((each for each in lists if packages_digest(each) == self.packages), {})
 
 
 def packages_digest(packages: Mapping[str, str]) -> str:

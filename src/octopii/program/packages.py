@@ -154,3 +154,24 @@ def describe_package_differences(versions: Mapping[int, Mapping[str, str]]) -> l
     if (rest := len(phrases) - MAX_NAMED_PACKAGES) > 0:
         phrases[MAX_NAMED_PACKAGES:] = [f"{rest} more package{'s differ' if rest > 1 else ' differs'}"]
     return phrases
+
+
+def describe_needed_packages(needed: Mapping[str, str], installed: Mapping[str, str]) -> str:
+    """List the packages that differ, as in `tzdata==2025.1 (here: tzdata==2025.2)`. The remedy needs all of them."""
+    phrases = []
+    for name in sorted({*needed, *installed}):
+        wanted = needed.get(name, NOT_INSTALLED)
+        found = installed.get(name, NOT_INSTALLED)
+        if wanted != found:
+            pin = _requirement(name, wanted)
+            own_pin = _requirement(name, found)
+            phrases.append(f"{pin} (here: {'other files' if own_pin == pin else own_pin})")
+    return ", ".join(phrases)
+
+
+def _requirement(name: str, description: str) -> str:
+    """Return a result of `package_versions` as pip takes it. A package that was copied has no version."""
+    if description == NOT_INSTALLED:
+        return f"no {name}"
+    version = re.sub(r" ?\(?source \w+\)?", "", description)
+    return f"{name}=={version}" if version else name

@@ -54,13 +54,13 @@ def listed(cluster, node_id):
     return None if call.error else Shop.listed.decode(call.result[0])
 
 
-def start(cluster, node_id, code, machine=None, *, rules=None, **settings):
+def start(cluster, node_id, code, machine=None, *, rules=None, runtime=(), **settings):
     """Start a node with a program, after a clean stop if it runs. `rules` is the version of a package that it needs."""
     node = cluster.nodes[node_id]
     if node.up:
         node.stop()
     node.state_machine_factory = machine or PROGRAMS[code]
-    node.release = Release(code, packages=(("rules", rules),) if rules else ())
+    node.release = Release(code, runtime=runtime, packages=(("rules", rules),) if rules else ())
     node.config = msgspec.structs.replace(node.config, **{"accept_replay": False} | settings)
     node.start()
 

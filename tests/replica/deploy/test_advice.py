@@ -18,7 +18,6 @@ from tests.replica.deploy.rollouts import (
     started,
     states,
 )
-from tests.replica.deploy.test_packages import with_rules
 from tests.replica.deploys import halted, warnings
 
 
@@ -66,21 +65,6 @@ def test_if_it_is_too_late_for_that_the_old_program_has_to_return_first(returnin
     remove_as_advised(cluster, advice)
     assert restart(cluster, returning, "b")
     assert (order(cluster, 1), listed(cluster, 2)) == ("b1", ["a50", "a20", "a30", "b1"])
-
-
-def test_after_a_power_loss_the_log_output_tells_which_packages_have_to_return(caplog):
-    """Nobody may have noticed that the hosts have got others."""
-    with caplog.at_level("INFO", "octopii"):
-        cluster = with_rules("1.0", "1.0", "1.0")
-    earlier = caplog.text
-    for node in cluster.nodes.values():
-        node.crash()
-    for node_id in cluster.nodes:
-        start(cluster, node_id, "a", rules="1.0.1")
-    (advice,) = warnings(cluster, "deploy")
-    version = re.search(re.search(r'look for "(.*?)"', advice)[1] + r": rules (\S+)", earlier)[1]
-    assert restart(cluster, 1, "a", rules=version)
-    assert (order(cluster, 1), listed(cluster, 2)) == ("a1", ["a50", "a1"])
 
 
 class Failing(PROGRAMS["b"]):

@@ -113,7 +113,7 @@ def test_after_a_kill_of_all_the_cluster_waits_for_one_node_with_the_old_program
     start(cluster, returning, "a")
     cluster.world.run(3.0)
     assert (order(cluster, 1), listed(cluster, 1)) == ("b1", ["a50", "b1"])
-    assert not warnings(cluster, "")
+    assert warnings(cluster, "") == warnings(cluster, "standby")
 
 
 @pytest.mark.parametrize("accepting", [1, 2, 3])

@@ -154,7 +154,7 @@ def test_a_random_migration_is_not_switched_to():
     assert not restart(cluster, 3, "c")
     assert restart(cluster, 2, "c")
     assert order(cluster, 1) == "c1"
-    assert not warnings(cluster, "")
+    assert warnings(cluster, "") == warnings(cluster, "standby")
 
 
 def test_standbys_that_do_not_load_in_time_end_the_hold_until_one_restarts():

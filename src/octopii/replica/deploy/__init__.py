@@ -18,7 +18,7 @@ command of its predecessor: it inherits a snapshot. `apply/gate.py` enforces tha
    cluster waits for the old program, unless a member vouches for a replay of the log.
 
 `decision.py` has the leader's rules as a pure function, and `switch.py` carries them out. `progress.py` tells operators
-and load balancers how far a deploy is.
+and load balancers how far a deploy is, and `packages.py` which packages a standby lacks.
 
 A standby counts as *unconfirmed* for the checks in `integrity/`. These go on among the active members.
 """

@@ -7,6 +7,7 @@ from octopii.replica.cluster.group import ClusterGroup
 from octopii.replica.core.group import Core
 from octopii.replica.deploy.decision import Decision, Facts, GiveUp, HandOver, NoState, decide
 from octopii.replica.deploy.naming import Naming
+from octopii.replica.deploy.packages import ActivePackages
 from octopii.replica.deploy.standby import Standby
 from octopii.replica.snapshot.group import SnapshotGroup
 from octopii.wire.entries import EntryItem, NameProgram, SetHold, SwitchProgram
@@ -32,10 +33,13 @@ class SwitchCoordinator:
         cluster: ClusterGroup,
         standby: Standby,
         naming: Naming,
+        packages: ActivePackages,
         propose: Callable[[EntryItem], None],
     ) -> None:
         self._node, self._snapshots, self._cluster, self._standby = core.node, snapshots, cluster, standby
-        self._naming, self._propose = naming, propose
+        self._naming = naming
+        self._packages = packages
+        self._propose = propose
         self._situation: object = None  # the term and the active program at the last step
         self._waits_since = self._repeat_at = 0.0
         self._failed: set[tuple[int, bytes]] = set()  # the processes that have taken part in a failed switch
@@ -123,12 +127,7 @@ class SwitchCoordinator:
             f"the cluster serves nobody: no voter has the state of the active program {active}, and no other program "
             "may apply its commands; start one voter with that program. "
         )
-        if (
-            self._standby.active_name.adds_packages(to=node.directory.local_program.name)
-            and not self._standby.runs_active
-        ):
-            packages = active.removeprefix(f"{node.directory.local_program.name}-")
-            text += f'Only its installed packages differ; look for "packages {packages}" in earlier log output. '
+        text += self._packages.describe_difference()
         text += (
             "If a command halts that node, restart it with the --skip-entry that its message names (skip_entries when "
             "embedded). "
@@ -137,7 +136,7 @@ class SwitchCoordinator:
             text += f"But {removal_advice(min(absent))}. "
         return text + (
             "If you cannot run that program, start one voter with --accept-replay (accept_replay=True when embedded) "
-            "to go on with what its code makes of the log"
+            "to go on with what its code makes of the log, which can change acknowledged writes"
         )
 
     def _log(self, item: NameProgram | SetHold | SwitchProgram) -> None:

@@ -17,6 +17,9 @@ from octopii.wire.frames import MalformedMessage
 ID_BYTES = 16
 """Bytes of a storage id, and of a cluster id."""
 
+MAX_PACKAGE_LISTS = 4
+"""Lists of packages that are kept. A replay passes earlier programs, whose lists must not displace the newest."""
+
 
 class LostLogEnd(msgspec.Struct, array_like=True, frozen=True):
     """The log end that this node had acknowledged before its disk lost a part of it, and the term it was in then."""
@@ -33,6 +36,7 @@ class Identity(msgspec.Struct, array_like=True, frozen=True):
     typed state machine, each with its parameters. `programs` have the shapes of these, for that start and earlier ones.
     `renamed_to` is a new name of the class, under which no node has served yet. Until one has, both names may start.
     `heard_from` is the address of the first node with data that this node has heard from while it was empty.
+    `package_lists` have the versions of the packages of the last active programs.
     """
 
     node_id: int
@@ -44,6 +48,7 @@ class Identity(msgspec.Struct, array_like=True, frozen=True):
     programs: tuple[ProgramRecord, ...] = ()
     renamed_to: str = ""
     heard_from: str = ""
+    package_lists: tuple[dict[str, str], ...] = ()
 
 
 _identity_decoder = msgspec.msgpack.Decoder(Identity)
@@ -99,6 +104,11 @@ class IdentityStore:
         if not self.identity.heard_from:
             self._update(heard_from=address)
             self.identity = msgspec.structs.replace(self.identity, heard_from=address)
+
+    def add_package_list(self, packages: dict[str, str]) -> None:
+        """Remember the packages of the active program; durable with the next sync, unless the disk is full."""
+        others = [each for each in self.identity.package_lists if each != packages]
+        self._update(package_lists=(packages, *others)[:MAX_PACKAGE_LISTS])
 
     def _update(self, **changes: object) -> None:
         identity = msgspec.structs.replace(self.identity, **changes)

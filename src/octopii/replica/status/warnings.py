@@ -83,6 +83,7 @@ class Warnings(msgspec.Struct):
             "paused": PAUSED_TEXT if self.core.pipeline.paused_at else "",
             "deploy": "" if self.node.availability.is_under_dev else self.deploy.switch.problem,
             "program": self.deploy.unnamed_warning,
+            "standby": self._standby_warning(),
             "accept-replay": self._accept_replay_warning(),
             "disks": str(self.node.availability.disks_full or self.calls.shortage.disk_error or ""),
             "memory": str(self.calls.shortage.memory_error or ""),
@@ -199,6 +200,20 @@ class Warnings(msgspec.Struct):
         return reasons and (
             f"transactional=True is not in effect yet for {', '.join(upgrades.pending)}: a command that raises keeps "
             f"its changes until every member runs this program ({reasons})"
+        )
+
+    def _standby_warning(self) -> str:
+        """A node cannot tell a rollout from a host that stays different. The alert can, by how long this lasts."""
+        node = self.node
+        standby = self.deploy.standby
+        if not standby.active_name.base or standby.runs_active or not node.raft.is_voter:
+            return ""
+        if node.directory.is_only_member or node.availability.is_under_dev:  # the switch follows without an operator
+            return ""
+        return (
+            f"node {node.config.node_id} stands by: it runs program {standby.own_name}, so it cannot take over from "
+            f"the nodes with the active program {standby.active_name}. {self.deploy.packages.describe_difference()}"
+            "Finish the deploy, or restart this node with the active program"
         )
 
     def _accept_replay_warning(self) -> str:
