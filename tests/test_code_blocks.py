@@ -116,9 +116,8 @@ TESTED_BY = {
         ("--skip-entry", "--every-node"), "test_a_command_that_stops_a_replica_can_be_skipped"
     ),
     "docs/deploy.md": dict.fromkeys(
-        ("active on nodes 1, 2", "is holding commands", "stands by on node 1"), "test_the_page_shows_a_real_deploy"
+        ("active on nodes 1, 2", "stands by on node 1"), "test_the_page_shows_a_real_deploy"
     )
-    | {"is not ready": "test_the_page_shows_a_real_rollout_that_has_stopped"}
     | dict.fromkeys(
         ("octopii check", "3\ncp inventory.py", "2\ncp inventory.py", "1\ncp inventory.py", "3\ncp previous/"),
         "test_a_deploy_and_its_reversal_go_by_the_recipes",

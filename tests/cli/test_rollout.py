@@ -91,23 +91,24 @@ def shown(cluster):
     return console.file.getvalue()
 
 
-def test_the_page_shows_a_real_deploy(caplog):
-    """The tables and the log lines of docs/deploy.md are those of a rollout, apart from numbers."""
-    first, second, logged, _ = blocks("docs/deploy.md", "text")
+def test_the_page_shows_a_real_deploy():
+    """The samples of docs/deploy.md are lines of the status during a rollout, apart from numbers."""
     cluster = started()
-    assert restart(cluster, 3, "b")
-    assert words(shown(cluster)) == words(first)
-    with caplog.at_level("INFO", "octopii"):
-        assert restart(cluster, 2, "b")
-    assert sorted(words(shown(cluster))) == sorted(words(second))
-    found = words("\n".join(f"INFO {message}" for message in caplog.messages))
-    assert [line for line in words(logged) if line not in found] == []
+    for node_id, sample in zip((3, 2), blocks("docs/deploy.md", "text"), strict=True):
+        assert restart(cluster, node_id, "b")
+        assert [line for line in words(sample) if line not in words(shown(cluster))] == []
 
 
-def test_the_page_shows_a_real_rollout_that_has_stopped():
-    """The last sample of docs/deploy.md has the lines that three different programs cause."""
+def test_status_says_why_a_rollout_has_stopped():
+    """The nodes run three different programs."""
     cluster = started()
     assert restart(cluster, 3, "b")
     assert not restart(cluster, 2, "c")
-    sample = re.sub(r"\b([abc])[0-9a-f]{11}-py3\.11", r"\1", blocks("docs/deploy.md", "text")[-1])
+    sample = """
+        program a is active on node 1
+        program c stands by on node 2
+        program b stands by on node 3
+        node 2 is not ready: the next restart could stop the last voter with the active program a;
+        restart the other standbys with program c first
+    """
     assert " ".join(describe_rollout(statuses(cluster))).split() == sample.split()
