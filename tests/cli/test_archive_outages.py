@@ -180,8 +180,8 @@ def test_a_redirect_is_reported_as_a_wrong_region(server):
 def test_a_key_with_a_newline_is_refused_until_that_is_removed(server, monkeypatch, name, ending):
     """The error has the name of the variable, but not its value."""
     monkeypatch.setenv(name, f"hunter2{ending}")
-    with pytest.raises(ConfigError, match=f"{name} contains a newline") as refusal:
-        open_store(URL)
+    with pytest.raises(OSError, match=f"{name} contains a newline") as refusal:
+        open_store(URL).list("")
     assert "hunter2" not in str(refusal.value)
     monkeypatch.setenv(name, "hunter2")
     assert open_store(URL).list("")

@@ -63,11 +63,8 @@ class BucketStore:
         for name, endpoint in endpoints.items():
             if re.fullmatch(r"https?://[!-~]+", endpoint) is None:
                 raise ConfigError(f"{name} has to be a URL that begins with https:// or http://", field="archive")
-        for name in _SIGNING_VARIABLES:
-            if url.startswith("s3:") and not os.environ.get(name, "").isprintable():  # obstore panics at such a header
-                text = f"{name} contains a newline or another control character; remove it, for example with echo -n"
-                raise ConfigError(text, field="archive")
-
+        signing = _SIGNING_VARIABLES if url.startswith("s3:") else ()
+        self._unprintable = [name for name in signing if not os.environ.get(name, "").isprintable()]
         self._allows_http = any(each.startswith("http://") for each in endpoints.values())
         self._has_replied, self._reply_due = False, time.monotonic() + FIRST_REPLY_SECONDS
         try:
@@ -131,6 +128,10 @@ class BucketStore:
 
     @contextlib.contextmanager
     def _os_errors(self) -> Iterator[None]:
+        # obstore panics at such a header. As with any wrong key, the requests fail, and a node goes on serving.
+        if self._unprintable:
+            remedy = "remove it, for example with echo -n, and restart"
+            raise OSError(f"{self._unprintable[0]} contains a newline or another control character; {remedy}")
         try:
             yield
         except (BaseError, FileNotFoundError) as error:
