@@ -47,6 +47,7 @@ ROWS = (
     "job_processes",
     "cluster_failover",
     "cluster_idle",
+    "receipts",
     "node_start",
     "cluster_slow_links",
     "cluster_attacks",

@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from octopii import BlockingClient, ConfigError
+from octopii import BlockingClient
 from octopii.backup import bucket, outages
 from octopii.backup.stores import open_store
 from tests.cli.faulty_s3 import URL, faulty_s3

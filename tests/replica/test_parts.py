@@ -161,7 +161,7 @@ def test_leadership_goes_to_a_member_that_can_lead() -> None:
     """Members with a nearly full disk are skipped."""
     parts = Parts()
     parts.leadership.leader = 1
-    transfer = LeadershipTransfer(parts.node, parts.health, parts.writer, diverged={}, log_receipt=lambda: None)
+    transfer = LeadershipTransfer(parts.node, parts.health, parts.writer, diverged={}, log_receipt=lambda: True)
     parts.node.connected.add(2)
     parts.health.update(2, peer_messages.MemberStatus(wall=parts.clock.utc, disk_low=True))
     assert not transfer.transfer("a test")
@@ -308,7 +308,7 @@ def test_a_client_fetches_a_snapshot_in_parts() -> None:
 
 def admin(parts: Parts) -> Admin:
     """Return the part that handles requests of operators."""
-    transfer = LeadershipTransfer(parts.node, parts.health, parts.writer, diverged={}, log_receipt=lambda: None)
+    transfer = LeadershipTransfer(parts.node, parts.health, parts.writer, diverged={}, log_receipt=lambda: True)
     leader_requests = LeaderRequests(
         parts.node, parts.peers, SnapshotSender(parts.node, count(1)), parts.health, transfer, parts.proposals
     )

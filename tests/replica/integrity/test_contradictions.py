@@ -148,6 +148,15 @@ def test_resync_with_accept_replay_replaces_the_state_of_a_majority():
     assert served(cluster) == everywhere(100, 100)
 
 
+def test_resync_with_accept_replay_waits_for_a_leader_that_is_down():
+    cluster, _ = split()
+    cluster.nodes[1].stop()
+    start(cluster, 2, 90, accept_replay=True, on_divergence="resync")
+    cluster.world.run(6.0)
+    start(cluster, 1, 100)
+    assert served(cluster) == {1: [100, 100], 2: [100, 100]}
+
+
 def test_new_member_takes_a_snapshot_if_all_hosts_have_changed_since():
     cluster = started(100, 100, 100, log_keep_entries=10_000)
     buy(cluster)

@@ -5,7 +5,8 @@ from functools import partial
 import pytest
 
 from octopii import StateMachine
-from octopii.replica.calls import proposer
+from octopii.raft import ProposalDropped
+from octopii.replica.calls import proposer, reads
 from octopii.replica.disk.compatibility import items_of
 from octopii.replica.integrity import receipts
 from octopii.version import CLUSTER_VERSION
@@ -107,6 +108,19 @@ def test_leader_logs_its_receipt_before_a_transfer(late_receipts):
     assert list(halted(cluster)) == [2, 3]
 
 
+def test_transfer_waits_for_a_receipt_that_the_log_has_refused(monkeypatch):
+    def refuse(*_):
+        raise ProposalDropped("too many uncommitted entries")
+
+    cluster = started(100, 90, 90)
+    buy(cluster)
+    with monkeypatch.context() as patch:
+        patch.setattr(type(cluster.leader.replica.raft), "propose_batch", refuse)
+        cluster.request(cluster.leader, requests.TransferLeader(1, 2))
+    cluster.world.run(1.0)
+    assert list(halted(cluster)) == [2, 3]
+
+
 @pytest.mark.parametrize("members", [1, 3])
 def test_leader_commits_its_receipt_before_it_stops(members, late_receipts):
     cluster = started(*[100] * members)
@@ -132,6 +146,21 @@ def test_changed_follower_returns_no_result(checks):
     assert asked.result is None
 
 
+def test_verdict_releases_no_result_of_a_later_entry():
+    cluster = started(100, 90, 100)
+    client = client_at(cluster, 2)
+    cluster.commit_receipts()
+    leader = cluster.leader
+    leader.slow_apply = 0.1
+    leader.replica.calls.proposals.require_verdicts(are_needed=True)
+    leader.enter(lambda: leader.replica.calls.proposals.propose_system(CompareDigests()))
+    cluster.world.run_until(lambda: cluster.nodes[2].applier.state.writes.awaited)
+    leader.replica.calls.proposals.require_verdicts(are_needed=False)
+    asked = client.propose(BUY, timeout=2.0)
+    cluster.wait(asked)
+    assert asked.result is None
+
+
 def read(consistency):
     return requests.Query(request_id=1, consistency=consistency, commands=[LISTED], timeout_ns=10**9)
 
@@ -143,6 +172,34 @@ def test_follower_reads_ahead_of_the_log_only_if_it_agrees(price, asked, late_re
     late_receipts()
     buy(cluster)
     assert isinstance(cluster.reply(cluster.nodes[2], asked), requests.Failure) == (price == 90)
+
+
+def test_snapshot_for_a_client_waits_for_the_receipts_after_its_read_index(late_receipts):
+    cluster = started(100, 90, 100)
+    late_receipts()
+    node = cluster.nodes[2]
+    node.replica.snapshots.snapshotter._began = cluster.world.now  # as if an earlier one was running
+    replies = cluster.request(node, requests.ForceSnapshot(1))
+    cluster.world.run(0.1)
+    buy(cluster)
+    cluster.settle()
+    node.replica.snapshots.snapshotter._began = None
+    cluster.world.run_until(lambda: replies)
+    assert isinstance(replies[0], requests.Failure)
+
+
+def test_results_that_wait_for_a_receipt_are_limited(monkeypatch):
+    monkeypatch.setattr(reads, "MAX_UNAGREED", 2)
+    cluster = started(100, 100, 100)
+    cluster.leader.slow_apply = 0.3
+    cluster.clients[0].propose(BUY)
+    replies = []
+    for _ in range(5):
+        cluster.world.run(0.03)
+        replies.append(cluster.request(cluster.nodes[2], read(Consistency.LINEARIZABLE)))
+    assert len(cluster.nodes[2].replica.calls.queries.unagreed) == 2
+    cluster.world.run(0.5)
+    assert [type(reply) for (reply,) in replies] == [requests.QueryReply] * 5
 
 
 def test_stale_read_waits_for_no_receipt(late_receipts):
@@ -211,6 +268,16 @@ def test_idle_cluster_writes_no_entry_for_the_receipt_of_a_compaction():
     before = cluster.leader.replica.raft.last_index
     cluster.world.run(5.0)
     assert {each[0] for each in logged(cluster.leader, before)} == {Compact}
+
+
+def test_compaction_that_writes_beside_a_comparison_gets_its_receipt_logged():
+    cluster = running(*[partial(Compacting, local="odd")] * 3, cluster_version=CLUSTER_VERSION, digest_interval=60.0)
+    result(cluster, call("set"))
+    cluster.world.run(1.0)
+    leader = cluster.leader
+    leader.enter(lambda: [leader.replica.calls.proposals.propose_system(each()) for each in (Compact, CompareDigests)])
+    cluster.world.run(0.2)
+    assert logged(leader)[-1] == [Receipt]
 
 
 def test_compaction_that_differs_halts_followers_of_an_idle_cluster():

@@ -210,4 +210,4 @@ class ProgramGate:
         """The state at this entry is not the true one, so only a later snapshot can give the replica that."""
         for missed in (1, index + 1):
             self._miss(missed, is_replayed=self._replays(index) and may_vouch)
-        self.on_dropped()
+        self.on_dropped()  # `_miss` keeps a first missed entry that is already known

@@ -68,20 +68,21 @@ class EntryProposer:
             self._node.statistics.on_proposed(index, now, waited=waited)
             self.packed = self._waits_since = None
 
-    def log_receipt(self) -> None:
-        """Propose the receipt that no entry has carried yet, without waiting for a running sync."""
+    def log_receipt(self) -> bool:
+        """Propose the receipt that no entry has carried yet, even during a sync. Return whether none is left."""
         node = self._node
         if self.receipt is None:
-            return
+            return True
         self.next_wake = node.clock.now + node.config.tick_interval  # in case it fails
         payload = EntryPayload(self._clock.read(), [self.receipt])
         entry = ProposedEntry(payload, encode_entry(payload))
         try:
             index = node.raft.propose_batch([entry.data])
         except ProposalDropped:
-            return
+            return False
         self._pipeline.proposed[index] = entry
         self.receipt = self.next_wake = None
+        return True
 
     def _may_propose(self) -> bool:
         """Whether the leader may propose commands.

@@ -18,7 +18,7 @@ class PeerHealth(msgspec.Struct, frozen=True):
     has_lost_entries: bool
     is_unconfirmed: bool = False
     is_standby: bool = False
-    accepted_index: int = 0
+    given_up_index: int = 0
 
     @property
     def is_working(self) -> bool:
@@ -43,7 +43,7 @@ class PeerHealthTable:
         has_lost = status.log_index > 0 and (status.log_term, status.log_index) < (status.lost_term, status.lost_index)
         self._peers[peer] = PeerHealth(
             status.disk_low, status.halted_at, status.applied_index, has_lost, status.program.is_unconfirmed,
-            status.deploy.is_standby, status.accepted_index,
+            status.deploy.is_standby, status.given_up_index,
         )  # fmt: skip
         self._node.programs[peer] = status.program
         self._node.hash_seeds[peer] = status.hash_seed
@@ -106,10 +106,10 @@ class PeerHealthTable:
         return max(map(self.applied_index, self._node.connected), default=0)
 
     @property
-    def newest_accepted(self) -> int:
+    def newest_given_up(self) -> int:
         """The last entry with a receipt that a connected member has given up; 0 if there is none."""
         members = self._node.connected & self._node.directory.membership.members.by_id.keys()
-        return max([self._peers.get(peer, _UNKNOWN).accepted_index for peer in members], default=0)
+        return max([self._peers.get(peer, _UNKNOWN).given_up_index for peer in members], default=0)
 
     def halted_at(self, peer: int) -> int:
         """The entry at which a peer stopped applying; 0 if it applies or is unknown."""

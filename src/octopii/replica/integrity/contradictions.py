@@ -54,7 +54,7 @@ class ContradictionHandler:
         self._is_from_replay = False  # whether it was found before the node served
         self._next_proposal = core.node.clock.now
         self.current: Contradiction | None = None
-        self.accepted_index: int = 0
+        self.given_up_index: int = 0
         """The entry with the receipt that this node has given up; 0 if there is none."""
 
     def follow(self, contradiction: Contradiction | None) -> None:
@@ -83,7 +83,7 @@ class ContradictionHandler:
             case _Step.FETCH_SNAPSHOT:
                 self._resync.fetch_unchecked()
             case _Step.ACCEPT:
-                self.accepted_index = found.logged_at
+                self.given_up_index = found.logged_at
                 text = "has accept_replay, and gives up what was acknowledged from entry %d on: it differs in %s"
                 self._node.logger.warning(text, found.first, found.differences)
                 self._set_refusal(None)
@@ -110,13 +110,16 @@ class ContradictionHandler:
             return _Step.FETCH_SNAPSHOT  # a new member has no state to lose, and the hosts may have changed since
         if not (node.config.accept_replay and node.raft.is_voter):
             return _Step.HALT
+        if node.config.on_divergence == "resync" and any(map(health.halted_at, health.reachable_voters)):
+            # The operator has not restarted all halted voters, so the flags ask for the state of a leader that is down.
+            return _Step.HALT
         if any(health.applied_index(peer) >= found.logged_at for peer in serving):
             return _Step.HALT
         return _Step.WAIT if serving else _Step.ACCEPT
 
     def _is_given_up(self) -> bool:
         """Whether a member has given up a receipt, and the applied log does not say so yet."""
-        newest = max(self.accepted_index, self._health.newest_accepted)
+        newest = max(self.given_up_index, self._health.newest_given_up)
         return newest > self._node.agreement.receipts.accepted_at
 
     def maybe_propose(self) -> None:

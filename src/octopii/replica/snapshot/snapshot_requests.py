@@ -3,8 +3,9 @@
 A request is served like a linearizable query, on any member:
 
 1. The leader confirms that it still leads, and names a read index (Raft thesis, section 6.4).
-2. This node applies the entries up to that index, and agrees with the leader's receipts for them.
+2. This node applies the entries up to that index.
 3. The first durable snapshot at that index or a later one is the result. An older one in progress has to end first.
+4. The reply waits until this node agrees with the leader's receipts for that snapshot.
 
 Without a leader, the request is refused, and the client tries again. A stale request needs none: its index is that of
 the last entry that this node has passed to its state machine.
@@ -43,6 +44,8 @@ class PendingSnapshot(msgspec.Struct):
     """When the leader was last asked."""
     has_begun: bool = False
     """Whether a snapshot was started for it. The failure of an earlier one does not concern it."""
+    snapshot_index: int | None = None
+    """That of its snapshot, once that is durable."""
 
 
 class SnapshotRequests:
@@ -88,7 +91,8 @@ class SnapshotRequests:
             pending.index = index
 
     def maybe_take_snapshot(self) -> None:
-        """Start one snapshot for all requests whose entries are applied."""
+        """Start one snapshot for all requests whose entries are applied, and reply to those that have theirs."""
+        self._reply_agreed()
         if not self._snapshotter.can_begin:
             return
         applied = self._pipeline.applied_index
@@ -99,9 +103,18 @@ class SnapshotRequests:
             self._snapshotter.request("requested by a client", is_routine=True)
 
     def _is_served_by(self, pending: PendingSnapshot, index: int) -> bool:
-        if pending.index is None or pending.index > index:
+        if pending.index is None or pending.snapshot_index is not None:
             return False
-        return pending.is_stale or pending.index <= self._node.agreement.agreed_index
+        return pending.index <= index and self._is_agreed(pending, pending.index)
+
+    def _is_agreed(self, pending: PendingSnapshot, index: int) -> bool:
+        return pending.is_stale or index <= self._node.agreement.agreed_index
+
+    def _reply_agreed(self) -> None:
+        for context, each in list(self.waiting.items()):
+            if each.snapshot_index is not None and self._is_agreed(each, each.snapshot_index):
+                del self.waiting[context]
+                self._node.outbox.reply(each.origin, Done(each.request_id, each.snapshot_index))
 
     def on_snapshot(self, index: int, error: str) -> None:
         """A snapshot at entry `index` is durable on this node, or could not be taken."""
@@ -111,8 +124,8 @@ class SnapshotRequests:
             elif error and each.has_begun:
                 self._fail(context, NotApplied(error))
             elif not error and self._is_served_by(each, index):
-                del self.waiting[context]
-                self._node.outbox.reply(each.origin, Done(each.request_id, index))
+                each.snapshot_index = index
+        self._reply_agreed()
 
     def tick(self) -> None:
         """Ask again for rounds without a response, and fail the requests that cannot be served in time."""

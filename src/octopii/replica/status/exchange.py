@@ -82,5 +82,5 @@ class StatusExchange(msgspec.Struct):
             committed=self.cluster.histories.point,
             result_checks=self.calls.result_checks.own,
             awaited_index=self.node.agreement.awaited_index if self.node.availability.refusal is None else 0,
-            accepted_index=self.integrity.contradictions.accepted_index if failure is None else 0,
+            given_up_index=self.integrity.contradictions.given_up_index if failure is None else 0,
         )
