@@ -5,6 +5,7 @@ import pytest
 from octopii.errors import ConfigError
 from octopii.replica.apply.work import FailureCause
 from octopii.replica.integrity import receipts
+from octopii.wire.requests import ForceSnapshotToPeer
 from tests.replica.archiving.archives import attach, catch_up, restore
 from tests.replica.deploys import add_learner, halted, result, take_snapshots, warnings
 from tests.replica.integrity.prices import VISIT, buy, everywhere, priced, served, start, started
@@ -81,6 +82,19 @@ def test_halt_names_entries_commands_field_and_remedies():
     assert f"in the field 'sold', the results of buy(); it began in entries {index} to {index} (commands: buy)" in text
     for remedy in ("undo that", "--program", "--accept-replay"):
         assert remedy in text
+
+
+def test_halted_leader_hands_over_after_a_request_to_send_its_snapshot():
+    cluster = started(100, 90, 90, log_keep_entries=0, snapshot_every_entries=5)
+    for _ in range(10):
+        result(cluster, VISIT)
+    buy(cluster)
+    cluster.world.run(1.0)
+    cluster.nodes[1].kill()
+    cluster.world.run(3.0)
+    cluster.reply(cluster.leader, ForceSnapshotToPeer(1, 1))
+    start(cluster, 1, 100)
+    assert served(cluster) == {1: [100]}
 
 
 def test_leader_names_the_halted_members_before_the_next_interval():
