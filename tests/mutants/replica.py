@@ -539,7 +539,7 @@ MUTANTS = [
     Mutant(
         "differing node serves on", 15, REPLICA + "integrity.divergence:DivergenceDetector._report_diverged", do_nothing
     ),
-    Mutant("overruled node serves on", 15, REPLICA + "integrity.verdicts:Verdicts._maybe_halt", do_nothing),
+    Mutant("overruled node serves on", 15, REPLICA + "integrity.verdicts:Verdicts.maybe_halt", do_nothing),
     Mutant(
         "resync without the log", 15, REPLICA + "core.apply_pipeline:ApplyPipeline.rewind_to", go_back_without_the_log
     ),

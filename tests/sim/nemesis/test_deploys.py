@@ -13,7 +13,9 @@ def harmful_deploys():
     for seed in range(SEEDS):
         plan = create_plan(seed, "deploys", members=1, seconds=6)
         if faults := frozenset(fault.number for fault in plan.faults if fault.kind == "harmful deploy"):
-            yield Simulation(seed=seed, profile="deploys", members=1, seconds=6, faults=faults)
+            simulation = Simulation(seed=seed, profile="deploys", members=1, seconds=6, faults=faults)
+            simulation.plan.settings["result_checks"] = "majority"  # a receipt would halt the node despite the bug
+            yield simulation
 
 
 def broken_rule(simulation):

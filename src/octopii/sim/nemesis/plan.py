@@ -23,6 +23,9 @@ MAX_MEMBERS = 7
 OMIT_KIND_PROBABILITY = 0.3
 """Probability that a run omits a kind of fault of its profile."""
 
+_RESULT_CHECKS = {5: "verdicts", 6: "majority"}
+"""By the seed modulo 7. The other seeds have the default."""
+
 SEED_NAMES = {"corrupt tail": "rot"}
 """Former names of profiles. The random numbers of a plan depend on them, so that each seed keeps its plan."""
 
@@ -93,6 +96,7 @@ def create_plan(
     rng = random.Random(f"plan {seed} {SEED_NAMES.get(name, name)}")
     drawn_members = rng.choice(profile.sizes)
     rounds = tuple(rng.uniform(*ROUND_SECONDS) for _ in range(rng.choice((1, 1, 1, 2))))
+    by_seed = {"rolling_deploys": seed % 3 == 2, "result_checks": _RESULT_CHECKS.get(seed % 7)}
     plan = Plan(
         seed=seed,
         profile_name=name,
@@ -105,7 +109,7 @@ def create_plan(
         reorder=rng.choice((0.0, 0.3, 1.0)) * profile.reorder,
         breaks=rng.choice((0.0, 0.3, 1.0)) * profile.breaks,
         delay=0.0005 + rng.choice((0.1, 0.3, 1.0)) * profile.delay,
-        settings=_settings(rng) | {"rolling_deploys": seed % 3 == 2} | profile.settings,
+        settings=_settings(rng) | by_seed | profile.settings,
         faults=_faults(rng, profile, rounds),
         slow=draw_conditions(random.Random(f"slow {seed} {name}"), profile),
     )
