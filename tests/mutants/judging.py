@@ -10,7 +10,7 @@ from types import FrameType
 import msgspec
 
 from octopii.sim.nemesis.profiles import PROFILES
-from tests.mutants import deploys, joining, raft, replica, slow_networks, subscriptions, walrus
+from tests.mutants import deploys, joining, raft, receipts, replica, slow_networks, subscriptions, walrus
 from tests.mutants.planting import Mutant, catchers, planted
 
 CLASSES = {
@@ -41,6 +41,7 @@ CLASSES = {
     25: "a lease that ends too early; a lock that is granted twice, out of turn or never",
     26: "a job that is lost, stranded or finished twice; a tick with two jobs; a worker that is not woken",
     27: "an answer of a program that is not active, or one that a switch cancels; a rollout that goes on too early",
+    28: "an acknowledged result that a changed host replaces",
 }
 """The classes of known bugs, in plain words."""
 
@@ -117,6 +118,7 @@ SUITES: dict[str, tuple[list[Mutant], Callable[[Mutant], str | None]]] = {
     "deploys": (deploys.MUTANTS, lambda mutant: _first(catchers(mutant, deploys.families(mutant)))),
     "joining": (joining.MUTANTS, lambda mutant: _first(catchers(mutant, joining.families()))),
     "raft": (raft.MUTANTS, raft_test),
+    "receipts": (receipts.MUTANTS, receipts.first_failure),
     "replica": (replica.MUTANTS, replica_test),
     "slow networks": (slow_networks.MUTANTS, slow_network_test),
     "subscriptions": (subscriptions.MUTANTS, lambda mutant: _first(catchers(mutant, subscriptions.families()))),

@@ -1,0 +1,30 @@
+"""Acknowledged results stand in simulated clusters whose nodes change without saying so."""
+
+import pytest
+
+from tests.sampling import sample
+from tests.sim.undeclared.run import REMEDIES, UndeclaredChanges
+
+
+@pytest.mark.parametrize("seed", sample(range(60), 5, integration=range(4)))
+def test_receipts_replace_results_only_in_their_window(seed):
+    """After the operator's remedy, all nodes serve again."""
+    UndeclaredChanges(seed, "receipts").run()
+
+
+@pytest.mark.parametrize("seed", sample(range(100, 130), 101, integration=(102, 103)))
+def test_verdicts_replace_no_result(seed):
+    """After the operator's remedy, all nodes serve again."""
+    UndeclaredChanges(seed, "verdicts").run()
+
+
+@pytest.mark.heavy
+@pytest.mark.timeout(600)
+def test_seeds_reach_every_case():
+    """Without these events, the other tests would prove little."""
+    missing = {"answers replaced in the window", "refused restores", "resyncs", *REMEDIES}
+    missing |= {"ProposeReply of a follower", "QueryReply of a follower"}
+    for seed in range(60):
+        if missing:
+            missing -= set(+UndeclaredChanges(seed).run())
+    assert not missing
