@@ -3,9 +3,9 @@
     python -m tests.chaos [--minutes 10] [--nodes 3 --nodes 5] [--seed 1] [--network auto|namespaces|proxy]
                            [--rate 100] [--profile restarts] [--fault "kill one"] [--report FILE] [--keep DIRECTORY]
 
-The time is divided between the cluster sizes with each available kind of network, and the scenario in `deploys/`.
-`--profile deploys` runs only that scenario, and a choice of nodes, network or faults leaves it out. The run ends with
-a report in Markdown. The exit code is 1 if a problem was found. Ctrl-C stops the run and cleans up.
+The time is divided between the cluster sizes with each available kind of network, and the scenarios in `deploys/`.
+`--profile deploys` or `undeclared` runs only that scenario, and a choice of nodes, network or faults leaves both out.
+The run ends with a report in Markdown. The exit code is 1 if a problem was found. Ctrl-C stops the run and cleans up.
 """
 
 import argparse
@@ -20,6 +20,7 @@ from functools import partial
 from pathlib import Path
 
 from tests.chaos.deploys.run import DeployReport, deploys
+from tests.chaos.deploys.undeclared import undeclared_changes
 from tests.chaos.namespaces import available
 from tests.chaos.nemesis import PROFILES
 from tests.chaos.report import Report
@@ -28,6 +29,8 @@ from tests.chaos.run import chaos
 DEFAULT_MINUTES = 10.0
 
 DEPLOYS = "deploys"
+
+SCENARIOS = {"undeclared": undeclared_changes, DEPLOYS: deploys}
 
 
 def arguments() -> argparse.Namespace:
@@ -43,7 +46,7 @@ def arguments() -> argparse.Namespace:
     )
     parser.add_argument("--rate", type=float, default=100.0, help="calls per second (default: %(default)g)")
     parser.add_argument("--fault", action="append", help="only this kind, named as in the report; may be repeated")
-    parser.add_argument("--profile", choices=[DEPLOYS, *PROFILES], default=None, help="only this profile")
+    parser.add_argument("--profile", choices=[*SCENARIOS, *PROFILES], default=None, help="only this profile")
     parser.add_argument("--report", type=Path, default=None, help="file to write the report to")
     parser.add_argument("--keep", type=Path, default=None, help="directory for the nodes' data if a problem is found")
     return parser.parse_args()
@@ -51,8 +54,8 @@ def arguments() -> argparse.Namespace:
 
 def scenarios(chosen: argparse.Namespace) -> dict[str, Callable[..., Awaitable[Report | DeployReport]]]:
     """Return the runs that the options ask for, by title."""
-    if chosen.profile == DEPLOYS:
-        return {DEPLOYS: deploys}
+    if chosen.profile in SCENARIOS:
+        return {chosen.profile: SCENARIOS[chosen.profile]}
     networks = {"auto": [True, False], "namespaces": [True], "proxy": [False]}[chosen.network]
     if chosen.network == "auto" and not available():
         print("network namespaces are not available (they need root and iproute2): using only the proxy", flush=True)
@@ -65,7 +68,7 @@ def scenarios(chosen: argparse.Namespace) -> dict[str, Callable[..., Awaitable[R
         for size in chosen.nodes or [3, 5]
         for namespaces in networks
     }
-    return runs if only or chosen.nodes or chosen.network != "auto" else runs | {DEPLOYS: deploys}
+    return runs if only or chosen.nodes or chosen.network != "auto" else runs | SCENARIOS
 
 
 async def run_all(chosen: argparse.Namespace) -> list[Report | DeployReport]:

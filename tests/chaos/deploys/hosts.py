@@ -62,12 +62,16 @@ class Hosts(ProcessCluster):
     def start_stopped(self) -> None:
         """Start the nodes that have no process, as a supervisor does. Does not wait for them."""
         for node_id in self.addresses.keys() - self.processes.keys():
-            home = self.installed[node_id].install(self.directory)
-            with self.log_path(node_id).open("a") as log:
-                print(f"--- starting {self.installed[node_id]}", file=log, flush=True)
-                self.processes[node_id] = subprocess.Popen(
-                    self.command(node_id), stdout=subprocess.DEVNULL, stderr=log, text=True, cwd=home
-                )
+            self.start_node(node_id)
+
+    def start_node(self, node_id: int) -> None:
+        """Start one node. Does not wait for it."""
+        home = self.installed[node_id].install(self.directory)
+        with self.log_path(node_id).open("a") as log:
+            print(f"--- starting {self.installed[node_id]}", file=log, flush=True)
+            self.processes[node_id] = subprocess.Popen(
+                self.command(node_id), stdout=subprocess.DEVNULL, stderr=log, text=True, cwd=home
+            )
 
     def log_path(self, node_id: int) -> Path:
         """Return the file with the log output of all processes of a node."""

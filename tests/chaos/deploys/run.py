@@ -43,6 +43,7 @@ class DeployReport:
 
     seed: int
     minutes: float
+    title: str = "Deploys"
     events: Counter[str] = field(default_factory=Counter)
     problems: list[str] = field(default_factory=list)
 
@@ -53,7 +54,7 @@ class DeployReport:
 
     def text(self) -> str:
         """Return the report as Markdown."""
-        lines = [f"### Deploys, {self.minutes:.1f} minutes, seed {self.seed}", ""]
+        lines = [f"### {self.title}, {self.minutes:.1f} minutes, seed {self.seed}", ""]
         lines += [f"Problems: {len(self.problems)}.", *(f"- {each}" for each in self.problems[:SHOWN_PROBLEMS])]
         lines += ["", "| event | times |", "|---|---|"]
         return "\n".join(lines + [f"| {event} | {times:,} |" for event, times in sorted(self.events.items())])
