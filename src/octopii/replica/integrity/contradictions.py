@@ -84,6 +84,8 @@ class ContradictionHandler:
                 self._resync.fetch_unchecked()
             case _Step.ACCEPT:
                 self.given_up_index = found.logged_at
+                # Only the other members count its digests so far as votes, so both sides could be outvoted.
+                self._detector.forget_before(self._detector.newest.index + 1)
                 text = "has accept_replay, and gives up what was acknowledged from entry %d on: it differs in %s"
                 self._node.logger.warning(text, found.first, found.differences)
                 self._set_refusal(None)
