@@ -132,9 +132,9 @@ def test_a_leader_that_believes_its_wall_clock_is_found(mutant: Mutant) -> None:
 
 @pytest.mark.integration
 def test_a_backup_that_lacks_committed_entries_is_found(monkeypatch) -> None:
-    """Here, nodes discard the read index."""
+    """Here, nodes discard the read index. About one seed in thirty shows that."""
     correct = SnapshotRequests.on_read_index
     monkeypatch.setattr(SnapshotRequests, "on_read_index", lambda self, context, _index: correct(self, context, 0))
     with pytest.raises(SimulationFailed) as failure:
-        [Simulation(seed=seed, profile="backups", members=3, seconds=3.0).run() for seed in range(20)]
+        [Simulation(seed=seed, profile="backups", members=3, seconds=3.0).run() for seed in range(40, 140)]
     assert failure.value.rule == "complete backups"
