@@ -685,6 +685,11 @@ class Heard(logging.Handler):
         """Record a line."""
         self.records.append(record)
 
+    @property
+    def text(self) -> str:
+        """All lines."""
+        return "\n".join(map(self.format, self.records))
+
 
 LIKELY: dict[int, tuple[ModuleType, ...]] = {
     3: (test_disk,),

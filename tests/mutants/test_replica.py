@@ -9,9 +9,11 @@ from tests.sampling import one_of_each_class
 
 @pytest.mark.parametrize("mutant", one_of_each_class(MUTANTS), ids=lambda mutant: mutant.name)
 def test_a_known_bug_is_caught(mutant: Mutant) -> None:
-    """With the bug, a named test fails."""
-    caught = catchers(mutant, families(0, number=mutant.number))
+    """With the bug, a named test fails, and without the bug it passes."""
+    checks = families(0, number=mutant.number)
+    caught = catchers(mutant, checks)
     assert caught["named"], f"nothing noticed: {mutant.name}"
+    checks["named"][caught["named"]]()
 
 
 def test_each_class_of_bug_has_a_mutant() -> None:
