@@ -93,6 +93,8 @@ INTEGRATION = {
     ),
     "deploys": Part(
         (
+            "integration/test_acknowledged.py",
+            "integration/test_acknowledged_replays.py",
             "integration/test_deploy_repairs.py",
             "integration/test_package_lists.py",
             "integration/test_rolling_deploys.py",
