@@ -167,8 +167,21 @@ def test_resync_with_accept_replay_waits_for_a_leader_that_is_down():
     cluster.nodes[1].stop()
     start(cluster, 2, 90, accept_replay=True, on_divergence="resync")
     cluster.world.run(6.0)
+    assert list(halted(cluster)) == [2, 3]
     start(cluster, 1, 100)
     assert served(cluster) == {1: [100, 100], 2: [100, 100]}
+
+
+def test_halted_member_that_lags_is_sent_the_log():
+    """A snapshot would be smaller, but would replace its state."""
+    cluster, _ = split(snapshot_lag_threshold=5, log_keep_entries=10_000)
+    cluster.nodes[3].stop()
+    for _ in range(50):
+        result(cluster, VISIT)
+    take_snapshots(cluster, 1)
+    cluster.nodes[3].slow_sync = 0.2
+    start(cluster, 3, 90)
+    assert served(cluster) == {1: [100, 100]}
 
 
 def test_new_member_takes_a_snapshot_if_all_hosts_have_changed_since():

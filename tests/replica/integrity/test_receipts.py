@@ -43,18 +43,21 @@ def checks_of(cluster):
 
 @STRICT
 def test_changed_followers_do_not_outvote_the_leader(checks):
+    """They halt, although they are a majority in every comparison."""
     cluster = started(100, 90, 90, result_checks=checks, digest_interval=0.5)
     assert buy(cluster) == 100
     assert served(cluster) == {1: [100]}
 
 
 def test_changed_followers_outvote_the_leader_with_majority():
+    """The caller's result is replaced."""
     cluster = started(100, 90, 90, result_checks="majority", digest_interval=0.5)
     assert buy(cluster) == 100
     assert served(cluster) == {2: [90], 3: [90]}
 
 
 def test_receipts_cover_a_class_on_bytes():
+    """Its result shows the difference."""
     cluster = running(Marks, *[partial(Marks, b"X")] * 2, cluster_version=CLUSTER_VERSION)
     assert result(cluster, b"1") == b"a1"
     cluster.world.run(2.0)
@@ -62,6 +65,7 @@ def test_receipts_cover_a_class_on_bytes():
 
 
 def test_receipts_cover_the_common_fields_of_different_classes():
+    """A field with a different type halts nobody, and hides no difference in the others."""
     other = partial(Probe, fields=("names/2", "ids/1"), local="odd")
     cluster = running(Probe, other, other, cluster_version=CLUSTER_VERSION)
     result(cluster, call("set", "x"))
@@ -73,6 +77,7 @@ def test_receipts_cover_the_common_fields_of_different_classes():
 
 
 def test_comparison_does_not_count_before_the_receipt():
+    """The followers reach the comparison while the leader is still applying the command."""
     cluster = started(100, 90, 90)
     leader = cluster.leader
     leader.slow_apply = 1.0
@@ -93,6 +98,7 @@ def test_leader_that_dies_before_its_receipt_loses_the_result():
 
 
 def test_leader_with_verdicts_may_die_at_once():
+    """The receipt was committed before the answer, so no other state is served."""
     cluster = started(100, 90, 90, result_checks="verdicts")
     buy(cluster)
     cluster.nodes[1].kill()
@@ -100,6 +106,7 @@ def test_leader_with_verdicts_may_die_at_once():
 
 
 def test_leader_logs_its_receipt_before_a_transfer(late_receipts):
+    """The successor halts instead of logging its own."""
     cluster = started(100, 90, 90)
     late_receipts()
     buy(cluster)
@@ -109,6 +116,8 @@ def test_leader_logs_its_receipt_before_a_transfer(late_receipts):
 
 
 def test_transfer_waits_for_a_receipt_that_the_log_has_refused(monkeypatch):
+    """The log refuses entries while too many are uncommitted."""
+
     def refuse(*_):
         raise ProposalDropped("too many uncommitted entries")
 
@@ -123,6 +132,7 @@ def test_transfer_waits_for_a_receipt_that_the_log_has_refused(monkeypatch):
 
 @pytest.mark.parametrize("members", [1, 3])
 def test_leader_commits_its_receipt_before_it_stops(members, late_receipts):
+    """That also holds without a successor."""
     cluster = started(*[100] * members)
     late_receipts()
     buy(cluster)
@@ -140,6 +150,7 @@ def test_leader_commits_its_receipt_before_it_stops(members, late_receipts):
 
 @STRICT
 def test_changed_follower_returns_no_result(checks):
+    """Its caller gets an error instead of the price 90."""
     cluster = started(100, 90, 100, result_checks=checks)
     asked = client_at(cluster, 2).propose(BUY, timeout=2.0)
     cluster.wait(asked)
@@ -147,6 +158,7 @@ def test_changed_follower_returns_no_result(checks):
 
 
 def test_verdict_releases_no_result_of_a_later_entry():
+    """Only the first of two entries awaits a verdict, as at the end of a rollout."""
     cluster = started(100, 90, 100)
     client = client_at(cluster, 2)
     cluster.commit_receipts()
@@ -168,6 +180,7 @@ def read(consistency):
 @pytest.mark.parametrize("asked", [read(Consistency.LINEARIZABLE), read(Consistency.LEASE), requests.ForceSnapshot(1)])
 @pytest.mark.parametrize("price", [100, 90])
 def test_follower_reads_ahead_of_the_log_only_if_it_agrees(price, asked, late_receipts):
+    """The leader sends its receipt with the read index."""
     cluster = started(100, price, 100)
     late_receipts()
     buy(cluster)
@@ -175,6 +188,7 @@ def test_follower_reads_ahead_of_the_log_only_if_it_agrees(price, asked, late_re
 
 
 def test_snapshot_for_a_client_waits_for_the_receipts_after_its_read_index(late_receipts):
+    """It has a later command, which differs."""
     cluster = started(100, 90, 100)
     late_receipts()
     node = cluster.nodes[2]
@@ -189,6 +203,7 @@ def test_snapshot_for_a_client_waits_for_the_receipts_after_its_read_index(late_
 
 
 def test_results_that_wait_for_a_receipt_are_limited(monkeypatch):
+    """Further queries wait before they run, and all are answered in the end."""
     monkeypatch.setattr(reads, "MAX_UNAGREED", 2)
     cluster = started(100, 100, 100)
     cluster.leader.slow_apply = 0.3
@@ -203,6 +218,7 @@ def test_results_that_wait_for_a_receipt_are_limited(monkeypatch):
 
 
 def test_stale_read_waits_for_no_receipt(late_receipts):
+    """The follower has an open receipt, and has not heard the leader's."""
     cluster = started(100, 100, 100)
     late_receipts()
     buy(cluster)
@@ -211,6 +227,7 @@ def test_stale_read_waits_for_no_receipt(late_receipts):
 
 
 def test_follower_answers_without_a_second_entry(late_receipts):
+    """The leader sends its receipt to a member that forwards commands."""
     cluster = started(100, 100, 100)
     client = client_at(cluster, 2)
     cluster.commit_receipts()
@@ -221,6 +238,7 @@ def test_follower_answers_without_a_second_entry(late_receipts):
 
 
 def test_follower_that_has_dropped_heard_receipts_uses_the_log(monkeypatch):
+    """It applies more slowly than the receipts arrive."""
     monkeypatch.setattr(receipts, "MAX_HEARD", 1)
     cluster = started(100, 100, 100)
     client = client_at(cluster, 2)
@@ -234,6 +252,7 @@ def test_follower_that_has_dropped_heard_receipts_uses_the_log(monkeypatch):
 
 
 def test_open_receipts_are_limited_while_the_leader_is_slow(monkeypatch):
+    """The leader stops proposing."""
     monkeypatch.setattr(proposer, "MAX_UNAPPLIED_ENTRIES", 4)
     cluster = started(100, 100, 100)
     clients = [client_at(cluster, 1) for _ in range(10)]
@@ -249,6 +268,7 @@ def test_open_receipts_are_limited_while_the_leader_is_slow(monkeypatch):
 
 
 def test_isolated_write_costs_one_further_entry():
+    """That entry has only the receipt, and nothing follows it."""
     cluster = started(100, 100, 100)
     before = cluster.leader.replica.raft.last_index
     buy(cluster)
@@ -263,6 +283,7 @@ class Compacting(Probe):
 
 
 def test_idle_cluster_writes_no_entry_for_the_receipt_of_a_compaction():
+    """The next compaction carries it."""
     cluster = running(*[Compacting] * 3, cluster_version=CLUSTER_VERSION, compact_interval=1.0)
     cluster.world.run(3.0)
     before = cluster.leader.replica.raft.last_index
@@ -271,6 +292,7 @@ def test_idle_cluster_writes_no_entry_for_the_receipt_of_a_compaction():
 
 
 def test_compaction_that_writes_beside_a_comparison_gets_its_receipt_logged():
+    """The comparison empties the tally of writes, but the cluster is not idle."""
     cluster = running(*[partial(Compacting, local="odd")] * 3, cluster_version=CLUSTER_VERSION, digest_interval=60.0)
     result(cluster, call("set"))
     cluster.world.run(1.0)
@@ -281,6 +303,7 @@ def test_compaction_that_writes_beside_a_comparison_gets_its_receipt_logged():
 
 
 def test_compaction_that_differs_halts_followers_of_an_idle_cluster():
+    """The leader's has written nothing, so only their status makes it log the receipt."""
     odd = partial(Compacting, local="odd")
     cluster = running(Compacting, odd, odd, cluster_version=CLUSTER_VERSION, compact_interval=3.0)
     cluster.world.run_until(lambda: cluster.nodes[1].applier.last_command_index)
@@ -290,6 +313,7 @@ def test_compaction_that_differs_halts_followers_of_an_idle_cluster():
 
 @pytest.mark.parametrize("settings", [{"cluster_version": 4}, {"result_checks": "majority"}])
 def test_log_has_no_receipts_without_them(settings):
+    """Release 1.3 could not decode them, and "majority" costs nothing."""
     cluster = started(100, 100, 100, **settings)
     assert not any(Receipt in each for each in logged(cluster.leader))
 
@@ -306,6 +330,7 @@ class Dice(StateMachine):
 
 
 def test_command_gets_the_same_random_numbers_after_a_restore():
+    """It is the last command that has used the generator, and runs again."""
     cluster = running(Dice, Dice, Dice, cluster_version=CLUSTER_VERSION)
     result(cluster, b"first")
     node = cluster.nodes[2]
@@ -321,6 +346,7 @@ def test_command_gets_the_same_random_numbers_after_a_restore():
 
 
 def test_result_checks_follow_the_strictest_voter():
+    """One follower raises the value, and lowers it again."""
     cluster = started(100, 100, 100, result_checks="majority")
     for checks in ("verdicts", "receipts", "majority"):
         start(cluster, 3, 100, result_checks=checks)
@@ -328,6 +354,7 @@ def test_result_checks_follow_the_strictest_voter():
 
 
 def test_result_checks_of_a_voter_hold_while_it_is_down():
+    """The others have restarted, so only their snapshots know the value."""
     cluster = started(100, 100, 100)
     start(cluster, 3, 100, result_checks="verdicts")
     cluster.world.run(2.0)
@@ -338,12 +365,14 @@ def test_result_checks_of_a_voter_hold_while_it_is_down():
 
 
 def test_resync_defaults_to_majority_and_names_the_risk(caplog):
+    """Such a node has asked for repairs without an operator."""
     cluster = started(100, 100, 100, on_divergence="resync")
     assert checks_of(cluster) == "majority"
     assert "replace acknowledged results" in caplog.text
 
 
 def test_logged_receipt_stays_binding_with_majority():
+    """All voters restart with the weaker value."""
     cluster = started(100, 90, 90)
     buy(cluster)
     cluster.world.run(1.0)
@@ -353,6 +382,7 @@ def test_logged_receipt_stays_binding_with_majority():
 
 
 def test_cluster_of_version_4_gets_receipts_with_its_last_member():
+    """The upgrade halts nobody."""
     cluster = started(100, 100, 100, cluster_version=4)
     for node in cluster.nodes.values():
         assert checks_of(cluster) == "majority"

@@ -149,6 +149,7 @@ class LeaderMaintenance:
             and 0 < match < newest.index  # 0: this leader does not know its log yet
             and peer in self._node.connected
             and peer not in self._sender.peers
+            and peer not in self._node.diverged  # an operator may still choose its state
             and peer in self._node.programs  # other code may not read the snapshot; Raft sends it if it has to
             and self._node.programs[peer].code == self._node.directory.program.code
             and newest.size < store.size_from(max(match + 1, store.first_index()))
