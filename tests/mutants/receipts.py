@@ -35,8 +35,8 @@ def transfer_at_once(right):
 
 
 def answer_before_the_commit(right):
-    def give(receipts, receipt, *, is_idle):
-        right(receipts, receipt, is_idle=is_idle)
+    def give(receipts, receipt, *, has_only_compacted):
+        right(receipts, receipt, has_only_compacted=has_only_compacted)
         receipts._early_index = receipt.index
 
     return give

@@ -54,6 +54,7 @@ def choose_the_majority(cluster):
 @pytest.mark.parametrize("snapshots", [{}, {"snapshots": 2, "log_keep_entries": 0}], ids=["log", "snapshots"])
 @pytest.mark.parametrize("remedy", [go_back, finish_the_change, choose_the_majority])
 def test_remedy_leaves_a_cluster_that_needs_no_flag(remedy, snapshots):
+    """A restore, a restart after a kill and a new member all arrive at the chosen state."""
     cluster, store = split(**snapshots)
     price, sold, settings = remedy(cluster)
     assert served(cluster) == everywhere(*sold)
@@ -74,6 +75,7 @@ def test_remedy_leaves_a_cluster_that_needs_no_flag(remedy, snapshots):
 
 
 def test_halt_names_entries_commands_field_and_remedies():
+    """It needs no comparison for that, and leaves out the field that is equal."""
     cluster = started(100, 90, 90)
     buy(cluster)
     index = cluster.leader.applier.last_command_index
@@ -85,6 +87,7 @@ def test_halt_names_entries_commands_field_and_remedies():
 
 
 def test_halted_leader_hands_over_after_a_request_to_send_its_snapshot():
+    """It refuses the request, or the only correct member could not catch up."""
     cluster = started(100, 90, 90, log_keep_entries=0, snapshot_every_entries=5)
     for _ in range(10):
         result(cluster, VISIT)
@@ -98,12 +101,14 @@ def test_halted_leader_hands_over_after_a_request_to_send_its_snapshot():
 
 
 def test_leader_names_the_halted_members_before_the_next_interval():
+    """A halt makes it compare at once."""
     cluster, _ = split()
     assert sorted(cluster.leader.replica.node.diverged) == [2, 3]
 
 
 @pytest.mark.parametrize("flags", [{}, {"accept_replay": True}])
 def test_restart_alone_ends_no_halt_while_the_leader_serves(flags):
+    """Not even `accept_replay` overrides a member that serves."""
     cluster, _ = split()
     for node_id in (2, 3):
         start(cluster, node_id, 90, **flags)
@@ -111,6 +116,7 @@ def test_restart_alone_ends_no_halt_while_the_leader_serves(flags):
 
 
 def test_one_voter_with_accept_replay_chooses_for_all_that_share_its_state():
+    """The other one replays the old receipts without the flag."""
     cluster, _ = split()
     cluster.nodes[1].kill()
     start(cluster, 2, 90, accept_replay=True)
@@ -120,6 +126,7 @@ def test_one_voter_with_accept_replay_chooses_for_all_that_share_its_state():
 
 
 def test_former_leader_halts_in_an_idle_cluster_that_has_chosen_the_majority():
+    """No command is needed to show the difference."""
     cluster, _ = split()
     cluster.nodes[1].stop()
     for node_id in (2, 3):
@@ -130,6 +137,7 @@ def test_former_leader_halts_in_an_idle_cluster_that_has_chosen_the_majority():
 
 
 def test_leftover_accept_replay_gives_up_no_later_receipt():
+    """The flag counts only for what a node finds before it serves."""
     cluster = started(100, 100, 100, result_checks="verdicts")
     for node_id in (2, 3):
         start(cluster, node_id, 90, accept_replay=True)
@@ -143,6 +151,7 @@ def test_leftover_accept_replay_gives_up_no_later_receipt():
 
 
 def test_resync_keeps_a_state_that_a_majority_may_share():
+    """A warning says why it waits."""
     cluster, _ = split(**RESYNC)
     assert served(cluster) == {1: [100, 100]}
     assert len(warnings(cluster, "resync")) == 2
@@ -150,12 +159,14 @@ def test_resync_keeps_a_state_that_a_majority_may_share():
 
 @pytest.mark.parametrize("prices", [(100, 100, 90), (100, 80, 90)])
 def test_resync_replaces_the_state_of_a_minority(prices):
+    """Two followers that differ from each other are no majority."""
     cluster = started(*prices, **RESYNC)
     buy(cluster)
     assert served(cluster) == everywhere(100)
 
 
 def test_resync_with_accept_replay_replaces_the_state_of_a_majority():
+    """The operator has chosen the leader's state."""
     cluster, _ = split()
     for node_id in (2, 3):
         start(cluster, node_id, 90, accept_replay=True, on_divergence="resync")
@@ -163,6 +174,7 @@ def test_resync_with_accept_replay_replaces_the_state_of_a_majority():
 
 
 def test_resync_with_accept_replay_waits_for_a_leader_that_is_down():
+    """The other halted voter was not restarted, so the operator has not chosen their state."""
     cluster, _ = split()
     cluster.nodes[1].stop()
     start(cluster, 2, 90, accept_replay=True, on_divergence="resync")
@@ -185,6 +197,7 @@ def test_halted_member_that_lags_is_sent_the_log():
 
 
 def test_new_member_takes_a_snapshot_if_all_hosts_have_changed_since():
+    """Its replay of the old entries differs, but it has no state to lose."""
     cluster = started(100, 100, 100, log_keep_entries=10_000)
     buy(cluster)
     cluster.commit_receipts()
@@ -212,12 +225,14 @@ def with_wrong_snapshots(monkeypatch):
 
 
 def test_snapshot_before_the_receipt_hides_no_difference(monkeypatch):
+    """It has the open receipt, so the node halts even with the old price."""
     cluster = with_wrong_snapshots(monkeypatch)
     start(cluster, 2, 100)
     assert served(cluster) == {1: [100]}
 
 
 def test_snapshot_before_the_receipt_is_not_inherited(monkeypatch):
+    """The standbys load the leader's instead."""
     cluster = with_wrong_snapshots(monkeypatch)
     finish_the_change(cluster)
     assert served(cluster) == everywhere(100)
@@ -238,6 +253,7 @@ def crashed_alone(request):
 
 
 def test_single_node_halts_after_a_crash(crashed_alone):
+    """It names the field and the command."""
     failure = crashed_alone.nodes[1].replica.availability.failure
     assert failure.cause is FailureCause.REPLAY
     assert "the field 'sold'" in failure.reason
@@ -246,6 +262,7 @@ def test_single_node_halts_after_a_crash(crashed_alone):
 
 @pytest.mark.parametrize(("price", "flags"), [(100, {}), (90, {"accept_replay": True})])
 def test_single_node_goes_back_or_accepts_the_replay(crashed_alone, price, flags):
+    """Either way, the next start needs no flag."""
     start(crashed_alone, 1, price, **flags)
     assert served(crashed_alone) == {1: [price]}
     crashed_alone.nodes[1].kill()
@@ -254,6 +271,7 @@ def test_single_node_goes_back_or_accepts_the_replay(crashed_alone, price, flags
 
 
 def test_skipped_entry_that_was_acknowledged_halts_the_node():
+    """No checkpoint follows the entry, so only its receipt shows the loss."""
     cluster = started(100)
     result(cluster, VISIT)
     cluster.world.run(0.3)
@@ -272,6 +290,7 @@ def test_skipped_entry_that_was_acknowledged_halts_the_node():
 
 @pytest.mark.parametrize("ends_at_command", [False, True])
 def test_restore_with_another_price_is_refused(ends_at_command):
+    """The receipt also counts if it comes after the last restored entry."""
     cluster = started(100, 100, 100)
     store = attach(cluster)
     catch_up(cluster)
@@ -284,6 +303,7 @@ def test_restore_with_another_price_is_refused(ends_at_command):
 
 
 def test_restore_checks_the_verdicts_of_cluster_version_4():
+    """Such a log has no receipts."""
     cluster = started(100, 100, 100, cluster_version=4)
     store = attach(cluster)
     catch_up(cluster)
