@@ -187,7 +187,7 @@ HEAVY = {
 TABLES = {"integration": INTEGRATION, "heavy": HEAVY}
 """By the target of the Makefile that runs a table's tests."""
 
-NEED_ROOT = ("kubernetes", "power-cuts", "storage")
+NEED_ROOT = ("chaos", "faults", "heavy-faults", "kubernetes", "power-cuts", "storage")
 """These shards mount volumes, or create network devices."""
 
 SEEDS_PER_SHARD = 250

@@ -29,7 +29,7 @@ def with_rules(directory, step):
 
 
 def test_an_installed_package_is_deployed_like_code(tmp_path):
-    """The status names it, and an export warns only if its packages are others than those that ran the commands."""
+    """The status names it, and an export is refused with packages that accept a command which was rejected."""
     lenient, strict = with_rules(tmp_path, 1), with_rules(tmp_path, 2)
     with Rollout(tmp_path) as cluster, BlockingClient(cluster.cluster) as client:
         cluster.create(lenient)
@@ -48,7 +48,8 @@ def test_an_installed_package_is_deployed_like_code(tmp_path):
     for name, environment in (("same", strict), ("other", lenient)):
         with mock.patch.dict(os.environ, environment):
             ran = octopii("snapshot", "export", tmp_path / "node-2", tmp_path / name, "--state-machine", "shop:Shop")
-        assert (ran.returncode, b"may lead to another state" in ran.stderr) == (0, name == "other"), ran.stderr
+        assert ran.returncode == (2 if name == "other" else 0), ran.stderr
+        assert (b"may lead to another state" in ran.stderr) == (name == "other")
 
 
 CANCEL = """

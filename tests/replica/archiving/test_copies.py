@@ -121,8 +121,8 @@ def test_two_running_clusters_settle_in_separate_histories():
         assert_has_own_history(each)
 
 
-def test_two_clusters_that_choose_the_same_new_history_do_not_both_leave_it():
-    """Otherwise they could meet again in every further history."""
+def test_two_clusters_that_choose_the_same_new_history_end_with_one_each():
+    """The common one may have two versions of an entry, so both leave it, and they do not meet again."""
     clusters = original_and_copy()
     for each, count in zip(clusters, (3, 6), strict=True):
         each.write(count)
@@ -132,10 +132,38 @@ def test_two_clusters_that_choose_the_same_new_history_do_not_both_leave_it():
         each.world.run_until(lambda each=each: each.replica.archiver.report()["history"].endswith(".2"))
     store.broken = set()
     for each in clusters:
-        each.write()
+        catch_up(each.cluster)
+    for each in clusters:
+        each.write(12)
     for each in clusters:
         survey(each)
-    assert sorted(each.replica.archiver.report()["history"][-2:] for each in clusters) == [".2", ".3"]
+    for each in clusters:
+        assert_has_own_history(each)
+
+
+def test_uploads_go_on_if_the_files_of_an_earlier_generation_cannot_be_read():
+    """They overlap after lost replies, and have moved to cold storage since."""
+    archived = Archived(members=1)
+    archived.write()
+    archived.store.loses_replies = True
+    for _ in range(3):
+        archived.write(waits=False)
+        archived.world.run(2.5)
+    archived.store.loses_replies = False
+    archived.write()
+    add_generations(archived, 1)
+    read = archived.store.read
+    newest = archived.store.named("snapshot")[-1].removesuffix("snapshot")
+
+    def read_if_recent(path):
+        if not path.startswith(newest):
+            raise OSError("the object is in cold storage")
+        return read(path)
+
+    archived.store.read = read_if_recent
+    archived.put_back(archived.save_volumes())
+    archived.write()
+    assert archived.restored() == archived.names
 
 
 def test_a_leader_knows_its_generations_after_a_break_within_its_term():

@@ -379,3 +379,16 @@ def test_standby_stays_ready_although_nobody_has_asked_before():
     cluster.nodes[2].stop()
     cluster.world.run(3.0)
     assert cluster.nodes[3].replica.status.readiness.missing() == []
+
+
+def test_standby_does_not_stay_ready_once_it_learns_that_it_completes_a_majority():
+    """It has caught up before it has heard from one of the other standbys."""
+    cluster = started(5)
+    for node_id in (5, 4):
+        assert restart(cluster, node_id, "b")
+    cluster.leader.replica.deploy.switch.step = lambda *_, **__: None  # the switch takes long
+    cluster.world.network.cut(3, 5)
+    assert restart(cluster, 3, "b")
+    cluster.world.network.restore_all_links()
+    cluster.world.run(3.0)
+    assert "has not switched" in str(cluster.nodes[3].replica.status.readiness.missing())

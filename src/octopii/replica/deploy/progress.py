@@ -67,7 +67,11 @@ class DeployProgress:
         node = self._node
         # A node that is still joining may complete the majority of its program once it votes.
         is_joining = node.config.members and not node.raft.is_voter
-        if node.leadership.leader and not is_joining and self.missing(reports) is None:
+        # So may one that has not heard from all voters.
+        voters = node.raft.conf_state.voters
+        own = reports[node.config.node_id]
+        may_be_majority = 2 * sum(reports.get(voter, own).program == own.program for voter in voters) > len(voters)
+        if node.leadership.leader and not (is_joining or may_be_majority) and self.missing(reports) is None:
             self._was_ready = True
 
     def missing(self, reports: Mapping[int, DeployStatus]) -> NotReady | None:
