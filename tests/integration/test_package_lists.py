@@ -27,10 +27,6 @@ def host(directory, version, base=None):
     return {"PYTHONPATH": os.pathsep.join([*environment.values(), str(site)])}
 
 
-def applied(cluster, node_ids=(1, 2, 3)):
-    return max(cluster.status(each)["applied_index"] for each in node_ids)
-
-
 def archived(cluster, node_ids=(1, 2, 3)):
     return max(cluster.status(each)["archive"]["index"] or 0 for each in node_ids)
 
@@ -59,7 +55,7 @@ def remains(tmp_path_factory, old_release):
         wait_for(lambda: archived(cluster, (1, 2)) > 0, True)
         assert octopii("snapshot", "save", directory / "backup", "--cluster", cluster.addresses[1]).returncode == 0
         client.call(Shop.order, 3)
-        last = applied(cluster, (1, 2))
+        last = client.read_index()
         wait_for(lambda: archived(cluster, (1, 2)) >= last, True)
         for node_id in (1, 2):
             cluster.servers[node_id].end(signal.SIGKILL)
@@ -113,11 +109,11 @@ def test_old_release_restores_an_export_from_before_the_upgrade(tmp_path):
         cluster.create(current, current, old)
         wait_for(lambda: archived(cluster) > 0, True)
         client.call(Shop.order, 1)
-        before = applied(cluster)
+        before = client.read_index()
         cluster.restart(3, current)
         wait_for(lambda: "-pkg" in cluster.status(1)["deploy"]["active_program"], True)
         client.call(Shop.order, 2)
-        last = applied(cluster)
+        last = client.read_index()
         wait_for(lambda: archived(cluster) >= last, True)
     assert (
         run(current, "snapshot", "export", tmp_path / "archive", tmp_path / "back", "--until", before).returncode == 0
