@@ -136,6 +136,27 @@ def test_former_leader_halts_in_an_idle_cluster_that_has_chosen_the_majority():
     assert served(cluster) == {2: [90, 90], 3: [90, 90]}
 
 
+def test_accepted_replay_also_voids_the_verdicts_before_it():
+    """They are logged beside the receipts while the members are known to differ."""
+    cluster = started(100, 90, 90)
+    cluster.leader.replica.calls.proposals.require_verdicts(are_needed=True)
+    buy(cluster)
+    cluster.world.run(1.0)
+    cluster.nodes[1].kill()
+    start(cluster, 2, 90, accept_replay=True)
+    cluster.world.run(6.0)
+    start(cluster, 3, 90)
+    assert served(cluster) == {2: [90], 3: [90]}
+
+
+def test_leader_that_serves_alone_keeps_its_state_in_a_snapshot():
+    """After a crash, its own replay may give a different one too."""
+    cluster, _ = split()
+    cluster.nodes[1].kill()
+    start(cluster, 1, 80)
+    assert served(cluster) == {1: [100, 100]}
+
+
 def test_leftover_accept_replay_gives_up_no_later_receipt():
     """The flag counts only for what a node finds before it serves."""
     cluster = started(100, 100, 100, result_checks="verdicts")

@@ -5,6 +5,7 @@ from functools import partial
 import pytest
 
 from octopii import StateMachine
+from octopii.machines import CompositeStateMachine
 from octopii.raft import ProposalDropped
 from octopii.replica.calls import proposer, reads
 from octopii.replica.disk.compatibility import items_of
@@ -16,7 +17,18 @@ from octopii.wire.requests import Consistency
 from tests.probe import Probe, call
 from tests.replica.deploy.test_failed_checks import Marks
 from tests.replica.deploys import halted, result, running
-from tests.replica.integrity.prices import BUY, LISTED, VISIT, buy, client_at, everywhere, served, start, started
+from tests.replica.integrity.prices import (
+    BUY,
+    LISTED,
+    VISIT,
+    buy,
+    client_at,
+    everywhere,
+    priced,
+    served,
+    start,
+    started,
+)
 
 STRICT = pytest.mark.parametrize("checks", ["receipts", "verdicts"])
 
@@ -62,6 +74,15 @@ def test_receipts_cover_a_class_on_bytes():
     assert result(cluster, b"1") == b"a1"
     cluster.world.run(2.0)
     assert list(halted(cluster)) == [2, 3]
+
+
+def test_receipts_cover_the_parts_of_a_composite():
+    """The halt names the field of the part that differs."""
+    machines = [partial(CompositeStateMachine, {"marks": Marks, "shop": priced(price)}) for price in (100, 90, 90)]
+    cluster = running(*machines, cluster_version=CLUSTER_VERSION)
+    result(cluster, b"marks:1", b"shop:" + BUY)
+    cluster.world.run(2.0)
+    assert [node_id for node_id, reason in halted(cluster).items() if "the field 'sold'" in reason] == [2, 3]
 
 
 def test_receipts_cover_the_common_fields_of_different_classes():

@@ -84,6 +84,13 @@ class PeerHealthTable:
         """Whether a peer is working, and answers calls itself."""
         return self.is_working(peer) and not self.is_unconfirmed(peer)
 
+    @property
+    def has_serving_majority(self) -> bool:
+        """Whether most voters answer calls. This node counts too."""
+        voters = self._node.raft.conf_state.voters
+        own = self._node.raft.is_voter and self._node.availability.has_confirmed_state
+        return 2 * (own + sum(map(self.is_serving, voters))) > len(voters)
+
     def is_unconfirmed(self, peer: int) -> bool:
         """Whether a peer was still checking its state after a change of its code, at its last status."""
         return self._peers.get(peer, _UNKNOWN).is_unconfirmed

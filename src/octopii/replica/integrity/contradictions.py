@@ -63,8 +63,8 @@ class ContradictionHandler:
         self.current = contradiction
         self._is_from_replay = not self._catch_up.is_done or availability.unconfirmed is not None
         if contradiction is None:
+            self._verdicts.overruled = None  # a snapshot or `AcceptReplay` ends both
             self._set_refusal(None)
-            self._verdicts.on_confirmed()
         elif availability.failure is None:
             text = f"node {self._node.config.node_id} does not serve: it differs from the acknowledged results"
             self._set_refusal(ShuttingDown(text))

@@ -57,6 +57,8 @@ class Verdicts:
         for each in result.judgements if result.standing.has_state else ():
             self._detector.on_verdict(each)
             self._has_asked = False
+            if each.verdict.index < result.receipts.accepted_at and each.is_contradicted:
+                continue  # an operator has given it up
             if self.overruled is None and each.is_contradicted:
                 self.overruled = each
             elif self.overruled is None:
