@@ -3,7 +3,7 @@
 import pytest
 
 from octopii.errors import ConfigError
-from octopii.replica.apply.work import FailureCause
+from octopii.replica.apply.work import FailureCause, SnapshotFailed
 from octopii.replica.integrity import receipts
 from octopii.wire.requests import ForceSnapshotToPeer
 from tests.replica.archiving.archives import attach, catch_up, restore
@@ -155,6 +155,17 @@ def test_leader_that_serves_alone_keeps_its_state_in_a_snapshot():
     cluster.nodes[1].kill()
     start(cluster, 1, 80)
     assert served(cluster) == {1: [100, 100]}
+
+
+def test_leader_that_serves_alone_retries_a_failed_snapshot(monkeypatch):
+    """No counter would ask for another."""
+    cluster = started(100, 90, 90)
+    with monkeypatch.context() as patch:
+        patch.setattr(cluster.leader.applier.snapshots, "capture", lambda: SnapshotFailed("the disk is full"))
+        buy(cluster)
+        cluster.world.run_until(lambda: cluster.leader.replica.statistics.snapshots.failed)
+    cluster.world.run(3.0)
+    assert not warnings(cluster, "snapshot")
 
 
 def test_leftover_accept_replay_gives_up_no_later_receipt():
