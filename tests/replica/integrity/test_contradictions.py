@@ -168,6 +168,23 @@ def test_leader_that_serves_alone_retries_a_failed_snapshot(monkeypatch):
     assert not warnings(cluster, "snapshot")
 
 
+def test_going_back_works_from_the_snapshot_of_the_previous_program():
+    """It is older than the difference, so the halt casts no doubt on it. No member serves that could send another."""
+    cluster, _ = split()
+    finish_the_change(cluster)
+    buy(cluster)
+    cluster.commit_receipts()
+    away, *others = cluster.leader, *cluster.followers
+    for node in others:
+        node.kill()
+        start(cluster, node.id, 80)
+    away.kill()
+    assert served(cluster) == {}
+    for node in others:
+        start(cluster, node.id, 90)
+    assert list(served(cluster).values()) == [[100, 100, 90]] * 2
+
+
 def test_leftover_accept_replay_gives_up_no_later_receipt():
     """The flag counts only for what a node finds before it serves."""
     cluster = started(100, 100, 100, result_checks="verdicts")

@@ -94,7 +94,10 @@ class Checkpointer:
             saved = saved if self._node.availability.unconfirmed is not None else _without_digests(saved)
             newest = self._node.directory.snapshots.newest
             if newest is not None and failure.cause is FailureCause.DIVERGENCE:
-                saved = replace(saved, diverged_until=newest.index)
+                # A receipt tells where the difference began. An earlier snapshot may be the only way back to the state.
+                found = self._node.agreement.contradiction
+                if found is None or newest.index >= found.first:
+                    saved = replace(saved, diverged_until=newest.index)
             self._store.save(replace(saved, is_disputed=failure.is_between_programs))
             self.require_sync()
 
