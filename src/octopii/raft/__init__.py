@@ -79,7 +79,7 @@ for the rest of its term. While a node's promise holds, its `campaign` and `forg
 
 Leadership: `transfer_leader` lets a voter catch up and then makes it campaign. Proposals are refused in the meantime.
 The transfer is cancelled after an election timeout. `campaign` starts an election at once; `forget_leader` allows
-another node to win one at once.
+another node to win one at once. `may_propose_in(term)` says whether this node leads in that term, without a transfer.
 
 Slow links and disks: from the second election without a leader on, the election timeout doubles, to at most 8 times
 `election_ticks`. A leader that was elected like that waits as long before it first checks that a quorum is active. The

@@ -8,7 +8,7 @@ from octopii.replica.integrity import receipts
 from octopii.wire.requests import ForceSnapshotToPeer
 from tests.replica.archiving.archives import attach, catch_up, restore
 from tests.replica.deploys import add_learner, halted, result, take_snapshots, warnings
-from tests.replica.integrity.prices import VISIT, buy, everywhere, priced, served, start, started
+from tests.replica.integrity.prices import VISIT, buy, client_at, everywhere, priced, served, start, started
 
 RESYNC = {"on_divergence": "resync", "result_checks": "receipts"}
 
@@ -183,6 +183,18 @@ def test_going_back_works_from_the_snapshot_of_the_previous_program():
     for node in others:
         start(cluster, node.id, 90)
     assert list(served(cluster).values()) == [[100, 100, 90]] * 2
+
+
+def test_caller_at_a_sound_node_waits_until_a_halted_leader_has_handed_over():
+    """Halted voters can win an election, but their error is not that of the caller's node."""
+    cluster, _ = split()
+    client = client_at(cluster, 1)
+    cluster.commit_receipts()
+    cluster.leader.enter(lambda: cluster.leader.replica.raft.transfer_leader(2))
+    cluster.world.run_until(lambda: cluster.nodes[1].replica.leadership.leader == 2)
+    asked = client.propose(VISIT, timeout=10.0)
+    cluster.wait(asked)
+    assert asked.error is None
 
 
 def test_leftover_accept_replay_gives_up_no_later_receipt():
