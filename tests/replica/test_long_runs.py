@@ -48,6 +48,7 @@ def run_long(
             memory.append(resident_bytes())
             disk.append(disk_bytes(directory))
     cluster.tick()
+    cluster.tick()  # the followers learn that the last receipt is committed
     newest = [node.replica.directory.snapshots.newest for node in cluster.nodes.values()]
     assert all(manifest is not None and manifest.index > commands // GROUP // 2 for manifest in newest)
     assert len({node.applier.state.index for node in cluster.nodes.values()}) == 1
@@ -156,6 +157,7 @@ def test_a_follower_catches_up_from_the_leaders_disk(tmp_path: Path) -> None:
     command = bytes(64 << 10)
     cluster.propose([command])
     cluster.tick()
+    cluster.tick()  # the followers learn that the last receipt is committed
     assert cluster.leader is not None
     late = next(node_id for node_id, node in cluster.nodes.items() if node is not cluster.leader)
     cluster.cut(late)
