@@ -13,6 +13,7 @@ from octopii.replica.snapshot.snapshot_transfer import SnapshotSender
 from octopii.replica.snapshot.snapshotter import Snapshotter
 from octopii.state_machine import StateMachine
 from octopii.wire.entries import CommandErrorResult, Compact, EntryItem
+from tests.replica.deploys import result, running
 from tests.replica.direct import Direct
 from tests.replica.parts import Parts, write_snapshot
 from tests.replica.test_parts import applied
@@ -97,6 +98,23 @@ def test_a_wake_up_that_a_compaction_leaves_behind_waits_for_the_interval(tmp_pa
     run(cluster, 5.0)
     assert len(state_machine.compactions) == 1
     cluster.close()
+
+
+def test_a_wake_up_counts_if_a_replay_has_passed_it():
+    """One work item applies an earlier compaction, and then an entry that is later than the wake-up."""
+    cluster = running(Holds, compact_interval=600.0)
+    node = cluster.nodes[1]
+    result(cluster, Holds.hold.encode("a", 0.1))
+    cluster.world.run(1.0)
+    node.replica.cluster.maintenance.tick = lambda: None  # the leader crashes before it compacts again
+    result(cluster, Holds.hold.encode("b", 0.1))
+    cluster.world.run(1.0)
+    result(cluster, Holds.hold.encode("c", 100.0))
+    cluster.world.run(2.0)
+    node.kill()
+    node.start()
+    cluster.world.run(2.0)
+    assert list(node.applier.state_machine.holds) == ["c"]
 
 
 def test_services_and_leases_end_on_time(tmp_path: Path) -> None:
