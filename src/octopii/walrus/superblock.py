@@ -38,6 +38,8 @@ from octopii.walrus.format import (
 
 SUPERBLOCK_NAME: Final = "superblock"
 _NEW_NAME: Final = "superblock.new"
+FIRST_FILES: Final = frozenset({"lock", _NEW_NAME})
+"""What a crash can leave in the directory of a new log before that has a superblock."""
 _MAGIC: Final = b"WALRUSLG"
 _HEAD = struct.Struct("<8sIIIIIIII")
 _SEGMENT = struct.Struct("<II8s")

@@ -330,8 +330,14 @@ class SnapshotStore:
             self._remove([name])
 
     def forget(self) -> None:
-        """Ignore the snapshots that were found at open: the node belongs to no cluster, or the newest is corrupt."""
+        """Ignore the snapshots that were found at open. The next open finds them again."""
         self.newest, self._recorded = None, {}
+
+    def clear(self) -> None:
+        """Drop all manifests; durable with the next sync. The next open deletes their files."""
+        if self.newest is not None:
+            self._log.trim(self._topic, self._log.next_offset(self._topic))
+        self.forget()
 
     # --- reading a snapshot -------------------------------------------------------------------------------------------
 
