@@ -7,7 +7,7 @@ import urllib.request
 import pytest
 
 from octopii import OctopiiError, sql
-from tests.cli.processes import TIMEOUT_SECONDS
+from tests.cli.processes import TIMEOUT_SECONDS, octopii
 from tests.integration.till import Till
 from tests.integration.tills import EmbeddedTills, Tills, open_tills
 from tests.waiting import wait_long
@@ -165,6 +165,17 @@ def test_a_changed_follower_never_answers_with_its_differing_rows(database, opti
         with contextlib.suppress(sql.OperationalError):
             assert follower.execute(statement).fetchall() == [(100,)]
     assert "acknowledged" in tills.wait_for_halt(2)
+
+
+def test_a_halt_for_sql_leads_to_its_statement(database):
+    """The message has no data, but names the command that lists it. The halted node keeps running meanwhile."""
+    tills, leader = database
+    leader.execute(INSERT)
+    first, last = re.search(r"entries (\d+) to (\d+) \(.*octopii history DATA_DIR", tills.wait_for_halt(2)).groups()
+    history = octopii("history", "node-2", cwd=tills.directory)
+    assert history.returncode == 0, history.stderr
+    (line,) = [each for each in history.stdout.decode().splitlines() if INSERT in each]
+    assert int(first) <= int(line.split()[0]) <= int(last)
 
 
 def test_a_transaction_that_has_seen_its_own_differing_rows_does_not_commit(database):

@@ -59,10 +59,11 @@ class Suspects:
             self._found[member], self.unread[member] = SuspectEntries(first, index), first
             self._read(member)
         entries = self.current.get(member) or self._found[member]
-        names = ", ".join(entries.commands) or "unknown"
-        if entries.commands and (entries.has_more or member in self.unread):
-            names += " and possibly others"
-        return f"it began in entries {entries.first} to {entries.last} (commands: {names})"
+        began = f"it began in entries {entries.first} to {entries.last}"
+        if not entries.commands:  # SQL and commands on bytes have no names, and no status may show their data
+            return f"{began} (to list their commands, run: octopii history DATA_DIR)"
+        others = " and possibly others" if entries.has_more or member in self.unread else ""
+        return f"{began} (commands: {', '.join(entries.commands)}{others})"
 
     def tick(self) -> None:
         """Read some more entries."""
