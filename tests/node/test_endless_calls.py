@@ -249,6 +249,15 @@ def test_a_query_in_c_fails_readiness(quick: LocalCluster) -> None:
     wait_until(lambda: not missing_to_serve(node.status), "the node is ready")
 
 
+def test_an_endless_command_is_recorded_like_a_halt(quick: LocalCluster) -> None:
+    """The next start can then refuse to skip an earlier entry."""
+    node = quick.leader
+    with pytest.raises(CallTimeout):
+        node.call(Book.export.options(timeout=0.1), "hunter2")
+    text = wait_until_not_ready(node)
+    assert f"in entry {node._thread.driver.replica.directory.checkpoints.newest.halted_at}:" in text
+
+
 def test_an_endless_command_fails_readiness_and_not_the_stop(
     quick: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -2,17 +2,21 @@
 
 import re
 
+import pytest
 from msgspec.structs import replace
 
+from octopii.errors import ConfigError
 from octopii.sim.filesystem import survive_all
 from tests.replica.apply.test_failures import fail_on, stopped_at
 from tests.replica.clusters import Cluster
+from tests.replica.deploys import take_snapshots
 
 
 def restart(cluster, *skipped, failing=(b"bad", b"worse"), **settings):
     """Kill all nodes, and start them with these entries to skip."""
     for node in cluster.nodes.values():
-        node.crash(survive_all)
+        if node.up:
+            node.crash(survive_all)
     for node in cluster.nodes.values():
         node.skip_entries, node.config = frozenset(skipped), replace(node.config, **settings)
         node.start()
@@ -50,15 +54,37 @@ def halt_text(cluster):
 
 
 def test_a_wrong_index_does_not_drop_an_acknowledged_command():
-    """The nodes halt instead, and have the command after a start with the right index."""
+    """The nodes refuse to start, and have the command after a start with the index that they name."""
     cluster = Cluster(1)
     paid, bad = write(cluster, b"paid"), halt(cluster, b"bad")
-    restart(cluster, paid, bad)
-    text = halt_text(cluster)
-    assert "has not given what was acknowledged" in text
-    assert f"has skipped entry {paid}. " in text
-    assert re.findall(r"--skip-entry \d+", text) == [], "the entry of the checkpoint must not be skipped too"
+    cluster.world.run(0.1)
+    for _ in range(2):
+        with pytest.raises(ConfigError, match=f"has applied entry {paid}, .* stopped at entry {bad}"):
+            restart(cluster, paid, bad)
     restart(cluster, bad)
+    write(cluster, b"later")
+    assert all(b"paid" in node.state_machine.state.names for node in cluster.nodes.values())
+
+
+def test_an_entry_before_the_halt_is_skipped_if_the_replay_is_accepted():
+    """The next start needs only the indexes."""
+    cluster = Cluster(1)
+    paid, bad = write(cluster, b"paid"), halt(cluster, b"bad")
+    cluster.world.run(0.1)
+    for accepts in (True, False):
+        restart(cluster, paid, bad, accept_replay=accepts)
+        write(cluster, cluster.name())
+        assert all(b"paid" not in node.state_machine.state.names for node in cluster.nodes.values())
+
+
+def test_a_leftover_index_before_the_snapshot_is_harmless():
+    """No replay reaches it."""
+    cluster = Cluster(1)
+    paid = write(cluster, b"paid")
+    take_snapshots(cluster)
+    bad = halt(cluster, b"bad")
+    cluster.world.run(0.1)
+    restart(cluster, paid, bad)
     write(cluster, b"later")
     assert all(b"paid" in node.state_machine.state.names for node in cluster.nodes.values())
 
@@ -68,7 +94,10 @@ def test_an_acknowledged_entry_is_skipped_if_the_replay_is_accepted():
     cluster = Cluster(2)
     bad = write(cluster, b"bad")
     restart(cluster, bad)
-    assert "keep the option, and start them once with --accept-replay too" in halt_text(cluster)
+    text = halt_text(cluster)
+    assert f"has skipped entry {bad}. " in text
+    assert "keep the option, and start them once with --accept-replay too" in text
+    assert re.findall(r"--skip-entry \d+", text) == [], "the entry of the checkpoint must not be skipped too"
     restart(cluster, bad, accept_replay=True)
     write(cluster, b"later")
     assert all(b"bad" not in node.state_machine.state.names for node in cluster.nodes.values())

@@ -257,6 +257,52 @@ def test_halted_member_that_lags_is_sent_the_log():
     assert served(cluster) == {1: [100, 100]}
 
 
+def leave_behind(cluster, *, restarts=True):
+    """Let the leader trim the entries that node 3 lacks."""
+    if restarts:
+        cluster.nodes[3].stop()
+    else:
+        cluster.world.network.isolate(3)
+    for _ in range(8):
+        result(cluster, VISIT)
+        take_snapshots(cluster, 1)
+    cluster.leader.enter(cluster.leader.replica.snapshots.retention.release)
+    assert cluster.leader.replica.store.first_index() > cluster.nodes[3].applier.state.index + 2
+    cluster.world.network.restore_all_links()
+    if restarts:
+        start(cluster, 3, 90)
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("remedy", [go_back, finish_the_change, choose_the_majority])
+def test_halted_member_keeps_its_state_behind_a_trimmed_log(remedy, restarts):
+    """It refuses the leader's snapshot until the operator has chosen a remedy."""
+    cluster, _ = split(log_keep_entries=0)
+    leave_behind(cluster, restarts=restarts)
+    assert served(cluster) == {1: [100, 100]}
+    assert list(halted(cluster)) == [2, 3]
+    assert cluster.nodes[3].applier.state_machine.sold == [90, 90]
+    _, sold, _ = remedy(cluster)
+    assert served(cluster) == everywhere(*sold)
+
+
+def test_halted_member_refuses_a_snapshot_during_its_replay():
+    """The leader's offer can arrive before the node has found the difference again."""
+    cluster, _ = split(log_keep_entries=0)
+    cluster.nodes[3].slow_apply = 1.0
+    leave_behind(cluster)
+    assert served(cluster) == {1: [100, 100]}
+    assert cluster.nodes[3].applier.state_machine.sold == [90, 90]
+
+
+def test_halted_member_behind_a_trimmed_log_resyncs_with_both_flags():
+    """The operator has chosen the leader's state."""
+    cluster, _ = split(log_keep_entries=0)
+    leave_behind(cluster)
+    start(cluster, 3, 90, accept_replay=True, on_divergence="resync")
+    assert served(cluster) == {1: [100, 100], 3: [100, 100]}
+
+
 def test_new_member_takes_a_snapshot_if_all_hosts_have_changed_since():
     """Its replay of the old entries differs, but it has no state to lose."""
     cluster = started(100, 100, 100, log_keep_entries=10_000)

@@ -126,7 +126,7 @@ class LocalNode(msgspec.Struct, frozen=True):
         return self.clock.now + timeout * REPLY_MARGIN
 
 
-def raft_config(config: Config, rng: random.Random, *, applied: int) -> RaftConfig:
+def raft_config(config: Config, rng: random.Random, *, applied: int, committed: int = 0) -> RaftConfig:
     """The settings of the Raft core. `applied` is the index of the newest snapshot."""
     return RaftConfig(
         id=config.node_id,
@@ -135,6 +135,7 @@ def raft_config(config: Config, rng: random.Random, *, applied: int) -> RaftConf
         tick_seconds=config.tick_interval,
         rng=rng,
         applied=applied,
+        committed=committed,
         pre_vote=True,
         check_quorum=True,
         defer_empty_appends=True,

@@ -6,9 +6,13 @@ checks: these may replace its state, and a later entry may say that an operator 
 An operator does so by starting a voter with `accept_replay` while no member serves the acknowledged state. That voter
 reports it, and the leader logs `AcceptReplay`. All members then take a new receipt, and only that one counts. So
 neither a restart nor a new member needs the flag, and the former leader halts before it answers again.
+
+Until the operator has decided, a voter whose state a majority may share refuses the leader's snapshot, even if it
+cannot catch up without it.
 """
 
 import enum
+import math
 from collections.abc import Callable
 
 from octopii.errors import ShuttingDown
@@ -19,7 +23,7 @@ from octopii.replica.integrity.divergence import DivergenceDetector
 from octopii.replica.integrity.replay import ReplayCheck
 from octopii.replica.integrity.resync import Resync
 from octopii.replica.integrity.verdicts import Verdicts
-from octopii.wire.entries import AcceptReplay, CompareDigests, EntryItem
+from octopii.wire.entries import AcceptReplay, CompareDigests, EntryItem, ResultChecks
 
 
 class _Step(enum.Enum):
@@ -44,6 +48,7 @@ class ContradictionHandler:
     ) -> None:
         self._node = core.node
         self._health = core.health
+        self._pipeline = core.pipeline
         self._catch_up = catch_up
         self._replay = replay
         self._detector = detector
@@ -53,6 +58,7 @@ class ContradictionHandler:
         self._was_empty = core.node.directory.identity.is_empty
         self._is_from_replay = False  # whether it was found before the node served
         self._next_proposal = core.node.clock.now
+        self._catch_up_deadline = math.inf  # finite while it refuses the snapshot that it needs
         self.current: Contradiction | None = None
         self.given_up_index: int = 0
         """The entry with the receipt that this node has given up; 0 if there is none."""
@@ -61,6 +67,7 @@ class ContradictionHandler:
         """The applied state has a different contradiction than `current`, or none."""
         availability = self._node.availability
         self.current = contradiction
+        self._catch_up_deadline = math.inf
         self._is_from_replay = not self._catch_up.is_done or availability.unconfirmed is not None
         if contradiction is None:
             self._verdicts.overruled = None  # a snapshot or `AcceptReplay` ends both
@@ -99,6 +106,8 @@ class ContradictionHandler:
     def _decide(self, found: Contradiction) -> _Step:
         node = self._node
         health = self._health
+        if node.clock.now > self._catch_up_deadline:
+            return _Step.HALT
         if not self._catch_up.is_done or self._replay.is_pending or node.availability.standby is not None:
             return _Step.WAIT
         if self._is_given_up():
@@ -118,6 +127,32 @@ class ContradictionHandler:
         if any(health.applied_index(peer) >= found.logged_at for peer in serving):
             return _Step.HALT
         return _Step.WAIT if serving else _Step.ACCEPT
+
+    def admit_snapshot(self) -> bool:
+        """The leader offers a snapshot that would replace the state. Return whether to take it."""
+        node = self._node
+        if not self._keeps_state():
+            self._catch_up_deadline = math.inf
+            return True
+        # The statuses of the other voters may still show that this node is in the minority.
+        self._catch_up_deadline = min(self._catch_up_deadline, node.clock.now + 2 * node.config.election_timeout)
+        return False
+
+    def _keeps_state(self) -> bool:
+        node = self._node
+        if node.config.accept_replay and node.config.on_divergence == "resync":
+            return False
+        if self._resync.is_running:
+            return self._resync.waits_for_operator
+        if not node.raft.is_voter or node.availability.standby is not None:
+            return False
+        if self.current is not None:
+            has_receipts = node.agreement.receipts.checks is not ResultChecks.MAJORITY
+            return has_receipts and self._detector.may_have_majority(self.current)
+        saved = node.directory.checkpoints.newest
+        if saved is None or node.availability.failure is not None:
+            return False
+        return self._pipeline.applied_index < saved.contradicted_at <= node.raft.committed  # it may differ again
 
     def _is_given_up(self) -> bool:
         """Whether a member has given up a receipt, and the applied log does not say so yet."""
