@@ -21,6 +21,8 @@ class Outbox:
         """The `TaskCall`s, until the owner has taken or dropped them."""
         self.refusals: int = 0
         """How often `add` has raised. A command that it raised in cannot be replayed without the cluster's jobs."""
+        self.commit_from: Callable[[int], None] | None = None
+        """On a replica, makes the jobs from a position on at once, so that a later exception cannot drop them."""
 
     def add(self, call: Any) -> None:
         """Add a job. The outbox of a replica raises `CommandError` if the cluster cannot take it."""
