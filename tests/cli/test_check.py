@@ -220,3 +220,43 @@ def test_a_trial_that_cannot_finish_names_the_cause(check, body, timeout, text):
     source += "    @command\n    def other(self): pass\n"
     code, lines = check(source, "--run", "--timeout", timeout)
     assert (code, text in lines[0], len(lines)) == (1, True, 2), lines
+
+
+ON_BYTES = """
+import json
+from octopii import StateMachine
+class App(StateMachine):
+    def __init__(self): self.tasks = {"1": "first"}
+    def apply(self, command): return b""
+    def digest(self): return repr(self.tasks).encode()
+    def snapshot(self): return json.dumps(self.tasks).encode()
+    def restore(self, data):
+        print(self.scratch_dir)
+        self.tasks = json.loads(bytes(data))
+"""
+
+
+def test_a_restore_that_takes_no_memoryview_is_a_problem(check):
+    """No node could restart with it. The report names the remedy."""
+    code, lines = check(ON_BYTES.replace("bytes(data)", "data"))
+    assert code == 1
+    assert lines[0].startswith("problem: restore() raised TypeError")
+    assert "bytes(data)" in lines[0]
+
+
+def test_a_correct_restore_passes_without_a_warning(check):
+    """It has a scratch directory, as on a node, and what it prints is not part of the report."""
+    assert check(ON_BYTES) == (0, ["checked_app:App: no problems found"])
+
+
+@pytest.mark.parametrize(("old", "new"), [('"1"', "1"), ("dumps(self.tasks)", "dumps(max([]))")])
+def test_a_fault_of_snapshots_that_a_node_survives_is_a_warning(check, old, new):
+    """The restored state has another digest, or `snapshot` raises."""
+    code, lines = check(ON_BYTES.replace(old, new))
+    assert (code, lines[0].partition(":")[0]) == (0, "warning")
+
+
+@pytest.mark.parametrize("name", ["octopii.sql:SqliteStateMachine", "octopii.machines:ShardedStateMachine"])
+def test_an_included_state_machine_passes(name):
+    """Its snapshot can be restored without a node."""
+    assert invoke("check", name).stdout.decode() == f"{name}: no problems found\n"

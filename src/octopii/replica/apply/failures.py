@@ -18,6 +18,14 @@ def local_failure(index: int, error: BaseException, skip_entries: frozenset[int]
     return LocalFailure(index, reason, skip_entries=skip_entries)
 
 
+def describe_restore_error(error: BaseException) -> str:
+    """Say what a restore has raised, with advice if the user's code may have taken its argument for bytes."""
+    text = f"restore() raised {type(error).__name__}: {exception_text(error)}"
+    if isinstance(error, TypeError) or (isinstance(error, AttributeError) and isinstance(error.obj, memoryview)):
+        text += " (restore() and migrate() get a memoryview; if your code needs bytes, change it to use bytes(data))"
+    return text
+
+
 def migrated_failure(index: int, error: BaseException | None) -> LocalFailure | None:
     """Return why a replica has to stop at this exception from an entry of 0.1; None if it is a result.
 
