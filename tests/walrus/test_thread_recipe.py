@@ -1,0 +1,46 @@
+"""The recipe for several threads in docs/walrus.md."""
+
+import threading
+
+import pytest
+
+from octopii.walrus import Walrus
+from tests.documents import blocks
+
+ENTRIES = [bytes(2000)] * 100
+"""They fill several batches."""
+
+
+def consume(log, process):
+    """Run the page's function with another `process`."""
+    (source,) = [text for text in blocks("docs/walrus.md", "python") if "def consume" in text]
+    names = {}
+    exec(source.partition("\nwith Walrus")[0], names)
+    names["process"] = process
+    names["consume"](log)
+
+
+def test_the_recipe_processes_each_entry_once(tmp_path):
+    """Four entries are in progress at the same time."""
+    done = []
+    together = threading.Barrier(4, timeout=30)
+
+    def process(entry):
+        if entry.offset < together.parties:
+            together.wait()
+        done.append(entry.offset)
+
+    with Walrus(tmp_path) as log:
+        log.extend("orders", ENTRIES)
+        consume(log, process)
+    assert sorted(done) == list(range(100))
+
+
+def test_the_recipe_loses_no_entry_that_has_failed(tmp_path):
+    """The next run begins with the batch of that entry."""
+    with Walrus(tmp_path) as log:
+        log.extend("orders", ENTRIES)
+        with pytest.raises(ZeroDivisionError):
+            consume(log, lambda entry: 1 / (entry.offset - 50))
+    with Walrus(tmp_path) as log:
+        assert 0 < log.read_next("orders").offset <= 50
