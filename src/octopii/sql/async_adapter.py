@@ -32,6 +32,11 @@ class AsyncAdapter(AsyncAdapt_dbapi_connection):
         self._connection.isolation_level = level
 
     @property
+    def autocommit(self) -> bool:
+        """Whether each statement is a transaction of its own."""
+        return bool(self._connection.autocommit)
+
+    @property
     def in_transaction(self) -> bool:
         """Whether a transaction has begun."""
         return bool(self._connection.in_transaction)

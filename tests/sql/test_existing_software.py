@@ -1,0 +1,242 @@
+"""Programs for SQLAlchemy that were written for a file, and get only a different URL."""
+
+import asyncio
+import configparser
+import sqlite3
+import warnings
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+
+import pytest
+from sqlalchemy import create_engine, event, exc, text
+from sqlalchemy.ext.asyncio import create_async_engine
+from sqlalchemy.orm import Session
+from sqlalchemy.util import greenlet_spawn
+
+from octopii import sql
+from octopii.testing.cluster import LocalCluster
+
+pytestmark = pytest.mark.filterwarnings("error::RuntimeWarning")
+
+LIKE_SQLITE = "sqlite+octopii://{}?transactions=locking"
+SCHEMA = """
+    DROP TABLE IF EXISTS note;
+    DROP TABLE IF EXISTS user;
+    CREATE TABLE user (id INTEGER PRIMARY KEY);
+    CREATE TABLE note (user REFERENCES user ON DELETE CASCADE);
+    INSERT INTO user VALUES (1);
+    INSERT INTO note VALUES (1);
+"""
+INSERT = text("INSERT INTO user DEFAULT VALUES")
+COUNT = text("SELECT count(*) FROM user")
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with LocalCluster(sql.SqliteStateMachine, nodes=1, directory=tmp_path_factory.mktemp("existing")) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def run(cluster):
+    """`run(program, url)` returns what a program does with an engine, whose database has one user with one note."""
+    with closing(sql.connect(cluster.client, autocommit=True)) as db:
+        db.executescript(SCHEMA)
+
+    def run(program, url=LIKE_SQLITE, *, is_async=False):
+        url = url.format(cluster.addresses[1])
+        engine = create_async_engine(url).sync_engine if is_async else create_engine(url)
+
+        def run_and_dispose():
+            try:
+                return program(engine)
+            finally:
+                engine.dispose()
+
+        return asyncio.run(greenlet_spawn(run_and_dispose)) if is_async else run_and_dispose()
+
+    return run
+
+
+both_kinds = pytest.mark.parametrize("is_async", [False, True], ids=["blocking", "asyncio"])
+
+
+def delete_user(engine, *before):
+    """Return the number of notes that are left."""
+    with engine.begin() as connection:
+        for statement in (*before, "DELETE FROM user"):
+            connection.exec_driver_sql(statement)
+        return connection.scalar(text("SELECT count(*) FROM note"))
+
+
+def delete_with_hook(engine):
+    @event.listens_for(engine, "connect")
+    def enforce(connection, _record):
+        if isinstance(connection, sqlite3.Connection) and engine.url.get_backend_name() == "sqlite":
+            before, connection.autocommit = connection.autocommit, True
+            connection.execute("PRAGMA foreign_keys=ON")
+            connection.autocommit = before
+
+    return delete_user(engine), delete_user(engine)
+
+
+@both_kinds
+def test_hook_for_sqlite_turns_foreign_keys_on(run, is_async, caplog):
+    """It recognises both the URL and the connection."""
+    assert run(delete_with_hook, is_async=is_async) == (0, 0)
+    assert "foreign_keys" not in caplog.text
+
+
+@pytest.mark.parametrize(("scheme", "is_async"), [("octopii", False), ("octopii", True), ("sqlite+octopii", False)])
+def test_other_urls_skip_the_hook_and_warn_once(run, scheme, is_async, monkeypatch):
+    """A hook that has never run could fail."""
+    monkeypatch.setattr("octopii.sql.client.foreign_keys.CHECK_SECONDS", 0.0)
+    with pytest.warns(RuntimeWarning, match="'note' has an ON DELETE action.*foreign_keys=true") as caught:
+        assert run(delete_with_hook, scheme + "://{}", is_async=is_async) == (1, 1)
+    assert len(caught) == 1
+
+
+@pytest.mark.parametrize(
+    ("option", "before", "notes"),
+    [
+        ("?foreign_keys=true", [], 0),
+        ("?foreign_keys=false", [], 1),
+        ("", ["PRAGMA foreign_keys=OFF"], 1),
+        ("", ["DROP TABLE note", "CREATE TABLE note (user REFERENCES user)"], 0),
+    ],
+)
+def test_warning_ends_with_a_choice_or_without_an_action(run, option, before, notes):
+    """It would be an error here."""
+    assert run(lambda engine: delete_user(engine, *before), "octopii://{}" + option) == notes
+
+
+def test_program_without_a_hook_is_warned_only_in_the_log(run, caplog):
+    """It behaves as on a file."""
+    assert run(delete_user) == 1
+    assert "ON DELETE action" in caplog.text
+
+
+@pytest.mark.parametrize(("first", "second"), [("ON", "OFF"), ("OFF", "ON")])
+@pytest.mark.parametrize(
+    "between", [["BEGIN"], ["BEGIN", "SELECT 1"], ["UPDATE user SET id = 1"], ["SAVEPOINT a"], ["SELECT 1"]], ids=str
+)
+def test_pragma_foreign_keys_counts_where_it_does_on_a_file(run, tmp_path, first, between, second):
+    """SQLite ignores it in a transaction."""
+    with closing(sqlite3.connect(tmp_path / "file")) as db:
+        db.executescript(SCHEMA)
+
+    def program(engine):
+        return delete_user(engine, f"PRAGMA foreign_keys={first}", *between, f"PRAGMA foreign_keys={second}")
+
+    assert run(program) == run(program, f"sqlite:///{tmp_path}/file")
+
+
+def test_writers_wait_for_each_other(run):
+    """None has to repeat its transaction."""
+
+    def add(engine):
+        with engine.begin() as connection:
+            return connection.execute(INSERT).lastrowid
+
+    with ThreadPoolExecutor(4) as pool:
+        assert run(lambda engine: sorted(pool.map(add, [engine] * 12))) == list(range(2, 14))
+
+
+def use_functions(engine, *statements):
+    @event.listens_for(engine, "connect")
+    def define(connection, _record):
+        connection.create_function("regexp", 2, lambda *_: None, deterministic=True)
+        connection.create_aggregate("Middle", 1, object)
+
+    with pytest.warns(RuntimeWarning, match="the nodes' function of that name"):
+        connection = engine.connect()
+    with connection:
+        return [connection.exec_driver_sql(each) for each in statements][-1].scalar()
+
+
+@both_kinds
+def test_function_of_the_nodes_replaces_that_of_the_program(run, is_async):
+    """The program starts, and is told so."""
+    assert run(lambda engine: use_functions(engine, "SELECT 'abc' REGEXP 'b'"), is_async=is_async) == 1
+
+
+@pytest.mark.parametrize("before", [[], ["BEGIN"]])
+def test_function_that_the_nodes_lack_fails_with_advice(run, before):
+    """Names are compared without their case."""
+    with pytest.raises(exc.OperationalError, match=r"no such function: MIDDLE; .* sql_functions"):
+        run(lambda engine: use_functions(engine, *before, "SELECT MIDDLE(id) FROM user"))
+
+
+def test_plain_connection_names_the_remedy_for_create_function(cluster):
+    """It still lacks the method, for programs that ask."""
+    with closing(sql.connect(cluster.client)) as db, pytest.raises(AttributeError, match="sql_functions"):
+        db.create_function("twice", 1, abs)
+
+
+@pytest.mark.parametrize("url", ["octopii://{}", LIKE_SQLITE])
+@pytest.mark.parametrize(
+    ("host", "addresses"),
+    [
+        ("a,b:7", "a:7,b:7"),
+        ("a,b", "a:5001,b:5001"),
+        ("[a:7,b:8]", "a:7,b:8"),
+        ("[a:7]", "a:7"),
+        ("[::1]:7", "[::1]:7"),
+        ("[[::1]:7,[::1]:8]", "[::1]:7,[::1]:8"),
+    ],
+)
+def test_addresses_in_the_host_survive_a_configuration(url, host, addresses):
+    """Alembic keeps `str(engine.url)` in a `ConfigParser`. No engine connects here."""
+    parser = configparser.ConfigParser()
+    parser["alembic"] = {"url": str(create_engine(url.format(host)).url)}
+    engine = create_engine(parser["alembic"]["url"])
+    assert engine.dialect.create_connect_args(engine.url)[0] == [addresses]
+
+
+@pytest.mark.parametrize(
+    ("is_async", "is_own", "remedy"),
+    [(False, True, "waited for itself"), (True, True, "waited for itself"), (False, False, "holder's process")],
+)
+def test_locked_database_tells_whether_the_caller_holds_the_turn(run, is_async, is_own, remedy):
+    """Ending the holder's process is no remedy then."""
+
+    def program(engine):
+        with engine.connect() as outer, engine.connect() as inner, ThreadPoolExecutor(1) as other:
+            outer.execute(INSERT) if is_own else other.submit(outer.execute, INSERT).result()
+            inner.execute(INSERT)
+
+    with pytest.raises(exc.OperationalError, match=f"database is locked.*{remedy}"):
+        run(program, LIKE_SQLITE + "&busy_timeout=0.05", is_async=is_async)
+
+
+@both_kinds
+@pytest.mark.parametrize(
+    ("before", "nested", "end", "warns"),
+    [
+        (COUNT, INSERT, Session.close, True),
+        (COUNT, INSERT, Session.commit, False),
+        (COUNT, INSERT, Session.rollback, False),
+        (COUNT, COUNT, Session.close, False),
+        (INSERT, INSERT, Session.close, False),
+    ],
+)
+def test_session_warns_if_closing_drops_rows_that_a_file_would_keep(run, is_async, before, nested, end, warns):
+    """Those are the rows of a nested transaction that came before the first write."""
+
+    def program(engine):
+        with Session(engine) as session:
+            session.execute(before)
+            with session.begin_nested():
+                session.execute(nested)
+            end(session)
+            return session.scalar(COUNT)
+
+    with warnings.catch_warnings(record=True, action="always", category=RuntimeWarning) as caught:
+        assert run(program, "octopii://{}", is_async=is_async) == (2 if end is Session.commit else 1)
+    assert ["begin_nested()" in str(each.message) for each in caught] == [True] * warns
+
+
+def test_empty_journal_mode_is_accepted(cluster):
+    """SQLite answers it with the current mode."""
+    with closing(sql.connect(cluster.client)) as db:
+        assert db.execute("PRAGMA journal_mode=''").fetchall() == [("wal",)]
