@@ -2,7 +2,7 @@
 
 import pytest
 
-from octopii.client.core.endpoints import HURRIED_CONNECT_SECONDS, REDIALS, address_from_name
+from octopii.client.core.endpoints import REDIALS, SLOW_DIAL_SECONDS, address_from_name
 from octopii.client.core.limits import ClientLimits, ConnectionSettings
 from octopii.client.core.subscriptions import PendingWatch
 from octopii.sim.nemesis.cluster import node_config
@@ -142,10 +142,10 @@ def test_a_dial_of_the_leader_does_not_hold_up_the_client() -> None:
     cluster, client, node = connect_to("follower")
     node.stop()
     (call,) = cluster.write(client)
-    assert call.ended_at - call.started_at < HURRIED_CONNECT_SECONDS + 0.5
+    assert call.ended_at - call.started_at < SLOW_DIAL_SECONDS + 0.5
     client.break_connections()
     (call,) = cluster.write(client)
-    assert call.ended_at - call.started_at < HURRIED_CONNECT_SECONDS + 0.5
+    assert call.ended_at - call.started_at < SLOW_DIAL_SECONDS + 0.5
 
 
 @pytest.mark.parametrize(("misses", "searches"), [(REDIALS - 1, 1), (REDIALS, 2), (2 * REDIALS, 3)])
@@ -158,4 +158,4 @@ def test_a_balancer_that_chooses_the_same_node_again_does_not_hold_up_the_client
     cluster.world.run_until(lambda: len(client.reached) >= dials, what="the balancer has chosen badly")
     client.only = None
     cluster.wait(call)
-    assert call.ended_at - call.started_at < searches * (LIMITS.request_timeout + 3 * HURRIED_CONNECT_SECONDS)
+    assert call.ended_at - call.started_at < searches * (LIMITS.request_timeout + 3 * SLOW_DIAL_SECONDS)
