@@ -59,7 +59,7 @@ PORTABLE := tests/typed tests/test_state_machine.py tests/machine_api/test_snaps
 	tests/walrus/test_interruptions.py tests/node/test_elections.py tests/jobs/test_workers.py tests/jobs/test_attempts.py \
 	tests/cli/sql/test_dumps.py tests/node/test_interrupter.py tests/node/test_lock_mistakes.py \
 	tests/node/test_left_threads.py tests/program tests/test_interpreter.py \
-	tests/test_counts.py tests/node/test_stop_snapshot.py::test_the_interpreter_ends
+	tests/client/test_first_use_at_exit.py tests/test_counts.py tests/node/test_stop_snapshot.py::test_the_interpreter_ends
 # Large cases in these files. They do not depend on the version, and `make integration` runs them once.
 NOT_PORTABLE := tests/cli/sql/test_dumps.py::test_a_database_above_the_size_of_a_command \
 	tests/test_docs.py::test_the_story_in_the_page_on_simulation_is_such_as_its_program_tells
@@ -73,7 +73,7 @@ QUICK := tests/raft tests/walrus tests/wire tests/store tests/typed tests/machin
 DEPENDENT := tests/cli/test_help.py tests/cli/test_kv.py tests/cli/test_certs.py tests/cli/test_terminal.py \
 	tests/cli/sql/test_rows.py tests/http/test_calls.py tests/http/test_keys.py tests/http/test_metrics.py \
 	tests/sql/test_functions.py \
-	tests/django/test_functions.py tests/test_otel.py \
+	tests/django/test_functions.py tests/test_otel.py tests/client/test_dialling.py \
 	tests/sql/test_determinism.py tests/sql/test_dialect.py tests/wire/test_format.py tests/wire/test_decoders.py \
 	tests/jobs/test_schedules.py tests/typed/test_large_containers.py tests/node/test_unreachable.py \
 	tests/node/test_certificate_files.py tests/http/test_server.py tests/http/test_carriers.py::test_both_carry_the_same \

@@ -36,3 +36,22 @@ def test_an_event_loop_that_is_still_running_does_not_crash_the_exit(octopii_clu
     ran = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert (ran.returncode, ran.stdout) == (0, "green" if case == "late call" else ""), ran.stderr
     assert "Traceback" not in ran.stderr
+
+
+LOADED_AT_EXIT = """
+import atexit, ctypes, sys, {modules}
+
+libc = ctypes.CDLL(None)
+libc["__cxa_atexit"](libc.sleep, ctypes.c_void_p(2), None)
+atexit.register(lambda: octopii.BlockingClient(sys.argv[1]).kv.put("colour", "red"))
+"""
+
+
+@pytest.mark.skipif((3, 12) <= sys.version_info < (3, 12, 3), reason="this Python starts no thread at exit")
+@pytest.mark.parametrize("modules", ["octopii", "octopii, threading", "octopii, concurrent.futures.thread"])
+def test_a_client_that_is_loaded_at_exit_may_stay_open(octopii_cluster, modules):
+    """Python does not call the `atexit` functions that its modules register so late."""
+    address = octopii_cluster(nodes=1, election_timeout=1.0).addresses[1]
+    command = [sys.executable, "-c", LOADED_AT_EXIT.format(modules=modules), address]
+    ran = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert (ran.returncode, ran.stderr) == (0, "")

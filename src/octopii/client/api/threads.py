@@ -6,8 +6,7 @@ native thread, and everything that it passes to the program goes through the hub
 
 import _thread
 import asyncio
-import atexit
-import concurrent.futures.thread
+import concurrent.futures
 import sys
 import threading
 import time
@@ -19,10 +18,13 @@ from importlib import import_module
 from types import FrameType
 from typing import Any, Final, TypeVar, cast
 
+from octopii.base.exit import call_at_exit
 from octopii.base.fork import call_after_fork
 from octopii.interpreter import current_stack, module_name
 
-if sys.platform != "win32":
+# uvloop does not exist for Windows. It imports `ThreadPoolExecutor`, which Python refuses after the main thread's end.
+_USES_UVLOOP: Final = sys.platform != "win32" and threading.main_thread().is_alive()
+if _USES_UVLOOP:
     import uvloop
 
 T = TypeVar("T")
@@ -39,15 +41,14 @@ _is_exiting = False
 
 
 def new_event_loop() -> asyncio.AbstractEventLoop:
-    """Return an event loop for a thread of Octopii's own. uvloop does not exist for Windows."""
-    loop = asyncio.new_event_loop() if sys.platform == "win32" else uvloop.new_event_loop()
+    """Return an event loop for a thread of Octopii's own."""
+    loop = uvloop.new_event_loop() if _USES_UVLOOP else asyncio.new_event_loop()
     _LOOPS[id(loop)] = loop
     if _is_exiting:
         loop.call_soon(_poll, loop, _held_native_lock())
     return loop
 
 
-@atexit.register
 def _poll_running_loops() -> None:
     """Let the loops that nobody has closed wait in Python, where the interpreter can stop their threads when it ends.
 
@@ -67,6 +68,9 @@ def _poll_running_loops() -> None:
             with suppress(RuntimeError):  # it has just been closed
                 loop.call_soon_threadsafe(begin, loop, begun := _held_native_lock())
                 begun.acquire(timeout=max(0.0, deadline - time.monotonic()))
+
+
+call_at_exit(_poll_running_loops)
 
 
 def _poll(loop: asyncio.AbstractEventLoop, pause: _thread.LockType) -> None:
@@ -109,10 +113,18 @@ def start_native_thread(run: Callable[[Callable[[T], None]], None], name: str) -
             errors.append(error)  # for example, there was no free file descriptor
             started.release()
 
-    if uses_gevent():
-        import_module("gevent.monkey").get_original("_thread", "start_new_thread")(main, ())
-    else:
-        threading.Thread(target=main, name=name, daemon=True).start()
+    try:
+        if uses_gevent():
+            import_module("gevent.monkey").get_original("_thread", "start_new_thread")(main, ())
+        else:
+            threading.Thread(target=main, name=name, daemon=True).start()
+    except RuntimeError as error:
+        if not threading.main_thread().is_alive() or (3, 12) <= sys.version_info < (3, 12, 3):
+            raise RuntimeError(
+                f"{error}: a BlockingClient starts a thread at its first call, which Python 3.12.0 to 3.12.2 refuse "
+                "at exit; upgrade Python, or make a call with this client before the main thread ends"
+            ) from error
+        raise
     started.acquire()
     if errors:
         raise errors[0]
@@ -137,7 +149,7 @@ def thread_starter() -> Callable[[Callable[[], object]], None]:
 
 def executor_work() -> FrameType | None:
     """On a thread of a `ThreadPoolExecutor`, return the frame that stands for its present piece of work."""
-    return next((frame for frame in current_stack() if module_name(frame) == concurrent.futures.thread.__name__), None)
+    return next((frame for frame in current_stack() if module_name(frame) == "concurrent.futures.thread"), None)
 
 
 class ThreadFuture:
