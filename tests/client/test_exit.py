@@ -55,3 +55,10 @@ def test_a_client_that_is_loaded_at_exit_may_stay_open(octopii_cluster, modules)
     command = [sys.executable, "-c", LOADED_AT_EXIT.format(modules=modules), address]
     ran = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert (ran.returncode, ran.stderr) == (0, "")
+
+
+def test_the_sql_client_can_be_imported_at_exit():
+    """It loads the modules of a node too."""
+    program = "import atexit, logging, octopii; atexit.register(__import__, 'octopii.sql')"
+    ran = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=False)
+    assert (ran.returncode, ran.stderr) == (0, "")

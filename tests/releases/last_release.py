@@ -3,7 +3,7 @@
     python -m tests.releases.last_release [PYTEST ARGUMENTS]
 
 Paths among the arguments are those of the release, and replace `SELECTION`. A failure means that behaviour has changed.
-Restore the behaviour, unless the test uses internals or held a wrong result: then list it in `accepted_failures.py`.
+Restore the behaviour, unless one of the reasons in `accepted_failures.py` applies: then list the test there.
 """
 
 import os

@@ -19,7 +19,9 @@ TRANSFER_CONTEXT = b"transfer"
 
 def may_campaign(state: RaftState) -> bool:
     """Return whether this node may campaign: it is a voter and has applied every committed membership change."""
-    return state.role is not LEADER and state.promotable and not state.log.has_unapplied_membership()
+    if state.role is LEADER or not state.promotable:
+        return False
+    return not state.log.has_unapplied_membership(after=state.config.membership_index)
 
 
 def campaign(state: RaftState, *, pre_vote: bool = False, transfer: bool = False) -> None:

@@ -294,9 +294,10 @@ class RaftLog:
         while applying and applying[0][0] <= index:
             self.applying_bytes -= applying.popleft()[1]
 
-    def has_unapplied_membership(self) -> bool:
+    def has_unapplied_membership(self, *, after: int) -> bool:
         """Return whether a committed membership change is not applied yet; the node must not campaign before."""
         committed, on_disk = self.committed, min(self.committed, self.stable)
-        if self.snapshot is None and any(index <= on_disk for index in self.storage.membership_changes(self.applied)):
+        after = max(after, self.applied)
+        if self.snapshot is None and any(index <= on_disk for index in self.storage.membership_changes(after)):
             return True
-        return any(entry.kind is MEMBERSHIP for entry in self.unstable if self.applied < entry.index <= committed)
+        return any(entry.kind is MEMBERSHIP for entry in self.unstable if after < entry.index <= committed)

@@ -59,7 +59,7 @@ def test_a_wrong_index_does_not_drop_an_acknowledged_command():
     paid, bad = write(cluster, b"paid"), halt(cluster, b"bad")
     cluster.world.run(0.1)
     for _ in range(2):
-        with pytest.raises(ConfigError, match=f"has applied entry {paid}, .* stopped at entry {bad}"):
+        with pytest.raises(ConfigError, match=f"has applied entry {paid}, .* at entry {bad}"):
             restart(cluster, paid, bad)
     restart(cluster, bad)
     write(cluster, b"later")
@@ -87,6 +87,17 @@ def test_a_leftover_index_before_the_snapshot_is_harmless():
     restart(cluster, paid, bad)
     write(cluster, b"later")
     assert all(b"paid" in node.state_machine.state.names for node in cluster.nodes.values())
+
+
+def test_an_index_from_the_first_start_counts_as_skipped():
+    """A new node has no checkpoint yet."""
+    cluster = Cluster(1, start=False)
+    restart(cluster, 2)
+    write(cluster, b"paid")
+    bad = halt(cluster, b"bad")
+    cluster.world.run(0.1)
+    restart(cluster, 2, bad)
+    write(cluster, b"later")
 
 
 def test_an_acknowledged_entry_is_skipped_if_the_replay_is_accepted():

@@ -5,7 +5,12 @@ from msgspec.structs import replace
 
 from octopii.replica import replica
 from octopii.sim.filesystem import survive_none
-from octopii.wire.requests import Consistency, Failure, Query
+from octopii.wire.entries import CompareDigests
+from octopii.wire.requests import Consistency, Failure, ForceSnapshot, Query
+from tests.replica.apply.test_failures import fail_on
+from tests.replica.apply.test_skipped_entries import write
+from tests.replica.clusters import Cluster
+from tests.replica.deploy import rollouts
 from tests.replica.integrity.prices import LISTED, Shop, buy, start, started
 
 
@@ -14,10 +19,19 @@ def crashed(**settings):
     cluster = started(100, 100, 100, **settings)
     for _ in range(3):
         buy(cluster)
+    for _ in range(5):  # entries without the user's commands, which no checkpoint follows
+        cluster.world.run(0.5)
+        cluster.leader.enter(lambda: cluster.leader.replica.calls.proposals.propose_system(CompareDigests()))
     cluster.world.run(2.0)
     for node in cluster.nodes.values():
         node.crash(survive_none)
     return cluster
+
+
+def replay_one_entry_at_a_time(monkeypatch):
+    monkeypatch.setattr("octopii.raft.log.MAX_ENTRIES_PER_READ", 1)
+    create = replica.raft_config
+    monkeypatch.setattr(replica, "raft_config", lambda *a, **k: replace(create(*a, **k), max_applying_bytes=1))
 
 
 def read_stale(cluster, node_id):
@@ -37,8 +51,7 @@ def test_survivor_has_the_writes_after_its_snapshot(node_id, settings):
 def test_stale_read_waits_for_a_long_replay(monkeypatch):
     """The apply thread gets only a part of the log at a time."""
     cluster = crashed()
-    create = replica.raft_config
-    monkeypatch.setattr(replica, "raft_config", lambda *a, **k: replace(create(*a, **k), max_applying_bytes=1))
+    replay_one_entry_at_a_time(monkeypatch)
     start(cluster, 2, 100)
     assert Shop.listed.decode(read_stale(cluster, 2).results[0]) == [100] * 3
 
@@ -52,6 +65,56 @@ def test_stale_read_fails_if_the_replay_differs_from_a_receipt():
         node.kill()
     start(cluster, 2, 90)
     assert isinstance(read_stale(cluster, 2), Failure)
+
+
+def test_stale_read_does_not_show_a_state_that_was_outvoted():
+    """Nothing could check its replay, so the node waits for a leader."""
+    cluster = started(100, 90, 100, result_checks="majority", digest_interval=0.5)
+    buy(cluster)
+    cluster.world.run(3.0)
+    for node in cluster.nodes.values():
+        node.kill()
+    start(cluster, 2, 90)
+    assert Shop.listed.decode(read_stale(cluster, 2).results[0]) == []
+
+
+def test_stale_read_fails_if_a_long_replay_halts(monkeypatch):
+    """The entries that it waits for never reach the apply thread."""
+    cluster = Cluster(1)
+    for command in (b"bad", b"later"):
+        write(cluster, command)
+    node = cluster.nodes[2]
+    node.kill()
+    replay_one_entry_at_a_time(monkeypatch)
+    node.start()
+    fail_on(node, b"bad", MemoryError())
+    assert isinstance(read_stale(cluster, 2), Failure)
+
+
+def test_stale_snapshot_waits_for_a_long_replay(monkeypatch):
+    """It may be the backup of the last survivor."""
+    cluster = crashed()
+    replay_one_entry_at_a_time(monkeypatch)
+    start(cluster, 2, 100)
+    reply = cluster.reply(cluster.nodes[2], ForceSnapshot(1, consistency=Consistency.STALE))
+    assert reply.index == cluster.nodes[2].replica.raft.committed
+
+
+def test_node_that_halts_in_its_replay_can_still_be_elected():
+    """It has the longest log, and never applies the change of members that it knows to be committed."""
+    cluster = Cluster(1, members=4)
+    write(cluster, b"bad")
+    leader, (halting, lagging, removed) = cluster.leader, cluster.followers
+    rollouts.remove(cluster, removed.id)
+    cluster.world.run(2.0)
+    lagging.kill()
+    write(cluster, b"later")
+    leader.kill()
+    halting.kill()
+    halting.start()
+    fail_on(halting, b"bad", MemoryError())
+    lagging.start()
+    cluster.world.run_until(lambda: rollouts.is_ready(cluster, lagging.id))
 
 
 def test_idle_node_saves_its_commit_index_only_once():

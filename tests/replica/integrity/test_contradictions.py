@@ -5,8 +5,10 @@ import pytest
 from octopii.errors import ConfigError
 from octopii.replica.apply.work import FailureCause, SnapshotFailed
 from octopii.replica.integrity import receipts
+from octopii.walrus import Milliseconds
 from octopii.wire.requests import ForceSnapshotToPeer
 from tests.replica.archiving.archives import attach, catch_up, restore
+from tests.replica.deploy import rollouts
 from tests.replica.deploys import add_learner, halted, result, take_snapshots, warnings
 from tests.replica.integrity.prices import VISIT, buy, client_at, everywhere, priced, served, start, started
 
@@ -293,6 +295,35 @@ def test_halted_member_refuses_a_snapshot_during_its_replay():
     leave_behind(cluster)
     assert served(cluster) == {1: [100, 100]}
     assert cluster.nodes[3].applier.state_machine.sold == [90, 90]
+
+
+def test_halted_member_keeps_its_state_with_any_fsync_schedule():
+    """A new leader does not tell it what is committed before it offers the snapshot."""
+    cluster, _ = split(log_keep_entries=0, fsync_schedule=Milliseconds(50))
+    leave_behind(cluster)
+    for node_id in (3, 2):
+        cluster.nodes[node_id].stop()
+    start(cluster, 1, 100)
+    start(cluster, 3, 90)
+    cluster.world.run(8.0)
+    assert cluster.nodes[3].applier.state_machine.sold == [90, 90]
+
+
+def test_resync_alone_keeps_the_state_of_a_member_with_new_code():
+    """Behind the leader's log, that code is never confirmed."""
+    cluster, _ = split(log_keep_entries=0, rolling_deploys=False, **RESYNC)
+    leave_behind(cluster)
+    rollouts.start(cluster, 3, "b", priced(90))
+    assert served(cluster) == {1: [100, 100]}
+
+
+def test_halted_member_warns_while_it_refuses_the_snapshot():
+    """The cluster has one voter less for its commits."""
+    cluster, _ = split(log_keep_entries=0)
+    assert not warnings(cluster, "behind")
+    leave_behind(cluster)
+    cluster.world.run(3.0)
+    assert len(warnings(cluster, "behind")) == 1
 
 
 def test_halted_member_behind_a_trimmed_log_resyncs_with_both_flags():

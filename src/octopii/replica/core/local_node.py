@@ -126,7 +126,9 @@ class LocalNode(msgspec.Struct, frozen=True):
         return self.clock.now + timeout * REPLY_MARGIN
 
 
-def raft_config(config: Config, rng: random.Random, *, applied: int, committed: int = 0) -> RaftConfig:
+def raft_config(
+    config: Config, rng: random.Random, *, applied: int, committed: int = 0, membership_index: int = 0
+) -> RaftConfig:
     """The settings of the Raft core. `applied` is the index of the newest snapshot."""
     return RaftConfig(
         id=config.node_id,
@@ -136,6 +138,7 @@ def raft_config(config: Config, rng: random.Random, *, applied: int, committed: 
         rng=rng,
         applied=applied,
         committed=committed,
+        membership_index=membership_index,
         pre_vote=True,
         check_quorum=True,
         defer_empty_appends=True,

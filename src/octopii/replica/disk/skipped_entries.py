@@ -2,6 +2,7 @@
 
 from octopii.base.advice import list_entries
 from octopii.errors import ConfigError
+from octopii.replica.disk.checkpoint import Checkpoint
 from octopii.replica.disk.data_directory import DataDirectory
 
 
@@ -10,20 +11,20 @@ def admit_skipped_entries(directory: DataDirectory, skip_entries: frozenset[int]
 
     Closes the directory and raises `ConfigError` for an entry that the node had applied when it halted.
     """
-    saved = directory.checkpoints.newest
-    if saved is None:
+    if not skip_entries:
         return
+    saved = directory.checkpoints.newest or Checkpoint(None)
     snapshot = directory.snapshots.newest
     start = 0 if snapshot is None else snapshot.index
-    replayed = {each for each in skip_entries.union(saved.skipped) if each > start}
-    applied = frozenset(each for each in replayed.difference(saved.skipped) if each < saved.halted_at)
+    skipped = {each for each in skip_entries.union(saved.skipped) if each > start}
+    applied = frozenset(each for each in skipped.difference(saved.skipped) if each < saved.halted_at)
     if applied and not directory.config.accept_replay:
         directory.log.close()
         raise ConfigError(
             f"node {directory.config.node_id} has applied {list_entries(applied)}, so skipping can lose acknowledged "
-            f"commands; it last stopped at entry {saved.halted_at}. Correct --skip-entry. If the index is right, "
-            "because that entry halts other nodes, add --accept-replay for one start (skip_entries and "
+            f"commands; it last halted or stalled at entry {saved.halted_at}. Correct --skip-entry. If the index "
+            "is right, because that entry halts other nodes, add --accept-replay for one start (skip_entries and "
             "accept_replay=True when embedded)",
             field="skip_entries",
         )
-    directory.checkpoints.update(skipped=tuple(sorted(replayed)))
+    directory.checkpoints.update(skipped=tuple(sorted(skipped)))

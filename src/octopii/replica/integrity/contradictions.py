@@ -58,7 +58,8 @@ class ContradictionHandler:
         self._was_empty = core.node.directory.identity.is_empty
         self._is_from_replay = False  # whether it was found before the node served
         self._next_proposal = core.node.clock.now
-        self._catch_up_deadline = math.inf  # finite while it refuses the snapshot that it needs
+        self._behind_at = math.inf  # finite while it refuses the snapshot that it needs
+        self._end_at_offer = 0  # of the own log; another leader may have the entries after it
         self.current: Contradiction | None = None
         self.given_up_index: int = 0
         """The entry with the receipt that this node has given up; 0 if there is none."""
@@ -67,7 +68,7 @@ class ContradictionHandler:
         """The applied state has a different contradiction than `current`, or none."""
         availability = self._node.availability
         self.current = contradiction
-        self._catch_up_deadline = math.inf
+        self._behind_at = math.inf
         self._is_from_replay = not self._catch_up.is_done or availability.unconfirmed is not None
         if contradiction is None:
             self._verdicts.overruled = None  # a snapshot or `AcceptReplay` ends both
@@ -106,7 +107,7 @@ class ContradictionHandler:
     def _decide(self, found: Contradiction) -> _Step:
         node = self._node
         health = self._health
-        if node.clock.now > self._catch_up_deadline:
+        if self.is_behind:
             return _Step.HALT
         if not self._catch_up.is_done or self._replay.is_pending or node.availability.standby is not None:
             return _Step.WAIT
@@ -128,14 +129,21 @@ class ContradictionHandler:
             return _Step.HALT
         return _Step.WAIT if serving else _Step.ACCEPT
 
+    @property
+    def is_behind(self) -> bool:
+        """Whether the node cannot catch up, because it keeps refusing the leader's snapshot."""
+        has_no_new_entries = self._node.raft.last_index == self._end_at_offer
+        return self.current is not None and has_no_new_entries and self._node.clock.now > self._behind_at
+
     def admit_snapshot(self) -> bool:
         """The leader offers a snapshot that would replace the state. Return whether to take it."""
         node = self._node
+        self._end_at_offer = node.raft.last_index
         if not self._keeps_state():
-            self._catch_up_deadline = math.inf
+            self._behind_at = math.inf
             return True
         # The statuses of the other voters may still show that this node is in the minority.
-        self._catch_up_deadline = min(self._catch_up_deadline, node.clock.now + 2 * node.config.election_timeout)
+        self._behind_at = min(self._behind_at, node.clock.now + 2 * node.config.election_timeout)
         return False
 
     def _keeps_state(self) -> bool:

@@ -58,6 +58,7 @@ class SnapshotRequests:
         self._pipeline = pipeline
         self._snapshotter = snapshotter
         self._request_numbers = request_numbers
+        self._committed_at_start = node.raft.committed
         self.waiting: dict[bytes, PendingSnapshot] = {}
         """By the context of their ReadIndex round."""
 
@@ -73,7 +74,7 @@ class SnapshotRequests:
             text = f"{MAX_WAITING_REQUESTS} requests are already waiting for a snapshot"
             self._fail(context, Overloaded(text, limit="max_waiting_requests"))
         elif is_stale:
-            pending.index = self._pipeline.dispatched_index
+            pending.index = max(self._pipeline.dispatched_index, self._committed_at_start)
         else:
             self._ask_leader(context)
 
