@@ -10,7 +10,7 @@ from types import FrameType
 import msgspec
 
 from octopii.sim.nemesis.profiles import PROFILES
-from tests.mutants import deploys, joining, raft, receipts, replica, slow_networks, subscriptions, walrus
+from tests.mutants import deploys, joining, raft, receipts, replica, slow_networks, subscriptions, walrus, witnesses
 from tests.mutants.planting import Mutant, catchers, planted
 
 CLASSES = {
@@ -119,6 +119,7 @@ SUITES: dict[str, tuple[list[Mutant], Callable[[Mutant], str | None]]] = {
     "joining": (joining.MUTANTS, lambda mutant: _first(catchers(mutant, joining.families()))),
     "raft": (raft.MUTANTS, raft_test),
     "receipts": (receipts.MUTANTS, receipts.first_failure),
+    "witnesses": (witnesses.MUTANTS, witnesses.first_failure),
     "replica": (replica.MUTANTS, replica_test),
     "slow networks": (slow_networks.MUTANTS, slow_network_test),
     "subscriptions": (subscriptions.MUTANTS, lambda mutant: _first(catchers(mutant, subscriptions.families()))),

@@ -117,6 +117,11 @@ REQUESTS: list[requests.Request] = [
     requests.ProposeConditional(20, STORE_GROUP, 1, Conditions(IdempotencyKey("order-1"))),
     requests.PauseRequest(request_id=21, is_paused=False, force=True, timeout_ns=5),
     requests.WaitForJobs(23, codec.WaitingClaim(1 << 62, 7, 8), b"t" * 16),
+    requests.ListWitnesses(24),
+    requests.WitnessedQuery(
+        request_id=25, consistency=requests.Consistency.LINEARIZABLE, commands=[b"q"], term=7, witnesses={2: b"i" * 8}
+    ),
+    requests.AskTerm(25, 1),
     requests.ProposeWithHeaders(22, GROUP, 1, Conditions(), {0: b"\x81\xa1a\xa1b", 1: b""}),
 ]
 REPLIES: list[requests.Reply] = [
@@ -136,6 +141,7 @@ REPLIES: list[requests.Reply] = [
     subscriptions.MemberAddresses(["a:1", "b:1"]),
     requests.SubscriptionEnded(5, FAILURE),
     requests.JobsReply(23, b"claimed"),
+    requests.WitnessList(24, 1, 7, 1, {2: b"i" * 8}, ["b:5001"]),
 ]
 PEER_MESSAGES: list[peer_messages.PeerMessage] = [
     peer_messages.ForwardedProposals(1, ITEMS),

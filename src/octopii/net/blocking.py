@@ -2,15 +2,32 @@
 
 import select
 import socket
+import ssl
 import time
 from collections.abc import Callable
 from functools import partial
+from typing import Final
+
+import msgspec
 
 from octopii.net.tls import TlsContext, peer_certificate
-from octopii.wire.frames import FrameDecoder
+from octopii.wire.frames import FrameDecoder, FrameType, WireError
 from octopii.wire.handshake import Hello, client_handshake
+from octopii.wire.requests import LeaderHint, Reply, decode_reply
 
 RECEIVE_BYTES = 65_536
+
+_REPLY: Final = FrameType.REPLY.value  # Python 3.11 is slow to look up a member of an enum
+
+
+class Received(msgspec.Struct, frozen=True, gc=False):
+    """Data that has arrived. Without replies, it is a sign of life, or a part of a frame."""
+
+    replies: list[Reply]
+    is_partial: bool
+
+
+NOTHING: Final = Received([], False)
 
 
 class BlockingConnection:
@@ -73,6 +90,32 @@ class BlockingConnection:
         else:  # on Windows, where `select` takes any descriptor
             sockets = [self.socket]
             self.wait = lambda: select.select(sockets, [], [], seconds)[0]
+
+    def exchange(self, request: bytes = b"", *, waits: bool = True) -> Received | None:
+        """After `stop_blocking`, send a frame, if any, and wait for data. Returns None if the connection has ended."""
+        try:
+            if request:
+                self.socket.sendall(request)
+            if not (waits and self.wait()):
+                return NOTHING
+            if not (data := self.socket.recv(RECEIVE_BYTES)):
+                return None
+            frames, replies = self.decoder.feed(data), []
+            for frame_type, payload in frames:
+                if frame_type == _REPLY:
+                    if type(reply := decode_reply(payload)) is not LeaderHint:  # the ordinary connection has it, too
+                        replies.append(reply)
+                elif frame_type != FrameType.ALIVE:
+                    return None
+        except ssl.SSLWantReadError:  # a part of a TLS record has arrived
+            return Received([], True)
+        except OSError as error:
+            if error.errno is None:  # it comes from a signal handler
+                raise
+            return None
+        except WireError:
+            return None
+        return Received(replies, not frames)
 
     def _limit_time(self) -> None:
         seconds = self._deadline - time.monotonic()

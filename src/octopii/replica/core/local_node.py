@@ -102,6 +102,8 @@ class LocalNode(msgspec.Struct, frozen=True):
     connections: Connections
     connected: set[int] = msgspec.field(default_factory=set)
     """The nodes that this node can send to."""
+    incarnations: dict[int, bytes] = msgspec.field(default_factory=dict)
+    """By peer, the process whose messages this node accepts."""
     programs: dict[int, CodeStatus] = msgspec.field(default_factory=dict)
     """Which code this node runs, and what the others have last reported."""
     hash_seeds: dict[int, int] = msgspec.field(default_factory=dict)

@@ -1,0 +1,13 @@
+"""The simulator catches every known bug of reads with witnesses."""
+
+import pytest
+
+from tests.mutants.witnesses import MUTANTS, first_failure
+from tests.sampling import one_of_each_class
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("mutant", one_of_each_class(MUTANTS), ids=lambda mutant: mutant.name)
+def test_known_bug_is_caught(mutant):
+    """With the bug, a deposed leader answers a read with an old state."""
+    assert first_failure(mutant), f"nothing noticed: {mutant.name}"

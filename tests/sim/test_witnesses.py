@@ -1,0 +1,22 @@
+"""Reads that the clients confirm by themselves are linearizable."""
+
+from itertools import product
+
+import pytest
+
+from tests.sampling import sample
+from tests.sim.witnesses import WitnessedSimulation
+
+PROFILES = ("network", "crashes", "membership", "scaling", "rollouts", "chaos")
+RUNS = list(product(PROFILES, (3, 5), range(4)))
+
+
+@pytest.mark.parametrize(
+    "run", sample(RUNS, ("network", 3, 0), integration=product(PROFILES, [5], [1])), ids=lambda run: f"{run}"
+)
+def test_witnessed_reads_pass_the_linearizability_check(run):
+    """The faults include changes of members, replaced nodes and deploys."""
+    profile, members, seed = run
+    simulation = WitnessedSimulation(seed=seed, profile=profile, members=members)
+    simulation.run()
+    assert simulation.events["confirmed"] > 0
