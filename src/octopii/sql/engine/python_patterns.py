@@ -1,7 +1,8 @@
 r"""`django_regexp(text, lookup, pattern)`: the result of Python's `re.search`, for Django's `__regex` and `__iregex`.
 
 Python's own engine backtracks, and its releases differ in their version of Unicode. So the pattern is rewritten for
-RE2, and what cannot be rewritten is an error. Indexes and checks call this function, so its results must never change.
+RE2. A pattern with syntax that cannot be rewritten is an error in cluster version 4. From version 5 on, `REGEXP` gets
+it unchanged, as it did in release 1.2. Indexes and checks call this function, so its results must never change.
 
 RE2's `\w`, `\d`, `\s` and `\b` know only ASCII, and its `$` does not match before a final newline. For a pattern with
 one of these, each character of the text is put between two ASCII marks that give its kind. So "é 1" becomes
@@ -15,10 +16,11 @@ import re
 import sqlite3
 import sys
 from array import array
-from functools import cache, lru_cache
+from contextlib import suppress
+from functools import cache, lru_cache, partial
 from typing import Final, NamedTuple
 
-from octopii.sql.engine.patterns import CACHED_PATTERNS, check_length, search
+from octopii.sql.engine.patterns import CACHED_PATTERNS, REGEXP, check_length, search
 from octopii.sql.functions import Function
 from octopii.sql.messages import Value
 
@@ -53,7 +55,11 @@ class _Pattern(NamedTuple):
     is_multiline: bool
 
 
-def _refused(what: str) -> sqlite3.DataError:
+class _UnknownSyntaxError(sqlite3.DataError):
+    """The pattern may be meant for RE2. Exceeding a limit is different: RE2 would take `a{,20000}` for text."""
+
+
+def _refused(what: str) -> _UnknownSyntaxError:
     if what.startswith("(?"):
         remedy = "there is no lookaround, comment or atomic group, and the only flags are a leading (?ims) or (?is:...)"
     elif what in ("(", ")", "["):
@@ -62,7 +68,7 @@ def _refused(what: str) -> sqlite3.DataError:
         remedy = r"there are no backreferences, and a character is written as itself or like \u00e9"
     else:
         remedy = r"there are no possessive repeats, and a sign that stands for itself needs \ before it"
-    return sqlite3.DataError(f"a pattern cannot have {what:.100} here: {remedy}")
+    return _UnknownSyntaxError(f"a pattern cannot have {what:.100} here: {remedy}")
 
 
 def _code_point(character: str) -> int:
@@ -118,7 +124,7 @@ def _rewrite(pattern: str, is_empty_text: bool) -> _Pattern:
     for token in tokens:
         text, items = token[0], token["items"] or token["item"]
         if items and (posix := re.search(r"\[:\^?[a-z]+:$", items)):
-            raise sqlite3.DataError(rf"Python has no {posix[0]}] in a pattern; write \pL, \d, \w or \s")
+            raise _UnknownSyntaxError(rf"Python has no {posix[0]}] in a pattern; write \pL, \d, \w or \s")
         if items:
             parts.append(_one_of(items, is_negated=bool(token["negated"]), ignores_case=ignores_case[-1], mark=mark))
         elif token["repeat"] and can_repeat:
@@ -168,13 +174,30 @@ def _with_marks(text: str, *, is_multiline: bool) -> str:
     return cells.decode("utf-32-le")
 
 
-def _search(value: Value, lookup: Value, pattern: Value) -> bool | None:
+@lru_cache(CACHED_PATTERNS)  # the cache of `_rewrite` keeps no exceptions
+def _is_for_re2(pattern: str) -> bool:
+    """Whether only RE2 knows the syntax. If RE2 refuses it too, the user gets the advice of `_rewrite`."""
+    try:
+        _rewrite(pattern, False)
+    except _UnknownSyntaxError:
+        with suppress(sqlite3.DataError):
+            search(pattern.encode(), b"")
+            return True
+    return False
+
+
+def _search(value: Value, lookup: Value, pattern: Value, *, allows_re2: bool = False) -> Value:
     if value is None or pattern is None:
         return None
     text, source = (each if isinstance(each, str) else repr(each) for each in (value, pattern))  # `str` may warn
-    rewritten = _rewrite(f"(?i){source}" if lookup == "__iregex" else source, not text)
+    if lookup == "__iregex":
+        source = f"(?i){source}"
+    if allows_re2 and _is_for_re2(source):
+        return REGEXP.function(source, value)
+    rewritten = _rewrite(source, not text)
     marked = _with_marks(text, is_multiline=rewritten.is_multiline) if rewritten.is_marked else text
     return search(rewritten.for_re2, marked.encode(), marks=len(marked) - len(text))
 
 
 DJANGO_REGEXP: Final = Function("django_regexp", _search, arguments=3)
+DJANGO_REGEXP_WITH_RE2: Final = Function("django_regexp", partial(_search, allows_re2=True), arguments=3)
