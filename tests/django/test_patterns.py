@@ -1,4 +1,4 @@
-"""`__regex` and `__iregex` give the result of Python's `re`, or an error."""
+"""`__regex` and `__iregex` give the result of Python's `re`, that of RE2 for its own syntax, or an error."""
 
 import random
 import re
@@ -9,9 +9,10 @@ import warnings
 
 import pytest
 
+from octopii import sql
 from octopii.django import DjangoSqlite
 from octopii.sql.engine.python_patterns import DJANGO_REGEXP
-from octopii.sql.messages import Failure
+from octopii.sql.messages import Failure, Statement
 from octopii.state_machine import environment_of
 from tests.sql.member import Member
 
@@ -97,7 +98,7 @@ def test_unicode_properties_and_long_repeats():
 
 
 @pytest.mark.parametrize("pattern", REFUSED.split())
-def test_other_patterns_are_refused(pattern):
+def test_other_patterns_are_refused_in_cluster_version_4(pattern):
     """RE2 has no such syntax, or would take it for something else."""
     with pytest.raises(sqlite3.DataError):
         matches(pattern, "a")
@@ -120,3 +121,73 @@ def test_the_function_waits_for_cluster_version_4():
         assert reply.message == "no such function: django_regexp"
     environment.cluster_version = 4
     assert member.read(query).rows == member.execute(query).rows == [(1, 0)]
+
+
+def look_up(pattern, text, lookup="__regex"):
+    """Return the reply of a member with the newest cluster version."""
+    return Member().execute(Statement("SELECT django_regexp(?, ?, ?)", [[text, lookup, pattern]]))
+
+
+@pytest.mark.parametrize(
+    ("pattern", "lookup", "found", "missed"),
+    [
+        ("^[[:alpha:]]+$", "__regex", "abc", "a]"),
+        ("^[[:alpha:]]+$", "__regex", b"abc", "abc\n"),
+        ("^[_[:lower:][:digit:]]+$", "__iregex", "A_1", "-"),
+        (r"\Qa.b\E", "__regex", "a.b", "axb"),
+        ("a(?i)BC", "__regex", "abc", "Abc"),
+        (r"(?<n>\w)", "__regex", "e", "é"),
+        ("(?m:^b)", "__regex", "a\nb", "ab"),
+        (r"(?U)a\12", "__regex", "a\n", "a"),
+    ],
+)
+def test_a_pattern_with_the_syntax_of_re2_matches_as_in_release_1_2(pattern, lookup, found, missed):
+    r"""All of it follows RE2's rules, including its `\w` and `$`."""
+    assert [look_up(pattern, text, lookup).rows for text in (found, missed, None)] == [[(1,)], [(0,)], [(None,)]]
+
+
+@pytest.mark.parametrize(
+    ("pattern", "text", "result"),
+    [(r"^\w+$", "café\n", 1), ("^a{,2}$", "aa", 1), (r"\bcaf\b", "café", 0), ("[z-a]", None, None), (7, 17, 1)],
+)
+def test_a_result_of_cluster_version_4_stays(pattern, text, result):
+    """Indexes and checks depend on it."""
+    assert look_up(pattern, text).rows == [(result,)]
+
+
+@pytest.mark.parametrize("pattern", ["a{,2000}", "a{,20000}", "a{1000000000}", "(?=a)", r"(a)\1", "a*+", "[[:no:]]"])
+def test_a_pattern_that_re2_cannot_run_stays_refused(pattern):
+    """The error is that of cluster version 4. RE2 would silently take the long repeats for text."""
+    with pytest.raises(sqlite3.DataError) as earlier:
+        matches(pattern, "a")
+    assert look_up(pattern, "a") == Failure(sqlite3.SQLITE_ERROR, f"django_regexp(): {earlier.value}")
+
+
+@pytest.mark.parametrize("run", [Member.execute, Member.read, Member.begin])
+def test_the_syntax_of_re2_waits_for_cluster_version_5(run):
+    """Until then it fails with the text of release 1.3, even if another member of the process has cached it."""
+    query = "SELECT django_regexp('a', '__regex', '[[:alpha:]]')"
+    run(Member(), query)
+    member = Member()
+    environment = environment_of(member.state_machine.clock)
+    environment.cluster_version = 4
+    refusal = r"django_regexp(): Python has no [:alpha:] in a pattern; write \pL, \d, \w or \s"
+    assert run(member, query) == Failure(sqlite3.SQLITE_ERROR, refusal)
+    environment.cluster_version = 5
+    assert run(member, query).rows == [(1,)]
+
+
+def test_a_check_with_the_syntax_of_re2_survives_a_snapshot():
+    """The restored member accepts and rejects rows by it."""
+    member = Member("CREATE TABLE t (a CHECK (django_regexp(a, '__regex', '[[:alpha:]]')))").restored()
+    member.execute("INSERT OR IGNORE INTO t VALUES ('a'), ('1')")
+    assert member.read("SELECT a FROM t").rows == [("a",)]
+
+
+def test_a_subclass_keeps_its_own_function_of_that_name():
+    """The function of a new cluster version does not replace it."""
+
+    class Own(sql.SqliteStateMachine):
+        sql_functions = (sql.Function("django_regexp", lambda *_: "own", arguments=3),)
+
+    assert Member(cls=Own).read("SELECT django_regexp('', '', '')").rows == [("own",)]

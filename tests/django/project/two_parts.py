@@ -39,8 +39,8 @@ with ThreadPoolExecutor(1) as pool:
     assert pool.submit(lambda: wrapper.cluster).result() is wrapper.cluster
 
 with (
-    SimpleTestCase().assertRaisesMessage(OperationalError, "Python has no [:alpha:]"),
+    SimpleTestCase().assertRaisesMessage(OperationalError, "lookaround"),
     wrapper.schema_editor() as editor,
 ):
-    check = CheckConstraint(name="letters", condition=Q(item__regex="^[[:alpha:]']+$"))
+    check = CheckConstraint(name="letters", condition=Q(item__regex="^'(?=a)"))
     editor.execute(f"CREATE TABLE checked (item, {check.constraint_sql(Order, editor)})", None)
