@@ -33,7 +33,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
 
 HAS_TASKS = django.VERSION >= (6, 0)
 SETTINGS, DJANGO_TASKS, OWN_TASKS = blocks("docs/django.md", "py")
-MIGRATE, WORKER, DEV, RESTORE = "".join(blocks("docs/django.md", "sh")).splitlines()
+MIGRATE, WORKER, DEV, RESTORE, BACKUP, REPLACE = "".join(blocks("docs/django.md", "sh")).splitlines()
 
 CERTIFICATES = ["init", *(f"issue node-{each} --host 127.0.0.1" for each in (1, 2, 3)), "issue client-web --role write"]
 
@@ -48,6 +48,8 @@ DATABASES["second"] = {**DATABASES["default"], "OPTIONS": {"part": "second", "ti
 DATABASES["second"]["TEST"] = {"STATE_MACHINE": "parts:Both"}
 DATABASES["third"] = {**DATABASES["second"], "OPTIONS": {"part": "main", "timeout": 60, "busy_timeout": 5}}
 DATABASES["mirror"] = {**DATABASES["second"], "TEST": {"MIRROR": "default"}}
+DATABASES["copy"] = {**DATABASES["second"]}
+DATABASES["apart"] = {**DATABASES["second"], "TEST": {"NAME": "apart"}}
 """
 
 
@@ -113,7 +115,14 @@ def test_manage_py_test_starts_nodes_of_its_own(project, tmp_path):
 def test_manage_py_test_with_parts(project):
     """One database has no class for tests and is a part of an inner composite. Two share the setting `TEST`."""
     project.use(free_addresses(1)[0], PART_SETTINGS, part="shop:main")
-    assert "Ran 2 tests" in project.run("python manage.py test --parallel 2 part_cases")
+    assert "Ran 9 tests" in project.run("python manage.py test --parallel 2 part_cases")
+
+
+def test_keys_work_in_a_second_run_of_the_same_process(project):
+    """The node that had the keys in the first run is gone by then."""
+    project.use(free_addresses(1)[0])
+    run = "call_command('test', 'isolation_cases.WithDatabase.test_on_an_event_loop')"
+    project.run(f'python manage.py shell -c "from django.core.management import call_command; {run}; {run}"')
 
 
 def test_a_thread_does_not_wait_for_itself(project, octopii_cluster):
@@ -179,6 +188,28 @@ def test_a_project_moves_in_from_sqlite(project, octopii_cluster):
     project.run(f'python manage.py shell -c "from shop.tasks import *; {enqueue}"')
     with project.running(f"{WORKER} --processes 1"):
         wait_for_receipts(cluster.client, 1)
+
+
+@pytest.mark.parametrize(("setting", "count"), [("HOST='127.0.0.1'", 1), ("PORT=1", 1), ("", 0)])
+def test_host_and_port_cause_one_warning(project, setting, count):
+    """The backend ignores them, and a later connection does not repeat the warning."""
+    project.use(free_addresses(1)[0], f"DATABASES['default'].update({setting})\n")
+    code = "from django.db import connection; connection.connect(); connection.close(); connection.connect()"
+    output = project.run(f'python manage.py shell -c "{code}"')
+    assert output.count('RuntimeWarning: HOST and PORT of DATABASES["default"] are ignored') == count
+
+
+def test_a_restore_in_dbshell_removes_newer_rows(project, octopii_cluster):
+    """The manual names these commands in place of packages that do not recognise the backend."""
+    cluster = octopii_cluster(DjangoSqlite, nodes=1, election_timeout=1.0)
+    project.use(cluster.addresses[1])
+    project.run(f"{MIGRATE} shop")
+    database = sql.connect(cluster.client, autocommit=True)
+    for item, command in (("old", BACKUP), ("new", REPLACE)):
+        create = f"from shop.models import Order; Order.objects.create(item='{item}')"
+        project.run(f'python manage.py shell -c "{create}"')
+        project.run(command)
+    assert database.execute("SELECT item FROM shop_order").fetchall() == [("old",)]
 
 
 def test_octopii_dev_runs_a_project(project, monkeypatch):

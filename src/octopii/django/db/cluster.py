@@ -9,6 +9,7 @@ from typing import Any, Final
 from django.core.exceptions import ImproperlyConfigured
 
 from octopii import BlockingClient, ConfigError
+from octopii.django.db.part_client import PartClient
 
 TLS_OPTIONS: Final = {
     "tls_ca_file": "--tls-ca",
@@ -26,7 +27,7 @@ def find_client(settings: Mapping[str, Any]) -> BlockingClient:
     key = _key(settings)
     if key not in _clients:
         try:  # if two threads come here, one client is dropped before it has connected
-            _clients.setdefault(key, BlockingClient(settings["NAME"] or None, **_tls(settings)))
+            _clients.setdefault(key, _create_client(settings))
         except ConfigError as error:
             raise ImproperlyConfigured(f"NAME or OPTIONS of a database in DATABASES is wrong: {error}") from None
     return _clients[key]
@@ -59,6 +60,15 @@ def shell_command(settings: Mapping[str, Any]) -> list[str]:
     """Return the command that runs `octopii sql` on the database."""
     part = settings["OPTIONS"].get("part")
     return [sys.executable, "-m", "octopii", "sql", *command_options(settings), *([f"--part={part}"] if part else [])]
+
+
+def _create_client(settings: Mapping[str, Any]) -> BlockingClient:
+    name = settings["NAME"]
+    for suffix, address in settings["TEST"].get("NODES", {}).items():
+        shared = settings["TEST"]["KEY_NODES"][suffix]
+        if name == address and name != shared:
+            return PartClient(name, find_client({"NAME": shared, "TEST": {}, "OPTIONS": {}}))
+    return BlockingClient(name or None, **_tls(settings))
 
 
 def _key(settings: Mapping[str, Any]) -> str:

@@ -1,7 +1,8 @@
 """The databases of `manage.py test`. A cluster has one database, so each of them is a node in a process of its own.
 
-`TEST["NODES"]` in the settings of the connection has their addresses, by the suffix of the clone. Django passes these
-settings to the processes of `--parallel`.
+`TEST["NODES"]` in the settings of the connection has their addresses, by the suffix of the clone. `TEST["KEY_NODES"]`
+has the nodes of the cluster's first part, which keep the keys of all its parts. Django passes these settings
+to the processes of `--parallel`.
 """
 
 import os
@@ -17,6 +18,7 @@ from django.db.backends.base.creation import BaseDatabaseCreation
 from octopii.django.db.cluster import close_client, shell_command
 
 _processes: Final[dict[str, "subprocess.Popen[str]"]] = {}  # by address
+_key_nodes: Final[dict[str, dict[str, str]]] = {}  # by cluster
 
 
 class DatabaseCreation(BaseDatabaseCreation):
@@ -44,6 +46,9 @@ class DatabaseCreation(BaseDatabaseCreation):
         """Start a node, and run the migrations on it."""
         self._leave_cluster()
         self._start_node("")
+        settings = self.connection.settings_dict
+        cluster = repr((settings["NAME"], settings["TEST"]["NAME"]))
+        settings["TEST"]["KEY_NODES"] = _key_nodes.setdefault(cluster, self._nodes)
         return super().create_test_db(*args, **options | {"keepdb": False})
 
     def destroy_test_db(
@@ -59,6 +64,7 @@ class DatabaseCreation(BaseDatabaseCreation):
         settings = self.connection.settings_dict
         settings["OPTIONS"] = settings["OPTIONS"] | {"part": primary_settings_dict["OPTIONS"].get("part")}
         self._nodes.update(primary_settings_dict["TEST"].get("NODES", {}))
+        settings["TEST"]["KEY_NODES"] = primary_settings_dict["TEST"].get("KEY_NODES")
 
     def get_test_db_clone_settings(self, suffix: str) -> dict[str, Any]:
         """Return the settings for one process of `--parallel`."""
@@ -80,6 +86,7 @@ class DatabaseCreation(BaseDatabaseCreation):
 
     def _destroy_test_db(self, test_database_name: str, verbosity: int) -> None:
         close_client({**self.connection.settings_dict, "NAME": test_database_name})
+        _key_nodes.clear()  # a later run in this process starts new nodes
         _processes.pop(test_database_name).communicate("\n")
 
     def _leave_cluster(self) -> None:
