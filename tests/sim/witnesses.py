@@ -4,9 +4,13 @@ from collections import Counter
 from functools import partial
 from unittest import mock
 
+from msgspec.structs import replace
+
 from octopii.client.core import witnesses
 from octopii.client.core.witnesses import WitnessCheck
+from octopii.raft.leader import has_active_quorum
 from octopii.sim import Simulation, simulation
+from octopii.sim.nemesis.faults import KINDS
 from octopii.sim.world.client import ClientCall, SimulatedClient, Stream
 from octopii.wire.requests import Consistency, Failure, ListWitnesses, Query, QueryReply, StoreQuery
 
@@ -117,13 +121,35 @@ class WitnessingClient(SimulatedClient):
         self.pump()
 
 
+def silence_links(cluster, fault):
+    """Cut the leader off, but keep its connections. Without them, it would refuse its witnesses."""
+    if (leader := cluster.leader) is not None:
+        for peer in cluster.nodes.keys() - {leader.id}:
+            cluster.world.network.stall(leader.id, peer, fault.lasts)
+            cluster.world.network.stall(peer, leader.id, fault.lasts)
+    return lambda: None
+
+
 class WitnessedSimulation(Simulation):
     """`events` counts what has become of the reads with witnesses."""
+
+    def __init__(self, **options):
+        """The first fault of each round cuts the leader off, while its clients still reach it."""
+        super().__init__(**options)
+        first = {each.round: each for each in reversed(self.plan.faults)}.values()
+        faults = [replace(each, kind="silent links", lasts=2.0) if each in first else each for each in self.plan.faults]
+        self.plan = replace(self.plan, faults=faults)
+
+    def _step_down_late(self, state):
+        """A leader that is cut off usually steps down before another has committed. No read may depend on that."""
+        return has_active_quorum(state) or state.config.rng.random() < 0.8
 
     def run(self):
         self.events = Counter()
         with (
             mock.patch.object(simulation, "SimulatedClient", partial(WitnessingClient, self.events)),
+            mock.patch("octopii.raft.leader.has_active_quorum", self._step_down_late),
+            mock.patch.dict(KINDS, {"silent links": silence_links}),
             mock.patch.multiple(witnesses, MIN_RETRY_SECONDS=0.05, MAX_RETRY_SECONDS=0.1),
         ):
             return super().run()
