@@ -160,7 +160,7 @@ def test_a_direct_call_gets_the_exception_of_a_part(hook):
 def test_the_exception_of_a_part_fails_the_compaction():
     """So the node logs it and warns, although the later parts have succeeded."""
     result = replica_with(composite(*three_parts())).run(entries.Compact())
-    assert result.compaction_error == "ValueError: broken"
+    assert result.compaction_error == "ValueError"
 
 
 def test_the_status_warns_until_a_compaction_succeeds():

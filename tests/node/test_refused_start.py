@@ -59,6 +59,19 @@ def test_a_new_name_that_cannot_restore_the_snapshot(config):
         BlockingNode(config, CounterStateMachine()).start()
 
 
+class Unreadable(KvStateMachine):
+    def restore(self, data):
+        raise ValueError("a bug")
+
+
+def test_a_class_that_cannot_restore_its_own_snapshot_is_told_to_correct_that(config):
+    """No earlier program could start."""
+    with BlockingNode(config, Unreadable()) as node:
+        node.propose(b"SET a 1")
+    with pytest.raises(ConfigError, match=r"The same code wrote this snapshot, so correct its restore\(\)"):
+        BlockingNode(config, Unreadable()).start()
+
+
 @pytest.mark.parametrize("is_code_known", [True, False])
 def test_a_new_name_whose_replay_differs(config, monkeypatch, is_code_known):
     """The node halts and names the earlier code as the remedy, which needs no option."""

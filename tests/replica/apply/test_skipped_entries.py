@@ -100,6 +100,30 @@ def test_an_index_from_the_first_start_counts_as_skipped():
     write(cluster, b"later")
 
 
+def test_a_corrected_index_does_not_count_as_skipped():
+    """It was too high, and its entry is applied later."""
+    cluster = Cluster(1)
+    bad = halt(cluster, b"bad")
+    cluster.world.run(0.1)
+    restart(cluster, *range(bad + 1, bad + 100))
+    restart(cluster, bad)
+    paid, worse = write(cluster, b"paid"), halt(cluster, b"worse")
+    cluster.world.run(0.1)
+    with pytest.raises(ConfigError, match=f"has applied entry {paid},"):
+        restart(cluster, bad, paid, worse)
+
+
+def test_a_slow_replay_does_not_hide_a_later_halt():
+    """The node is killed during an earlier command."""
+    cluster = Cluster(1)
+    paid, bad = write(cluster, b"paid"), halt(cluster, b"bad")
+    for node in cluster.nodes.values():
+        node.replica.integrity.checkpointer.record_stall(paid - 1)
+    cluster.world.run(0.1)
+    with pytest.raises(ConfigError, match=f"has applied entry {paid},"):
+        restart(cluster, paid, bad)
+
+
 def test_an_acknowledged_entry_is_skipped_if_the_replay_is_accepted():
     """A command may halt all nodes only when they apply it again."""
     cluster = Cluster(2)

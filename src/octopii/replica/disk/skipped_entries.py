@@ -11,13 +11,14 @@ def admit_skipped_entries(directory: DataDirectory, skip_entries: frozenset[int]
 
     Closes the directory and raises `ConfigError` for an entry that the node had applied when it halted.
     """
-    if not skip_entries:
-        return
     saved = directory.checkpoints.newest or Checkpoint(None)
+    if not (skip_entries or saved.skipped):
+        return
     snapshot = directory.snapshots.newest
     start = 0 if snapshot is None else snapshot.index
-    skipped = {each for each in skip_entries.union(saved.skipped) if each > start}
-    applied = frozenset(each for each in skipped.difference(saved.skipped) if each < saved.halted_at)
+    earlier = {each for each in saved.skipped if each <= saved.halted_at}  # a later one may have been a mistake
+    skipped = {each for each in skip_entries | earlier if each > start}
+    applied = frozenset(each for each in skipped - earlier if each < saved.halted_at)
     if applied and not directory.config.accept_replay:
         directory.log.close()
         raise ConfigError(
