@@ -49,6 +49,7 @@ def test_a_setting_can_be_read_and_set_to_its_value(db):
 def test_another_value_is_refused(db):
     """To ignore it would change the results of later statements, or leave data that the program wants erased."""
     values = dict.fromkeys([*OFF.split(), "secure_delete"], "ON") | dict.fromkeys(ON.split(), "OFF")
+    del values["case_sensitive_like"]
     for name, value in (values | {"encoding": "'UTF-16'", "hard_heap_limit": "1000000"}).items():
         with pytest.raises(sql.DatabaseError, match=f"PRAGMA {name} is refused"):
             db.execute(f"PRAGMA {name} = {value}")

@@ -22,7 +22,7 @@ def only_deletes(command: bytes) -> bool:
     if not isinstance(message, Execute) and message.transaction.uploaded_bytes:
         return False
     statements = message.statements if isinstance(message, Execute) else message.transaction.statements
-    return all(_verb(statement.sql) in _DELETING | _HARMLESS for statement in statements)
+    return all(_verb(statement.text) in _DELETING | _HARMLESS for statement in statements)
 
 
 def _verb(sql: str) -> str:
