@@ -35,7 +35,8 @@ class QuickRules:
     """Prepares statements on a connection of its own, which knows the committed schema. It runs none of them."""
 
     def __init__(self, path: str, python_functions: Collection[str]) -> None:
-        self._connection: Any = apsw.Connection(path, flags=apsw.SQLITE_OPEN_READONLY, statementcachesize=0)
+        # On a read-only connection, SQLite would leave the triggers out.
+        self._connection: Any = apsw.Connection(path, flags=apsw.SQLITE_OPEN_READWRITE, statementcachesize=0)
         self._connection.config(apsw.SQLITE_DBCONFIG_ENABLE_FKEY, 1)
         built_in = {name for name, *_ in self._connection.execute("PRAGMA function_list")}
         self._long_functions = (built_in - _SHORT_FUNCTIONS) | _OPERATORS | {name.lower() for name in python_functions}
