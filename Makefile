@@ -11,7 +11,7 @@
 #   make shards        the shards, and which of them have passed
 #   make integration   slow tests, Prometheus, a browser; as root, it installs packages and mounts volumes
 #   make heavy         the long and large versions of all other tests, several hours
-#   make applications  Wagtail and four other applications, on a cluster and on an SQLite file
+#   make applications  Wagtail and five other applications, on a cluster and on an SQLite file
 #   make sim           1,000 seeds of the simulator, about 15 minutes
 #   make chaos         real processes, and a nemesis
 #   make bench         the benchmarks, beside other systems

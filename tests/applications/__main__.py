@@ -33,6 +33,10 @@ SQLITE, OCTOPII = "django.db.backends.sqlite3", "octopii.django.db"
 MAX_RUN_SECONDS = 1800
 """Ends a run that hangs. Wagtail's tests, the longest run, need ten minutes on a slow and busy host."""
 
+ADDRESSES = {number: f"127.0.0.{number}:5001" for number in (1, 2, 3)}
+RECOMMENDED_URL = "sqlite+octopii://127.0.0.1,127.0.0.2,127.0.0.3:5001?transactions=locking"
+"""The form that the manual recommends needs one port for all nodes. It is free in our own network namespace."""
+
 WITHOUT_NETWORK = ["unshare", "--map-root-user", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
 """Runs a command in a network namespace that has only a loopback interface."""
 
@@ -46,20 +50,24 @@ def execute(application, run, engine):
         # After a timeout, the node of Django's test runner may still be stopping.
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
         database = str(directory / "application.db")
+        has_recommended_url = engine == OCTOPII and run.has_three_nodes and not application.uses_django
         if engine == OCTOPII and run.has_three_nodes:
             state_machine = DjangoSqlite if application.uses_django else SqliteStateMachine
             cluster = LocalCluster(state_machine, directory=directory, election_timeout=1.0, heartbeat_interval=0.1)
+            if has_recommended_url:
+                cluster.addresses = ADDRESSES
             database = ",".join(stack.enter_context(cluster).addresses.values())
         url = f"{'octopii' if engine == OCTOPII else 'sqlite'}:///{database}"
         paths = [Path(__file__).with_name("programs"), ROOT / "tests" / "django"]
         variables = {name: value for name, value in os.environ.items() if not name.startswith("OCTOPII_")} | {
             "DO_NOT_TRACK": "1",
+            "MLFLOW_DISABLE_TELEMETRY": "true",
             "PYTHONHASHSEED": "0",
             "PYTHONPATH": os.pathsep.join(map(str, paths)),
             "SUITE_DATABASE": database,
             "SUITE_ENGINE": engine,
             "SUITE_RESULTS": str(results),
-            "SUITE_URL": url,
+            "SUITE_URL": RECOMMENDED_URL if has_recommended_url else url,
             "TMPDIR": str(directory),
             **{name: value.format(url=url) for name, value in run.variables.items()},
         }
@@ -78,7 +86,7 @@ def execute(application, run, engine):
 
 
 def kind(name):
-    return next((f"{each}s" for each in ("migration", "table") if name.startswith(f"{each} ")), "tests")
+    return next((f"{each}s" for each in ("migration", "step", "table") if name.startswith(f"{each} ")), "tests")
 
 
 def compare(application):

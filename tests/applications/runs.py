@@ -33,6 +33,10 @@ def migrations(kind, min_count, settings=None):
     return Run("migrations", f"application_migrations {kind}", min_count, variables, has_three_nodes=True)
 
 
+def scenario(name, min_count):
+    return Run("scenario", f"application_scenarios {name}", min_count, has_three_nodes=True)
+
+
 PYTEST = "pytest -p application_plugin -p no:cacheprovider -q --tb=short --color=no"
 
 WAGTAIL_TESTS = """
@@ -71,6 +75,7 @@ REST_FRAMEWORK = [
 
 OPTUNA = [
     migrations("optuna", 20),
+    scenario("optuna", 18),
     Run(
         "tests",
         f"{PYTEST} tests/storages_tests --ignore=tests/storages_tests/journal_tests "
@@ -90,6 +95,7 @@ OPTUNA = [
 # The fixture `app` needs a proxy that is written for Node.js. Without `-c`, pytest would find our own settings.
 JUPYTERHUB = [
     migrations("jupyterhub", 25),
+    scenario("jupyterhub", 20),
     Run(
         "tests",
         f"{PYTEST} -c /dev/null -o asyncio_mode=auto -o asyncio_default_fixture_loop_scope=module "
@@ -100,10 +106,13 @@ JUPYTERHUB = [
     ),
 ]
 
+MLFLOW = [migrations("mlflow", 140), scenario("mlflow", 85)]
+
 APPLICATIONS = [
     Application("wagtail", WAGTAIL, uses_django=True, needs_source=False),
     Application("django-allauth", ALLAUTH, uses_django=True, needs_source=True),
     Application("djangorestframework", REST_FRAMEWORK, uses_django=True, needs_source=True),
     Application("optuna", OPTUNA, uses_django=False, needs_source=True),
     Application("jupyterhub", JUPYTERHUB, uses_django=False, needs_source=False),
+    Application("mlflow-skinny", MLFLOW, uses_django=False, needs_source=False),
 ]

@@ -76,7 +76,7 @@ def migrate_optuna():
 
     old, database = "tests/storages_tests/rdb_tests/test_upgrade_assets/0.9.0.a.db", os.environ["SUITE_DATABASE"]
     restore = [sys.executable, "-m", "octopii", "sql", "--cluster", database, f".restore {old}"]
-    subprocess.run(restore if URL.startswith("octopii") else ["cp", old, database], check=True)
+    subprocess.run(restore if URL.startswith("sqlite+octopii") else ["cp", old, database], check=True)
     directory = os.path.join(os.path.dirname(optuna.__file__), "storages", "_rdb")
     config = Config(os.path.join(directory, "alembic.ini"))
     config.set_main_option("script_location", os.path.join(directory, "alembic"))
@@ -94,6 +94,19 @@ def migrate_jupyterhub():
     upgrade(Config("alembic.ini"), "base")
 
 
+def migrate_mlflow():
+    """MLflow migrates an empty database when it opens it."""
+    import mlflow
+    from alembic.script import ScriptDirectory
+
+    mlflow.MlflowClient(URL).search_experiments()
+    with create_engine(URL).connect() as connection:
+        reached = connection.exec_driver_sql("SELECT version_num FROM alembic_version").scalar_one()
+    scripts = ScriptDirectory(os.path.join(os.path.dirname(mlflow.__file__), "store", "db_migrations"))
+    for each in scripts.iterate_revisions(reached, "base"):
+        record(f"migration {each.revision}")
+
+
 def record_tables():
     with create_engine(URL).connect() as connection:
         for name, definition in connection.exec_driver_sql(TABLES).all():
@@ -103,5 +116,11 @@ def record_tables():
 
 
 if __name__ == "__main__":
-    {"django": migrate_django, "optuna": migrate_optuna, "jupyterhub": migrate_jupyterhub}[sys.argv[1]]()
+    kinds = {
+        "django": migrate_django,
+        "optuna": migrate_optuna,
+        "jupyterhub": migrate_jupyterhub,
+        "mlflow": migrate_mlflow,
+    }
+    kinds[sys.argv[1]]()
     record_tables()
