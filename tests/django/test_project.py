@@ -134,6 +134,17 @@ def test_a_thread_does_not_wait_for_itself(project, octopii_cluster):
     project.run('python manage.py shell -c "import two_parts"')
 
 
+def test_read_committed_passes_its_cases(project, octopii_cluster):
+    """They run without `manage.py test`, which would give each part its own node, and so its own turn."""
+    cluster = octopii_cluster(Both, nodes=1, election_timeout=1.0)
+    more = PART_SETTINGS + "DATABASES['second']['OPTIONS']['isolation_level'] = 'READ COMMITTED'\n"
+    project.use(cluster.addresses[1], more, part="main", isolation_level="read committed")
+    project.run(MIGRATE)
+    project.run(f"{MIGRATE} shop --database=second")
+    run = "import unittest; unittest.main('read_committed_cases', argv=['cases'])"
+    assert "Ran 24 tests" in project.run(f'python manage.py shell -c "{run}"')
+
+
 def test_patterns_before_cluster_version_4(project, octopii_cluster, monkeypatch):
     """During an upgrade, the lookups use `REGEXP`, as they did in release 1.2."""
     monkeypatch.setattr("octopii.sql.state_machine.DJANGO_PATTERNS_VERSION", CLUSTER_VERSION + 1)
