@@ -41,6 +41,7 @@ ROWS = (
     "cluster_tls",
     "cluster_archive",
     "cluster_query",
+    "cluster_reads",
     "cluster_store",
     "cluster_locks",
     "cluster_jobs",

@@ -4,8 +4,10 @@ Standard input has a line of JSON with the database and the number of processes,
 the request, the processes that make it, and the seconds. Each measurement prints its requests per second.
 """
 
+import itertools
 import json
 import multiprocessing
+import os
 import random
 import sys
 import time
@@ -14,9 +16,12 @@ from multiprocessing.connection import Connection
 
 import django
 from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
 from django.db import connection, models, transaction
 
 ACCOUNTS = 1000
+
+_request_numbers = itertools.count()
 
 if __name__ == "__main__":  # models need the settings
     DATABASE, PROCESSES = json.loads(sys.stdin.readline())
@@ -47,8 +52,8 @@ def create() -> int:
     return 1
 
 
-def page() -> int:
-    for _ in range(30):
+def page(queries: int = 30) -> int:
+    for _ in range(queries):
         Account.objects.get(pk=random.randint(1, ACCOUNTS))
     return 0
 
@@ -68,8 +73,32 @@ def create_many() -> int:
         return sum(create() for _ in range(200))
 
 
-REQUESTS: dict[str, Callable[[], int]] = {each.__name__: each for each in (create, page, transfer, create_many)}
+def atomic_request() -> int:
+    """One block around the whole view, as with `ATOMIC_REQUESTS`. Every tenth request writes."""
+    if (next(_request_numbers) + os.getpid()) % 10 == 0:  # the processes do not all write at the same time
+        return transfer()
+    with transaction.atomic():
+        return page(5)
+
+
+REQUESTS: dict[str, Callable[[], int]] = {
+    each.__name__: each for each in (create, page, transfer, create_many, atomic_request)
+}
 """Each returns the number of entries that it has added."""
+
+
+def _set_isolation_level(level: str) -> None:
+    """Change the level of Octopii. A release without the option stays serializable."""
+    options = connection.settings_dict["OPTIONS"]
+    if connection.vendor != "sqlite" or options.get("isolation_level", "serializable") == level:
+        return
+    options["isolation_level"] = level
+    try:
+        connection.get_connection_params()
+    except ImproperlyConfigured:
+        del options["isolation_level"]
+    else:
+        connection.close()
 
 
 def _serve(pipe: Connection) -> None:
@@ -78,6 +107,7 @@ def _serve(pipe: Connection) -> None:
     pipe.send(None)
     while True:
         name, until = pipe.recv()
+        _set_isolation_level("read committed" if name == "atomic_request" else "serializable")
         added = [REQUESTS[name]()]
         while time.monotonic() < until:
             added.append(REQUESTS[name]())

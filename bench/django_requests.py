@@ -1,4 +1,7 @@
-"""The same Django application on three `octopii serve`, and on PostgreSQL with a synchronous standby."""
+"""The same Django application on three `octopii serve`, and on PostgreSQL with a synchronous standby.
+
+Octopii has its default isolation level, except for `ATOMIC_REQUESTS`. PostgreSQL's default is "read committed".
+"""
 
 import contextlib
 import json
@@ -8,7 +11,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 
-from bench import measure, octopii_cluster
+from bench import delays, measure, octopii_cluster
 from bench.measure import Effort, Row
 from bench.peers import postgresql
 
@@ -23,6 +26,7 @@ REQUESTS = {
     "atomic() with two reads and three writes": ("transfer", 1),
     f"atomic() with two reads and three writes, {PROCESSES} processes": ("transfer", PROCESSES),
     "atomic() with 200 INSERTs": ("create_many", 1),
+    f"ATOMIC_REQUESTS, read committed, one in ten writes, {PROCESSES} processes": ("atomic_request", PROCESSES),
 }
 """The function in `django_bank`, and the number of processes that call it."""
 
@@ -45,15 +49,18 @@ def _application(database: dict[str, Any]) -> Iterator[Callable[[str, int, float
 
 
 def rows(effort: Effort) -> Iterator[Row]:
-    """One row for each kind of request."""
+    """One row for each kind of request, without and with delays."""
     with contextlib.ExitStack() as stack:
+        conditions = stack.enter_context(delays.preloaded())
         address, _ = stack.enter_context(octopii_cluster.serving("--state-machine=octopii.django:DjangoSqlite"))
         databases = {octopii_cluster.NAME: {"ENGINE": "octopii.django.db", "NAME": address, "OPTIONS": {"timeout": 60}}}
         if effort.peers and postgresql.is_available():
             databases.update([stack.enter_context(postgresql.running())])
         note = postgresql.MISSING if effort.peers and len(databases) == 1 else ""
+        note = f"{note} {delays.note()}".strip()
         rates = {name: stack.enter_context(_application(database)) for name, database in databases.items()}
-        for title, request in REQUESTS.items():
-            contestants = {name: partial(rate, *request, SECONDS * effort.share) for name, rate in rates.items()}
-            figures = measure.take_turns(contestants, rounds=effort.rounds)
-            yield Row(title=f"Django: {title}", unit="requests/s", figures=figures, note=note, digits=1)
+        for suffix in conditions:
+            for title, request in REQUESTS.items():
+                contestants = {name: partial(rate, *request, SECONDS * effort.share) for name, rate in rates.items()}
+                figures = measure.take_turns(contestants, rounds=effort.rounds)
+                yield Row(title=f"Django: {title}{suffix}", unit="requests/s", figures=figures, note=note, digits=1)

@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from bench import measure
+from bench import delays, measure
 from bench.bare_cluster import free_ports
 
 MISSING = "Install PostgreSQL or micromamba to measure PostgreSQL."
@@ -58,6 +58,7 @@ class _Servers(contextlib.ExitStack):
         self._programs = _find() or _install(f"{directory}/programs")
         self._log = Path(directory) / "log"
         own = {"PATH": os.defpath, "LC_ALL": "C", "PGHOST": "127.0.0.1", "PGUSER": "bench", "PGDATABASE": "postgres"}
+        own |= {name: os.environ[name] for name in delays.VARIABLES if name in os.environ}
         self._how = {"cwd": directory, "env": own | {"PGPASSWORD": self.password}, **user}
         self._how["stderr"] = self.enter_context(self._log.open("a"))
         (Path(directory) / "password").write_text(self.password)
