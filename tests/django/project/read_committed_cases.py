@@ -1,7 +1,6 @@
 """Tests of the option `isolation_level`. "default" and "second" are parts of one cluster, and both have the option."""
 
 import threading
-import unittest
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from unittest import mock
@@ -11,7 +10,7 @@ from django.db import OperationalError, connection, connections, transaction
 from django.db.migrations import Migration, RunPython
 from django.db.migrations.state import ProjectState
 from django.db.models import Exists, F
-from django.test import TestCase
+from django.test import SimpleTestCase, TestCase
 from shop.models import Order
 
 import octopii
@@ -92,7 +91,9 @@ LOCKS = {
 }
 
 
-class WithOneOrder(unittest.TestCase):
+class WithOneOrder(SimpleTestCase):
+    databases = "__all__"
+
     def setUp(self):
         orders.all().delete()
         orders.create(id=1, item="0")
@@ -171,7 +172,7 @@ class Turns(WithOneOrder):
 
     def test_select_for_update_needs_a_transaction(self):
         """It would protect nothing."""
-        self.assertRaises(transaction.TransactionManagementError, locked().get)
+        self.assertRaisesMessage(transaction.TransactionManagementError, "outside of a transaction", locked().get)
 
     def test_a_job_follows_a_block_that_only_reads(self):
         """It exists after a commit, and not after a rollback."""
@@ -240,14 +241,14 @@ class TwoDatabases(WithOneOrder):
         for name, statement in (WRITES | LOCKS).items():
             with self.subTest(name), transaction.atomic("second"), transaction.atomic():
                 second.create()
-                self.assertRaisesRegex(OperationalError, "on_commit", statement)
+                self.assertRaisesMessage(OperationalError, "on_commit", statement)
 
     def test_a_copy_of_the_only_connection_is_refused_the_turn(self):
         """A thread can wait for itself even if the settings have one database."""
         only = {"default": connection.settings_dict}
         with mock.patch.object(connections, "settings", only), closing(connection.copy()) as copy, transaction.atomic():
             orders.create()
-            self.assertRaisesRegex(OperationalError, "on_commit", copy.cursor().execute, "DELETE FROM shop_order")
+            self.assertRaisesMessage(OperationalError, "on_commit", copy.cursor().execute, "DELETE FROM shop_order")
 
 
 class Settings(WithOneOrder):
@@ -272,7 +273,7 @@ class Settings(WithOneOrder):
         """The error names the right ones."""
         for level in ("repeatable read", "read_committed", 2):
             with self.subTest(level), options(isolation_level=level):
-                self.assertRaisesRegex(ImproperlyConfigured, '"serializable" or "read committed"', orders.get)
+                self.assertRaisesMessage(ImproperlyConfigured, '"serializable" or "read committed"', orders.get)
 
     def test_features_can_be_patched(self):
         """The tests of applications do that with every backend."""
