@@ -1,6 +1,8 @@
 """A statement runs on the node's thread only while it cannot hold that thread up, and has its usual effect there."""
 
 import os
+import subprocess
+import sys
 from unittest.mock import Mock
 
 import pytest
@@ -21,8 +23,11 @@ from octopii.sql.messages import (
     decode_reply,
     encode,
 )
+from octopii.store.messages import GetKey
 from octopii.testing.cluster import LocalCluster
+from octopii.wire.requests import Consistency, StoreQuery
 from tests.sql.member import SEED, Member
+from tests.waiting import wait_until
 
 SCHEMA = (
     "CREATE TABLE item (id INTEGER PRIMARY KEY, name varchar(10), key char(32) CHECK (json_valid(key) OR key IS NULL))",
@@ -41,6 +46,8 @@ class WithFunctions(sql.SqliteStateMachine):
 def patient(monkeypatch):
     """A busy host makes no statement slow."""
     monkeypatch.setattr(reads, "QUICK_SECONDS", 1000.0)
+    monkeypatch.setattr(quick, "MAX_SECONDS", 1000.0)
+    monkeypatch.setattr(quick, "USUAL_SECONDS", 1000.0)
 
 
 def quickly(member, query):
@@ -202,6 +209,49 @@ def test_transaction_with_a_slow_statement_stays_on_the_apply_thread():
     trial = OpenTrial(member, "UPDATE item SET key = 2 WHERE id BETWEEN 1 AND ?", 1)
     trial.run(9000, member.query)
     assert trial.run(1) is None
+
+
+def test_transaction_stays_on_the_apply_thread_beside_a_virtual_table():
+    """Any later statement can make FTS4 write its index, and that drops a block which exceeds the limit on values."""
+    member = Member("CREATE TABLE other (a)", "CREATE VIRTUAL TABLE words USING fts4(a)")
+    assert OpenTrial(member, INSERT, "a").run("b") is None
+
+
+@pytest.mark.parametrize(("limit", "has_result"), [("MAX_SECONDS", False), ("USUAL_SECONDS", True)])
+def test_read_that_takes_long_returns_to_the_apply_thread(monkeypatch, limit, has_result):
+    """A few steps can be slow too, for example behind a large value."""
+    member, query = Member(*SCHEMA), read("SELECT sum(key) FROM item WHERE id BETWEEN 1 AND ?", 200)
+    learn(member, query)
+    monkeypatch.setattr(quick, limit, 0.0)
+    assert (quickly(member, query) is not None) is has_result
+    assert quickly(member, query) is None
+
+
+def test_file_keeps_its_lock_when_a_connection_is_replaced():
+    """Without it, another process that looks at the file would delete SQLite's log."""
+    member, query = Member(*SCHEMA).restored(), read(BY_KEY, 1)
+    learn(member, query)
+    quickly(member, read(BY_KEY, 8000))
+    member.execute("CREATE TABLE other (a)")
+    member.query(query)
+    path = member.state_machine._path
+    look = "import sqlite3, sys; db = sqlite3.connect(sys.argv[1]); db.execute('SELECT * FROM other'); db.close()"
+    subprocess.run([sys.executable, "-c", look, path], check=True)
+    assert os.path.exists(f"{path}-wal")
+
+
+def test_node_whose_tick_is_due_answers_nothing_by_itself(tmp_path):
+    """Many clients together must not delay its heartbeats."""
+
+    def ask(driver):
+        driver._next_tick = 0.0
+        return driver.transport.answer_at_once(request)
+
+    request = StoreQuery(request_id=1, consistency=Consistency.STALE, commands=[encode(GetKey("a"))])
+    with LocalCluster(KvStateMachine, nodes=1, directory=tmp_path) as cluster:
+        on_driver = cluster.leader._thread.run_on_driver
+        wait_until(lambda: on_driver(lambda driver: driver.transport.answer_at_once(request)))
+        assert on_driver(ask) is None
 
 
 def test_texts_have_a_limit(monkeypatch):

@@ -38,6 +38,10 @@ class QuickRules:
         # On a read-only connection, SQLite would leave the triggers out.
         self._connection: Any = apsw.Connection(path, flags=apsw.SQLITE_OPEN_READWRITE, statementcachesize=0)
         self._connection.config(apsw.SQLITE_DBCONFIG_ENABLE_FKEY, 1)
+        virtual = self._connection.execute("SELECT 1 FROM sqlite_schema WHERE type = 'table' AND rootpage = 0")
+        self.has_virtual_tables: Final = bool(virtual.fetchall())
+        """Then no statement of a transaction is quick. Any of them can make such a table write what it has buffered,
+        which the authorizer does not report, and FTS4 silently drops a block that exceeds the limit on values."""
         built_in = {name for name, *_ in self._connection.execute("PRAGMA function_list")}
         self._long_functions = (built_in - _SHORT_FUNCTIONS) | _OPERATORS | {name.lower() for name in python_functions}
 
