@@ -236,6 +236,39 @@ def test_session_warns_if_closing_drops_rows_that_a_file_would_keep(run, is_asyn
     assert ["begin_nested()" in str(each.message) for each in caught] == [True] * warns
 
 
+def test_session_is_not_warned_of_the_rollback_of_another_connection(run):
+    """A warning would be an error here."""
+
+    def program(engine):
+        with Session(engine) as session:
+            session.execute(COUNT)
+            with engine.connect() as other:
+                with other.begin_nested():
+                    other.execute(INSERT)
+                other.rollback()
+            session.commit()
+            return session.scalar(COUNT)
+
+    assert run(program, "octopii://{}") == 1
+
+
+def test_session_in_an_outer_transaction_is_not_warned_of_its_rollback(run):
+    """Tests undo their changes like this."""
+
+    def program(engine):
+        with engine.connect() as connection:
+            outer = connection.begin()
+            with Session(connection, join_transaction_mode="create_savepoint") as session:
+                session.execute(INSERT)
+                session.commit()
+                session.execute(COUNT)
+                outer.rollback()
+            return connection.scalar(COUNT)
+
+    with warnings.catch_warnings(action="ignore", category=exc.SAWarning):
+        assert run(program, "octopii://{}") == 1
+
+
 def test_empty_journal_mode_is_accepted(cluster):
     """SQLite answers it with the current mode."""
     with closing(sql.connect(cluster.client)) as db:

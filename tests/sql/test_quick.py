@@ -254,6 +254,14 @@ def test_node_whose_tick_is_due_answers_nothing_by_itself(tmp_path):
         assert on_driver(ask) is None
 
 
+def test_error_of_a_quick_statement_does_not_count():
+    """The limit on values also cuts SQLite's message, which all members have to agree on."""
+    table = f"CREATE TABLE other (a CHECK (a IN {tuple(range(10**12, 10**12 + 1400))}))"
+    trial = OpenTrial(Member(table), INSERT, 10**12)
+    assert trial.run(10**12) is not None
+    assert trial.run(0) is None
+
+
 def test_texts_have_a_limit(monkeypatch):
     """The oldest is forgotten."""
     monkeypatch.setattr(quick, "MAX_TEXTS", 2)
