@@ -13,7 +13,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session
 from sqlalchemy.util import greenlet_spawn
 
-from octopii import sql
+from octopii import sql, task
 from octopii.testing.cluster import LocalCluster
 
 pytestmark = pytest.mark.filterwarnings("error::RuntimeWarning")
@@ -43,9 +43,9 @@ def run(cluster):
     with closing(sql.connect(cluster.client, autocommit=True)) as db:
         db.executescript(SCHEMA)
 
-    def run(program, url=LIKE_SQLITE, *, is_async=False):
+    def run(program, url=LIKE_SQLITE, *, is_async=False, **options):
         url = url.format(cluster.addresses[1])
-        engine = create_async_engine(url).sync_engine if is_async else create_engine(url)
+        engine = create_async_engine(url, **options).sync_engine if is_async else create_engine(url, **options)
 
         def run_and_dispose():
             try:
@@ -129,6 +129,72 @@ def test_pragma_foreign_keys_counts_where_it_does_on_a_file(run, tmp_path, first
         return delete_user(engine, f"PRAGMA foreign_keys={first}", *between, f"PRAGMA foreign_keys={second}")
 
     assert run(program) == run(program, f"sqlite:///{tmp_path}/file")
+
+
+def test_pragma_after_an_early_nested_transaction_is_not_ignored(run):
+    """A file has committed by then, and obeys. Ignoring it would let a migration delete rows."""
+
+    def program(engine):
+        with engine.begin() as connection:
+            with connection.begin_nested():
+                connection.execute(INSERT)
+                connection.exec_driver_sql("PRAGMA foreign_keys=OFF")
+            with pytest.raises(exc.OperationalError, match="commit it first"):
+                connection.exec_driver_sql("PRAGMA foreign_keys=OFF")
+
+    run(program, LIKE_SQLITE + "&foreign_keys=true")
+
+
+def test_pragma_counts_after_the_reads_of_a_serializable_transaction(run):
+    """On a file, they begin no transaction."""
+    before = "SELECT * FROM user", "PRAGMA foreign_keys=ON"
+    assert run(lambda engine: delete_user(engine, *before), isolation_level="SERIALIZABLE") == 0
+
+
+@both_kinds
+def test_hook_can_use_the_shortcuts_of_sqlite3(run, is_async):
+    """With aiosqlite, its check for that module would have skipped it."""
+
+    def program(engine):
+        @event.listens_for(engine, "connect")
+        def tune(connection, _record):
+            connection.executescript("PRAGMA synchronous=OFF; PRAGMA foreign_keys=ON")
+            assert connection.cursor().execute("PRAGMA journal_mode=WAL").fetchone() == ("wal",)
+
+        return delete_user(engine)
+
+    assert run(program, is_async=is_async) == 0
+
+
+def test_driver_connection_passes_for_one_of_sqlite3(run):
+    """Some hooks ask that one."""
+
+    def program(engine):
+        with engine.connect() as connection:
+            return isinstance(connection.connection.driver_connection, sqlite3.Connection)
+
+    assert run(program)
+
+
+def test_arguments_for_a_file_do_no_harm(run):
+    """SQLite's `timeout` is only the wait for a lock."""
+    assert run(delete_user, connect_args={"uri": True, "timeout": 0, "foreign_keys": True}) == 0
+
+
+@task
+def greet() -> None:
+    pass
+
+
+@both_kinds
+def test_job_is_a_part_of_the_transaction(run, is_async):
+    """The stand-in does not hide its connection from `enqueue`."""
+
+    def program(engine):
+        with engine.begin() as connection:
+            return sql.enqueue(connection, greet)
+
+    assert run(program, is_async=is_async).id
 
 
 def test_writers_wait_for_each_other(run):

@@ -2,9 +2,9 @@
 
 import asyncio
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, Self
 
-from sqlalchemy.connectors.asyncio import AsyncAdapt_dbapi_connection
+from sqlalchemy.connectors.asyncio import AsyncAdapt_dbapi_connection, AsyncAdapt_dbapi_cursor
 from sqlalchemy.util.concurrency import await_only, in_greenlet
 
 from octopii.sql.connection import AsyncConnection
@@ -13,10 +13,25 @@ _CLOSING: Final[set["asyncio.Task[None]"]] = set()
 """The tasks that close a connection, one for each. An event loop does not keep its tasks alive."""
 
 
+class _Cursor(AsyncAdapt_dbapi_cursor):
+    """Has the shortcuts of `sqlite3` that hooks use."""
+
+    __slots__ = ()
+
+    def execute(self, operation: Any, parameters: Any = None) -> Self:
+        super().execute(operation, parameters)
+        return self
+
+    def executescript(self, script: str) -> Self:
+        await_only(self._connection.executescript(script))
+        return self
+
+
 class AsyncAdapter(AsyncAdapt_dbapi_connection):
     """A connection in the pool of an `AsyncEngine`."""
 
     __slots__ = ("_loop",)
+    _cursor_cls = _Cursor
 
     def __init__(self, dbapi: Any, connection: AsyncConnection) -> None:
         super().__init__(dbapi, connection)  # type: ignore[arg-type]
@@ -36,6 +51,10 @@ class AsyncAdapter(AsyncAdapt_dbapi_connection):
         """Whether each statement is a transaction of its own."""
         return bool(self._connection.autocommit)
 
+    @autocommit.setter
+    def autocommit(self, autocommit: bool) -> None:
+        self._connection.autocommit = autocommit
+
     @property
     def in_transaction(self) -> bool:
         """Whether a transaction has begun."""
@@ -45,6 +64,14 @@ class AsyncAdapter(AsyncAdapt_dbapi_connection):
         """Return a cursor. Only one that is `server_side` fetches its rows when they are asked for."""
         self._loop = asyncio.get_running_loop()  # a pool may outlive a loop
         return super().cursor(server_side)
+
+    def execute(self, operation: Any, parameters: Any = None) -> Any:
+        """Run a statement, and return its cursor. SQLAlchemy 2.0 lacks this."""
+        return self.cursor().execute(operation, parameters)
+
+    def executescript(self, script: str) -> Any:
+        """Run several statements."""
+        return self.cursor().executescript(script)
 
     def close(self) -> None:
         """Close the connection. This goes on if the caller is cancelled, so that other writers get their turn."""

@@ -9,6 +9,7 @@ from octopii.sql.client.connection_base import ConnectionBase
 from octopii.sql.client.jobs import PendingJob, encode_job
 from octopii.sql.client.transactions import TransactionRunner
 from octopii.sql.connection import AsyncConnection
+from octopii.sql.stand_in import StandIn
 
 if TYPE_CHECKING:
     from sqlalchemy import Connection
@@ -36,7 +37,7 @@ def enqueue(
     message = encode_job(task, args, kwargs)
     connection = session if isinstance(session, Connection) else session.connection()
     driver = connection.connection.driver_connection
-    if not isinstance(driver, ConnectionBase):
+    if not isinstance(driver, ConnectionBase | StandIn):
         raise TypeError(f"a job can only be part of a transaction of octopii://, not of {connection.engine.url}")
     if (transaction := connection.get_transaction()) is None:
         connection.begin()  # otherwise `commit` would do nothing
