@@ -242,7 +242,10 @@ def test_earlier_versions_of_sqlalchemy(version: str) -> None:
     """The tests of the dialect pass with the versions that `make integration` installs beside the current one."""
     environment = os.environ | {"PYTHONPATH": str(Path(sys.prefix, "sqlalchemy", version))}
     check = f"import sqlalchemy; assert sqlalchemy.__version__ == {version!r}, 'run make integration'"
-    for arguments in (["-c", check], ["-m", "pytest", "-q", "tests/sql/test_dialect.py"]):
+    for arguments in (
+        ["-c", check],
+        ["-m", "pytest", "-q", "tests/sql/test_dialect.py", "tests/sql/test_existing_software.py"],
+    ):
         subprocess.run([sys.executable, *arguments], cwd=Path(__file__).parents[2], env=environment, check=True)
 
 

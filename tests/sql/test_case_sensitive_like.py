@@ -186,3 +186,12 @@ def test_three_members_agree_after_a_snapshot_and_a_restart(tmp_path, monkeypatc
         for node in cluster.nodes.values():
             with closing(sql.connect(node, autocommit=True)) as db:
                 assert db.execute(ROWS).fetchall() == [(0, 1)] * 3 + [(1, 1), (0, 1)]
+
+
+def test_the_setting_can_be_the_first_call_to_a_new_cluster(tmp_path, monkeypatch):
+    """A read can arrive before the tick at which the leader would raise the cluster version."""
+    monkeypatch.setattr("octopii.replica.calls.upgrades.ClusterUpgrades.tick", lambda _: None)
+    with LocalCluster(sql.SqliteStateMachine, nodes=1, directory=tmp_path) as cluster:
+        db = sql.connect(cluster.client, transactions="locking")
+        db.execute("PRAGMA case_sensitive_like=ON")
+        assert db.execute("SELECT 'A' LIKE 'a'").fetchall() == [(0,)]

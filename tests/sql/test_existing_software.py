@@ -105,14 +105,16 @@ def test_other_urls_skip_the_hook_and_warn_once(run, scheme, is_async, monkeypat
         ("", ["DROP TABLE note", "CREATE TABLE note (user REFERENCES user)"], 0),
     ],
 )
-def test_warning_ends_with_a_choice_or_without_an_action(run, option, before, notes):
-    """It would be an error here."""
+def test_warning_ends_with_a_choice_or_without_an_action(run, option, before, notes, caplog):
+    """It would be in the log here, because warnings are errors."""
     assert run(lambda engine: delete_user(engine, *before), "octopii://{}" + option) == notes
+    assert "ON DELETE" not in caplog.text
 
 
-def test_program_without_a_hook_is_warned_only_in_the_log(run, caplog):
-    """It behaves as on a file."""
-    assert run(delete_user) == 1
+@pytest.mark.parametrize("url", [LIKE_SQLITE, "octopii://{}"])
+def test_program_without_a_hook_keeps_working_if_warnings_are_errors(run, url, caplog):
+    """The warning is in the log then."""
+    assert run(delete_user, url) == 1
     assert "ON DELETE action" in caplog.text
 
 
