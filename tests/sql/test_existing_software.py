@@ -2,6 +2,7 @@
 
 import asyncio
 import configparser
+import gc
 import sqlite3
 import warnings
 from concurrent.futures import ThreadPoolExecutor
@@ -335,6 +336,29 @@ def test_session_in_an_outer_transaction_is_not_warned_of_its_rollback(run):
 
     with warnings.catch_warnings(action="ignore", category=exc.SAWarning):
         assert run(program, "octopii://{}") == 1
+
+
+def test_abandoned_session_frees_the_turn_at_the_first_collection(run):
+    """Watching it for dropped rows must not keep its connection."""
+
+    def program(engine):
+        with engine.begin() as other:
+            Session(engine).execute(INSERT)
+            gc.collect()
+            return other.execute(INSERT).lastrowid
+
+    assert run(program, "octopii://{}?busy_timeout=5") == 2
+
+
+def test_pragma_is_ignored_without_autocommit(run):
+    """`sqlite3` is always in a transaction then."""
+    options = {"connect_args": {"autocommit": False}}
+    assert run(lambda engine: delete_user(engine, "PRAGMA foreign_keys=ON"), **options) == 1
+
+
+def test_hook_that_turns_autocommit_on_can_still_set_the_pragma(run):
+    """That is SQLAlchemy's recipe."""
+    assert run(delete_with_hook, connect_args={"autocommit": False}) == (0, 0)
 
 
 def test_empty_journal_mode_is_accepted(cluster):
