@@ -15,14 +15,15 @@ T = TypeVar("T")
 class Outbox:
     """Collects the jobs of one command. `environment` is that of its state machine."""
 
+    commit_from: Callable[[int], None] | None = None
+    """On a replica, makes the jobs from a position on at once, so that a later exception cannot drop them."""
+
     def __init__(self, environment: Environment) -> None:
         self.environment: Final = environment
         self.calls: Final[list[Any]] = []
         """The `TaskCall`s, until the owner has taken or dropped them."""
         self.refusals: int = 0
         """How often `add` has raised. A command that it raised in cannot be replayed without the cluster's jobs."""
-        self.commit_from: Callable[[int], None] | None = None
-        """On a replica, makes the jobs from a position on at once, so that a later exception cannot drop them."""
 
     def add(self, call: Any) -> None:
         """Add a job. The outbox of a replica raises `CommandError` if the cluster cannot take it."""
