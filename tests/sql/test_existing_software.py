@@ -365,3 +365,10 @@ def test_empty_journal_mode_is_accepted(cluster):
     """SQLite answers it with the current mode."""
     with closing(sql.connect(cluster.client)) as db:
         assert db.execute("PRAGMA journal_mode=''").fetchall() == [("wal",)]
+
+
+@pytest.mark.parametrize("name", ["automatic_index", "trusted_schema"])
+def test_empty_value_of_a_fixed_setting_is_refused(cluster, name):
+    """SQLite takes it for a value, so answering it like a question would ignore a change."""
+    with closing(sql.connect(cluster.client)) as db, pytest.raises(sql.DatabaseError, match="refused"):
+        db.execute(f"PRAGMA {name}=''")
