@@ -237,3 +237,23 @@ def test_a_call_that_hangs_on_the_leader_is_answered_by_another_node(tmp_path: P
                     state_machine.goes_on.set()
 
     asyncio.run(play())
+
+
+def test_follower_whose_ticks_are_rare_stays_connected(tmp_path, monkeypatch, caplog):
+    async def play():
+        async with running(tmp_path, election_timeout=ELECTION_TIMEOUT, heartbeat_interval=HEARTBEAT) as cluster:
+            leader = await cluster.leader()
+            follower = next(node for node in cluster.nodes.values() if node is not leader)
+            transport = node_driver(follower).transport
+            tick, ticks = transport.tick, []
+
+            def tick_rarely():
+                if not ticks or time.monotonic() > ticks[-1] + 0.9 * ELECTION_TIMEOUT:
+                    ticks.append(time.monotonic())
+                    tick()
+
+            monkeypatch.setattr(transport, "tick", tick_rarely)
+            await until(lambda: len(ticks) > 10, "the follower ticks", 60)
+
+    asyncio.run(play())
+    assert "no sign of life" not in caplog.text
