@@ -9,7 +9,7 @@ import pytest
 
 from octopii.replica.disk.data_directory import DiskSpace
 from octopii.replica.snapshot.snapshotter import Snapshotter
-from octopii.sql import SqliteStateMachine, connect, state_machine
+from octopii.sql import SqliteStateMachine, connect
 from octopii.sql.engine import checkpoints, free_pages
 from octopii.sql.messages import Execute, Result, Statement, Transaction, Try, decode_reply, encode
 from octopii.state_machine import environment_of
@@ -106,7 +106,7 @@ def test_compactions_do_what_a_delete_had_no_time_for(monkeypatch, restarts):
     member = Member(*TABLES, *ROWS)
     with monkeypatch.context() as patch:
         patch.setattr(free_pages, "MAX_SECONDS", -1.0)
-        patch.setattr(state_machine, "shrink_copy", lambda _: None)  # as in a snapshot of 1.2
+        patch.setattr("octopii.sql.engine.frozen.shrink_copy", lambda _: None)  # as in a snapshot of 1.2
         member.execute("DELETE FROM t")
         member = member.restored() if restarts else member
     assert file_mib(member) == 4

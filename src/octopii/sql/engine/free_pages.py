@@ -18,6 +18,9 @@ ROOMY_FILES, ROOMY_BYTES = 3, 1 << 30
 STEP_PAGES = 256
 """Pages that one transaction returns. Those that it moves pass through SQLite's log, which needs space too."""
 
+FEW_PAGES = 8 * STEP_PAGES
+"""Free pages that can be returned in a moment."""
+
 MAX_SECONDS = 1.0
 """Time after which the rest is left for later, because commands wait meanwhile."""
 
@@ -40,12 +43,23 @@ def should_shrink(connection: apsw.Connection, *, is_disk_low: bool) -> bool:
         if connection.in_transaction:  # its deletes do not count yet, and an error here would roll it back unnoticed
             with closing(apsw.Connection(path)) as other:
                 return should_shrink(other, is_disk_low=is_disk_low)
-        free = _ask(connection, "PRAGMA freelist_count")
-        if free < STEP_PAGES or _ask(connection, "PRAGMA auto_vacuum") != _INCREMENTAL:
+        free = count_returnable(connection)
+        if free < STEP_PAGES:
             return False
         is_short = is_disk_low or shutil.disk_usage(path).free <= ROOMY_FILES * os.path.getsize(path) + ROOMY_BYTES
         return is_short or 2 * free > _ask(connection, "PRAGMA page_count")
     return False
+
+
+def count_returnable(connection: apsw.Connection) -> int:
+    """Return how many free pages the file could return."""
+    return _ask(connection, "PRAGMA freelist_count") if _ask(connection, "PRAGMA auto_vacuum") == _INCREMENTAL else 0
+
+
+def has_few_free_pages(path: str) -> bool:
+    """Whether `shrink` has something to do, and would soon be done."""
+    with closing(apsw.Connection(path)) as connection:
+        return 0 < count_returnable(connection) <= FEW_PAGES
 
 
 def shrink(connection: apsw.Connection) -> None:
@@ -59,7 +73,7 @@ def shrink(connection: apsw.Connection) -> None:
 def shrink_copy(path: str) -> None:
     """Remove all free pages from a copy that nobody else uses, so that a backup has no deleted rows in them."""
     with closing(apsw.Connection(path)) as copy:
-        if _ask(copy, "PRAGMA freelist_count") and _ask(copy, "PRAGMA auto_vacuum") == _INCREMENTAL:
+        if count_returnable(copy):
             # A commit in the mode FULL moves only the pages in use. Without a journal, it needs no further space.
             for setting in ("synchronous=off", "journal_mode=off", "auto_vacuum=FULL", f"auto_vacuum={_INCREMENTAL}"):
                 copy.execute(f"PRAGMA {setting}").fetchall()

@@ -1,0 +1,62 @@
+"""A snapshot has the database of one moment, whether it reads the file in place or copies it first."""
+
+from contextlib import closing
+from pathlib import Path
+
+import apsw
+import pytest
+
+from octopii.sql import SqliteStateMachine
+from octopii.sql.messages import Execute, Read, Result, Statement, encode
+from octopii.testing import ManualClock
+
+FILL = "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 1500) INSERT INTO t SELECT 1, zeroblob(3000) FROM n"
+
+
+def execute(machine, sql):
+    machine.apply(encode(Execute([Statement(sql)])))
+
+
+@pytest.fixture
+def stopping():
+    machine = SqliteStateMachine()
+    machine.use_clock(ManualClock())
+    execute(machine, "CREATE TABLE t (mark, body)")
+    execute(machine, FILL)
+    execute(machine, "DELETE FROM t WHERE rowid <= 100")
+    machine.clock.octopii_environment.may_change_code = True
+    return machine
+
+
+def has_marks(snapshot, total):
+    restored = SqliteStateMachine()
+    restored.use_clock(ManualClock())
+    restored.restore(memoryview(snapshot))
+    found = restored.query(encode(Read(Statement("SELECT sum(mark) AS n FROM t"))))
+    return found == encode(Result([("n", None)], [(total,)]))
+
+
+def test_snapshot_at_a_stop_makes_no_second_file(stopping):
+    counts = {len(list(Path(stopping.scratch_dir).glob("*.db"))) for _ in stopping.snapshot()()}
+    assert counts == {1}
+
+
+def test_snapshot_at_a_stop_has_no_free_pages(stopping):
+    assert b"".join(stopping.snapshot()())[36:40] == bytes(4)
+
+
+def test_snapshot_in_place_leaves_out_later_commits(stopping):
+    chunks = []
+    for chunk in stopping.snapshot()():
+        execute(stopping, "UPDATE t SET mark = mark + 1")  # enough pages for a checkpoint
+        chunks.append(chunk)
+    assert has_marks(b"".join(chunks), 1400)
+
+
+def test_snapshot_has_the_commits_that_an_older_read_keeps_out_of_the_file(stopping):
+    list(stopping.snapshot()())
+    [path] = Path(stopping.scratch_dir).glob("*.db")
+    with closing(apsw.Connection(str(path))) as reader:
+        reader.execute("BEGIN; SELECT count(*) FROM t").fetchall()
+        execute(stopping, "UPDATE t SET mark = 2")
+        assert has_marks(b"".join(stopping.snapshot()()), 2800)
