@@ -137,3 +137,16 @@ def test_a_member_with_other_code_gets_a_snapshot_only_if_it_has_to(has_other_co
     cluster.world.run_until(lambda: cluster.applied(follower), what="the follower has caught up")
     assert follower.replica.statistics.snapshots.installed == gets_snapshot
     assert not gets_snapshot or history_entries(follower) == 0
+
+
+@pytest.mark.parametrize("has_space", [True, False])
+def test_tail_of_the_log_grows_with_the_snapshot_if_the_disk_has_room(monkeypatch, has_space):
+    monkeypatch.setattr(retention, "SPARE_SNAPSHOTS", 2 if has_space else 10**18)
+    cluster = Cluster(1, members=1, log_keep_entries=2, snapshot_every_entries=5)
+    client, node = cluster.client(), cluster.nodes[1]
+    cluster.wait(client.propose(b"x" * 60_000))
+    for _ in range(400):
+        cluster.write(client)
+    request(cluster, node)
+    store = node.replica.store
+    assert store.last_index() - store.first_index() in (range(50, 300) if has_space else range(5))

@@ -5,6 +5,7 @@ from itertools import count
 
 import pytest
 
+from octopii.replica.disk.tasks import run_at_once
 from octopii.replica.snapshot.snapshot_transfer import SnapshotReceiver, SnapshotSender
 from octopii.wire import peer_messages
 from octopii.wire.peers import NodeMessage
@@ -145,3 +146,45 @@ def test_a_transfer_without_any_reply_fails() -> None:
     assert transfer.sender.peers == [2]
     transfer.pass_time(20.0)
     assert not transfer.sender.peers
+
+
+def with_slow_disk():
+    """Return a transfer whose payload has arrived, and the follower's tasks, none of which has run."""
+    transfer, tasks = Transfer(), []
+    transfer.follower.node.directory.snapshots.run_task = lambda *task: tasks.append(task)
+    transfer.deliver()
+    return transfer, tasks
+
+
+def test_receiver_records_a_snapshot_only_after_the_tasks_that_sync_it():
+    transfer, tasks = with_slow_disk()
+    for _ in ("the file", "the directory"):
+        transfer.pass_time(10)  # the leader repeats its offer
+        transfer.deliver()
+        assert transfer.follower.node.directory.snapshots.newest is None
+        [task] = tasks
+        tasks.clear()
+        run_at_once(*task)
+    assert transfer.follower.node.directory.snapshots.newest == transfer.manifest
+
+
+@pytest.mark.parametrize("earlier_syncs", [0, 1])
+def test_receiver_refuses_a_snapshot_whose_sync_fails(earlier_syncs):
+    transfer, tasks = with_slow_disk()
+    for _ in range(earlier_syncs):
+        run_at_once(*tasks.pop())
+    _, on_done = tasks.pop()
+    on_done(OSError("bad sector"))
+    transfer.collect()
+    assert transfer.back[-1] == peer_messages.SnapshotRefused("bad sector")
+    assert transfer.follower.node.directory.snapshots.newest is None
+
+
+def test_receiver_ignores_the_sync_of_an_abandoned_snapshot():
+    transfer, tasks = with_slow_disk()
+    transfer.receiver.close()
+    for task in tasks:
+        run_at_once(*task)
+    transfer.collect()
+    assert not transfer.back
+    assert transfer.follower.node.directory.snapshots.newest is None

@@ -11,6 +11,7 @@ from octopii.raft import ConfState
 from octopii.replica.apply.members import Members
 from octopii.replica.apply.work import SnapshotFailed, SnapshotManifest
 from octopii.replica.disk.snapshots import IncomingSnapshot
+from octopii.replica.disk.tasks import run_at_once
 from octopii.sim.filesystem import DiskOperation, MemoryFileSystem, PowerLoss, Survives, survive_all, survive_none
 from octopii.wire import requests
 from octopii.wire.entries import ReplicatedTime
@@ -401,9 +402,12 @@ def test_a_snapshot_received_at_the_index_of_an_own_one_does_not_touch_its_file(
     data = payload.read(0, own.size) + b"other"
     payload.close()
     theirs = msgspec.structs.replace(own, size=len(data), checksum=xxhash.xxh3_64_intdigest(data))
+    store.run_task = run_at_once
     incoming = store.receive(theirs)
     assert incoming.add(0, data)
+    incoming.sync(lambda _: None)
     assert incoming.finish()
+    store.sync_directory()
     node.crash(survives)
     node.start()
     assert node.replica.directory.snapshots.newest == own
@@ -429,8 +433,10 @@ def test_of_two_snapshots_at_one_index_the_recorded_one_stays() -> None:
         assert newest is not None
         data = b"other %d" % number
         theirs = msgspec.structs.replace(newest, size=len(data), checksum=xxhash.xxh3_64_intdigest(data))
+        store.run_task = run_at_once
         incoming = store.receive(theirs)
         incoming.add(0, data)
+        incoming.sync(lambda _: None)
         assert incoming.finish()
         store.record(theirs)
         store.prune(theirs, [], frozenset())
@@ -453,11 +459,13 @@ def test_chunks_of_another_snapshot_are_not_mixed_in() -> None:
         size=6,
         checksum=xxhash.xxh3_64_intdigest(b"abcdef"),
     )
-    incoming = IncomingSnapshot(vfs, "/node", ("/node/incoming", "/node/whole"), manifest, sync_bytes=1 << 20)
+    incoming = IncomingSnapshot(vfs, ("/node/incoming", "/node/whole"), manifest, run_at_once, sync_bytes=1 << 20)
     assert incoming.add(0, b"abc")
     assert incoming.add(3, b"DEF")
     assert incoming.complete
+    incoming.sync(lambda _: None)
     assert not incoming.finish()
+    incoming.abandon()
     assert vfs.list_directory("/node") == []
 
 

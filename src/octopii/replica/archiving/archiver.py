@@ -7,11 +7,12 @@ from functools import partial
 
 from octopii.base.network import is_wildcard
 from octopii.replica.archiving import tasks
-from octopii.replica.archiving.lanes import Lane, RunTask
+from octopii.replica.archiving.lanes import Lane
 from octopii.replica.archiving.layout import Generation, Store
 from octopii.replica.archiving.uploader import GAP, SURVEY_SECONDS, Destination, Phase, Uploader
 from octopii.replica.core.group import Core
 from octopii.replica.deploy.standby import Standby
+from octopii.replica.disk.tasks import RunTask
 from octopii.replica.disk.times import to_milliseconds
 from octopii.replica.snapshot.group import SnapshotGroup
 

@@ -2,14 +2,12 @@
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, TypeAlias, TypeVar
+from typing import TypeVar
 
 from octopii.replica.core.local_node import LocalClock
+from octopii.replica.disk.tasks import RunTask
 
 T = TypeVar("T")
-
-RunTask: TypeAlias = Callable[[Callable[[], Any], Callable[[Any], None]], None]
-"""Calls the first function on another thread, then the second on the replica's, with the result or the exception."""
 
 FIRST_RETRY_SECONDS = 0.5
 """Seconds to wait after a failure. Doubles with each further one, up to the lane's maximum."""

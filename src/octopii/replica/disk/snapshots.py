@@ -32,6 +32,7 @@ from octopii.raft import Snapshot, SnapshotMetadata, SnapshotTemporarilyUnavaila
 from octopii.replica.apply.sessions import encode_session
 from octopii.replica.apply.work import CapturedSnapshot, SnapshotFailed, SnapshotManifest, SnapshotWritten
 from octopii.replica.disk.storage import SCAN_BYTES, last_record
+from octopii.replica.disk.tasks import RunTask, run_at_once
 from octopii.walrus import Log
 from octopii.walrus.filesystem import File, FileSystem
 from octopii.wire.entries import Buffer, checked_decode
@@ -168,6 +169,8 @@ class SnapshotStore:
         self._directory = directory
         self._writing = ""  # the path of an unfinished payload
         self._is_abandoned = False
+        self.run_task: RunTask = run_at_once
+        """Runs the syncs and deletions for which the replica's thread must not wait."""
         self.keep_free_bytes: int = 0
         """A snapshot is given up before it leaves less free space than this, so that the log can still be written."""
         self.newest: SnapshotManifest | None = last_record(log, self._topic, decode_manifest)
@@ -213,11 +216,26 @@ class SnapshotStore:
         offsets = (each.offset + 1 for each in self._recorded.values() if each.manifest.index == index)
         return self._log.next_offset(self._topic) - max(offsets, default=self._log.first_offset(self._topic))
 
-    def _remove(self, names: list[str]) -> None:
-        for name in names:
-            self._vfs.remove(self._path(name))
-        if names:
-            self._vfs.sync_directory(self._directory)
+    def _remove(self, names: list[str], *, needs_space: bool = False) -> None:
+        """Delete files. A file system frees their blocks at the last close, so a task can do that slow part."""
+        if not names:
+            return
+        files = contextlib.ExitStack()
+        files.callback(self.sync_directory)
+        for path in map(self._path, names):
+            with contextlib.suppress(OSError):  # then the removal frees them
+                files.callback(self._vfs.open(path, writable=False).close)
+            self._vfs.remove(path)
+        run = run_at_once if needs_space else self.run_task
+        run(files.close, lambda _: None)  # if a crash brings a file back, it is deleted again
+
+    def sync_directory(self) -> None:
+        """Make the names of the files durable. Any thread may call this."""
+        self._vfs.sync_directory(self._directory)
+
+    def has_payload(self, manifest: SnapshotManifest) -> bool:
+        """Whether the file of a snapshot exists."""
+        return self._vfs.exists(self._path(manifest.file_name))
 
     def _path(self, name: str) -> str:
         return f"{self._directory}/{name}"
@@ -282,7 +300,7 @@ class SnapshotStore:
             self._check_wanted()
             self._vfs.rename(temporary, self._path(manifest.file_name))
             self._writing = ""
-            self._vfs.sync_directory(self._directory)
+            self.sync_directory()
         except (Exception, SystemExit, KeyboardInterrupt) as error:  # noqa: BLE001  (user code or the disk)
             self._remove_unfinished()
             return SnapshotFailed(f"{temporary} could not be written: {type(error).__name__}: {error}")
@@ -314,19 +332,29 @@ class SnapshotStore:
         self.newest = manifest
         self._note(manifest, offset)
 
-    def prune(self, manifest: SnapshotManifest, kept: list[SnapshotManifest], in_use: frozenset[str]) -> None:
-        """Delete the snapshots that a durable one has replaced, except `kept` ones and files that are being sent."""
+    def prune(
+        self,
+        manifest: SnapshotManifest,
+        kept: list[SnapshotManifest],
+        in_use: frozenset[str],
+        *,
+        needs_space: bool = False,
+    ) -> None:
+        """Delete the snapshots that a durable one has replaced, except `kept` ones and files that are being sent.
+
+        Only with `needs_space` is their disk space free when this returns.
+        """
         spared, offset = {each.file_name for each in (*kept, manifest)}, self._recorded[manifest.file_name].offset
         self._recorded = {name: each for name, each in self._recorded.items() if name in spared or each.offset > offset}
         self._log.trim(self._topic, min(each.offset for each in self._recorded.values()))
         found = map(_PAYLOAD_NAME.fullmatch, self._vfs.list_directory(self._directory))
         names = [match[0] for match in found if match is not None and match[1] <= manifest.file_name_prefix]
-        self._remove([name for name in names if name not in spared and name not in in_use])
+        self._remove([name for name in names if name not in spared and name not in in_use], needs_space=needs_space)
 
     def discard(self, manifest: SnapshotManifest) -> None:
         """Delete a payload whose manifest will not be recorded. A newer snapshot may already have deleted it."""
         name = manifest.file_name
-        if (self.newest is None or self.newest.file_name != name) and self._vfs.exists(self._path(name)):
+        if (self.newest is None or self.newest.file_name != name) and self.has_payload(manifest):
             self._remove([name])
 
     def forget(self) -> None:
@@ -372,7 +400,7 @@ class SnapshotStore:
         """Create the file for a payload that another node sends."""
         name = manifest.file_name
         paths = self._path(_INCOMING_PREFIX + name), self._path(name)
-        return IncomingSnapshot(self._vfs, self._directory, paths, manifest, sync_bytes=self._sync_bytes)
+        return IncomingSnapshot(self._vfs, paths, manifest, self.run_task, sync_bytes=self._sync_bytes)
 
 
 class SnapshotPayload:
@@ -396,17 +424,20 @@ class SnapshotPayload:
 
 
 class IncomingSnapshot:
-    """A payload that is being received. Chunks arrive in order; `finish` makes it durable under its final name."""
+    """A payload that is being received. Chunks arrive in order; once they are synced, `finish` names it."""
 
     def __init__(
-        self, vfs: FileSystem, directory: str, paths: tuple[str, str], manifest: SnapshotManifest, *, sync_bytes: int
+        self, vfs: FileSystem, paths: tuple[str, str], manifest: SnapshotManifest, run_task: RunTask, *, sync_bytes: int
     ) -> None:
         self._vfs = vfs
-        self._directory = directory
+        self._run_task = run_task
+        self._sync_bytes = sync_bytes
+        self._synced = -1  # even an empty file needs a sync
+        self.is_syncing: bool = False
         self._path, self._final_path = paths
         self.manifest = manifest
         self._file = vfs.open(self._path, create=True)
-        self._payload = PayloadWriter(self._file, sync_bytes=sync_bytes)
+        self._payload = PayloadWriter(self._file, sync_bytes=MAX_PAYLOAD_BYTES)
 
     @property
     def position(self) -> int:
@@ -425,19 +456,39 @@ class IncomingSnapshot:
         self._payload.write(data)
         return True
 
+    @property
+    def needs_sync(self) -> bool:
+        """Whether enough bytes have arrived since the last sync, or the last ones."""
+        return self.position - self._synced >= (1 if self.complete else self._sync_bytes)
+
+    def sync(self, on_done: Callable[[Exception | None], None]) -> None:
+        """Let a task sync what has arrived. Further chunks may be added meanwhile."""
+        position = self.position
+
+        def run() -> None:
+            with contextlib.closing(self._vfs.open(self._path)) as file:  # `abandon` may close the other handle
+                file.datasync()
+
+        def end(error: Exception | None) -> None:
+            self.is_syncing = False
+            if error is None:
+                self._synced = position
+            on_done(error)
+
+        self.is_syncing = True
+        self._run_task(run, end)
+
     def finish(self) -> bool:
-        """Sync the payload and give it its final name. If its checksum is wrong, delete it and return False."""
+        """Give the payload its final name; False if its checksum is wrong. The caller syncs the directory."""
+        assert not self.needs_sync
         if self._payload.checksum != self.manifest.checksum:
-            self.abandon()
             return False
-        self._file.datasync()
         self._file.close()
         self._vfs.rename(self._path, self._final_path)
-        self._vfs.sync_directory(self._directory)
         return True
 
     def abandon(self) -> None:
         """Delete what has arrived."""
-        self._file.close()
         if self._vfs.exists(self._path):
             self._vfs.remove(self._path)
+        self._run_task(self._file.close, lambda _: None)

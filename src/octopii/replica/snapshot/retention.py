@@ -31,6 +31,9 @@ MIN_KEEP_ENTRIES = 10_000
 MAX_HISTORY_SNAPSHOTS = 1000
 """Snapshots that the history may span. Their files are deleted, but each start reads their manifests."""
 
+TAIL_PART = 0.25
+"""The kept entries may have this part of the snapshot's size, so that a member that lags need not load all of it."""
+
 SPARE_SNAPSHOTS = 2
 """The disk needs space for this many further snapshots: the next one, and one from the leader."""
 
@@ -53,7 +56,14 @@ class Retention:
         has_space = self._has_space(manifest)
         starts = self._choose(manifest) if is_wanted and has_space else []
         keep = 0 if self._node.directory.disk_space.is_low else self._node.config.log_keep_entries
-        self._trim(manifest, starts, self._backlog(has_space), keep)
+        if has_space and keep and keep >= MIN_KEEP_ENTRIES:
+            keep = max(keep, self._count_tail(manifest))
+        self._trim(manifest, starts, self._backlog(has_space), keep, needs_space=not has_space)
+
+    def _count_tail(self, manifest: SnapshotManifest) -> int:
+        """Return how many entries of the average size fit into `TAIL_PART` of a snapshot."""
+        store = self._node.directory.store
+        return int(TAIL_PART * manifest.size / max(1, store.size_from(store.last_index())))
 
     def release(self, *, keeps_backlog: bool = False) -> bool:
         """Delete the history and the kept entries, which may hold deleted data. Return False if there were none.
@@ -65,7 +75,7 @@ class Retention:
             return False
         if keeps_backlog and self._has_only_backlog:
             return False
-        self._trim(manifest, [], self._backlog(keeps_backlog), 0)
+        self._trim(manifest, [], self._backlog(keeps_backlog), 0, needs_space=True)
         return True
 
     def _has_space(self, manifest: SnapshotManifest) -> bool:
@@ -104,7 +114,9 @@ class Retention:
         ]
         return sorted({oldest, middle, previous, *of_other_code[-1:]})
 
-    def _trim(self, manifest: SnapshotManifest, starts: list[int], backlog: list[int], keep: int) -> None:
+    def _trim(
+        self, manifest: SnapshotManifest, starts: list[int], backlog: list[int], keep: int, *, needs_space: bool
+    ) -> None:
         directory, sending = self._node.directory, self._sender.lowest_index
         first = min(manifest.index, self._pipeline.applied_index) - keep + 1
         if sending is not None:
@@ -113,6 +125,6 @@ class Retention:
         directory.store.compact(
             min([first, *starts, *backlog])
         )  # the entry at a start has the term that a member needs
-        directory.snapshots.prune(manifest, kept, self._sender.files_in_use)
+        directory.snapshots.prune(manifest, kept, self._sender.files_in_use, needs_space=needs_space)
         self._untrimmed = manifest if starts or backlog or keep else None
         self._has_only_backlog = not (starts or keep)
