@@ -240,6 +240,9 @@ def test_a_call_that_hangs_on_the_leader_is_answered_by_another_node(tmp_path: P
 
 
 def test_follower_whose_ticks_are_rare_stays_connected(tmp_path, monkeypatch, caplog):
+    """It is never silent for two election timeouts, so it has to send a sign of life at each tick."""
+    caplog.set_level("DEBUG", "octopii")
+
     async def play():
         async with running(tmp_path, election_timeout=ELECTION_TIMEOUT, heartbeat_interval=HEARTBEAT) as cluster:
             leader = await cluster.leader()

@@ -6,9 +6,8 @@ import pytest
 
 from octopii import BlockingWorker, current_job, sql, task
 from octopii.backup.export import apply_entries
-from octopii.replica.disk.compatibility import items_of
 from octopii.store.snapshot import decode_snapshot
-from octopii.wire.entries import ActivateClusterVersion, NameProgram, SetHold, SwitchProgram
+from octopii.wire.entries import ActivateClusterVersion, NameProgram, SetHold, SwitchProgram, items_of
 from tests.releases.meter import Meter
 from tests.releases.programs import ROUNDS
 from tests.releases.programs_1_3 import JobOrder, Switching

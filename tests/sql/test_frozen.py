@@ -37,15 +37,18 @@ def has_marks(snapshot, total):
 
 
 def test_snapshot_at_a_stop_makes_no_second_file(stopping):
+    """A few free pages do not prevent that."""
     counts = {len(list(Path(stopping.scratch_dir).glob("*.db"))) for _ in stopping.snapshot()()}
     assert counts == {1}
 
 
 def test_snapshot_at_a_stop_has_no_free_pages(stopping):
+    """They would have deleted rows in them. The header counts them."""
     assert b"".join(stopping.snapshot()())[36:40] == bytes(4)
 
 
 def test_snapshot_in_place_leaves_out_later_commits(stopping):
+    """No checkpoint changes the file while it is read."""
     chunks = []
     for chunk in stopping.snapshot()():
         execute(stopping, "UPDATE t SET mark = mark + 1")  # enough pages for a checkpoint
@@ -54,6 +57,7 @@ def test_snapshot_in_place_leaves_out_later_commits(stopping):
 
 
 def test_snapshot_has_the_commits_that_an_older_read_keeps_out_of_the_file(stopping):
+    """It then falls back on a copy."""
     list(stopping.snapshot()())
     [path] = Path(stopping.scratch_dir).glob("*.db")
     with closing(apsw.Connection(str(path))) as reader:

@@ -7,8 +7,7 @@ from octopii.raft import Entry
 from octopii.replica.apply.applier import Applier
 from octopii.replica.apply.receipts import Contradiction
 from octopii.replica.apply.write_digests import Judgement, differing_writes
-from octopii.replica.disk.compatibility import items_of
-from octopii.wire.entries import LeaderVerdict, Receipt
+from octopii.wire.entries import LeaderVerdict, Receipt, items_of
 
 
 def check_acknowledged(applier: Applier, later: Iterable[Entry]) -> bool:

@@ -34,6 +34,11 @@ def describe_rollout(replying: list[Node]) -> list[str]:
         for program, ids in running.items()
     ]
     lines += describe_package_differences(versions)
+    for precopy in filter(None, (node.get("deploy", {}).get("precopy") for node in replying)):
+        lines.append(
+            f"the state is being pre-copied for program {precopy['program']}: {precopy['phase']}, "
+            f"{precopy['bytes_to_send']:,} bytes to send, {precopy['entries_behind']:,} entries behind"
+        )
     if held_for not in (None, active):
         lines.append(f"commands wait while program {held_for} loads the state")
     waiting = [node for node in standbys if node["not_ready"] and node["failure"] is None]

@@ -22,6 +22,18 @@ def is_database(_state_machine: StateMachine) -> bool:
 
 
 @functools.singledispatch
+def is_plain_database(_state_machine: StateMachine) -> bool:
+    """Whether this is a database whose class keeps no state beside the rows."""
+    return False
+
+
+def has_methods_of(state_machine: StateMachine, base: type[StateMachine]) -> bool:
+    """Whether its class overrides none of the methods that change or save the state."""
+    cls = type(state_machine)
+    return all(getattr(cls, name) is getattr(base, name) for name in ("apply", "compact", "snapshot", "restore"))
+
+
+@functools.singledispatch
 def retire(_state_machine: StateMachine) -> None:
     """Free the files of a part, because a restore has replaced the object. Those that have files register here."""
 

@@ -28,9 +28,12 @@ EXIT_CANNOT_LOAD = 2
 KINDS = ("deploy", "rollback", "aborted deploy", "third program", "deploy of all at once")
 
 MOMENTS = {
+    "the loading": "is pre-copying the state",
+    "the catching up": "is pre-copying the latest commands",
     "the hold": "is holding commands until",
     "the switch": "is switching to program",
     "the handover": "it does not have the state of the active program",
+    "the release": "is ending the hold",
 }
 """The leader's log output at the steps of a switch."""
 
@@ -63,14 +66,16 @@ class Round:
 def rounds(rng: random.Random) -> Iterator[Round]:
     """Yield rounds without end: a deploy and a rollback with aimed kills, and then all kinds in random order."""
     deck, number = ["rollback", "deploy"], 0
+    moments = rng.sample(["the hold", "the switch"], 2)
     while True:
+        moments = moments or rng.sample([*MOMENTS, ""], len(MOMENTS) + 1)
         deck, number = deck or rng.sample(KINDS, len(KINDS)), number + 1
         yield Round(
             number=number,
             kind=deck.pop(),
             order=tuple(rng.sample((1, 2, 3), 3)),
             killed=frozenset(node_id for node_id in (1, 2, 3) if rng.random() < 0.4),
-            moment=rng.choice(["the hold", "the switch", *(["the handover", ""] if number > 2 else [])]),
+            moment=moments.pop(),
             victims=rng.choice(VICTIMS),
             delay=rng.choice((0.0, 0.0, 0.01, 0.05)) * rng.random(),
             returns_updated=rng.random() < 0.5,

@@ -15,13 +15,14 @@ from itertools import groupby
 from pathlib import Path
 
 from octopii import Client, OctopiiError, sql
+from octopii.replica.deploy.phases import Phase
 from tests.chaos.clients import STAYING
 from tests.chaos.cluster import complaints
 from tests.chaos.deploys.checks import REFUSED, UNKNOWN, Outcome, State, contradictions, differences, read_state
 from tests.chaos.deploys.customers import Customers
 from tests.chaos.deploys.hosts import OCTOPII, Hosts, Release
 from tests.chaos.deploys.rollouts import Operator, rounds
-from tests.chaos.deploys.shop import CREATE_TABLE
+from tests.chaos.deploys.shop import CREATE_BALLAST, CREATE_TABLE
 from tests.chaos.nemesis import RECOVERY_SECONDS
 from tests.chaos.run import show_logs
 from tests.chaos.store_clients import TTL, StoreClients
@@ -33,6 +34,9 @@ MIN_ROUNDS = 2
 
 ROUNDS_PER_EXPORT = 4
 """After one in this many rounds, the run notes a point in time to which it returns at the end."""
+
+LARGE_ROUND = 2
+"""From this round on, the database is large enough for a pre-copy."""
 
 SHOWN_PROBLEMS = 20
 
@@ -107,6 +111,9 @@ class Scenario:
         outcomes = await self._deploy(hosts, client)
         if self._report.problems:
             return
+        logs = "".join(hosts.log_path(node_id).read_text() for node_id in hosts.addresses)
+        self._report.events["holds after a pre-copy"] = logs.count(Phase.CAUGHT_UP.value)
+        self._report.events["pre-copies that a node has given up"] = logs.count("gives up the pre-copy")
         state = await read_state(client)
         self._report.events["programs that have served"] = len(list(groupby(order[2] for order in state.orders)))
         self._add("the cluster", contradictions(state, outcomes))
@@ -159,6 +166,9 @@ class Scenario:
             await customers.wait_for_writes()
             for plan in rounds(random.Random(report.seed)):
                 self._say(f"round {plan.number}: {plan}")
+                if plan.number == LARGE_ROUND:
+                    async with sql.connect_async(client) as db:
+                        await db.execute(CREATE_BALLAST)
                 if plan.is_quiet:
                     customers.may_write.clear()
                 await operator.play(plan)

@@ -1,6 +1,7 @@
 """The program that is deployed: a typed class beside SQL, with a task. `hosts.py` edits it into releases.
 
 Every write stores the number of the release that has applied it, so a write that another release applies again shows.
+SQL shares that number among a few releases, because a pre-copy gives up if a statement has a different effect.
 """
 
 from octopii import CommandError, TypedStateMachine, command, migrates, query, sql, task
@@ -13,6 +14,11 @@ REJECTED_ONE_IN = 7
 """Each release rejects this share of the orders, and the next release rejects other orders."""
 
 CREATE_TABLE = "CREATE TABLE sale (position INTEGER PRIMARY KEY, name TEXT, release INTEGER, luck INTEGER)"
+CREATE_BALLAST = (
+    "CREATE TABLE ballast AS WITH n(i) AS (SELECT 1 UNION ALL SELECT 1 FROM n LIMIT 1500) SELECT zeroblob(3900) FROM n"
+)
+
+RELEASES_PER_FUNCTION = 8
 
 
 @task(name="receipt")
@@ -54,7 +60,7 @@ class Orders(TypedStateMachine, transactional=True):
 class Sales(sql.SqliteStateMachine):
     """A database whose statements can store the release."""
 
-    sql_functions = [sql.Function("deployed", lambda: RELEASE, arguments=0)]
+    sql_functions = [sql.Function("deployed", lambda: RELEASE // RELEASES_PER_FUNCTION, arguments=0)]
 
 
 class Shop(CompositeStateMachine):

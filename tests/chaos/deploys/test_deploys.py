@@ -32,6 +32,7 @@ def test_a_deploy_and_a_rollback_under_kills_lose_nothing():
     assert report.passed, text
     assert report.events["programs that have served"] == 3, text
     assert report.events["kills at the hold"] + report.events["kills at the switch"] > 0, text
+    assert report.events["holds after a pre-copy"] > 0, text
     assert report.events["restores of an earlier state"] == report.events["restores of the newest state"] == 1, text
 
 

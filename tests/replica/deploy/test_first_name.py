@@ -3,9 +3,8 @@
 import pytest
 
 from octopii.replica.deploy.naming import AWAITED_ELECTIONS, UNNAMED_ELECTIONS
-from octopii.replica.disk.compatibility import items_of
 from octopii.version import CLUSTER_VERSION
-from octopii.wire.entries import CommandBatch, NameProgram
+from octopii.wire.entries import CommandBatch, NameProgram, items_of
 from tests.replica.clusters import Cluster
 from tests.replica.deploy.rollouts import Shop, active, is_ready, listed, order, remove, restart, start, states
 from tests.replica.deploys import halted, running, warnings

@@ -141,6 +141,7 @@ def test_a_member_with_other_code_gets_a_snapshot_only_if_it_has_to(has_other_co
 
 @pytest.mark.parametrize("has_space", [True, False])
 def test_tail_of_the_log_grows_with_the_snapshot_if_the_disk_has_room(monkeypatch, has_space):
+    """It has far more than `log_keep_entries`, but is not the whole log."""
     monkeypatch.setattr(retention, "SPARE_SNAPSHOTS", 2 if has_space else 10**18)
     cluster = Cluster(1, members=1, log_keep_entries=2, snapshot_every_entries=5)
     client, node = cluster.client(), cluster.nodes[1]

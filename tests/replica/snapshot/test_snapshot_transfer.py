@@ -157,6 +157,7 @@ def with_slow_disk():
 
 
 def test_receiver_records_a_snapshot_only_after_the_tasks_that_sync_it():
+    """A repeated offer neither skips a sync nor starts a second one."""
     transfer, tasks = with_slow_disk()
     for _ in ("the file", "the directory"):
         transfer.pass_time(10)  # the leader repeats its offer
@@ -170,6 +171,7 @@ def test_receiver_records_a_snapshot_only_after_the_tasks_that_sync_it():
 
 @pytest.mark.parametrize("earlier_syncs", [0, 1])
 def test_receiver_refuses_a_snapshot_whose_sync_fails(earlier_syncs):
+    """That holds for the file and for the directory."""
     transfer, tasks = with_slow_disk()
     for _ in range(earlier_syncs):
         run_at_once(*tasks.pop())
@@ -181,6 +183,7 @@ def test_receiver_refuses_a_snapshot_whose_sync_fails(earlier_syncs):
 
 
 def test_receiver_ignores_the_sync_of_an_abandoned_snapshot():
+    """The late result of its task leads to no reply."""
     transfer, tasks = with_slow_disk()
     transfer.receiver.close()
     for task in tasks:

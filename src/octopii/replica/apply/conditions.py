@@ -9,6 +9,7 @@ A typed result with records or enums is kept with the shape of its type, because
 import msgspec
 
 from octopii.program import RunningProgram
+from octopii.replica.apply.tape import Tape
 from octopii.store.built_in import BuiltInState
 from octopii.store.idempotency import IdempotencyTable, KeyRecord
 from octopii.version import KEY_EXPIRY_VERSION
@@ -56,13 +57,29 @@ def _check_key(
     return [result] * len(batch.commands)
 
 
+def shape_to_keep(program: RunningProgram, command: bytes, result: CommandResult) -> bytes | None:
+    """Return the shape of a result. A call that was refused, or has missed its class, gets None: its key is unused."""
+    if type(result) is bytes:
+        return program.result_shape(command)
+    has_missed = type(result) is CommandErrorResult and program.is_wrong_prefix(result.text)
+    return None if has_missed or program.refusal(command) is not None else b""
+
+
 def keep_result(
-    batch: BatchWithConditions, table: IdempotencyTable, now_ns: int, program: RunningProgram, result: CommandResult
+    batch: BatchWithConditions,
+    table: IdempotencyTable,
+    now_ns: int,
+    program: RunningProgram,
+    result: CommandResult,
+    tape: Tape | None,
 ) -> None:
-    """Record the key of a batch that has run. A call that was refused, or has missed its class, leaves it unused."""
-    if type(result) is CommandErrorResult and program.is_wrong_prefix(result.text):
+    """Record the key of a batch that has run."""
+    if (key := batch.key) is None:
         return
-    if (key := batch.key) is not None and (type(result) is bytes or program.refusal(batch.commands[0]) is None):
+    shape = shape_to_keep(program, batch.commands[0], result)
+    if tape is not None:
+        shape = tape.shape(shape)
+    if shape is not None:
         is_rejection = type(result) is not bytes
-        kept = _encode((result, b"" if is_rejection else program.result_shape(batch.commands[0])))
+        kept = _encode((result, shape))
         table.add(KeyRecord(now_ns + key.ttl_ns, key.id, key.command_hash, key.request_hash, is_rejection, kept))

@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from octopii.wire.entries import NameProgram, RenameProgram, SetHold, SwitchProgram
+from octopii.wire.entries import NameProgram, RenameProgram, SetHold, SetPrecopy, SwitchProgram
 
 
 class ActiveProgram(msgspec.Struct, array_like=True, frozen=True):
@@ -26,6 +26,18 @@ class ActiveProgram(msgspec.Struct, array_like=True, frozen=True):
     since: int = 0
     held_at: int = 0
     held_for: str = ""
+
+
+class Precopy(msgspec.Struct, array_like=True, frozen=True):
+    """Replicated too: after entry `began_at`, the leader of `term` logs the effects of commands for `program`.
+
+    The end of a hold sets `term` to 0. `attempts` counts the pre-copies in a row for this program.
+    """
+
+    program: str = ""
+    began_at: int = 0
+    term: int = 0
+    attempts: int = 0
 
 
 class LocalProgram(msgspec.Struct, frozen=True):
@@ -62,8 +74,10 @@ class Standing(msgspec.Struct, frozen=True):
       The first is 1 if the replica has no true state at all, as after it has dropped it.
     - `has_replayed` says that it has run the missed commands with its own program: all, and no cancelled one.
     - `is_inherited` says that the state contains no command that this process has run before a program was named.
-    - `follows_missed` says that it has crossed the last switch after commands that were cancelled, or vouched for.
+    - `follows_missed` says that it has crossed the last switch after cancelled, vouched for or pre-copied commands.
     - `hashes` are those of the typed fields after this program has loaded the snapshot of another.
+    - `is_following` says that a pre-copy keeps a part of the state up to date. That counts as no true state at all.
+    - `copied_at` is the hold at which a pre-copy has completed the state; 0 if the state is that of a snapshot.
     """
 
     active: ActiveProgram = ActiveProgram()
@@ -74,6 +88,18 @@ class Standing(msgspec.Struct, frozen=True):
     is_inherited: bool = False
     follows_missed: bool = False
     hashes: dict[str, int] = {}
+    precopy: Precopy = Precopy()
+    is_following: bool = False
+    copied_at: int = 0
+
+    def has_effects(self, term: int) -> bool:
+        """Whether the leader logs the effects of the next entry, which has this term."""
+        return self.precopy.term == term and not self.active.held_at
+
+    @property
+    def needs_snapshot(self) -> bool:
+        """Whether the replica has missed commands, and no pre-copy makes up for them."""
+        return bool(self.first_missed) and not self.is_following
 
     @property
     def is_outdated(self) -> bool:
@@ -97,6 +123,8 @@ class ProgramGate:
         """It is replaced, never changed: the node's thread reads it."""
         self.is_open: bool = True
         """Whether commands run without a call of `admits`."""
+        self.follows_until: int = 0
+        """Outside a node: the entry up to which the effects of a pre-copy take the place of commands."""
 
     def _update(self, standing: Standing) -> None:
         has_state = self._is_own(standing.active.name) and not standing.first_missed
@@ -129,12 +157,16 @@ class ProgramGate:
         before = self.standing
         is_replayed = is_replayed and (before.has_replayed or not before.first_missed)
         first = before.first_missed or index
-        self._update(replace(before, first_missed=first, last_missed=index, has_replayed=is_replayed))
+        self._update(
+            replace(before, first_missed=first, last_missed=index, has_replayed=is_replayed, is_following=False)
+        )
 
     def admits(self, index: int) -> bool:
         """Whether a command or a compaction in this entry runs, although the gate is not open."""
         if self.standing.active.held_at:
             return False
+        if self.standing.is_following:  # such an entry is only applied together with its effects
+            return True
         if self.local is None:
             return not any(index in entries for entries in self._cancelled)
         self._miss(index, is_replayed=self._replays(index))
@@ -158,11 +190,15 @@ class ProgramGate:
             return
         elif isinstance(item, SetHold):
             active = replace(active, held_at=index if item.program else 0, held_for=item.program)
-            self._update(replace(self.standing, active=active))
+            precopy = self.standing.precopy
+            if item.program != precopy.program:
+                precopy = replace(precopy, term=0)
+            self._update(replace(self.standing, active=active, precopy=precopy))
         elif item.term == term:
             keeps_state = self._may_cross(item)
             if keeps_state:
-                self.standing = Standing(is_inherited=True, follows_missed=bool(self.standing.first_missed))
+                follows_missed = bool(self.standing.first_missed or self.standing.copied_at)
+                self.standing = Standing(is_inherited=True, follows_missed=follows_missed)
             self._activate(ActiveProgram(item.program, index, index, item.program), keeps_state=keeps_state)
             if last_command > item.base:
                 self._update(replace(self.standing, has_replayed=False))
@@ -174,10 +210,10 @@ class ProgramGate:
         if item.source:
             return item.source == local.node_id and standing.has_replayed
         is_complete = not standing.first_missed or (standing.first_missed > item.base and not standing.has_replayed)
-        return is_complete and standing.hashes == item.hashes
+        return is_complete and standing.copied_at <= item.base and standing.hashes == item.hashes
 
     def _activate(self, active: ActiveProgram, *, keeps_state: bool) -> None:
-        self._update(replace(self.standing, active=active))
+        self._update(replace(self.standing, active=active, precopy=Precopy()))
         if not keeps_state:
             self._miss(active.since, is_replayed=self._replays(active.since))
 
@@ -211,3 +247,35 @@ class ProgramGate:
         for missed in (1, index + 1):
             self._miss(missed, is_replayed=self._replays(index) and may_vouch)
         self.on_dropped()  # `_miss` keeps a first missed entry that is already known
+
+    # --- a pre-copy; see `precopy.py` ---------------------------------------------------------------------------------
+
+    def set_precopy(self, item: SetPrecopy, index: int, term: int) -> None:
+        """Begin or end a pre-copy, unless the item was decided in another situation."""
+        before = self.standing.precopy
+        if (item.since, item.replaces) == (self.standing.active.since, before.began_at):
+            attempts = before.attempts + 1 if item.program == before.program else 1
+            self.use_precopy(Precopy(item.program, index, term, attempts) if item.program else Precopy())
+
+    def use_precopy(self, precopy: Precopy) -> None:
+        """Continue with the pre-copy of a snapshot or an entry."""
+        self._update(replace(self.standing, precopy=precopy))
+
+    def may_follow(self, index: int, term: int) -> bool:
+        """Whether the effects of the next entry are logged for this program, and it has all earlier ones."""
+        standing = self.standing
+        if not standing.has_effects(term) or standing.needs_snapshot:
+            return False
+        if self.local is None:
+            return index <= self.follows_until
+        # An operator accepts a replay when nothing else gives the state, so that must not depend on the effects.
+        return self.local.runs(standing.precopy.program) and not (standing.has_state or self._replays(index))
+
+    def on_following(self, index: int) -> None:
+        """The effects up to this entry are about to be applied."""
+        self._update(replace(self.standing, first_missed=1, last_missed=index, is_following=True))
+
+    def on_copied(self, index: int) -> None:
+        """The hold in this entry has completed the state, which is now as true as that of a snapshot."""
+        active, precopy = self.standing.active, self.standing.precopy
+        self._update(Standing(active, is_inherited=True, hashes=self._field_hashes(), precopy=precopy, copied_at=index))

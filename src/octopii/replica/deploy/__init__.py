@@ -10,7 +10,8 @@ command of its predecessor: it inherits a snapshot. `apply/gate.py` enforces tha
    Its snapshots are those of the active program (`fetch.py`), so it can always be restarted with that. If it wins an
    election, it hands over.
 3. **Hold.** When a majority of the voters runs the same other program, the leader holds the commands. Queries, keys and
-   locks go on. The standbys load a snapshot that has all commands.
+   locks go on. The standbys load a snapshot that has all commands. If databases, keys or jobs are large, a *pre-copy*
+   comes first (`phases.py`, `apply/precopy.py`), and the standbys then only load the classes.
 4. **Switch.** When a majority has loaded it with the same result, the leader logs the switch, and hands over. The first
    leader with the new program ends the hold. If the standbys fail, the old leader ends it instead.
 5. **No active voter.** A standby that leads can switch too, if a majority has a state with every command that any

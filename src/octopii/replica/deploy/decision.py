@@ -6,9 +6,10 @@ from collections.abc import Iterable, Mapping
 import msgspec
 
 from octopii.program import ProgramName
-from octopii.replica.apply.gate import ActiveProgram
+from octopii.replica.apply.gate import ActiveProgram, Precopy
 from octopii.replica.apply.write_digests import MAX_NAMED_FIELDS, field_names
-from octopii.wire.entries import NameProgram, RenameProgram, SetHold, SwitchProgram
+from octopii.replica.deploy.phases import Phase
+from octopii.wire.entries import NameProgram, RenameProgram, SetHold, SetPrecopy, SwitchProgram
 from octopii.wire.peer_messages import DeployStatus
 
 
@@ -41,6 +42,10 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the standbys have had enough time to load the state."""
     awaits_absent: bool = True
     """False once the leader has waited long enough for absent members."""
+    precopy: Precopy = Precopy()
+    phase: Phase | None = None
+    """That of the pre-copy for the `next_program`; None without one, and during a hold."""
+    is_taking_snapshot: bool = False
 
 
 class HandOver(msgspec.Struct, frozen=True):
@@ -60,7 +65,7 @@ class NoState(msgspec.Struct, frozen=True):
     """No voter has the state, so the cluster waits for an operator."""
 
 
-Decision = NameProgram | SetHold | SwitchProgram | HandOver | GiveUp | NoState | None
+Decision = NameProgram | SetPrecopy | SetHold | SwitchProgram | HandOver | GiveUp | NoState | None
 
 
 def majority_program(reports: Mapping[int, DeployStatus], voters: frozenset[int]) -> str:
@@ -100,12 +105,24 @@ def _rename(facts: Facts) -> RenameProgram | None:
     return RenameProgram(str(renamed), active.name) if same >= facts.members else None
 
 
-def _decide_as_active(facts: Facts) -> Decision:
-    active = facts.active
+def next_program(facts: Facts) -> str:
+    """Return the program to switch to, because most voters have loaded the state with it; empty if there is none."""
     loaded = {member: each for member, each in facts.reports.items() if each.has_loaded}
     program = majority_program(loaded, facts.voters) if facts.may_hold else ""
-    if program == active.name:
-        program = ""
+    return "" if program == facts.active.name else program
+
+
+def _decide_as_active(facts: Facts) -> Decision:
+    active, precopy, program = facts.active, facts.precopy, next_program(facts)
+    if facts.phase is Phase.DUE:
+        return SetPrecopy(active.since, precopy.began_at, program)
+    if facts.phase in (Phase.LOADING, Phase.CATCHING_UP):
+        return None
+    if facts.phase is not None and precopy.term == facts.term and facts.is_taking_snapshot:
+        return None  # the hold would take a second snapshot of the classes beside it
+    if facts.phase is None and precopy.program and facts.is_late:
+        # The standbys have not come back, or wait in vain for the last record.
+        return SetPrecopy(active.since, precopy.began_at, "")
     if program != active.held_for:
         return SetHold(active.since, active.held_at, program) if facts.may_release else None
     return _switch(facts, program, base=active.held_at) if program else None

@@ -2,6 +2,7 @@
 
 to serve     It runs the active program, but has missed commands.
 to prepare   Commands are held for its program, or a leader with its program is about to switch.
+to follow    The leader has begun a pre-copy for its program. One snapshot has to do.
 to try       It has to show that its program can load the state. The snapshot of its own clean stop will do,
              unless the program cannot load that one (`fallback.py`).
 to trim      Its log has become long. It keeps this snapshot without loading it, because it may be unable to.
@@ -10,7 +11,7 @@ A loaded state is of no use once an active leader has applied a later command: a
 The standby frees such a state before it reports `has_loaded`, because commands would otherwise wait for that.
 """
 
-from octopii.replica.apply.work import DropWork, SnapshotManifest
+from octopii.replica.apply.work import DropWork, RestoreResult, SnapshotManifest
 from octopii.replica.cluster.catch_up import CatchUp
 from octopii.replica.core.group import Core
 from octopii.replica.deploy.fallback import StateFallback
@@ -37,6 +38,10 @@ class SnapshotFetcher:
         """Whether this program has loaded a recent snapshot, and the node has caught up with the log."""
         self.load_seconds: float = 0.0
         """The longest time that loading a snapshot has taken."""
+        self.ahead_bytes: int = 0
+        """This attribute and the next two are those of `DeployStatus`."""
+        self.rest_bytes: int = 0
+        self.failed_precopy: int = 0
 
     def accepts_snapshot(self, index: int) -> bool:
         """Whether a snapshot is useful although the log covers it."""
@@ -46,8 +51,11 @@ class SnapshotFetcher:
         """A snapshot is on disk."""
         self._durable = manifest
 
-    def on_restored(self, manifest: SnapshotManifest) -> None:
+    def on_restored(self, result: RestoreResult) -> None:
         """A snapshot has replaced the state. Call this after the same method of the fallback."""
+        manifest = result.manifest
+        self.rest_bytes = manifest.size if result.rest_bytes is None else result.rest_bytes
+        self.ahead_bytes = manifest.size - self.rest_bytes
         self._is_recent = self._is_recent or manifest is not self._own
         self.has_loaded = self.has_loaded and self._fallback.skipped is None
         self._needed, self._lowest = 0, manifest.index + 1
@@ -66,8 +74,10 @@ class SnapshotFetcher:
             node.outbox.submit(DropWork())  # a repeated one does nothing
             return
         is_own_recent = self._standby.has_served or (self._was_stopped and self._own is not None)
-        if self._fallback.skipped is None and (not standing.first_missed or self._is_recent or is_own_recent):
+        if self._fallback.skipped is None and (not standing.needs_snapshot or self._is_recent or is_own_recent):
             self.has_loaded = True
+        if standing.needs_snapshot and self._lowest > standing.precopy.began_at:
+            self.failed_precopy = standing.precopy.began_at
         needed = self._needed_index(leader)
         needed = min(self._needed or needed, needed)  # under load, a moving goal would never be reached
         self._needed = needed and max(needed, self._lowest)
@@ -82,11 +92,18 @@ class SnapshotFetcher:
 
     def _needed_index(self, leader: DeployStatus | None) -> int:
         standing, local = self._standby.standing, self._node.directory.local_program
-        if leader is None or not standing.first_missed:
+        if leader is None or not standing.needs_snapshot:
             return 0
         if leader.is_standby:
             is_next = local.runs(leader.program) and not self._standby.runs_active
             return standing.first_missed if is_next and leader.covered > self._standby.covered else 0
+        precopy = standing.precopy
+        if (
+            precopy.term == self._node.raft.term
+            and local.runs(precopy.program)
+            and precopy.began_at > self.failed_precopy
+        ):
+            return precopy.began_at
         is_needed = self._standby.runs_active or local.runs(standing.active.held_for) or not self.has_loaded
         return standing.last_missed if is_needed else 0
 

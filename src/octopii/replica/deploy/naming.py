@@ -20,7 +20,7 @@ from octopii.replica.core.local_node import LocalNode
 from octopii.replica.deploy.decision import majority_program
 from octopii.replica.deploy.standby import Standby
 from octopii.replica.integrity.group import IntegrityGroup
-from octopii.version import DEPLOYS_VERSION, PACKAGES_VERSION
+from octopii.version import DEPLOYS_VERSION, PACKAGES_VERSION, PRECOPY_VERSION
 from octopii.wire.peer_messages import DeployStatus
 
 AWAITED_ELECTIONS = 4
@@ -81,6 +81,11 @@ class Naming:
     def may_rename(self) -> bool:
         """The same for a name with packages."""
         return self._upgrades.active_version >= PACKAGES_VERSION and self.may_name
+
+    @property
+    def may_precopy(self) -> bool:
+        """Whether all members can read the entries of a pre-copy."""
+        return self._upgrades.active_version >= PRECOPY_VERSION
 
     @property
     def excused(self) -> frozenset[int]:

@@ -16,6 +16,8 @@ from octopii.program import ProgramName
 from octopii.replica.core.local_node import LocalNode
 from octopii.replica.deploy.decision import majority_program
 from octopii.replica.deploy.standby import Standby
+from octopii.replica.deploy.switch import SwitchCoordinator
+from octopii.replica.snapshot.snapshot_transfer import SnapshotSender
 from octopii.wire.peer_messages import DeployStatus
 
 
@@ -57,9 +59,11 @@ class NotReady(msgspec.Struct, frozen=True):
 class DeployProgress:
     """Reads the state of a deploy. `reports` are those of this node and the connected members."""
 
-    def __init__(self, node: LocalNode, standby: Standby) -> None:
+    def __init__(self, node: LocalNode, standby: Standby, switch: SwitchCoordinator, sender: SnapshotSender) -> None:
         self._node = node
         self._standby = standby
+        self._switch = switch
+        self._sender = sender
         self._was_ready = False
 
     def step(self, reports: Mapping[int, DeployStatus]) -> None:
@@ -105,7 +109,7 @@ class DeployProgress:
         active, own = self._standby.standing.active, reports[self._node.config.node_id]
         if not self._standby.is_on:
             state = "active" if active.name else "unnamed"
-        elif own.program in (active.name, active.held_for):
+        elif own.program in (active.name, active.held_for, self._standby.standing.precopy.program):
             state = "preparing"
         else:
             state = "standby" if any(not each.is_standby for each in reports.values()) else "waiting"
@@ -116,4 +120,19 @@ class DeployProgress:
             "active_program": active.name or None,
             "active_since": active.since or None,
             "held_for": active.held_for or None,
+            "precopy": self._report_precopy(reports),
+        }
+
+    def _report_precopy(self, reports: Mapping[int, DeployStatus]) -> dict[str, object] | None:
+        precopy, phase = self._standby.standing.precopy, self._switch.phase
+        if phase is None or precopy.term != self._node.raft.term:
+            return None
+        standbys = {member: each for member, each in reports.items() if each.program == precopy.program}
+        transfers = filter(None, map(self._sender.find, standbys))
+        followed = min((each.followed for each in standbys.values()), default=0)
+        return {
+            "program": precopy.program,
+            "phase": phase.name.lower().replace("_", " "),
+            "bytes_to_send": sum(each.manifest.size - each.confirmed for each in transfers),
+            "entries_behind": max(0, self._standby.index - max(followed, precopy.began_at)),
         }

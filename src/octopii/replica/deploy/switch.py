@@ -1,16 +1,21 @@
 """Carries out the leader's decisions about the active program, one at a time."""
 
+from collections import deque
 from collections.abc import Callable, Mapping
 
+from msgspec.structs import replace
+
 from octopii.base.advice import removal_advice
+from octopii.replica.apply.work import ApplyResult, CutWork
 from octopii.replica.cluster.group import ClusterGroup
 from octopii.replica.core.group import Core
-from octopii.replica.deploy.decision import Decision, Facts, GiveUp, HandOver, NoState, decide
+from octopii.replica.deploy.decision import Decision, Facts, GiveUp, HandOver, NoState, decide, next_program
 from octopii.replica.deploy.naming import Naming
 from octopii.replica.deploy.packages import ActivePackages
+from octopii.replica.deploy.phases import MIN_AHEAD_BYTES, Phase, Progress, find_phase
 from octopii.replica.deploy.standby import Standby
 from octopii.replica.snapshot.group import SnapshotGroup
-from octopii.wire.entries import EntryItem, NameProgram, SetHold, SwitchProgram
+from octopii.wire.entries import EntryItem, NameProgram, SetHold, SetPrecopy, SwitchProgram
 from octopii.wire.peer_messages import DeployStatus
 
 HOLD_SECONDS = 10.0
@@ -18,6 +23,12 @@ HOLD_SECONDS = 10.0
 
 HOLD_LOADS = 3
 """They also get this many times as long as their slowest load so far has taken."""
+
+CUT_SECONDS = 0.1
+"""Minimum seconds between two records of a pre-copy."""
+
+RECENT_CUTS = 5
+"""The hold begins when the standbys are fewer than this many cuts behind."""
 
 PATIENCE_ELECTIONS = 4
 """Election timeouts for which a leader without the state waits for absent members, before it asks for an operator."""
@@ -40,16 +51,23 @@ class SwitchCoordinator:
         self._naming = naming
         self._packages = packages
         self._propose = propose
-        self._situation: object = None  # the term and the active program at the last step
+        self._situation: object = None  # the term, the active program and the pre-copy at the last step
         self._waits_since = self._repeat_at = 0.0
         self._failed: set[tuple[int, bytes]] = set()  # the processes that have taken part in a failed switch
         self._has_vouched = False  # for a state that only this process has
+        self._cut_at = 0.0
+        self._cuts = deque([0], RECENT_CUTS)  # the applied index at each
+        self.min_ahead_bytes: int = MIN_AHEAD_BYTES
+        """The simulator lowers it, because its states are small."""
+        self.phase: Phase | None = None
+        """See `Facts`. Only a leader knows it."""
         self.problem: str = ""
         """Why the deploy cannot go on, and what to do; empty if it can."""
 
     def on_leadership_change(self) -> None:
         """The next leader tries for itself."""
         self._failed, self.problem = set(), ""
+        self.phase = None
 
     def step(self, reports: Mapping[int, DeployStatus], *, is_new: bool) -> None:
         """As leader, decide and act. `reports` are those that `Facts` asks for."""
@@ -57,15 +75,52 @@ class SwitchCoordinator:
         assert node.leadership.is_leader
         if standby.term != node.raft.term or node.raft.conf_state.voters_outgoing:
             return
-        situation = node.raft.term, standby.standing.active
+        situation = node.raft.term, standby.standing.active, standby.standing.precopy
         if situation != self._situation:
             self._situation, self._waits_since, self._repeat_at = situation, now, now
         elif self._is_sending_state():
             self._waits_since = now
         if self._failed and not self._failed >= self._standby_processes(reports):
             self._failed = set()
+        if standby.standing.has_effects(node.raft.term) and now >= self._cut_at:
+            self._cut()
         if now >= self._repeat_at:
-            self._carry_out(decide(self._facts(reports, is_new=is_new)), reports)
+            facts = self._facts(reports, is_new=is_new)
+            before, self.phase = self.phase, self._find_phase(facts)
+            if before is Phase.LOADING and self.phase in (Phase.CATCHING_UP, Phase.CAUGHT_UP):
+                node.logger.info("is pre-copying the latest commands, now that the standbys have loaded a snapshot")
+            self._carry_out(decide(replace(facts, phase=self.phase)), reports)
+
+    def _cut(self) -> None:
+        node = self._node
+        self._cut_at = node.clock.now + CUT_SECONDS
+        self._cuts.append(self._standby.index)
+        node.outbox.submit(CutWork(node.raft.term, node.config.snapshot_chunk_bytes))
+
+    def log_effects(self, result: ApplyResult) -> None:
+        """Log what a pre-copy has recorded."""
+        if self._node.leadership.is_leader and result.term == self._node.raft.term:
+            for piece in result.effects:
+                self._propose(piece)
+
+    def _find_phase(self, facts: Facts) -> Phase | None:
+        program = next_program(facts)
+        if not program or facts.active.held_at or self._standby.is_on:
+            return None
+        progress = Progress(
+            program=program,
+            term=facts.term,
+            precopy=facts.precopy,
+            voters=len(facts.voters),
+            standbys=[
+                each for member, each in facts.reports.items() if member in facts.voters and each.program == program
+            ],
+            recent=self._cuts[0],
+            is_supported=self._naming.may_precopy,
+            is_late=facts.is_late,
+            min_ahead_bytes=self.min_ahead_bytes,
+        )
+        return find_phase(progress)
 
     def _is_sending_state(self) -> bool:
         sender, recently = self._snapshots.sender, self._node.clock.now - self._node.config.election_timeout
@@ -100,6 +155,8 @@ class SwitchCoordinator:
             may_release=is_saved or bool(self._snapshots.snapshotter.failure_reason),
             is_late=waited > patience,
             awaits_absent=waited <= PATIENCE_ELECTIONS * node.config.election_timeout,
+            precopy=standby.standing.precopy,
+            is_taking_snapshot=self._snapshots.snapshotter.is_running,
         )
 
     def _carry_out(self, decision: Decision, reports: Mapping[int, DeployStatus]) -> None:
@@ -114,11 +171,15 @@ class SwitchCoordinator:
             self.problem = ""
         if isinstance(decision, HandOver):
             self._cluster.transfer.hand_over(decision.voters, "it does not have the state of the active program")
-        elif isinstance(decision, NameProgram | SetHold | SwitchProgram):
+        elif isinstance(decision, NameProgram | SetPrecopy | SetHold | SwitchProgram):
             self._log(decision)
             self._repeat_at = self._node.clock.now + self._node.config.election_timeout
             if isinstance(decision, SwitchProgram):
                 self._has_vouched = bool(decision.source)
+            elif isinstance(decision, SetPrecopy):
+                self._cut()  # so that the apply thread records from this entry on
+            elif isinstance(decision, SetHold):
+                self._snapshots.snapshotter.is_suspended = self._standby.standing.has_effects(self._node.raft.term)
             self._propose(decision)
 
     def _describe_lost_state(self) -> str:
@@ -139,13 +200,16 @@ class SwitchCoordinator:
             "to go on with what its code makes of the log, which can change acknowledged writes"
         )
 
-    def _log(self, item: NameProgram | SetHold | SwitchProgram) -> None:
+    def _log(self, item: NameProgram | SetPrecopy | SetHold | SwitchProgram) -> None:
         if isinstance(item, NameProgram):
             text = f"is naming {item.program} as the active program"
         elif isinstance(item, SwitchProgram):
             text = f"is switching to program {item.program}, which inherits the state at entry {item.base}"
+        elif isinstance(item, SetPrecopy):
+            text = f"is pre-copying the state for program {item.program}" if item.program else "is ending the pre-copy"
         elif item.program:
             text = f"is holding commands until the members with program {item.program} have loaded the state"
+            text += f"; {self.phase.value}" if self.phase else ""
         else:
             text = "is ending the hold of commands"
         self._node.logger.info("%s", text, kind=text)

@@ -14,11 +14,11 @@ import msgspec
 
 from octopii.errors import ConfigError
 from octopii.program import Program, ProgramRecord
-from octopii.raft import Entry, EntryKind
+from octopii.raft import Entry
 from octopii.replica.apply.work import SnapshotManifest
 from octopii.replica.disk.identity import Identity
 from octopii.replica.disk.programs import MAX_PROGRAMS, add_program, find_writer
-from octopii.wire.entries import USER_BATCHES, ActivateVersion, CommandBatch, decode_entry
+from octopii.wire.entries import USER_BATCHES, ActivateVersion, CommandBatch, items_of
 
 DEFAULT_CLASS = "KvStateMachine"
 """The state machine of a node whose user has chosen none."""
@@ -206,11 +206,6 @@ def _require_signatures(
 def _cannot_apply(program: Program, entry: Entry, directory: str, reason: str) -> ConfigError:
     text = f"{program.name} cannot apply entry {entry.index} of the log in {directory}: {reason}"
     return ConfigError(text, field="state_machine")
-
-
-def items_of(entry: Entry) -> Sequence[object]:
-    """Return the items of an entry; those of the Raft core have none."""
-    return decode_entry(entry.data).items if entry.kind is EntryKind.NORMAL and entry.data else ()
 
 
 def _commands_of(entry: Entry) -> Iterable[bytes]:

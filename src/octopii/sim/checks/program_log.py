@@ -7,8 +7,7 @@ from bisect import bisect_right
 from operator import itemgetter
 
 from octopii.raft import Entry
-from octopii.replica.disk.compatibility import items_of
-from octopii.wire.entries import NameProgram, SetHold, SwitchProgram
+from octopii.wire.entries import NameProgram, SetHold, SwitchProgram, items_of
 
 
 class ProgramLog:

@@ -24,7 +24,15 @@ class RowChanges:
     def __init__(self) -> None:
         if not hasattr(apsw, "PreUpdate"):
             raise OSError("this apsw cannot report changed rows (preupdate_hook): install 3.50.3 or newer from PyPI")
+        self.reset()
+
+    def reset(self) -> None:
+        """Begin a transaction."""
         self.total: int = 0
+        self.ordered: int = 0
+        """A stricter hash for two programs: it also covers the order of the changes, and the old keys of updates."""
+        self.is_partial: bool = False
+        """Whether the hashes lack rows or values."""
 
     def install(self, connection: apsw.Connection) -> None:
         """Watch a connection. It must not have prepared a statement that changes rows."""
@@ -34,6 +42,7 @@ class RowChanges:
     def suspended(self, connection: apsw.Connection) -> Iterator[None]:
         """Ignore the changes of a statement. Only then does SQLite empty a table without visiting each row."""
         connection.preupdate_hook(None)
+        self.is_partial = True
         try:
             yield
         finally:
@@ -48,9 +57,20 @@ class RowChanges:
             values = row.new if kind != apsw.SQLITE_DELETE else None if row_id else row.old
         except (UnicodeDecodeError, apsw.RangeError):  # a text that is no UTF-8, or a virtual column
             values = None
+            self.is_partial = True
         if values is not None and float in map(type, values):
             values = tuple([
                 int(each) if type(each) is float and each.is_integer() and abs(each) < _INTEGER_LIMIT else each
                 for each in values
             ])  # fmt: skip
         self.total += xxh3_64_intdigest(_encode((table, kind, row_id, values)))
+        self.ordered += self.total
+        if kind == apsw.SQLITE_UPDATE:
+            self.ordered += row.rowid or self._hash_old_values(row)
+
+    def _hash_old_values(self, row: apsw.PreUpdate) -> int:
+        try:
+            return xxh3_64_intdigest(_encode(row.old))
+        except (UnicodeDecodeError, apsw.RangeError):
+            self.is_partial = True
+            return 0

@@ -1,0 +1,306 @@
+"""Brings the state of the next program forward while the active one serves, so that a hold has little to load.
+
+From a `SetPrecopy` entry on, the leader's `Recorder` notes what the user's code answers (`tape.py`), and the leader
+logs these *records* as `Effects`. A standby loads an ordinary snapshot. Its `Follower` then lets each command wait
+until its record arrives, and applies the entry with the recorded answers. That keeps sessions, keys, locks, jobs and
+databases up to date. The record of the hold also has the *rest* of the state machine, whole (`machines/split.py`).
+
+So the active program decides everything, and the state follows from a snapshot and the log, also after a crash. Only
+the record of the hold makes it a true state. If a record is missing or does not fit, the standby has missed commands
+like any standby, and the switch needs a whole snapshot.
+"""
+
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import NamedTuple
+
+import msgspec
+
+from octopii.environment import APPLYING
+from octopii.machine_api.outbox import ACTIVE
+from octopii.raft import Entry
+from octopii.raft.messages import MEMBERSHIP
+from octopii.replica.apply.commands import ApplyReport, CommandRunner
+from octopii.replica.apply.receipts import ReceiptState
+from octopii.replica.apply.state import ReplicatedState
+from octopii.replica.apply.tape import Answers, Playback, Recording, split
+from octopii.replica.apply.work import ApplyWork, CutWork
+from octopii.replica.apply.write_digests import SavedWrites
+from octopii.wire.entries import USER_BATCHES, Compact, Effects, NameProgram, SetHold, SetPrecopy, SwitchProgram
+
+MAX_RECORD_BYTES = 16 << 20
+"""Maximum bytes of the answers and the rest in one record. It passes through the log and the memory of each member."""
+
+MAX_WAITING_BYTES = 48 << 20
+"""Maximum bytes of the entries that wait for a record. Raft dispatches no more than 64 MiB ahead."""
+
+ApplyEntry = Callable[[Entry, ApplyWork], None]
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode_answers = msgspec.msgpack.Decoder(Answers).decode
+
+
+class _Completion(msgspec.Struct, array_like=True):
+    """What a snapshot at the hold would have, and a standby cannot compute."""
+
+    rest: bytes
+    results_digest: int
+    writes: SavedWrites
+    receipts: ReceiptState
+    has_read_clock: bool
+    last_job_id: int
+    """It also moves for jobs that a failed command has dropped."""
+
+
+class _Record(msgspec.Struct, array_like=True):
+    """`answers` has the encoded `Answers` of each entry that `_is_recorded`."""
+
+    layout: str
+    store_digest: bytes
+    answers: dict[int, bytes]
+    completion: _Completion | None
+
+
+class _Doubt(Exception):
+    """The pre-copy cannot go on."""
+
+
+def has_commands(items: Sequence[object]) -> bool:
+    """Whether an entry with these items may run the user's code."""
+    return any(type(item) in USER_BATCHES or type(item) is Compact for item in items)
+
+
+def _is_recorded(items: Sequence[object]) -> bool:
+    return has_commands(items) or SetHold in map(type, items)
+
+
+@contextmanager
+def _outside_commands() -> Iterator[None]:
+    """Let `snapshot` and `restore` run as they usually do: a job that they enqueue must not reach the cluster."""
+    outbox, ACTIVE.outbox = ACTIVE.outbox, None
+    token = APPLYING.set(None)
+    try:
+        yield
+    finally:
+        APPLYING.reset(token)
+        ACTIVE.outbox = outbox
+
+
+def _warn(state: ReplicatedState, error: BaseException) -> None:
+    reason = error if isinstance(error, _Doubt) else f"the state machine raised {type(error).__name__}"
+    state.errors.warn(f"gives up the pre-copy, so commands may wait for a whole snapshot: {reason}")
+
+
+class Recorder:
+    """The leader's side."""
+
+    def __init__(self, state: ReplicatedState, commands: CommandRunner, apply: ApplyEntry) -> None:
+        self._state = state
+        self._commands = commands
+        self._apply = apply
+        self._answers: dict[int, bytes] = {}
+        self._bytes = 0
+        self._doubt = ""
+        self._cut_at = 0
+        self.order: CutWork = CutWork(0, 0)
+        """The last one. A process that only replays its log gets none, and so records nothing."""
+
+    def take(self, entry: Entry, items: Sequence[object], work: ApplyWork) -> tuple[Effects, ...]:
+        """Apply an entry. Return the last record if it begins the hold."""
+        state = self._state
+        if not (state.gate.standing.has_effects(entry.term) and _is_recorded(items)):
+            self._apply(entry, work)
+            return ()
+        if self._cut_at < state.gate.standing.precopy.began_at:
+            self._begin_record(state.gate.standing.precopy.began_at)
+
+        self._commands.tape = tape = Recording(split(state.state_machine), self._commands.outbox)
+        self._apply(entry, work)
+        self._commands.tape = None
+        if tape.doubt:
+            self._doubt = f"entry {entry.index} {tape.doubt}"
+        try:
+            self._answers[entry.index] = self._count(_encode(tape.answers))
+        except (_Doubt, UnicodeError) as error:
+            self._doubt = str(error)
+        return self.cut() if state.gate.standing.active.held_at else ()
+
+    def _begin_record(self, after: int) -> None:
+        self._answers = {}
+        self._bytes = 0
+        self._doubt = ""
+        self._cut_at = after
+
+    def _count(self, data: bytes | memoryview) -> bytes:
+        self._bytes += len(data)
+        if self._bytes > MAX_RECORD_BYTES:
+            raise _Doubt(f"the classes, or the latest results, have more than {MAX_RECORD_BYTES:,} bytes")
+        return bytes(data)
+
+    def cut(self) -> tuple[Effects, ...]:
+        """Return the pieces of the record since the last cut; none if it is empty, or of an earlier pre-copy."""
+        state, after = self._state, self._cut_at
+        precopy = state.gate.standing.precopy
+        is_current = precopy.term == state.term and precopy.began_at <= after
+        if not is_current or not (self._answers or self._doubt):
+            return ()
+        try:
+            with _outside_commands():
+                data = _encode(self._record())
+        except BaseException as error:  # noqa: BLE001  (the user's `snapshot` may raise anything)
+            _warn(state, error)
+            data = b""
+        self._begin_record(state.index)
+        step = self.order.piece_bytes
+        return tuple(
+            Effects(after, state.index, len(data), data[at : at + step]) for at in range(0, len(data) or 1, step)
+        )
+
+    def _record(self) -> _Record:
+        state = self._state
+        if self._doubt or state.failure or state.receipts.contradiction:
+            raise _Doubt(self._doubt or "it has halted")
+        parts = split(state.state_machine)
+        completion = None
+        if state.gate.standing.active.held_at:
+            self._commands.outbox.environment.may_change_code = True
+            completion = _Completion(
+                b"".join(map(self._count, parts.save_rest())),
+                state.results_digest,
+                state.writes.save(),
+                state.receipts.state,
+                state.driver.has_read_clock,
+                state.built_in.jobs.last_id,
+            )
+        return _Record(parts.layout, state.built_in.digest(), self._answers, completion)
+
+
+class _Waiting(NamedTuple):
+    entry: Entry
+    work: ApplyWork
+    is_recorded: bool
+
+
+class Follower:
+    """The side of a standby. On any other member, it passes each entry on."""
+
+    def __init__(self, state: ReplicatedState, commands: CommandRunner, apply: ApplyEntry) -> None:
+        self._state = state
+        self._commands = commands
+        self._apply = apply
+        self.reset()
+
+    def reset(self) -> None:
+        """Forget the waiting entries, because a snapshot replaces the state."""
+        self._waiting: deque[_Waiting] = deque()
+        self._waiting_bytes = 0
+        self._pieces = bytearray()
+        self._pieces_until = 0  # the `last` of these pieces
+
+    def take(self, entry: Entry, items: Sequence[object], work: ApplyWork, report: ApplyReport) -> None:
+        """Apply an entry and those before it, as far as they need not wait."""
+        state, waiting = self._state, self._waiting
+        waiting.append(_Waiting(entry, work, _is_recorded(items)))
+        self._waiting_bytes += len(entry.data)
+        for item in items:
+            if isinstance(item, Effects) and item.last > state.index and state.gate.may_follow(item.last, entry.term):
+                self._add_piece(item, report)
+
+        is_over = self._ends_precopy(entry, items)
+        if is_over and state.gate.standing.is_following:
+            state.gate.miss_all(state.index, may_vouch=False)
+        while waiting and state.failure is None:
+            first, _, is_recorded = waiting[0]
+            if is_recorded and not is_over and state.gate.may_follow(first.index, first.term):
+                break
+            self._apply_next()
+
+    def _ends_precopy(self, entry: Entry, items: Sequence[object]) -> bool:
+        """Whether no further record will come, or the entry cannot wait for one."""
+        precopy = self._state.gate.standing.precopy
+        for item in items:
+            if isinstance(item, SetPrecopy) and item.replaces == precopy.began_at:
+                return True
+            if isinstance(item, SetHold) and item.program != precopy.program:
+                return True
+            if isinstance(item, NameProgram | SwitchProgram):
+                return True
+        # A node with an unapplied change of the members cannot campaign.
+        return entry.term != precopy.term or entry.kind == MEMBERSHIP or self._waiting_bytes > MAX_WAITING_BYTES
+
+    def _apply_next(self) -> None:
+        entry, work, _ = self._waiting.popleft()
+        self._waiting_bytes -= len(entry.data)
+        self._apply(entry, work)
+
+    def _add_piece(self, item: Effects, report: ApplyReport) -> None:
+        state = self._state
+        if item.last != self._pieces_until:
+            self._pieces_until = item.last
+            self._pieces.clear()
+        self._pieces += item.piece
+        if len(self._pieces) < item.size:
+            return
+
+        data, self._pieces = self._pieces, bytearray()
+        last_command_index = self._commands.last_command_index
+        try:
+            if item.after > state.index or not data:
+                raise _Doubt("the leader has not recorded all effects")
+            self._play(msgspec.msgpack.decode(data, type=_Record), item.last)
+        except BaseException as error:  # noqa: BLE001  (the user's `restore` may raise anything)
+            _warn(state, error)
+            state.gate.miss_all(item.last, may_vouch=False)
+        # This program has decided nothing, and its digests so far are not those of a true state.
+        self._commands.tape = None
+        self._commands.last_command_index = last_command_index
+        report.digests.clear()
+        report.judgements = ()
+        state.writes.overruled = None
+
+    def _play(self, record: _Record, last: int) -> None:
+        state = self._state
+        parts = split(state.state_machine)
+        if record.layout != parts.layout:
+            raise _Doubt("the two programs differ in their class or their databases")
+        state.gate.on_following(last)
+        while state.index < last:
+            entry, _, is_recorded = self._waiting[0]
+            tape = None
+            if is_recorded:
+                tape = Playback(parts, self._commands.outbox, _decode_answers(record.answers[entry.index]))
+            self._commands.tape = tape
+            self._apply_next()
+            if tape is not None:
+                tape.finish()
+                if tape.doubt:
+                    raise _Doubt(f"entry {entry.index} {tape.doubt}")
+            if state.failure is not None or not state.gate.standing.is_following:
+                raise _Doubt(f"its state does not fit entry {entry.index}")
+        if state.built_in.digest() != record.store_digest:
+            raise _Doubt("its keys or locks differ from the leader's")
+        if record.completion is not None:
+            self._complete(record.completion)
+
+    def _complete(self, completion: _Completion) -> None:
+        """Do what the restore of a snapshot at the hold would do."""
+        state, environment = self._state, self._commands.outbox.environment
+        state.is_initial = False
+        environment.skips_stored_commands = True
+        environment.has_stored_commands = False
+        state.writes.stop()
+        try:
+            with _outside_commands():
+                split(state.state_machine).restore_rest(memoryview(completion.rest))
+        finally:
+            state.writes.start()
+        if environment.has_stored_commands:
+            raise _Doubt("a snapshot has commands in place of their effect")
+
+        state.results_digest = completion.results_digest
+        state.writes.restore(completion.writes, state.index)
+        state.receipts.restore(completion.receipts)
+        state.driver.has_read_clock |= completion.has_read_clock
+        state.built_in.jobs.last_id = completion.last_job_id
+        state.gate.on_copied(state.index)

@@ -1,0 +1,280 @@
+"""A pre-copy keeps every acknowledged result, and any doubt leads to a hold with a whole snapshot."""
+
+from contextlib import closing
+
+import pytest
+from msgspec.structs import replace
+
+from octopii.backup.directory_history import DirectoryHistory
+from octopii.cli.rollout import describe_rollout
+from octopii.errors import ConfigError
+from octopii.replica.apply import precopy
+from octopii.replica.apply.applier import Applier
+from octopii.replica.apply.work import FailureCause, LocalFailure
+from octopii.replica.deploy import phases, switch
+from octopii.replica.deploy.phases import Phase
+from octopii.replica.integrity.resync import Resync
+from octopii.replica.snapshot.snapshotter import Snapshotter
+from octopii.walrus.inspect import ReadOnlyLog
+from tests.replica.deploy.precopies import Rollout, on_bytes, program, select, typed
+
+MOMENTS = {
+    "loading": lambda standing: standing.precopy.term,
+    "catching up": lambda standing: standing.is_following,
+    "hold": lambda standing: standing.active.held_at,
+    "complete": lambda standing: standing.copied_at,
+    "switch": lambda standing: standing.active.name == "b",
+    "release": lambda standing: standing.active.name == "b" and not standing.active.held_at,
+}
+
+
+@pytest.fixture(autouse=True)
+def long_catching_up(monkeypatch, caplog):
+    """Let the standbys follow for a while. With a small state, they would catch up at once."""
+    caplog.set_level("INFO", "octopii")
+
+    def find_phase(facts):
+        return phases.find_phase(replace(facts, recent=max(facts.recent, facts.precopy.began_at + 40)))
+
+    monkeypatch.setattr(switch, "find_phase", find_phase)
+    monkeypatch.setattr(switch, "HOLD_SECONDS", 2.0)
+
+
+def deployed(rollout):
+    rollout.begin()
+    rollout.switch()
+    rollout.run(0.1)
+    rollout.finish()
+    return rollout
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {},
+        {"b": program(typed("b", version=2))},
+        {"a": program(on_bytes("a")), "b": program(on_bytes("b"))},
+        {"settings": {"result_checks": "majority"}},
+        {"settings": {"result_checks": "verdicts"}},
+        {"settings": {"compact_interval": 0.1, "digest_interval": 0.1}},
+    ],
+    ids=["changed command", "migration", "bytes", "majority", "verdicts", "compactions"],
+)
+def test_precopy_carries_a_small_class_beside_a_database(options, caplog):
+    """The typed class has a write that escapes the tracking."""
+    assert deployed(Rollout(**options)).has_copied
+    assert "gives up" not in caplog.text
+
+
+def test_hold_after_a_precopy_needs_no_snapshot():
+    """That is what keeps it short."""
+    rollout = Rollout()
+    rollout.begin()
+    assert rollout.run(3.0, MOMENTS["catching up"])
+    before = rollout.nodes[1].replica.directory.snapshots.newest
+    rollout.switch()
+    assert rollout.nodes[1].replica.directory.snapshots.newest is before
+
+
+def padded(mark):
+    class Orders(typed(mark)):
+        padding: bytes = bytes(50_000)
+
+    return program(Orders)
+
+
+def test_record_travels_in_several_entries():
+    """It is larger than a batch may be."""
+    settings = {"snapshot_chunk_bytes": 4096, "max_batch_bytes": 8192, "max_command_bytes": 4096}
+    assert deployed(Rollout(settings=settings, a=padded("a"), b=padded("b"))).has_copied
+
+
+@pytest.mark.parametrize(
+    ("price", "further", "reason"),
+    [
+        (lambda number: abs(number) + 1, [], "a different effect"),
+        (lambda number: number, ["UPDATE last SET price = price(-1)"], "a different effect"),
+        (abs, ["DROP TABLE IF EXISTS t", "CREATE TABLE t AS SELECT price(1)"], "changes the schema"),
+        (abs, ["DELETE FROM last"], "rows that SQLite does not report"),
+    ],
+    ids=["result", "row", "schema", "all rows"],
+)
+def test_precopy_gives_way_to_a_snapshot_if_sql_may_differ(price, further, reason, caplog):
+    """The standby logs why."""
+    rollout = Rollout(b=program(typed("b"), price))
+    rollout.further_statements = further
+    assert not deployed(rollout).has_copied
+    assert reason in caplog.text
+
+
+def test_precopy_notices_the_same_writes_in_a_different_order():
+    """The sum of their hashes is the same, but the last one wins."""
+    rollout = Rollout(b=program(typed("b"), lambda number: {-1: 2, -2: 1}.get(number, number)))
+    rollout.further_statements = ["UPDATE last SET price = price(-1)", "UPDATE last SET price = price(-2)"]
+    rollout.begin()
+    assert rollout.run(5.0, MOMENTS["switch"])
+    assert select(rollout.nodes[3].applier.state_machine, "SELECT * FROM last") == [[2]]
+
+
+def test_standby_does_not_halt_at_a_statement_of_the_active_program(caplog):
+    """Without a pre-copy, it would never have run that statement."""
+    rollout = Rollout(b=program(typed("b"), lambda number: bytes(1 << 62) if number < 0 else number))
+    rollout.further_statements = ["SELECT price(-1)"]
+    rollout.begin()
+    assert rollout.run(5.0, MOMENTS["switch"])
+    assert "raises MemoryError" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("module", "limit", "value", "logged"),
+    [
+        (phases, "MAX_RECORD_BYTES", 40_000, Phase.TOO_LARGE.value),
+        (precopy, "MAX_RECORD_BYTES", 40_000, "more than 40,000 bytes"),
+        (precopy, "MAX_RECORD_BYTES", 10, "more than 10 bytes"),
+        (precopy, "MAX_WAITING_BYTES", 10, Phase.FAILED.value),
+    ],
+    ids=["large class", "grown class", "results", "waiting entries"],
+)
+def test_precopy_gives_way_to_a_snapshot_at_a_limit(monkeypatch, caplog, module, limit, value, logged):
+    """The log output says why."""
+    monkeypatch.setattr(module, limit, value)
+    assert not deployed(Rollout(a=padded("a"), b=padded("b"))).has_copied
+    assert logged in caplog.text
+
+
+def test_precopy_waits_for_cluster_version_5(caplog):
+    """A member of 1.3 could not read its entries."""
+    deployed(Rollout(cluster_version=4))
+    assert "is pre-copying" not in caplog.text
+
+
+@pytest.mark.parametrize("is_last", [False, True])
+def test_lost_record_leads_to_a_snapshot(monkeypatch, is_last):
+    """A leader drops its queue if its disk is full for a moment."""
+    rollout, log_effects, lost = Rollout(), switch.SwitchCoordinator.log_effects, []
+    rollout.begin()
+    assert rollout.run(3.0, MOMENTS["catching up"])
+
+    def lose_one(coordinator, result):
+        if result.effects and not lost and bool(result.standing.active.held_at) == is_last:
+            lost.append(result)
+        else:
+            log_effects(coordinator, result)
+
+    monkeypatch.setattr(switch.SwitchCoordinator, "log_effects", lose_one)
+    rollout.switch()
+    rollout.finish()
+    assert lost
+    assert not rollout.has_copied
+
+
+def test_elections_do_not_restart_a_precopy_for_ever(caplog):
+    """After `MAX_ATTEMPTS`, the leader holds the commands."""
+    rollout = Rollout()
+    rollout.begin()
+    for attempt in range(1, phases.MAX_ATTEMPTS + 1):
+        assert rollout.run(5.0, lambda each, attempt=attempt: each.precopy.attempts == attempt)
+        rollout.start(1, "a")
+    rollout.switch()
+    assert Phase.INTERRUPTED.value in caplog.text
+
+
+def test_precopy_ends_if_the_deploy_is_aborted():
+    """The leader would otherwise log effects for ever."""
+    rollout = Rollout()
+    rollout.begin()
+    assert rollout.run(3.0, MOMENTS["catching up"])
+    rollout.start(3, "a")
+    rollout.world.run(2 * switch.HOLD_SECONDS)
+    assert not any(each.precopy.program for each in rollout.standings())
+
+
+def test_standby_stops_without_waiting_for_effects(caplog):
+    """They cannot arrive once it has closed its connections."""
+    rollout = Rollout()
+    rollout.begin()
+    assert rollout.run(3.0, MOMENTS["catching up"])
+    rollout.run(0.06)
+    rollout.nodes[3].stop()
+    assert "did not end in time" not in caplog.text
+
+
+def test_precopy_goes_on_beside_a_halted_follower():
+    """Three of five voters have the next program."""
+    rollout = Rollout(members=5)
+    rollout.nodes[2].replica._halt(LocalFailure(1, "a test", FailureCause.LOCAL_ERROR))
+    assert deployed(rollout).has_copied
+
+
+def test_status_shows_the_progress_of_a_precopy(monkeypatch):
+    """Here, the snapshot never comes."""
+    monkeypatch.setattr(Resync, "handle_request", lambda *_: None)
+    rollout = Rollout()
+    rollout.begin()
+    rollout.run(1.0)
+    lines = describe_rollout([node.replica.status.report() for node in rollout.nodes.values()])
+    assert "the state is being pre-copied for program b: loading, 0 bytes to send" in "\n".join(lines)
+
+
+@pytest.fixture
+def unsaved(monkeypatch):
+    """A cluster that has lost power when "b" had applied commands, but had no snapshot of its own."""
+    rollout = Rollout()
+    rollout.begin()
+    assert rollout.run(3.0, MOMENTS["hold"])
+    monkeypatch.setattr(Snapshotter, "tick", lambda _: None)
+    rollout.switch()
+    rollout.run(0.1)
+    rollout.cluster.wait(*rollout.orders, *rollout.sales)
+    rollout.world.run(0.5)
+    for node in rollout.nodes.values():
+        node.crash()
+    return rollout
+
+
+def test_next_program_alone_rebuilds_the_state_from_the_log(unsaved):
+    """No node can take a snapshot here, so each has to follow the pre-copy again."""
+    for node_id in unsaved.nodes:
+        unsaved.start(node_id, "b")
+    unsaved.finish()
+
+
+def export(rollout, node_id, factory):
+    node, described = rollout.nodes[node_id], rollout.nodes[3].replica.directory.program
+    applier = Applier(factory(), timer=float)
+    with closing(ReadOnlyLog(f"/node-{node_id}", vfs=node.vfs)) as log:
+        history = DirectoryHistory(log, f"/node-{node_id}", vfs=node.vfs)
+        history.check_replay(described, lambda: Applier(factory(), timer=float), None)
+        history.load_newest(applier, described)
+    return applier
+
+
+@pytest.mark.parametrize("node_id", [1, 3])
+def test_export_follows_a_precopy(unsaved, node_id):
+    """The log after the newest snapshot has commands of both programs."""
+    unsaved.check(export(unsaved, node_id, unsaved.programs["b"]))
+
+
+def test_export_refuses_code_that_cannot_follow_a_precopy(unsaved):
+    """Its SQL function returns different values."""
+    with pytest.raises(ConfigError, match="cannot follow the deploy"):
+        export(unsaved, 3, program(typed("b"), str))
+
+
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(each, marks=pytest.mark.heavy) for each in range(2, 120))])
+def test_acknowledged_results_survive_faults_in_each_phase(seed):
+    """Nodes stop, are killed or lose power, and may come back with any program."""
+    checks = ("receipts", "verdicts", "majority", "receipts", "receipts")[seed % 5]
+    rollout = Rollout(seed, members=5 if seed % 4 == 3 else 3, settings={"result_checks": checks})
+    rng, nodes = rollout.rng, list(rollout.nodes.values())
+    rollout.begin()
+    for moment in sorted(rng.sample(list(MOMENTS), 2), key=list(MOMENTS).index):
+        rollout.run(3.0, MOMENTS[moment])
+        rollout.world.run(rng.choice([0, 0, 0.002, 0.05]))
+        victims, codes = rng.sample(nodes, rng.choice([1, 1, 2, len(nodes)])), rng.choice(["", "b", "abc"])
+        for node in victims:
+            rng.choice([node.kill, node.crash, node.stop])()
+        for node in victims:
+            rollout.start(node.id, rng.choice([node.release.code, node.release.code, *codes]))
+    rollout.run(1.0)
+    rollout.finish()
