@@ -122,7 +122,7 @@ def test_standby_does_not_halt_at_a_statement_of_the_active_program(caplog):
     rollout.further_statements = ["SELECT price(-1)"]
     rollout.begin()
     assert rollout.run(5.0, MOMENTS["switch"])
-    assert "raises MemoryError" in caplog.text
+    assert "raises OSError" in caplog.text
 
 
 @pytest.mark.parametrize(
