@@ -172,6 +172,7 @@ class Scheduler:
         with (
             mock.patch.object(octopii.node.server, "open_listeners", listen),
             mock.patch.object(octopii.node.driver, "boot_time", clock),
+            mock.patch("octopii.net.clock.boot_time", clock),
             mock.patch.object(octopii.node.driver, "time", clocks),
             mock.patch.object(octopii.client.driver, "boot_time", clock),
             mock.patch.object(octopii.node.driver, "KernelSync", SteppedSync),

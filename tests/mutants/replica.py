@@ -154,8 +154,8 @@ def write_without_sync(right: Function) -> Function:
 def purge_what_is_being_sent(right: Function) -> Function:
     """The log is trimmed, and old snapshot files are deleted, even if a follower still needs them."""
 
-    def wrong(store: Any, manifest: Any, offset: int, _in_use: frozenset[str]) -> None:
-        right(store, manifest, offset, frozenset())
+    def wrong(store: Any, manifest: Any, offset: int, _in_use: frozenset[str], **options: bool) -> None:
+        right(store, manifest, offset, frozenset(), **options)
         for name in store._vfs.list_directory(store._directory):
             if name.startswith("snapshot-"):
                 store._vfs.remove(f"{store._directory}/{name}")

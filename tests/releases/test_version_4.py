@@ -6,8 +6,9 @@ import pytest
 
 from octopii import BlockingWorker, current_job, sql, task
 from octopii.backup.export import apply_entries
+from octopii.replica.apply.items import items_of
 from octopii.store.snapshot import decode_snapshot
-from octopii.wire.entries import ActivateClusterVersion, NameProgram, SetHold, SwitchProgram, items_of
+from octopii.wire.entries import ActivateClusterVersion, NameProgram, SetHold, SwitchProgram
 from tests.releases.meter import Meter
 from tests.releases.programs import ROUNDS
 from tests.releases.programs_1_3 import JobOrder, Switching

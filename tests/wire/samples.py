@@ -70,6 +70,8 @@ RECEIPT = codec.Receipt(9, 2**32 - 1, 7, 8, {5: 6})
 RECEIPT_ITEMS: list[codec.EntryItem] = [
     codec.SetResultChecks(codec.ResultChecks.VERDICTS),
     codec.AcceptReplay(),
+    codec.SetPrecopy(7, 0, "b"),
+    codec.Effects(9, 12, 300, b"piece"),
     RECEIPT,
 ]
 HEADER_ITEMS: list[codec.EntryItem] = [

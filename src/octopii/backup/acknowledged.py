@@ -5,9 +5,10 @@ from collections.abc import Iterable
 from octopii.errors import ConfigError
 from octopii.raft import Entry
 from octopii.replica.apply.applier import Applier
+from octopii.replica.apply.items import items_of
 from octopii.replica.apply.receipts import Contradiction
 from octopii.replica.apply.write_digests import Judgement, differing_writes
-from octopii.wire.entries import LeaderVerdict, Receipt, items_of
+from octopii.wire.entries import LeaderVerdict, Receipt
 
 
 def check_acknowledged(applier: Applier, later: Iterable[Entry]) -> bool:

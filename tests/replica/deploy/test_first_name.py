@@ -2,9 +2,10 @@
 
 import pytest
 
+from octopii.replica.apply.items import items_of
 from octopii.replica.deploy.naming import AWAITED_ELECTIONS, UNNAMED_ELECTIONS
 from octopii.version import CLUSTER_VERSION
-from octopii.wire.entries import CommandBatch, NameProgram, items_of
+from octopii.wire.entries import CommandBatch, NameProgram
 from tests.replica.clusters import Cluster
 from tests.replica.deploy.rollouts import Shop, active, is_ready, listed, order, remove, restart, start, states
 from tests.replica.deploys import halted, running, warnings

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from octopii.replica.apply.gate import Precopy
 from octopii.replica.apply.precopy import MAX_RECORD_BYTES
-from octopii.replica.deploy.phases import MAX_ATTEMPTS, MIN_AHEAD_BYTES, Phase, Progress, find_phase
+from octopii.replica.deploy.phases import MAX_ATTEMPTS, MIN_AHEAD_BYTES, Phase, PrecopyFacts, find_phase
 from octopii.wire.peer_messages import DeployStatus
 
 EMPTY = DeployStatus(ahead_bytes=MIN_AHEAD_BYTES, rest_bytes=MAX_RECORD_BYTES)
@@ -39,5 +39,5 @@ RUNNING = Precopy("b", began_at=50, term=4, attempts=MAX_ATTEMPTS)
 )
 def test_phase_follows_from_the_reports(precopy, standbys, changes, phase):
     """Most voters decide, and a pre-copy counts only for its program and in its term."""
-    facts = Progress(program="b", term=4, precopy=precopy, voters=3, standbys=standbys, recent=90)
+    facts = PrecopyFacts(program="b", term=4, precopy=precopy, voters=3, standbys=standbys, recent=90)
     assert find_phase(replace(facts, **changes)) is phase

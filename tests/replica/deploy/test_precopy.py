@@ -16,7 +16,9 @@ from octopii.replica.deploy.phases import Phase
 from octopii.replica.integrity.resync import Resync
 from octopii.replica.snapshot.snapshotter import Snapshotter
 from octopii.walrus.inspect import ReadOnlyLog
-from tests.replica.deploy.precopies import Rollout, on_bytes, program, select, typed
+from tests.replica.deploy.precopies import Rollout, on_bytes, program, select, statements, typed
+from tests.replica.deploy.rollouts import Shop, states
+from tests.replica.deploys import result
 
 MOMENTS = {
     "loading": lambda standing: standing.precopy.term,
@@ -116,6 +118,20 @@ def test_precopy_notices_the_same_writes_in_a_different_order():
     assert select(rollout.nodes[3].applier.state_machine, "SELECT * FROM last") == [[2]]
 
 
+def test_precopy_notices_an_update_of_different_rows():
+    """The new rows are the same, and so is the sum of the old keys."""
+    rollout = Rollout(b=program(typed("b"), lambda number: {-1: 2, -4: 3}.get(number, number)))
+    result(
+        rollout.cluster,
+        statements("CREATE TABLE t (id INTEGER PRIMARY KEY)", "INSERT INTO t VALUES (1), (2), (3), (4)"),
+    )
+    rollout.begin()
+    assert rollout.run(5.0, MOMENTS["catching up"])
+    result(rollout.cluster, statements(*(f"UPDATE t SET id = {each}0 WHERE id = price(-{each})" for each in (1, 4))))
+    rollout.switch()
+    assert select(rollout.nodes[3].applier.state_machine, "SELECT * FROM t") == [[2], [3], [10], [40]]
+
+
 def test_standby_does_not_halt_at_a_statement_of_the_active_program(caplog):
     """Without a pre-copy, it would never have run that statement."""
     rollout = Rollout(b=program(typed("b"), lambda number: bytes(1 << 62) if number < 0 else number))
@@ -180,12 +196,12 @@ def test_elections_do_not_restart_a_precopy_for_ever(caplog):
 
 
 def test_precopy_ends_if_the_deploy_is_aborted():
-    """The leader would otherwise log effects for ever."""
-    rollout = Rollout()
+    """The leader would otherwise log effects for ever. Frequent snapshots do not postpone that."""
+    rollout = Rollout(settings={"snapshot_every_entries": 100})
     rollout.begin()
     assert rollout.run(3.0, MOMENTS["catching up"])
     rollout.start(3, "a")
-    rollout.world.run(2 * switch.HOLD_SECONDS)
+    rollout.run(2 * switch.HOLD_SECONDS)
     assert not any(each.precopy.program for each in rollout.standings())
 
 
@@ -239,14 +255,55 @@ def test_next_program_alone_rebuilds_the_state_from_the_log(unsaved):
     unsaved.finish()
 
 
-def export(rollout, node_id, factory):
-    node, described = rollout.nodes[node_id], rollout.nodes[3].replica.directory.program
+@pytest.mark.parametrize(("code", "price"), [("b", abs), ("c", abs), ("c", str)])
+def test_accepted_replay_keeps_the_orders_of_the_earlier_program(unsaved, code, price):
+    """That holds for a third program too, and an SQL function that differs does not block this way out."""
+    unsaved.programs[code] = program(typed(code), price)
+    listed = b"orders:" + Shop.listed.encode()
+    earlier = [each for each in Shop.listed.decode(unsaved.nodes[3].applier.state_machine.query(listed)) if "a" in each]
+    for node_id in unsaved.nodes:
+        unsaved.start(node_id, code, accept_replay=True)
+    unsaved.world.run(6.0)
+    serving = unsaved.nodes[1 + states(unsaved.cluster).index("active")]
+    assert Shop.listed.decode(serving.applier.state_machine.query(listed))[: len(earlier)] == earlier
+
+
+def export(rollout, node_id, factory, code="b", until=None):
+    node = rollout.nodes[node_id]
+    described = replace(node.replica.directory.program, code=code)
     applier = Applier(factory(), timer=float)
     with closing(ReadOnlyLog(f"/node-{node_id}", vfs=node.vfs)) as log:
         history = DirectoryHistory(log, f"/node-{node_id}", vfs=node.vfs)
-        history.check_replay(described, lambda: Applier(factory(), timer=float), None)
-        history.load_newest(applier, described)
+        history.check_class(described)
+        history.check_replay(described, lambda: Applier(factory(), timer=float), until)
+        if until is None:
+            history.load_newest(applier, described)
+        else:
+            history.load(applier, until, lambda *_: None)
     return applier
+
+
+@pytest.mark.parametrize("code", ["a", "b"])
+def test_export_of_the_state_at_the_switch_takes_either_program(unsaved, code):
+    """No command of the next program is part of it."""
+    since = unsaved.nodes[3].replica.deploy.standby.standing.active.since
+    machine = export(unsaved, 3, unsaved.programs[code], code, since).state_machine
+    assert {order[0] for order in Shop.listed.decode(machine.query(b"orders:" + Shop.listed.encode()))} == {"a"}
+
+
+def test_export_from_within_a_precopy_takes_only_the_earlier_program():
+    """The next snapshot is that of the later one, and the names in this log do not tell the code."""
+    rollout = Rollout()
+    rollout.begin()
+    assert rollout.run(5.0, MOMENTS["hold"])
+    until = max(each.active.held_at for each in rollout.standings()) - 1
+    rollout.switch()
+    rollout.run(0.1)
+    rollout.finish()
+    rollout.nodes[3].kill()
+    assert export(rollout, 3, rollout.programs["a"], "a", until).state.index == until
+    with pytest.raises(ConfigError, match="but this is code b"):
+        export(rollout, 3, rollout.programs["b"], "b", until)
 
 
 @pytest.mark.parametrize("node_id", [1, 3])

@@ -7,11 +7,12 @@ import pytest
 from octopii import StateMachine
 from octopii.machines import CompositeStateMachine
 from octopii.raft import ProposalDropped
+from octopii.replica.apply.items import items_of
 from octopii.replica.calls import proposer, reads
 from octopii.replica.integrity import receipts
 from octopii.version import CLUSTER_VERSION
 from octopii.wire import requests
-from octopii.wire.entries import Compact, CompareDigests, Receipt, items_of
+from octopii.wire.entries import Compact, CompareDigests, Receipt
 from octopii.wire.requests import Consistency
 from tests.probe import Probe, call
 from tests.replica.deploy.test_failed_checks import Marks

@@ -16,10 +16,11 @@ from octopii.backup.directory_history import DirectoryHistory
 from octopii.errors import ConfigError
 from octopii.raft import Message, MessageType
 from octopii.replica.apply.applier import Applier
+from octopii.replica.apply.items import items_of
 from octopii.replica.apply.work import ApplyWork, RestoreWork
 from octopii.sim.checks.invariants import Checker, Violation
 from octopii.walrus.inspect import ReadOnlyLog
-from octopii.wire.entries import Receipt, items_of
+from octopii.wire.entries import Receipt
 from octopii.wire.requests import ProposeReply, QueryReply
 from tests.sim.undeclared.ledger import Ledger, Line, first_repriced
 

@@ -49,7 +49,8 @@ class LocalProgram(msgspec.Struct, frozen=True):
     `is_exact` says that members with this name run the same code. Up to entry `replays_until`, the node also runs the
     commands of other programs. The result counts only if the node vouches for it in a switch. It inherits no
     snapshot up to entry `diverged_until`, because that may be of a state that the others have outvoted. `was_named`
-    says that the node had seen its log name a program before it started.
+    says that the node had seen its log name a program before it started. Up to entry `follows_until`, a replay takes
+    the effects of a finished pre-copy in place of commands, whichever program they were meant for.
     """
 
     name: str
@@ -60,6 +61,7 @@ class LocalProgram(msgspec.Struct, frozen=True):
     packages: str = ""
     had_other_packages: bool = False
     was_named: bool = False
+    follows_until: int = 0
 
     def runs(self, name: str) -> bool:
         """Whether a name in the log stands for this program."""
@@ -150,7 +152,8 @@ class ProgramGate:
     def _is_own(self, name: str) -> bool:
         return self.local is None or not name or self.local.runs(name)
 
-    def _replays(self, index: int) -> bool:
+    def replays(self, index: int) -> bool:
+        """Whether the node runs the commands in this entry even if they are those of another program."""
         return self.local is not None and index <= self.local.replays_until
 
     def _miss(self, index: int, *, is_replayed: bool) -> None:
@@ -169,13 +172,13 @@ class ProgramGate:
             return True
         if self.local is None:
             return not any(index in entries for entries in self._cancelled)
-        self._miss(index, is_replayed=self._replays(index))
+        self._miss(index, is_replayed=self.replays(index))
         return self.standing.has_replayed
 
     def has_run_all(self, index: int) -> bool:
         """Whether the state at this entry is meant to be the acknowledged one, so that a checkpoint applies to it."""
         standing = self.standing
-        return standing.has_state or standing.has_replayed or (not standing.first_missed and self._replays(index))
+        return standing.has_state or standing.has_replayed or (not standing.first_missed and self.replays(index))
 
     def apply(self, item: NameProgram | SetHold | SwitchProgram, index: int, term: int, last_command: int = 0) -> None:
         """Apply an item. One that was decided in another situation, such as a repeated one, has no effect.
@@ -215,11 +218,11 @@ class ProgramGate:
     def _activate(self, active: ActiveProgram, *, keeps_state: bool) -> None:
         self._update(replace(self.standing, active=active, precopy=Precopy()))
         if not keeps_state:
-            self._miss(active.since, is_replayed=self._replays(active.since))
+            self._miss(active.since, is_replayed=self.replays(active.since))
 
     def runs_commands_of(self, active: ActiveProgram, index: int) -> bool:
         """Whether the commands that the snapshot at `index` may contain in place of their effect can be run here."""
-        return self._is_own(active.name) or self._replays(index)
+        return self._is_own(active.name) or self.replays(index)
 
     def can_stand_by(self, active: ActiveProgram) -> bool:
         """Whether the log names a program, in a snapshot with this active program or after it."""
@@ -245,7 +248,7 @@ class ProgramGate:
     def miss_all(self, index: int, *, may_vouch: bool = True) -> None:
         """The state at this entry is not the true one, so only a later snapshot can give the replica that."""
         for missed in (1, index + 1):
-            self._miss(missed, is_replayed=self._replays(index) and may_vouch)
+            self._miss(missed, is_replayed=self.replays(index) and may_vouch)
         self.on_dropped()  # `_miss` keeps a first missed entry that is already known
 
     # --- a pre-copy; see `precopy.py` ---------------------------------------------------------------------------------
@@ -268,8 +271,11 @@ class ProgramGate:
             return False
         if self.local is None:
             return index <= self.follows_until
-        # An operator accepts a replay when nothing else gives the state, so that must not depend on the effects.
-        return self.local.runs(standing.precopy.program) and not (standing.has_state or self._replays(index))
+        if standing.has_state:
+            return False
+        if self.replays(index):  # a pre-copy that never ends would leave it without a state to vouch for
+            return index <= self.local.follows_until
+        return self.local.runs(standing.precopy.program)
 
     def on_following(self, index: int) -> None:
         """The effects up to this entry are about to be applied."""

@@ -1,7 +1,7 @@
 """Brings the state of the next program forward while the active one serves, so that a hold has little to load.
 
 From a `SetPrecopy` entry on, the leader's `Recorder` notes what the user's code answers (`tape.py`), and the leader
-logs these *records* as `Effects`. A standby loads an ordinary snapshot. Its `Follower` then lets each command wait
+logs these *records* as `Effects`. A standby loads an ordinary snapshot. Its `Player` then lets each command wait
 until its record arrives, and applies the entry with the recorded answers. That keeps sessions, keys, locks, jobs and
 databases up to date. The record of the hold also has the *rest* of the state machine, whole (`machines/split.py`).
 
@@ -22,12 +22,14 @@ from octopii.machine_api.outbox import ACTIVE
 from octopii.raft import Entry
 from octopii.raft.messages import MEMBERSHIP
 from octopii.replica.apply.commands import ApplyReport, CommandRunner
+from octopii.replica.apply.items import has_commands
 from octopii.replica.apply.receipts import ReceiptState
 from octopii.replica.apply.state import ReplicatedState
+from octopii.replica.apply.state_machine_errors import exception_text
 from octopii.replica.apply.tape import Answers, Playback, Recording, split
 from octopii.replica.apply.work import ApplyWork, CutWork
 from octopii.replica.apply.write_digests import SavedWrites
-from octopii.wire.entries import USER_BATCHES, Compact, Effects, NameProgram, SetHold, SetPrecopy, SwitchProgram
+from octopii.wire.entries import Effects, NameProgram, SetHold, SetPrecopy, SwitchProgram
 
 MAX_RECORD_BYTES = 16 << 20
 """Maximum bytes of the answers and the rest in one record. It passes through the log and the memory of each member."""
@@ -66,11 +68,6 @@ class _Doubt(Exception):
     """The pre-copy cannot go on."""
 
 
-def has_commands(items: Sequence[object]) -> bool:
-    """Whether an entry with these items may run the user's code."""
-    return any(type(item) in USER_BATCHES or type(item) is Compact for item in items)
-
-
 def _is_recorded(items: Sequence[object]) -> bool:
     return has_commands(items) or SetHold in map(type, items)
 
@@ -88,7 +85,7 @@ def _outside_commands() -> Iterator[None]:
 
 
 def _warn(state: ReplicatedState, error: BaseException) -> None:
-    reason = error if isinstance(error, _Doubt) else f"the state machine raised {type(error).__name__}"
+    reason = error if isinstance(error, _Doubt) else f"{type(error).__name__}: {exception_text(error)}"
     state.errors.warn(f"gives up the pre-copy, so commands may wait for a whole snapshot: {reason}")
 
 
@@ -103,8 +100,8 @@ class Recorder:
         self._bytes = 0
         self._doubt = ""
         self._cut_at = 0
-        self.order: CutWork = CutWork(0, 0)
-        """The last one. A process that only replays its log gets none, and so records nothing."""
+        self.request: CutWork = CutWork(0, 0)
+        """The latest request to record. A process that only replays its log gets none, and so records nothing."""
 
     def take(self, entry: Entry, items: Sequence[object], work: ApplyWork) -> tuple[Effects, ...]:
         """Apply an entry. Return the last record if it begins the hold."""
@@ -152,7 +149,7 @@ class Recorder:
             _warn(state, error)
             data = b""
         self._begin_record(state.index)
-        step = self.order.piece_bytes
+        step = self.request.piece_bytes
         return tuple(
             Effects(after, state.index, len(data), data[at : at + step]) for at in range(0, len(data) or 1, step)
         )
@@ -182,7 +179,7 @@ class _Waiting(NamedTuple):
     is_recorded: bool
 
 
-class Follower:
+class Player:
     """The side of a standby. On any other member, it passes each entry on."""
 
     def __init__(self, state: ReplicatedState, commands: CommandRunner, apply: ApplyEntry) -> None:
@@ -197,6 +194,7 @@ class Follower:
         self._waiting_bytes = 0
         self._pieces = bytearray()
         self._pieces_until = 0  # the `last` of these pieces
+        self._is_doubtful = False  # whether a replay that an operator has accepted has gone on despite a doubt
 
     def take(self, entry: Entry, items: Sequence[object], work: ApplyWork, report: ApplyReport) -> None:
         """Apply an entry and those before it, as far as they need not wait."""
@@ -227,7 +225,10 @@ class Follower:
             if isinstance(item, NameProgram | SwitchProgram):
                 return True
         # A node with an unapplied change of the members cannot campaign.
-        return entry.term != precopy.term or entry.kind == MEMBERSHIP or self._waiting_bytes > MAX_WAITING_BYTES
+        cannot_wait = entry.kind == MEMBERSHIP or self._waiting_bytes > MAX_WAITING_BYTES
+        if cannot_wait and self._state.gate.may_follow(entry.index, entry.term):
+            _warn(self._state, _Doubt("the members change" if entry.kind == MEMBERSHIP else "too many entries wait"))
+        return cannot_wait or entry.term != precopy.term
 
     def _apply_next(self) -> None:
         entry, work, _ = self._waiting.popleft()
@@ -251,7 +252,7 @@ class Follower:
             self._play(msgspec.msgpack.decode(data, type=_Record), item.last)
         except BaseException as error:  # noqa: BLE001  (the user's `restore` may raise anything)
             _warn(state, error)
-            state.gate.miss_all(item.last, may_vouch=False)
+            state.gate.miss_all(item.last, may_vouch=not state.gate.standing.is_following)
         # This program has decided nothing, and its digests so far are not those of a true state.
         self._commands.tape = None
         self._commands.last_command_index = last_command_index
@@ -275,13 +276,18 @@ class Follower:
             if tape is not None:
                 tape.finish()
                 if tape.doubt:
-                    raise _Doubt(f"entry {entry.index} {tape.doubt}")
+                    self._on_doubt(f"entry {entry.index} {tape.doubt}")
             if state.failure is not None or not state.gate.standing.is_following:
                 raise _Doubt(f"its state does not fit entry {entry.index}")
         if state.built_in.digest() != record.store_digest:
-            raise _Doubt("its keys or locks differ from the leader's")
+            self._on_doubt("its keys or locks differ from the leader's")
         if record.completion is not None:
             self._complete(record.completion)
+
+    def _on_doubt(self, reason: str) -> None:
+        if not self._state.gate.replays(self._state.index):
+            raise _Doubt(reason)
+        self._is_doubtful = True
 
     def _complete(self, completion: _Completion) -> None:
         """Do what the restore of a snapshot at the hold would do."""
@@ -304,3 +310,5 @@ class Follower:
         state.driver.has_read_clock |= completion.has_read_clock
         state.built_in.jobs.last_id = completion.last_job_id
         state.gate.on_copied(state.index)
+        if self._is_doubtful:
+            state.gate.miss_all(state.index)

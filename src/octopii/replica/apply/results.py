@@ -4,7 +4,7 @@ from typing import Final
 
 from octopii.errors import CommandError
 from octopii.replica.apply.state_machine_errors import exception_text
-from octopii.wire.entries import CommandErrorResult, CommandResult, DeclaredErrorResult
+from octopii.wire.entries import ApplyFailedResult, CommandErrorResult, CommandResult, DeclaredErrorResult
 
 REJECTED: Final = CommandErrorResult("")
 """What replicas compare of an error from cluster version 2 on. Two programs may word it differently."""
@@ -23,3 +23,8 @@ def require_bytes(result: object) -> bytes:
     if isinstance(result, (bytes, bytearray, memoryview)):
         return bytes(result)
     raise TypeError(f"apply() and query() have to return bytes, not {type(result).__name__}")
+
+
+def without_local_texts(results: list[CommandResult]) -> list[CommandResult]:
+    """Drop the texts of unexpected exceptions, which stay on this node."""
+    return [ApplyFailedResult(each.exception) if type(each) is ApplyFailedResult else each for each in results]

@@ -14,6 +14,7 @@ import msgspec
 from octopii.errors import CommandError
 from octopii.jobs.messages import Enqueue
 from octopii.replica.apply.command_jobs import CommandJobs
+from octopii.replica.apply.results import without_local_texts
 from octopii.state_machine import StateMachine
 from octopii.wire.entries import CommandResult
 
@@ -93,7 +94,7 @@ class Recording:
 
     def results(self, own: list[CommandResult], *, has_run: bool) -> list[CommandResult]:
         """Note and return the results of a batch."""
-        self.answers.results.append(own)
+        self.answers.results.append(without_local_texts(own) if has_run else own)
         return own
 
     def shape(self, own: bytes | None) -> bytes | None:
@@ -134,7 +135,7 @@ class Playback:
         finally:
             self._require(None not in own.commits, "changes the schema, or rows that SQLite does not report")
             self._require((own.is_for_database, own.commits) == (recorded.is_for_database, recorded.commits))
-        if recorded.jobs and not self.doubt:
+        if recorded.jobs:
             self._outbox.make(recorded.jobs)
 
     def apply(self, apply: Callable[[bytes], bytes], command: bytes) -> bytes:
@@ -159,7 +160,7 @@ class Playback:
         recorded = self._take(self._results, own)
         self._require(len(own) == len(recorded))
         self._require(not has_run or all(mine in (_NOT_RUN, right) for mine, right in zip(own, recorded)))
-        return own if self.doubt else recorded
+        return recorded if len(own) == len(recorded) else own
 
     def shape(self, own: bytes | None) -> bytes | None:
         """Return what `shape_to_keep` has given in the active program."""

@@ -116,6 +116,9 @@ class SnapshotFetcher:
             self._loading_since = self._node.clock.now
             pipeline.rewind_to(manifest)
         else:
+            self._node.logger.info(
+                "needs a newer snapshot: too many entries follow the one at entry %d", manifest.index
+            )
             self._lowest = manifest.index + 1
 
     def _is_log_long(self) -> bool:

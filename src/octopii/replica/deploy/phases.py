@@ -34,7 +34,7 @@ class Phase(enum.Enum):
     UNNEEDED = "too little of it can be pre-copied"
 
 
-class Progress(msgspec.Struct, frozen=True, kw_only=True):
+class PrecopyFacts(msgspec.Struct, frozen=True, kw_only=True):
     """What a leader knows about the next program, which a majority of the voters runs."""
 
     program: str
@@ -54,7 +54,7 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
         return 2 * sum(votes) > self.voters
 
 
-def find_phase(facts: Progress) -> Phase:
+def find_phase(facts: PrecopyFacts) -> Phase:
     """Return the phase of a deploy whose commands are not held yet."""
     precopy, standbys = facts.precopy, facts.standbys
     if (precopy.program, precopy.term) != (facts.program, facts.term):
@@ -69,7 +69,7 @@ def find_phase(facts: Progress) -> Phase:
     return Phase.CATCHING_UP if has_loaded else Phase.LOADING
 
 
-def _before_precopy(facts: Progress) -> Phase:
+def _before_precopy(facts: PrecopyFacts) -> Phase:
     if not facts.is_supported:
         return Phase.UNSUPPORTED
     if any(each.rest_bytes > MAX_RECORD_BYTES for each in facts.standbys):

@@ -12,7 +12,7 @@ from octopii.replica.core.group import Core
 from octopii.replica.deploy.decision import Decision, Facts, GiveUp, HandOver, NoState, decide, next_program
 from octopii.replica.deploy.naming import Naming
 from octopii.replica.deploy.packages import ActivePackages
-from octopii.replica.deploy.phases import MIN_AHEAD_BYTES, Phase, Progress, find_phase
+from octopii.replica.deploy.phases import MIN_AHEAD_BYTES, Phase, PrecopyFacts, find_phase
 from octopii.replica.deploy.standby import Standby
 from octopii.replica.snapshot.group import SnapshotGroup
 from octopii.wire.entries import EntryItem, NameProgram, SetHold, SetPrecopy, SwitchProgram
@@ -107,7 +107,7 @@ class SwitchCoordinator:
         program = next_program(facts)
         if not program or facts.active.held_at or self._standby.is_on:
             return None
-        progress = Progress(
+        progress = PrecopyFacts(
             program=program,
             term=facts.term,
             precopy=facts.precopy,
@@ -123,6 +123,9 @@ class SwitchCoordinator:
         return find_phase(progress)
 
     def _is_sending_state(self) -> bool:
+        standing = self._standby.standing
+        if standing.precopy.program and not standing.active.held_at and self.phase is not Phase.LOADING:
+            return False  # commands go on, so routine snapshots could postpone the deadline for ever
         sender, recently = self._snapshots.sender, self._node.clock.now - self._node.config.election_timeout
         transfers = map(sender.find, sender.peers)
         return self._snapshots.snapshotter.is_running or any(each and each.heard > recently for each in transfers)

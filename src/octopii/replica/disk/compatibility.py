@@ -15,10 +15,11 @@ import msgspec
 from octopii.errors import ConfigError
 from octopii.program import Program, ProgramRecord
 from octopii.raft import Entry
+from octopii.replica.apply.items import items_of
 from octopii.replica.apply.work import SnapshotManifest
 from octopii.replica.disk.identity import Identity
 from octopii.replica.disk.programs import MAX_PROGRAMS, add_program, find_writer
-from octopii.wire.entries import USER_BATCHES, ActivateVersion, CommandBatch, items_of
+from octopii.wire.entries import USER_BATCHES, ActivateVersion, CommandBatch
 
 DEFAULT_CLASS = "KvStateMachine"
 """The state machine of a node whose user has chosen none."""

@@ -147,6 +147,17 @@ def hash_payload(file: File, *, start: int = 0, pause: Callable[[], None] = _no_
     return position - start, digest.intdigest()
 
 
+def _close_in_task(run_task: RunTask, close: Callable[[], None]) -> None:
+    """Close deleted files. An error does no harm: if a crash brings a file back, it is deleted again."""
+
+    def on_done(error: Exception | None) -> None:
+        if error is not None:  # the task may not have started
+            with contextlib.suppress(OSError):
+                close()
+
+    run_task(close, on_done)
+
+
 class _Record(msgspec.Struct, frozen=True):
     manifest: SnapshotManifest
     offset: int
@@ -220,14 +231,14 @@ class SnapshotStore:
         """Delete files. A file system frees their blocks at the last close, so a task can do that slow part."""
         if not names:
             return
-        files = contextlib.ExitStack()
-        files.callback(self.sync_directory)
-        for path in map(self._path, names):
-            with contextlib.suppress(OSError):  # then the removal frees them
-                files.callback(self._vfs.open(path, writable=False).close)
-            self._vfs.remove(path)
-        run = run_at_once if needs_space else self.run_task
-        run(files.close, lambda _: None)  # if a crash brings a file back, it is deleted again
+        with contextlib.ExitStack() as files:
+            files.callback(self.sync_directory)
+            for path in map(self._path, names):
+                with contextlib.suppress(OSError):  # then the removal frees them
+                    files.callback(self._vfs.open(path, writable=False).close)
+                self._vfs.remove(path)
+            close = files.pop_all().close
+        _close_in_task(run_at_once if needs_space else self.run_task, close)
 
     def sync_directory(self) -> None:
         """Make the names of the files durable. Any thread may call this."""
@@ -491,4 +502,4 @@ class IncomingSnapshot:
         """Delete what has arrived."""
         if self._vfs.exists(self._path):
             self._vfs.remove(self._path)
-        self._run_task(self._file.close, lambda _: None)
+        _close_in_task(self._run_task, self._file.close)

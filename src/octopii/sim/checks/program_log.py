@@ -7,7 +7,8 @@ from bisect import bisect_right
 from operator import itemgetter
 
 from octopii.raft import Entry
-from octopii.wire.entries import NameProgram, SetHold, SwitchProgram, items_of
+from octopii.replica.apply.items import items_of
+from octopii.wire.entries import NameProgram, SetHold, SwitchProgram
 
 
 class ProgramLog:

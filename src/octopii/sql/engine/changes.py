@@ -24,13 +24,15 @@ class RowChanges:
     def __init__(self) -> None:
         if not hasattr(apsw, "PreUpdate"):
             raise OSError("this apsw cannot report changed rows (preupdate_hook): install 3.50.3 or newer from PyPI")
+        self.is_strict: bool = False
+        """Whether `ordered` is computed."""
         self.reset()
 
     def reset(self) -> None:
         """Begin a transaction."""
         self.total: int = 0
         self.ordered: int = 0
-        """A stricter hash for two programs: it also covers the order of the changes, and the old keys of updates."""
+        """A stricter hash for two programs: it also covers order, the old keys of updates, and failed statements."""
         self.is_partial: bool = False
         """Whether the hashes lack rows or values."""
 
@@ -64,13 +66,13 @@ class RowChanges:
                 for each in values
             ])  # fmt: skip
         self.total += xxh3_64_intdigest(_encode((table, kind, row_id, values)))
-        self.ordered += self.total
-        if kind == apsw.SQLITE_UPDATE:
-            self.ordered += row.rowid or self._hash_old_values(row)
+        if self.is_strict:
+            self._add_in_order(row)
 
-    def _hash_old_values(self, row: apsw.PreUpdate) -> int:
+    def _add_in_order(self, row: apsw.PreUpdate) -> None:
         try:
-            return xxh3_64_intdigest(_encode(row.old))
+            old_key = (row.rowid or row.old) if row.opcode == apsw.SQLITE_UPDATE else None
         except (UnicodeDecodeError, apsw.RangeError):
             self.is_partial = True
-            return 0
+        else:
+            self.ordered = xxh3_64_intdigest(_encode((self.total % 2**64, old_key)), self.ordered)
