@@ -22,6 +22,7 @@ from tests.sql.test_determinism import execute
 TEXTS = [b"", b"ann", b"a,b", b"two\nlines", b"a\rb", "é\u2028".encode(), b"\xff"]
 COMMANDS = {
     "Counters": [b"ADD %b 2" % text for text in TEXTS],
+    "Total": [b"5", b"-7", *TEXTS],
     "Words": TEXTS,
     "NamesV1": TEXTS,
     "NamesV2": TEXTS,
@@ -30,7 +31,7 @@ COMMANDS = {
     "Documents": [b"PUT %b %b" % (text, text) for text in TEXTS],
     "Shop": [b"RESERVE ann %d" % number for number in range(3)],
 }
-"""For the classes on bytes. The commands of typed classes are generated."""
+"""For the custom state machines. The commands of typed classes are generated."""
 
 IN_A_FILE = "Ledger"
 """Its snapshot is a file of SQLite, whose header counts the restores."""
