@@ -105,8 +105,8 @@ def test_the_manual_s_test_of_determinism_passes(tmp_path: Path) -> None:
 
 def test_the_manual_s_test_of_an_application_passes(tmp_path: Path) -> None:
     """None of its modules needs OCTOPII_CLUSTER, and without the variable there is no warning."""
-    (tmp_path / "shop.py").write_text(example("tutorial", "class Shop"))
-    (tmp_path / "web.py").write_text(example("tutorial", "Flask(__name__)"))
+    (tmp_path / "shop.py").write_text(example("develop", "class Shop"))
+    (tmp_path / "web.py").write_text(example("develop", "Flask(__name__)"))
     (tmp_path / "test_web.py").write_text(example("application-tests", "import create_app"))
     assert "OCTOPII_CLUSTER" not in run_pytest(tmp_path)
 

@@ -141,8 +141,10 @@ TESTED_BY = {
     "docs/tutorial.md": {
         "import pytest": "test_the_tutorial_can_be_typed",
         "seats belong to bob": "test_the_tutorial_can_be_typed",
-    }
-    | dict.fromkeys(("class Shop", "Flask(__name__)"), "test_the_flask_application_of_the_page_follows_edits"),
+    },
+    "docs/develop.md": dict.fromkeys(
+        ("class Shop", "Flask(__name__)"), "test_the_flask_application_of_the_page_follows_edits"
+    ),
 }
 """For each page: words that only one of its blocks has, and the test that reads this block."""
 

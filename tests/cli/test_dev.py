@@ -28,8 +28,8 @@ from tests.waiting import wait_long
 
 pytestmark = pytest.mark.integration
 
-(SHOP,) = (text for text in blocks("docs/tutorial.md", "py") if "class Shop" in text)
-(WEB,) = (text for text in blocks("docs/tutorial.md", "py") if "Flask(__name__)" in text)
+(SHOP,) = (text for text in blocks("docs/develop.md", "py") if "class Shop" in text)
+(WEB,) = (text for text in blocks("docs/develop.md", "py") if "Flask(__name__)" in text)
 
 
 class Dev:
@@ -84,7 +84,7 @@ def is_reachable(url):
 def test_the_flask_application_of_the_page_follows_edits(tmp_path):
     """The state outlives new code, a syntax error and a renamed field, and Ctrl-C leaves no process."""
     (web,), source = free_addresses(1), tmp_path / "shop.py"
-    (typed,) = (text for text in blocks("docs/tutorial.md", "sh") if " -- flask " in text)
+    (typed,) = (text for text in blocks("docs/develop.md", "sh") if " -- flask " in text)
     source.write_text(SHOP)
     (tmp_path / "web.py").write_text(WEB)
     with contextlib.closing(Dev(tmp_path, *shlex.split(typed)[2:], "--port", web.rpartition(":")[2])) as dev:
