@@ -1,7 +1,8 @@
-# The same commands on a desk and in CI. Each works first on a fresh clone, with nothing there but make and Python 3.11.
+# The same commands on a desk and in CI. Each creates its own environment. You need make, git and Python 3.11 or newer;
+# CONTRIBUTING.md says which commands need more.
 #
 #   make demo          watch it work
-#   make test          the test suite, about 3 minutes on two fast cores
+#   make test          the test suite, about 3 minutes on two fast cores, and twice as long on slow ones
 #   make test-quick    the parts below the node, about a minute
 #   make test-all      the test suite on every Python from 3.11 to 3.15 that is there
 #   make test-newest   the test suite with the newest version of every dependency
