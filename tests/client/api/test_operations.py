@@ -3,6 +3,7 @@
 import asyncio
 import errno
 import inspect
+import re
 from pathlib import Path
 from typing import assert_type
 
@@ -30,12 +31,17 @@ CALLS = [
 ]
 
 
+def without_asyncio(method: object) -> list[str]:
+    """Return the words of a docstring, except those in which twins differ."""
+    return re.sub(r"await |async |Blocking", "", inspect.getdoc(method) or "").split()
+
+
 @pytest.mark.parametrize(("name", "asynchronous", "threaded"), CALLS)
 def test_a_blocking_call_looks_like_its_twin(name: str, asynchronous: type, threaded: type) -> None:
     """`help()` shows the same arguments and text for both, and the blocking one is no coroutine."""
     twin, blocking = getattr(asynchronous, name), getattr(threaded, name)
     assert inspect.signature(blocking).parameters == inspect.signature(twin).parameters
-    assert inspect.getdoc(blocking) == inspect.getdoc(twin)
+    assert without_asyncio(blocking) == without_asyncio(twin)
     assert inspect.getdoc(blocking)
     assert not inspect.iscoroutinefunction(blocking)
 

@@ -28,7 +28,7 @@ class PartClient(BlockingClient):
         """The keys that all parts share."""
         return self._shared.kv
 
-    def call(self, method: Any, /, *args: Any, **kwargs: Any) -> Any:  # type: ignore[misc]
+    def call(self, method: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Call a typed method on this part's node."""
         if getattr(method, "fence", None) is not None:
             self._check_fence(method.fence)
