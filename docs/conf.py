@@ -1,16 +1,19 @@
 """Settings of Sphinx, which builds the documentation site: `make docs`."""
 
+import inspect
 import itertools
 import re
 import sys
 from pathlib import Path
 
 from sphinx.application import Sphinx
+from sphinx.ext.napoleon import Config, GoogleDocstring
 
 ROOT = Path(__file__).resolve().parent.parent
 sys.path[:0] = [str(ROOT / "src"), str(ROOT)]
 
-from octopii.version import __version__  # noqa: E402 - found through the path above
+from octopii import task  # noqa: E402 - found through the path above
+from octopii.version import __version__  # noqa: E402 - likewise
 from tests.reference import commands  # noqa: E402 - likewise
 
 project = "Octopii"
@@ -41,6 +44,9 @@ python_maximum_signature_line_length = 100
 # Pages outside this directory that the site contains; each has a page here that includes it.
 INCLUDED = {"ARCHITECTURE.md": "architecture.md", "CHANGELOG.md": "changes.md", "CONTRIBUTING.md": "contributing.md"}
 
+# Names that only Octopii itself uses. A page hides those of a single class with `:exclude-members:`.
+HOOKS = {"leave_to_parent", "octopii_library", "reduce_exception"}
+
 
 def _link_included_pages(_app: Sphinx, _page: str, source: list[str]) -> None:
     """Let links to pages outside this directory lead to their place in the site."""
@@ -51,6 +57,33 @@ def _add_help_of_commands(_app: Sphinx, page: str, source: list[str]) -> None:
     """Continue commands.md with the `--help` of every command, of which the repository keeps no copy."""
     if page == "commands":
         source[0] += "\n" + commands()
+
+
+def _add_docstring_of_task(app: Sphinx, page: str, source: list[str]) -> None:
+    """Insert the docstring of `task`, which autodoc would show only below all of its overloads."""
+    if page == "api/jobs":
+        lines = inspect.cleandoc(task.__doc__).splitlines()
+        app.emit("autodoc-process-docstring", "function", "octopii.task", task, None, lines)
+        source[0] = source[0].replace(".. conf.py inserts the docstring of task here.", "\n   ".join(lines))
+
+
+def _correct_signature(
+    _app: Sphinx, _what: str, name: str, _value: object, _options: object, parameters: str | None, result: str | None
+) -> tuple[str, str | None] | None:
+    """Repair `P.args`, which autodoc garbles, and the result that a blocking generator inherits from its twin."""
+    if not parameters:
+        return None
+    if result and ".Blocking" in name:
+        result = re.sub(r"Async(Generator\[.*)]", r"\1, None]", result)
+    parameters = re.sub(r"\*(args|kwargs): ~typing\.~P", r"*\1: P.\1", parameters)
+    return parameters, result
+
+
+def _format_sections(_app: Sphinx, _what: str, _name: str, _value: object, _options: object, lines: list[str]) -> None:
+    """Turn "Args:" and similar sections into lists. Napoleon as an extension would misread colons in other texts."""
+    if "Example::" in lines:
+        lines[:] = GoogleDocstring(lines, Config()).lines()
+        lines[lines.index("Example::")] = "**Example**"
 
 
 def _keep_indented_blocks(
@@ -75,9 +108,18 @@ def _skip_names_of_others(
     return True if isinstance(value, type) and not value.__module__.startswith("octopii") else None
 
 
+def _skip_hooks(_app: Sphinx, _what: str, name: str, _value: object, _skip: bool, _options: object) -> bool | None:
+    """Leave out the names in `HOOKS`."""
+    return True if name in HOOKS else None
+
+
 def setup(app: Sphinx) -> None:
     """Register the functions above."""
     app.connect("source-read", _link_included_pages)
     app.connect("source-read", _add_help_of_commands)
+    app.connect("source-read", _add_docstring_of_task)
+    app.connect("autodoc-process-signature", _correct_signature)
+    app.connect("autodoc-process-docstring", _format_sections)
     app.connect("autodoc-process-docstring", _keep_indented_blocks)
     app.connect("autodoc-skip-member", _skip_names_of_others)
+    app.connect("autodoc-skip-member", _skip_hooks)

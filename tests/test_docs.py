@@ -95,7 +95,7 @@ def test_links_between_documents_lead_somewhere(document: Path) -> None:
 def test_the_reference_of_the_api_has_every_public_name(module: ModuleType) -> None:
     """Each name in `__all__` is on a page in docs/api; `automodule` adds all names of a module by itself."""
     text = "".join(page.read_text(encoding="utf-8") for page in ROOT.glob("docs/api/*.md"))
-    described = {*re.findall(r"^\.\. auto\w+:: (\w+)$", text, re.MULTILINE), *re.findall(r"`(\w+)`", text)}
+    described = {*re.findall(r"^\.\. auto\w+:: (\w+)(?:\(.*\))?$", text, re.MULTILINE), *re.findall(r"`(\w+)`", text)}
     assert set(module.__all__) - described - {*vars(octopii.errors), "__version__"} == set()
 
 
