@@ -14,7 +14,7 @@
 
 A proposal or query raises a `NotApplied`, an `OutcomeUnknown` or a `Rejected`. If a node refuses the client after the
 call was sent, the call may have been applied: it raises `ConnectionLost`, with the `RefusedError` as its `__cause__`.
-`ResultNotKept` is rare: it needs an idempotency key, or a caller whose class declares another result.
+`ResultNotKept` is rare: it needs an idempotency key, or a caller whose class declares a different result.
 
 `retryable` says whether it is safe and useful to repeat the call. Each exception has its details as typed
 attributes, so that programs need not parse the message.
