@@ -16,6 +16,7 @@ from octopii.replica.deploy.phases import Phase
 from octopii.replica.integrity.resync import Resync
 from octopii.replica.snapshot.snapshotter import Snapshotter
 from octopii.walrus.inspect import ReadOnlyLog
+from octopii.wire.conditions import Conditions, IdempotencyKey
 from tests.replica.deploy.precopies import Rollout, on_bytes, program, select, statements, typed
 from tests.replica.deploy.rollouts import Shop, states
 from tests.replica.deploys import result
@@ -76,6 +77,27 @@ def test_hold_after_a_precopy_needs_no_snapshot():
     before = rollout.nodes[1].replica.directory.snapshots.newest
     rollout.switch()
     assert rollout.nodes[1].replica.directory.snapshots.newest is before
+
+
+def test_idempotency_key_from_a_precopy_keeps_its_result():
+    """It is repeated before and after the switch."""
+    rollout = Rollout()
+
+    def order():
+        commands, conditions = [b"orders:" + Shop.order.encode(1000)], Conditions(IdempotencyKey("once"))
+        call = rollout.clients[0].start(
+            lambda protocol, deadline: protocol.propose(commands, deadline=deadline, conditions=conditions),
+            rollout.world.now + 10,
+        )
+        rollout.cluster.wait(call)
+        return Shop.order.decode(call.result[0])
+
+    rollout.begin()
+    assert rollout.run(3.0, MOMENTS["catching up"])
+    results = [order(), order()]
+    rollout.switch()
+    assert rollout.has_copied
+    assert [*results, order()] == ["a1000"] * 3
 
 
 def padded(mark):
