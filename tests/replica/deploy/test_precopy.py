@@ -19,7 +19,7 @@ from octopii.walrus.inspect import ReadOnlyLog
 from octopii.wire.conditions import Conditions, IdempotencyKey
 from tests.replica.deploy.precopies import Rollout, on_bytes, program, select, statements, typed
 from tests.replica.deploy.rollouts import Shop, states
-from tests.replica.deploys import result
+from tests.replica.deploys import halted, result
 
 MOMENTS = {
     "loading": lambda standing: standing.precopy.term,
@@ -290,13 +290,30 @@ def test_accepted_replay_keeps_the_orders_of_the_earlier_program(unsaved, code, 
     assert Shop.listed.decode(serving.applier.state_machine.query(listed))[: len(earlier)] == earlier
 
 
-def export(rollout, node_id, factory, code="b", until=None):
+def test_accepted_replay_halts_at_a_local_error_until_its_entry_is_skipped(unsaved):
+    """Going on by itself would lose the row of that statement."""
+    _, first = select(unsaved.nodes[3].applier.state_machine, "SELECT * FROM sale")[-12]
+    unsaved.programs["c"] = program(typed("c"), lambda number: bytes(1 << 62) if number == first else number)
+    for node_id in unsaved.nodes:
+        unsaved.start(node_id, "c", accept_replay=node_id == 3)
+    unsaved.world.run(3.0)
+    node = unsaved.nodes[3]
+    assert halted(unsaved.cluster).keys() == {3}
+    assert node.replica.availability.failure.index < node.replica.directory.local_program.follows_until
+
+    node.skip_entries = frozenset({node.replica.availability.failure.index})
+    unsaved.start(3, "c", accept_replay=True)
+    unsaved.world.run(6.0)
+    assert states(unsaved.cluster)[2] == "active"  # the others would need its snapshot
+
+
+def export(rollout, node_id, factory, code="b", until=None, *, accepts_replay=False):
     node = rollout.nodes[node_id]
     described = replace(node.replica.directory.program, code=code)
     applier = Applier(factory(), timer=float)
     with closing(ReadOnlyLog(f"/node-{node_id}", vfs=node.vfs)) as log:
         history = DirectoryHistory(log, f"/node-{node_id}", vfs=node.vfs)
-        history.check_class(described)
+        history.accepts_replay = accepts_replay
         history.check_replay(described, lambda: Applier(factory(), timer=float), until)
         if until is None:
             history.load_newest(applier, described)
@@ -338,6 +355,19 @@ def test_export_refuses_code_that_cannot_follow_a_precopy(unsaved):
     """Its SQL function returns different values."""
     with pytest.raises(ConfigError, match="cannot follow the deploy"):
         export(unsaved, 3, program(typed("b"), str))
+
+
+def test_export_with_an_accepted_replay_runs_the_commands_that_it_cannot_follow(unsaved):
+    """That is the last remedy of the refusal."""
+    machine = export(unsaved, 3, program(typed("b"), str), accepts_replay=True).state_machine
+    assert len(select(machine, "SELECT * FROM sale")) == len(unsaved.sales)
+
+
+def test_export_follows_a_precopy_between_programs_with_the_same_code(unsaved):
+    """They may differ only in their Python, or in their `--program`."""
+    since = unsaved.nodes[3].replica.deploy.standby.standing.active.since
+    machine = export(unsaved, 3, unsaved.programs["b"], "a", since).state_machine
+    assert {order[0] for order in Shop.listed.decode(machine.query(b"orders:" + Shop.listed.encode()))} == {"a"}
 
 
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(each, marks=pytest.mark.heavy) for each in range(2, 120))])

@@ -116,7 +116,8 @@ UNNAMED: Final = Standing()
 class ProgramGate:
     """Decides on the apply thread which of the user's commands run."""
 
-    def __init__(self, field_hashes: Callable[[], dict[str, int]]) -> None:
+    def __init__(self, field_hashes: Callable[[], dict[str, int]], skip_entries: frozenset[int] = frozenset()) -> None:
+        self._skip_entries = skip_entries
         self._field_hashes = field_hashes
         self._cancelled: list[range] = []
         self.local: LocalProgram | None = None
@@ -274,7 +275,9 @@ class ProgramGate:
         if standing.has_state:
             return False
         if self.replays(index):  # a pre-copy that never ends would leave it without a state to vouch for
-            return index <= self.local.follows_until
+            followed = range(standing.precopy.began_at + 1, self.local.follows_until + 1)
+            # The records have the effect of a skipped entry too.
+            return index in followed and not any(each in followed for each in self._skip_entries)
         return self.local.runs(standing.precopy.program)
 
     def on_following(self, index: int) -> None:

@@ -270,7 +270,8 @@ class Player:
             entry, _, is_recorded = self._waiting[0]
             tape = None
             if is_recorded:
-                tape = Playback(parts, self._commands.outbox, _decode_answers(record.answers[entry.index]))
+                answers = _decode_answers(record.answers[entry.index])
+                tape = Playback(parts, self._commands.outbox, answers, is_replay=state.gate.replays(entry.index))
             self._commands.tape = tape
             self._apply_next()
             if tape is not None:
@@ -287,6 +288,8 @@ class Player:
     def _on_doubt(self, reason: str) -> None:
         if not self._state.gate.replays(self._state.index):
             raise _Doubt(reason)
+        if not self._is_doubtful:
+            self._state.errors.warn(f"accepts its replay of a pre-copy, although {reason}")
         self._is_doubtful = True
 
     def _complete(self, completion: _Completion) -> None:

@@ -106,7 +106,9 @@ class Recording:
 class Playback:
     """Gives the recorded answers. Only the databases run their commands, and have to do exactly the same."""
 
-    def __init__(self, parts: "SplitStateMachine", outbox: CommandJobs, answers: Answers) -> None:
+    def __init__(self, parts: "SplitStateMachine", outbox: CommandJobs, answers: Answers, *, is_replay: bool) -> None:
+        """A replay goes on despite a doubt, so an exception has its usual meaning there."""
+        self._is_replay = is_replay
         self._parts = parts
         self._outbox = outbox
         self._calls = deque(answers.calls)
@@ -128,9 +130,10 @@ class Playback:
         try:
             with _noting_commits(self._outbox, own):
                 yield
-        except CommandError:
-            raise
-        except BaseException as error:  # noqa: BLE001  (a command of another program must not halt this one)
+        except BaseException as error:
+            if self._is_replay or isinstance(error, CommandError):
+                raise
+            # A command of another program must not halt a standby.
             self.doubt = f"raises {type(error).__name__} in this program"
         finally:
             self._require(None not in own.commits, "changes the schema, or rows that SQLite does not report")
