@@ -25,7 +25,7 @@ def receipt(order: str) -> None:
 
 @dataclass
 class Tally:
-    count: int = 0
+    seen: str = ""
 
 
 def typed(mark, version=1):
@@ -40,13 +40,14 @@ def typed(mark, version=1):
             receipt.enqueue(f"{mark}{count}")
             if (count + ord(mark)) % 5 == 0:
                 raise CommandError("sold out")
-            object.__setattr__(self.tallies[0], "count", self.tallies[0].count + 1)
+            # A snapshot that is being written can get this write too early, so repeating it must do no harm.
+            object.__setattr__(self.tallies[0], "seen", f"{self.tallies[0].seen} {mark}{count}")
             self.orders.append(f"{mark}{count}")
             return self.orders[-1]
 
         @query
         def listed(self) -> list[str]:
-            assert self.tallies[0].count == len(self.orders)
+            assert set(self.tallies[0].seen.split()) == set(self.orders)
             return list(self.orders)
 
         if version > 1:

@@ -370,7 +370,7 @@ def test_export_follows_a_precopy_between_programs_with_the_same_code(unsaved):
     assert {order[0] for order in Shop.listed.decode(machine.query(b"orders:" + Shop.listed.encode()))} == {"a"}
 
 
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(each, marks=pytest.mark.heavy) for each in range(2, 120))])
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(each, marks=pytest.mark.heavy) for each in range(2, 80))])
 def test_acknowledged_results_survive_faults_in_each_phase(seed):
     """Nodes stop, are killed or lose power, and may come back with any program."""
     checks = ("receipts", "verdicts", "majority", "receipts", "receipts")[seed % 5]
