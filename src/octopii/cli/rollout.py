@@ -35,14 +35,18 @@ def describe_rollout(replying: list[Node]) -> list[str]:
     ]
     lines += describe_package_differences(versions)
     for precopy in filter(None, (node.get("deploy", {}).get("precopy") for node in replying)):
-        lines.append(
-            f"the state is being pre-copied for program {precopy['program']}: {precopy['phase']}, "
-            f"{precopy['bytes_to_send']:,} bytes to send, {precopy['entries_behind']:,} entries behind"
-        )
+        lines.append(f"the state is being pre-copied for program {precopy['program']}: {_progress(precopy)}")
     if held_for not in (None, active):
         lines.append(f"commands wait while program {held_for} loads the state")
     waiting = [node for node in standbys if node["not_ready"] and node["failure"] is None]
     return lines + [f"node {node['id']} is not ready: {node['not_ready'][0]}" for node in waiting]
+
+
+def _progress(precopy: Mapping[str, Any]) -> str:
+    if precopy["phase"] != "loading":
+        return f"{precopy['phase']}, {precopy['entries_behind']:,} entries behind"
+    left = precopy["bytes_to_send"]
+    return f"{left:,} bytes are left to send" if left else "a snapshot is being saved or loaded"
 
 
 def _nodes(ids: list[str]) -> str:

@@ -119,7 +119,7 @@ def test_record_travels_in_several_entries():
         (lambda number: abs(number) + 1, [], "a different effect"),
         (lambda number: number, ["UPDATE last SET price = price(-1)"], "a different effect"),
         (abs, ["DROP TABLE IF EXISTS t", "CREATE TABLE t AS SELECT price(1)"], "changes the schema"),
-        (abs, ["DELETE FROM last"], "rows that SQLite does not report"),
+        (abs, ["DELETE FROM last"], "deletes without WHERE"),
     ],
     ids=["result", "row", "schema", "all rows"],
 )
@@ -251,7 +251,28 @@ def test_status_shows_the_progress_of_a_precopy(monkeypatch):
     rollout.begin()
     rollout.run(1.0)
     lines = describe_rollout([node.replica.status.report() for node in rollout.nodes.values()])
-    assert "the state is being pre-copied for program b: loading, 0 bytes to send" in "\n".join(lines)
+    assert "the state is being pre-copied for program b: a snapshot is being saved" in "\n".join(lines)
+
+
+def test_standby_tells_the_operator_to_wait_during_a_precopy():
+    """Restarting the next node would stop the last one with the state."""
+    rollout = Rollout()
+    rollout.begin()
+    assert rollout.run(3.0, MOMENTS["catching up"])
+    assert "Wait for the switch" in rollout.nodes[3].replica.status.warnings.find()["standby"]
+
+
+def test_last_node_does_not_warn_of_the_program_that_was_active_in_its_snapshot(caplog):
+    """The others report the switch while it is still replaying its log."""
+    rollout = Rollout()
+    rollout.begin()
+    rollout.switch()
+    rollout.nodes[1].stop()
+    rollout.nodes[1].slow_apply = 1.0
+    caplog.clear()
+    rollout.start(1, "b")
+    rollout.world.run(5.0)
+    assert "stands by: it runs program b" not in caplog.text
 
 
 @pytest.fixture

@@ -27,6 +27,7 @@ _NOT_RUN: Final = b""
 """Stands for the result of a command of the rest. No database returns it."""
 
 _DIFFERS: Final = "has a different effect in this program"
+_IS_UNCOMPARED: Final = "changes the schema, deletes without WHERE, or writes a virtual column or text that is no UTF-8"
 
 
 class Call(msgspec.Struct, array_like=True):
@@ -136,7 +137,7 @@ class Playback:
             # A command of another program must not halt a standby.
             self.doubt = f"raises {type(error).__name__} in this program"
         finally:
-            self._require(None not in own.commits, "changes the schema, or rows that SQLite does not report")
+            self._require(None not in own.commits, _IS_UNCOMPARED)
             self._require((own.is_for_database, own.commits) == (recorded.is_for_database, recorded.commits))
         if recorded.jobs:
             self._outbox.make(recorded.jobs)
