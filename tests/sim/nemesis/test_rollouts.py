@@ -2,6 +2,8 @@
 
 import pytest
 
+from octopii.replica.deploy import switch
+from octopii.replica.deploy.phases import Phase, find_phase
 from octopii.sim import Simulation, SimulationFailed
 from octopii.sim.simulation import SimulationRun
 from tests.mutants.deploys import MUTANTS
@@ -33,6 +35,15 @@ def test_runs_switch_after_a_hold_and_without_an_active_voter():
         if len(kinds) == 2:
             break
     assert kinds == {False, True}
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("phase", [Phase.CAUGHT_UP, Phase.UNNEEDED])
+def test_runs_hold_with_and_without_a_precopy(monkeypatch, phase):
+    """The seed decides whether the small state counts as a large one."""
+    seen = []
+    monkeypatch.setattr(switch, "find_phase", lambda facts: seen.append(find_phase(facts)) or seen[-1])
+    assert any(simulation.run() and phase in seen for simulation in short_runs())
 
 
 RULES = {
