@@ -1,5 +1,6 @@
 """The cost of a command follows what it touches. It is counted in lines of Python and in allocated bytes."""
 
+import contextvars
 import gc
 import sys
 import tracemalloc
@@ -8,6 +9,8 @@ import pytest
 
 from bench.typed_state import COMMANDS, SCANS, SORT, restored_bytes, snapshot_of_jobs
 from octopii import TypedStateMachine
+from octopii.replica.apply.applier import Applier
+from octopii.replica.apply.work import ApplyWork
 from octopii.typed.encoding.layouts import ObjectLayout
 from octopii.typed.tracking.nodes import RECORDS
 from tests.typed import stores
@@ -117,3 +120,10 @@ def test_a_scan_runs_no_code_for_each_item(name):
 def test_changing_and_sorting_everything_is_linear():
     """No moved item is searched for."""
     assert cost(SORT, 400)[0] <= 10 * cost(SORT, 40)[0]
+
+
+def test_applier_sets_no_context_variable():
+    """In a context that is not empty, each typed command has to set up `decimal` first."""
+    context = contextvars.Context()
+    context.run(Applier(TypedStateMachine(), timer=float).run, ApplyWork([], {}))
+    assert not context

@@ -76,11 +76,11 @@ def _is_recorded(items: Sequence[object]) -> bool:
 def _outside_commands() -> Iterator[None]:
     """Let `snapshot` and `restore` run as they usually do: a job that they enqueue must not reach the cluster."""
     outbox, ACTIVE.outbox = ACTIVE.outbox, None
-    token = APPLYING.set(None)
+    environment, APPLYING.environment = APPLYING.environment, None
     try:
         yield
     finally:
-        APPLYING.reset(token)
+        APPLYING.environment = environment
         ACTIVE.outbox = outbox
 
 
