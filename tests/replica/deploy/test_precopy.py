@@ -1,13 +1,15 @@
 """A pre-copy keeps every acknowledged result, and any doubt leads to a hold with a whole snapshot."""
 
 from contextlib import closing
+from functools import partial
 
 import pytest
 from msgspec.structs import replace
 
 from octopii.backup.directory_history import DirectoryHistory
 from octopii.cli.rollout import describe_rollout
-from octopii.errors import ConfigError
+from octopii.errors import ConfigError, OctopiiError
+from octopii.machines import CompositeStateMachine
 from octopii.replica.apply import precopy
 from octopii.replica.apply.applier import Applier
 from octopii.replica.apply.work import FailureCause, LocalFailure
@@ -348,7 +350,7 @@ def test_export_of_the_state_at_the_switch_takes_either_program(unsaved, code):
     """No command of the next program is part of it."""
     since = unsaved.nodes[3].replica.deploy.standby.standing.active.since
     machine = export(unsaved, 3, unsaved.programs[code], code, since).state_machine
-    assert {order[0] for order in Shop.listed.decode(machine.query(b"orders:" + Shop.listed.encode()))} == {"a"}
+    assert {order[0] for order in orders_of(machine)} == {"a"}
 
 
 def test_export_from_within_a_precopy_takes_only_the_earlier_program():
@@ -378,9 +380,38 @@ def test_export_refuses_code_that_cannot_follow_a_precopy(unsaved):
         export(unsaved, 3, program(typed("b"), str))
 
 
-def test_export_with_an_accepted_replay_runs_the_commands_that_it_cannot_follow(unsaved):
-    """That is the last remedy of the refusal."""
+def orders_of(machine):
+    return Shop.listed.decode(machine.query(b"orders:" + Shop.listed.encode()))
+
+
+def test_leftover_skip_does_not_keep_an_accepted_replay_from_following(unsaved):
+    """Its entry is in the snapshot already."""
+    node = unsaved.nodes[3]
+    before = orders_of(node.applier.state_machine)
+    node.skip_entries = frozenset({node.replica.directory.snapshots.newest.index})
+    unsaved.start(2, "b")
+    unsaved.start(3, "b", accept_replay=True)
+    unsaved.world.run(3.0)
+    assert orders_of(node.applier.state_machine) == before
+
+
+def test_export_reports_a_local_error_in_a_precopy(unsaved):
+    """That is no reason to accept a replay."""
+    with pytest.raises(OctopiiError, match="failed on this host"):
+        export(unsaved, 3, program(typed("b"), lambda _: bytes(1 << 62)))
+
+
+def test_export_with_an_accepted_replay_keeps_the_orders_although_sql_differs(unsaved):
+    """A node does the same."""
     machine = export(unsaved, 3, program(typed("b"), str), accepts_replay=True).state_machine
+    assert orders_of(machine) == orders_of(unsaved.nodes[3].applier.state_machine)
+
+
+def test_export_with_an_accepted_replay_runs_the_commands_that_it_cannot_follow(unsaved):
+    """That is the last remedy of the refusal. This code has a second database."""
+    parts = {"orders": typed("b"), "db": type(unsaved.programs["b"]()["db"])}
+    factory = partial(CompositeStateMachine, parts | {"more": parts["db"]})
+    machine = export(unsaved, 3, factory, accepts_replay=True).state_machine
     assert len(select(machine, "SELECT * FROM sale")) == len(unsaved.sales)
 
 
@@ -388,7 +419,7 @@ def test_export_follows_a_precopy_between_programs_with_the_same_code(unsaved):
     """They may differ only in their Python, or in their `--program`."""
     since = unsaved.nodes[3].replica.deploy.standby.standing.active.since
     machine = export(unsaved, 3, unsaved.programs["b"], "a", since).state_machine
-    assert {order[0] for order in Shop.listed.decode(machine.query(b"orders:" + Shop.listed.encode()))} == {"a"}
+    assert {order[0] for order in orders_of(machine)} == {"a"}
 
 
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(each, marks=pytest.mark.heavy) for each in range(2, 80))])

@@ -118,6 +118,7 @@ class ProgramGate:
 
     def __init__(self, field_hashes: Callable[[], dict[str, int]], skip_entries: frozenset[int] = frozenset()) -> None:
         self._skip_entries = skip_entries
+        self._restored_at = 0
         self._field_hashes = field_hashes
         self._cancelled: list[range] = []
         self.local: LocalProgram | None = None
@@ -128,6 +129,8 @@ class ProgramGate:
         """Whether commands run without a call of `admits`."""
         self.follows_until: int = 0
         """Outside a node: the entry up to which the effects of a pre-copy take the place of commands."""
+        self.accepts_doubts: bool = False
+        """Outside a node: whether that goes on even if a database differs."""
 
     def _update(self, standing: Standing) -> None:
         has_state = self._is_own(standing.active.name) and not standing.first_missed
@@ -239,6 +242,7 @@ class ProgramGate:
         `has_commands` says that it contains commands in place of their effect, and `is_skipped` that the user's state
         could not be restored from it.
         """
+        self._restored_at = index
         is_own = self._is_own(active.name)
         hashes = {} if is_own or is_skipped else self._field_hashes()
         self._update(Standing(active, is_inherited=bool(active.name), hashes=hashes))
@@ -275,9 +279,9 @@ class ProgramGate:
         if standing.has_state:
             return False
         if self.replays(index):  # a pre-copy that never ends would leave it without a state to vouch for
-            followed = range(standing.precopy.began_at + 1, self.local.follows_until + 1)
+            followed = range(self._restored_at + 1, self.local.follows_until)
             # The records have the effect of a skipped entry too.
-            return index in followed and not any(each in followed for each in self._skip_entries)
+            return index <= followed.stop and not any(each in followed for each in self._skip_entries)
         return self.local.runs(standing.precopy.program)
 
     def on_following(self, index: int) -> None:

@@ -265,28 +265,29 @@ class Player:
         parts = split(state.state_machine)
         if record.layout != parts.layout:
             raise _Doubt("the two programs differ in their class or their databases")
+        is_replay = state.gate.local is None or state.gate.replays(last)
         state.gate.on_following(last)
         while state.index < last:
             entry, _, is_recorded = self._waiting[0]
             tape = None
             if is_recorded:
                 answers = _decode_answers(record.answers[entry.index])
-                tape = Playback(parts, self._commands.outbox, answers, is_replay=state.gate.replays(entry.index))
+                tape = Playback(parts, self._commands.outbox, answers, is_replay=is_replay)
             self._commands.tape = tape
             self._apply_next()
+            if state.failure is not None or not state.gate.standing.is_following:
+                raise _Doubt(f"its state does not fit entry {entry.index}")
             if tape is not None:
                 tape.finish()
                 if tape.doubt:
                     self._on_doubt(f"entry {entry.index} {tape.doubt}")
-            if state.failure is not None or not state.gate.standing.is_following:
-                raise _Doubt(f"its state does not fit entry {entry.index}")
         if state.built_in.digest() != record.store_digest:
             self._on_doubt("its keys or locks differ from the leader's")
         if record.completion is not None:
             self._complete(record.completion)
 
     def _on_doubt(self, reason: str) -> None:
-        if not self._state.gate.replays(self._state.index):
+        if not (self._state.gate.accepts_doubts or self._state.gate.replays(self._state.index)):
             raise _Doubt(reason)
         if not self._is_doubtful:
             self._state.errors.warn(f"accepts its replay of a pre-copy, although {reason}")
@@ -313,5 +314,5 @@ class Player:
         state.driver.has_read_clock |= completion.has_read_clock
         state.built_in.jobs.last_id = completion.last_job_id
         state.gate.on_copied(state.index)
-        if self._is_doubtful:
+        if self._is_doubtful and state.gate.local is not None:  # the node has to vouch for this state
             state.gate.miss_all(state.index)

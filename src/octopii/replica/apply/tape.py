@@ -108,7 +108,7 @@ class Playback:
     """Gives the recorded answers. Only the databases run their commands, and have to do exactly the same."""
 
     def __init__(self, parts: "SplitStateMachine", outbox: CommandJobs, answers: Answers, *, is_replay: bool) -> None:
-        """A replay goes on despite a doubt, so an exception has its usual meaning there."""
+        """A replay cannot fall back on a snapshot, so an exception has its usual meaning there."""
         self._is_replay = is_replay
         self._parts = parts
         self._outbox = outbox
