@@ -397,9 +397,9 @@ def test_leftover_skip_does_not_keep_an_accepted_replay_from_following(unsaved):
 
 def test_export_reports_a_local_error_in_a_precopy(unsaved):
     """That is no reason to accept a replay."""
-    since = unsaved.nodes[3].replica.deploy.standby.standing.active.since
+    sizes = [1 << 62]  # it fails only once
     with pytest.raises(OctopiiError, match="failed on this host"):
-        export(unsaved, 3, program(typed("b"), lambda _: bytes(1 << 62)), until=since)
+        export(unsaved, 3, program(typed("b"), lambda number: bytes(sizes.pop()) if sizes else number))
 
 
 def test_export_with_an_accepted_replay_keeps_the_orders_although_sql_differs(unsaved):
