@@ -76,9 +76,9 @@ def reply_as_standby(right: Function) -> Function:
 
     def wrong(queries: Any, result: Any) -> None:
         availability = queries._node.availability
-        standby, availability.standby = availability.standby, None
+        unconfirmed, availability.unconfirmed = availability.unconfirmed, None
         right(queries, result)
-        availability.standby = standby
+        availability.unconfirmed = unconfirmed
 
     return wrong
 
