@@ -9,6 +9,7 @@ from tests.releases.programs import ROUNDS, VERSION, read_log
 from tests.releases.programs_1_1 import JobsAndConditions
 from tests.releases.programs_upgraded import with_python_of
 from tests.releases.stored import CLUSTER_VERSIONS, DATA, ENDINGS, assert_agreement, load_state, running, unpack_for_use
+from tests.releases.write_deploys import WRITERS
 
 RELEASES = sorted(CLUSTER_VERSIONS)
 CLUSTERS = [
@@ -17,6 +18,9 @@ CLUSTERS = [
     for name in PROGRAMS
     if (DATA / release / f"{name}-stopped.json").exists()
 ]
+
+OTHER_SAMPLES = {"log": 1, "switching": 4, "packages": 5, "accepted-replay": 5, "pre-copying": 5, "pre-copied": 5}
+"""The samples that have tests of their own, and the cluster version from which releases write each."""
 
 
 @pytest.fixture
@@ -28,9 +32,14 @@ def program(name):
 def test_all_stored_data_is_opened():
     """No release or program is left out, and the present version has its data."""
     stored = {(path.parent.name, path.name.removesuffix("-stopped.json")) for path in DATA.glob("*/*-stopped.json")}
-    switching = {(release, "switching") for release in RELEASES if CLUSTER_VERSIONS[release] >= 4}
-    assert stored == {each.values for each in CLUSTERS} | {(release, "log") for release in RELEASES} | switching
-    assert stored >= {(VERSION.rpartition(".")[0], name) for name in PROGRAMS}
+    others = {
+        (release, name)
+        for release, version in CLUSTER_VERSIONS.items()
+        for name, since in OTHER_SAMPLES.items()
+        if version >= since
+    }
+    assert stored == {each.values for each in CLUSTERS} | others
+    assert stored >= {(VERSION.rpartition(".")[0], name) for name in PROGRAMS | WRITERS}
 
 
 @pytest.mark.parametrize("ending", ENDINGS)

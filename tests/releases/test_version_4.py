@@ -6,7 +6,6 @@ import pytest
 
 from octopii import BlockingWorker, current_job, sql, task
 from octopii.backup.export import apply_entries
-from octopii.replica.apply.items import items_of
 from octopii.store.snapshot import decode_snapshot
 from octopii.wire.entries import ActivateClusterVersion, NameProgram, SetHold, SwitchProgram
 from tests.releases.meter import Meter
@@ -19,6 +18,7 @@ from tests.releases.stored import (
     assert_agreement,
     create_applier,
     load_state,
+    logged,
     running,
     unpack,
     whole_log,
@@ -28,11 +28,6 @@ from tests.waiting import wait_until
 RELEASES = [release for release, version in CLUSTER_VERSIONS.items() if version >= 4]
 
 pytestmark = [pytest.mark.integration, pytest.mark.parametrize("release", RELEASES)]
-
-
-def logged(directory, kinds):
-    """Return a member's items of these kinds."""
-    return [item for entry in whole_log(directory) for item in items_of(entry) if isinstance(item, kinds)]
 
 
 def test_one_log_has_the_entries_of_three_releases(tmp_path, release):

@@ -11,19 +11,17 @@ Each archive has a JSON file beside it, with the values that the release itself 
 A program may have `settings` for its nodes. With `has_archive`, its data includes a continuous backup. With
 `first_program`, the cluster begins under that name and is deployed after the first round, so all nodes have snapshots.
 With `earlier_releases`, each of these first writes one round to the same directories, which needs the git history.
-With `python`, the name of the program has that version, whichever Python runs it. "switching" is the exception to all
-this: `write_switch` ends its nodes in the middle of a deploy.
+With `python`, the name of the program has that version, whichever Python runs it. None of this applies to the samples
+of `write_deploys.py`.
 
 The members stop one by one. If two of them compare their digests after the third has stopped, which a busy host makes
 likely, `test_replay` finds other digests of writes on that member. Write the data again then.
 """
 
 import contextlib
-import json
 import logging
 import os
 import signal
-import socket
 import subprocess
 import sys
 import tarfile
@@ -32,56 +30,25 @@ import time
 from pathlib import Path
 from unittest import mock
 
-from octopii import BlockingClient, Config, OctopiiRuntime
+from octopii import BlockingClient, OctopiiRuntime
 from octopii.walrus import Walrus
-from tests.releases.all_programs import HAS_1_2, HAS_1_3, PROGRAMS
+from tests.releases.all_programs import HAS_1_2, PROGRAMS
 from tests.releases.commits import MissingHistory, check_history, unpack_source
 from tests.releases.programs import IS_0_1, ROUNDS, VERSION, read_log, write_log
-
-SNAPSHOT_AT_STOP = "octopii.replica.snapshot.snapshotter.Snapshotter.begin_at_stop"
-SWITCH = "octopii.replica.deploy.decision._switch"
+from tests.releases.write_deploys import WRITERS
+from tests.releases.writing import (
+    CHECKPOINT_SECONDS,
+    SNAPSHOT_AT_STOP,
+    create_configs,
+    finish,
+    start_node,
+    wait_for_archive,
+    wait_until,
+    wait_until_settled,
+)
 
 FOR_AN_UPGRADE = "for-an-upgrade"
 """In place of an ending: this process has an earlier release, and a later one continues with its directories."""
-
-CHECKPOINT_SECONDS = 3
-"""Time for the nodes to save their digests. Without these, they refuse the log after any edit of a program's module."""
-
-
-def create_configs(program, directory):
-    """Return the settings of three nodes on free ports, by id."""
-    with contextlib.ExitStack() as stack:
-        sockets = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(3)]
-        addresses = {number: f"127.0.0.1:{each.getsockname()[1]}" for number, each in enumerate(sockets, 1)}
-    shared = {"disk_reserve_bytes": 64 << 10, "log_keep_entries": 3, **getattr(program, "settings", {})}
-    if hasattr(program, "has_archive"):
-        shared["archive"] = directory / "archive"
-    return {
-        number: {
-            "node_id": number,
-            "bind_addr": address,
-            "peers": {peer: other for peer, other in addresses.items() if peer != number},
-            "is_initial_leader": number == 1,
-            "wal_dir" if IS_0_1 else "data_dir": directory / f"node-{number}",
-            **shared,
-        }
-        for number, address in addresses.items()
-    }
-
-
-def wait_until(condition):
-    """Return when a condition holds."""
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
-
-
-def start_node(runtime, settings, state_machine):
-    """Start one node."""
-    node = runtime.node(Config(**settings), state_machine)
-    node.start()
-    return node
 
 
 def deploy(runtime, program, configs, nodes, ending):
@@ -95,24 +62,6 @@ def deploy(runtime, program, configs, nodes, ending):
     nodes[1].transfer_leader(1)
 
 
-def wait_for_archive(nodes):
-    """Wait until the leader has uploaded all entries so far."""
-    index = nodes[2].read_index()
-    wait_until(lambda: any((node.status["archive"]["index"] or 0) >= index for node in nodes.values()))
-
-
-def wait_until_settled(program, nodes):
-    """Wait until all members have joined, and this release has set its cluster version and named its program."""
-    wait_until(lambda: all(len(node.conf_state.voters) == 3 for node in nodes.values()))
-    if not VERSION.startswith(("0.", "1.0.")):
-        from octopii.version import CLUSTER_VERSION
-
-        wait_until(lambda: nodes[1].status["cluster_version"] == CLUSTER_VERSION)
-    if getattr(program, "settings", {}).get("rolling_deploys"):
-        wait_until(lambda: nodes[1].status["deploy"]["active_program"])
-        wait_until(lambda: getattr(program, "name_part", "") in nodes[1].status["deploy"]["active_program"])
-
-
 def write_earlier_round(program, directory):
     """Write one round with this release, and stop for an upgrade."""
     configs = create_configs(program, directory)
@@ -123,28 +72,6 @@ def write_earlier_round(program, directory):
         with BlockingClient([nodes[1].address]) as client:
             program.write(client, nodes[1].address, 0)
         time.sleep(CHECKPOINT_SECONDS)
-
-
-def write_switch(program, directory, ending):
-    """Write the data of three members whose leader holds the commands, and never logs the switch."""
-    configs = create_configs(program, directory)
-    with mock.patch(SWITCH, return_value=None) as switch, OctopiiRuntime() as runtime:
-
-        def start(number, name):
-            return start_node(runtime, configs[number] | {"program": name}, program.create())
-
-        nodes = {number: start(number, "first") for number in configs}
-        wait_until_settled(program, nodes)
-        for turn, number in enumerate((2, 3), 1):
-            program.write(nodes[1], nodes[1].address, turn)
-            values = program.read(nodes[1])
-            nodes[number].shutdown()
-            nodes[number] = start(number, "second")
-            wait_until(lambda number=number: switch.called or not nodes[number].status["not_ready"])
-        wait_until(lambda: switch.called)
-        time.sleep(CHECKPOINT_SECONDS)
-        finish(values, directory, ending)
-        nodes[1].shutdown()  # it would end the hold if a standby stopped first
 
 
 def write_cluster(program, directory, ending):
@@ -205,21 +132,12 @@ def write_upgraded(name, ending, directory):
         write_cluster(program, directory, ending)
 
 
-def finish(values, directory, ending):
-    """Save the values, and kill this process if it is to end that way."""
-    (directory / "values.json").write_text(json.dumps(values, indent=1, ensure_ascii=False) + "\n", encoding="utf-8")
-    if ending == "killed":
-        os.kill(os.getpid(), signal.SIGKILL)
-
-
 def write_one(name, ending, directory):
     """Write the files of one archive."""
     if ending == FOR_AN_UPGRADE or hasattr(PROGRAMS.get(name), "earlier_releases"):
         write_upgraded(name, ending, Path(directory))
-    elif name == "switching":
-        from tests.releases.programs_1_3 import Switching
-
-        write_switch(Switching, Path(directory), ending)
+    elif name in WRITERS:
+        WRITERS[name](Path(directory), ending)
     elif name == "log":
         with Walrus(Path(directory, "log"), block_bytes=512, segment_blocks=16) as log:
             write_log(log)
@@ -250,7 +168,7 @@ def write_all():
     target = Path(__file__).with_name("data") / VERSION.rpartition(".")[0]
     target.mkdir()
     names = ["log", "typed", "ready-made"] if IS_0_1 else ["log", *PROGRAMS]
-    for name in [*names, "switching"] if HAS_1_3 else names:
+    for name in [*names, *WRITERS]:
         for ending, status in [("stopped", 0), ("killed", -signal.SIGKILL)]:
             with tempfile.TemporaryDirectory() as directory:
                 assert subprocess.call([sys.executable, "-m", __spec__.name, name, ending, directory]) == status
