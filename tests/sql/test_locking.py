@@ -18,7 +18,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from octopii import BlockingClient, Config, OctopiiNode, sql
+from octopii import BlockingClient, CallTimeout, Config, OctopiiNode, sql
 from octopii.client import direct, driver
 from octopii.client.api import lock_list
 from octopii.client.api.calls import blocking, query_kind
@@ -162,6 +162,20 @@ def test_closing_the_client_frees_the_turn(cluster, connect):
     assert queue(cluster) == []
     with pytest.raises(sql.OperationalError, match="nothing was committed"):
         db.commit()
+
+
+@pytest.mark.parametrize("step", ["request", "wait"])
+def test_a_timeout_of_the_turn_names_its_call(connect, monkeypatch, step):
+    """Otherwise "may have been applied" seems to be about the statement."""
+
+    async def time_out(*_):
+        raise CallTimeout("the call may have been applied")
+
+    holder = connect()
+    holder.execute("INSERT INTO t VALUES (2, 0)")
+    monkeypatch.setattr(turn.Turn, step, time_out)
+    with pytest.raises(sql.OperationalError, match=r"^nothing was committed: the call that asks for the turn"):
+        connect().execute("INSERT INTO t VALUES (1, 0)")
 
 
 EXITS = """
