@@ -408,6 +408,13 @@ def test_export_with_an_accepted_replay_keeps_the_orders_although_sql_differs(un
     assert orders_of(machine) == orders_of(unsaved.nodes[3].applier.state_machine)
 
 
+@pytest.mark.parametrize(("price", "differs"), [(abs, False), (str, True)])
+def test_export_with_an_accepted_replay_notes_whether_sql_differs(unsaved, price, differs):
+    """The command line prints that as a warning."""
+    applier = export(unsaved, 3, program(typed("b"), price), accepts_replay=True)
+    assert ("a different effect" in applier.state.gate.accepted_doubt) == differs
+
+
 def test_export_with_an_accepted_replay_runs_the_commands_that_it_cannot_follow(unsaved):
     """That is the last remedy of the refusal. This code has a second database."""
     parts = {"orders": typed("b"), "db": type(unsaved.programs["b"]()["db"])}

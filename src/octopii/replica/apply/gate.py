@@ -131,6 +131,8 @@ class ProgramGate:
         """Outside a node: the entry up to which the effects of a pre-copy take the place of commands."""
         self.accepts_doubts: bool = False
         """Outside a node: whether that goes on even if a database differs."""
+        self.accepted_doubt: str = ""
+        """Why an accepted replay may differ from the effects of a pre-copy; empty if there is no such reason."""
 
     def _update(self, standing: Standing) -> None:
         has_state = self._is_own(standing.active.name) and not standing.first_missed

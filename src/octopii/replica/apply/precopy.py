@@ -291,6 +291,7 @@ class Player:
             raise _Doubt(reason)
         if not self._is_doubtful:
             self._state.errors.warn(f"accepts its replay of a pre-copy, although {reason}")
+            self._state.gate.accepted_doubt = reason
         self._is_doubtful = True
 
     def _complete(self, completion: _Completion) -> None:
