@@ -14,6 +14,9 @@ from octopii import CommandError, StateMachine, TypedStateMachine, command, quer
 from octopii.machines import CompositeStateMachine
 from tests.releases.programs_1_2 import label, read_jobs
 
+PIECE_BYTES = 4096
+"""The last record of a pre-copy is larger, so it takes several entries."""
+
 
 class Faulty(StateMachine):
     """A part without state, whose `compact` and `digest` always raise."""
@@ -128,9 +131,16 @@ class Packages:
 
 
 class AcceptedReplay:
-    """The same change without a deploy. The operator has given up the receipts of the first version."""
+    """The same change without a deploy, and with new addresses. The operator has given up the earlier receipts."""
 
     settings = {"log_keep_entries": 1000}
+    has_archive = True
+
+
+class Halted:
+    """The same change on nodes 2 and 3 only, under one name. They have halted, because they differ from a receipt."""
+
+    settings = {"rolling_deploys": True, "program": "tariff"}
 
 
 def define_till(program):
@@ -138,6 +148,10 @@ def define_till(program):
 
     class Till(TypedStateMachine, transactional=True):
         sales: list[str]
+        padding: bytes = bytes(2 * PIECE_BYTES)
+
+        def digest(self) -> bytes:
+            return ",".join(self.sales).encode()
 
         @command
         def sell(self, number: int) -> str:
@@ -161,7 +175,12 @@ Till = TILLS["first"]
 class Precopy:
     """A class beside a database, keys and jobs. Node 1 runs the program "first", and the others run "second"."""
 
-    settings = {"rolling_deploys": True, "log_keep_entries": 1000, "idempotency_ttl": 86_400}
+    settings = {
+        "rolling_deploys": True,
+        "log_keep_entries": 1000,
+        "idempotency_ttl": 86_400,
+        "snapshot_chunk_bytes": PIECE_BYTES,
+    }
 
     @staticmethod
     def create(program):

@@ -19,7 +19,15 @@ CLUSTERS = [
     if (DATA / release / f"{name}-stopped.json").exists()
 ]
 
-OTHER_SAMPLES = {"log": 1, "switching": 4, "packages": 5, "accepted-replay": 5, "pre-copying": 5, "pre-copied": 5}
+OTHER_SAMPLES = {
+    "log": 1,
+    "switching": 4,
+    "packages": 5,
+    "accepted-replay": 5,
+    "halted": 5,
+    "pre-copying": 5,
+    "pre-copied": 5,
+}
 """The samples that have tests of their own, and the cluster version from which releases write each."""
 
 

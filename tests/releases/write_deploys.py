@@ -23,7 +23,7 @@ if HAS_1_3:
     from tests.releases.programs_upgraded import with_python_of
 if HAS_1_4:
     from octopii.replica.deploy.phases import Phase, find_phase
-    from tests.releases.programs_1_4 import AcceptedReplay, Packages, Precopy, installed_rates
+    from tests.releases.programs_1_4 import AcceptedReplay, Halted, Packages, Precopy, installed_rates
 
 SWITCH = "octopii.replica.deploy.decision._switch"
 FIND_PHASE = "octopii.replica.deploy.switch.find_phase"
@@ -92,14 +92,33 @@ def write_accepted_replay(directory, ending):
             wait_until_settled(AcceptedReplay, nodes)
             nodes[1].call(tariff.charge, 10)
             time.sleep(CHECKPOINT_SECONDS)
+            wait_for_archive(nodes)
 
+        configs = create_configs(AcceptedReplay, directory)
         with installed_rates(2) as tariff, OctopiiRuntime() as runtime:
-            nodes = [start_node(runtime, each | {"accept_replay": True}, tariff()) for each in configs.values()]
-            for node in nodes:
+            for number, settings in configs.items():
+                nodes[number] = start_node(runtime, settings | {"accept_replay": True}, tariff())
+            for node in nodes.values():
                 wait_until_ready(node)
-            nodes[0].call(tariff.charge, 1)
+            nodes[1].call(tariff.charge, 1)
             time.sleep(CHECKPOINT_SECONDS)
-            finish(nodes[0].call(tariff.show), directory, ending)
+            wait_for_archive(nodes)
+            finish(nodes[1].call(tariff.show), directory, ending)
+
+
+def write_halted(directory, ending):
+    """Write a command for which both followers compute a different result."""
+    configs = create_configs(Halted, directory)
+    with OctopiiRuntime() as runtime:
+        with installed_rates(1) as tariff:
+            nodes = {1: start_node(runtime, configs[1], tariff())}
+        with installed_rates(2) as changed:
+            nodes |= {number: start_node(runtime, configs[number], changed()) for number in (2, 3)}
+        wait_until_settled(Halted, nodes)
+        values = [nodes[1].call(tariff.charge, 10)]
+        wait_until(lambda: nodes[2].status["not_ready"] and nodes[3].status["not_ready"])
+        time.sleep(CHECKPOINT_SECONDS)
+        finish(values, directory, ending)
 
 
 def never_catch_up(facts):
@@ -151,6 +170,7 @@ if HAS_1_4:
     WRITERS |= {
         "packages": write_packages,
         "accepted-replay": write_accepted_replay,
+        "halted": write_halted,
         "pre-copying": functools.partial(write_precopy, switches=False),
         "pre-copied": functools.partial(write_precopy, switches=True),
     }
