@@ -56,7 +56,11 @@ CASES = {
     ),
     "an archive with a wrong list of packages": (
         ArchiveFacts(5, {WITH_RULES: {CODE}}, package_lists=[{"rules": "0.9"}]),
-        Decision(warning="another state; acknowledged writes can change"),
+        Decision(warning=f'another state; look for "packages {WITH_RULES.packages[1:]}"'),
+    ),
+    "an archive of 1.3, which has no list of packages": (
+        ArchiveFacts(5, {WITH_RULES: {CODE}}),
+        Decision(warning=f'another state; look for "packages {WITH_RULES.packages[1:]}"'),
     ),
     "an archive without commands": (ArchiveFacts(5, {}), CONSENT),
     "an archive of this code": (ArchiveFacts(5, {UNNAMED: {CODE}, V1: {CODE}, OWN_NAME: {CODE}}), CONSENT),

@@ -87,6 +87,9 @@ def _describe_other_environments(names: Iterable[ProgramName], facts: ReplayFact
             packages = name.find_packages(facts.package_lists)
             if packages and (needed := describe_needed_packages(packages, program.packages)):
                 text += f"; that program needs {needed}"
+            elif name.packages not in ("", own.packages):  # release 1.3 has stored no list
+                digest = name.packages.removeprefix("-")
+                text += f'; look for "packages {digest}" in the log output of a node, and install those versions'
             doubts.append(text)
     return doubts
 
