@@ -39,6 +39,13 @@ def test_standby_warning_ends_with_the_package_that_it_names():
     assert warnings(cluster, "") == []
 
 
+def test_standby_warning_without_an_active_node_agrees_with_the_leader():
+    """All nodes have the new program already, so there is no deploy to finish."""
+    cluster = with_rules("1.0", "1.0", "1.0")
+    cut_power(cluster, rules="1.1")
+    assert ["start one voter" in each for each in warnings(cluster, "standby")] == [True] * 3
+
+
 def test_standby_warning_leaves_the_node_ready():
     """A rollout goes by readiness."""
     cluster = started()
