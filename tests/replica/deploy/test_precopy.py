@@ -412,7 +412,8 @@ def test_export_with_an_accepted_replay_keeps_the_orders_although_sql_differs(un
 def test_export_with_an_accepted_replay_notes_whether_sql_differs(unsaved, price, differs):
     """The command line prints that as a warning."""
     applier = export(unsaved, 3, program(typed("b"), price), accepts_replay=True)
-    assert ("a different effect" in applier.state.gate.accepted_doubt) == differs
+    doubt = applier.state.gate.accepted_doubt
+    assert "a different effect" in doubt if differs else not doubt
 
 
 def test_export_with_an_accepted_replay_runs_the_commands_that_it_cannot_follow(unsaved):
