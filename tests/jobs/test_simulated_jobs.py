@@ -65,6 +65,12 @@ def test_a_worker_with_limits_waits_for_their_cluster_version() -> None:
     Simulation(seed=747, profile="upgrade").run()
 
 
+@pytest.mark.integration
+def test_a_unique_job_that_returns_before_it_has_begun_takes_requests_again() -> None:
+    """In this run, the job returns from a worker while an equal request is on its way."""
+    Simulation(seed=466, profile="removals").run()
+
+
 def test_a_rate_for_one_second_is_reached_and_never_exceeded() -> None:
     """The leader opens a full window when its period ends, and does not wait for its next tick."""
     cluster, starts, sequences = Cluster(1), list[float](), itertools.count(1)

@@ -149,6 +149,11 @@ def count_no_attempt(right: Function) -> Function:
     return lambda attempts, jobs, _interrupted: right(attempts, jobs, [])
 
 
+def merge_after_the_start(right: Function) -> Function:
+    """A unique job that runs still takes requests."""
+    return lambda job: job.options if job.state == "running" and job.options.is_unique else right(job)
+
+
 def forget_expiry(right: Function) -> Function:
     """A job starts although it has expired."""
     return lambda table, job, command, given: right(table, job, command, replace(given, expires=0.0))
@@ -180,6 +185,7 @@ JOB_MUTANTS = [
     _mutant("jobs: rate exceeded", "jobs.task_jobs:TaskJobs.count_start", lambda _: lambda *_: None),
     _mutant("jobs: freed room wakes nobody", "jobs.states:JobStates._announce", announce_no_limited_task),
     _mutant("jobs: unique job made twice", "jobs.table:JobTable.enqueue", never_merge),
+    _mutant("jobs: merged after the start", "jobs.index:_pending_options", merge_after_the_start),
     _mutant("jobs: tick counted twice", "jobs.schedules:Schedules.tick", take_every_tick),
     _mutant("jobs: ids used again", "store.built_in:BuiltInState.change_jobs", continue_ids, "rebuilds"),
 ]

@@ -150,6 +150,11 @@ class JobLedger:
         """Whether the cluster can know that no worker has begun the job."""
         return job.id in self.in_order and not job.losses and (job.id, 1) not in self._attempts
 
+    def has_started(self, job: JobRecord) -> bool:
+        """Whether the job has used an attempt. A worker can still return a first attempt that it has not begun."""
+        may_return = job.state == "running" and job.attempts == 1 and (job.id, 1) not in self._attempts
+        return job.attempts > 0 and not may_return
+
     def _check_order(self, job: JobRecord, jobs: dict[int, JobRecord]) -> None:
         if job.attempts > 1 and self._has_never_run(job):
             raise Violation("order", f"{job} has used an attempt that has not begun")
@@ -527,7 +532,8 @@ class JobPrograms:
             at, expires = rng.choice((0.0, now and now + 1.0)), rng.choice((0.0, 0.5))
             arguments, options = [encode(rng.random()) for _ in range(2)], EnqueueOptions(key, False, at, expires)
             ledger.requests |= dict.fromkeys(arguments, options)
-        known, started = set(ledger.jobs), {job.id for job in ledger.jobs.values() if job.attempts}
+        known = set(ledger.jobs)
+        started = {job.id for job in ledger.jobs.values() if ledger.has_started(job)}
         command = messages.EnqueueMany(LIMITED, "default", arguments, options=options)
         jobs: list[int] = _decode(await calls._command(command, None))
         for job in jobs:
