@@ -107,6 +107,12 @@ def test_commands_and_queries_may_be_text() -> None:
             check_determinism(KvStateMachine, alone, other_processes=False)  # type: ignore[arg-type]
 
 
+def test_queries_in_a_single_text_are_refused() -> None:
+    """The check would compare the answers to its characters, and pass."""
+    with pytest.raises(TypeError, match="queries must be a list"):
+        check_determinism(KvStateMachine, ["SET a b"], queries="GET a", other_processes=False)
+
+
 def test_a_check_of_which_every_command_was_refused_warns() -> None:
     """There was nothing to compare, so a warning shows the first command and its error."""
     with pytest.warns(UserWarning, match=r"rejected every command.*'PUT a'.*was: .") as caught:

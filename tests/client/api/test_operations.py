@@ -14,6 +14,7 @@ from octopii import BlockingClient, BlockingNode, Client, Config, NoLeader
 from octopii.client.api.kv import BlockingKeyValueStore, BlockingTransaction, KeyValueStore, Transaction
 from octopii.client.api.operations import AsyncOperations, BlockingOperations
 from octopii.machines import KvStateMachine
+from octopii.testing.cluster import LocalCluster
 from octopii.typed import Method
 from octopii.walrus import Walrus
 
@@ -102,3 +103,11 @@ def test_what_programs_hold_shows_its_state(tmp_path: Path) -> None:
     with BlockingClient("a:1") as client:
         pass
     assert repr(client) == "<BlockingClient of a:1: closed>"
+
+
+def test_a_batch_in_a_single_text_is_refused(tmp_path: Path) -> None:
+    """Each of its characters would become a command. A text of one character is the command that was meant."""
+    with LocalCluster(directory=tmp_path, nodes=1) as cluster:
+        with pytest.raises(TypeError, match="commands must be a list"):
+            cluster.client.propose_batch("SET a 1")
+        assert len(cluster.client.propose_batch("+")) == 1
