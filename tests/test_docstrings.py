@@ -40,7 +40,7 @@ ON_SQL = ["connect", "connect_async"]
 ON_LOGS = ["Walrus", "AsyncWalrus", *methods("Walrus AsyncWalrus", "append extend read_next read follow trim")]
 ELECTIONS = methods("Client BlockingClient", "election")
 OVERRIDES = methods("StateMachine", "apply query snapshot restore compact")
-STANDALONE = ["command", "query", "migrates", "task", "OctopiiNode", "BlockingNode"]
+STANDALONE = ["command", "query", "migrates", "task", "Task.enqueue", "OctopiiNode", "BlockingNode"]
 CALLS = ON_BYTES + ON_KEYS + ON_INVENTORY + ON_SQL + ON_LOGS + ELECTIONS + OVERRIDES + STANDALONE
 WITHOUT_ERRORS = methods("StateMachine", "snapshot restore compact")
 

@@ -195,7 +195,7 @@ MAX_IDEMPOTENCY_KEY_CHARACTERS = 255
 
 
 class IdempotencyKeyReused(NotApplied):
-    """An earlier call had the same idempotency key, but another command or other arguments."""
+    """An earlier call had the same idempotency key, but a different command or different arguments."""
 
     retryable = False
 
@@ -440,7 +440,7 @@ class WrongCluster(RefusedError):
 
 
 class WipedNode(RefusedError):
-    """A node with a known id has another storage than before: its disk was wiped or swapped."""
+    """A node with a known id has different storage than before: its disk was wiped or swapped."""
 
 
 class RemovedNode(RefusedError):
@@ -560,7 +560,7 @@ class LogFull(WalrusError):
 
 
 class UnknownFormatError(WalrusError):
-    """The directory holds no log, or data has another format; `version` is the version found, or None."""
+    """The directory holds no log, or data has a different format; `version` is the version found, or None."""
 
     def __init__(self, message: str, *, path: str, version: int | None) -> None:
         super().__init__(message)

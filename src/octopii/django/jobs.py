@@ -11,7 +11,7 @@ P = ParamSpec("P")
 def enqueue(task: Task[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> PendingJob:
     """Make a job of a function with `@octopii.task`. Inside `atomic()`, it is part of the transaction.
 
-    For another database than the default one, call `connections[alias].enqueue`.
+    For a database other than the default, call `connections[alias].enqueue`.
     """
     job: PendingJob = find_database("default").enqueue(task, *args, **kwargs)
     return job
