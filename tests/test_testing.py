@@ -107,9 +107,9 @@ def test_commands_and_queries_may_be_text() -> None:
             check_determinism(KvStateMachine, alone, other_processes=False)  # type: ignore[arg-type]
 
 
-def test_queries_in_a_single_text_are_refused() -> None:
-    """The check would compare the answers to its characters, and pass."""
-    with pytest.raises(TypeError, match="queries must be a list"):
+def test_queries_in_a_single_string_cause_a_warning() -> None:
+    """The check compares only the answers to its characters."""
+    with pytest.warns(RuntimeWarning, match="queries is a string"):
         check_determinism(KvStateMachine, ["SET a b"], queries="GET a", other_processes=False)
 
 

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 
 from octopii.errors import reduce_exception
-from octopii.state_machine import as_commands, create_state_machine
+from octopii.state_machine import as_bytes, as_commands, create_state_machine
 from octopii.testing.child_process import ProcessEnvironment, importable_name, run_in_child
 from octopii.testing.runs import (
     Cause,
@@ -28,6 +28,7 @@ from octopii.testing.runs import (
     differing_bytes,
     format_call,
     format_outcome,
+    format_short,
     run_commands,
     run_with_queries,
     run_with_restores,
@@ -116,7 +117,9 @@ def check_determinism(
         raise ValueError(f"hash_seeds must be at least 1, not {hash_seeds!r}")
     if other_processes:
         importable_name(factory)
-    encoded_commands = as_commands(commands, "commands")
+    if isinstance(commands, str | bytes):
+        raise TypeError(f"commands must be a list of commands, not a single one: {format_short(commands)}")
+    encoded_commands = [as_bytes(command) for command in commands]
     encoded_queries = (
         generate_queries(create_state_machine(factory), encoded_commands)
         if queries is None

@@ -105,9 +105,8 @@ def test_what_programs_hold_shows_its_state(tmp_path: Path) -> None:
     assert repr(client) == "<BlockingClient of a:1: closed>"
 
 
-def test_a_batch_in_a_single_text_is_refused(tmp_path: Path) -> None:
-    """Each of its characters would become a command. A text of one character is the command that was meant."""
+def test_a_batch_in_a_single_string_causes_a_warning(tmp_path: Path) -> None:
+    """Each of its characters still becomes a command."""
     with LocalCluster(directory=tmp_path, nodes=1) as cluster:
-        with pytest.raises(TypeError, match="commands must be a list"):
-            cluster.client.propose_batch("SET a 1")
-        assert len(cluster.client.propose_batch("+")) == 1
+        with pytest.warns(RuntimeWarning, match="commands is a string"):
+            assert len(cluster.client.propose_batch("+++")) == 3
