@@ -49,7 +49,7 @@ def test_runs_hold_with_and_without_a_precopy(monkeypatch, phase):
 RULES = {
     "a standby runs foreign commands": {"acknowledged state", "state-machine safety"},
     "a standby answers": {"active program", "state-machine safety"},
-    "no hold": {"acknowledged state"},
+    "no hold": {"acknowledged state", "exactly once"},  # the switch cancels a call that was acknowledged
     "a late member crosses the switch": {"state-machine safety"},
     "the base ignores a killed member": {"acknowledged state"},
 }
