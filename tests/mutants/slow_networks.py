@@ -92,7 +92,7 @@ def wait_two_minutes(right: Function) -> Function:
 def blame_any_disk(right: Function) -> Function:
     """A leader with a slow sync takes every other disk for a faster one."""
 
-    def wrong(transfer: Any, sync_seconds: float) -> None:
+    def wrong(transfer: Any) -> None:
         transfer._faster = set(transfer._health.other_voters)
 
     return wrong

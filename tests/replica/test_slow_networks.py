@@ -161,6 +161,25 @@ def test_slow_disks_everywhere_cause_no_election(seconds: float) -> None:
     assert (cluster.leader, leader.replica.raft.term) == (leader, term)
 
 
+def test_followers_with_a_head_start_do_not_count_as_faster() -> None:
+    """They sync the second write while the leader's disk is still busy with the first."""
+    cluster = slow_cluster()
+    leader = cluster.wait_for_leader()
+    term = leader.replica.raft.term
+    first, second = (cluster.client(at=leader.id, limits=LIMITS) for _ in range(2))
+    cluster.write(first)
+    cluster.write(second)
+    cluster.world.run(5.0)
+    cluster.world.conditions.sync_time = (0.4, 0.4)
+    leader.sync_time = (0.9, 0.9)
+    first.propose(cluster.name(), timeout=20.0)
+    cluster.world.run(0.1)
+    leader.sync_time = (2.5, 2.5)
+    second.propose(cluster.name(), timeout=20.0)
+    cluster.world.run(10.0)
+    assert (cluster.leader, leader.replica.raft.term) == (leader, term)
+
+
 def test_a_leader_with_the_only_slow_disk_gives_way() -> None:
     """The others had the same entries on disk much earlier."""
     cluster = slow_cluster()
