@@ -189,6 +189,20 @@ def test_a_leader_with_the_only_slow_disk_gives_way() -> None:
     cluster.world.run_until(lambda: cluster.leader not in (None, slow), limit=5.0, what="another one leads")
 
 
+@pytest.mark.parametrize("offset", [0.01, 0.05, 0.09])
+def test_a_stalled_leader_gives_way_to_moderately_fast_disks(offset: float) -> None:
+    """It does not matter where between two ticks the write arrives."""
+    cluster = slow_cluster()
+    slow = cluster.wait_for_leader()
+    client = cluster.client(at=slow.id, limits=LIMITS)
+    cluster.write(client)
+    cluster.world.run(5.0 + offset)
+    cluster.world.conditions.sync_time = (0.18, 0.18)
+    slow.stall_disk(True)
+    client.propose(cluster.name(), timeout=20.0)
+    cluster.world.run_until(lambda: cluster.leader not in (None, slow), limit=5.0, what="another one leads")
+
+
 def test_a_client_follows_the_leadership() -> None:
     """The former leader, whose disk may be slow, tells it who leads."""
     cluster = slow_cluster()
