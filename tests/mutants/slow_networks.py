@@ -92,8 +92,8 @@ def wait_two_minutes(right: Function) -> Function:
 def blame_any_disk(right: Function) -> Function:
     """A leader with a slow sync takes every other disk for a faster one."""
 
-    def wrong(transfer: Any) -> None:
-        transfer._faster = set(transfer._health.other_voters)
+    def wrong(faster: Any, other_voters: list[int]) -> None:
+        faster.voters = set(other_voters)
 
     return wrong
 
@@ -179,7 +179,7 @@ MUTANTS = [
     Mutant(
         "transfer to a slow disk",
         23,
-        "octopii.replica.cluster.leadership:LeadershipTransfer._find_faster_disks",
+        "octopii.replica.cluster.leadership:_FasterDisks.tick",
         blame_any_disk,
         profile="slow disk",
     ),
