@@ -203,6 +203,40 @@ def test_a_stalled_leader_gives_way_to_moderately_fast_disks(offset: float) -> N
     cluster.world.run_until(lambda: cluster.leader not in (None, slow), limit=5.0, what="another one leads")
 
 
+def write_with_fast_followers(cluster, count):
+    """Write once while only the last `count` followers have fast disks, and return these followers."""
+    leader = cluster.wait_for_leader()
+    client = cluster.client(at=leader.id, limits=LIMITS)
+    cluster.write(client)
+    cluster.world.run(5.0)
+    cluster.world.conditions.sync_time = (3.0, 3.0)
+    fast = [node for node in cluster.nodes.values() if node is not leader][-count:]
+    for node in fast:
+        node.sync_time = (0.01, 0.01)
+    client.propose(cluster.name(), timeout=20.0)
+    cluster.world.run(10.0)
+    return fast
+
+
+@pytest.mark.parametrize("members", [4, 5])
+def test_fast_disks_without_a_majority_cause_no_election(members):
+    """A leader with a fast disk would still need a slow one to commit."""
+    cluster = slow_cluster(members=members)
+    leader = cluster.wait_for_leader()
+    term = leader.replica.raft.term
+    write_with_fast_followers(cluster, 2)
+    assert (cluster.leader, leader.replica.raft.term) == (leader, term)
+
+
+def test_a_slow_leader_of_five_gives_way_to_a_fast_majority():
+    """One election is enough, because the follower with the slow disk is not chosen."""
+    cluster = slow_cluster(members=5)
+    term = cluster.wait_for_leader().replica.raft.term
+    fast = write_with_fast_followers(cluster, 3)
+    assert cluster.leader in fast
+    assert cluster.leader.replica.raft.term == term + 1
+
+
 def test_a_client_follows_the_leadership() -> None:
     """The former leader, whose disk may be slow, tells it who leads."""
     cluster = slow_cluster()
