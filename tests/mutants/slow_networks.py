@@ -15,6 +15,7 @@ from tests.mutants.replica import tests_of
 from tests.node import test_slow_links
 from tests.replica import test_slow_networks
 from tests.replica.cluster import test_addresses
+from tests.replica.disk import test_slow_leaders
 from tests.replica.snapshot import test_snapshot_transfer
 from tests.wire import test_handshake
 
@@ -94,6 +95,7 @@ def blame_any_disk(right: Function) -> Function:
 
     def wrong(faster: Any, other_voters: list[int]) -> None:
         faster.voters = set(other_voters)
+        faster.sync_limit = 2 * faster._node.config.election_timeout
 
     return wrong
 
@@ -220,6 +222,7 @@ def families() -> dict[str, dict[str, Check]]:
         "named": {"only_clients_are_bound_by_max_frame_bytes": limit}
         | tests_of(test_addresses)
         | tests_of(test_slow_networks)
+        | tests_of(test_slow_leaders)
         | tests_of(test_snapshot_transfer)
         | {test.__name__.removeprefix("test_"): partial(in_new_directory, test) for test in ON_SOCKETS}
     }

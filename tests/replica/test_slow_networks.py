@@ -10,30 +10,7 @@ from octopii.sim.world.client import patient_limits
 from octopii.sim.world.links import LinkConditions
 from octopii.wire.requests import Consistency
 from tests.replica.clusters import Cluster, Node
-
-MBIT = 1_000_000 / 8
-"""Bytes per second of 1 Mbit/s."""
-
-LIMITS = patient_limits(60.0)
-"""These clients wait for their node."""
-
-
-def slow_cluster(
-    *, round_trip: float = 0.001, bandwidth: float = 1000 * MBIT, seed: int = 1, **changes: object
-) -> Cluster:
-    """A cluster with the default timeouts, whose links become slow when it is complete."""
-    settings: dict[str, object] = {
-        "election_timeout": 1.0,
-        "max_append_bytes": 1 << 20,
-        "entry_cache_bytes": 64 << 20,
-        "snapshot_every_entries": 1 << 30,
-        "snapshot_every_bytes": 1 << 40,
-    }
-    cluster = Cluster(seed, **(settings | changes))  # type: ignore[arg-type]
-    cluster.world.run(1.0)
-    delay = round_trip / 2
-    cluster.world.conditions.link = LinkConditions(delay=(delay, delay * 1.1), bandwidth=bandwidth)
-    return cluster
+from tests.replica.slow_clusters import LIMITS, MBIT, slow_cluster
 
 
 def write_large(cluster: Cluster, node: Node, count: int, size: int, *, timeout: float) -> list[ClientCall]:
@@ -145,96 +122,6 @@ def test_a_snapshot_arrives_over_a_link_of_low_bandwidth() -> None:
     cluster.world.run_until(lambda: cluster.applied(follower), limit=5 * size / bandwidth, what="it has caught up")
     assert cluster.world.now - began < 1.2 * size / bandwidth + 5.0
     assert resent_share(cluster) < 1.3
-
-
-@pytest.mark.parametrize("seconds", [1.2, 2.4])
-def test_slow_disks_everywhere_cause_no_election(seconds: float) -> None:
-    """Nobody else would be a better leader, so it stays."""
-    cluster = slow_cluster()
-    leader = cluster.wait_for_leader()
-    term = leader.replica.raft.term
-    cluster.world.conditions.sync_time = (seconds, 1.05 * seconds)
-    client = cluster.client(at=leader.id, limits=LIMITS)
-    for _ in range(8):
-        cluster.wait(client.propose(cluster.name(), timeout=4 * seconds))
-    assert all(call.error is None for call in client.calls)
-    assert (cluster.leader, leader.replica.raft.term) == (leader, term)
-
-
-def test_followers_with_a_head_start_do_not_count_as_faster() -> None:
-    """They sync the second write while the leader's disk is still busy with the first."""
-    cluster = slow_cluster()
-    leader = cluster.wait_for_leader()
-    term = leader.replica.raft.term
-    first, second = (cluster.client(at=leader.id, limits=LIMITS) for _ in range(2))
-    cluster.write(first)
-    cluster.write(second)
-    cluster.world.run(5.0)
-    cluster.world.conditions.sync_time = (0.4, 0.4)
-    leader.sync_time = (0.9, 0.9)
-    first.propose(cluster.name(), timeout=20.0)
-    cluster.world.run(0.1)
-    leader.sync_time = (2.5, 2.5)
-    second.propose(cluster.name(), timeout=20.0)
-    cluster.world.run(10.0)
-    assert (cluster.leader, leader.replica.raft.term) == (leader, term)
-
-
-def test_a_leader_with_the_only_slow_disk_gives_way() -> None:
-    """The others had the same entries on disk much earlier."""
-    cluster = slow_cluster()
-    slow = cluster.wait_for_leader()
-    slow.slow_sync = 3.0
-    cluster.client(at=slow.id, limits=LIMITS).propose(cluster.name(), timeout=20.0)
-    cluster.world.run_until(lambda: cluster.leader not in (None, slow), limit=5.0, what="another one leads")
-
-
-@pytest.mark.parametrize("offset", [0.01, 0.05, 0.09])
-def test_a_stalled_leader_gives_way_to_moderately_fast_disks(offset: float) -> None:
-    """It does not matter where between two ticks the write arrives."""
-    cluster = slow_cluster()
-    slow = cluster.wait_for_leader()
-    client = cluster.client(at=slow.id, limits=LIMITS)
-    cluster.write(client)
-    cluster.world.run(5.0 + offset)
-    cluster.world.conditions.sync_time = (0.18, 0.18)
-    slow.stall_disk(True)
-    client.propose(cluster.name(), timeout=20.0)
-    cluster.world.run_until(lambda: cluster.leader not in (None, slow), limit=5.0, what="another one leads")
-
-
-def write_with_fast_followers(cluster, count):
-    """Write once while only the last `count` followers have fast disks, and return these followers."""
-    leader = cluster.wait_for_leader()
-    client = cluster.client(at=leader.id, limits=LIMITS)
-    cluster.write(client)
-    cluster.world.run(5.0)
-    cluster.world.conditions.sync_time = (3.0, 3.0)
-    fast = [node for node in cluster.nodes.values() if node is not leader][-count:]
-    for node in fast:
-        node.sync_time = (0.01, 0.01)
-    client.propose(cluster.name(), timeout=20.0)
-    cluster.world.run(10.0)
-    return fast
-
-
-@pytest.mark.parametrize("members", [4, 5])
-def test_fast_disks_without_a_majority_cause_no_election(members):
-    """A leader with a fast disk would still need a slow one to commit."""
-    cluster = slow_cluster(members=members)
-    leader = cluster.wait_for_leader()
-    term = leader.replica.raft.term
-    write_with_fast_followers(cluster, 2)
-    assert (cluster.leader, leader.replica.raft.term) == (leader, term)
-
-
-def test_a_slow_leader_of_five_gives_way_to_a_fast_majority():
-    """One election is enough, because the follower with the slow disk is not chosen."""
-    cluster = slow_cluster(members=5)
-    term = cluster.wait_for_leader().replica.raft.term
-    fast = write_with_fast_followers(cluster, 3)
-    assert cluster.leader in fast
-    assert cluster.leader.replica.raft.term == term + 1
 
 
 def test_a_client_follows_the_leadership() -> None:

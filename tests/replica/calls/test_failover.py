@@ -5,7 +5,7 @@ import statistics
 import pytest
 
 from tests.replica.clusters import Cluster
-from tests.replica.test_slow_networks import LIMITS, slow_cluster
+from tests.replica.slow_clusters import LIMITS, slow_cluster
 from tests.sampling import sample
 
 CALL_SECONDS = 0.02

@@ -43,7 +43,13 @@ class EntryProposer:
     def run(self) -> None:
         """Propose what is queued. What arrives during a sync waits, and shares the next entry."""
         now = self._node.clock.now
-        if self._writer.running_sync is not None or not self._may_propose():
+        sync = self._writer.running_sync
+        waits_for_sync = sync is not None
+        if sync is not None and now - sync.began > self._node.config.election_timeout:
+            # The disk may hang. Only an entry that it lacks can show that other disks are faster, and should take over.
+            _, on_disk = self._node.raft.log_on_disk
+            waits_for_sync = on_disk < self._node.raft.last_index
+        if waits_for_sync or not self._may_propose():
             if self._waits_since is None:
                 self._waits_since = now
             return
