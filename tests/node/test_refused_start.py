@@ -59,6 +59,16 @@ def test_a_new_name_that_cannot_restore_the_snapshot(config):
         BlockingNode(config, CounterStateMachine()).start()
 
 
+def test_an_unrelated_class_is_advised_to_use_an_empty_directory(config, tmp_path_factory):
+    """It starts there."""
+    with BlockingNode(config, CounterStateMachine()) as node:
+        node.propose(b"INC a")
+    with pytest.raises(ConfigError, match="for a new cluster, give every node an empty data directory"):
+        BlockingNode(config, Shop()).start()
+    with BlockingNode(config.replace(data_dir=tmp_path_factory.mktemp("empty")), Shop()) as node:
+        assert node.call(Shop.buy, 10) == 10
+
+
 class Unreadable(KvStateMachine):
     def restore(self, data):
         raise ValueError("a bug")

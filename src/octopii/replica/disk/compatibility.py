@@ -75,7 +75,8 @@ def require_same_class(program: Program, identity: Identity, directory: str) -> 
         raise ConfigError(
             f"{directory} belongs to state machine {before}, not {program.name}; if you renamed the class, start with "
             f'--renamed-from {before} (renamed_from="{before}" when embedded); to run both, start a '
-            f"CompositeStateMachine in which exactly one part is {before}",
+            f"CompositeStateMachine in which exactly one part is {before}; for a new cluster, give every node an empty "
+            "data directory (--data-dir)",
             field="state_machine",
         )
 
