@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from octopii import Milliseconds, SyncEach
+from octopii import Milliseconds, NoFsync, SyncEach
 from octopii.sim.checks.backups import request_backup
 from tests.replica.slow_clusters import LIMITS, slow_cluster
 from tests.sampling import sample
@@ -136,9 +136,8 @@ def test_a_stalled_leader_gives_way_to_slow_disks(sync_seconds, limit):
     wait_for_successor(cluster, leader, limit)
 
 
-def stall_without_entries(cluster, leader):
-    """Let the leader's disk hang in the sync of a snapshot's manifest."""
-    leader.stall_disk(True)
+def begin_sync_without_entries(cluster, leader):
+    """Let the leader begin to sync a snapshot's manifest."""
     request_backup(leader, "the test")
     cluster.world.run_until(lambda: leader.replica.core.writer.running_sync is not None, what="the sync begins")
     assert leader.replica.raft.log_on_disk[1] == leader.replica.raft.last_index
@@ -148,9 +147,23 @@ def test_a_leader_that_stalls_in_a_sync_without_entries_gives_way():
     """The next command does not wait for that sync for ever, so the followers can show that they are faster."""
     cluster = slow_cluster()
     leader, client = idle_leader(cluster)
-    stall_without_entries(cluster, leader)
+    leader.stall_disk(True)
+    begin_sync_without_entries(cluster, leader)
     client.propose(cluster.name(), timeout=20.0)
     wait_for_successor(cluster, leader, 5.0)
+
+
+@pytest.mark.parametrize("schedule", [SyncEach(), Milliseconds(5000), NoFsync()], ids=repr)
+def test_a_slow_sync_without_entries_causes_no_election_among_slow_disks(schedule):
+    """Followers that acknowledge an entry before they sync it do not count as fast."""
+    cluster = slow_cluster(fsync_schedule=schedule)
+    leader, client = idle_leader(cluster)
+    term = leader.replica.raft.term
+    cluster.world.conditions.sync_time = (2.5, 2.5)
+    begin_sync_without_entries(cluster, leader)
+    client.propose(cluster.name(), timeout=20.0)
+    cluster.world.run(20.0)
+    assert (cluster.leader, leader.replica.raft.term) == (leader, term)
 
 
 def test_disks_that_were_faster_earlier_cause_no_election():

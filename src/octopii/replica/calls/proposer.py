@@ -41,12 +41,13 @@ class EntryProposer:
         """When to call `log_receipt`; None if the receipt can wait for any entry."""
 
     def run(self) -> None:
-        """Propose what is queued. What arrives during a sync waits, and shares the next entry."""
+        """Propose what is queued. What arrives during a sync normally waits, and shares the next entry."""
         now = self._node.clock.now
         sync = self._writer.running_sync
         waits_for_sync = sync is not None
         if sync is not None and now - sync.began > self._node.config.election_timeout:
-            # The disk may hang. Only an entry that it lacks can show that other disks are faster, and should take over.
+            # The disk may be hanging. If all entries are already on it, propose more:
+            # only then can the followers show that they are faster, and take over.
             _, on_disk = self._node.raft.log_on_disk
             waits_for_sync = on_disk < self._node.raft.last_index
         if waits_for_sync or not self._may_propose():
