@@ -76,7 +76,7 @@ def require_same_class(program: Program, identity: Identity, directory: str) -> 
             f"{directory} belongs to state machine {before}, not {program.name}; if you renamed the class, start with "
             f'--renamed-from {before} (renamed_from="{before}" when embedded); to run both, start a '
             f"CompositeStateMachine in which exactly one part is {before}; for a new cluster, give every node an empty "
-            "data directory (--data-dir)",
+            "data directory with --data-dir (data_dir when embedded)",
             field="state_machine",
         )
 
