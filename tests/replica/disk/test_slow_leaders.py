@@ -70,10 +70,8 @@ def test_a_leader_with_the_only_slow_disk_gives_way() -> None:
 def test_a_stalled_leader_gives_way_to_moderately_fast_disks(offset: float) -> None:
     """It does not matter where between two ticks the write arrives."""
     cluster = slow_cluster()
-    slow = cluster.wait_for_leader()
-    client = cluster.client(at=slow.id, limits=LIMITS)
-    cluster.write(client)
-    cluster.world.run(5.0 + offset)
+    slow, client = idle_leader(cluster)
+    cluster.world.run(offset)
     cluster.world.conditions.sync_time = (0.18, 0.18)
     slow.stall_disk(True)
     client.propose(cluster.name(), timeout=20.0)
@@ -85,7 +83,7 @@ def write_with_fast_followers(cluster, count):
     leader, client = idle_leader(cluster)
     leader.sync_time = (3.0, 3.0)
     cluster.world.conditions.sync_time = (0.6, 0.6)
-    fast = [node for node in cluster.nodes.values() if node is not leader][-count:]
+    fast = cluster.followers[-count:]
     for node in fast:
         node.sync_time = (0.01, 0.01)
     client.propose(cluster.name(), timeout=20.0)
