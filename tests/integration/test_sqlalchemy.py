@@ -244,7 +244,14 @@ def test_earlier_versions_of_sqlalchemy(version: str) -> None:
     check = f"import sqlalchemy; assert sqlalchemy.__version__ == {version!r}, 'run make integration'"
     for arguments in (
         ["-c", check],
-        ["-m", "pytest", "-q", "tests/sql/test_dialect.py", "tests/sql/test_existing_software.py"],
+        [
+            "-m",
+            "pytest",
+            "-q",
+            "tests/sql/test_dialect.py",
+            "tests/sql/test_existing_software.py",
+            "tests/sql/test_detached.py",
+        ],
     ):
         subprocess.run([sys.executable, *arguments], cwd=Path(__file__).parents[2], env=environment, check=True)
 

@@ -36,7 +36,8 @@ def enqueue(
         )
     message = encode_job(task, args, kwargs)
     connection = session if isinstance(session, Connection) else session.connection()
-    driver = connection.connection.driver_connection
+    adapted: Any = connection.connection.dbapi_connection  # `driver_connection` is None after `detach()`
+    driver = connection.dialect.get_driver_connection(adapted)
     if not isinstance(driver, ConnectionBase | StandIn):
         raise TypeError(f"a job can only be part of a transaction of octopii://, not of {connection.engine.url}")
     if (transaction := connection.get_transaction()) is None:
