@@ -6,7 +6,14 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 
-COMMITS = {"0.1": "79d0913", "1.0": "739aa14", "1.1": "a854e58", "1.2": "a5ac11b1", "1.3": "60925933", "1.4": "11072ac2"}
+COMMITS = {
+    "0.1": "79d0913",
+    "1.0": "739aa14",
+    "1.1": "a854e58",
+    "1.2": "a5ac11b1",
+    "1.3": "60925933",
+    "1.4": "11072ac2",
+}
 """The commit of each release, from the oldest to the newest."""
 
 LAST_RELEASE = list(COMMITS)[-1]

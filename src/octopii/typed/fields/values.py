@@ -22,9 +22,11 @@ from octopii.typed.encoding.changes import MayRecompute, find_change_in_state, s
 from octopii.typed.encoding.codec import Codec, default_factory
 from octopii.typed.encoding.hints import Hint, class_hints, field_with, hint_name, split_hint, type_nodes
 from octopii.typed.encoding.layouts import Layout, ObjectLayout, find_layout, record_hints
+from octopii.typed.encoding.nan import has_nan, has_nan_rules
 from octopii.typed.encoding.none_defaults import REFUSES_NONE
 from octopii.typed.encoding.pydantic_models import Model, is_model
 from octopii.typed.encoding.records import Record, record_from_class
+from octopii.typed.encoding.sorted_sets import encode_item
 from octopii.typed.evolution.shapes import encode_shape, shape_with_records
 from octopii.typed.leniency import is_lenient, report_change
 
@@ -325,8 +327,12 @@ def _is_same(found: Any, value: Any) -> bool:
         return True
     if plain_class(found) is not plain_class(value):
         return False
+    if isinstance(found, set | frozenset) and has_nan_rules():  # the copy of an item with NaN matches nothing
+        return encode_item(found - value) == encode_item(value - found)
     if isinstance(found, dict):
-        return found.keys() == value.keys() and all(_is_same(found[key], item) for key, item in value.items())
+        if found.keys() != value.keys():
+            return has_nan_rules() and any(map(has_nan, found)) and _is_same([*found.items()], [*value.items()])
+        return all(_is_same(found[key], item) for key, item in value.items())
     if isinstance(found, list | tuple | deque):
         return len(found) == len(value) and all(map(_is_same, found, value))
     if (names := getattr(find_layout(found.__class__), "names", None)) is not None:

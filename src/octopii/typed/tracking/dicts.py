@@ -2,12 +2,13 @@
 
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Iterable
-from itertools import chain
+from itertools import chain, dropwhile
 from threading import get_ident
 from typing import Any, NamedTuple, Self
 
 from xxhash import xxh3_64_intdigest
 
+from octopii.typed.encoding.nan import NAN_CLASSES, copy_if_nan
 from octopii.typed.fields import views
 from octopii.typed.tracking.nodes import (
     MISSING,
@@ -153,6 +154,11 @@ class DictNode(Container, dict[Any, Any]):
             self._base.__delitem__(self, key)
             self._replace(key, value)
 
+    def _copy_nans(self, nans: set[Any]) -> None:
+        """Replace these keys with copies. The later keys are inserted again too, so that the order stays."""
+        for key in list(dropwhile(lambda key: key not in nans, self)):
+            self[copy_if_nan(key)] = self.pop(key)
+
     # --- the methods of dict ---
 
     def __setitem__(self, key: Any, value: Any) -> None:
@@ -168,6 +174,8 @@ class DictNode(Container, dict[Any, Any]):
         if old is MISSING:
             if self._order is not None:
                 self._order.append(key)
+            if type(key) in NAN_CLASSES and key != key:
+                self._note_nan(key)
             if len(self) == views.LARGE_CONTAINER_ITEMS:
                 views.update_views(self)
 

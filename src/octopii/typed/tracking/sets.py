@@ -10,6 +10,7 @@ from sortedcontainers import SortedList
 from xxhash import xxh3_64_intdigest
 
 from octopii.interpreter import caller_frame, is_at_augmented_assignment
+from octopii.typed.encoding.nan import NAN_CLASSES, copy_if_nan, has_nan_rules
 from octopii.typed.encoding.sorted_sets import SortedFrozenSet, SortedSet, sort_key
 from octopii.typed.fields import views
 from octopii.typed.fields.values import PLAIN_CLASSES
@@ -107,7 +108,9 @@ class TrackedSet(Container, SortedSet):  # type: ignore[misc]
             term = xxh3_64_intdigest(encode(item))
             self._add_hash(term if is_added else -term)
         if self._index is not None:
-            if type(item) is self._index.cls:
+            # The index finds an item with `==`, so it could not remove NaN.
+            is_nan = type(item) in NAN_CLASSES and item != item and has_nan_rules()
+            if type(item) is self._index.cls and not is_nan:
                 self._index.change(item, is_added)
             else:
                 self._index = None
@@ -115,6 +118,12 @@ class TrackedSet(Container, SortedSet):  # type: ignore[misc]
             self._views.before_change(self, item, is_removal=not is_added)
         (set.add if is_added else set.remove)(self, item)
         self._tracker.journal.append((self._write, item, not is_added))
+
+    def _copy_nans(self, nans: set[Any]) -> None:
+        """Replace these items with copies."""
+        for item in set.intersection(self, nans):
+            self._write(item, False)
+            self._write(copy_if_nan(item), True)
 
     def __iter__(self) -> Iterator[Any]:
         if len(self) < MIN_INDEXED_ITEMS or self._tracker.thread != get_ident():
@@ -131,6 +140,8 @@ class TrackedSet(Container, SortedSet):  # type: ignore[misc]
         item = self._type.item.convert(item)
         if item not in self:
             self._write(item, True)
+            if type(item) in NAN_CLASSES and item != item:
+                self._note_nan(item)
             if len(self) == views.LARGE_CONTAINER_ITEMS:
                 views.update_views(self)
 

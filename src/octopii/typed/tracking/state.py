@@ -14,6 +14,7 @@ from xxhash import xxh3_64_intdigest
 
 from octopii.interpreter import current_stack, has_exception_handler, module_name
 from octopii.state_machine import Clock
+from octopii.typed.encoding.nan import has_nan_rules
 from octopii.typed.fields import views
 from octopii.typed.fields.values import UNCHECKED, DeclaredType, plain_class
 from octopii.typed.local_errors import is_local_error
@@ -211,9 +212,27 @@ class TrackedState(Tracker):
                 self.journal.clear()
             return result
         finally:
-            self.is_running, self.is_writable, self.thread = False, not environment.is_replicated, 0
+            try:
+                if self.nan_keys and not self.journal:  # after a local error, the writes must not be committed
+                    self._copy_nan_keys()
+            finally:
+                self.is_running = False
+                self.is_writable = not environment.is_replicated
+                self.thread = 0
             if self._watched:
                 self._compare_constants(type(self.root.owner()))
+
+    def _copy_nan_keys(self) -> None:
+        """Replace the NaNs that have become keys. Otherwise `math.nan` would find its entry, but only until a restore.
+
+        This waits for the end of the command, which may look up what it has stored.
+        """
+        if has_nan_rules():
+            for container, nans in list(self.nan_keys.values()):
+                if container._tracker is self:  # it may have left the state
+                    container._copy_nans(nans)
+            self.commit()
+        self.nan_keys.clear()
 
     def _on_failure(self, error: BaseException) -> None:
         if self.is_transactional:
