@@ -13,6 +13,8 @@ from typing import Any
 import hypothesis
 import pytest
 
+from octopii.compat import deprecation
+
 # `fixed` draws the same few examples on every run and on every machine. `HYPOTHESIS_PROFILE=explore` searches further
 # with new ones; `make heavy` does so. No test fails for being slow: machines differ.
 NO_CLOCKS: dict[str, Any] = {"deadline": None, "suppress_health_check": [hypothesis.HealthCheck.too_slow]}
@@ -66,6 +68,21 @@ def start_cluster(tmp_path):
 
     with contextlib.ExitStack() as stack:
         yield lambda size=3, **options: stack.enter_context(running_cluster(tmp_path, size, **options))
+
+
+def _raise_warning(warning: Warning, _stacklevel: int) -> None:
+    raise warning
+
+
+# Octopii logs most warnings that a filter turns into errors. But tests rely on the error to prove that nothing warns.
+_LOG_WARNING = deprecation._log
+deprecation._log = _raise_warning
+
+
+@pytest.fixture
+def warnings_reach_the_log(monkeypatch):
+    """Let warnings fall back on the log, as they do in a program under `-W error`."""
+    monkeypatch.setattr(deprecation, "_log", _LOG_WARNING)
 
 
 def pytest_runtest_setup() -> None:

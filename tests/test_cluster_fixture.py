@@ -84,9 +84,12 @@ def test_an_instance_in_place_of_the_class_is_explained(octopii_cluster: StartCl
 def run_pytest(directory: Path, *arguments: str, **variables: str) -> str:
     """Return the output of a project's tests, which have to pass."""
     command = [sys.executable, "-m", "pytest", "-q", "-Werror", "--assert=plain", "-poctopii.pytest_plugin", *arguments]
+    log = directory / "pytest.log"
+    command.append(f"--log-file={log}")
     environment = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"} | variables
     ran = subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, check=False)
     assert ran.returncode == 0, ran.stdout + ran.stderr
+    assert "Warning: " not in log.read_text()  # Octopii logs most of its warnings instead of raising them
     return ran.stdout
 
 

@@ -35,7 +35,7 @@ def test_the_code_in_the_documents_runs(place: str, tmp_path: Path) -> None:
     """Each Python block is a whole program or test that ends without an error or a warning."""
     code = to_free_ports(PROGRAMS[place])(PROGRAMS[place])
     (tmp_path / "program.py").write_text(code, encoding="utf-8")
-    runner = ["-m", "pytest", "--assert=plain", "-p", "no:cacheprovider"] if "(octopii_cluster)" in code else []
+    runner = ["-m", "pytest", "-rP", "--assert=plain", "-p", "no:cacheprovider"] if "(octopii_cluster)" in code else []
     command = [sys.executable, "-X", "faulthandler", "-W", "error", *runner, "program.py"]
     with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as ran:
         try:
@@ -44,6 +44,7 @@ def test_the_code_in_the_documents_runs(place: str, tmp_path: Path) -> None:
             ran.send_signal(signal.SIGABRT)  # it prints where its threads are
             output, _ = ran.communicate()
     assert ran.returncode == 0, output
+    assert "Warning: " not in output  # Octopii logs most of its warnings instead of raising them
 
 
 @pytest.mark.integration

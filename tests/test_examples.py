@@ -58,6 +58,7 @@ def run(program: str | Path, directory: Path) -> str:
         env={**os.environ, "PYTHONPATH": str(directory)},
     )
     assert ran.returncode == 0, ran.stderr
+    assert "Warning: " not in ran.stderr  # Octopii logs most of its warnings instead of raising them
     return ran.stdout
 
 

@@ -210,6 +210,13 @@ def test_host_and_port_cause_one_warning(project, setting, count):
     assert output.count('RuntimeWarning: HOST and PORT of DATABASES["default"] are ignored') == count
 
 
+def test_host_is_logged_if_warnings_are_errors(project):
+    """The connection opens all the same."""
+    project.use(free_addresses(1)[0], "DATABASES['default'].update(HOST='127.0.0.1')\n")
+    code = "from django.db import connection; connection.connect()"
+    assert "HOST and PORT" in project.run(f'python -W error::RuntimeWarning manage.py shell -c "{code}"')
+
+
 def test_a_restore_in_dbshell_removes_newer_rows(project, octopii_cluster):
     """The manual names these commands in place of packages that do not recognise the backend."""
     cluster = octopii_cluster(DjangoSqlite, nodes=1, election_timeout=1.0)

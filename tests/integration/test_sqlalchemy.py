@@ -126,8 +126,11 @@ class Order(Base):
 
 
 @pytest.fixture
-def engine(octopii_cluster: StartCluster, request: pytest.FixtureRequest) -> Iterator[Engine]:
-    """An engine for a cluster with the tables. The parameter is the scheme of its URL."""
+def engine(octopii_cluster: StartCluster, request: pytest.FixtureRequest, warnings_reach_the_log) -> Iterator[Engine]:
+    """An engine for a cluster with the tables. The parameter is the scheme of its URL.
+
+    The tables have an ON DELETE action while foreign keys are off, which causes a warning.
+    """
     addresses = octopii_cluster(SqliteStateMachine).addresses.values()
     engine = create_engine(f"{request.param}:///{','.join(addresses)}?timeout=30")
     Base.metadata.create_all(engine)

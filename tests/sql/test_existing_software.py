@@ -106,6 +106,7 @@ def test_other_urls_skip_the_hook_and_warn_once(run, scheme, is_async, monkeypat
         ("", ["DROP TABLE note", "CREATE TABLE note (user REFERENCES user)"], 0),
     ],
 )
+@pytest.mark.usefixtures("warnings_reach_the_log")
 def test_warning_ends_with_a_choice_or_without_an_action(run, option, before, notes, caplog):
     """It would be in the log here, because warnings are errors."""
     assert run(lambda engine: delete_user(engine, *before), "octopii://{}" + option) == notes
@@ -113,6 +114,7 @@ def test_warning_ends_with_a_choice_or_without_an_action(run, option, before, no
 
 
 @pytest.mark.parametrize("url", [LIKE_SQLITE, "octopii://{}"])
+@pytest.mark.usefixtures("warnings_reach_the_log")
 def test_program_without_a_hook_keeps_working_if_warnings_are_errors(run, url, caplog):
     """The warning is in the log then."""
     assert run(delete_user, url) == 1
@@ -303,6 +305,30 @@ def test_session_warns_if_closing_drops_rows_that_a_file_would_keep(run, is_asyn
     with warnings.catch_warnings(record=True, action="always", category=RuntimeWarning) as caught:
         assert run(program, "octopii://{}", is_async=is_async) == (2 if end is Session.commit else 1)
     assert ["begin_nested()" in str(each.message) for each in caught] == [True] * warns
+
+
+@pytest.mark.usefixtures("warnings_reach_the_log")
+def test_session_with_dropped_rows_closes_if_warnings_are_errors(run, caplog):
+    """The warning is in the log then."""
+
+    def program(engine):
+        with Session(engine) as session, session.begin_nested():
+            session.execute(INSERT)
+
+    run(program, "octopii://{}")
+    assert "begin_nested()" in caplog.text
+
+
+@pytest.mark.usefixtures("warnings_reach_the_log")
+@pytest.mark.parametrize("is_closed", [True, False])
+def test_dropped_transaction_is_logged_if_warnings_are_errors(cluster, caplog, is_closed):
+    """Its connection may be closed, or abandoned."""
+    db = sql.connect(cluster.client)
+    db.execute("CREATE TABLE dropped (n)")
+    if is_closed:
+        db.close()
+    del db
+    assert "without commit" in caplog.text
 
 
 def test_session_is_not_warned_of_the_rollback_of_another_connection(run):

@@ -1,5 +1,6 @@
-"""Warnings that point at the user's program."""
+"""Warnings that point at the user's program, and that do not fail a program which ran on an earlier release."""
 
+import logging
 import warnings
 
 from octopii.interpreter import current_stack, module_name
@@ -11,6 +12,19 @@ _NOT_THE_PROGRAM = frozenset({"octopii", "abc", "click", "importlib", "typer", "
 def is_ours(cls: type) -> bool:
     """Whether Octopii defines the class."""
     return cls.__module__.startswith("octopii.")
+
+
+def warn_or_log(text: str, category: type[Warning] = RuntimeWarning, *, stacklevel: int = 1) -> None:
+    """Warn of something that an earlier release accepted. If a filter such as `-W error` raises, log it instead."""
+    try:
+        warnings.warn(text, category, stacklevel=stacklevel + 1)  # noqa: TID251
+    except category as warning:
+        _log(warning, stacklevel + 1)
+
+
+def _log(warning: Warning, stacklevel: int) -> None:
+    logger = logging.getLogger("octopii.client")  # `get_logger` is in a higher layer
+    logger.warning("%s: %s", type(warning).__name__, str(warning), stacklevel=stacklevel + 1)
 
 
 def warn(old: str, remedy: str) -> None:
@@ -25,4 +39,4 @@ def warn_program(text: str, category: type[Warning]) -> None:
         if module_name(frame).partition(".")[0] not in _NOT_THE_PROGRAM:
             break
         level += 1
-    warnings.warn(text, category, stacklevel=level)
+    warn_or_log(text, category, stacklevel=level)

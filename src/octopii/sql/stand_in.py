@@ -37,7 +37,7 @@ class StandIn:
     def create_function(self, name: str, *_arguments: object, **_options: object) -> None:
         """Accept a function, but never call it: statements run on the nodes."""
         self.driver_connection._runner.client_functions.add(name.lower())
-        warnings.warn(
+        warnings.warn(  # noqa: TID251  (no release has accepted a function without it)
             f"the function {name!r} of this program is not called: statements use the nodes' function of that name; if "
             "they have none, or a different one, add yours to sql_functions (see docs/sql.md)",
             RuntimeWarning,

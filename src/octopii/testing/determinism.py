@@ -134,7 +134,7 @@ def check_determinism(
         hash_seeds=hash_seeds,
     )
     if (rejection := comparison.rejection_summary()) and not _in_hypothesis_test():
-        warnings.warn(f"there was little to check: {rejection}", stacklevel=2)
+        warnings.warn(f"there was little to check: {rejection}", stacklevel=2)  # noqa: TID251  (in every release)
     comparison.check_repeat(other_processes=other_processes)
     if other_processes:
         comparison.check_other_processes()
