@@ -163,19 +163,21 @@ class DictNode(Container, dict[Any, Any]):
 
     def __setitem__(self, key: Any, value: Any) -> None:
         declared_type = self._type
-        converted = declared_type.key.convert(key)
-        old = self.get(converted, MISSING)
+        key = declared_type.key.convert(key)
+        old = self.get(key, MISSING)
         if old is value and not declared_type.is_flat:  # as after `+=`
             return
         value = self._stored(value)
-        key = converted if old is MISSING or declared_type.exact_key else stored_key(self, converted)
+        if not declared_type.exact_key:
+            if old is not MISSING:
+                key = stored_key(self, key)
+            elif type(key) in NAN_CLASSES and key != key:
+                self._note_nan(key)
         self._record(key, old, value)
         self._base.__setitem__(self, key, value)
         if old is MISSING:
             if self._order is not None:
                 self._order.append(key)
-            if type(key) in NAN_CLASSES and key != key:
-                self._note_nan(key)
             if len(self) == views.LARGE_CONTAINER_ITEMS:
                 views.update_views(self)
 

@@ -124,6 +124,7 @@ class TrackedState(Tracker):
 
     def close(self) -> None:
         """Let go of all values."""
+        self.nan_keys.clear()
         self.mark_dict_writes()
         nodes = list(children(self.root))
         for node in self.changed:  # what was removed, but not committed
@@ -206,19 +207,13 @@ class TrackedState(Tracker):
             self._on_failure(error)
             raise
         else:
-            if self.changed or self._pending or self.dict_writes:
+            if self.changed or self._pending or self.dict_writes or self.nan_keys:
                 self.commit()
             else:
                 self.journal.clear()
             return result
         finally:
-            try:
-                if self.nan_keys and not self.journal:  # after a local error, the writes must not be committed
-                    self._copy_nan_keys()
-            finally:
-                self.is_running = False
-                self.is_writable = not environment.is_replicated
-                self.thread = 0
+            self.is_running, self.is_writable, self.thread = False, not environment.is_replicated, 0
             if self._watched:
                 self._compare_constants(type(self.root.owner()))
 
@@ -231,8 +226,9 @@ class TrackedState(Tracker):
             for container, nans in list(self.nan_keys.values()):
                 if container._tracker is self:  # it may have left the state
                     container._copy_nans(nans)
+        self.nan_keys.clear()  # the copies have been noted too
+        if self.journal:
             self.commit()
-        self.nan_keys.clear()
 
     def _on_failure(self, error: BaseException) -> None:
         if self.is_transactional:
@@ -332,10 +328,12 @@ class TrackedState(Tracker):
     def _reset(self) -> None:
         for node in self.changed:
             node._change = None
-        if self.cleanup:
-            self._clean_up()
         self._savepoints, self.dict_writes = None, []
         self.changed, self.journal, self._pending, self._last_valid, self._failure = [], [], [], [], None
+        if self.cleanup or self.nan_keys:
+            self._clean_up()
+            if self.nan_keys and self.is_running and self.is_writable:
+                self._copy_nan_keys()
 
     def _clean_up(self) -> None:
         while self.cleanup:
