@@ -30,6 +30,11 @@ class Member:
             reply = self.execute(sql)
             assert isinstance(reply, Result), reply
 
+    @property
+    def environment(self):
+        """What the state machine shares with its node, such as the cluster version."""
+        return self.state_machine.clock.octopii_environment
+
     def execute(self, *statements: str | Statement) -> Any:
         """Commit statements as one transaction."""
         command = Execute([Statement(one) if isinstance(one, str) else one for one in statements])
@@ -52,3 +57,7 @@ class Member:
         other = Member(cls=type(self.state_machine))
         other.state_machine.restore(memoryview(b"".join(self.state_machine.snapshot()())))
         return other
+
+    def restart(self) -> None:
+        """Continue from a snapshot of this member."""
+        self.state_machine.restore(memoryview(b"".join(self.state_machine.snapshot()())))
