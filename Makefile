@@ -73,7 +73,7 @@ QUICK := tests/raft tests/walrus tests/wire tests/store tests/typed tests/machin
 # What uses each dependency, for `make test-floors`.
 DEPENDENT := tests/cli/test_help.py tests/cli/test_kv.py tests/cli/test_certs.py tests/cli/test_terminal.py \
 	tests/cli/sql/test_rows.py tests/http/test_calls.py tests/http/test_keys.py tests/http/test_metrics.py \
-	tests/sql/test_functions.py \
+	tests/sql/test_functions.py tests/sql/test_connection_state.py tests/sql/test_quick.py \
 	tests/django/test_functions.py tests/test_otel.py tests/client/test_dialling.py \
 	tests/sql/test_determinism.py tests/sql/test_dialect.py tests/wire/test_format.py tests/wire/test_decoders.py \
 	tests/jobs/test_schedules.py tests/typed/test_large_containers.py tests/node/test_unreachable.py \
@@ -215,6 +215,7 @@ test-last-release: $(VENV)/.ready-integration
 
 # An environment with the minimum versions of pyproject.toml. It compiles only the modules that the tests import.
 FLOORS := $(VENV)/floors
+FLOORS_MARKS ?= not heavy
 install_floors := $(BIN)/python -m pip --python $(FLOORS)/bin/python install --quiet --disable-pip-version-check \
 	--only-binary :all: --no-compile -c $(FLOORS)/constraints.txt
 
@@ -229,7 +230,7 @@ $(FLOORS)/.ready: $(VENV)/.ready tests/floors.py
 # The oldest Typer imports names that today's Click deprecates.
 test-floors: $(FLOORS)/.ready
 	$(FLOORS)/bin/python -m pytest -n 3 --dist worksteal $(seed_option) $(checks_options) \
-		-m 'not heavy' -W "ignore:'click.:DeprecationWarning" $(DEPENDENT) $(ARGS)
+		-m '$(FLOORS_MARKS)' -W "ignore:'click.:DeprecationWarning" $(DEPENDENT) $(ARGS)
 
 # An environment with the newest version of every package, as users get them. Each run resolves them again.
 NEWEST := $(VENV)/newest

@@ -5,12 +5,13 @@ import subprocess
 import sys
 from unittest.mock import Mock
 
+import apsw
 import pytest
 
 from octopii import sql
 from octopii.machine_api.quick import query_quickly
 from octopii.machines import CompositeStateMachine, KvStateMachine
-from octopii.sql.engine import quick, reads, vfs
+from octopii.sql.engine import database, quick, reads, vfs
 from octopii.sql.messages import (
     Commit,
     Continue,
@@ -201,6 +202,48 @@ def test_transaction_commits_as_on_a_member_that_has_not_tried_it(monkeypatch, l
     assert trial.commit(member) == trial.commit(other)
     total = "SELECT sum(key) - count(*) FROM item"
     assert member.read(total).rows == other.read(total).rows == [(len(trial.statements),)]
+
+
+@pytest.mark.parametrize("is_quick", [False, True])
+def test_commit_keeps_no_write_that_ran_under_lower_limits(monkeypatch, is_quick):
+    """The function stands for any that silently depends on them. Without a quick statement, the trial is kept."""
+    limits = []
+
+    def limit():
+        limits.append(member.state_machine._writer._connection.limit(apsw.SQLITE_LIMIT_LENGTH))
+        return limits[-1]
+
+    class WithLimit(sql.SqliteStateMachine):
+        sql_functions = (sql.Function("length_limit", limit, arguments=0),)
+
+    monkeypatch.setattr(quick.QuickRules, "allows", lambda *_: True)
+    member = Member("CREATE TABLE other (a, b)", cls=WithLimit)
+    trial = OpenTrial(member, "INSERT INTO other VALUES (length_limit(), ?)", 1)
+    trial.run(1, None if is_quick else member.query)
+    assert (quick.MAX_QUICK_VALUE_BYTES in limits) is is_quick
+    limits.clear()
+    trial.commit(member)
+    assert bool(limits) is is_quick
+    assert member.read("SELECT DISTINCT a FROM other").rows == [(database.MAX_VALUE_BYTES,)]
+
+
+def test_quick_statement_is_compiled_apart_from_that_of_the_commit():
+    """The limit on values also applies to the texts in a compiled statement."""
+    member = Member("CREATE TABLE other (a)")
+    trial = OpenTrial(member, INSERT, "a")
+    statistics = member.state_machine._writer._connection.cache_stats
+    before = statistics()["misses"]
+    assert trial.run("b") and trial.run("c")
+    assert statistics()["misses"] == before + 1
+
+
+def test_slow_statement_after_a_quick_one_begins_the_transaction_again():
+    """Otherwise the commit would have to repeat all slow statements within one timeout."""
+    member = Member(*SCHEMA)
+    trial = OpenTrial(member, "UPDATE item SET key = 2 WHERE id BETWEEN 1 AND ?", 1)
+    assert trial.run(1) is not None
+    assert trial.run(1, member.query) != NeedsTry()
+    assert trial.run(9000, member.query) == NeedsTry()
 
 
 def test_transaction_with_a_slow_statement_stays_on_the_apply_thread():

@@ -1,9 +1,9 @@
 """Runs the same random transactions on three members and on plain SQLite, and asserts that all agree.
 
-    leader      also runs trials, rollbacks, reads and quick statements
-    follower    gets only the commands
-    restarted   gets only the commands, and is restored from its snapshot at random
-    plain       has a new connection for each transaction, so it remembers nothing
+leader      also runs trials, rollbacks, reads and quick statements
+follower    gets only the commands
+restarted   gets only the commands, and is restored from its snapshot at random
+plain       has a new connection for each transaction, so it remembers nothing
 """
 
 import random
@@ -35,14 +35,9 @@ from octopii.sql.messages import (
     decode_reply,
     encode,
 )
-from octopii.testing import ManualClock
-from octopii.version import CLUSTER_VERSION
 from tests.sql.differential import workloads
+from tests.sql.differential.members import Turn, apply, create_member
 from tests.sql.differential.workloads import COMMON, TOPICS, Special, draw_parameters
-from tests.sql.member import Member
-
-FUTURE = 7e9
-"""A replicated time ahead of the host's clock, so that trials use it too."""
 
 ACTIONS_PER_TOPIC = 8
 """So few at a time that each statement runs again while a connection has it cached."""
@@ -58,21 +53,6 @@ def lower_limits(monkeypatch):
         monkeypatch.setattr(quick, name, 1000.0)
     for name in ("FIRST_RUNS", "RUNS_AFTER_READ", "RUNS_AFTER_TRIAL"):
         monkeypatch.setattr(quick, name, 1)
-
-
-class _Turn:
-    """The locks of a cluster in which nobody has to wait."""
-
-    lease = 0
-
-    def holder(self, _kind, _name):
-        return ""
-
-    def is_held_by(self, _kind, _name, lease):
-        return lease == self.lease
-
-    def end_leases(self, _leases):
-        pass
 
 
 class _PlainTransaction:
@@ -106,11 +86,13 @@ def _outcome(result):
     return result.code if isinstance(result, Failure) else result.rows
 
 
-def _dump(path, *, has_shadow_tables):
+def _dump(path, *, with_internals):
+    """The internals are how virtual tables store an index, and the statistics, which count those rows too."""
     with closing(apsw.Connection(path)) as connection:
-        kinds = ("table", "shadow") if has_shadow_tables else ("table",)
+        kinds = ("table", "shadow") if with_internals else ("table",)
         names = [row[1] for row in connection.execute("PRAGMA main.table_list") if row[2] in kinds]
-        queries = [f"SELECT * FROM {name}" for name in names if name != "sqlite_schema"]
+        left_out = "sqlite_schema" if with_internals else ("sqlite_schema", "sqlite_stat")
+        queries = [f"SELECT * FROM {name}" for name in names if not name.startswith(left_out)]
         queries += ["SELECT sql FROM sqlite_schema", "PRAGMA user_version", "PRAGMA application_id"]
         return {sql: encode(connection.execute(sql).fetchall()) for sql in queries}
 
@@ -118,30 +100,23 @@ def _dump(path, *, has_shadow_tables):
 class Comparison:
     """One run. It prints each step, so the output of a failed test shows how it got there."""
 
-    def __init__(self, directory, seed, topics, cluster_version=CLUSTER_VERSION):
+    def __init__(self, directory, seed, topics):
         self._rng = random.Random(f"{seed} {topics}")
         self._topics = [TOPICS[name] for name in topics]
         self._plain_path = str(directory / f"plain-{seed}.db")
-        self._turn = _Turn()
-        self._members = [self._create_member(cluster_version) for _ in range(3)]
+        self._turn = Turn()
+        self._members = [create_member(self._turn) for _ in range(3)]
         self._leader, _, self._restarted = self._members
         self._foreign_keys = False
         self._prefix = ""
         self.counts = Counter()
         self.log = []
-        """The commands."""
-        schema = [Statement(sql) for topic in self._topics for sql in topic.schema]
+        """Each command, after the lease that held the turn."""
+        definitions = dict.fromkeys(sql for topic in self._topics for sql in topic.schema)  # topics may share a table
+        schema = [Statement(sql) for sql in definitions]
         assert isinstance(self._apply(Execute(schema, turn=0)), Result)
         with closing(apsw.Connection(self._plain_path)) as plain:
-            plain.execute(";".join(["PRAGMA synchronous=off", *(each.sql for each in schema)]))
-
-    def _create_member(self, cluster_version):
-        member = Member()
-        member.state_machine.use_clock(ManualClock(FUTURE))
-        member.environment.cluster_version = cluster_version
-        member.environment.locks = self._turn
-        member.environment.writes.sums = {}
-        return member
+            plain.execute(";".join(["PRAGMA synchronous=off", *definitions]))
 
     def run(self, transactions):
         """Choose some actions of each topic, run transactions of them, and compare all rows."""
@@ -176,14 +151,16 @@ class Comparison:
         statement = self._draw(sql, is_first=True)
         print("  as a read")
         with self._begin_plain() as plain:
+            plain.connection.config(apsw.SQLITE_DBCONFIG_ENABLE_QPSG, 0)  # the plan of a read may use its values
             plain.follow(sql, statement, self._query(Read(statement)))
 
     def compare_rows(self):
-        """The members also have to agree on how their virtual tables store an index."""
+        """Compare what is committed."""
         paths = [member.state_machine._path for member in self._members]
-        leader, follower, restarted = (_dump(path, has_shadow_tables=True) for path in paths)
+        leader, follower, restarted = (_dump(path, with_internals=True) for path in paths)
         assert leader == follower == restarted, "the rows differ"
-        assert _dump(self._plain_path, has_shadow_tables=False).items() <= leader.items(), "plain SQLite has other rows"
+        for sql, rows in _dump(self._plain_path, with_internals=False).items():
+            assert rows == leader[sql], f"plain SQLite differs in {sql}: {rows!r:.300}, not {leader[sql]!r:.300}"
 
     def _begin_plain(self):
         return closing(_PlainTransaction(self._plain_path, foreign_keys=self._foreign_keys, prefix=self._prefix))
@@ -257,12 +234,9 @@ class Comparison:
             self._restarted.restart()
         print(type(command).__name__)
         self.counts[type(command).__name__] += 1
-        self.log.append(encode(command))
-        for member in self._members:
-            member.state_machine.rng.seed(len(self.log))
-        replies = [member.state_machine.apply(self.log[-1]) for member in self._members]
+        self.log.append((self._turn.lease, encode(command)))
+        replies, hashes = zip(*(apply(member, encode(command)) for member in self._members), strict=True)
         assert len(set(replies)) == 1, f"the results differ: {[f'{decode_reply(each)!r:.300}' for each in replies]}"
-        hashes = [member.environment.writes.changed_rows for member in self._members]
         assert len(set(hashes)) == 1, f"the hashes of rows differ: {hashes}"
         reply = decode_reply(replies[0])
         return reply.reply if isinstance(reply, Applied) else reply

@@ -26,6 +26,7 @@ class RowChanges:
             raise OSError("this apsw cannot report changed rows (preupdate_hook): install 3.50.3 or newer from PyPI")
         self.is_strict: bool = False
         """Whether `ordered` is computed."""
+        self.ignored_tables: set[str] = set()
         self.reset()
 
     def reset(self) -> None:
@@ -53,6 +54,8 @@ class RowChanges:
     def _on_row(self, row: apsw.PreUpdate) -> None:
         table, kind = row.table_name, row.opcode
         if table.startswith("sqlite_"):  # the statistics of ANALYZE depend on the build
+            return
+        if table in self.ignored_tables:
             return
         row_id = row.rowid if kind == apsw.SQLITE_DELETE else row.rowid_new  # 0 in a table without row ids
         try:

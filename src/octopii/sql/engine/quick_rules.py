@@ -16,10 +16,11 @@ import apsw
 from octopii.sql.messages import Statement
 from octopii.sql.tokens import tokens, unquote
 
+# None may depend on the limit on values, except by failing. Before SQLite 3.54.1, substr() takes it as its length.
 _SHORT_FUNCTIONS: Final = frozenset({
     "abs", "avg", "char", "coalesce", "count", "current_date", "current_time", "current_timestamp", "date", "datetime",
-    "ifnull", "iif", "json_valid", "length", "lower", "max", "min", "nullif", "round", "substr", "sum", "time", "total",
-    "typeof", "upper",
+    "ifnull", "iif", "json_valid", "length", "lower", "max", "min", "nullif", "round", "sum", "time", "total", "typeof",
+    "upper",
 })  # fmt: skip
 
 _OPERATORS: Final = frozenset({"like", "glob", "regexp", "match"})

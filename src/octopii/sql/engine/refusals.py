@@ -9,6 +9,7 @@ from typing import Final, NoReturn
 
 import apsw
 
+from octopii.sql.engine.connection_state import AUTOMERGE_ROW_ID, ConnectionState
 from octopii.sql.engine.ranking import bm25
 from octopii.sql.messages import Parameters, Value
 from octopii.sql.tokens import first_word, tokens
@@ -61,6 +62,7 @@ class Refusals:
     def __init__(self, *, is_replicated: bool) -> None:
         self._is_replicated = is_replicated
         self._has_functions = False
+        self._state: ConnectionState | None = None
         self._sql = ""
         self.reason: str = ""
         self.is_lifted: bool = False
@@ -71,9 +73,14 @@ class Refusals:
         """Whether the transaction is refused what release 1.0 refuses, such as `bm25`."""
         self.has_prepared_rank: bool = False
         """Whether the connection may have cached a statement with `bm25`, for which SQLite will not ask again."""
+        self.has_checked_integrity: bool = False
 
-    def install(self, connection: apsw.Connection, *, has_functions: bool) -> None:
-        """Watch the statements of a connection. If it `has_functions` (`calls.py`), those are not refused."""
+    def install(self, connection: apsw.Connection, state: ConnectionState | None, *, has_functions: bool) -> None:
+        """Watch the statements of a connection. If it `has_functions` (`calls.py`), those are not refused.
+
+        A connection has only one authorizer and one update hook, so these also inform its `state`.
+        """
+        self._state = state
         self.has_prepared_rank, self._has_functions = False, has_functions
         # Without a function, SQLite would not ask, and say "no such function".
         names = {"regexp"}
@@ -115,11 +122,15 @@ class Refusals:
             self._refuse_call("bm25")
         return bm25(api, *weights)
 
-    def _on_row(self, action: int, _database: str, _table: str, row_id: int) -> None:
+    def _on_row(self, action: int, _database: str, table: str, row_id: int) -> None:
         if row_id == MAX_ROW_ID and action != apsw.SQLITE_DELETE:
             self.wrote_max_row_id = True
+        elif row_id == AUTOMERGE_ROW_ID and self._state is not None:
+            self._state.on_automerge_row(table)
 
     def _authorize(self, action: int, one: str | None, two: str | None, database: str | None, by: str | None) -> int:
+        if action != apsw.SQLITE_READ and self._state is not None:  # it is asked for each column that is read
+            self._state.on_prepare(action, one or "", two)
         if self.is_lifted:
             return apsw.SQLITE_OK
         if action == apsw.SQLITE_PRAGMA and one == "page_size" and two:
@@ -183,6 +194,8 @@ class Refusals:
     def _check_pragma(self, name: str, value: str, is_temporary: bool) -> str:
         if name == "data_version" and name not in self._sql.lower():
             return ""  # FTS5 asks for it
+        if name in ("integrity_check", "quick_check"):
+            self.has_checked_integrity = True
         if name in _SCHEMA_PRAGMAS or (name in _READABLE_PRAGMAS and not value):
             return ""
         if name in _REPLICATED_PRAGMAS and not is_temporary:

@@ -1,0 +1,95 @@
+"""SQL has the same results whatever a member's connections have run before, and those of plain SQLite."""
+
+import ast
+import os
+import random
+import subprocess
+import sys
+from contextlib import closing
+
+import apsw
+import pytest
+
+from tests.releases.commits import ROOT, unpack_source
+from tests.releases.history import require_history
+from tests.sampling import representatives
+from tests.sql.differential.comparison import Comparison, lower_limits
+from tests.sql.differential.members import replay
+from tests.sql.differential.workloads import SHORT_FUNCTIONS, TOPICS, calls
+
+
+@pytest.fixture(autouse=True)
+def low_limits(monkeypatch):
+    lower_limits(monkeypatch)
+
+
+def compare(directory, seed, topics, rounds):
+    comparison = Comparison(directory, seed, topics)
+    for _ in range(rounds):
+        comparison.run(transactions=25)
+    return comparison
+
+
+@pytest.mark.parametrize("topic", TOPICS)
+def test_databases_agree(tmp_path, topic):
+    """A short run for each topic."""
+    assert compare(tmp_path, 0, [topic], rounds=1).counts["Commit"]
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("seed", range(1, 21))
+@pytest.mark.parametrize("topic", TOPICS)
+def test_databases_agree_in_a_long_run(tmp_path, topic, seed):
+    """Some seeds add other topics to the same transactions."""
+    others = random.Random(f"{topic} {seed}").sample(list(TOPICS), max(0, seed % 4 - 1))
+    assert compare(tmp_path, seed, [topic, *others], rounds=8).counts["Commit"]
+
+
+@pytest.mark.parametrize("name", representatives(SHORT_FUNCTIONS, "substr", "max"))
+def test_short_function_has_the_same_result_on_either_thread(tmp_path, name):
+    """It is read and stored, with values and arguments around the lower limit of the node's thread."""
+    comparison = Comparison(tmp_path, 0, ["functions"])
+    for call in calls(name):
+        select = f"SELECT :id, {call} FROM note WHERE id = :id"
+        for _ in range(4):
+            comparison.run_transaction([select, f"REPLACE INTO value {select}"] * 6)
+            comparison.compare_rows()
+    assert bool(comparison.counts["quick Read"] and comparison.counts["quick Continue"]) is (name != "substr")
+
+
+@pytest.mark.integration
+def test_comparison_takes_every_way(tmp_path):
+    """Otherwise its agreement would prove little."""
+    assert set(compare(tmp_path, 0, ["limits"], rounds=6).counts) == {
+        "Execute", "Commit", "Upload", "Result", "PagedResult", "Failure", "quick Read", "quick Continue",
+    }  # fmt: skip
+
+
+def test_workloads_have_every_kind_of_virtual_table():
+    """A new version of apsw may bring another."""
+    with closing(apsw.Connection("")) as connection:
+        modules = connection.execute("PRAGMA module_list").get
+    assert [name for name in modules if f" {name}" not in repr(TOPICS)] == []
+
+
+REPLAY = """
+import ast, sys, octopii.version
+from tests.sql.differential.members import replay
+assert octopii.version.CLUSTER_VERSION == 5
+print([replay(log, 5) for log in ast.literal_eval(sys.stdin.read())])
+"""
+
+
+@pytest.mark.integration
+def test_cluster_version_5_replays_as_in_release_1_4(tmp_path, monkeypatch):
+    """That includes the results that depend on what the connection has run."""
+    require_history("1.4")
+    unpack_source("1.4", tmp_path)
+    logs = [compare(tmp_path, seed, [topic], rounds=4).log for seed, topic in enumerate(TOPICS)]
+    monkeypatch.undo()
+
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join([str(tmp_path), str(ROOT)])}
+    output = subprocess.check_output([sys.executable, "-c", REPLAY], input=repr(logs), env=environment, text=True)
+    released = ast.literal_eval(output)
+    assert [replay(log, 5) for log in logs] == released
+    assert [replay(log, 6) for log in logs] != released

@@ -1,0 +1,119 @@
+"""The smallest case of each thing that a connection of SQLite remembers."""
+
+from bisect import bisect_left
+
+import pytest
+
+from octopii.sql.engine import database
+from octopii.sql.messages import Counters, Execute, Failure, Statement, Transaction, Try, decode_reply, encode
+from octopii.version import CONNECTION_STATE_VERSION
+from tests.sql.differential.members import apply, create_member
+from tests.sql.member import SEED, Member
+
+BOOKS = ["CREATE TABLE author (id INTEGER PRIMARY KEY)", "CREATE TABLE book (author REFERENCES author)"]
+DEFER = "PRAGMA defer_foreign_keys = ON"
+ORPHAN = "INSERT INTO book VALUES (?)"
+FTS4 = "CREATE VIRTUAL TABLE t USING fts4(a)"
+FTS5 = "CREATE VIRTUAL TABLE t USING fts5(a)"
+INSERT = "INSERT INTO t VALUES ('word')"
+LARGE_SEGMENTS = ["INSERT INTO t VALUES (hex(randomblob(9000)))", "SAVEPOINT flush"] * 40
+REBUILD = "INSERT INTO t (t) VALUES ('rebuild')"
+PAGE_SIZE = "INSERT INTO t (t, rank) VALUES ('pgsz', 100)"
+
+CASES = {  # what all members commit, what one of them tries and rolls back, and what all commit then
+    "deferred foreign keys": (BOOKS, [DEFER, ORPHAN], [ORPHAN]),
+    "pragma that is only compiled": (BOOKS, [ORPHAN], [f"EXPLAIN QUERY PLAN {DEFER}", ORPHAN]),
+    "emptied FTS4": ([FTS4, INSERT], ["DELETE FROM t"], ["DELETE FROM t WHERE rowid = 1"]),
+    "FTS4 emptied in the transaction": (
+        [FTS4, INSERT],
+        ["DELETE FROM t WHERE 1"],
+        ["DELETE FROM t", INSERT, "DELETE FROM t WHERE 1"],
+    ),
+    "FTS4 automerge": ([FTS4], ["INSERT INTO t (t) VALUES ('automerge=2')"], LARGE_SEGMENTS),
+    "FTS3 merge": (
+        ["CREATE VIRTUAL TABLE t USING fts3(a)", "CREATE VIEW v AS SELECT 1", "CREATE VIEW w AS SELECT * FROM absent"],
+        ["INSERT INTO t (t) VALUES ('merge=1,2')"],
+        ["PRAGMA table_list"],
+    ),
+    "FTS5 setting": ([FTS5], [PAGE_SIZE], [REBUILD]),
+    "FTS5 that has searched": ([FTS5, PAGE_SIZE], ["SELECT * FROM t('word')"], [REBUILD]),
+    "contentless FTS5": (
+        ["CREATE VIRTUAL TABLE t USING fts5(a, content='', contentless_delete=1)"],
+        [INSERT],
+        [INSERT],
+    ),
+    "loaded tables": (
+        [FTS5, "CREATE VIEW v AS SELECT 1", "CREATE VIEW w AS SELECT * FROM absent"],
+        ["SELECT * FROM t, v"],
+        ["PRAGMA table_list"],
+    ),
+}
+
+
+def statements(texts):
+    return [Statement(sql, [[1] * sql.count("?")], counters=Counters(changes=5)) for sql in texts]
+
+
+def commit(member, texts):
+    return apply(member, encode(Execute(statements(texts), foreign_keys=True, turn=0)))
+
+
+def member_with(setup, tried=(), *, version=CONNECTION_STATE_VERSION, foreign_keys=True):
+    member = create_member(cluster_version=version)
+    assert not isinstance(decode_reply(commit(member, setup)[0]).reply, Failure)
+    member.query(Try(Transaction(0.0, SEED, statements(tried), [], foreign_keys, turn=0)))
+    return member
+
+
+@pytest.mark.parametrize("version", [CONNECTION_STATE_VERSION - 1, CONNECTION_STATE_VERSION])
+@pytest.mark.parametrize("case", CASES)
+def test_trial_leaves_no_trace(case, version):
+    """Neither does a trial from before the upgrade."""
+    setup, tried, later = CASES[case]
+    leader = member_with(setup, tried, version=version)
+    follower = member_with(setup, version=version)
+    leader.environment.cluster_version = follower.environment.cluster_version = CONNECTION_STATE_VERSION
+    assert commit(leader, later) == commit(follower, later)
+
+
+def test_statement_that_compiles_only_without_foreign_keys_fails_alike():
+    """A cached statement would fail only once it runs, and so reset `changes()`."""
+    setup = ["CREATE TABLE book (author REFERENCES absent)"]
+    assert commit(member_with(setup, [ORPHAN], foreign_keys=False), [ORPHAN]) == commit(member_with(setup), [ORPHAN])
+
+
+def test_limit_on_steps_is_the_same_after_a_trial(monkeypatch):
+    """The statements of a virtual table keep the steps of their earlier runs."""
+    monkeypatch.setattr(database, "MAX_STEPS", 20_000)
+    monkeypatch.setattr(database, "STEPS_PER_CHECK", 200)
+
+    def insert(rows):
+        return [f"WITH n(i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM n LIMIT {rows}) INSERT INTO t SELECT i FROM n"]
+
+    def fails(rows, tried=()):
+        return isinstance(decode_reply(commit(member_with([FTS5], tried), insert(rows))[0]).reply, Failure)
+
+    too_many = bisect_left(range(1000), True, key=fails)
+    for rows in (3, 5, 7):
+        assert not fails(too_many - 1, insert(rows))
+        assert fails(too_many, insert(rows))
+
+
+@pytest.mark.parametrize("check", ["PRAGMA integrity_check", "SELECT * FROM pragma_quick_check"])
+def test_integrity_check_sees_the_present_index(check):
+    """The connection that reads has cached an earlier one."""
+    member = Member(FTS5, INSERT)
+    for _ in range(3):
+        assert member.read("SELECT * FROM t('word')").rows
+        member.execute(INSERT, "INSERT INTO t (t) VALUES ('optimize')")
+        assert member.read(check).rows == [("ok",)]
+
+
+@pytest.mark.parametrize("table", [FTS4, FTS5])
+def test_ordinary_transactions_keep_their_connection(table):
+    """A new one would have to read the whole schema again."""
+    member = member_with([*BOOKS, table])
+    connection = member.state_machine._writer._connection
+    for texts in [INSERT] * 3, [DEFER, ORPHAN], ["DELETE FROM t WHERE rowid = 2"], ["DELETE FROM book"], [INSERT]:
+        commit(member, texts)
+    assert member.state_machine._writer._connection is connection
