@@ -6,10 +6,13 @@ import itertools
 import json
 import os
 import ssl
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from unittest import mock
+
+import pytest
 
 from octopii import BlockingClient, ClientLimits, CommandError, ConnectionSettings
 from tests.cli.processes import TIMEOUT_SECONDS, Servers
@@ -41,6 +44,14 @@ def release(directory, mark="a", *, step=1, suffix="", base=None):
     folder.mkdir()
     (folder / "shop.py").write_text(source + suffix, encoding="utf-8")
     return {"PYTHONPATH": os.pathsep.join([str(folder), *(base or {}).values()])}
+
+
+def old_apsw():
+    """Return the directory with an earlier version of apsw, or skip the test."""
+    directory = Path(sys.prefix) / "apsw" / "3.51"
+    if not directory.exists():
+        pytest.skip("needs a second version of apsw: run make integration")
+    return str(directory)
 
 
 def marks(orders):

@@ -6,18 +6,26 @@ import os
 import select
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
 from octopii import BlockingClient, sql
 from tests.cli.processes import TIMEOUT_SECONDS, octopii
-from tests.integration.rollouts import MIGRATION, Customer, Rollout, assert_all_have, marks, receipts, release, wait_for
+from tests.integration.rollouts import (
+    MIGRATION,
+    Customer,
+    Rollout,
+    assert_all_have,
+    marks,
+    old_apsw,
+    receipts,
+    release,
+    wait_for,
+)
 from tests.node.cluster import free_addresses
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
 
-OLD_APSW = Path(sys.prefix) / "apsw" / "3.51"
 SQL = "octopii.sql:SqliteStateMachine"
 
 
@@ -117,9 +125,7 @@ def test_embedded_nodes_roll_and_their_own_calls_work_while_they_stand_by(tmp_pa
 @pytest.fixture
 def old_sqlite():
     """The environment with an SQLite that writes a float as text with 15 digits; from 3.53 on there are 17."""
-    if not OLD_APSW.exists():
-        pytest.skip("needs a second version of apsw: run make integration")
-    return {"PYTHONPATH": str(OLD_APSW)}
+    return {"PYTHONPATH": old_apsw()}
 
 
 def test_a_new_version_of_sqlite_is_a_deploy_and_loses_no_commit(tmp_path, old_sqlite):

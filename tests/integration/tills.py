@@ -22,6 +22,8 @@ class Tills:
     def __init__(self, directory, size=3, *, machine="till:Till", settings=""):
         self.directory, self.archive, self.machine = directory, directory / "archive", machine
         self.addresses, self.http, self.servers = {}, {}, {}
+        self.variables = {}
+        """Further environment variables of the processes that start from now on."""
         self._starts = 0
         directory.mkdir(exist_ok=True)
         shutil.copy(till.__file__, directory)
@@ -55,7 +57,7 @@ class Tills:
             [*arguments, "--state-machine", self.machine, *options],
             self.directory / f"start-{self._starts}-node-{node}.log",
             cwd=self.directory,
-            prefix=["env", f"PRICE={price}"],
+            prefix=["env", f"PRICE={price}", *map("=".join, self.variables.items())],
         )
         self.servers[node].spawn()
         return self.servers[node]
@@ -99,7 +101,7 @@ class Tills:
 
     def replay(self, price, *arguments):
         """Run a command that needs the class."""
-        environment = {"PRICE": str(price)}
+        environment = {"PRICE": str(price)} | self.variables
         return octopii(*arguments, "--state-machine", self.machine, cwd=self.directory, environment=environment)
 
     def change_followers(self, *options):
@@ -156,9 +158,10 @@ class EmbeddedTills(Tills):
 
 
 @contextlib.contextmanager
-def open_tills(directory, size=3, **options):
+def open_tills(directory, size=3, variables=(), **options):
     """Yield `Tills` whose nodes are ready, and whose archive has begun."""
     with Tills(directory, size, **options) as tills:
+        tills.variables.update(variables)
         tills.serve(tills.addresses, 100)
         for node in tills.servers:
             wait_for(lambda node=node: tills.status(node)["deploy"]["state"], "active")
