@@ -233,7 +233,7 @@ def test_quick_statement_is_compiled_apart_from_that_of_the_commit():
     trial = OpenTrial(member, INSERT, "a")
     statistics = member.state_machine._writer._connection.cache_stats
     before = statistics()["misses"]
-    assert trial.run("b") and trial.run("c")
+    assert None not in (trial.run("b"), trial.run("c"))
     assert statistics()["misses"] == before + 1
 
 

@@ -2,7 +2,7 @@
 
 import math
 import random
-from collections import Counter, OrderedDict, defaultdict
+from collections import defaultdict
 from dataclasses import dataclass
 from decimal import Decimal, InvalidOperation
 from typing import Any
@@ -180,68 +180,11 @@ def test_set_that_was_just_stored_can_be_returned_in_a_dict():
     assert member.result(lambda box: setattr(box, "held", {2, 1}) or {"held": box.held}) == {"held": [1, 2]}
 
 
-def count(box, key):
-    box.held[key] = box.held.get(key, 0)
-    box.held[key] += 1
-
-
-WRITES = {
-    "set": (lambda key: set[key], lambda box, key: box.held.add(key)),
-    "dict": (lambda key: dict[key, int], count),
-    "optional": (lambda key: OrderedDict[key | None, int], count),
-    "counter": (lambda key: Counter[key], lambda box, key: box.held.update([key])),
-    "lists": (lambda key: defaultdict[key, list[int]], lambda box, key: box.held[key].append(1)),
-    "assigned": (lambda key: dict[key, int], lambda box, key: setattr(box, "held", {**box.held, key: 1})),
-    "assigned lists": (
-        lambda key: dict[key, list[int]],
-        lambda box, key: setattr(box, "held", {each: [] for each in [*box.held, key]}),
-    ),
-    "inner lists": (
-        lambda key: dict[int, dict[key, list[int]]],
-        lambda box, key: box.held.update({0: {each: [] for each in [*box.held.get(0, ()), key]}}),
-    ),
-}
-
-
-@both_kinds
-@pytest.mark.parametrize("cls", [float, Decimal])
-@pytest.mark.parametrize("name", WRITES)
-def test_constant_as_a_key_behaves_alike_after_a_restore(name, cls, transactional):
-    """Commands store one NaN object again and again, and some of them fail afterwards."""
-    hint, write = WRITES[name]
-    running, restored = (Member(hint(cls), str, transactional=transactional) for _ in range(2))
-    keys = [cls("nan")] * 3 + [*map(cls, range(5))]
-
-    def step(member, seed):
-        def action(box):
-            rng = random.Random(seed)
-            for key in rng.choices(keys, k=3):
-                write(box, key)
-            if rng.random() < 0.3:
-                raise CommandError("failed")
-            return repr(box.held)
-
-        try:
-            return member.run(action)
-        except CommandError:
-            return None
-
-    for seed in range(10):
-        assert step(running, seed) == step(restored, seed)
-        assert running.snapshot() == restored.snapshot()
-        restored.restore()
-
-
-def test_nan_key_keeps_its_place_and_its_value():
-    """The command that stores the key can also look it up."""
-    member = Member(dict[float, list[int]])
-
-    def fill(box):
-        for key in (2.0, math.nan, 1.0, math.nan):
-            box.held.setdefault(key, []).append(1)
-
-    member.run(fill)
-    assert repr(member.box.held) == "{2.0: [1], nan: [1, 1], 1.0: [1]}"
+def test_dict_with_a_nan_key_can_be_assigned():
+    """The state checks a value against its copy, in which no lookup finds that key."""
+    member = Member(dict[float, int])
+    member.run(lambda box: setattr(box, "held", {2.0: 1, math.nan: 2}))
+    assert repr(member.box.held) == "{2.0: 1, nan: 2}"
 
 
 @every_item
@@ -279,14 +222,6 @@ def test_version_5_keeps_its_order():
     """A frozenset had the same order on all members."""
     member = Member(gives=frozenset[float], version=5)
     assert repr(member.result(lambda _: frozenset({1.0, math.nan, -1.0}))) == "[1.0, nan, -1.0]"
-
-
-def test_version_5_keeps_the_object_of_a_key():
-    """A log has to replay as it ran."""
-    member = Member(dict[float, int], version=5)
-    for _ in range(2):
-        member.run(lambda box: count(box, math.nan))
-    assert list(member.box.held.values()) == [2]
 
 
 @pytest.mark.parametrize(

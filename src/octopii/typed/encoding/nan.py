@@ -38,10 +38,3 @@ def has_nan(key: Any) -> bool:
     if isinstance(plain, list | tuple):
         return any(map(has_nan, plain))
     return bool(plain != plain)
-
-
-def copy_if_nan(key: Any) -> Any:
-    """Return a new object for NaN, as a restore does. Any other key stays."""
-    if type(key) in NAN_CLASSES and key != key and has_nan_rules():
-        return msgspec.msgpack.decode(msgspec.msgpack.encode(key), type=type(key))
-    return key

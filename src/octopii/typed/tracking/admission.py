@@ -17,7 +17,6 @@ from typing import Any, Final, NoReturn
 from xxhash import xxh3_64_intdigest
 
 from octopii.typed.encoding.layouts import ObjectLayout
-from octopii.typed.encoding.nan import NAN_CLASSES
 from octopii.typed.fields.values import DeclaredType, optional_of, plain_class
 from octopii.typed.tracking.adoption import CONTAINERS
 from octopii.typed.tracking.compact import compact_class
@@ -110,8 +109,6 @@ def _for_container(declared_type: DeclaredType) -> Admit:
         else:
             for given, item in value.items():
                 if (name := _convert(declared_type.key, given)) in node:
-                    raise Unusual
-                if type(name) in NAN_CLASSES and name != name:  # it needs a copy
                     raise Unusual
                 copy, summary = admit_item(item, node, name, copies)
                 dict.__setitem__(node, name, copy)

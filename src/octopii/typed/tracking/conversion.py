@@ -6,7 +6,6 @@ from typing import Any
 from octopii.typed.calls.arguments import shown
 from octopii.typed.encoding.changes import is_replaced
 from octopii.typed.encoding.layouts import find_layout, is_cached_property
-from octopii.typed.encoding.nan import copy_if_nan
 from octopii.typed.fields.values import DeclaredType, plain_class
 from octopii.typed.leniency import is_lenient
 from octopii.typed.tracking.adoption import is_mutable
@@ -80,7 +79,7 @@ class Converter:
         if isinstance(value, defaultdict):  # the codec compares the factories
             declared_type.codec.encode(defaultdict(value.default_factory))
         for key, item in value.items():
-            copied[copy_if_nan(declared_type.key.convert(key))] = self.convert(item, item_type, depth)
+            copied[declared_type.key.convert(key)] = self.convert(item, item_type, depth)
         return copied
 
     def _convert_record(self, value: Any, declared_type: DeclaredType, depth: int) -> Any:

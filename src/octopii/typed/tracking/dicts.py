@@ -2,13 +2,12 @@
 
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Iterable
-from itertools import chain, dropwhile
+from itertools import chain
 from threading import get_ident
 from typing import Any, NamedTuple, Self
 
 from xxhash import xxh3_64_intdigest
 
-from octopii.typed.encoding.nan import NAN_CLASSES, copy_if_nan
 from octopii.typed.fields import views
 from octopii.typed.tracking.nodes import (
     MISSING,
@@ -154,25 +153,16 @@ class DictNode(Container, dict[Any, Any]):
             self._base.__delitem__(self, key)
             self._replace(key, value)
 
-    def _copy_nans(self, nans: set[Any]) -> None:
-        """Replace these keys with copies. The later keys are inserted again too, so that the order stays."""
-        for key in list(dropwhile(lambda key: key not in nans, self)):
-            self[copy_if_nan(key)] = self.pop(key)
-
     # --- the methods of dict ---
 
     def __setitem__(self, key: Any, value: Any) -> None:
         declared_type = self._type
-        key = declared_type.key.convert(key)
-        old = self.get(key, MISSING)
+        converted = declared_type.key.convert(key)
+        old = self.get(converted, MISSING)
         if old is value and not declared_type.is_flat:  # as after `+=`
             return
         value = self._stored(value)
-        if not declared_type.exact_key:
-            if old is not MISSING:
-                key = stored_key(self, key)
-            elif type(key) in NAN_CLASSES and key != key:
-                self._note_nan(key)
+        key = converted if old is MISSING or declared_type.exact_key else stored_key(self, converted)
         self._record(key, old, value)
         self._base.__setitem__(self, key, value)
         if old is MISSING:

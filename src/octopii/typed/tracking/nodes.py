@@ -61,8 +61,6 @@ class Tracker:
         """While `changed` is empty, a write to a dict gets no `Change`, but an entry here: dict, key, old and new."""
         self.displaced: dict[int, tuple[Any, set[Any]]] = {}
         """During an undo: dicts, with the keys that are not in their old places yet."""
-        self.nan_keys: dict[int, tuple[Any, set[Any]]] = {}
-        """Dicts and sets, with the NaNs that the running command has added to them as keys or items."""
         self.writes: dict[str, int] = {}
         """By field, how its hash has changed."""
         self.snapshots: list[weakref.ref[Any]] = []
@@ -286,11 +284,6 @@ class Container(Node):
 
     __slots__ = ()
     _plain: ClassVar[Any]
-
-    def _note_nan(self, key: Any) -> None:
-        """Let the end of the command replace a new key or item with a copy, by calling `_copy_nans`."""
-        if self._tracker is not DETACHED:
-            self._tracker.nan_keys.setdefault(id(self), (self, set()))[1].add(key)
 
     def __init_subclass__(cls) -> None:
         if "_plain" in vars(cls):

@@ -10,7 +10,7 @@ from sortedcontainers import SortedList
 from xxhash import xxh3_64_intdigest
 
 from octopii.interpreter import caller_frame, is_at_augmented_assignment
-from octopii.typed.encoding.nan import NAN_CLASSES, copy_if_nan, has_nan_rules
+from octopii.typed.encoding.nan import NAN_CLASSES, has_nan_rules
 from octopii.typed.encoding.sorted_sets import SortedFrozenSet, SortedSet, sort_key
 from octopii.typed.fields import views
 from octopii.typed.fields.values import PLAIN_CLASSES
@@ -119,12 +119,6 @@ class TrackedSet(Container, SortedSet):  # type: ignore[misc]
         (set.add if is_added else set.remove)(self, item)
         self._tracker.journal.append((self._write, item, not is_added))
 
-    def _copy_nans(self, nans: set[Any]) -> None:
-        """Replace these items with copies."""
-        for item in set.intersection(self, nans):
-            self._write(item, False)
-            self._write(copy_if_nan(item), True)
-
     def __iter__(self) -> Iterator[Any]:
         if len(self) < MIN_INDEXED_ITEMS or self._tracker.thread != get_ident():
             return super().__iter__()
@@ -140,8 +134,6 @@ class TrackedSet(Container, SortedSet):  # type: ignore[misc]
         item = self._type.item.convert(item)
         if item not in self:
             self._write(item, True)
-            if type(item) in NAN_CLASSES and item != item:
-                self._note_nan(item)
             if len(self) == views.LARGE_CONTAINER_ITEMS:
                 views.update_views(self)
 

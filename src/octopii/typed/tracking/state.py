@@ -14,7 +14,6 @@ from xxhash import xxh3_64_intdigest
 
 from octopii.interpreter import current_stack, has_exception_handler, module_name
 from octopii.state_machine import Clock
-from octopii.typed.encoding.nan import has_nan_rules
 from octopii.typed.fields import views
 from octopii.typed.fields.values import UNCHECKED, DeclaredType, plain_class
 from octopii.typed.local_errors import is_local_error
@@ -124,7 +123,6 @@ class TrackedState(Tracker):
 
     def close(self) -> None:
         """Let go of all values."""
-        self.nan_keys.clear()
         self.mark_dict_writes()
         nodes = list(children(self.root))
         for node in self.changed:  # what was removed, but not committed
@@ -207,7 +205,7 @@ class TrackedState(Tracker):
             self._on_failure(error)
             raise
         else:
-            if self.changed or self._pending or self.dict_writes or self.nan_keys:
+            if self.changed or self._pending or self.dict_writes:
                 self.commit()
             else:
                 self.journal.clear()
@@ -216,19 +214,6 @@ class TrackedState(Tracker):
             self.is_running, self.is_writable, self.thread = False, not environment.is_replicated, 0
             if self._watched:
                 self._compare_constants(type(self.root.owner()))
-
-    def _copy_nan_keys(self) -> None:
-        """Replace the NaNs that have become keys. Otherwise `math.nan` would find its entry, but only until a restore.
-
-        This waits for the end of the command, which may look up what it has stored.
-        """
-        if has_nan_rules():
-            for container, nans in list(self.nan_keys.values()):
-                if container._tracker is self:  # it may have left the state
-                    container._copy_nans(nans)
-        self.nan_keys.clear()  # the copies have been noted too
-        if self.journal:
-            self.commit()
 
     def _on_failure(self, error: BaseException) -> None:
         if self.is_transactional:
@@ -328,12 +313,10 @@ class TrackedState(Tracker):
     def _reset(self) -> None:
         for node in self.changed:
             node._change = None
+        if self.cleanup:
+            self._clean_up()
         self._savepoints, self.dict_writes = None, []
         self.changed, self.journal, self._pending, self._last_valid, self._failure = [], [], [], [], None
-        if self.cleanup or self.nan_keys:
-            self._clean_up()
-            if self.nan_keys and self.is_running and self.is_writable:
-                self._copy_nan_keys()
 
     def _clean_up(self) -> None:
         while self.cleanup:
