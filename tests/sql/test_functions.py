@@ -226,3 +226,8 @@ def test_looking_at_a_large_schema_counts_as_no_statement(monkeypatch):
     monkeypatch.setattr(database, "STEPS_PER_CHECK", 100)
     member = Member(*(f"CREATE TABLE t{number} (a)" for number in range(30)))
     assert member.read("SELECT exp(0)").rows == [(1,)]
+
+
+def test_substr_with_a_length_is_right_beyond_the_limit_on_values():
+    """The manual names this form, because older versions of SQLite take that limit as the default length."""
+    assert Member().execute("SELECT substr('text', -9000000, 9000000)").rows == [("text",)]
