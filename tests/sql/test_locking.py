@@ -26,7 +26,7 @@ from octopii.client.api.locks import BlockingLock, default_holder
 from octopii.client.core.protocol import ClientProtocol
 from octopii.sql import messages
 from octopii.sql.client import turn
-from octopii.sql.engine import database
+from octopii.sql.engine import database, reads
 from octopii.store.messages import GetHolders, decode_holders, queue_name
 from octopii.testing.cluster import LocalCluster
 from tests.cli.processes import invoke
@@ -304,7 +304,8 @@ def test_no_transaction_fails_when_leaders_are_killed(octopii_cluster, kills):
 
 @pytest.fixture
 def runs(monkeypatch):
-    """Counts how often the node runs each statement."""
+    """Counts how often the node runs each statement. None is quick, or its commit would run it again (test_quick.py)."""
+    monkeypatch.setattr(reads.Reader, "continue_quickly", lambda *_: None)
     counts, run, read_again = Counter(), database.Database.run, database.Database.read_again
 
     def count(self, statement):

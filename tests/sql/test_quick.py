@@ -223,7 +223,7 @@ def test_commit_keeps_no_write_that_ran_under_lower_limits(monkeypatch, is_quick
     assert (quick.MAX_QUICK_VALUE_BYTES in limits) is is_quick
     limits.clear()
     trial.commit(member)
-    assert bool(limits) is is_quick
+    assert len(limits) == (len(trial.statements) if is_quick else 0)
     assert member.read("SELECT DISTINCT a FROM other").rows == [(database.MAX_VALUE_BYTES,)]
 
 
