@@ -10,7 +10,18 @@ from types import FrameType
 import msgspec
 
 from octopii.sim.nemesis.profiles import PROFILES
-from tests.mutants import deploys, joining, raft, receipts, replica, slow_networks, subscriptions, walrus, witnesses
+from tests.mutants import (
+    deploys,
+    joining,
+    raft,
+    receipts,
+    replica,
+    slow_networks,
+    subscriptions,
+    walrus,
+    ways_out,
+    witnesses,
+)
 from tests.mutants.planting import Mutant, catchers, planted
 
 CLASSES = {
@@ -124,6 +135,7 @@ SUITES: dict[str, tuple[list[Mutant], Callable[[Mutant], str | None]]] = {
     "slow networks": (slow_networks.MUTANTS, slow_network_test),
     "subscriptions": (subscriptions.MUTANTS, lambda mutant: _first(catchers(mutant, subscriptions.families()))),
     "walrus": (walrus.MUTANTS, walrus.first_failure),
+    "ways out": (ways_out.MUTANTS, ways_out.first_failure),
 }
 
 

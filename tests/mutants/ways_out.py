@@ -1,0 +1,87 @@
+"""Known bugs on the ways that a result takes out of a node. Each comes with the test that has to see it."""
+
+import math
+from functools import partial
+from unittest import mock
+
+import msgspec
+
+from tests.mutants.planting import Mutant, planted
+from tests.replica.calls import test_ways_out as checks
+from tests.replica.calls import ways_out as ways
+
+
+def do_nothing(right):
+    return lambda *arguments: None
+
+
+def believing(**facts):
+    """The method of a part sees these values in the node's `Agreement`."""
+
+    def build(right):
+        def wrong(part, *arguments, **keywords):
+            with mock.patch.multiple(part._node.agreement, **facts):
+                return right(part, *arguments, **keywords)
+
+        return wrong
+
+    return build
+
+
+def ignore_verdicts(right):
+    return lambda part, result: right(part, msgspec.structs.replace(result, awaited=None))
+
+
+_AGREED = believing(awaited_index=0, agreed_index=math.inf)
+
+_HELD = checks.test_result_is_held_until_its_receipt
+_DECLINES = checks.test_optional_way_declines_without_a_receipt
+_JUDGED = checks.test_command_is_held_until_its_verdict
+_REPEATED = checks.test_read_is_repeated_if_the_state_is_replaced
+_DISCARDED = checks.test_command_is_discarded_if_the_state_is_replaced
+
+_COMMANDS = "calls.proposals:ProposalQueue."
+_QUERIES = "calls.reads:QueryQueue."
+_CLAIMS = "calls.waiting_claims:WaitingClaims."
+_SNAPSHOTS = "snapshot.snapshot_requests:SnapshotRequests."
+
+_BUGS = {
+    "a command without a receipt": (_COMMANDS + "on_applied", _AGREED, partial(_HELD, ways.command)),
+    "a query without a receipt": (_QUERIES + "on_result", _AGREED, partial(_HELD, ways.query)),
+    "an early reply without a receipt": (_QUERIES + "on_slow_query", _AGREED, partial(_HELD, ways.early_reply)),
+    "a background query without a receipt": (
+        _QUERIES + "_on_background_result",
+        _AGREED,
+        partial(_HELD, ways.background_query),
+    ),
+    "a shortcut without a receipt": (_QUERIES + "admits_at_once", _AGREED, partial(_DECLINES, ways.shortcut)),
+    "a claim without a receipt": (_CLAIMS + "on_applied", _AGREED, partial(_DECLINES, ways.claim)),
+    "a snapshot without a receipt": (_SNAPSHOTS + "on_snapshot", _AGREED, partial(_HELD, ways.delayed_snapshot)),
+    "a command without a verdict": (_COMMANDS + "on_applied", ignore_verdicts, partial(_JUDGED, ways.command)),
+    "a claim without a verdict": (
+        _CLAIMS + "on_applied",
+        ignore_verdicts,
+        checks.test_claim_declines_without_a_verdict,
+    ),
+    "a receipt releases nothing": (_COMMANDS + "release_agreed", do_nothing, partial(_HELD, ways.command)),
+    "a verdict releases nothing": (_COMMANDS + "release", do_nothing, partial(_JUDGED, ways.command)),
+    "a query outlives its state": (_QUERIES + "repeat_unagreed", do_nothing, partial(_REPEATED, ways.query)),
+    "a command outlives its state": (
+        "calls.group:CallGroup.discard_unagreed",
+        do_nothing,
+        partial(_DISCARDED, "receipt"),
+    ),
+}
+
+MUTANTS = [Mutant(name, 28, f"octopii.replica.{target}", build) for name, (target, build, _) in _BUGS.items()]
+
+
+def first_failure(mutant):
+    """Return the assertion that fails with a bug, or None. Any other error means that the mutant no longer fits."""
+    *_, check = _BUGS[mutant.name]
+    try:
+        with planted(mutant):
+            check()
+    except AssertionError as error:
+        return f"ways out: {error}".splitlines()[0]
+    return None

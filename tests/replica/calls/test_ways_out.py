@@ -1,0 +1,125 @@
+"""No result leaves a node before the node agrees with the leader. The lists below have every way out."""
+
+import pytest
+
+from tests.replica.calls import ways_out as ways
+from tests.replica.calls.ways_out import RIGHT, WRONG, Shop
+
+COMMANDS = [ways.command, ways.repeated_command]
+READS = [
+    ways.query,
+    ways.lease_query,
+    ways.statement,
+    ways.early_reply,
+    ways.early_statement,
+    ways.background_query,
+    ways.background_statement,
+    ways.overtaking_background_query,
+    ways.snapshot,
+    ways.delayed_snapshot,
+]
+OPTIONAL = [ways.shortcut, ways.claim]
+"""These hold nothing back. They decline, and the caller takes the ordinary way."""
+UNCHECKED = [ways.stale_query, ways.stale_background_query, ways.stale_snapshot, ways.download, ways.subscription]
+
+
+def each(*chosen):
+    return pytest.mark.parametrize("way", chosen, ids=lambda way: way.__name__)
+
+
+def asked(way, price=RIGHT, **options):
+    shop = Shop(price, **options)
+    way(shop)
+    return shop
+
+
+@each(*COMMANDS, *READS)
+def test_result_is_held_until_its_receipt(way):
+    """Then it is released."""
+    shop = asked(way, withholds="receipt")
+    assert not shop.shown
+    shop.decide()
+    assert shop.shown == {RIGHT}
+
+
+@each(*OPTIONAL)
+def test_optional_way_declines_without_a_receipt(way):
+    """With the receipt, it gives the result."""
+    assert not asked(way, withholds="receipt").shown
+    assert asked(way).shown == {RIGHT}
+
+
+@each(*UNCHECKED)
+def test_unchecked_way_waits_for_no_receipt(way):
+    """These can show a differing state."""
+    assert asked(way, WRONG, withholds="receipt").shown == {WRONG}
+
+
+@each(*COMMANDS)
+def test_command_is_held_until_its_verdict(way):
+    """Its receipt is not enough."""
+    shop = asked(way, withholds="verdict")
+    assert not shop.shown
+    shop.decide()
+    assert shop.shown == {RIGHT}
+
+
+def test_claim_declines_without_a_verdict():
+    """An earlier entry awaits it."""
+    assert not asked(ways.claim, withholds="verdict").shown
+
+
+@each(*READS, ways.shortcut)
+def test_read_waits_for_no_verdict(way):
+    """Only commands and claims do."""
+    assert asked(way, withholds="verdict").shown == {RIGHT}
+
+
+@each(*COMMANDS, *READS, ways.late_background_query)
+def test_result_is_discarded_if_the_receipt_differs(way):
+    """The caller gets an error long before its deadline."""
+    shop = asked(way, WRONG, withholds="receipt")
+    shop.decide()
+    assert not shop.shown
+    assert shop.has_failed
+
+
+@each(*READS, ways.late_background_query)
+def test_read_is_repeated_if_the_state_is_replaced(way):
+    """The receipt confirms the new state, and says nothing about the old one."""
+    shop = asked(way, WRONG, withholds="receipt")
+    shop.install_snapshot()
+    shop.decide()
+    assert shop.shown == {RIGHT}
+
+
+@pytest.mark.parametrize("withheld", ["receipt", "verdict"])
+def test_command_is_discarded_if_the_state_is_replaced(withheld):
+    """The node applies the command again, and agrees with the leader this time."""
+    shop = Shop(WRONG, withholds=withheld, result_checks="receipts" if withheld == "receipt" else "majority")
+    shop.save(shop.node)
+    ways.command(shop)
+    replica = shop.node.replica
+    shop.node.applier.state_machine.price = RIGHT
+    shop.node.enter(lambda: replica.core.pipeline.rewind_to(replica.directory.snapshots.newest))
+    shop.run()
+    shop.decide()
+    assert not shop.shown
+    assert shop.has_failed
+
+
+@each(ways.query, ways.background_query, ways.delayed_snapshot)
+def test_held_read_fails_at_its_deadline(way):
+    """A later receipt sends no second reply."""
+    shop = asked(way, withholds="receipt")
+    shop.run(ways.TIMEOUT_SECONDS)
+    shop.decide()
+    assert not shop.shown
+    assert shop.has_failed
+
+
+@pytest.fixture(autouse=True)
+def known_gaps(request):
+    gaps = ("replaced[delayed", "replaced[late", "replaced[verdict", "replaced[over", "receipt[over", "differs[over")
+    if any(gap in request.node.name for gap in gaps):
+        request.applymarker(pytest.mark.xfail(strict=True, reason="an unconfirmed result leaves the node"))
