@@ -18,7 +18,7 @@ def answer_without_agreement(right):
     def on_applied(queue, result):
         if queue._node.leadership.is_leader:
             return right(queue, result)
-        with mock.patch.object(queue._node.agreement, "awaited_index", 0):
+        with mock.patch.object(queue._node.agreement, "holds_commands", result.awaited is not None):
             return right(queue, result)
 
     return on_applied

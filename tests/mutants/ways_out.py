@@ -1,11 +1,11 @@
 """Known bugs on the ways that a result takes out of a node. Each comes with the test that has to see it."""
 
 import math
+from collections import deque
 from functools import partial
 from unittest import mock
 
-import msgspec
-
+from octopii.replica.core.agreement import Agreement
 from tests.mutants.planting import Mutant, planted
 from tests.replica.calls import test_ways_out as checks
 from tests.replica.calls import ways_out as ways
@@ -16,11 +16,11 @@ def do_nothing(right):
 
 
 def believing(**facts):
-    """The method of a part sees these values in the node's `Agreement`."""
+    """The method of the node's `Agreement`, or of a part that asks it, sees these values there."""
 
     def build(right):
         def wrong(part, *arguments, **keywords):
-            with mock.patch.multiple(part._node.agreement, **facts):
+            with mock.patch.multiple(part if isinstance(part, Agreement) else part._node.agreement, **facts):
                 return right(part, *arguments, **keywords)
 
         return wrong
@@ -29,10 +29,19 @@ def believing(**facts):
 
 
 def ignore_verdicts(right):
-    return lambda part, result: right(part, msgspec.structs.replace(result, awaited=None))
+    def on_applied(part, result):
+        agreement = part._node.agreement
+        with mock.patch.multiple(agreement, holds_commands=agreement.holds_reads, awaited_verdict=None):
+            right(part, result)
+
+    return on_applied
 
 
-_AGREED = believing(awaited_index=0, agreed_index=math.inf)
+def overlooking(queue):
+    return believing(**{queue: deque()})
+
+
+_AGREED = believing(holds_reads=False, holds_commands=False, _agreed_index=math.inf)
 
 _HELD = checks.test_result_is_held_until_its_receipt
 _DECLINES = checks.test_optional_way_declines_without_a_receipt
@@ -40,6 +49,7 @@ _JUDGED = checks.test_command_is_held_until_its_verdict
 _REPEATED = checks.test_read_is_repeated_if_the_state_is_replaced
 _DISCARDED = checks.test_command_is_discarded_if_the_state_is_replaced
 
+_OWNER = "core.agreement:Agreement."
 _COMMANDS = "calls.proposals:ProposalQueue."
 _QUERIES = "calls.reads:QueryQueue."
 _CLAIMS = "calls.waiting_claims:WaitingClaims."
@@ -63,13 +73,30 @@ _BUGS = {
         ignore_verdicts,
         checks.test_claim_declines_without_a_verdict,
     ),
-    "a receipt releases nothing": (_COMMANDS + "release_agreed", do_nothing, partial(_HELD, ways.command)),
-    "a verdict releases nothing": (_COMMANDS + "release", do_nothing, partial(_JUDGED, ways.command)),
-    "a query outlives its state": (_QUERIES + "repeat_unagreed", do_nothing, partial(_REPEATED, ways.query)),
-    "a command outlives its state": (
-        "calls.group:CallGroup.discard_unagreed",
+    "a receipt releases no command": (_OWNER + "on_receipts", overlooking("_commands"), partial(_HELD, ways.command)),
+    "a receipt releases no query": (_OWNER + "on_receipts", overlooking("queries"), partial(_HELD, ways.query)),
+    "a receipt releases no snapshot": (
+        _OWNER + "on_receipts",
+        overlooking("_snapshots"),
+        partial(_HELD, ways.delayed_snapshot),
+    ),
+    "a verdict releases nothing": (_OWNER + "on_verdict", do_nothing, partial(_JUDGED, ways.command)),
+    "a query outlives its state": (_OWNER + "on_restored", overlooking("queries"), partial(_REPEATED, ways.query)),
+    "a snapshot outlives its state": (
+        _OWNER + "on_restored",
+        overlooking("_snapshots"),
+        partial(_REPEATED, ways.delayed_snapshot),
+    ),
+    "a command outlives its state": (_OWNER + "on_restored", overlooking("_commands"), partial(_DISCARDED, "receipt")),
+    "a command before its verdict outlives its state": (
+        _OWNER + "on_restored",
+        overlooking("_before_verdict"),
+        partial(_DISCARDED, "verdict"),
+    ),
+    "a held query has no deadline": (
+        _OWNER + "discard_queries",
         do_nothing,
-        partial(_DISCARDED, "receipt"),
+        partial(checks.test_held_read_fails_at_its_deadline, ways.query),
     ),
 }
 

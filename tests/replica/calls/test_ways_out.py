@@ -120,6 +120,6 @@ def test_held_read_fails_at_its_deadline(way):
 
 @pytest.fixture(autouse=True)
 def known_gaps(request):
-    gaps = ("replaced[delayed", "replaced[late", "replaced[verdict", "replaced[over", "receipt[over", "differs[over")
+    gaps = ("replaced[late", "replaced[over", "receipt[over", "differs[over")
     if any(gap in request.node.name for gap in gaps):
         request.applymarker(pytest.mark.xfail(strict=True, reason="an unconfirmed result leaves the node"))

@@ -272,7 +272,7 @@ def shortcut(shop):
     shop.buy()
     node = shop.node
     shop.request = requests.StoreQuery(request_id=1, consistency=Consistency.STALE, commands=[encode(GetKey("a"))])
-    with mock.patch("octopii.node.shortcut.boot_time", lambda: node.now):
+    with mock.patch("octopii.node.shortcut.boot_time", return_value=node.now):
         shop.replies = [Shortcut(node.replica, node.applier, is_idle=lambda: True).answer(shop.request)]
 
 

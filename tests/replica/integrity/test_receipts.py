@@ -233,7 +233,7 @@ def test_results_that_wait_for_a_receipt_are_limited(monkeypatch):
     for _ in range(5):
         cluster.world.run(0.03)
         replies.append(cluster.request(cluster.nodes[2], read(Consistency.LINEARIZABLE)))
-    assert len(cluster.nodes[2].replica.calls.queries.unagreed) == 2
+    assert len(cluster.nodes[2].replica.node.agreement.queries) == 2
     cluster.world.run(0.5)
     assert [type(reply) for (reply,) in replies] == [requests.QueryReply] * 5
 

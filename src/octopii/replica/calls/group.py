@@ -76,12 +76,6 @@ class CallGroup:
         self.cluster_upgrades.on_restored(result)
         self.proposals.follow_pause(result.paused_at)
 
-    def discard_unagreed(self) -> None:
-        """No receipt will confirm the results that wait for one. Queries run again, and clients repeat commands."""
-        if self.proposals.unagreed:
-            self.proposals.fail_in_flight("the node's state was replaced while the call was in flight")
-        self.queries.repeat_unagreed()
-
     def end_in_flight(self, reason: str) -> None:
         """The node has begun to refuse calls: end the commands and subscriptions that it has accepted."""
         self.proposals.fail_in_flight(reason)

@@ -150,8 +150,7 @@ class WaitingClaims:
 
     def on_applied(self, result: ApplyResult) -> None:
         """Reply to the claims that have got jobs. One that has found none waits on, behind the others."""
-        is_agreed = result.awaited is None and not self._node.agreement.awaited_index
-        is_trusted = self._node.availability.refusal is None and is_agreed
+        is_trusted = self._node.availability.refusal is None and not self._node.agreement.holds_commands
         for claim, claimed in result.claims:
             pending = self.by_worker.get(claim.worker)
             if pending is None or pending.request.claim.sequence != claim.sequence:

@@ -62,7 +62,7 @@ class Verdicts:
             if self.overruled is None and each.is_contradicted:
                 self.overruled = each
             elif self.overruled is None:
-                self._proposals.release(each.verdict.index)
+                self._node.agreement.on_verdict(each.verdict.index)
         self.maybe_halt()
         if self._node.leadership.is_leader:
             self._maybe_give_verdict()

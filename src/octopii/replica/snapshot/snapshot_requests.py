@@ -5,7 +5,8 @@ A request is served like a linearizable query, on any member:
 1. The leader confirms that it still leads, and names a read index (Raft thesis, section 6.4).
 2. This node applies the entries up to that index.
 3. The first durable snapshot at that index or a later one is the result. An older one in progress has to end first.
-4. The reply waits until this node agrees with the leader's receipts for that snapshot.
+4. The reply waits until this node agrees with the leader's receipts for that snapshot. If the state is replaced
+   before that, the request returns to step 3.
 
 Without a leader, the request is refused, and the client tries again. A stale request needs none: its index is that of
 the last entry that this node has passed to its state machine.
@@ -44,8 +45,8 @@ class PendingSnapshot(msgspec.Struct):
     """When the leader was last asked."""
     has_begun: bool = False
     """Whether a snapshot was started for it. The failure of an earlier one does not concern it."""
-    snapshot_index: int | None = None
-    """That of its snapshot, once that is durable."""
+    is_held: bool = False
+    """Whether its snapshot is durable, and the reply waits for a receipt."""
 
 
 class SnapshotRequests:
@@ -92,8 +93,7 @@ class SnapshotRequests:
             pending.index = index
 
     def maybe_take_snapshot(self) -> None:
-        """Start one snapshot for all requests whose entries are applied, and reply to those that have theirs."""
-        self._reply_agreed()
+        """Start one snapshot for all requests whose entries are applied."""
         if not self._snapshotter.can_begin:
             return
         applied = self._pipeline.applied_index
@@ -104,18 +104,9 @@ class SnapshotRequests:
             self._snapshotter.request("requested by a client", is_routine=True)
 
     def _is_served_by(self, pending: PendingSnapshot, index: int) -> bool:
-        if pending.index is None or pending.snapshot_index is not None:
+        if pending.index is None or pending.is_held:
             return False
-        return pending.index <= index and self._is_agreed(pending, pending.index)
-
-    def _is_agreed(self, pending: PendingSnapshot, index: int) -> bool:
-        return pending.is_stale or index <= self._node.agreement.agreed_index
-
-    def _reply_agreed(self) -> None:
-        for context, each in list(self.waiting.items()):
-            if each.snapshot_index is not None and self._is_agreed(each, each.snapshot_index):
-                del self.waiting[context]
-                self._node.outbox.reply(each.origin, Done(each.request_id, each.snapshot_index))
+        return pending.index <= index and (pending.is_stale or self._node.agreement.covers(pending.index))
 
     def on_snapshot(self, index: int, error: str) -> None:
         """A snapshot at entry `index` is durable on this node, or could not be taken."""
@@ -125,8 +116,21 @@ class SnapshotRequests:
             elif error and each.has_begun:
                 self._fail(context, NotApplied(error))
             elif not error and self._is_served_by(each, index):
-                each.snapshot_index = index
-        self._reply_agreed()
+                self._serve(context, each, index)
+
+    def _serve(self, context: bytes, pending: PendingSnapshot, index: int) -> None:
+        def send() -> None:
+            if self.waiting.pop(context, None) is not None:  # it may have failed while it was held
+                self._node.outbox.reply(pending.origin, Done(pending.request_id, index))
+
+        def repeat() -> None:
+            pending.is_held = False
+
+        if pending.is_stale:
+            send()
+        else:
+            pending.is_held = True
+            self._node.agreement.hold_snapshot(index, send, repeat)
 
     def tick(self) -> None:
         """Ask again for rounds without a response, and fail the requests that cannot be served in time."""
