@@ -37,6 +37,10 @@ def ignore_verdicts(right):
     return on_applied
 
 
+def ignore_unreported_entries(right):
+    return lambda queue, result, unreported_index: right(queue, result)
+
+
 def overlooking(queue):
     return believing(**{queue: deque()})
 
@@ -97,6 +101,16 @@ _BUGS = {
         _OWNER + "discard_queries",
         do_nothing,
         partial(checks.test_held_read_fails_at_its_deadline, ways.query),
+    ),
+    "a background query overtakes an entry": (
+        "calls.background:BackgroundQueue.on_result",
+        ignore_unreported_entries,
+        partial(_HELD, ways.overtaking_background_query),
+    ),
+    "a background query outlives its state": (
+        _OWNER + "on_restored",
+        believing(restores=0),
+        partial(_REPEATED, ways.late_background_query),
     ),
 }
 

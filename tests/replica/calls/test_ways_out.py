@@ -2,8 +2,10 @@
 
 import pytest
 
+from octopii.wire.requests import Consistency
 from tests.replica.calls import ways_out as ways
 from tests.replica.calls.ways_out import RIGHT, WRONG, Shop
+from tests.sampling import representatives
 
 COMMANDS = [ways.command, ways.repeated_command]
 READS = [
@@ -21,10 +23,13 @@ READS = [
 OPTIONAL = [ways.shortcut, ways.claim]
 """These hold nothing back. They decline, and the caller takes the ordinary way."""
 UNCHECKED = [ways.stale_query, ways.stale_background_query, ways.stale_snapshot, ways.download, ways.subscription]
+VARIANTS = [ways.repeated_command, ways.lease_query, ways.early_statement, ways.background_statement, ways.snapshot]
+"""These share their check with another way, so `make test` leaves them out."""
 
 
 def each(*chosen):
-    return pytest.mark.parametrize("way", chosen, ids=lambda way: way.__name__)
+    cases = representatives(chosen, *(way for way in chosen if way not in VARIANTS))
+    return pytest.mark.parametrize("way", cases, ids=lambda way: way.__name__)
 
 
 def asked(way, price=RIGHT, **options):
@@ -84,6 +89,16 @@ def test_result_is_discarded_if_the_receipt_differs(way):
     assert shop.has_failed
 
 
+def test_command_is_discarded_if_the_verdict_differs():
+    """The cluster has no receipts."""
+    shop = Shop(WRONG, withholds="verdict", result_checks="majority")
+    shop.cluster.wait(shop.client.propose(b"buy"))
+    ways.command(shop)
+    shop.decide()
+    assert not shop.shown
+    assert shop.has_failed
+
+
 @each(*READS, ways.late_background_query)
 def test_read_is_repeated_if_the_state_is_replaced(way):
     """The receipt confirms the new state, and says nothing about the old one."""
@@ -118,8 +133,29 @@ def test_held_read_fails_at_its_deadline(way):
     assert shop.has_failed
 
 
-@pytest.fixture(autouse=True)
-def known_gaps(request):
-    gaps = ("replaced[late", "replaced[over", "receipt[over", "differs[over")
-    if any(gap in request.node.name for gap in gaps):
-        request.applymarker(pytest.mark.xfail(strict=True, reason="an unconfirmed result leaves the node"))
+@each(ways.command, ways.lease_query, ways.overtaking_background_query)
+def test_leader_with_verdicts_holds_its_own_result(way):
+    """It is released when the receipt is committed."""
+    shop = asked(way, withholds="receipt", at=1, result_checks="verdicts")
+    assert not shop.shown
+    shop.decide()
+    assert shop.shown == {RIGHT}
+
+
+@pytest.mark.parametrize(
+    ("options", "consistency"),
+    [
+        ({"at": 1}, Consistency.LINEARIZABLE),
+        ({"result_checks": "majority"}, Consistency.LINEARIZABLE),
+        ({}, Consistency.STALE),
+    ],
+    ids=["leader", "majority", "stale"],
+)
+def test_background_query_that_needs_no_receipt_waits_for_no_command(options, consistency):
+    """The apply thread is busy with the purchase."""
+    shop = Shop(**options)
+    finish = ways.begin_in_background(shop, consistency=consistency)
+    shop.node.slow_apply = 2.0
+    shop.buy()
+    ways.deliver(shop, finish())
+    assert shop.shown

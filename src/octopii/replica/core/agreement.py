@@ -51,6 +51,8 @@ class Agreement:
         """The entry whose receipt would confirm the applied state; 0 if it is confirmed."""
         self.awaited_verdict: Comparison | None = None
         """The own digests at the newest applied entry that lacks its verdict."""
+        self.restores: int = 0
+        """How often the state was replaced. Nothing can confirm what was read from an earlier one."""
         self._agreed_index = math.inf  # callers may learn the state up to this entry
 
         # A leader that lags with its receipts or verdicts stops proposing (`MAX_UNAPPLIED_BYTES`), which limits the
@@ -114,6 +116,7 @@ class Agreement:
         """A snapshot has replaced the state. No later receipt or verdict says anything about the held results."""
         self.receipts = receipts
         self.contradiction = None
+        self.restores += 1
         self._commands += (held for _, held in self._before_verdict)
         self._before_verdict.clear()
         for queue in (self._commands, self.queries, self._snapshots):
