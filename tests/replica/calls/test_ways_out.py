@@ -74,12 +74,14 @@ def test_claim_declines_without_a_verdict():
     assert not asked(ways.claim, withholds="verdict").shown
 
 
+@pytest.mark.integration
 @each(*READS, ways.shortcut)
 def test_read_waits_for_no_verdict(way):
     """Only commands and claims do."""
     assert asked(way, withholds="verdict").shown == {RIGHT}
 
 
+@pytest.mark.integration
 @each(*COMMANDS, *READS, ways.late_background_query)
 def test_result_is_discarded_if_the_receipt_differs(way):
     """The caller gets an error long before its deadline."""
@@ -123,6 +125,7 @@ def test_command_is_discarded_if_the_state_is_replaced(withheld):
     assert shop.has_failed
 
 
+@pytest.mark.integration
 @each(ways.query, ways.background_query, ways.delayed_snapshot)
 def test_held_read_fails_at_its_deadline(way):
     """A later receipt sends no second reply."""
