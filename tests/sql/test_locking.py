@@ -304,7 +304,7 @@ def test_no_transaction_fails_when_leaders_are_killed(octopii_cluster, kills):
 
 @pytest.fixture
 def runs(monkeypatch):
-    """Counts how often the node runs each statement. None is quick, or its commit would run it again (test_quick.py)."""
+    """Counts how often the node runs each statement. None is quick, or its commit would run it again."""
     monkeypatch.setattr(reads.Reader, "continue_quickly", lambda *_: None)
     counts, run, read_again = Counter(), database.Database.run, database.Database.read_again
 
