@@ -162,6 +162,13 @@ def archive_warning(nodes: list[Node]) -> list[str]:
     return [f"warning: the archives differ, so the backup depends on who leads: {listed}; give all the same --archive"]
 
 
+def describe_due_snapshot(nodes: list[Node]) -> list[str]:
+    """Return a note if the archive waits for a snapshot. That is normal after a restart, so it is no warning."""
+    if not any((node.get("archive") or {}).get("snapshot_due") for node in nodes):
+        return []
+    return ["a snapshot is due for the archive; if the hosts have changed, a restore can fail until it has arrived"]
+
+
 def _is_in_dispute(node: Node) -> bool:
     """Whether a node differs from the leader's verdict, or knows that no majority agrees."""
     return "divergence" in node["warnings"] or bool(node.get("digest", {}).get("overruled"))
@@ -295,5 +302,6 @@ def _notes(nodes: list[Node], halted: Node | None) -> list[Text]:
         *reserve,
         *(Text(escape_controls(text)) for text in errors),
         *map(Text, schedules),
+        *map(Text, describe_due_snapshot(replying)),
         *(Text(escape_controls(text), "yellow") for text in warnings),
     ]

@@ -14,7 +14,10 @@ from tests.node.processes import ProcessCluster, toml
 MAX_COMMAND_BYTES = 16 << 10
 """Small, so that a transaction of a few times this size sends its statements ahead."""
 
-OCTOPII = [sys.executable, "-c", "from octopii.cli import main; main()"]
+QUICK_SETTLING = "import octopii.replica.archiving.uploader as u; u.SETTLE_SECONDS = 2.0; u.RECENT_SECONDS = 10.0"
+"""The restarts of a run look like a crash loop, after which the archive would wait many minutes with its snapshot."""
+
+OCTOPII = [sys.executable, "-c", f"{QUICK_SETTLING}; from octopii.cli import main; main()"]
 
 
 class Release(NamedTuple):

@@ -132,11 +132,21 @@ class Round:
 
         await self._restart(hosts.addresses, hosts.installed[1])
         assert len(await self._find_serving()) == 3, "a node halts after the remedy"
-        async with Client(hosts.all_addresses, timeout=RECOVERY_SECONDS) as client:
-            self._answers.append(await client.call(Ledger.add, "last", True))
-            await client.call(Ledger.add, "carries the receipt", False)
+        await self._add_priced("before a clean change")
+        present = hosts.installed[1]
+        await self._restart(hosts.addresses, present._replace(rate=1 - present.rate))
+        assert len(await self._find_serving()) == 3, "a node halts after a clean change"
+        await self._add_priced("last")
         lines = await self._check_answers(1)
         await self._check_restores(lines)
+
+    async def _add_priced(self, name):
+        """Add a line that shows the rate, and wait until all nodes have its receipt."""
+        async with Client(self.hosts.all_addresses, timeout=RECOVERY_SECONDS) as client:
+            self._answers.append(await client.call(Ledger.add, name, True))
+            await client.call(Ledger.add, "carries the receipt", False)
+        for address in self.hosts.all_addresses:
+            await _read_lines(address)
 
     async def _call(self, address):
         rng = random.Random(self._rng.random())
@@ -262,7 +272,8 @@ class Round:
         hosts = self.hosts
 
         async def has_arrived():
-            return any((each["archive"]["index"] or 0) >= lines[-1].entry for each in (await hosts.statuses()).values())
+            archives = [status["archive"] for status in (await hosts.statuses()).values()]
+            return any((each["index"] or 0) >= lines[-1].entry and not each["snapshot_due"] for each in archives)
 
         await eventually(has_arrived, "the archive has the last line", RECOVERY_SECONDS)
         hosts.kill()

@@ -11,6 +11,7 @@ from collections import Counter
 
 from msgspec.structs import replace
 
+from octopii.errors import ConfigError
 from octopii.sim import Workload
 from octopii.sim.checks.invariants import Violation
 from octopii.sim.nemesis.cluster import Cluster
@@ -21,6 +22,7 @@ from octopii.sim.traffic.workload import WorkloadClient
 from octopii.sim.world.client import STICKY_LIMITS, SimulatedClient
 from octopii.sim.world.node import World
 from octopii.wire.requests import TransferLeader
+from tests.replica.archiving import archives
 from tests.sim.undeclared.checks import TableChecker
 from tests.sim.undeclared.ledger import Ledger
 
@@ -317,3 +319,35 @@ class UndeclaredChanges:
         for node in self._nodes:
             if self.checker.restore(node, node.state_machine_factory()) != list(first.state_machine.lines):
                 raise Violation("a way out", f"the directory of node {node.id} does not restore the final state")
+
+
+class ArchivedChanges(UndeclaredChanges):
+    """A run with an archive. Whenever the cluster is healthy, the present behaviour has to export its newest state."""
+
+    def run(self):
+        """End with a change of all hosts between two priced commands, which no node can notice."""
+        self._store = archives.attach(self.cluster)
+        super().run()
+        self._check_state_of(self._nodes[0], is_priced=True)
+        self.world.run(0.3)  # all nodes get the command and its receipt
+        for node in self._rng.sample(self._nodes, len(self._nodes)):
+            self._stop([node])
+            self.cluster.versions[node.id] ^= 1
+            self._restart([node])
+            self._wait_for_decision([node])
+        self._check_state_of(self._nodes[0], is_priced=True)
+        self._check_all_serve()
+        return self.events
+
+    def _check_all_serve(self):
+        archives.attach(self.cluster, self._store)  # there may be a new member
+        super()._check_all_serve()
+        leader = self.cluster.leader
+        lines = list(leader.state_machine.lines)
+        self._wait(lambda: archives.is_complete(self.cluster, lines[-1].entry), "the uploads to end")
+        try:
+            exported = archives.restore(self._store, leader.state_machine_factory()).state_machine.lines
+        except ConfigError as error:
+            raise Violation("a way out", f"the export of the archive is refused: {error}") from error
+        if list(exported)[: len(lines)] != lines:
+            raise Violation("checked restores", "the archive has different lines than the cluster")

@@ -2,8 +2,9 @@
 
 import pytest
 
+from octopii.replica.archiving import uploader
 from tests.sampling import sample
-from tests.sim.undeclared.run import REMEDIES, UndeclaredChanges
+from tests.sim.undeclared.run import REMEDIES, ArchivedChanges, UndeclaredChanges
 
 
 @pytest.mark.parametrize("seed", sample(range(60), 5, integration=range(4)))
@@ -16,6 +17,14 @@ def test_receipts_replace_results_only_in_their_window(seed):
 def test_verdicts_replace_no_result(seed):
     """After the operator's remedy, all nodes serve again."""
     UndeclaredChanges(seed, "verdicts").run()
+
+
+@pytest.mark.parametrize("seed", sample(range(200, 220), integration=(200,)))
+def test_archive_of_a_healthy_cluster_exports_with_the_present_behaviour(seed, monkeypatch):
+    """A refusal is a failure, once the status says that the uploads have ended."""
+    monkeypatch.setattr(uploader, "SETTLE_SECONDS", 1.0)
+    monkeypatch.setattr(uploader, "RECENT_SECONDS", 3.0)
+    ArchivedChanges(seed, "verdicts" if seed % 7 == 0 else "receipts", rounds=1 + seed % 2).run()
 
 
 @pytest.mark.heavy

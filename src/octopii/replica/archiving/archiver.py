@@ -66,6 +66,7 @@ class Archiver:
             log=lane(2.0),
             snapshots=lane(30.0),
             pruning=lane(SURVEY_SECONDS),
+            started_at=self._node.clock.now,
             hash_seed=hash_seed,
             skip_entries=skip_entries,
             other_code=others[-1] if others else None,
@@ -213,6 +214,7 @@ class Archiver:
             "history": (self._uploader and self._uploader.history) or None,
             "index": self._uploader and self._uploader.archived_index,
             "age_seconds": self.age,
+            "snapshot_due": self._uploader and self._uploader.is_snapshot_due,
             "gaps": self._gaps,
         }
 
