@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from octopii import BlockingClient, OctopiiError, sql
+from octopii.replica.archiving import uploader
 from tests.cli.processes import TIMEOUT_SECONDS, octopii
 from tests.cli.test_dev import Dev
 from tests.integration import till
@@ -115,6 +116,42 @@ def test_an_export_with_another_price_needs_accept_replay(single, source):
     single.kill()
     assert "--accept-replay" in export(single, source, 90)
     assert export(single, source, 90, "--accept-replay") == [90]
+
+
+@pytest.fixture
+def repriced(single):
+    """That node has been restarted cleanly with another price, has sold again, and was lost before it had settled."""
+    single.serve([1], 90)
+    single.call(Till.sell)
+    single.wait_for_archive()
+    single.kill()
+    return single
+
+
+def test_a_refused_archive_names_the_data_directory(repriced):
+    """The node has a snapshot from between the two prices."""
+    assert "export a node's data directory" in export(repriced, repriced.archive, 90)
+    assert export(repriced, "node-1", 90) == [100, 90]
+
+
+def test_a_refused_archive_names_the_last_state_that_it_can_export(repriced):
+    """The earlier price gives all that was sold before the restart."""
+    index = re.search(r"--until (\d+)", export(repriced, repriced.archive, 100))[1]
+    assert export(repriced, repriced.archive, 100, "--until", index) == [100]
+
+
+def test_a_refused_archive_exports_when_no_snapshot_is_due(repriced):
+    """The operator starts the node again, and watches the status as the refusal says."""
+    note = "a snapshot is due"
+    assert note in export(repriced, repriced.archive, 90)
+    repriced.serve([1], 90)
+    repriced.wait_for_archive()
+    assert note in repriced.run("status").stdout.decode()
+    wait_long(
+        lambda: not repriced.status(1)["archive"]["snapshot_due"], seconds=uploader.SETTLE_SECONDS + TIMEOUT_SECONDS
+    )
+    assert note not in repriced.run("status").stdout.decode()
+    assert export(repriced, repriced.archive, 90) == [100, 90]
 
 
 def test_an_export_ends_at_a_time_between_receipts(single):

@@ -11,7 +11,7 @@ from octopii.replica.apply.write_digests import Judgement, differing_writes
 from octopii.wire.entries import LeaderVerdict, Receipt
 
 
-def check_acknowledged(applier: Applier, later: Iterable[Entry]) -> bool:
+def check_acknowledged(applier: Applier, later: Iterable[Entry], *, is_archive: bool = False) -> bool:
     """Raise `ConfigError` if a finished replay differs from what the cluster has acknowledged.
 
     `later` are the entries that it has left out. They may have the receipt or the verdict for its last commands.
@@ -30,10 +30,17 @@ def check_acknowledged(applier: Applier, later: Iterable[Entry]) -> bool:
     found = state.receipts.contradiction or _from_verdict(state.writes.overruled)
     # The caller has asked for a different state from the first skipped entry on.
     if found is not None and all(found.last < skipped for skipped in applier.skipped):
+        remedies = ["use the code, packages, files and variables that it had, and any --skip-entry"]
+        if is_archive:  # one generation can have the commands of two environments
+            remedies.append(
+                "if a restart has changed them, export a node's data directory, or export the newest state when "
+                "octopii status no longer says that a snapshot is due"
+            )
+        if state.receipts.contradiction:  # a verdict does not tell where the difference begins
+            remedies.append(f"or export the state before the difference with --until {found.first - 1}")
         raise ConfigError(
             f"the commands up to entry {found.last} have a different effect here than the cluster has acknowledged, in "
-            f"{found.differences}; use the code, packages, files and variables that it had, and any --skip-entry, or "
-            "pass --accept-replay, which changes acknowledged writes",
+            f"{found.differences}; {'; '.join(remedies)}; or pass --accept-replay, which changes acknowledged writes",
             field="state_machine",
         )
     return state.receipts.checked_index >= applier.last_command_index
