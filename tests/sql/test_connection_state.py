@@ -4,6 +4,7 @@ from bisect import bisect_left
 
 import pytest
 
+from octopii import sql
 from octopii.sql.engine import database
 from octopii.sql.messages import Counters, Execute, Failure, Statement, Transaction, Try, decode_reply, encode
 from octopii.version import CONNECTION_STATE_VERSION
@@ -18,6 +19,7 @@ FTS5 = "CREATE VIRTUAL TABLE t USING fts5(a)"
 INSERT = "INSERT INTO t VALUES ('word')"
 LARGE_SEGMENTS = ["INSERT INTO t VALUES (hex(randomblob(9000)))", "SAVEPOINT flush"] * 40
 REBUILD = "INSERT INTO t (t) VALUES ('rebuild')"
+AUTOMERGE = "INSERT INTO t (t) VALUES ('automerge=2')"
 PAGE_SIZE = "INSERT INTO t (t, rank) VALUES ('pgsz', 100)"
 
 CASES = {  # what all members commit, what one of them tries and rolls back, and what all commit then
@@ -29,7 +31,18 @@ CASES = {  # what all members commit, what one of them tries and rolls back, and
         ["DELETE FROM t WHERE 1"],
         ["DELETE FROM t", INSERT, "DELETE FROM t WHERE 1"],
     ),
-    "FTS4 automerge": ([FTS4], ["INSERT INTO t (t) VALUES ('automerge=2')"], LARGE_SEGMENTS),
+    "FTS4 automerge": ([FTS4], [AUTOMERGE], LARGE_SEGMENTS),
+    "FTS4 that has read its setting": ([FTS4, AUTOMERGE], [INSERT, "SAVEPOINT flush"], [REBUILD, *LARGE_SEGMENTS]),
+    "FTS4 that has lost its setting": (
+        [FTS4, INSERT, AUTOMERGE],
+        ["DELETE FROM t", INSERT, "SAVEPOINT flush"],
+        LARGE_SEGMENTS,
+    ),
+    "FTS5 without phrases": (
+        ["CREATE VIRTUAL TABLE t USING fts5(a, tokenize=trigram, detail=none)", PAGE_SIZE],
+        ["SELECT * FROM t('ant')"],
+        [REBUILD],
+    ),
     "FTS3 merge": (
         ["CREATE VIRTUAL TABLE t USING fts3(a)", "CREATE VIEW v AS SELECT 1", "CREATE VIEW w AS SELECT * FROM absent"],
         ["INSERT INTO t (t) VALUES ('merge=1,2')"],
@@ -51,7 +64,7 @@ CASES = {  # what all members commit, what one of them tries and rolls back, and
 
 
 def statements(texts):
-    return [Statement(sql, [[1] * sql.count("?")], counters=Counters(changes=5)) for sql in texts]
+    return [Statement(text, [[1] * text.count("?")], counters=Counters(changes=5)) for text in texts]
 
 
 def commit(member, texts):
@@ -109,11 +122,36 @@ def test_integrity_check_sees_the_present_index(check):
         assert member.read(check).rows == [("ok",)]
 
 
-@pytest.mark.parametrize("table", [FTS4, FTS5])
+@pytest.mark.parametrize("table", [[FTS4], [FTS4, AUTOMERGE, "INSERT INTO t (t) VALUES ('automerge=0')"], [FTS5]])
 def test_ordinary_transactions_keep_their_connection(table):
     """A new one would have to read the whole schema again."""
-    member = member_with([*BOOKS, table])
+    member = member_with([*BOOKS, *table])
     connection = member.state_machine._writer._connection
     for texts in [INSERT] * 3, [DEFER, ORPHAN], ["DELETE FROM t WHERE rowid = 2"], ["DELETE FROM book"], [INSERT]:
         commit(member, texts)
     assert member.state_machine._writer._connection is connection
+
+
+def test_new_connection_runs_no_view():
+    """This one would do its work even under `WHERE 0`, and another might never end."""
+    calls = []
+
+    class Counting(sql.SqliteStateMachine):
+        sql_functions = (sql.Function("work", calls.append, arguments=1),)
+
+    view = "CREATE VIEW v AS WITH m AS (SELECT work(a) i FROM t GROUP BY a) SELECT * FROM m x FULL JOIN m y USING (i)"
+    Member("CREATE TABLE t (a)", INSERT, view, "DROP VIEW v", cls=Counting)
+    assert calls == []
+
+
+def test_table_with_the_name_of_a_shadow_table_is_hashed():
+    """An R-tree has no table NAME_docsize."""
+    member = member_with(["CREATE VIRTUAL TABLE t USING rtree(id, a, b)", "CREATE TABLE t_docsize (a)"])
+    assert commit(member, [])[1] != commit(member, ["INSERT INTO t_docsize VALUES (1)"])[1]
+
+
+def test_transaction_beside_the_writer_sees_the_same_tables():
+    """Otherwise it would have a conflict at its first write."""
+    setup, _, later = CASES["loaded tables"]
+    query = Try(Transaction(0.0, SEED + 1, statements(later), [], turn=0))
+    assert member_with(setup, [INSERT]).query(query) == member_with(setup).query(query)

@@ -246,6 +246,14 @@ def test_slow_statement_after_a_quick_one_begins_the_transaction_again():
     assert trial.run(9000, member.query) == NeedsTry()
 
 
+def test_transaction_has_no_quick_statement_under_cluster_version_5():
+    """Its commit would run it again with what the connection remembers of the first run, unlike other members."""
+    member = Member()
+    member.environment.cluster_version = 5
+    member.execute("CREATE TABLE other (a)")
+    assert OpenTrial(member, INSERT, "a").run("b") is None
+
+
 def test_transaction_with_a_slow_statement_stays_on_the_apply_thread():
     """A stop would make it run that statement again."""
     member = Member(*SCHEMA)

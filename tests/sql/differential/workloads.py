@@ -238,7 +238,7 @@ def _full_text(name, module, commands, *reads, schema=()):
     )
 
 
-def _fts4(name, module):
+def _fts4(name, module, *schema):
     return _full_text(
         name,
         f"{module}(body)",
@@ -249,6 +249,7 @@ def _fts4(name, module):
         schema=[
             f"CREATE VIRTUAL TABLE {name}_terms USING fts4aux({name})",
             f"CREATE VIRTUAL TABLE {name}_tokens USING fts3tokenize(porter)",
+            *schema,
         ],
     )
 
@@ -306,6 +307,8 @@ TOPICS = {
     "built-in tables": _BUILT_IN_TABLES,
     "fts3": _fts4("three", "fts3"),
     "fts4": _fts4("four", "fts4"),
+    "merging fts4": _fts4("merged", "fts4", "INSERT INTO merged (merged) VALUES ('automerge=2')"),
+    "trigram fts5": _fts5("trigram", ", tokenize=trigram, detail=none, columnsize=0"),
     "fts5": _fts5("five"),
     "contentless fts5": _fts5("bare", ", content='', contentless_delete=1"),
     "external fts5": _fts5("outer_text", ", content=page", "CREATE TABLE page AS SELECT 'ant' AS body"),

@@ -27,6 +27,7 @@ class RowChanges:
         self.is_strict: bool = False
         """Whether `ordered` is computed."""
         self.ignored_tables: set[str] = set()
+        """Tables that briefly hold other values on each member; see `connection_state.py`."""
         self.reset()
 
     def reset(self) -> None:

@@ -1,22 +1,20 @@
-"""Keeps what the writing connection remembers from deciding a result, from `CONNECTION_STATE_VERSION` on.
+"""Keeps what a connection remembers from deciding a result, from `CONNECTION_STATE_VERSION` on.
 
 Members differ in what their connections have run: one has tried transactions, and another has just restarted. A new
-connection for each transaction would hide that, but costs far more than a small transaction.
+connection for each transaction would hide that, but costs far more than a small transaction. So each thing that SQLite
+remembers has its own remedy:
 
-    what SQLite remembers                          what makes it the same on all members
-    which views and virtual tables it has loaded   a new connection loads all of them
-    the settings of a full-text table              a transaction that writes them counts as a change of the schema
-    statements compiled under defer_foreign_keys   they expire when the setting changes
-    statements that FTS4 has compiled while rows   they expire when the hash continues
-    were not hashed
-    values bound to FTS5's statements              the table that gets such a value for a moment is not hashed
-    the steps of a virtual table's statements      near the limit on steps, a new connection counts them again
+- It loads views and virtual tables on demand. So a new connection loads all of them.
+- A full-text table keeps its settings after a rollback. So writing them counts as a change of the schema.
+- It compiles statements differently under `defer_foreign_keys`. So they expire when that setting changes.
+- A DELETE without WHERE is not hashed, and neither are later runs of what FTS4 has compiled for it. So these expire.
+- FTS5 briefly stores a value of an earlier INSERT in its table NAME_docsize. So that table is not hashed.
+- The statements of a virtual table keep their count of steps. So near the limit, a new connection counts again.
 
 tests/sql/differential searches for further cases.
 """
 
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any, Final
 
 import apsw
@@ -24,9 +22,8 @@ import apsw
 AUTOMERGE_ROW_ID: Final = 2
 """The row of the table NAME_stat in which FTS3 and FTS4 store their only setting."""
 
-_LOADED_ON_DEMAND: Final = """
-    SELECT CAST(name AS BLOB), type = 'table' FROM sqlite_schema WHERE type IN ('table', 'view') AND rootpage = 0
-"""
+_LOADED_ON_DEMAND: Final = "sqlite_schema WHERE type IN ('table', 'view') AND rootpage = 0"
+_SHADOW_TABLES: Final = "pragma_table_list WHERE type = 'shadow'"
 
 
 class ConnectionState:
@@ -35,24 +32,53 @@ class ConnectionState:
     def __init__(self, connection: apsw.Connection, on_schema_change: Callable[[], None]) -> None:
         self._connection = connection
         self._on_schema_change = on_schema_change
-        self.virtual_tables: Final = _load_schema(connection)
-        self._fts5_settings = self.shadow_tables("config")
-        self._fts4_settings = self.shadow_tables("stat")
         self.has_deferred: bool = False
         """Whether the last transaction has set `defer_foreign_keys`."""
         self.must_expire: bool = False
         """Whether `expire_statements` has to be called before the next statement."""
 
-    def shadow_tables(self, suffix: str) -> set[str]:
-        """Return the names that virtual tables give to one kind of their own tables."""
-        return {f"{name}_{suffix}" for name in self.virtual_tables}
+        for name in self._names(_LOADED_ON_DEMAND):
+            self._query(f"EXPLAIN QUERY PLAN SELECT 1 FROM {_quote(name)}")
+        self.shadow_tables: Final = self._names(_SHADOW_TABLES)
+        """The tables in which virtual tables keep their data."""
+        self.unhashed_tables: Final = {name for name in self.shadow_tables if name.endswith("_docsize")}
+        self._fts4_settings: set[str] = set()
+        self._watched_tables: set[str] = set()  # a write to one of them changes the settings in memory
+        for name in self.shadow_tables:
+            self._watch(name)
+
+    def _watch(self, shadow_table: str) -> None:
+        owner, _, kind = shadow_table.rpartition("_")
+        if kind == "config":
+            self._watched_tables.add(shadow_table)
+            # FTS5 reads the version of its settings only when it looks a term up, and 'rebuild' stores that version.
+            # A longer word would be a phrase in an index of trigrams, which may refuse phrases.
+            self._query(f"SELECT 1 FROM {_quote(owner)}('zq9') LIMIT 1")
+        elif kind == "segdir":
+            settings = f"{owner}_stat"
+            self._fts4_settings.add(settings)
+            # FTS4 reads this row when it first writes a segment, and loses the row whenever it empties its index.
+            if self._query(f"SELECT 1 FROM {_quote(settings)} WHERE id = {AUTOMERGE_ROW_ID} AND value"):
+                self._watched_tables.add(shadow_table)
+
+    def _names(self, source: str) -> list[str]:
+        return [name.decode(errors="replace") for (name,) in self._query(f"SELECT CAST(name AS BLOB) FROM {source}")]
+
+    def _query(self, sql: str) -> list[Any]:
+        """Return no rows for an error that all members have, such as that of a view whose table is missing."""
+        try:
+            return self._connection.execute(sql, can_cache=False).fetchall()
+        except (apsw.IOError, apsw.NoMemError):
+            raise
+        except (apsw.Error, UnicodeDecodeError):
+            return []
 
     def on_prepare(self, action: int, name: str, value: str | None) -> None:
         """SQLite compiles a statement, which may be one of a virtual table. These are the authorizer's arguments."""
         if action == apsw.SQLITE_PRAGMA and value is not None and name.lower() == "defer_foreign_keys":
             self.has_deferred = True
             self.must_expire = True  # compiling it sets it, but SQLite expires statements only if it also runs
-        writes_settings = action == apsw.SQLITE_INSERT and name in self._fts5_settings
+        writes_settings = action in (apsw.SQLITE_INSERT, apsw.SQLITE_DELETE) and name in self._watched_tables
         creates_settings = action == apsw.SQLITE_CREATE_TABLE and name in self._fts4_settings
         if writes_settings or creates_settings:
             self._on_schema_change()
@@ -64,7 +90,7 @@ class ConnectionState:
 
     def on_unhashed_statement(self) -> None:
         """A DELETE that a virtual table compiles meanwhile would never report its rows."""
-        if self.virtual_tables:
+        if self.shadow_tables:
             self.must_expire = True
 
     def expire_statements(self) -> None:
@@ -73,18 +99,5 @@ class ConnectionState:
         self.must_expire = False
 
 
-def _load_schema(connection: apsw.Connection) -> list[str]:
-    """Load all views and virtual tables, and return the names of the virtual tables."""
-    virtual_tables = []
-    rows: Any = connection.execute(_LOADED_ON_DEMAND, can_cache=False).fetchall()
-    for raw_name, is_virtual in rows:
-        name = raw_name.decode(errors="replace")
-        quoted = "`" + name.replace("`", "``") + "`"
-        condition = "0"
-        if is_virtual:
-            virtual_tables.append(name)
-            # FTS5 reads the version of its settings only when it looks a term up, and 'rebuild' stores that version.
-            condition = f"{quoted} MATCH 'octopii123' LIMIT 1"
-        with suppress(apsw.Error, UnicodeDecodeError):  # other virtual tables are loaded before they refuse MATCH
-            connection.execute(f"SELECT 1 FROM {quoted} WHERE {condition}", can_cache=False).fetchall()
-    return virtual_tables
+def _quote(name: str) -> str:
+    return "`" + name.replace("`", "``") + "`"
