@@ -73,7 +73,7 @@ QUICK := tests/raft tests/walrus tests/wire tests/store tests/typed tests/machin
 # What uses each dependency, for `make test-floors`.
 DEPENDENT := tests/cli/test_help.py tests/cli/test_kv.py tests/cli/test_certs.py tests/cli/test_terminal.py \
 	tests/cli/sql/test_rows.py tests/http/test_calls.py tests/http/test_keys.py tests/http/test_metrics.py \
-	tests/sql/test_functions.py tests/sql/test_connection_state.py tests/sql/test_quick.py \
+	tests/sql/test_functions.py tests/sql/test_connection_state.py tests/sql/test_quick.py tests/sql/test_known_reads.py \
 	tests/django/test_functions.py tests/test_otel.py tests/client/test_dialling.py \
 	tests/sql/test_determinism.py tests/sql/test_dialect.py tests/wire/test_format.py tests/wire/test_decoders.py \
 	tests/jobs/test_schedules.py tests/typed/test_large_containers.py tests/node/test_unreachable.py \

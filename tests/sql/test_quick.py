@@ -92,7 +92,9 @@ class OpenTrial:
         return member.state_machine.apply(encode(message)), member.state_machine._writer.row_changes.total
 
 
-@pytest.mark.parametrize("text", [BY_KEY, "SELECT count(*), max(lower(name)) FROM item WHERE id BETWEEN 1 AND ?"])
+@pytest.mark.parametrize(
+    "text", [BY_KEY, f"{BY_KEY}; -- a comment", "SELECT count(*), max(lower(name)) FROM item WHERE id BETWEEN 1 AND ?"]
+)
 def test_read_runs_quickly_once_it_is_known(text):
     """Its reply is the same."""
     member, query = Member(*SCHEMA), read(text, 3)

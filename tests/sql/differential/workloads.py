@@ -103,6 +103,7 @@ _CONSTRAINTS = Topic(
         "DELETE FROM pair RETURNING :id",
         "WITH unused AS (SELECT :id) DELETE FROM audit",
         "SELECT * FROM item WHERE name LIKE :word",
+        ("SELECT n FROM item WHERE id = :id; -- a comment", "-- only a comment"),
         "SELECT name, 'ANT' LIKE :word FROM names",
     ],
 )

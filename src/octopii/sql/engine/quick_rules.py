@@ -59,8 +59,12 @@ class QuickRules:
 
         with suppress(apsw.Error, UnicodeError):
             self._connection.authorizer = authorize
+            cursor = self._connection.cursor()
+            # With `explain=` instead, apsw 3.53 crashes at a comment that follows the semicolon.
+            cursor.exec_trace = lambda *_: False
             try:
-                self._connection.execute(statement.text, statement.parameters[0], explain=2).fetchall()
+                with suppress(apsw.ExecTraceAbort):
+                    cursor.execute(statement.text, statement.parameters[0])
             finally:
                 self._connection.authorizer = None
             return all(map(self._allows_table, tables))
