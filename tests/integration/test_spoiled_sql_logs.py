@@ -12,6 +12,7 @@ from tests.integration.rollouts import old_apsw, wait_for
 from tests.integration.tills import Tills, open_tills
 from tests.releases.commits import unpack_source
 from tests.releases.history import require_history
+from tests.waiting import wait_long
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(400)]
 
@@ -90,6 +91,9 @@ def test_refused_row_is_found_after_the_upgrade(tmp_path):
         for node in tills.servers:
             assert rows(tills, node, "SELECT * FROM book") == [(1,), (1,)]
         tills.wait_for_archive()
+        wait_long(
+            lambda: False in (tills.status(node)["archive"]["snapshot_due"] for node in tills.servers), seconds=200
+        )
         assert exported_rows(tills, "SELECT * FROM book") == [(1,), (1,)]
 
 
