@@ -20,6 +20,7 @@ from octopii.replica.apply.receipts import Contradiction
 from octopii.replica.cluster.catch_up import CatchUp
 from octopii.replica.core.group import Core
 from octopii.replica.integrity.divergence import DivergenceDetector
+from octopii.replica.integrity.recovery import Difference
 from octopii.replica.integrity.replay import ReplayCheck
 from octopii.replica.integrity.resync import Resync
 from octopii.replica.integrity.verdicts import Verdicts
@@ -161,6 +162,41 @@ class ContradictionHandler:
         if saved is None or node.availability.failure is not None:
             return False
         return self._pipeline.applied_index < saved.contradicted_at <= node.raft.committed  # it may differ again
+
+    def _gather_facts(self) -> Difference:
+        node = self._node
+        health = self._health
+        found = self.current
+        failure = node.availability.failure
+        membership = node.directory.membership.newest
+        serving = [peer for peer in node.directory.membership.members.by_id if health.is_serving(peer)]
+        has_receipts = node.agreement.receipts.checks is not ResultChecks.MAJORITY
+        has_later_membership = found is not None and membership is not None and membership.index > found.last
+        saved = node.directory.checkpoints.newest
+        is_ahead = saved is not None and self._pipeline.applied_index < saved.contradicted_at <= node.raft.committed
+        served_index = max(map(health.applied_index, serving), default=0)
+
+        return Difference(
+            accepts_replay=node.config.accept_replay,
+            wants_resync=node.config.on_divergence == "resync",
+            is_voter=node.raft.is_voter,
+            is_standby=node.availability.standby is not None,
+            is_checking=not self._catch_up.is_done or self._replay.is_pending,
+            is_behind=self.is_behind,
+            is_from_replay=self._is_from_replay,
+            is_between_programs=failure is not None and failure.is_between_programs,
+            is_given_up=self._is_given_up(),
+            has_joined_later=self._was_empty and has_later_membership,
+            has_never_served=self._replay.has_never_served,
+            is_resyncing=self._resync.is_running,
+            has_state_to_lose=self._resync.has_state_to_lose,
+            may_have_majority=found is not None and has_receipts and self._detector.may_have_majority(found),
+            may_differ_again=found is None and failure is None and is_ahead,
+            has_halted_peer=any(map(health.halted_at, health.reachable_voters)),
+            has_working_peer=any(map(health.is_working, node.connected)),
+            has_serving_peer=bool(serving),
+            is_receipt_served=found is not None and served_index >= found.logged_at,
+        )
 
     def _is_given_up(self) -> bool:
         """Whether a member has given up a receipt, and the applied log does not say so yet."""

@@ -1,0 +1,118 @@
+"""What a node does whose state differs from that of others. It is a pure function of what the node knows.
+
+Nothing tells changed followers from a faulty leader. So a node halts and keeps its state, unless it has none to lose,
+or the operator has chosen a state with these settings:
+
+    `accept_replay`             The own state, if the node is a voter and no member serves the acknowledged state.
+    `on_divergence="resync"`    The leader's state, unless a majority may share the own state, or the programs differ.
+    both                        The leader's state, even in those two cases. But if no member serves, and no other voter
+                                is still halted, they mean the same as `accept_replay` alone.
+
+`contradictions.py` gathers the facts and takes the steps. `apply/remedies.py` explains the choices to the operator.
+"""
+
+import enum
+
+import msgspec
+
+
+class Event(enum.Enum):
+    """Why the node has to decide."""
+
+    DIFFERS_FROM_RECEIPT = enum.auto()
+    DIFFERS_FROM_VERDICT = enum.auto()
+    """It has found that in a replay, and has passed the other checks. A node that serves halts at once."""
+    HALTED = enum.auto()
+    """It has just halted, and the leader's state would be a remedy."""
+    SNAPSHOT_DUE = enum.auto()
+    """The leader offers its snapshot, or a resync is about to request it."""
+
+
+class Step(enum.Enum):
+    """What the node does next. The last two steps can lose data."""
+
+    WAIT = enum.auto()
+    HALT = enum.auto()
+    SERVE_OWN_STATE = enum.auto()
+    TAKE_LEADERS_STATE = enum.auto()
+
+
+class Difference(msgspec.Struct, frozen=True, kw_only=True):
+    """What a node knows about itself and the other members."""
+
+    accepts_replay: bool
+    wants_resync: bool
+    is_voter: bool
+    is_standby: bool
+    is_checking: bool
+    """Whether it is still catching up, or waits for a confirmation. Either may replace its state."""
+    is_behind: bool
+    """Whether it cannot catch up, because it keeps refusing the leader's snapshot."""
+    is_from_replay: bool
+    """Whether it has found the difference before it served."""
+    is_between_programs: bool
+    """Whether it has halted after members ran different programs. A majority does not show which was right."""
+    is_given_up: bool
+    """Whether a member has given up a receipt, and the applied log does not say so yet."""
+    has_joined_later: bool
+    """Whether it has started empty, and the membership has changed after the entries that differ."""
+    has_never_served: bool
+    is_resyncing: bool
+    has_state_to_lose: bool
+    """Whether that resync replaces a state with which the node has served."""
+    may_have_majority: bool
+    """Whether it differs from a receipt that counts, and most voters may share its state."""
+    may_differ_again: bool
+    """Whether its replay has yet to reach a receipt from which it differed before the restart."""
+    has_halted_peer: bool
+    """Whether another voter is connected, and has halted."""
+    has_working_peer: bool
+    """Whether another member applies the log, even if it is unconfirmed."""
+    has_serving_peer: bool
+    is_receipt_served: bool
+    """Whether a member that serves has applied the receipt, and so has the acknowledged state."""
+
+
+def decide(event: Event, facts: Difference) -> Step:
+    """Return the next step; see the module's docstring."""
+    match event:
+        case Event.DIFFERS_FROM_RECEIPT:
+            return _step_after_receipt(facts)
+        case Event.DIFFERS_FROM_VERDICT:
+            # Without another member, the state of the verdict may be lost.
+            return Step.SERVE_OWN_STATE if facts.accepts_replay and not facts.has_working_peer else Step.HALT
+        case Event.HALTED:
+            is_allowed = facts.wants_resync and (facts.accepts_replay or not facts.is_between_programs)
+            return Step.TAKE_LEADERS_STATE if is_allowed or facts.has_never_served else Step.HALT
+        case Event.SNAPSHOT_DUE:
+            return Step.TAKE_LEADERS_STATE if _may_discard_state(facts) else Step.WAIT
+
+
+def _step_after_receipt(facts: Difference) -> Step:
+    if facts.is_behind:
+        return Step.HALT  # it would wait for ever to catch up
+    if facts.is_checking or facts.is_standby or facts.is_given_up:
+        return Step.WAIT
+    if not facts.is_from_replay:
+        return Step.HALT  # a forgotten `accept_replay` must not give up later results
+    if facts.has_joined_later and facts.has_serving_peer:
+        return Step.TAKE_LEADERS_STATE  # a new member has no state to lose, and the hosts may have changed since
+
+    if not (facts.accepts_replay and facts.is_voter) or facts.is_receipt_served:
+        return Step.HALT
+    if facts.wants_resync and facts.has_halted_peer:
+        # The operator has not restarted all halted voters, so the flags ask for the state of a leader that is down.
+        return Step.HALT
+    if facts.has_serving_peer:
+        return Step.WAIT  # that member may still agree with the receipt
+    return Step.SERVE_OWN_STATE
+
+
+def _may_discard_state(facts: Difference) -> bool:
+    if facts.accepts_replay and facts.wants_resync:
+        return True
+    if facts.is_resyncing:
+        return facts.accepts_replay or not (facts.has_state_to_lose and facts.may_have_majority)
+    if not facts.is_voter or facts.is_standby:
+        return True  # an operator cannot choose its state
+    return not (facts.may_have_majority or facts.may_differ_again)
