@@ -225,8 +225,8 @@ def test_a_diverged_node_asks_the_leader_for_a_snapshot() -> None:
         parts.node, detector, parts.pipeline, snapshotter(parts, []), sender, parts.proposals.propose_system
     )
     detector.compared_index[2] = 9
-    resync.start(LocalFailure(9, "differs", FailureCause.DIVERGENCE), has_never_served=False)
-    resync.tick()
+    resync.start(9, has_state_to_lose=True)
+    resync.tick(may_request=True)
     assert parts.outbox.take(None).messages == {2: [peer_messages.SnapshotRequest(9)]}
 
 

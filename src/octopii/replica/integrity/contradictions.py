@@ -1,7 +1,8 @@
-"""What a node does whose state differs from a receipt in the log.
+"""Gathers the facts for `recovery.py`, and takes the steps that it decides on.
 
-It refuses calls at once, and counts as unconfirmed. It halts when it has caught up with the log and passed the other
-checks: these may replace its state, and a later entry may say that an operator has given up that receipt.
+A node that differs from a receipt in the log refuses calls at once, and counts as unconfirmed. It halts when it has
+caught up with the log and passed the other checks: these may replace its state, and a later entry may say that an
+operator has given up that receipt.
 
 An operator does so by starting a voter with `accept_replay` while no member serves the acknowledged state. That voter
 reports it, and the leader logs `AcceptReplay`. All members then take a new receipt, and only that one counts. So
@@ -11,7 +12,6 @@ Until the operator has decided, a voter whose state a majority may share refuses
 cannot catch up without it.
 """
 
-import enum
 import math
 from collections.abc import Callable
 
@@ -20,18 +20,11 @@ from octopii.replica.apply.receipts import Contradiction
 from octopii.replica.cluster.catch_up import CatchUp
 from octopii.replica.core.group import Core
 from octopii.replica.integrity.divergence import DivergenceDetector
-from octopii.replica.integrity.recovery import Difference
+from octopii.replica.integrity.recovery import Difference, Event, Step, decide
 from octopii.replica.integrity.replay import ReplayCheck
 from octopii.replica.integrity.resync import Resync
 from octopii.replica.integrity.verdicts import Verdicts
 from octopii.wire.entries import AcceptReplay, CompareDigests, EntryItem, ResultChecks
-
-
-class _Step(enum.Enum):
-    WAIT = enum.auto()
-    FETCH_SNAPSHOT = enum.auto()
-    ACCEPT = enum.auto()
-    HALT = enum.auto()
 
 
 class ContradictionHandler:
@@ -72,7 +65,7 @@ class ContradictionHandler:
         self._behind_at = math.inf
         self._is_from_replay = not self._catch_up.is_done or availability.unconfirmed is not None
         if contradiction is None:
-            self._verdicts.overruled = None  # a snapshot or `AcceptReplay` ends both
+            self._verdicts.forget_overruled()  # a snapshot or `AcceptReplay` ends both
             self._set_refusal(None)
         elif availability.failure is None:
             text = f"node {self._node.config.node_id} does not serve: it differs from the acknowledged results"
@@ -88,47 +81,38 @@ class ContradictionHandler:
         found = self.current
         if found is None or availability.contradicted is None or availability.failure is not None:
             return
-        match self._decide(found):
-            case _Step.FETCH_SNAPSHOT:
+        match self._decide(Event.DIFFERS_FROM_RECEIPT):
+            case Step.TAKE_LEADERS_STATE:
                 self._resync.fetch_unchecked()
-            case _Step.ACCEPT:
+            case Step.SERVE_OWN_STATE:
                 self.given_up_index = found.logged_at
                 # Only the other members count its digests so far as votes, so both sides could be outvoted.
                 self._detector.forget_before(self._detector.newest.index + 1)
                 text = "has accept_replay, and gives up what was acknowledged from entry %d on: it differs in %s"
                 self._node.logger.warning(text, found.first, found.differences)
                 self._set_refusal(None)
-                self._verdicts.on_confirmed()
-            case _Step.HALT:
+                self.on_confirmed()
+            case Step.HALT:
                 self._set_refusal(None)
                 self._verdicts.maybe_halt()  # a verdict also tells which code the leader ran
                 if availability.failure is None:
                     self._detector.report_contradiction(found)
 
-    def _decide(self, found: Contradiction) -> _Step:
-        node = self._node
-        health = self._health
-        if self.is_behind:
-            return _Step.HALT
-        if not self._catch_up.is_done or self._replay.is_pending or node.availability.standby is not None:
-            return _Step.WAIT
-        if self._is_given_up():
-            return _Step.WAIT  # for `AcceptReplay`
-        if not self._is_from_replay:
-            return _Step.HALT
+    def on_confirmed(self) -> None:
+        """The node has passed the other checks, so decide about a verdict from which its replay has differed."""
+        if self._decide(Event.DIFFERS_FROM_VERDICT) is Step.SERVE_OWN_STATE:
+            self._verdicts.forget_overruled()
+        self._verdicts.maybe_halt()
 
-        membership = node.directory.membership.newest
-        serving = [peer for peer in node.directory.membership.members.by_id if health.is_serving(peer)]
-        if self._was_empty and membership is not None and membership.index > found.last and serving:
-            return _Step.FETCH_SNAPSHOT  # a new member has no state to lose, and the hosts may have changed since
-        if not (node.config.accept_replay and node.raft.is_voter):
-            return _Step.HALT
-        if node.config.on_divergence == "resync" and any(map(health.halted_at, health.reachable_voters)):
-            # The operator has not restarted all halted voters, so the flags ask for the state of a leader that is down.
-            return _Step.HALT
-        if any(health.applied_index(peer) >= found.logged_at for peer in serving):
-            return _Step.HALT
-        return _Step.WAIT if serving else _Step.ACCEPT
+    def maybe_resync(self, index: int) -> None:
+        """The node has halted at this entry, and the leader's state would be a remedy."""
+        if self._decide(Event.HALTED) is Step.TAKE_LEADERS_STATE:
+            self._resync.start(index, has_state_to_lose=not self._replay.has_never_served)
+
+    @property
+    def waits_for_operator(self) -> bool:
+        """Whether a resync waits because a majority may share the state that it would discard."""
+        return self._resync.is_running and self._decide(Event.SNAPSHOT_DUE) is Step.WAIT
 
     @property
     def is_behind(self) -> bool:
@@ -140,28 +124,15 @@ class ContradictionHandler:
         """The leader offers a snapshot that would replace the state. Return whether to take it."""
         node = self._node
         self._end_at_offer = node.raft.last_index
-        if not self._keeps_state():
+        if self._decide(Event.SNAPSHOT_DUE) is Step.TAKE_LEADERS_STATE:
             self._behind_at = math.inf
             return True
         # The statuses of the other voters may still show that this node is in the minority.
         self._behind_at = min(self._behind_at, node.clock.now + 2 * node.config.election_timeout)
         return False
 
-    def _keeps_state(self) -> bool:
-        node = self._node
-        if node.config.accept_replay and node.config.on_divergence == "resync":
-            return False
-        if self._resync.is_running:
-            return self._resync.waits_for_operator
-        if not node.raft.is_voter or node.availability.standby is not None:
-            return False
-        if self.current is not None:
-            has_receipts = node.agreement.receipts.checks is not ResultChecks.MAJORITY
-            return has_receipts and self._detector.may_have_majority(self.current)
-        saved = node.directory.checkpoints.newest
-        if saved is None or node.availability.failure is not None:
-            return False
-        return self._pipeline.applied_index < saved.contradicted_at <= node.raft.committed  # it may differ again
+    def _decide(self, event: Event) -> Step:
+        return decide(event, self._gather_facts())
 
     def _gather_facts(self) -> Difference:
         node = self._node

@@ -21,7 +21,6 @@ from octopii.replica.apply.work import ApplyResult, RestoreResult
 from octopii.replica.apply.write_digests import Comparison, Judgement
 from octopii.replica.calls.group import CallGroup
 from octopii.replica.core.local_node import LocalNode
-from octopii.replica.core.peer_health import PeerHealthTable
 from octopii.replica.integrity.divergence import DivergenceDetector
 from octopii.replica.snapshot.snapshotter import Snapshotter
 from octopii.version import VERDICTS_VERSION
@@ -33,14 +32,11 @@ class Verdicts:
     """Gives verdicts as leader, and follows them as any member; see the module's docstring."""
 
     def __init__(
-        self,
-        node: LocalNode,
-        calls: CallGroup,
-        health: PeerHealthTable,
-        detector: DivergenceDetector,
-        snapshotter: Snapshotter,
+        self, node: LocalNode, calls: CallGroup, detector: DivergenceDetector, snapshotter: Snapshotter
     ) -> None:
-        self._node, self._health, self._detector, self._snapshotter = node, health, detector, snapshotter
+        self._node = node
+        self._detector = detector
+        self._snapshotter = snapshotter
         self._proposals: Final = calls.proposals
         self._upgrades: Final = calls.cluster_upgrades
         self._awaited: Comparison | None = None  # the own digests at the newest entry without a verdict
@@ -77,11 +73,9 @@ class Verdicts:
         if self.overruled is not None and self._node.availability.has_confirmed_state:
             self._detector.report_overruled(self.overruled)
 
-    def on_confirmed(self) -> None:
-        """With `accept_replay`, a verdict counts only if another member serves: the right state may be lost."""
-        if self._node.config.accept_replay and not any(map(self._health.is_working, self._node.connected)):
-            self.overruled = None
-        self.maybe_halt()
+    def forget_overruled(self) -> None:
+        """The verdict against this node no longer counts."""
+        self.overruled = None
 
     # --- on the leader ------------------------------------------------------------------------------------------------
 
