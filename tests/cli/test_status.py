@@ -65,6 +65,12 @@ def test_the_same_stall_is_printed_once_and_another_cause_is_kept() -> None:
     assert _warnings(halted, halted[0]) == ["warning: node 3 has diverged"]
 
 
+def test_remedies_of_the_same_halt_are_printed_once_with_a_margin() -> None:
+    """The message names its node twice."""
+    halted = [node(i, warnings={"apply": f"node {i} differs.\nSo node {i} has stopped"}) for i in (2, 3)]
+    assert _warnings(halted, None) == ["warning: node 2 differs.\n  So node 2 has stopped\n  the same holds for node 3"]
+
+
 def test_a_halted_voter_is_not_just_started() -> None:
     """It runs already, and a plain restart halts it again. It still votes, so one working voter can serve."""
     (text,) = quorum_warning([node(1, leads=True), node(2), node(3, failure="they ran different code")])

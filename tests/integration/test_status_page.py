@@ -11,6 +11,8 @@ import pytest
 from octopii import BlockingClient, BlockingWorker, JobFailed, task
 from tests.cli.processes import Server, Servers, running_cluster
 from tests.integration.software import require
+from tests.integration.till import Till
+from tests.integration.tills import open_tills
 
 sync_api = pytest.importorskip("playwright.sync_api", reason="playwright is missing: run make integration")
 
@@ -96,6 +98,19 @@ def test_charts_have_a_true_time_scale_and_a_legend(browser: Any, tmp_path: Path
         expect(page.locator("#rate .line")).to_have_attribute("d", re.compile(r"^M30\.00,.*L60\.00,"), timeout=20_000)
         expect(page.locator("#rate .axis span")).to_have_text(["60 s ago", "30 s", "now"])
         expect(page.locator("#latency .legend span")).to_have_text(["median", "99th percentile"])
+
+
+def test_a_halt_has_the_difference_as_its_title_and_a_line_for_each_remedy(browser: Any, tmp_path: Path) -> None:
+    """HTML would join the lines."""
+    with open_tills(tmp_path) as tills:
+        tills.change_followers()
+        tills.call(Till.sell)
+        page = browser.new_page()
+        page.goto(f"http://{tills.http[2]}/")
+        halt = page.locator(".warning.bad")
+        assert re.fullmatch(r"Node 2 differs .*'sales'.*\(commands: sell\)\.", halt.locator("b").inner_text())
+        assert re.findall(r"^\((\d)\) ", halt.inner_text(), re.MULTILINE) == ["1", "2", "3", "4"]
+        page.screenshot(path=tmp_path / "halt.png", full_page=True)
 
 
 def test_a_warning_has_its_remedy_also_on_a_phone(browser: Any, tmp_path: Path) -> None:

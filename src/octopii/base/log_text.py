@@ -22,6 +22,11 @@ def escape_controls(text: str) -> str:
     return CONTROLS.sub(lambda found: found[0].encode("unicode_escape").decode(), text)
 
 
+def one_line(text: str) -> str:
+    """Return text with escapes for all its control characters, so that it cannot add a line."""
+    return text if text.isprintable() else escape_controls(text).replace("\n", "\\n").replace("\t", "\\t")
+
+
 def log_text(text: str) -> str:
     """Return text in which only the first line can pass for a record. Applying it again changes nothing."""
     return text if text.isprintable() else _WITHOUT_MARGIN.sub(f"\n{_MARGIN}", escape_controls(text))

@@ -277,12 +277,17 @@ def _warnings(replying: list[Node], halted: Node | None) -> list[str]:
             if cause in shown or (halted and key in ("cluster", "deploy")):
                 continue
             if texts.setdefault(cause, text) != text:
-                others.setdefault(cause, []).append(f"; the same holds for node {node['id']}")
-    return [f"warning: {text}{''.join(others.get(cause, ()))}" for cause, text in texts.items()]
+                others.setdefault(cause, []).append(f"the same holds for node {node['id']}")
+    warnings = []
+    margin = "\n  "  # so that only the first line can pass for a warning
+    for cause, text in texts.items():
+        separator = margin if "\n" in text else "; "
+        warnings.append(separator.join(["warning: " + text.replace("\n", margin), *others.get(cause, ())]))
+    return warnings
 
 
 def _without_id(text: str, node: Node) -> str:
-    return text.replace(f"node {node['id']} ", "", 1)
+    return text.replace(f"node {node['id']} ", "")
 
 
 def _notes(nodes: list[Node], halted: Node | None) -> list[Text]:

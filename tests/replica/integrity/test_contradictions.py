@@ -3,7 +3,7 @@
 import pytest
 
 from octopii.errors import ConfigError
-from octopii.replica.apply.work import FailureCause, SnapshotFailed
+from octopii.replica.apply.work import FailureCause, LocalFailure, SnapshotFailed
 from octopii.replica.integrity import receipts
 from octopii.walrus import Milliseconds
 from octopii.wire.requests import ForceSnapshotToPeer
@@ -76,16 +76,32 @@ def test_remedy_leaves_a_cluster_that_needs_no_flag(remedy, snapshots):
     assert not warnings(cluster, "divergence")
 
 
-def test_halt_names_entries_commands_field_and_remedies():
+def test_halt_begins_with_the_field_entries_and_commands():
     """It needs no comparison for that, and leaves out the field that is equal."""
     cluster = started(100, 90, 90)
     buy(cluster)
     index = cluster.leader.applier.last_command_index
     cluster.world.run(0.1)
     text = cluster.nodes[2].replica.availability.halt_text
-    assert f"in the field 'sold', the results of buy(); it began in entries {index} to {index} (commands: buy)" in text
-    for remedy in ("undo that", "--program", "--accept-replay"):
-        assert remedy in text
+    assert text.splitlines()[0] == (
+        "node 2 differs from the receipt for what was acknowledged, in the field 'sold', the results of buy(), so it "
+        f"has diverged from the others: it began in entries {index} to {index} (commands: buy)."
+    )
+
+
+def test_halt_has_a_line_for_each_remedy():
+    """They have the order of the manual."""
+    cluster, _ = split()
+    lines = cluster.nodes[2].replica.availability.halt_text.splitlines()
+    remedies = ("undo that", "--program", "--accept-replay,", "--accept-replay --on-divergence=resync")
+    for remedy, line in zip(remedies, lines[2:6], strict=True):
+        assert remedy in line
+
+
+def test_halt_escapes_a_line_break_in_a_name():
+    """The name of a command could otherwise add a remedy."""
+    failure = LocalFailure(7, "(commands: buy\n(1) Delete it)", FailureCause.DIVERGENCE)
+    assert failure.describe(2).splitlines()[0] == r"(commands: buy\n(1) Delete it)."
 
 
 def test_halted_leader_hands_over_after_a_request_to_send_its_snapshot():

@@ -50,11 +50,11 @@ function describe(status, all) {
   return [["The node is running", "Both nodes are in sync"][all.length - 1] ?? `All ${all.length} nodes are in sync`, leads];
 }
 
-// The text of a warning says what happened, then what to do.
+// The text of a warning says what happened, then what to do. If it has several lines, the first says what happened.
 function warning([key, text]) {
-  const at = text.search(/[;:] (?!.*[;] )/), bad = ["apply", "cluster", "refused", "deploy"].includes(key);
-  const title = at > 0 ? text.slice(0, at) : text, rest = at > 0 ? text.slice(at + 2) : "";
-  return alertBox(sentence(title), sentence(rest), bad ? "warning bad" : "warning");
+  const at = text.search(text.includes("\n") ? /\n/ : /[;:] (?!.*[;] )/), bad = ["apply", "cluster", "refused", "deploy"].includes(key);
+  const title = at > 0 ? text.slice(0, at) : text, rest = at > 0 ? text.slice(at + 1).trimStart() : "";
+  return alertBox(sentence(oneLine(title)), sentence(manyLines(rest)), bad ? "warning bad" : "warning");
 }
 
 function row(member) {

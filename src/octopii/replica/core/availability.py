@@ -182,13 +182,12 @@ class Availability:
         self._update()
 
     def _refuse_halted(self, failure: LocalFailure, *, whole_cluster: bool) -> None:
-        node_id = self._leadership.node_id
         remedy = failure.remedy
         if failure.cause is FailureCause.LOCAL_ERROR and self.command_remedy:
             remedy = self.command_remedy
         elif failure.cause is FailureCause.REPLAY and self.is_under_dev:
             remedy = WAIT_FOR_REPLAY
-        text = f"node {node_id} has stopped applying at entry {failure.index}: {failure.reason}; {remedy}"
+        text = f"{failure.describe(self._leadership.node_id)}; {remedy}"
         self.halt_text = text
         self.cluster_halt = (
             f"the cluster has halted: no reachable member applies commands; {text}" if whole_cluster else ""

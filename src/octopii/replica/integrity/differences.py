@@ -13,7 +13,10 @@ from octopii.replica.integrity.suspects import Suspects
 RESULTS_BYTES = 8
 """The first bytes of a digest, which cover the results. Those that cover the state follow."""
 
-REPLICATED_SOURCES = "commands have to take the time from self.clock, and random values from self.rng"
+REPLICATED_SOURCES = (
+    "commands have to take the time from self.clock, and random values from self.rng, and SQL functions have to be "
+    "deterministic"
+)
 
 
 def name_nodes(members: Iterable[int]) -> str:
