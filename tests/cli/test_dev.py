@@ -308,6 +308,7 @@ def test_a_renamed_class_keeps_the_data_with_the_option_that_the_message_names(t
         assert dev.process.wait(60) == 2
     output = (tmp_path / "output").read_text()
     assert "migration" not in output
+    assert "its data is unchanged: follow the advice above" in output
     option = re.search(r"start with (--\S+ \w+)", output)[1].split()
     with contextlib.closing(Dev(tmp_path, "--state-machine=shop:Store", *option)) as dev:
         with BlockingClient(dev.bind, timeout=60.0) as client:
@@ -322,6 +323,28 @@ def test_without_a_terminal_a_halt_at_the_start_ends_it(tmp_path):
     with contextlib.closing(Dev(tmp_path, "--state-machine=shop:Shop")) as dev:
         assert dev.process.wait(60) == 2
     assert (tmp_path / "output").read_text().count("FileNotFoundError") == 1
+
+
+def test_output_that_looks_like_a_halt_does_not_end_it(tmp_path):
+    """The user's code shares standard error with the node."""
+    printing = "import sys, time\nprint('the import has stopped applying at entry 7', file=sys.stderr)\ntime.sleep(0.5)"
+    (tmp_path / "shop.py").write_text(printing + PRICES)
+    with contextlib.closing(Dev(tmp_path, "--state-machine=shop:Shop", "--", "true")) as dev:
+        assert dev.process.wait(60) == 0
+
+
+def test_a_blocked_node_is_killed_for_a_restart(tmp_path):
+    """An orderly stop would wait for the command."""
+    source = tmp_path / "shop.py"
+    body = "import time; time.sleep(12); open('late', 'w')"
+    source.write_text(PRICES.replace("pass", body))
+    with contextlib.closing(Dev(tmp_path, "--state-machine=shop:Shop")) as dev:
+        assert call(dev, tmp_path, "Shop.visit").stdout == b"1\n"
+        call(dev, tmp_path, "Shop.load", timeout=1)
+        dev.expect("correct the code and save it")
+        source.write_text(PRICES)
+        dev.expect("listens on")
+    assert not (tmp_path / "late").exists()
 
 
 def dev_config(directory, **settings):
@@ -348,7 +371,7 @@ def test_its_node_never_returns_to_an_older_snapshot(tmp_path, monkeypatch):
 
 def test_a_slow_start_is_not_blamed_on_the_code(tmp_path, monkeypatch, capsys):
     """The host may be busy, and the data is as it should be."""
-    monkeypatch.setattr(session, "Service", lambda *_: Mock(has_ended=False, is_halted=False, is_blocked=False))
+    monkeypatch.setattr(session, "Service", lambda *_: Mock(has_ended=False))
     monkeypatch.setattr(session, "SLOW_START_SECONDS", -1.0)
     notices = Mock(**{"recv.side_effect": BlockingIOError})
     directory = Mock(data=tmp_path / "node")

@@ -1,5 +1,6 @@
-"""Advice that several parts give, or recognise, in the same words."""
+"""Advice that several parts give in the same words, and what `octopii dev` and its node tell each other."""
 
+import enum
 from typing import Final
 
 DEV_VARIABLE: Final = "_OCTOPII_DEV"
@@ -10,6 +11,25 @@ CORRECT_AND_SAVE: Final = "correct the code and save it, and octopii dev restart
 
 WAIT_FOR_REPLAY: Final = "octopii dev restarts the node to accept the replay"
 """What that node says if it cannot check the commands that it has applied again."""
+
+CAUSE_FIELD: Final = "X_OCTOPII_CAUSE"
+"""The field of that node's notices that has a `DevCause`."""
+
+
+class DevCause(enum.StrEnum):
+    """Why the node of `octopii dev` does not serve."""
+
+    NONE = enum.auto()
+    DIRECTORY = enum.auto()
+    """It cannot start with its data directory."""
+    SNAPSHOT = enum.auto()
+    """The code cannot restore the snapshot."""
+    REPLAY = enum.auto()
+    """It needs a start with `--accept-replay`."""
+    HALTED = enum.auto()
+    """It has stopped applying for any other reason."""
+    BLOCKED = enum.auto()
+    """A command does not return, so the node can take no snapshot, and has to be killed."""
 
 
 def removal_advice(member: int) -> str:

@@ -6,7 +6,7 @@ import sys
 import time
 from collections.abc import Mapping, Sequence
 
-from octopii.base.advice import DEV_VARIABLE, WAIT_FOR_REPLAY
+from octopii.base.advice import CAUSE_FIELD, DEV_VARIABLE, DevCause
 from octopii.cli.dev.application import Application
 from octopii.cli.dev.directory import DevDirectory
 from octopii.cli.dev.services import Service
@@ -49,6 +49,7 @@ class Session:
         self._worker: Service | None = None
         self._application: Application | None = None
         self._status = ""
+        self._cause = DevCause.NONE
         self._complain_at: float | None = None
         self._has_served = False  # since the last restart
         self._accepts_replay = False  # only in this run of the node
@@ -63,7 +64,6 @@ class Session:
     def restart(self, *, accept_replay: bool = False) -> None:
         """Start the node anew. The worker follows when it serves."""
         self._stop_services()
-        self._read_notices()
         self._directory.mark()
         self._has_served, self._accepts_replay = False, accept_replay
         self._status, self._complain_at = "it has not started", time.monotonic() + SLOW_START_SECONDS
@@ -74,19 +74,18 @@ class Session:
     def check(self) -> None:
         """React to what the processes have done. Raises `ConfigError` if the application cannot be started."""
         if self._node is not None and self._node.has_ended:
-            node = self._node
-            self._stop_services()
+            cause = self._stop_services()
             self.has_failed = True
-            say(self._advice_after(node.error))
+            say(self._advice_after(cause))
         elif self._read_notices():
             self._complain_at, self._has_served = None, True
             if self._accepts_replay:
                 say(_ACCEPTED)
             self._start_clients()
-        elif self._status.endswith(WAIT_FOR_REPLAY) and not self._accepts_replay:
+        elif self._cause is DevCause.REPLAY and not self._accepts_replay:
             self.restart(accept_replay=True)
-        elif self._node is not None and (self._node.is_halted or self._node.is_blocked):  # it has said what to do
-            self.has_failed |= self._node.is_halted and not self._has_served
+        elif self._cause in (DevCause.HALTED, DevCause.BLOCKED):  # it has said what to do
+            self.has_failed |= self._cause is DevCause.HALTED and not self._has_served
         elif self._complain_at is not None and time.monotonic() > self._complain_at:
             self._complain_at = None
             say(f"the node does not serve yet: {self._status}")
@@ -97,11 +96,11 @@ class Session:
             self._worker, self.has_failed = None, True
             say("the worker has stopped; save a file to start it again")
 
-    def _advice_after(self, error: str) -> str:
-        """Return what to do after the node has ended with this error."""
-        if self._has_served or str(self._directory.data) not in error:
+    def _advice_after(self, cause: DevCause) -> str:
+        """Return what to do after the node has ended by itself."""
+        if self._has_served or cause not in (DevCause.DIRECTORY, DevCause.SNAPSHOT):
             return "the node has stopped; save a file to start it again"
-        if "cannot restore the snapshot" in error:
+        if cause is DevCause.SNAPSHOT:
             return f"{_MISFIT}. {_RESET}"
         return f"the node has stopped, and its data is unchanged: follow the advice above. {_RESET}"
 
@@ -113,6 +112,7 @@ class Session:
                 lines = self._notices.recv(1 << 16, socket.MSG_DONTWAIT).decode(errors="replace").splitlines()
                 fields |= {name: value for name, _, value in (line.partition("=") for line in lines)}
         self._status = fields.get("STATUS", self._status)
+        self._cause = DevCause(fields.get(CAUSE_FIELD, self._cause))
         return "READY" in fields and self._node is not None
 
     def _start_clients(self) -> None:
@@ -121,10 +121,22 @@ class Session:
         if self._command and self._application is None:
             self._application = Application(self._command, self._environment)
 
-    def _stop_services(self) -> None:
-        for service in filter(None, (self._worker, self._node)):
-            service.stop()
+    def _is_node_blocked(self) -> bool:
+        self._read_notices()
+        return self._cause is DevCause.BLOCKED
+
+    def _stop_services(self) -> DevCause:
+        """End the worker and the node, and return the last cause that the node has reported."""
+        if self._worker is not None:
+            self._worker.stop()
+        if self._node is not None:
+            self._node.stop(self._is_node_blocked)
         self._node = self._worker = self._complain_at = None
+
+        self._read_notices()  # none of them may count for the next node
+        cause = self._cause
+        self._cause = DevCause.NONE
+        return cause
 
     def stop(self, *, is_interrupted: bool) -> None:
         """End all processes, the node last. If it `is_interrupted`, the application may have got the signal too."""

@@ -66,6 +66,8 @@ class ApplyStall(msgspec.Struct, frozen=True):
     place: str
     activity: str
     remedy: str
+    needs_restart: bool = False
+    """Whether only a restart can end the call. A query is interrupted, and a snapshot just takes its time."""
 
 
 class Availability:
@@ -163,6 +165,11 @@ class Availability:
         """Whether the node applies the log, and is neither a standby nor waits for a confirmation."""
         return self.failure is None and self.unconfirmed is None
 
+    @property
+    def waits_for_dev(self) -> bool:
+        """Whether the node has halted in a replay, which `octopii dev` accepts with a restart."""
+        return self.is_under_dev and self.failure is not None and self.failure.cause is FailureCause.REPLAY
+
     def halt(self, failure: LocalFailure) -> None:
         """The state machine has stopped at an error that is local to this node."""
         self.failure = failure
@@ -185,7 +192,7 @@ class Availability:
         remedy = failure.remedy
         if failure.cause is FailureCause.LOCAL_ERROR and self.command_remedy:
             remedy = self.command_remedy
-        elif failure.cause is FailureCause.REPLAY and self.is_under_dev:
+        elif self.waits_for_dev:
             remedy = WAIT_FOR_REPLAY
         text = f"{failure.describe(self._leadership.node_id)}; {remedy}"
         self.halt_text = text
@@ -194,7 +201,7 @@ class Availability:
         )
         refusal = NodeHalted(text) if self._is_halt_final else ShuttingDown(text)
         self._halt = ClusterHalted(self.cluster_halt) if whole_cluster else refusal
-        if remedy == WAIT_FOR_REPLAY:  # calls wait, as during any restart
+        if self.waits_for_dev:  # calls wait, as during any restart
             self._halt = ShuttingDown(text)
         self._update()
 
