@@ -71,6 +71,12 @@ def test_remedies_of_the_same_halt_are_printed_once_with_a_margin() -> None:
     assert _warnings(halted, None) == ["warning: node 2 differs.\n  So node 2 has stopped\n  the same holds for node 3"]
 
 
+def test_a_diverged_member_is_reported_once() -> None:
+    """The members have found it at different entries."""
+    nodes = [node(i, warnings={"divergence-3": f"node 3 has diverged at entry {i}"}) for i in (1, 2)]
+    assert _warnings(nodes, None) == ["warning: node 3 has diverged at entry 1"]
+
+
 def test_a_halted_voter_is_not_just_started() -> None:
     """It runs already, and a plain restart halts it again. It still votes, so one working voter can serve."""
     (text,) = quorum_warning([node(1, leads=True), node(2), node(3, failure="they ran different code")])

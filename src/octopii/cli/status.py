@@ -276,7 +276,9 @@ def _warnings(replying: list[Node], halted: Node | None) -> list[str]:
             cause = _without_id(text, node) if key in ("apply", "stalled") else text
             if cause in shown or (halted and key in ("cluster", "deploy")):
                 continue
-            if texts.setdefault(cause, text) != text:
+            if key.startswith("divergence-"):
+                texts.setdefault(key, text)  # each member reports it in other words, which would bury the remedies
+            elif texts.setdefault(cause, text) != text:
                 others.setdefault(cause, []).append(f"the same holds for node {node['id']}")
     warnings = []
     margin = "\n  "  # so that only the first line can pass for a warning
