@@ -43,6 +43,7 @@ CASES = {  # what all members commit, what one of them tries and rolls back, and
         ["SELECT * FROM t('ant')"],
         [REBUILD],
     ),
+    "table with the name of a pragma": ([FTS4, "CREATE TABLE pragma_table_list (a)"], [AUTOMERGE], LARGE_SEGMENTS),
     "FTS3 merge": (
         ["CREATE VIRTUAL TABLE t USING fts3(a)", "CREATE VIEW v AS SELECT 1", "CREATE VIEW w AS SELECT * FROM absent"],
         ["INSERT INTO t (t) VALUES ('merge=1,2')"],

@@ -22,8 +22,7 @@ import apsw
 AUTOMERGE_ROW_ID: Final = 2
 """The row of the table NAME_stat in which FTS3 and FTS4 store their only setting."""
 
-_LOADED_ON_DEMAND: Final = "sqlite_schema WHERE type IN ('table', 'view') AND rootpage = 0"
-_SHADOW_TABLES: Final = "pragma_table_list WHERE type = 'shadow'"
+_LOADED_ON_DEMAND: Final = "SELECT name FROM sqlite_schema WHERE type IN ('table', 'view') AND rootpage = 0"
 
 
 class ConnectionState:
@@ -37,9 +36,9 @@ class ConnectionState:
         self.must_expire: bool = False
         """Whether `expire_statements` has to be called before the next statement."""
 
-        for name in self._names(_LOADED_ON_DEMAND):
+        for (name,) in self._query(_LOADED_ON_DEMAND):
             self._query(f"EXPLAIN QUERY PLAN SELECT 1 FROM {_quote(name)}")
-        self.shadow_tables: Final = self._names(_SHADOW_TABLES)
+        self.shadow_tables: Final = [name for _, name, kind, *_ in self._query("PRAGMA table_list") if kind == "shadow"]
         """The tables in which virtual tables keep their data."""
         self.unhashed_tables: Final = {name for name in self.shadow_tables if name.endswith("_docsize")}
         self._fts4_settings: set[str] = set()
@@ -61,14 +60,11 @@ class ConnectionState:
             if self._query(f"SELECT 1 FROM {_quote(settings)} WHERE id = {AUTOMERGE_ROW_ID} AND value"):
                 self._watched_tables.add(shadow_table)
 
-    def _names(self, source: str) -> list[str]:
-        return [name.decode(errors="replace") for (name,) in self._query(f"SELECT CAST(name AS BLOB) FROM {source}")]
-
     def _query(self, sql: str) -> list[Any]:
         """Return no rows for an error that all members have, such as that of a view whose table is missing."""
         try:
             return self._connection.execute(sql, can_cache=False).fetchall()
-        except (apsw.IOError, apsw.NoMemError):
+        except (apsw.IOError, apsw.NoMemError, apsw.BusyError, apsw.CantOpenError, apsw.FullError):
             raise
         except (apsw.Error, UnicodeDecodeError):
             return []
