@@ -10,7 +10,7 @@ SEEDS = 40
 """Each bug shows in one of a few seeds, so one of these does, whatever the random schedule is."""
 
 
-def do_nothing(right):
+def do_nothing(right, **_options):
     return lambda *arguments: None
 
 

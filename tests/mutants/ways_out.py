@@ -11,7 +11,7 @@ from tests.replica.calls import test_ways_out as checks
 from tests.replica.calls import ways_out as ways
 
 
-def do_nothing(right):
+def do_nothing(right, **_options):
     return lambda *arguments: None
 
 

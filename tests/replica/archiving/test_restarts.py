@@ -166,8 +166,8 @@ def test_entries_reach_the_old_generation_while_the_snapshot_fails(monkeypatch):
     assert cluster.is_snapshot_due
 
 
-def test_a_snapshot_is_due_until_a_restore_uses_it():
-    """The new generation first has to get the entries that went to the old generation during its upload."""
+def behind_with_the_snapshot():
+    """Return a cluster whose next snapshot is older than its last archived command, and the present generation."""
     cluster = ArchivedCluster()
     old = Catalog(cluster.store).find(None).generation
     with pytest.MonkeyPatch.context() as patch:
@@ -175,5 +175,35 @@ def test_a_snapshot_is_due_until_a_restore_uses_it():
         cluster.restart_all()
         cluster.run_past_settling()
         cluster.write_and_archive()
+    return cluster, old
+
+
+def test_a_snapshot_is_due_until_a_restore_uses_it():
+    """The new generation first has to get the entries that went to the old generation during its upload."""
+    cluster, old = behind_with_the_snapshot()
     cluster.wait_for_snapshot()
     assert Catalog(cluster.store).find(None).generation > old
+
+
+def test_a_snapshot_stays_due_if_its_leader_dies_before_a_restore_uses_it():
+    """The next leader finds a new generation that has not caught up."""
+    cluster, old = behind_with_the_snapshot()
+    cluster.world.run_until(lambda: cluster.snapshots == 2, limit=40.0)
+    cluster.nodes[1].kill()
+    cluster.store.delay = 0.5
+    cluster.nodes[1].start()
+    cluster.world.run_until(lambda: cluster.leader and cluster.is_snapshot_due is False, limit=40.0)
+    assert Catalog(cluster.store).find(None).generation > old
+
+
+def test_a_bulk_load_does_not_prolong_the_settling_time():
+    """The generations of one leader are no crash loop."""
+    cluster = ArchivedCluster(snapshot_every_bytes=2048)
+    while cluster.snapshots < 4:
+        cluster.write_and_archive(10)
+    cluster.wait_for_snapshot()
+    cluster.write_and_archive()
+    cluster.restart_all()
+    assert cluster.is_snapshot_due
+    cluster.run_past_settling()
+    assert not cluster.is_snapshot_due
