@@ -183,7 +183,7 @@ def test_a_halt_for_sql_names_a_cause_that_sql_can_have(database):
     tills, leader = database
     leader.execute(INSERT)
     assert "self.clock" not in tills.wait_for_halt(2)
-    assert "With SQL, look for a function" in tills.status(2)["warnings"]["apply"]
+    assert "an SQL function" in tills.status(2)["warnings"]["apply"]
 
 
 def test_a_transaction_that_has_seen_its_own_differing_rows_does_not_commit(database):

@@ -162,3 +162,14 @@ def test_background_query_that_needs_no_receipt_waits_for_no_command(options, co
     shop.buy()
     ways.deliver(shop, finish())
     assert shop.shown
+
+
+def test_background_query_is_not_blamed_for_a_slow_command():
+    """It has returned in time, so correcting it would not help."""
+    shop = Shop()
+    result = ways.begin_in_background(shop)()
+    shop.node.slow_apply = 30.0
+    shop.buy()
+    ways.deliver(shop, result)
+    shop.run(8.0)
+    assert "for the commands up to entry" in repr(shop.replies[-1])

@@ -2,7 +2,7 @@
 
 import pytest
 
-from octopii.replica.integrity.recovery import Difference, Event, Step, decide
+from octopii.replica.integrity.recovery import Event, RecoveryFacts, Step, decide
 
 WAIT = Step.WAIT
 HALT = Step.HALT
@@ -39,7 +39,7 @@ TABLE = {
         "is_voter is_between_programs": (HALT, HALT, HALT, LEADERS),
         "has_never_served is_between_programs": (LEADERS, LEADERS, LEADERS, LEADERS),
     },
-    Event.SNAPSHOT_DUE: {
+    Event.SNAPSHOT_OFFERED: {
         "is_voter": (LEADERS, LEADERS, LEADERS, LEADERS),
         "is_voter may_have_majority": (WAIT, WAIT, WAIT, LEADERS),
         "is_voter may_differ_again": (WAIT, WAIT, WAIT, LEADERS),
@@ -53,7 +53,7 @@ TABLE = {
 
 
 def difference(*true_facts):
-    return Difference(**dict.fromkeys(Difference.__struct_fields__, False) | dict.fromkeys(true_facts, True))
+    return RecoveryFacts(**dict.fromkeys(RecoveryFacts.__struct_fields__, False) | dict.fromkeys(true_facts, True))
 
 
 @pytest.mark.parametrize(("event", "facts"), [(event, facts) for event, rows in TABLE.items() for facts in rows])

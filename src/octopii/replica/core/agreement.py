@@ -8,6 +8,8 @@
     a request for a snapshot                receipt             it is held; if it is discarded, a new one is taken
     a stale read, subscription or download  nothing
 
+A background query comes here only when the entries that it may have read are applied (`calls/background.py`).
+
 `integrity/receipts.py` and `integrity/verdicts.py` report how far the node agrees. A new way out needs a case in
 `tests/replica/calls/test_ways_out.py`.
 """
@@ -56,7 +58,7 @@ class Agreement:
         self._agreed_index = math.inf  # callers may learn the state up to this entry
 
         # A leader that lags with its receipts or verdicts stops proposing (`MAX_UNAPPLIED_BYTES`), which limits the
-        # commands. `MAX_UNAGREED` limits the queries, and `MAX_WAITING_REQUESTS` the snapshots.
+        # commands. `MAX_UNAGREED` limits the queries, and a snapshot serves at most `MAX_WAITING_REQUESTS` requests.
         self._before_verdict = deque[tuple[int, HeldResult]]()  # commands, each with the entry that needs the verdict
         self._commands = deque[HeldResult]()
         self._snapshots = deque[HeldResult]()
@@ -84,7 +86,7 @@ class Agreement:
     def hold_snapshot(self, index: int, send: _Action, discard: _Action) -> None:
         """Keep the reply that names the snapshot at this entry, or send it at once if it need not wait."""
         self._snapshots.append(HeldResult(index, send, discard))
-        self.on_receipts(self._agreed_index, self.awaited_index)
+        self._release()
 
     # --- releasing ----------------------------------------------------------------------------------------------------
 
@@ -94,12 +96,15 @@ class Agreement:
         self.awaited_index = awaited_index
         self.holds_reads = awaited_index > 0
         self.holds_commands = self.holds_reads or self.awaited_verdict is not None
+        self._release()
+
+    def _release(self) -> None:
         for queue in (self._commands, self.queries, self._snapshots):
-            while queue and queue[0].index <= agreed_index:
+            while queue and queue[0].index <= self._agreed_index:
                 queue.popleft().send()
 
     def await_verdict(self, awaited: Comparison | None) -> None:
-        """Another applied entry is the newest that lacks its verdict, or none is."""
+        """Hold the results of commands from now on until this comparison has its verdict. With None, hold no more."""
         self.awaited_verdict = awaited
         self.holds_commands = self.holds_reads or awaited is not None
 
@@ -108,7 +113,7 @@ class Agreement:
         while self._before_verdict and self._before_verdict[0][0] <= index:
             _, held = self._before_verdict.popleft()
             self._commands.append(held)  # the result may be of a later entry, which only its receipt covers
-        self.on_receipts(self._agreed_index, self.awaited_index)
+        self._release()
 
     # --- discarding ---------------------------------------------------------------------------------------------------
 

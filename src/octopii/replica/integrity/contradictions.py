@@ -20,7 +20,7 @@ from octopii.replica.apply.receipts import Contradiction
 from octopii.replica.cluster.catch_up import CatchUp
 from octopii.replica.core.group import Core
 from octopii.replica.integrity.divergence import DivergenceDetector
-from octopii.replica.integrity.recovery import Difference, Event, Step, decide
+from octopii.replica.integrity.recovery import Event, RecoveryFacts, Step, decide
 from octopii.replica.integrity.replay import ReplayCheck
 from octopii.replica.integrity.resync import Resync
 from octopii.replica.integrity.verdicts import Verdicts
@@ -112,7 +112,7 @@ class ContradictionHandler:
     @property
     def waits_for_operator(self) -> bool:
         """Whether a resync waits because a majority may share the state that it would discard."""
-        return self._resync.is_running and self._decide(Event.SNAPSHOT_DUE) is Step.WAIT
+        return self._resync.is_running and self._decide(Event.SNAPSHOT_OFFERED) is Step.WAIT
 
     @property
     def is_behind(self) -> bool:
@@ -124,7 +124,7 @@ class ContradictionHandler:
         """The leader offers a snapshot that would replace the state. Return whether to take it."""
         node = self._node
         self._end_at_offer = node.raft.last_index
-        if self._decide(Event.SNAPSHOT_DUE) is Step.TAKE_LEADERS_STATE:
+        if self._decide(Event.SNAPSHOT_OFFERED) is Step.TAKE_LEADERS_STATE:
             self._behind_at = math.inf
             return True
         # The statuses of the other voters may still show that this node is in the minority.
@@ -134,7 +134,7 @@ class ContradictionHandler:
     def _decide(self, event: Event) -> Step:
         return decide(event, self._gather_facts())
 
-    def _gather_facts(self) -> Difference:
+    def _gather_facts(self) -> RecoveryFacts:
         node = self._node
         health = self._health
         found = self.current
@@ -147,7 +147,7 @@ class ContradictionHandler:
         is_ahead = saved is not None and self._pipeline.applied_index < saved.contradicted_at <= node.raft.committed
         served_index = max(map(health.applied_index, serving), default=0)
 
-        return Difference(
+        return RecoveryFacts(
             accepts_replay=node.config.accept_replay,
             wants_resync=node.config.on_divergence == "resync",
             is_voter=node.raft.is_voter,

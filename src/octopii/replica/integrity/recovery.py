@@ -24,7 +24,7 @@ class Event(enum.Enum):
     """It has found that in a replay, and has passed the other checks. A node that serves halts at once."""
     HALTED = enum.auto()
     """It has just halted, and the leader's state would be a remedy."""
-    SNAPSHOT_DUE = enum.auto()
+    SNAPSHOT_OFFERED = enum.auto()
     """The leader offers its snapshot, or a resync is about to request it."""
 
 
@@ -37,7 +37,7 @@ class Step(enum.Enum):
     TAKE_LEADERS_STATE = enum.auto()
 
 
-class Difference(msgspec.Struct, frozen=True, kw_only=True):
+class RecoveryFacts(msgspec.Struct, frozen=True, kw_only=True):
     """What a node knows about itself and the other members."""
 
     accepts_replay: bool
@@ -73,7 +73,7 @@ class Difference(msgspec.Struct, frozen=True, kw_only=True):
     """Whether a member that serves has applied the receipt, and so has the acknowledged state."""
 
 
-def decide(event: Event, facts: Difference) -> Step:
+def decide(event: Event, facts: RecoveryFacts) -> Step:
     """Return the next step; see the module's docstring."""
     match event:
         case Event.DIFFERS_FROM_RECEIPT:
@@ -84,11 +84,11 @@ def decide(event: Event, facts: Difference) -> Step:
         case Event.HALTED:
             is_allowed = facts.wants_resync and (facts.accepts_replay or not facts.is_between_programs)
             return Step.TAKE_LEADERS_STATE if is_allowed or facts.has_never_served else Step.HALT
-        case Event.SNAPSHOT_DUE:
+        case Event.SNAPSHOT_OFFERED:
             return Step.TAKE_LEADERS_STATE if _may_discard_state(facts) else Step.WAIT
 
 
-def _step_after_receipt(facts: Difference) -> Step:
+def _step_after_receipt(facts: RecoveryFacts) -> Step:
     if facts.is_behind:
         return Step.HALT  # it would wait for ever to catch up
     if facts.is_checking or facts.is_standby or facts.is_given_up:
@@ -108,7 +108,7 @@ def _step_after_receipt(facts: Difference) -> Step:
     return Step.SERVE_OWN_STATE
 
 
-def _may_discard_state(facts: Difference) -> bool:
+def _may_discard_state(facts: RecoveryFacts) -> bool:
     if facts.accepts_replay and facts.wants_resync:
         return True
     if facts.is_resyncing:
