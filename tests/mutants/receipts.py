@@ -10,8 +10,8 @@ SEEDS = 40
 """Each bug shows in one of a few seeds, so one of these does, whatever the random schedule is."""
 
 
-def do_nothing(right, **_options):
-    return lambda *arguments: None
+def do_nothing(right):
+    return lambda *arguments, **options: None
 
 
 def answer_without_agreement(right):

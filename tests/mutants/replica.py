@@ -407,7 +407,7 @@ def read_unconfirmed(right: Function) -> Function:
     return wrong
 
 
-def do_nothing(right: Function, **_options) -> Function:
+def do_nothing(right: Function) -> Function:
     """The function does nothing."""
     return lambda *_arguments: None
 

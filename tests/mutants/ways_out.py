@@ -7,12 +7,9 @@ from unittest import mock
 
 from octopii.replica.core.agreement import Agreement
 from tests.mutants.planting import Mutant, planted
+from tests.mutants.receipts import do_nothing
 from tests.replica.calls import test_ways_out as checks
 from tests.replica.calls import ways_out as ways
-
-
-def do_nothing(right, **_options):
-    return lambda *arguments: None
 
 
 def believing(**facts):

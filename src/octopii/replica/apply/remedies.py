@@ -17,7 +17,8 @@ AGAINST_RECEIPT: Final = (
     "for this deploy only (needs rolling_deploys).\n"
     "(3) To replace acknowledged results, stop all nodes, start the halted ones once with --accept-replay, "
     "and when they serve, the others once with --on-divergence=resync.\n"
-    "(4) To take the state of a leader that serves, start the node once with --accept-replay --on-divergence=resync.\n"
+    "(4) If it halts again while a leader serves, take that state: start it once with --accept-replay "
+    "--on-divergence=resync.\n"
     f"{_CAUSES}"
     "See docs/troubleshooting.md (when embedded, the settings are program, accept_replay and on_divergence)"
 )
