@@ -1,6 +1,5 @@
 """Warnings that point at the user's program, and that do not fail a program which ran on an earlier release."""
 
-import logging
 import warnings
 
 from octopii.interpreter import current_stack, module_name
@@ -23,6 +22,8 @@ def warn_or_log(text: str, category: type[Warning] = RuntimeWarning, *, stacklev
 
 
 def _log(warning: Warning, stacklevel: int) -> None:
+    import logging  # it loads `threading`, which gevent may still have to patch
+
     logger = logging.getLogger("octopii.client")  # `get_logger` is in a higher layer
     logger.warning("%s: %s", type(warning).__name__, str(warning), stacklevel=stacklevel + 1)
 
