@@ -37,8 +37,8 @@ def check_acknowledged(applier: Applier, later: Iterable[Entry], *, is_archive: 
                 "octopii status no longer says that a snapshot is due"
             )
         if state.receipts.contradiction:  # a verdict does not tell where the difference begins
-            where = ", after trying whether the earlier environment gets further" if is_archive else ""
-            remedies.append(f"or give up the later writes with --until {found.first - 1}{where}")
+            condition = ", if the earlier environment gets no further," if is_archive else ""
+            remedies.append(f"or{condition} give up the later writes with --until {found.first - 1}")
         raise ConfigError(
             f"the commands up to entry {found.last} have a different effect here than the cluster has acknowledged, in "
             f"{found.differences}; {'; '.join(remedies)}; or pass --accept-replay, which changes acknowledged writes",

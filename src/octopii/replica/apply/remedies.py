@@ -6,18 +6,18 @@ Each remedy has one line. The numbers keep the remedies apart where the lines ar
 from typing import Final
 
 _CAUSES: Final = (
-    "If nothing has changed, a command or an SQL function may read the system clock or random numbers: "
-    "try octopii.testing.check_determinism.\n"
+    "If nothing has changed, look for a command or an SQL function that reads the system clock or random numbers "
+    "(octopii.testing.check_determinism helps), or for a different build of SQLite.\n"
 )
 
 AGAINST_RECEIPT: Final = (
     "its data is untouched. Choose a remedy:\n"
     "(1) If a package, a file or a variable has changed, undo that, and restart the node.\n"
-    "(2) To keep the change, restart all nodes, the halted ones first, with a new --program "
-    "for this deploy only (needs rolling_deploys).\n"
-    "(3) To replace acknowledged results, stop all nodes, start the halted ones once with --accept-replay, "
-    "and when they serve, the others once with --on-divergence=resync.\n"
-    "(4) If it halts again while a leader serves, take that state: start it once with --accept-replay "
+    "(2) To keep the change while the leader serves, restart all nodes, the halted ones first, with a new name in "
+    "--program for this deploy only (needs rolling_deploys).\n"
+    "(3) If the leader is wrong, replace acknowledged results: stop all nodes, start the halted ones once with "
+    "--accept-replay, and when they serve, the others once with --on-divergence=resync.\n"
+    "(4) If the node halts again, take the serving leader's state: start the node once with --accept-replay "
     "--on-divergence=resync.\n"
     f"{_CAUSES}"
     "See docs/troubleshooting.md (when embedded, the settings are program, accept_replay and on_divergence)"
@@ -43,7 +43,8 @@ AFTER_REPLAY: Final = (
     "(2) If a package, a file or a variable has changed, undo that, and then deploy it with a new name in --program "
     "for this deploy only.\n"
     "(3) If you have removed a --skip-entry since the node last served, put it back.\n"
-    "(4) Otherwise, or with corrected code, start once with --accept-replay to keep what this code makes of the log.\n"
+    "(4) If none of these is possible, or the earlier code is not deterministic, start once with --accept-replay, "
+    "which can change acknowledged writes.\n"
     f"{_CAUSES}"
     "See docs/deploy-with-a-pause.md (when embedded, the settings are program, skip_entries and accept_replay)"
 )
