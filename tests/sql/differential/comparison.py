@@ -60,6 +60,8 @@ class _PlainTransaction:
         self.connection = apsw.Connection(path, statementcachesize=0)
         self.connection.limit(apsw.SQLITE_LIMIT_LENGTH, workloads.VALUE_BYTES)
         self.connection.config(apsw.SQLITE_DBCONFIG_ENABLE_QPSG, 1)
+        # With this hook, which members have, ANALYZE makes FTS3 write its buffered terms. fts4aux sees only those.
+        self.connection.preupdate_hook(lambda _: None)
         settings = f"{prefix}PRAGMA synchronous=off; PRAGMA journal_mode=memory; PRAGMA foreign_keys={foreign_keys}"
         self.connection.execute(f"{settings}; BEGIN IMMEDIATE").fetchall()
 
