@@ -64,7 +64,7 @@ def start_cluster(tmp_path):
 
     It takes the arguments of `Servers`, with `tmp_path` as the directory. The nodes are killed at the end of the test.
     """
-    from tests.cli.processes import running_cluster  # it imports the whole command line, which few tests need
+    from tests.support.processes import running_cluster  # it imports the node, which many tests do not need
 
     with contextlib.ExitStack() as stack:
         yield lambda size=3, **options: stack.enter_context(running_cluster(tmp_path, size, **options))

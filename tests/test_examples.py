@@ -16,10 +16,11 @@ import pytest
 
 from octopii import BlockingNode, Config, sql
 from octopii.testing.cluster import LocalCluster
-from tests.cli.processes import OCTOPII, TIMEOUT_SECONDS, Server, close_all, invoke, octopii
+from tests.cli.processes import invoke, octopii
 from tests.documents import BLOCKS, ROOT, blocks
 from tests.node.cluster import to_free_ports
 from tests.sampling import representatives
+from tests.support.processes import OCTOPII, TIMEOUT_SECONDS, Server, close_all
 
 pytestmark = pytest.mark.integration
 

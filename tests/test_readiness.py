@@ -5,9 +5,9 @@ import signal
 
 import pytest
 
-from tests.cli.processes import Server, running_cluster
 from tests.http.requests import request
 from tests.readiness import why_not_ready
+from tests.support.processes import Server, running_cluster
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from octopii import Client
 from octopii.wire.access import ClientRole
 from tests.node.certificates import Certificates
 from tests.node.cluster import TIMEOUT
-from tests.node.processes import ProcessCluster
+from tests.support.processes import ProcessCluster
 
 ROOT = Path(__file__).resolve().parents[2]
 

@@ -12,7 +12,7 @@ from typing import Any
 
 from tests.chaos.disks import SmallDisk, may_mount
 from tests.chaos.network import Network
-from tests.node.processes import ProcessCluster
+from tests.support.processes import ProcessCluster, Server
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -54,7 +54,7 @@ class ChaosCluster(ProcessCluster):
         self.size = size
         self.disks: dict[int, SmallDisk] = {}
         self.paused: set[int] = set()
-        self._standby: dict[int, list[subprocess.Popen[str]]] = {}
+        self._standby: dict[int, list[Server]] = {}
         self.next_id = 1
         self._founder = 1
         self._restore: Path | None = None
@@ -119,41 +119,38 @@ class ChaosCluster(ProcessCluster):
             command += ["--initial-leader"] if self._restore is None else ["--restore", str(self._restore)]
         return self.network.prefix(node_id) + command
 
-    def _spawn(self, node_id: int) -> None:
-        self.processes[node_id] = self._process(node_id, self.command(node_id), subprocess.DEVNULL)
+    def _spawn(self, node_id: int) -> Server:
+        return self._spawn_command(node_id, self.command(node_id), subprocess.DEVNULL)
 
-    def _process(self, node_id: int, command: list[str], stdin: int) -> "subprocess.Popen[str]":
-        with (self.directory / f"node-{node_id}.log").open("a") as log:
-            return subprocess.Popen(command, stdin=stdin, stdout=subprocess.PIPE, stderr=log, text=True, cwd=ROOT)
+    def _spawn_command(self, node_id: int, command: list[str], stdin: int) -> Server:
+        server = Server.from_command(command, self.log_path(node_id), cwd=ROOT)
+        server.spawn(stdin=stdin)
+        return server
 
     async def prepare(self, node_id: int) -> None:
         """Start a second process of a node, which waits before it opens the data directory."""
         command = self.command(node_id)
         command[command.index("-c") + 1] = PREPARED
-        process = self._process(node_id, command, subprocess.PIPE)
-        self._standby.setdefault(node_id, []).append(process)
-        assert process.stdout is not None
-        line = await asyncio.get_running_loop().run_in_executor(None, process.stdout.readline)
+        server = self._spawn_command(node_id, command, subprocess.PIPE)
+        self._standby.setdefault(node_id, []).append(server)
+        line = await asyncio.to_thread(server.read_line, "the process is prepared", self.start_seconds)
         assert line == "prepared\n", self.log_of(node_id)
 
     async def replace(self, node_id: int) -> None:
         """Kill a node, and let the prepared process continue at once."""
         self.kill(node_id)
-        process = self.processes[node_id] = self._standby[node_id].pop()
-        assert process.stdin is not None
-        assert process.stdout is not None
-        with process.stdin as stdin:
-            stdin.write("go\n")
-        line = await asyncio.get_running_loop().run_in_executor(None, process.stdout.readline)
-        assert "listens on" in line, self.log_of(node_id)
+        server = self.servers[node_id] = self._standby[node_id].pop()
+        with self.processes[node_id].stdin as stdin:
+            stdin.write(b"go\n")
+        await asyncio.to_thread(server.wait_until_listening, self.start_seconds)
 
     def kill(self, *node_ids: int) -> None:
         """Kill nodes with SIGKILL, including paused ones. Without ids, kill all of them."""
         super().kill(*node_ids)
         if not node_ids:
-            for process in (process for standby in self._standby.values() for process in standby):
-                process.kill()
-                process.communicate()  # closes its pipes
+            for standby in self._standby.values():
+                for server in standby:
+                    server.end(signal.SIGKILL)
             self._standby.clear()
         self.paused.difference_update(node_ids or tuple(self.paused))
 

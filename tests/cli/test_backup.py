@@ -14,8 +14,9 @@ from octopii.cli.backup import MAX_ATTEMPTS, new_file
 from octopii.cli.exit_codes import EXIT_CORRUPT, EXIT_FAILED, EXIT_USAGE
 from octopii.machines import KvStateMachine
 from octopii.sql import SqliteStateMachine
-from tests.cli.processes import OCTOPII, invoke, octopii, one_line
+from tests.cli.processes import invoke, octopii, one_line
 from tests.integration.kubernetes.control_plane import wait_for
+from tests.support.processes import OCTOPII
 
 STOPPED = """
 import contextlib, signal

@@ -13,8 +13,9 @@ import pytest
 
 from octopii.machines import KvStateMachine
 from octopii.version import __version__
-from tests.cli.processes import OCTOPII, Servers, invoke, one_line, running_cluster
+from tests.cli.processes import invoke, one_line
 from tests.node.cluster import free_addresses
+from tests.support.processes import OCTOPII, Servers, running_cluster
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.integration

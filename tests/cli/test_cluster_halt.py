@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.processes import Servers, invoke, octopii, one_line
+from tests.cli.processes import invoke, octopii, one_line
+from tests.support.processes import Servers
 
 POISON = """
 from octopii import StateMachine

@@ -12,8 +12,8 @@ import pytest
 from rich.console import Console
 
 from octopii.cli.demo import _load
-from tests.cli.processes import OCTOPII, TIMEOUT_SECONDS
 from tests.sampling import sample
+from tests.support.processes import OCTOPII, TIMEOUT_SECONDS
 
 program = _load("kill_the_leader")
 

@@ -22,9 +22,9 @@ from octopii.cli.serve import grace_seconds
 from octopii.cli.systemd import ServiceNotifier
 from octopii.own_entry import find_entry
 from octopii.version import __version__
-from tests.cli.processes import OCTOPII, Server
 from tests.integration.software import require
 from tests.node.cluster import free_addresses
+from tests.support.processes import OCTOPII, Server
 
 ROOT = Path(__file__).resolve().parents[2]
 DEPLOY = ROOT / "deploy"

@@ -5,8 +5,9 @@ import shutil
 
 import pytest
 
-from tests.cli.processes import TIMEOUT_SECONDS, invoke
+from tests.cli.processes import invoke
 from tests.cli.test_operations import Deployment, blocks, certificates  # noqa: F401  # a fixture
+from tests.support.processes import TIMEOUT_SECONDS
 from tests.waiting import wait_until
 
 HOSTS = (3, 2, 1)

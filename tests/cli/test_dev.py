@@ -21,9 +21,10 @@ from octopii.base.advice import DEV_VARIABLE
 from octopii.cli.dev import session
 from octopii.cli.dev.directory import NAME, DevDirectory
 from octopii.cli.processes import running_processes
-from tests.cli.processes import OCTOPII, invoke, octopii, one_line
+from tests.cli.processes import invoke, octopii, one_line
 from tests.documents import blocks
 from tests.node.cluster import free_addresses
+from tests.support.processes import OCTOPII
 from tests.waiting import wait_long
 
 pytestmark = pytest.mark.integration

@@ -11,7 +11,8 @@ import pytest
 
 from octopii.cli.exit_codes import EXIT_SLOW_STOP
 from octopii.cli.serve import CLOSE_SECONDS
-from tests.cli.processes import TIMEOUT_SECONDS, invoke, octopii
+from tests.cli.processes import invoke, octopii
+from tests.support.processes import TIMEOUT_SECONDS
 
 PROGRAM = """
 import time

@@ -24,8 +24,8 @@ from octopii.cli.exit_codes import (
 )
 from octopii.errors import CallTimeout, ConfigError, CorruptLogError, LogInUse, NoLeader, RemovedNode
 from octopii.walrus import Walrus
-from tests.cli.processes import OCTOPII, TIMEOUT_SECONDS
 from tests.node.cluster import free_addresses
+from tests.support.processes import OCTOPII, TIMEOUT_SECONDS
 
 CLUSTER_COMMANDS = {
     "call": ["examples.inventory:Inventory.count", "item=apples"],

@@ -10,9 +10,10 @@ import pytest
 import typer
 
 from octopii.cli.app import app
-from tests.cli.processes import Server, octopii
+from tests.cli.processes import octopii
 from tests.node.cluster import free_addresses
 from tests.reference import commands
+from tests.support.processes import Server
 
 EXAMPLES = [
     shlex.split(line.replace("\\\n", ""))

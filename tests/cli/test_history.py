@@ -10,8 +10,9 @@ import pytest
 from octopii import BlockingNode, BlockingWorker, Config, LogInUse, TypedStateMachine, command, task
 from octopii.cli.offline import open_history
 from octopii.program import description
-from tests.cli.processes import OCTOPII, invoke, one_line
+from tests.cli.processes import invoke, one_line
 from tests.node.cluster import free_addresses
+from tests.support.processes import OCTOPII
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.integration

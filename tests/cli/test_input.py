@@ -9,7 +9,8 @@ from octopii.cli import common, kv, main
 from octopii.cli.exit_codes import EXIT_BUG, EXIT_NOT_APPLIED, EXIT_USAGE
 from octopii.machines import KvStateMachine
 from octopii.store.messages import MAX_VALUE_BYTES
-from tests.cli.processes import OCTOPII, invoke, one_line
+from tests.cli.processes import invoke, one_line
+from tests.support.processes import OCTOPII
 
 
 @pytest.fixture

@@ -7,7 +7,8 @@ from collections.abc import Callable
 
 from octopii.machines import KvStateMachine
 from octopii.testing.cluster import LocalCluster
-from tests.cli.processes import OCTOPII, octopii, one_line
+from tests.cli.processes import octopii, one_line
+from tests.support.processes import OCTOPII
 
 
 def test_watch_prints_each_change_until_it_is_interrupted(octopii_cluster: Callable[..., LocalCluster]) -> None:

@@ -22,7 +22,8 @@ from octopii.cli.stop_requests import StopRequests
 from octopii.client.api.locks import BlockingLock, default_holder
 from octopii.machines import KvStateMachine
 from octopii.testing.cluster import LocalCluster
-from tests.cli.processes import OCTOPII, Servers, invoke, octopii, one_line, running_cluster, signal_another_thread
+from tests.cli.processes import invoke, octopii, one_line, signal_another_thread
+from tests.support.processes import OCTOPII, Servers, running_cluster
 
 pytestmark = pytest.mark.integration
 

@@ -11,8 +11,8 @@ import pytest
 from octopii import Client
 from tests.cli.processes import invoke
 from tests.node.cluster import TIMEOUT
-from tests.node.processes import ProcessCluster, retried, toml
 from tests.readiness import why_not_ready
+from tests.support.processes import ProcessCluster, retried, toml
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.integration

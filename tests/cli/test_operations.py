@@ -24,11 +24,12 @@ from octopii import BlockingClient, Config, DiskFull
 from octopii.cli.common import DEFAULT_MACHINE
 from octopii.cli.exit_codes import FINAL
 from octopii.net.certificates import issue_certificate
-from tests.cli.processes import OCTOPII, TIMEOUT_SECONDS, Server, close_all, invoke, octopii, one_line
+from tests.cli.processes import invoke, octopii, one_line
 from tests.documents import ROOT
 from tests.integration.software import require
 from tests.node.cluster import free_addresses
 from tests.readiness import wait_until_ready, why_not_ready
+from tests.support.processes import OCTOPII, TIMEOUT_SECONDS, Server, close_all
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.integration

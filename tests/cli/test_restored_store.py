@@ -6,8 +6,9 @@ from pathlib import Path
 import pytest
 
 from octopii import BlockingClient, Client, LockLost, WrongCluster
-from tests.cli.processes import Server, octopii
+from tests.cli.processes import octopii
 from tests.node.cluster import free_addresses
+from tests.support.processes import Server
 
 TTL = 2.0
 SETTINGS = "election_timeout = 0.2\nheartbeat_interval = 0.04\n"

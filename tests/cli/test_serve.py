@@ -13,10 +13,11 @@ from typing import Any
 import pytest
 
 from octopii.version import __version__
-from tests.cli.processes import Server, invoke, octopii, one_line
+from tests.cli.processes import invoke, octopii, one_line
 from tests.http.requests import request
 from tests.node.cluster import free_addresses
 from tests.sampling import sample
+from tests.support.processes import Server
 from tests.waiting import wait_long
 
 pytestmark = pytest.mark.integration

@@ -8,9 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.processes import Server, Servers, invoke, octopii, one_line, running_cluster
+from tests.cli.processes import invoke, octopii, one_line
 from tests.node.cluster import free_addresses
 from tests.sampling import sample
+from tests.support.processes import Server, Servers, running_cluster
 
 pytestmark = pytest.mark.integration
 

@@ -15,7 +15,8 @@ from pathlib import Path
 import pytest
 
 from octopii.walrus import NoFsync, SyncEach, Walrus
-from tests.cli.processes import OCTOPII, invoke
+from tests.cli.processes import invoke
+from tests.support.processes import OCTOPII
 
 pytestmark = pytest.mark.integration
 

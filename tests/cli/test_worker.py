@@ -11,8 +11,9 @@ import pytest
 
 from octopii import JobFailed
 from octopii.cli.stop_requests import SAME_REQUEST_SECONDS
-from tests.cli.processes import TIMEOUT_SECONDS, WorkerProcess, close_all, invoke, one_line, signal_another_thread
+from tests.cli.processes import invoke, one_line, signal_another_thread
 from tests.node.cluster import free_addresses
+from tests.support.processes import TIMEOUT_SECONDS, WorkerProcess, close_all
 
 TASKS = """
 import logging, multiprocessing, os, threading, time

@@ -9,9 +9,9 @@ from sqlalchemy import create_engine
 
 from octopii import BlockingClient, ConfigError
 from octopii.cli.common import Cluster
-from tests.cli.processes import TIMEOUT_SECONDS, Server, WorkerProcess
 from tests.node.certificates import Certificates
 from tests.node.cluster import free_addresses
+from tests.support.processes import TIMEOUT_SECONDS, Server, WorkerProcess
 
 TASKS = """
 import os

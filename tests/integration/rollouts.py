@@ -15,9 +15,9 @@ from unittest import mock
 import pytest
 
 from octopii import BlockingClient, ClientLimits, CommandError, ConnectionSettings
-from tests.cli.processes import TIMEOUT_SECONDS, Servers
 from tests.integration import shop
 from tests.integration.shop import Shop
+from tests.support.processes import TIMEOUT_SECONDS, Servers
 from tests.waiting import wait_until
 
 PINNED = ClientLimits(connection=ConnectionSettings(follow_leader=False))

@@ -7,9 +7,10 @@ import urllib.request
 import pytest
 
 from octopii import OctopiiError, sql
-from tests.cli.processes import TIMEOUT_SECONDS, octopii
+from tests.cli.processes import octopii
 from tests.integration.till import Till
 from tests.integration.tills import EmbeddedTills, Tills, open_tills
+from tests.support.processes import TIMEOUT_SECONDS
 from tests.waiting import wait_long
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(400)]

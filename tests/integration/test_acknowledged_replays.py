@@ -12,11 +12,12 @@ import pytest
 
 from octopii import BlockingClient, OctopiiError, sql
 from octopii.replica.archiving import uploader
-from tests.cli.processes import TIMEOUT_SECONDS, octopii
+from tests.cli.processes import octopii
 from tests.cli.test_dev import Dev
 from tests.integration import till
 from tests.integration.till import Till
 from tests.integration.tills import Tills, open_tills
+from tests.support.processes import TIMEOUT_SECONDS
 from tests.waiting import wait_long
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(400)]

@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from octopii import BlockingClient, sql
-from tests.cli.processes import TIMEOUT_SECONDS, Servers
 from tests.http.requests import request
+from tests.support.processes import TIMEOUT_SECONDS, Servers
 
 CALLERS = 32
 

@@ -12,9 +12,10 @@ from octopii.cli.exit_codes import EXIT_LOG
 from octopii.walrus import LogFull, LogPoisoned, SyncTicket, Walrus
 from octopii.walrus.filesystem import RealFileSystem, is_copy_on_write
 from tests.chaos.disks import LoopVolume
-from tests.cli.processes import Server, octopii, one_line
+from tests.cli.processes import octopii, one_line
 from tests.integration.software import require
 from tests.node.cluster import free_addresses
+from tests.support.processes import Server
 
 pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("mounts")]
 

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from octopii import BlockingClient, JobFailed, NotApplied, OutcomeUnknown
-from tests.cli.processes import TIMEOUT_SECONDS, WorkerProcess, running_cluster
 from tests.integration import job_tasks
+from tests.support.processes import TIMEOUT_SECONDS, WorkerProcess, running_cluster
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.integration

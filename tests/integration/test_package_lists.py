@@ -8,11 +8,12 @@ from unittest import mock
 import pytest
 
 from octopii import BlockingClient
-from tests.cli.processes import TIMEOUT_SECONDS, octopii
+from tests.cli.processes import octopii
 from tests.integration.rollouts import Rollout, release, wait_for
 from tests.integration.shop import Shop
 from tests.integration.test_upgrade import unpack
 from tests.program.test_packages import package
+from tests.support.processes import TIMEOUT_SECONDS
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(400)]
 

@@ -17,11 +17,12 @@ import yaml  # type: ignore[import-untyped]
 from octopii import BlockingClient
 from octopii.http.job_reader import JobReport
 from octopii.http.metrics import _job_metrics
-from tests.cli.processes import Server, octopii, running_cluster
+from tests.cli.processes import octopii
 from tests.documents import blocks
 from tests.http.requests import request
 from tests.integration.software import require
 from tests.node.cluster import free_addresses
+from tests.support.processes import Server, running_cluster
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.integration

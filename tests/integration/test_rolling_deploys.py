@@ -10,7 +10,7 @@ import sys
 import pytest
 
 from octopii import BlockingClient, sql
-from tests.cli.processes import TIMEOUT_SECONDS, octopii
+from tests.cli.processes import octopii
 from tests.integration.rollouts import (
     MIGRATION,
     Customer,
@@ -23,6 +23,7 @@ from tests.integration.rollouts import (
     wait_for,
 )
 from tests.node.cluster import free_addresses
+from tests.support.processes import TIMEOUT_SECONDS
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
 

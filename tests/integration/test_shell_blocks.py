@@ -15,10 +15,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.processes import OCTOPII
 from tests.documents import BLOCKS, DOCUMENTS, ROOT, blocks, can_run, runs_in_a_shell
 from tests.integration.software import require
 from tests.node.cluster import to_free_ports
+from tests.support.processes import OCTOPII
 from tests.test_inline_commands import inline_commands, is_complete
 
 pytestmark = pytest.mark.integration

@@ -7,9 +7,9 @@ from unittest import mock
 import pytest
 
 from octopii import sql
-from tests.cli.processes import Servers
 from tests.integration.test_upgrade import python, releases
 from tests.sql.test_reads import ENDLESS, query_threads
+from tests.support.processes import Servers
 
 __all__ = ["releases"]
 

@@ -11,10 +11,11 @@ from octopii import BlockingClient, PermissionDenied, sql
 from octopii.cli.backup import download_snapshot, new_file
 from octopii.client import direct
 from octopii.wire.access import ClientRole
-from tests.cli.processes import TIMEOUT_SECONDS, invoke, octopii, one_line
+from tests.cli.processes import invoke, octopii, one_line
 from tests.integration.rollouts import Rollout, release, wait_for
 from tests.integration.shop import Shop
 from tests.node.certificates import Certificates
+from tests.support.processes import TIMEOUT_SECONDS
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(300), pytest.mark.xdist_group("standby")]
 

@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from octopii import BlockingClient, BlockingWorker, JobFailed, task
-from tests.cli.processes import Server, Servers, running_cluster
 from tests.integration.software import require
 from tests.integration.till import Till
 from tests.integration.tills import open_tills
+from tests.support.processes import Server, Servers, running_cluster
 
 sync_api = pytest.importorskip("playwright.sync_api", reason="playwright is missing: run make integration")
 

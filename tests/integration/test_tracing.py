@@ -13,10 +13,10 @@ from msgspec.msgpack import decode, encode
 
 from octopii import BlockingClient, BlockingWorker, sql, task
 from octopii.version import CLUSTER_VERSION
-from tests.cli.processes import TIMEOUT_SECONDS, WorkerProcess
 from tests.documents import blocks
 from tests.integration.test_upgrade import assert_agreement, servers, start, unpack
 from tests.spans import paths, spans  # noqa: F401  (a fixture)
+from tests.support.processes import TIMEOUT_SECONDS, WorkerProcess
 
 # ruff: noqa: F811
 

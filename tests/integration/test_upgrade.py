@@ -14,9 +14,10 @@ from msgspec.msgpack import decode, encode
 
 from octopii import BlockingClient, __version__
 from octopii.version import CLUSTER_VERSION
-from tests.cli.processes import Servers, invoke, octopii
+from tests.cli.processes import invoke, octopii
 from tests.releases.commits import COMMITS, unpack_source
 from tests.releases.history import require_history
+from tests.support.processes import Servers
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.integration

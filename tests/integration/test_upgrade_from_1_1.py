@@ -8,10 +8,10 @@ import pytest
 
 from octopii import BlockingClient
 from octopii.version import CLUSTER_VERSION
-from tests.cli.processes import TIMEOUT_SECONDS
 from tests.integration.rollouts import Customer, Rollout, assert_all_have, marks, receipts, release, wait_for
 from tests.integration.shop import Shop
 from tests.integration.test_upgrade import releases  # noqa: F401  (a fixture)
+from tests.support.processes import TIMEOUT_SECONDS
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
 

@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from octopii.sql import SqliteStateMachine
-from tests.cli.processes import TIMEOUT_SECONDS, invoke, octopii, one_line
+from tests.cli.processes import invoke, octopii, one_line
+from tests.support.processes import TIMEOUT_SECONDS
 
 pytestmark = pytest.mark.integration
 

@@ -7,12 +7,13 @@ import signal
 import sys
 
 from octopii import BlockingClient
-from tests.cli.processes import TIMEOUT_SECONDS, Server, close_all, octopii
+from tests.cli.processes import octopii
 from tests.integration import till
 from tests.integration.rollouts import PINNED, wait_for
 from tests.integration.till import Till
 from tests.node.cluster import free_addresses
 from tests.readiness import wait_until_ready
+from tests.support.processes import TIMEOUT_SECONDS, Server, close_all
 from tests.waiting import wait_long
 
 

@@ -16,8 +16,9 @@ from octopii.node.process_memory import MemoryGauge
 from octopii.node.system_memory import SystemMemory
 from octopii.replica.core.usage import MemoryUsage
 from octopii.sql import SqliteStateMachine, connect
-from tests.cli.processes import Server, free_addresses
 from tests.http.requests import request
+from tests.node.cluster import free_addresses
+from tests.support.processes import Server
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="memory is only measured on Linux")

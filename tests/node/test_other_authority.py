@@ -13,11 +13,12 @@ import pytest
 
 from octopii import BadCertificate, BlockingClient, Client, Config, OctopiiNode, PermissionDenied, task
 from octopii.testing.cluster import FAST_SETTINGS
-from tests.cli.processes import WorkerProcess, invoke, one_line
+from tests.cli.processes import invoke, one_line
 from tests.http.requests import request
 from tests.node.authorities import CLIENT, MAPPING, NODES, ROOT, SERVER, TEAM, Issued, authority, mount
 from tests.node.cluster import TIMEOUT, Cluster, free_addresses, running
 from tests.node.internals import accepted_connections
+from tests.support.processes import WorkerProcess
 from tests.waiting import until
 
 

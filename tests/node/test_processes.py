@@ -13,7 +13,7 @@ import pytest
 from octopii import CallTimeout, Client, NotApplied, OutcomeUnknown
 from octopii.client.core.limits import ClientLimits, ConnectionSettings
 from tests.node.cluster import TIMEOUT
-from tests.node.processes import ProcessCluster, retried, running_processes
+from tests.support.processes import ProcessCluster, retried, running_processes
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.integration
@@ -236,7 +236,7 @@ def test_what_another_process_has_is_not_taken(state: str) -> None:
     async def play(directory: Path) -> None:
         async with running_processes(directory, 1) as cluster, Client(cluster.all_addresses) as client:
             await retried(client, b"SET n 1")
-            first = cluster.processes.pop(1)
+            first = cluster.servers.pop(1)
             try:
                 if state == "in use":
                     cluster.addresses[1] = "127.0.0.1:0"
@@ -248,7 +248,7 @@ def test_what_another_process_has_is_not_taken(state: str) -> None:
                 assert cluster.processes[1].wait(TIMEOUT) != 0
             finally:
                 cluster.kill()
-                cluster.processes[1] = first
+                cluster.servers[1] = first
             assert await client.query(b"GET n", timeout=TIMEOUT) == b"1"
 
     with tempfile.TemporaryDirectory() as name:

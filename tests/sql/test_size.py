@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from octopii import BlockingClient, sql
-from tests.cli.processes import Server
 from tests.node.cluster import free_addresses
+from tests.support.processes import Server
 
 SIZE_MIB = 2048
 MAX_MEMORY_MIB = 400

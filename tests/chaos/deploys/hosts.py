@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from tests.chaos.cluster import SETTINGS
 from tests.chaos.deploys import shop
 from tests.chaos.nemesis import info_of
-from tests.node.processes import ProcessCluster, toml
+from tests.support.processes import ProcessCluster, Server, toml
 
 MAX_COMMAND_BYTES = 16 << 10
 """Small, so that a transaction of a few times this size sends its statements ahead."""
@@ -72,13 +72,9 @@ class Hosts(ProcessCluster):
         home = self.installed[node_id].install(self.directory)
         with self.log_path(node_id).open("a") as log:
             print(f"--- starting {self.installed[node_id]}", file=log, flush=True)
-            self.processes[node_id] = subprocess.Popen(
-                self.command(node_id), stdout=subprocess.DEVNULL, stderr=log, text=True, cwd=home
-            )
-
-    def log_path(self, node_id: int) -> Path:
-        """Return the file with the log output of all processes of a node."""
-        return self.directory / f"node-{node_id}.log"
+        server = Server.from_command(self.command(node_id), self.log_path(node_id), cwd=home)
+        server.spawn(stdout=subprocess.DEVNULL)
+        self.servers[node_id] = server
 
     async def statuses(self) -> dict[int, dict[str, Any]]:
         """Return the status of each node that answers."""

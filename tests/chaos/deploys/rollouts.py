@@ -146,7 +146,7 @@ class Operator:
             await until(lambda each=process: each.poll() is not None, f"node {node_id} stops", ROLLOUT_SECONDS)
             if process.returncode not in (0, -signal.SIGKILL, -signal.SIGTERM):  # it may have had no handler yet
                 raise NotRecovered(f"node {node_id} was stopped, and has the exit status {process.returncode}")
-            hosts.processes.pop(node_id, None)
+            hosts.servers.pop(node_id, None)
         hosts.installed |= dict.fromkeys(node_ids, release)
 
     # --- what the manual says -------------------------------------------------------------------------------------

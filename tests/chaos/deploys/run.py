@@ -26,7 +26,7 @@ from tests.chaos.deploys.shop import CREATE_BALLAST, CREATE_TABLE
 from tests.chaos.nemesis import RECOVERY_SECONDS
 from tests.chaos.run import show_logs
 from tests.chaos.store_clients import TTL, StoreClients
-from tests.cli.processes import WorkerProcess
+from tests.support.processes import WorkerProcess
 from tests.waiting import eventually
 
 MIN_ROUNDS = 2

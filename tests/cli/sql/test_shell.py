@@ -13,7 +13,7 @@ from octopii.cli.app import app
 from octopii.cli.exit_codes import EXIT_REJECTED
 from octopii.sql import SqliteStateMachine
 from octopii.testing.cluster import LocalCluster
-from tests.cli.processes import OCTOPII
+from tests.support.processes import OCTOPII
 
 DUMP = """PRAGMA foreign_keys=OFF;
 BEGIN TRANSACTION;
