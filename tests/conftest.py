@@ -15,6 +15,26 @@ import pytest
 
 from octopii.compat import deprecation
 
+# A failed assertion in these support modules shows its values, as in a test file. The modules are named one by one,
+# because Octopii does not check whether a rewritten module has changed since its import, plugins import some modules
+# before this file, and rewritten assertions would slow down the simulations.
+pytest.register_assert_rewrite(
+    "tests.cli.deployment",
+    "tests.cli.shop",
+    "tests.integration.page_scripts",
+    "tests.node.gate",
+    "tests.raft.driven_node",
+    "tests.replica.apply.failing_commands",
+    "tests.replica.calls.shortages",
+    "tests.replica.hostile_messages",
+    "tests.replica.operator_requests",
+    "tests.sql.counter_table",
+    "tests.sql.process_memory",
+    "tests.support.mixed_releases",
+    "tests.walrus.random_steps",
+    "tests.worker.single_attempt",
+)
+
 # `fixed` draws the same few examples on every run and on every machine. `HYPOTHESIS_PROFILE=explore` searches further
 # with new ones; `make heavy` does so. No test fails for being slow: machines differ.
 NO_CLOCKS: dict[str, Any] = {"deadline": None, "suppress_health_check": [hypothesis.HealthCheck.too_slow]}

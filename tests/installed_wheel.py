@@ -16,7 +16,7 @@ import zipfile
 from pathlib import Path
 
 from tests.documents import ROOT, blocks
-from tests.integration.test_shell_blocks import run_script, script_from_page, script_line
+from tests.integration.page_scripts import run_script, script_from_page, script_line
 
 (EXTRAS,) = re.findall(r"pip install '\.(\[.+\])'", "".join(blocks("README.md", "sh")))
 

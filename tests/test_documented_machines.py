@@ -17,7 +17,7 @@ from octopii.testing.runs import StateMachineRunner
 from octopii.testing.strategies import generate_calls
 from octopii.typed import typed_methods
 from tests.documents import BLOCKS, ROOT, blocks
-from tests.sql.test_determinism import execute
+from tests.sql.member import execute
 
 TEXTS = [b"", b"ann", b"a,b", b"two\nlines", b"a\rb", "é\u2028".encode(), b"\xff"]
 COMMANDS = {

@@ -5,53 +5,20 @@ Most of them are only named, as in "`octopii status` warns", so the parser of th
 """
 
 import re
-import shlex
 from collections.abc import Iterator
-from typing import Any
 
 import pytest
-import typer.main
 
-from octopii.cli.app import app
 from tests.documents import DOCUMENTS, ROOT, parse_blocks
+from tests.support.inline_commands import (
+    find_command,
+    inline_commands,
+    is_complete,
+    words_of,
+)
 
 DEFAULT_ADDRESS = "127.0.0.1:5001"
-_OCTOPII = typer.main.get_command(app)
-_COMMAND = re.compile(r"(?:^|\| )octopii\s+")
-_PLACEHOLDER = re.compile(r"[A-Z][A-Z:_]*|module:Class|\.\.\.|-")
 _ADDRESS = re.compile(r"\b\d+\.\d+\.\d+\.\d+:\d+")
-
-
-def inline_commands(text: str) -> list[tuple[int, str]]:
-    """Return the line number and the text of each command in backticks."""
-    prose = re.sub(r"(?ms)^ *```.*?^ *```", lambda block: "\n" * block[0].count("\n"), text)
-    spans = [(prose.count("\n", 0, span.start()) + 1, span[1]) for span in re.finditer(r"`([^`]+)`", prose)]
-    return [(line, span.replace("\n", " ")) for line, span in spans if _COMMAND.search(span)]
-
-
-def words_of(typed: str) -> list[str]:
-    """Return the words after `octopii`, up to a pipe or a program that it starts."""
-    return shlex.split(re.split(r"\s(?:--|\\?\||[<>])\s", _COMMAND.split(typed, maxsplit=1)[1])[0])
-
-
-def find_command(words: list[str]) -> tuple[Any, list[str]]:
-    """Return the subcommand that the words name, or None if there is no such subcommand, and the remaining words."""
-    command: Any = _OCTOPII
-    while words and hasattr(command, "get_command") and not words[0].startswith(("-", "...")):
-        command, words = command.get_command(typer.Context(command), words[0]), words[1:]
-    return command, words
-
-
-def is_complete(typed: str) -> bool:
-    """Whether a reader could paste it: it is more than a name, has no placeholder, and lacks no argument."""
-    command, rest = find_command(words_of(typed))
-    if command is None or not (rest or "|" in typed) or any(map(_PLACEHOLDER.fullmatch, rest)):
-        return False
-    try:
-        given, _, _ = command.make_parser(typer.Context(command)).parse_args(rest)
-    except typer.TyperException:  # an option is named without its value
-        return False
-    return all(given.get(each.name) is not None for each in command.params if each.required)
 
 
 def started_addresses(text: str) -> set[str]:

@@ -7,25 +7,11 @@ Each test states its claim and the section it comes from. Clusters are driven by
 import pytest
 
 from octopii.raft import ProgressState, Role
-from tests.raft.harness import Cluster
+from tests.raft.claim_clusters import ELECTION_TICKS, THREE, led, run
 from tests.raft.harness_checks import Violation
 
 FOLLOWER, CANDIDATE, LEADER = Role.FOLLOWER, Role.CANDIDATE, Role.LEADER
-THREE = "cluster 1 2 3 pre_vote=0 check_quorum=0"
 FIVE = "cluster 1 2 3 4 5 pre_vote=0 check_quorum=0"
-ELECTION_TICKS = 10
-
-
-def run(*commands: str) -> Cluster:
-    """A new cluster after these commands."""
-    cluster = Cluster()
-    cluster.do(*commands)
-    return cluster
-
-
-def led(founding: str = THREE, *commands: str) -> Cluster:
-    """A cluster led by node 1 in term 1, all quiet, after these commands."""
-    return run(founding, "campaign 1", "stabilize", *commands)
 
 
 # --- paper 5.1: terms and roles

@@ -7,7 +7,7 @@ See `test_paper.py` for elections and replication, and for how these tests drive
 import pytest
 
 from octopii.raft import Role
-from tests.test_paper import ELECTION_TICKS, THREE, led, run
+from tests.raft.claim_clusters import ELECTION_TICKS, THREE, led, run
 
 FOLLOWER, CANDIDATE, LEADER = Role.FOLLOWER, Role.CANDIDATE, Role.LEADER
 JOINT = ["cluster 1 2 3 blank=4,5 pre_vote=0 check_quorum=0", "member 1 +4 +5 -2 -3 explicit", "stabilize"]

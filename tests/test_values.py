@@ -14,11 +14,16 @@ from typing import Any
 import msgspec
 import pytest
 
-from octopii import CommandError, OctopiiError, Task
+from octopii import CommandError, OctopiiError, Task, task
 from octopii.raft import RaftConfig
-from tests.jobs.test_workers import send_receipt
 
 PACKAGES = ("octopii", "octopii.errors", "octopii.raft", "octopii.sim", "octopii.testing", "octopii.walrus")
+
+
+@task(queue="mail")
+def send_receipt(order: int) -> None:
+    """The sample of a task."""
+
 
 SAMPLES: dict[object, object] = {
     int: 3, float: 1.5, str: "text", bytes: b"data", bool: True, object: "anything", Any: "anything",

@@ -22,7 +22,7 @@ from octopii.django import DjangoSqlite
 from octopii.sql import SqliteStateMachine
 from octopii.testing.cluster import LocalCluster
 from tests.applications.runs import APPLICATIONS
-from tests.django.test_suite import MIN_SHARE, download, read_outcomes
+from tests.django.foreign_suites import MIN_SHARE, download, read_outcomes
 
 ROOT = Path(__file__).resolve().parents[2]
 OUTPUT = ROOT / "build" / "applications"

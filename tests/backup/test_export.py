@@ -10,7 +10,7 @@ from octopii.program import Program
 from octopii.replica.apply.applier import Applier
 from tests.backup.exports import export_backup
 from tests.replica.clusters import Cluster, Node
-from tests.replica.disk.test_log_repair import corrupt
+from tests.replica.disk.faults import corrupt
 from tests.replica.journal import Journal, Ledger
 
 

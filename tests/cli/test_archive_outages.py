@@ -13,8 +13,8 @@ from octopii.backup import bucket, outages
 from octopii.backup.stores import open_store
 from tests.cli.faulty_s3 import URL, faulty_s3
 from tests.cli.processes import invoke, one_line
-from tests.cli.test_archive import archive as archive
-from tests.cli.test_history import MACHINE, NAMES, state
+from tests.cli.shop import MACHINE, NAMES, state
+from tests.cli.shop_archive import archive as archive
 from tests.node.cluster import free_addresses
 from tests.support.processes import OCTOPII, Server
 from tests.waiting import wait_long

@@ -5,8 +5,8 @@ import shutil
 
 import pytest
 
+from tests.cli.deployment import Deployment, blocks, certificates  # noqa: F401  # a fixture
 from tests.cli.processes import invoke
-from tests.cli.test_operations import Deployment, blocks, certificates  # noqa: F401  # a fixture
 from tests.support.processes import TIMEOUT_SECONDS
 from tests.waiting import wait_until
 

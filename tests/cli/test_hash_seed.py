@@ -15,8 +15,8 @@ from octopii import BlockingClient, Config, ConfigError
 from octopii.cli import early_seed
 from octopii.cli.common import load_machine
 from octopii.cli.hash_seed import HashSeed, first_seed
+from tests.cli.dev_process import Dev
 from tests.cli.processes import invoke, octopii
-from tests.cli.test_dev import Dev
 from tests.node.cluster import free_addresses
 from tests.support.processes import OCTOPII, TIMEOUT_SECONDS, Server, Servers
 

@@ -1,59 +1,20 @@
 """`state`, `history` and `snapshot export --until` find a mistake, and the state before it."""
 
-import json
 import shutil
 import subprocess
-from dataclasses import dataclass
 
 import pytest
 
-from octopii import BlockingNode, BlockingWorker, Config, LogInUse, TypedStateMachine, command, task
+from octopii import BlockingNode, BlockingWorker, LogInUse, task
 from octopii.cli.offline import open_history
 from octopii.program import description
+from tests.cli import shop
 from tests.cli.processes import invoke, one_line
-from tests.node.cluster import free_addresses
+from tests.cli.shop import MACHINE, NAMES, Shop, config_for, history, state
 from tests.support.processes import OCTOPII
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.integration
-
-MACHINE = ("--state-machine", f"{__name__}:Shop")
-NAMES = ["tea", "\x1b[2J", "mistake"]
-PRICE = 3
-QUICK = {"election_timeout": 0.1, "heartbeat_interval": 0.02}
-
-
-@dataclass
-class Order:
-    price: int
-
-
-class Shop(TypedStateMachine):
-    orders: dict[str, list[Order]]
-
-    @command
-    def order(self, name: str) -> None:
-        self.orders[name] = [Order(PRICE)]
-        print("a line that is no JSON")
-
-    @command
-    def clear(self) -> None:
-        self.orders.clear()
-
-
-def config_for(path, **settings):
-    (address,) = free_addresses(1)
-    return Config(node_id=1, bind_addr=address, data_dir=path, is_initial_leader=True, **QUICK, **settings)
-
-
-def state(*source):
-    ran = invoke("state", *source, *MACHINE)
-    assert ran.returncode == 0, ran.stderr
-    return json.loads(ran.stdout)["orders"]
-
-
-def history(directory):
-    return [json.loads(line) for line in invoke("history", directory, "--json").stdout.splitlines()]
 
 
 @pytest.fixture(scope="module", params=[0, 10_000])
@@ -81,7 +42,7 @@ def test_the_state_before_a_mistake_outlives_restarts(directory, tmp_path):
 
 def test_changed_code_gives_another_history_only_on_request(directory, tmp_path, monkeypatch):
     """The newest state is the acknowledged one, and an earlier one needs the flag."""
-    monkeypatch.setitem(globals(), "PRICE", 4)
+    monkeypatch.setattr(shop, "PRICE", 4)
     assert state(directory) == {name: [{"price": 3}] for name in NAMES}
     export = ("snapshot", "export", directory, tmp_path / "b", *MACHINE, "--until", history(directory)[0]["index"])
     assert "--accept-replay" in one_line(invoke(*export))

@@ -9,7 +9,7 @@ from octopii.cli.history_sql import SqlHistory
 from octopii.sql.messages import Block, Commit, Statement, Transaction, Upload, encode
 from octopii.sql.uploads import encode_block
 from tests.cli.processes import invoke
-from tests.cli.test_history import config_for, history
+from tests.cli.shop import config_for, history
 from tests.waiting import wait_long
 
 INSERT = "INSERT INTO item VALUES (?)"

@@ -8,7 +8,7 @@ import pytest
 from octopii import task
 from octopii.cli.task_modules import set_up_output
 from octopii.jobs import hooks
-from tests.jobs.test_attempts import attempt
+from tests.worker.single_attempt import attempt
 
 FILE, CONSOLE = {"handlers": ["file"]}, {"handlers": ["console"]}
 

@@ -9,8 +9,7 @@ from octopii.cli.rollout import describe_rollout, waits_for_operator
 from octopii.cli.status import _page, quorum_warning
 from octopii.cli.systemd import describe
 from tests.documents import blocks
-from tests.replica.deploy.rollouts import order, remove, restart, start, started
-from tests.replica.deploy.test_packages import with_rules
+from tests.replica.deploy.rollouts import order, remove, restart, start, started, with_rules
 
 
 def statuses(cluster):

@@ -16,7 +16,7 @@ from octopii import BlockingNode, TypedStateMachine, command
 from octopii.cli.json_values import json_from_value
 from octopii.machines import CompositeStateMachine, KvStateMachine, ShardedStateMachine
 from tests.cli.processes import invoke, one_line
-from tests.cli.test_history import config_for, history
+from tests.cli.shop import config_for, history
 
 TEXT = "é\x1b[2J\x7f\x9b\u202e\n"
 

@@ -12,9 +12,9 @@ import pytest
 
 from octopii import BlockingClient, JobCancelled, JobFailed
 from octopii.cli.stop_requests import SAME_REQUEST_SECONDS
-from tests.integration.test_upgrade import releases, servers, start  # noqa: F401  (the first is a fixture)
-from tests.node.test_locks import FAST
+from tests.support.mixed_releases import releases, servers, start  # noqa: F401  (the first is a fixture)
 from tests.support.processes import TIMEOUT_SECONDS, WorkerProcess, close_all
+from tests.support.short_leases import FAST
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.integration

@@ -12,7 +12,7 @@ from octopii.replica import replica
 from octopii.replica.calls.reads import QueryQueue
 from octopii.testing.cluster import LocalCluster
 from octopii.wire.access import ClientRole
-from tests.client.test_direct import Echo, patient  # noqa: F401
+from tests.client.spare_connections import Echo, patient  # noqa: F401
 from tests.node.certificates import Certificates
 from tests.node.cluster import TIMEOUT
 from tests.waiting import wait_until

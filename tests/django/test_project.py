@@ -22,8 +22,8 @@ import pytest
 from octopii import BlockingClient, sql
 from octopii.django import DjangoSqlite
 from octopii.version import CLUSTER_VERSION
+from tests.cli.dev_process import Dev, get, is_reachable
 from tests.cli.processes import invoke
-from tests.cli.test_dev import Dev, get, is_reachable
 from tests.django.project.parts import Both
 from tests.documents import blocks
 from tests.node.cluster import free_addresses

@@ -4,11 +4,11 @@ import json
 import os
 import subprocess
 import sys
-import tarfile
-from importlib import metadata
 from pathlib import Path
 
 import pytest
+
+from tests.django.foreign_suites import MIN_SHARE, download, read_outcomes
 
 pytestmark = [pytest.mark.heavy, pytest.mark.timeout(7200)]
 
@@ -35,29 +35,6 @@ EXCEPTIONS = {
     "db_functions.test_uuid.TestUUID.test_uuid7_unsupported",
 }
 """docs/testing.md lists them."""
-
-MIN_SHARE = 0.995
-
-
-def download(package, directory):
-    """Return the directory with the source distribution of an installed package."""
-    version = metadata.version(package)
-    options = ["--quiet", "--no-deps", f"--no-binary={package}", f"--dest={directory}"]
-    subprocess.run([sys.executable, "-m", "pip", "download", *options, f"{package}=={version}"], check=True)
-    (archive,) = directory.glob("*.tar.gz")
-    with tarfile.open(archive) as tar:
-        tar.extraction_filter = getattr(tarfile, "data_filter", None)  # from Python 3.11.4 on
-        for member in tar.getmembers():  # without that filter, root would give the files to their author's user id
-            member.uid, member.gid, member.uname, member.gname = os.getuid(), os.getgid(), "", ""
-        tar.extractall(directory)
-    return directory / archive.name.removesuffix(".tar.gz")
-
-
-def read_outcomes(results):
-    """Return the names of the tests that have passed, and the errors of those that have failed."""
-    outcomes = [json.loads(line) for line in results.read_text(encoding="utf-8").splitlines()]
-    errors = {name: error for name, outcome, error in outcomes if outcome == "failed"}
-    return {name for name, outcome, _ in outcomes if outcome == "passed"} - errors.keys(), errors
 
 
 def passing(tests, engine, left_out):

@@ -17,13 +17,12 @@ from octopii.http.problems import Problem
 from octopii.machines import KvStateMachine
 from octopii.node.descriptors import raise_descriptor_limit
 from octopii.testing.cluster import LocalCluster
+from tests.http.raw_clients import LARGE, Clients, put_head
 from tests.http.requests import problem, request
-from tests.http.test_server import Clients
 
 MAX_PYTHON_CALLS = 58
 """Python functions that the server's thread enters for a put, with five headers."""
 
-LARGE = admission.SMALL_BODY_BYTES + 1
 
 Serve = Callable[..., tuple[str, Clients]]
 
@@ -46,12 +45,6 @@ def serve(node: BlockingNode, monkeypatch: pytest.MonkeyPatch) -> Iterator[Serve
             return url, opened.enter_context(Clients(url))
 
         yield start
-
-
-def put_head(path: str, length: int, *headers: str) -> bytes:
-    """Return the head of a put."""
-    lines = [f"PUT /v1/kv/{path} HTTP/1.1", "Host: localhost", f"Content-Length: {length}", *headers]
-    return "\r\n".join([*lines, "", ""]).encode()
 
 
 def status_on(client: socket.socket) -> int:

@@ -22,7 +22,7 @@ from octopii.testing import command_sequences
 from octopii.testing.strategies import generate_queries
 from octopii.typed import typed_methods
 from tests.http.requests import problem, request
-from tests.http.test_calls import post
+from tests.http.typed_calls import post
 
 Greeted = Annotated[str, AfterValidator(lambda name: f"dear {name}")]
 

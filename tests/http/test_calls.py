@@ -14,7 +14,8 @@ from octopii.http.calls import JsonMethod
 from octopii.http.openapi import openapi_document
 from octopii.machines import KvStateMachine
 from octopii.testing.cluster import LocalCluster
-from tests.http.requests import Answer, problem, request
+from tests.http.requests import problem, request
+from tests.http.typed_calls import post
 from tests.node.certificates import Certificates
 
 
@@ -62,12 +63,6 @@ def url(octopii_cluster: Callable[..., LocalCluster]) -> Iterator[str]:
     """A server beside a single node."""
     with HttpServer(octopii_cluster(Shop, nodes=1).nodes[1]) as running:
         yield running.url
-
-
-def post(url: str, path: str, arguments: object = None, **headers: str) -> Answer:
-    """Send a call."""
-    sent = {"Content-Type": "application/json", **{name.replace("_", "-"): value for name, value in headers.items()}}
-    return request(url, path, method="POST", body=msgspec.json.encode(arguments or {}), headers=sent)
 
 
 def test_commands_and_queries_take_and_return_json(url: str) -> None:

@@ -4,11 +4,9 @@ import contextlib
 import re
 import socket
 import ssl
-import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 
 import pytest
-import uvicorn
 from starlette.applications import Starlette
 
 import octopii.http
@@ -18,10 +16,10 @@ from octopii.http import HttpServer, admission, application, connection
 from octopii.machines import KvStateMachine
 from octopii.testing.cluster import LocalCluster
 from octopii.wire.access import ClientRole
+from tests.http.asgi_servers import mounted, serving
+from tests.http.event_streams import Events
+from tests.http.raw_clients import Clients, put_head, read_all
 from tests.http.requests import problem, request
-from tests.http.test_admission import put_head
-from tests.http.test_keys import Events
-from tests.http.test_server import Clients, read_all
 from tests.node.certificates import Certificates
 from tests.waiting import wait_until
 
@@ -34,29 +32,6 @@ KEYS = {"a%0A": "a\n", "%0Aa%0A%0Ab/": "\na\n\nb/", "a%00": "a\0", "b%2F%25": "b
 def node(octopii_cluster: Callable[..., LocalCluster]) -> BlockingNode:
     """A single node."""
     return octopii_cluster(KvStateMachine, nodes=1).nodes[1]
-
-
-@contextlib.contextmanager
-def mounted(node: BlockingNode, program: Starlette | None = None) -> Iterator[str]:
-    """Serve the application below /in/ of another one; yields its URL."""
-    program = program or Starlette()
-    octopii.http.mount(program, "/in", node, calls=True)
-    with serving(program) as url:
-        yield f"{url}in/"
-
-
-@contextlib.contextmanager
-def serving(program: Starlette) -> Iterator[str]:
-    """Serve a program with uvicorn; yields its URL."""
-    server = uvicorn.Server(uvicorn.Config(program, log_config=None, ws="none", lifespan="off", loop="asyncio"))
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        thread = threading.Thread(target=server.run, args=([listener],))
-        thread.start()
-        try:
-            yield f"http://127.0.0.1:{listener.getsockname()[1]}/"
-        finally:
-            server.should_exit = True
-            thread.join()
 
 
 @pytest.mark.parametrize("is_mounted", [False, True])

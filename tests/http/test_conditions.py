@@ -7,9 +7,9 @@ import pytest
 
 from octopii import BlockingNode, TypedStateMachine, command
 from octopii.http import HttpServer
+from tests.http.asgi_servers import mounted
+from tests.http.event_streams import Events
 from tests.http.requests import problem, request
-from tests.http.test_carriers import mounted
-from tests.http.test_keys import Events
 
 REFUSED_HEADERS = {
     "If-Unmodified-Since": ("Sat, 01 Jan 2000 00:00:00 GMT", 400),

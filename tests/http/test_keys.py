@@ -1,16 +1,15 @@
 """Keys of the built-in store over HTTP."""
 
-import http.client
 import json
 import re
 from collections.abc import Callable, Iterator
-from urllib.parse import urlsplit
 
 import pytest
 
 from octopii.http import HttpServer, watches
 from octopii.machines import KvStateMachine
 from octopii.testing.cluster import LocalCluster
+from tests.http.event_streams import Events
 from tests.http.requests import Answer, problem, request
 from tests.waiting import wait_until
 
@@ -25,34 +24,6 @@ def url(octopii_cluster: Callable[..., LocalCluster]) -> Iterator[str]:
 def put(url: str, path: str, value: bytes) -> Answer:
     """Put a key."""
     return request(url, f"/v1/kv/{path}", method="PUT", body=value)
-
-
-class Events:
-    """An open stream of events."""
-
-    def __init__(self, url: str, path: str, **headers: str) -> None:
-        self._connection = http.client.HTTPConnection(urlsplit(url).netloc, timeout=20.0)
-        self._connection.request(
-            "GET",
-            f"{urlsplit(url).path}v1/watch/{path}",
-            headers={name.replace("_", "-"): value for name, value in headers.items()},
-        )
-        self.response = self._connection.getresponse()
-
-    def next(self) -> dict[str, str]:
-        """Return the fields of the next event."""
-        fields: dict[str, str] = {}
-        while True:
-            line = self.response.readline().decode().rstrip("\n")
-            if line and not line.startswith(":"):
-                name, _, value = line.partition(": ")
-                fields[name] = value
-            elif fields:
-                return fields
-
-    def close(self) -> None:
-        """Close the connection."""
-        self._connection.close()
 
 
 def test_keys_are_read_and_changed(url: str) -> None:

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from octopii.http.stop_signals import notice_stop
+from tests.http.event_streams import Events
 from tests.http.requests import TIMEOUT_SECONDS, wait_until_ready
-from tests.http.test_keys import Events
 
 PROGRAM = """
 import contextlib, pathlib

@@ -10,9 +10,9 @@ from octopii import BlockingNode, Config
 from octopii.http import HttpServer
 from octopii.machines import KvStateMachine
 from octopii.testing.cluster import FAST_SETTINGS, LocalCluster
+from tests.http.event_streams import Events
+from tests.http.raw_clients import Clients, read_all
 from tests.http.requests import problem, request, wait_until_ready
-from tests.http.test_keys import Events
-from tests.http.test_server import Clients, read_all
 from tests.waiting import wait_until
 
 StartCluster = Callable[..., LocalCluster]

@@ -20,10 +20,10 @@ from octopii.http.application import create_router
 from octopii.http.messages import Request, Response
 from octopii.http.problems import Problem
 from octopii.http.results import ResultSource
+from tests.http.asgi_servers import mounted
+from tests.http.event_streams import Events
+from tests.http.raw_clients import Clients
 from tests.http.requests import problem, request
-from tests.http.test_carriers import mounted
-from tests.http.test_keys import Events
-from tests.http.test_server import Clients
 
 pytestmark = pytest.mark.integration
 

@@ -14,8 +14,8 @@ from octopii.cli.http import http_server
 from octopii.http import server
 from octopii.machines import KvStateMachine
 from octopii.wire.access import ClientRole
+from tests.http.raw_clients import LARGE, put_head
 from tests.http.requests import TIMEOUT_SECONDS
-from tests.http.test_admission import LARGE, put_head
 from tests.node.certificates import Certificates
 
 

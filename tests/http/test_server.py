@@ -10,7 +10,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import NoReturn
 from unittest.mock import Mock
 from urllib.parse import urlsplit
 
@@ -20,6 +20,7 @@ from octopii import BlockingNode, Config
 from octopii.http import HttpServer, connection, parser, server
 from octopii.machines import KvStateMachine
 from octopii.testing.cluster import LocalCluster
+from tests.http.raw_clients import Clients, read_all
 from tests.http.requests import TIMEOUT_SECONDS, request
 
 pytestmark = pytest.mark.integration
@@ -63,39 +64,6 @@ def url(octopii_cluster: Callable[..., LocalCluster], limits: Callable[..., None
     limits(MAX_CONNECTIONS=4, CLIENT_SECONDS=0.5, HURRIED_CLIENT_SECONDS=0.05)
     with HttpServer(octopii_cluster(KvStateMachine, nodes=1).nodes[1]) as running:
         yield running.url
-
-
-class Clients:
-    """Raw connections to a server."""
-
-    def __init__(self, url: str) -> None:
-        parts = urlsplit(url)
-        self._address = (parts.hostname or "", parts.port or 0)
-        self._opened = ExitStack()
-
-    def connect(self, data: bytes = b"", buffer: int = 0) -> socket.socket:
-        """Open a connection and send something. `buffer` limits the bytes in the client's operating system."""
-        one = self._opened.enter_context(socket.socket())
-        one.settimeout(TIMEOUT_SECONDS)
-        for option in (socket.SO_RCVBUF, socket.SO_SNDBUF) if buffer else ():
-            one.setsockopt(socket.SOL_SOCKET, option, buffer)
-        one.connect(self._address)
-        one.sendall(data)
-        return one
-
-    def __enter__(self) -> "Clients":
-        return self
-
-    def __exit__(self, *error: Any) -> None:
-        self._opened.close()
-
-
-def read_all(client: socket.socket) -> bytes:
-    """Read until the server closes the connection."""
-    received = b""
-    while part := client.recv(1 << 16):
-        received += part
-    return received
 
 
 def send_for_ever(client: socket.socket, data: bytes) -> NoReturn:

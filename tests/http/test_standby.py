@@ -11,7 +11,7 @@ from octopii import OctopiiNode
 from octopii.http import HttpServer
 from octopii.testing.cluster import LocalCluster
 from tests.http.requests import problem, wait_until_ready
-from tests.http.test_calls import post
+from tests.http.typed_calls import post
 from tests.integration.rollouts import wait_for
 from tests.typed.edits import edited, load
 

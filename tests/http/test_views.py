@@ -6,7 +6,6 @@ import re
 import socket
 import ssl
 from pathlib import Path
-from urllib.parse import urlencode
 
 import msgspec
 import pytest
@@ -23,11 +22,10 @@ from octopii.jobs import queries
 from octopii.jobs.messages import MAX_LISTED_JOBS
 from octopii.store.messages import MAX_LISTED_LOCKS, MAX_LISTED_PER_LOCK
 from octopii.wire.access import ClientRole
+from tests.http.asgi_servers import serving
 from tests.http.requests import problem, request
-from tests.http.test_carriers import serving
+from tests.http.view_requests import JSON, get, post
 from tests.node.certificates import Certificates
-
-JSON = {"Content-Type": "application/json"}
 
 
 class Place(msgspec.Struct, frozen=True):
@@ -59,16 +57,6 @@ def url(node):
     """The URL of its server."""
     with HttpServer(node) as server:
         yield server.url
-
-
-def get(url, path, **parameters):
-    """Return the response to a read."""
-    return request(url, f"v1/{path}?{urlencode(parameters)}")
-
-
-def post(url, path, **body):
-    """Return the response to an action."""
-    return request(url, f"v1/{path}", method="POST", body=json.dumps(body).encode(), headers=JSON)
 
 
 def statuses(url, headers=None, tls=None):

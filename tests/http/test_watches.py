@@ -9,19 +9,11 @@ import pytest
 from octopii import BlockingNode, Config
 from octopii.http import HttpServer, watches
 from octopii.machines import KvStateMachine
-from octopii.store.messages import MAX_VALUE_BYTES
-from octopii.store.store import StoreLimits
 from octopii.testing.cluster import LocalCluster
+from tests.http.event_streams import Events, forget_history
 from tests.http.requests import problem, request
-from tests.http.test_keys import Events
 
 Watch = Callable[..., Events]
-
-
-def forget_history(node: BlockingNode) -> int:
-    """Write another key until no earlier change is kept; return the last revision."""
-    count = StoreLimits().history_bytes // MAX_VALUE_BYTES + 1
-    return max(node.kv.put("other", bytes(MAX_VALUE_BYTES)) for _ in range(count))
 
 
 @pytest.fixture

@@ -12,8 +12,8 @@ import pytest
 
 from octopii import BlockingClient, OctopiiError, sql
 from octopii.replica.archiving import uploader
+from tests.cli.dev_process import Dev
 from tests.cli.processes import octopii
-from tests.cli.test_dev import Dev
 from tests.integration import till
 from tests.integration.till import Till
 from tests.integration.tills import Tills, open_tills

@@ -13,7 +13,7 @@ from octopii import BlockingClient, CommandError
 from tests.cli.processes import octopii
 from tests.integration.rollouts import Rollout, assert_all_have, release, wait_for
 from tests.integration.shop import Shop
-from tests.program.test_packages import package
+from tests.program.installed_packages import package
 from tests.support.processes import OCTOPII, TIMEOUT_SECONDS
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]

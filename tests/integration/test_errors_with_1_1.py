@@ -6,7 +6,7 @@ import pytest
 
 from octopii import BlockingClient, ClusterPaused, NoLeader, OutcomeUnknown, VersionNotActive
 from octopii.machines import KvStateMachine
-from tests.integration.test_upgrade import python, releases, servers, start  # noqa: F401  (a fixture)
+from tests.support.mixed_releases import python, releases, servers, start  # noqa: F401  (a fixture)
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.test_examples import blocks
+from tests.documents import blocks
 
 pytestmark = pytest.mark.integration
 

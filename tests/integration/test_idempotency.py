@@ -7,7 +7,7 @@ import pytest
 
 from octopii.version import CLUSTER_VERSION
 from tests.cli.processes import octopii
-from tests.integration.test_upgrade import add, releases, servers, start, statuses  # noqa: F401  (a fixture)
+from tests.support.mixed_releases import add, releases, servers, start, statuses  # noqa: F401  (a fixture)
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.integration

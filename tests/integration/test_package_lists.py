@@ -11,8 +11,8 @@ from octopii import BlockingClient
 from tests.cli.processes import octopii
 from tests.integration.rollouts import Rollout, release, wait_for
 from tests.integration.shop import Shop
-from tests.integration.test_upgrade import unpack
-from tests.program.test_packages import package
+from tests.program.installed_packages import package
+from tests.support.mixed_releases import unpack
 from tests.support.processes import TIMEOUT_SECONDS
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(400)]

@@ -14,8 +14,8 @@ from octopii import BlockingNode, Config
 from octopii.http import HttpServer
 from octopii.testing.cluster import FAST_SETTINGS
 from tests.documents import BLOCKS
+from tests.http.event_streams import forget_history
 from tests.http.requests import TIMEOUT_SECONDS, request
-from tests.http.test_watches import forget_history
 from tests.integration.software import require
 from tests.node.certificates import Certificates
 from tests.node.cluster import free_addresses

@@ -7,8 +7,8 @@ from unittest import mock
 import pytest
 
 from octopii import sql
-from tests.integration.test_upgrade import python, releases
-from tests.sql.test_reads import ENDLESS, query_threads
+from tests.sql.long_queries import ENDLESS, query_threads
+from tests.support.mixed_releases import python, releases
 from tests.support.processes import Servers
 
 __all__ = ["releases"]

@@ -6,7 +6,7 @@ import pytest
 
 from octopii import BlockingClient, sql
 from octopii.version import CLUSTER_VERSION
-from tests.integration.test_upgrade import assert_agreement, python, releases, start  # noqa: F401  (a fixture)
+from tests.support.mixed_releases import assert_agreement, python, releases, start  # noqa: F401  (a fixture)
 from tests.support.processes import Servers
 
 pytestmark = pytest.mark.integration

@@ -2,35 +2,24 @@
 
 import re
 import signal
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from octopii import BlockingClient, BlockingWorker, JobFailed, task
-from tests.integration.software import require
+from tests.integration.chromium import PHONE, browser, sync_api
 from tests.integration.till import Till
 from tests.integration.tills import open_tills
 from tests.support.processes import Server, Servers, running_cluster
 
-sync_api = pytest.importorskip("playwright.sync_api", reason="playwright is missing: run make integration")
+__all__ = ["browser"]  # a fixture
 
 pytestmark = pytest.mark.integration
 
-PHONE = {"width": 390, "height": 844}
 
 KILL_SECONDS = 2.0
 """Within this time, the page shows that the leader was killed."""
-
-
-@pytest.fixture(scope="module")
-def browser() -> Iterator[Any]:
-    """A headless Chromium."""
-    with sync_api.sync_playwright() as playwright:
-        started = playwright.chromium.launch(executable_path=require("chromium"), args=["--no-sandbox"])
-        yield started
-        started.close()
 
 
 def send_signal(server: Server, number: int) -> None:

@@ -12,11 +12,8 @@ import octopii.http
 from octopii import BlockingClient, BlockingWorker, JobFailed, task
 from octopii.http import HttpServer
 from octopii.jobs import queries
-from tests.http.test_carriers import mounted, serving
-
-sync_api = pytest.importorskip("playwright.sync_api", reason="playwright is missing: run make integration")
-
-from tests.integration.test_status_page import PHONE, browser  # noqa: E402, F401
+from tests.http.asgi_servers import mounted, serving
+from tests.integration.chromium import PHONE, browser, sync_api  # noqa: F401  (a fixture)
 
 pytestmark = pytest.mark.integration
 

@@ -10,7 +10,10 @@ from octopii import BlockingClient
 from octopii.version import CLUSTER_VERSION
 from tests.integration.rollouts import Customer, Rollout, assert_all_have, marks, receipts, release, wait_for
 from tests.integration.shop import Shop
-from tests.integration.test_upgrade import releases  # noqa: F401  (a fixture)
+from tests.support.mixed_releases import (
+    releases,  # noqa: F401  (a fixture)
+    versions,
+)
 from tests.support.processes import TIMEOUT_SECONDS
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
@@ -28,10 +31,6 @@ with BlockingClient(address, timeout=60) as moving, BlockingClient(address, time
         if select.select([sys.stdin], [], [], 0.02)[0]:
             break
 """
-
-
-def versions(cluster):
-    return [cluster.status(node_id)["cluster_version"] for node_id in cluster.servers]
 
 
 def test_a_cluster_is_upgraded_goes_back_half_way_and_then_deploys(tmp_path, releases):  # noqa: F811

@@ -5,10 +5,9 @@ import pytest
 from octopii import BlockingClient
 from octopii.version import CLUSTER_VERSION, DEPLOYS_VERSION, PACKAGES_VERSION
 from tests.integration.rollouts import Customer, Rollout, assert_all_have, marks, receipts, release, wait_for
-from tests.integration.test_upgrade import python, releases  # noqa: F401  (a fixture)
-from tests.integration.test_upgrade_from_1_1 import versions
 from tests.releases.commits import COMMITS
 from tests.releases.stored import CLUSTER_VERSIONS
+from tests.support.mixed_releases import python, releases, versions  # noqa: F401  (a fixture)
 from tests.support.processes import TIMEOUT_SECONDS
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]

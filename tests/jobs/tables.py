@@ -4,7 +4,19 @@ import msgspec
 
 from octopii.errors import CommandError
 from octopii.jobs.limits import JobLimits
-from octopii.jobs.messages import AddWorker, Claim, Claimed, DeclaredTask, Enqueue, FoundJob, GetJob
+from octopii.jobs.messages import (
+    AddWorker,
+    Claim,
+    Claimed,
+    DeclaredTask,
+    Enqueue,
+    EnqueueOptions,
+    FoundJob,
+    GetJob,
+    GetWork,
+    Outcome,
+    Work,
+)
 from octopii.jobs.table import NO_ARGUMENTS
 from octopii.state_machine import ClockDriver, SnapshotChunks
 from octopii.store.built_in import BuiltInState
@@ -77,3 +89,23 @@ class Table:
         """Return the record of a job, or None."""
         found = self.query(GetJob(job), FoundJob | None)
         return found and found.record
+
+
+def done(job, result=b"\xc0", attempt=1):
+    """The outcome of an attempt that has succeeded."""
+    return Outcome(job, attempt, "succeeded", 100.0, result)
+
+
+def add(one, arguments=b"", *, delay=0.0, priority=0, task="task", **options):
+    """Add a job with options of version 3."""
+    return one.enqueue(task, arguments, delay=delay, priority=priority, options=EnqueueOptions(**options))
+
+
+def take(one, worker, wanted=10, *outcomes, running=()):
+    """Return the ids of the jobs that a claim gets."""
+    return [job.id for job in one.claim(worker, wanted, *outcomes, running=running).jobs]
+
+
+def work(one, worker):
+    """Return what a worker observes."""
+    return one.query(GetWork(worker), Work)

@@ -16,12 +16,11 @@ import pytest
 from octopii import Fail, Retry, TypedStateMachine, around_job, command, current_job, task
 from octopii.cli.log_output import JsonLines
 from octopii.jobs import hooks
-from octopii.jobs.messages import MAX_CRASHES, ClaimedJob
-from octopii.jobs.table import NO_ARGUMENTS
+from octopii.jobs.messages import MAX_CRASHES
 from octopii.testing import run_jobs
 from octopii.worker.outcomes import outcome_from_crash
-from octopii.worker.pools import ThreadPool
 from tests.documents import blocks
+from tests.worker.single_attempt import attempt, claimed
 
 USER = contextvars.ContextVar("user", default="nobody")
 
@@ -49,31 +48,6 @@ def make_task(request):
         return task(kinds[request.param], name="work", **options)
 
     return make
-
-
-def claimed(**fields):
-    """Return job 7 in its first attempt, from a cluster of version 3."""
-    usual = {"arguments": NO_ARGUMENTS, "attempt": 1, "failures": 0, "has_controls": True}
-    return ClaimedJob(7, "work", enqueued_at=0.0, scheduled_at=0.0, **usual | fields)
-
-
-def attempt(work, *, on_outcome=lambda: None, stop=False, **fields):
-    """Run an attempt to its end, and return its only outcome; None if it has none."""
-    outcomes = []
-
-    async def main():
-        pool, ended = ThreadPool(), asyncio.Event()
-        started = pool.start(
-            claimed(**fields), work, lambda each: (outcomes.append(each), on_outcome()), lambda _: ended.set()
-        )
-        if stop:
-            started.stop("it was cancelled")
-        await asyncio.wait_for(ended.wait(), 60)
-        await pool.close()
-
-    asyncio.run(main())
-    assert len(outcomes) <= 1
-    return outcomes[0] if outcomes else None
 
 
 def raises(error):

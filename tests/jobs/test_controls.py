@@ -13,7 +13,6 @@ from octopii.jobs.messages import (
     EnqueueOptions,
     GetJobStatus,
     GetSchedule,
-    GetWork,
     Outcome,
     PauseQueue,
     QueueRecord,
@@ -25,24 +24,8 @@ from octopii.jobs.messages import (
     Work,
 )
 from octopii.store.messages import encode
-from tests.jobs.tables import START, Table
-from tests.jobs.test_table import done, lines_of
-
-
-def add(one, arguments=b"", *, delay=0.0, priority=0, task="task", **options):
-    """Add a job with options of version 3."""
-    return one.enqueue(task, arguments, delay=delay, priority=priority, options=EnqueueOptions(**options))
-
-
-def take(one, worker, wanted=10, *outcomes, running=()):
-    """Return the ids of the jobs that a claim gets."""
-    return [job.id for job in one.claim(worker, wanted, *outcomes, running=running).jobs]
-
-
-def work(one, worker):
-    """Return what a worker observes."""
-    return one.query(GetWork(worker), Work)
-
+from tests.jobs.line_counts import lines_of
+from tests.jobs.tables import START, Table, add, done, take, work
 
 # --- max_running and rate ---------------------------------------------------------------------------------------------
 

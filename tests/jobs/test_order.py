@@ -10,9 +10,8 @@ from octopii.client.api.worker_calls import WorkerCalls
 from octopii.errors import LeaseEnded
 from octopii.jobs.messages import Claim, Claimed, GetJobStatus, Outcome, StatusRecord
 from octopii.worker.attempts import LocalAttempt
-from tests.jobs.tables import START, Table
-from tests.jobs.test_controls import add, take
-from tests.jobs.test_waiting_claims import Pair
+from tests.jobs.tables import START, Table, add, take
+from tests.worker.idle_worker import Pair
 
 
 def give_back(table, worker, _job):

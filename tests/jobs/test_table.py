@@ -1,7 +1,6 @@
 """The replicated jobs, without a cluster."""
 
 import random
-import sys
 
 import msgspec
 import pytest
@@ -47,16 +46,12 @@ from octopii.store.messages import (
     query_subject,
     queue_name,
 )
-from tests.jobs.tables import START, Table
+from tests.jobs.line_counts import lines_of
+from tests.jobs.tables import START, Table, done
 
 SMALL = {"jobs": 12, "size_bytes": 300, "displaceable_jobs": 3, "tasks": 3, "workers": 3, "traceback_bytes": 20}
 LIMITS = (None, TaskLimits(), TaskLimits(1), TaskLimits(0, 2, 3.0), TaskLimits(1, 2, 3.0, per_key=True))
 LEASES = [FIRST_CLIENT_LEASE + number for number in range(4)]
-
-
-def done(job, result=b"\xc0", attempt=1):
-    """The outcome of an attempt that has succeeded."""
-    return Outcome(job, attempt, "succeeded", 100.0, result)
 
 
 def random_command(rng, one):
@@ -348,23 +343,6 @@ def test_finished_jobs_expire():
 
 
 # --- cost -------------------------------------------------------------------------------------------------------------
-
-
-def lines_of(action):
-    """The number of lines of Python that an action runs."""
-    count, before = 0, sys.gettrace()
-
-    def trace(*_):
-        nonlocal count
-        count += 1
-        return trace
-
-    sys.settrace(trace)
-    try:
-        action()
-    finally:
-        sys.settrace(before)
-    return count
 
 
 def test_a_job_costs_the_same_however_many_wait():

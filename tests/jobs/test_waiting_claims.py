@@ -8,42 +8,13 @@ import pytest
 
 from octopii import Worker, current_job, task
 from octopii.errors import CommandError, Overloaded
-from octopii.jobs.messages import CancelJob, Claimed, GetWork, Outcome, RetryJob, TaskLimits, Work
+from octopii.jobs.messages import CancelJob, Claimed, Outcome, RetryJob, TaskLimits, Work
 from octopii.store.messages import encode
 from octopii.wire.requests import Done, JobsReply
 from octopii.worker.claims import BUSY_SECONDS, FULL_SECONDS, RENEW_SECONDS, Claims
-from tests.jobs.tables import Table
-from tests.jobs.test_controls import add, take
+from tests.jobs.tables import Table, add, take
 from tests.waiting import until
-
-
-class Pair:
-    """A table, and the claims of one worker that has found no job."""
-
-    def __init__(self, version: int = 3) -> None:
-        self.table, self.claims = Table(version=version), Claims()
-        self.lease = self.table.join()
-        self.claims.on_lease(self.lease, ["task"])
-        self.claim()
-        self.observe()
-
-    def observe(self) -> None:
-        """Tell the worker the result of its observed query."""
-        self.claims.on_work(self.table.query(GetWork(self.lease), Work))
-
-    def claim(self, room: int = 2, running=()) -> list[tuple[int, int]]:
-        """Apply the next claim, and return its jobs with their attempts."""
-        claim = self.claims.begin(list(running), room)
-        self.claims.on_reply(claim, claimed := self.table.apply(claim, Claimed))
-        return [(job.id, job.attempt) for job in claimed.jobs]
-
-    def wait(self, room: int = 2, now: float = 0.0, *, is_busy: bool = False):
-        """Return the request that the worker sends now, or None."""
-        return self.claims.maybe_wait(room, now, is_busy=is_busy)
-
-    def run(self, request) -> bytes | None:
-        """Apply the claim of a request."""
-        return self.table.built_in.run_claim(*msgspec.structs.astuple(request.claim))
+from tests.worker.idle_worker import Pair
 
 
 def test_the_jobs_of_a_waiting_claim_need_no_other():

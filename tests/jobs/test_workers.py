@@ -31,7 +31,7 @@ from octopii import (
     task,
 )
 from octopii.testing import enqueued_jobs, run_jobs
-from tests.node.test_locks import FAST, TTL
+from tests.support.short_leases import FAST, TTL
 from tests.waiting import until, wait_until
 
 pytestmark = pytest.mark.integration

@@ -4,38 +4,14 @@ import functools
 
 import pytest
 
-from octopii.machine_api.background import BackgroundQuery, background_queries, begin_query
+from octopii.machine_api.background import begin_query
 from octopii.machines import (
     CompositeStateMachine,
-    CounterStateMachine,
     IncrementalStateMachine,
     InstrumentedStateMachine,
     ShardedStateMachine,
 )
-
-
-class Echo(BackgroundQuery):
-    """Returns its query, and notes why it was interrupted."""
-
-    def __init__(self, command: bytes) -> None:
-        self.command, self.reason = command, ""
-
-    def run(self, *, has_deadline: bool) -> bytes:
-        """Return the query."""
-        return self.command
-
-    def interrupt(self, reason: str) -> None:
-        """Note the reason."""
-        self.reason = reason
-
-
-class Echoing(CounterStateMachine):
-    """Finishes every query in the background."""
-
-    @background_queries
-    def query(self, command: bytes) -> BackgroundQuery:
-        """Begin to return the query."""
-        return Echo(command)
+from tests.machine_api.echoing import Echo, Echoing
 
 
 @pytest.mark.parametrize(

@@ -14,36 +14,9 @@ from octopii.replica.apply.work import WakeupWork
 from octopii.sim.checks.invariants import snapshot_bytes
 from octopii.wire import entries
 from octopii.wire.requests import CompactRequest
-from tests.jobs.test_commands import Raw, Replica, note
+from tests.jobs.enqueuing import Raw, note
+from tests.machines.failing_parts import Part, replica_with
 from tests.replica.clusters import Cluster
-
-
-class Part(Raw):
-    """Enqueues its name in each compaction. With an `error`, its hooks raise that."""
-
-    def __init__(self, name, error=None, wakeup=None):
-        self.name = name
-        self.error = error
-        self.wakeup = wakeup
-        self.compactions = 0
-
-    def _result(self, value):
-        if self.error:
-            raise self.error(self.name)
-        return value
-
-    def compact(self):
-        """Enqueue, and count."""
-        note.enqueue(self.name)
-        self.compactions += self._result(1)
-
-    def next_wakeup(self):
-        """Return a fixed time."""
-        return self._result(self.wakeup)
-
-    def digest(self):
-        """Return the name."""
-        return self._result(self.name.encode())
 
 
 class Holder(Raw):
@@ -63,12 +36,6 @@ def composite(*parts):
 
 def three_parts(error=ValueError):
     return [Part("first"), Part("broken", error), Part("last")]
-
-
-def replica_with(state_machine, version=5):
-    replica = Replica(state_machine)
-    replica.run(entries.ActivateClusterVersion(version))
-    return replica
 
 
 WRAPPERS = {

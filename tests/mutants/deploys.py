@@ -11,9 +11,15 @@ from octopii.replica.deploy.roles import Role
 from octopii.wire.entries import SetHold, SwitchProgram
 from octopii.wire.peer_messages import DeployStatus
 from octopii.wire.requests import Consistency, QueryReply
+from tests.mutants.loading import load_tests
 from tests.mutants.planting import Build, Check, Mutant
 from tests.mutants.replica import tests_of
-from tests.replica.deploy import test_decision, test_gate, test_no_active_voter, test_promises, test_rollout
+
+DECISION_TESTS = load_tests("replica/deploy/test_decision.py")
+GATE_TESTS = load_tests("replica/deploy/test_gate.py")
+NO_ACTIVE_VOTER_TESTS = load_tests("replica/deploy/test_no_active_voter.py")
+PROMISES_TESTS = load_tests("replica/deploy/test_promises.py")
+ROLLOUT_TESTS = load_tests("replica/deploy/test_rollout.py")
 
 Function = Callable[..., Any]
 
@@ -187,5 +193,5 @@ MUTANTS = [Mutant(name, 27, target, build, profile="rollouts") for name, target,
 def families(mutant: Mutant) -> dict[str, dict[str, Check]]:
     """Return the checks that have to catch a mutant."""
     (test,) = (test for name, _, _, test in _TABLE if name == mutant.name)
-    modules = test_decision, test_gate, test_no_active_voter, test_promises, test_rollout
+    modules = DECISION_TESTS, GATE_TESTS, NO_ACTIVE_VOTER_TESTS, PROMISES_TESTS, ROLLOUT_TESTS
     return {"named": {name: each for one in modules for name, each in tests_of(one).items() if name.startswith(test)}}

@@ -7,9 +7,11 @@ import msgspec
 
 from octopii.replica.cluster import admission
 from octopii.wire.handshake import Admission
+from tests.mutants.loading import load_tests
 from tests.mutants.planting import Check, Mutant
 from tests.mutants.replica import tests_of
-from tests.replica.cluster import test_joining
+
+JOINING_TESTS = load_tests("replica/cluster/test_joining.py")
 
 Function = Callable[..., Any]
 
@@ -110,4 +112,4 @@ MUTANTS = [
 
 def families() -> dict[str, dict[str, Check]]:
     """Return the checks that may catch a mutant."""
-    return {"named": tests_of(test_joining)}
+    return {"named": tests_of(JOINING_TESTS)}

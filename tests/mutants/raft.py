@@ -23,10 +23,13 @@ from octopii.raft.log import RaftLog
 from octopii.raft.progress import Progress
 from octopii.raft.quorum import committed_index, vote_result
 from octopii.raft.state import RaftState
-from tests import test_paper, test_thesis
+from tests.mutants.loading import load_tests
 from tests.mutants.planting import Check, Mutant, catchers, table
 from tests.raft.harness_scenario import replay, scenario_files
 from tests.raft.harness_schedule import Schedule
+
+PAPER_TESTS = load_tests("test_paper.py")
+THESIS_TESTS = load_tests("test_thesis.py")
 
 Function = Callable[..., Any]
 
@@ -341,7 +344,7 @@ MUTANTS = [
 def claims() -> dict[str, Check]:
     """Return the tests of the paper and the thesis, with one check for each set of parameters."""
     checks: dict[str, Check] = {}
-    for module in (test_paper, test_thesis):
+    for module in (PAPER_TESTS, THESIS_TESTS):
         for name, function in inspect.getmembers(module, inspect.isfunction):
             if not name.startswith("test_") or function.__module__ != module.__name__:
                 continue

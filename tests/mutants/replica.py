@@ -27,44 +27,58 @@ from octopii.replica.apply.sessions import BatchVerdict, Session
 from octopii.replica.apply.work import CapturedSnapshot, SnapshotFailed, SnapshotWritten
 from octopii.sim import Simulation
 from octopii.wire.entries import CompareDigests, ReplicatedTime
-from tests.jobs import test_schedules, test_simulated_jobs, test_table
 from tests.mutants.clocks import CLOCK_MUTANTS
 from tests.mutants.jobs import JOB_MUTANTS
+from tests.mutants.loading import load_tests
 from tests.mutants.planting import Check, Mutant, catchers, table
 from tests.mutants.quarantine import QUARANTINE_MUTANTS
 from tests.mutants.store import STORE_MUTANTS
-from tests.replica import test_hostile, test_programs
-from tests.replica.apply import test_failures, test_sessions
-from tests.replica.calls import test_late_replies, test_reads, test_upgrades
-from tests.replica.cluster import test_identity, test_leases, test_quarantine, test_removal
-from tests.replica.core import test_clock
-from tests.replica.disk import test_disk, test_log_repair, test_restarts
-from tests.replica.integrity import test_divergence, test_verdicts
-from tests.replica.snapshot import test_snapshots
-from tests.store import test_store
+
+SCHEDULES_TESTS = load_tests("jobs/test_schedules.py")
+SIMULATED_JOBS_TESTS = load_tests("jobs/test_simulated_jobs.py")
+TABLE_TESTS = load_tests("jobs/test_table.py")
+FAILURES_TESTS = load_tests("replica/apply/test_failures.py")
+SESSIONS_TESTS = load_tests("replica/apply/test_sessions.py")
+LATE_REPLIES_TESTS = load_tests("replica/calls/test_late_replies.py")
+READS_TESTS = load_tests("replica/calls/test_reads.py")
+UPGRADES_TESTS = load_tests("replica/calls/test_upgrades.py")
+IDENTITY_TESTS = load_tests("replica/cluster/test_identity.py")
+LEASES_TESTS = load_tests("replica/cluster/test_leases.py")
+QUARANTINE_TESTS = load_tests("replica/cluster/test_quarantine.py")
+REMOVAL_TESTS = load_tests("replica/cluster/test_removal.py")
+CLOCK_TESTS = load_tests("replica/core/test_clock.py")
+DISK_TESTS = load_tests("replica/disk/test_disk.py")
+LOG_REPAIR_TESTS = load_tests("replica/disk/test_log_repair.py")
+RESTARTS_TESTS = load_tests("replica/disk/test_restarts.py")
+DIVERGENCE_TESTS = load_tests("replica/integrity/test_divergence.py")
+VERDICTS_TESTS = load_tests("replica/integrity/test_verdicts.py")
+SNAPSHOTS_TESTS = load_tests("replica/snapshot/test_snapshots.py")
+HOSTILE_TESTS = load_tests("replica/test_hostile.py")
+PROGRAMS_TESTS = load_tests("replica/test_programs.py")
+STORE_TESTS = load_tests("store/test_store.py")
 
 Function = Callable[..., Any]
 
 MODULES = (
-    test_restarts,
-    test_sessions,
-    test_identity,
-    test_reads,
-    test_snapshots,
-    test_clock,
-    test_failures,
-    test_disk,
-    test_upgrades,
-    test_divergence,
-    test_verdicts,
-    test_quarantine,
-    test_log_repair,
-    test_hostile,
-    test_removal,
-    test_late_replies,
-    test_leases,
-    test_programs,
-    test_store,
+    RESTARTS_TESTS,
+    SESSIONS_TESTS,
+    IDENTITY_TESTS,
+    READS_TESTS,
+    SNAPSHOTS_TESTS,
+    CLOCK_TESTS,
+    FAILURES_TESTS,
+    DISK_TESTS,
+    UPGRADES_TESTS,
+    DIVERGENCE_TESTS,
+    VERDICTS_TESTS,
+    QUARANTINE_TESTS,
+    LOG_REPAIR_TESTS,
+    HOSTILE_TESTS,
+    REMOVAL_TESTS,
+    LATE_REPLIES_TESTS,
+    LEASES_TESTS,
+    PROGRAMS_TESTS,
+    STORE_TESTS,
 )
 
 
@@ -692,20 +706,20 @@ class Heard(logging.Handler):
 
 
 LIKELY: dict[int, tuple[ModuleType, ...]] = {
-    3: (test_disk,),
-    10: (test_reads,),
-    13: (test_snapshots,),
-    14: (test_sessions,),
-    15: (test_failures, test_upgrades, test_divergence, test_verdicts),
-    4: (test_quarantine,),
-    16: (test_log_repair, test_quarantine, test_identity),
-    18: (test_disk,),
-    19: (test_clock,),
-    8: (test_removal, test_late_replies, test_identity),
-    20: (test_identity,),
-    21: (test_late_replies, test_sessions),
-    25: (test_leases, test_store, test_programs),
-    26: (test_table, test_schedules, test_simulated_jobs),
+    3: (DISK_TESTS,),
+    10: (READS_TESTS,),
+    13: (SNAPSHOTS_TESTS,),
+    14: (SESSIONS_TESTS,),
+    15: (FAILURES_TESTS, UPGRADES_TESTS, DIVERGENCE_TESTS, VERDICTS_TESTS),
+    4: (QUARANTINE_TESTS,),
+    16: (LOG_REPAIR_TESTS, QUARANTINE_TESTS, IDENTITY_TESTS),
+    18: (DISK_TESTS,),
+    19: (CLOCK_TESTS,),
+    8: (REMOVAL_TESTS, LATE_REPLIES_TESTS, IDENTITY_TESTS),
+    20: (IDENTITY_TESTS,),
+    21: (LATE_REPLIES_TESTS, SESSIONS_TESTS),
+    25: (LEASES_TESTS, STORE_TESTS, PROGRAMS_TESTS),
+    26: (TABLE_TESTS, SCHEDULES_TESTS, SIMULATED_JOBS_TESTS),
 }
 """Where a class of bug is looked for first, in this order, which saves time and nothing else."""
 

@@ -10,14 +10,16 @@ from octopii.raft import Entry
 from octopii.raft.progress import Progress
 from octopii.raft.state import RaftState
 from octopii.wire.handshake import ConnectionKind
+from tests.mutants.loading import load_tests
 from tests.mutants.planting import Check, Mutant
 from tests.mutants.replica import tests_of
-from tests.node import test_slow_links
-from tests.replica import test_slow_networks
-from tests.replica.cluster import test_addresses
-from tests.replica.disk import test_slow_leaders
-from tests.replica.snapshot import test_snapshot_transfer
-from tests.wire import test_handshake
+
+SLOW_LINKS_TESTS = load_tests("node/test_slow_links.py")
+ADDRESSES_TESTS = load_tests("replica/cluster/test_addresses.py")
+SLOW_LEADERS_TESTS = load_tests("replica/disk/test_slow_leaders.py")
+SNAPSHOT_TRANSFER_TESTS = load_tests("replica/snapshot/test_snapshot_transfer.py")
+SLOW_NETWORKS_TESTS = load_tests("replica/test_slow_networks.py")
+HANDSHAKE_TESTS = load_tests("wire/test_handshake.py")
 
 Function = Callable[..., Any]
 
@@ -203,8 +205,8 @@ MUTANTS = [
 
 
 ON_SOCKETS = (
-    test_slow_links.test_a_client_on_a_slow_connection_sends_and_reads_a_large_value_once,
-    test_slow_links.test_a_connection_that_stays_open_and_carries_nothing_is_dialled_again,
+    SLOW_LINKS_TESTS.test_a_client_on_a_slow_connection_sends_and_reads_a_large_value_once,
+    SLOW_LINKS_TESTS.test_a_connection_that_stays_open_and_carries_nothing_is_dialled_again,
 )
 """Tests of code that the simulator does not run."""
 
@@ -217,12 +219,12 @@ def in_new_directory(test: Callable[[Path], None]) -> None:
 
 def families() -> dict[str, dict[str, Check]]:
     """Return the checks that may catch a mutant."""
-    limit: Check = partial(test_handshake.test_only_clients_are_bound_by_max_frame_bytes, ConnectionKind.DATA, 1 << 20)
+    limit: Check = partial(HANDSHAKE_TESTS.test_only_clients_are_bound_by_max_frame_bytes, ConnectionKind.DATA, 1 << 20)
     return {
         "named": {"only_clients_are_bound_by_max_frame_bytes": limit}
-        | tests_of(test_addresses)
-        | tests_of(test_slow_networks)
-        | tests_of(test_slow_leaders)
-        | tests_of(test_snapshot_transfer)
+        | tests_of(ADDRESSES_TESTS)
+        | tests_of(SLOW_NETWORKS_TESTS)
+        | tests_of(SLOW_LEADERS_TESTS)
+        | tests_of(SNAPSHOT_TRANSFER_TESTS)
         | {test.__name__.removeprefix("test_"): partial(in_new_directory, test) for test in ON_SOCKETS}
     }

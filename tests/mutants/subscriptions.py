@@ -12,10 +12,13 @@ from octopii import StateMachine
 from octopii.sim import RunReport, Simulation, Workload
 from octopii.sim.traffic import watchers
 from octopii.wire.entries import ApplyFailedResult
-from tests.client.core import test_subscriptions as client_tests
+from tests.mutants.loading import load_tests
 from tests.mutants.planting import Check, Mutant
 from tests.mutants.replica import tests_of
-from tests.replica.calls import test_subscriptions, test_watches
+
+CLIENT_TESTS = load_tests("client/core/test_subscriptions.py")
+SUBSCRIPTIONS_TESTS = load_tests("replica/calls/test_subscriptions.py")
+WATCHES_TESTS = load_tests("replica/calls/test_watches.py")
 
 Function = Callable[..., Any]
 
@@ -158,4 +161,4 @@ MUTANTS = [
 
 def families() -> dict[str, dict[str, Check]]:
     """Return the checks that may catch a mutant."""
-    return {"named": tests_of(test_subscriptions) | tests_of(test_watches) | tests_of(client_tests)}
+    return {"named": tests_of(SUBSCRIPTIONS_TESTS) | tests_of(WATCHES_TESTS) | tests_of(CLIENT_TESTS)}

@@ -6,10 +6,12 @@ from functools import partial
 from unittest import mock
 
 from octopii.replica.core.agreement import Agreement
+from tests.mutants.loading import load_tests
 from tests.mutants.planting import Mutant, planted
 from tests.mutants.receipts import do_nothing
-from tests.replica.calls import test_ways_out as checks
 from tests.replica.calls import ways_out as ways
+
+WAYS_OUT_TESTS = load_tests("replica/calls/test_ways_out.py")
 
 
 def believing(**facts):
@@ -44,11 +46,11 @@ def overlooking(queue):
 
 _AGREED = believing(holds_reads=False, holds_commands=False, _agreed_index=math.inf)
 
-_HELD = checks.test_result_is_held_until_its_receipt
-_DECLINES = checks.test_optional_way_declines_without_a_receipt
-_JUDGED = checks.test_command_is_held_until_its_verdict
-_REPEATED = checks.test_read_is_repeated_if_the_state_is_replaced
-_DISCARDED = checks.test_command_is_discarded_if_the_state_is_replaced
+_HELD = WAYS_OUT_TESTS.test_result_is_held_until_its_receipt
+_DECLINES = WAYS_OUT_TESTS.test_optional_way_declines_without_a_receipt
+_JUDGED = WAYS_OUT_TESTS.test_command_is_held_until_its_verdict
+_REPEATED = WAYS_OUT_TESTS.test_read_is_repeated_if_the_state_is_replaced
+_DISCARDED = WAYS_OUT_TESTS.test_command_is_discarded_if_the_state_is_replaced
 
 _OWNER = "core.agreement:Agreement."
 _COMMANDS = "calls.proposals:ProposalQueue."
@@ -72,7 +74,7 @@ _BUGS = {
     "a claim without a verdict": (
         _CLAIMS + "on_applied",
         ignore_verdicts,
-        checks.test_claim_declines_without_a_verdict,
+        WAYS_OUT_TESTS.test_claim_declines_without_a_verdict,
     ),
     "a receipt releases no command": (_OWNER + "on_receipts", overlooking("_commands"), partial(_HELD, ways.command)),
     "a receipt releases no query": (_OWNER + "on_receipts", overlooking("queries"), partial(_HELD, ways.query)),
@@ -97,7 +99,7 @@ _BUGS = {
     "a held query has no deadline": (
         _OWNER + "discard_queries",
         do_nothing,
-        partial(checks.test_held_read_fails_at_its_deadline, ways.query),
+        partial(WAYS_OUT_TESTS.test_held_read_fails_at_its_deadline, ways.query),
     ),
     "a background query overtakes an entry": (
         "calls.background:BackgroundQueue.on_result",

@@ -9,7 +9,7 @@ from octopii import BlockingNode, ConfigError
 from octopii.backup.stores import DirectoryStore
 from octopii.node import driver
 from tests.cli.processes import invoke
-from tests.cli.test_history import MACHINE, Shop, config_for, state
+from tests.cli.shop import MACHINE, Shop, config_for, state
 from tests.waiting import wait_long
 
 

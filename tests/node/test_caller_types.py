@@ -1,25 +1,11 @@
 """A call is refused if the caller's enums mean something else in the program that runs it."""
 
-import contextlib
-
 import pytest
 
-from octopii import BlockingClient, BlockingNode, CommandError, Config, ResultNotKept
-from octopii.machines import CompositeStateMachine, InstrumentedStateMachine
-from octopii.testing.cluster import FAST_SETTINGS
+from octopii import BlockingClient, CommandError, ResultNotKept
 from tests.node.cluster import free_addresses
+from tests.node.served_classes import in_a_composite, serving
 from tests.typed.accounts import EXTENDED, OLD, RENUMBERED, closed
-
-
-@contextlib.contextmanager
-def serving(directory, state_machine, address="127.0.0.1:0"):
-    config = Config(bind_addr=address, data_dir=str(directory), is_initial_leader=True, **FAST_SETTINGS)
-    with BlockingNode(config, state_machine) as node:
-        yield node
-
-
-def in_a_composite(cls):
-    return CompositeStateMachine({"accounts": lambda: InstrumentedStateMachine(cls(), timer=lambda: 0.0)})
 
 
 @pytest.mark.parametrize(

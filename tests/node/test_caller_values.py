@@ -3,7 +3,7 @@
 import pytest
 
 from octopii import BlockingClient, CommandError, Config, TooLarge, TypedStateMachine, command
-from tests.node.test_caller_types import in_a_composite, serving
+from tests.node.served_classes import in_a_composite, serving
 from tests.typed.orders import INSERTED, NEW, OLD, order_class
 
 

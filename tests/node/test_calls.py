@@ -32,38 +32,10 @@ from octopii.errors import LogInUse
 from octopii.node import add_learner
 from octopii.state_machine import as_bytes
 from tests.node.cluster import TIMEOUT, Cluster, running, term_of
+from tests.node.gate import Gate
 from tests.waiting import until
 
 pytestmark = pytest.mark.integration
-
-
-class Gate(StateMachine):
-    """Counts commands. `hold` makes it wait until `gate` is set."""
-
-    def __init__(self) -> None:
-        self.count = 0
-        self.gate = threading.Event()
-        self.entered = threading.Event()
-
-    def apply(self, command: bytes) -> bytes:
-        """Count, and wait if the command says so."""
-        if command == b"hold":
-            self.entered.set()
-            assert self.gate.wait(TIMEOUT)
-        self.count += 1
-        return b"%d" % self.count
-
-    def query(self, command: bytes) -> bytes:
-        """Return the count."""
-        return b"%d" % self.count
-
-    def snapshot(self) -> bytes:
-        """Return the count."""
-        return b"%d" % self.count
-
-    def restore(self, data: memoryview) -> None:
-        """Restore the count."""
-        self.count = int(bytes(data))
 
 
 class Typed(TypedStateMachine):

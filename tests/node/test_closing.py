@@ -9,7 +9,7 @@ import pytest
 from octopii import BlockingClient
 from octopii.client import client as client_module
 from octopii.client.api import closing
-from tests.node.test_locks import FAST
+from tests.support.short_leases import FAST
 from tests.waiting import until
 
 

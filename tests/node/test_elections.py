@@ -12,7 +12,7 @@ import pytest
 
 from octopii import BlockingClient, LeadershipLost, LockNotHeld, ShuttingDown
 from octopii.client.api import elections
-from tests.node.test_locks import FAST, TTL
+from tests.support.short_leases import FAST, TTL
 from tests.waiting import until, wait_until
 
 pytestmark = pytest.mark.integration

@@ -16,8 +16,8 @@ from octopii.node.workers import ApplyThread, SyncThreads
 from octopii.replica.apply.applier import Applier
 from octopii.wire.entries import Compact
 from tests.node.cluster import TIMEOUT, Cluster
+from tests.node.gate import Gate
 from tests.node.internals import node_driver
-from tests.node.test_calls import Gate
 from tests.waiting import until, wait_until
 
 pytestmark = pytest.mark.integration

@@ -6,7 +6,7 @@ import threading
 import pytest
 
 from octopii.client.api import elections
-from tests.node.test_locks import FAST
+from tests.support.short_leases import FAST
 from tests.waiting import until
 
 

@@ -14,12 +14,13 @@ from octopii import Client, Config
 from octopii.base.network import parse_address
 from octopii.node import server
 from octopii.node.memory import MAX_BUFFERED_BYTES, BufferLimit
-from octopii.wire.frames import FrameType, encode_frame
+from octopii.wire.frames import FrameType, Preface, encode_frame, encode_preface
 from octopii.wire.handshake import encode_hello
 from tests.attacks.attacker import STRANGER
 from tests.node.certificates import Certificates
 from tests.node.cluster import TIMEOUT, running
-from tests.node.test_hostile import PREFACE
+
+PREFACE = encode_preface(Preface())
 
 
 def test_a_principal_with_all_connections_makes_room(tmp_path: Path) -> None:

@@ -16,7 +16,7 @@ from octopii.client.api import grants, locks, registration
 from octopii.client.api.calls import Operation
 from octopii.testing.cluster import ReservedAddresses
 from octopii.wire.requests import ReadIndex
-from tests.node.test_locks import FAST, TTL
+from tests.support.short_leases import FAST, TTL
 from tests.waiting import until, wait_until
 
 pytestmark = pytest.mark.integration

@@ -14,15 +14,12 @@ from octopii.client.api import elections
 from octopii.client.api.locks import default_holder
 from octopii.machines import CounterStateMachine
 from octopii.testing.cluster import LocalCluster
+from tests.support.short_leases import FAST, TTL
 from tests.waiting import until
 
 pytestmark = pytest.mark.integration
 
 StartCluster = Callable[..., LocalCluster]
-
-FAST = {"election_timeout": 0.2, "heartbeat_interval": 0.04}
-TTL = 2.0
-"""The shortest ttl with these settings, in seconds."""
 
 
 def test_one_at_a_time_in_the_order_of_asking(octopii_cluster: StartCluster) -> None:

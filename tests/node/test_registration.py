@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from tests.node.test_locks import FAST, TTL
+from tests.support.short_leases import FAST, TTL
 from tests.waiting import until, wait_until
 
 

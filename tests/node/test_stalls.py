@@ -3,7 +3,7 @@
 import asyncio
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -11,8 +11,8 @@ import pytest
 from octopii import ApplyFailed, Client, CommandError, OctopiiNode, StateMachine
 from octopii.client.core.limits import ClientLimits
 from octopii.machines import KvStateMachine
-from octopii.wire.peers import NodeMessage
 from tests.node.cluster import TIMEOUT, Cluster, running, term_of
+from tests.node.heartbeats import Heartbeats
 from tests.node.internals import node_driver
 from tests.waiting import until
 
@@ -56,25 +56,6 @@ class Large(KvStateMachine):
     def restore(self, data: memoryview) -> None:
         """Restore nothing."""
         assert len(data) == self.chunks * self.chunk_bytes
-
-
-class Heartbeats:
-    """Observes the messages of the leader on a follower, and records the longest silence."""
-
-    def __init__(self, node: OctopiiNode) -> None:
-        engine = node_driver(node)
-        self._said: Callable[[int, list[NodeMessage]], None] = engine.transport.on_peer_messages
-        self._last = time.monotonic()
-        self.longest = 0.0
-        self.count = 0
-        engine.transport.on_peer_messages = self._peer_said  # type: ignore[method-assign]
-
-    def _peer_said(self, peer: int, outputs: list[NodeMessage]) -> None:
-        now = time.monotonic()
-        self.longest = max(self.longest, now - self._last)
-        self._last = now
-        self.count += 1
-        self._said(peer, outputs)
 
 
 async def _watched(cluster: Cluster) -> tuple[OctopiiNode, int, list[Heartbeats]]:

@@ -29,10 +29,10 @@ from octopii.program import Program
 from octopii.replica.disk.compatibility import EMPTY_DEFAULT_BYTES, check_takeover
 from octopii.testing.cluster import FAST_SETTINGS, LocalCluster
 from tests.cli.processes import invoke
-from tests.integration.test_upgrade import releases  # noqa: F401  (a fixture)
 from tests.releases.programs import PROGRAMS
 from tests.releases.stored import running, unpack_for_use
-from tests.sql.test_composite import Shop, Stock, ping
+from tests.sql.shop import Shop, Stock, ping
+from tests.support.mixed_releases import releases  # noqa: F401  (a fixture)
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.integration

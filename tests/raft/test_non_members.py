@@ -8,7 +8,7 @@ import pytest
 from octopii.raft import Message, Role
 from octopii.raft import MessageType as Kind
 from octopii.raft.candidate import TRANSFER_CONTEXT
-from tests.raft.test_raw_node import Driven, T, entry
+from tests.raft.driven_node import Driven, T, entry
 
 RESPONSES = (Kind.APPEND_RESPONSE, Kind.HEARTBEAT_RESPONSE, Kind.VOTE_RESPONSE, Kind.PRE_VOTE_RESPONSE)
 FROM_LEADER = (Kind.APPEND, Kind.HEARTBEAT)

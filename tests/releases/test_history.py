@@ -5,10 +5,10 @@ import subprocess
 
 import pytest
 
-from tests.integration.test_upgrade import unpack
 from tests.releases import commits, last_release, write_data
 from tests.releases.commits import LAST_RELEASE, MissingHistory, check_history
 from tests.releases.history import require_history
+from tests.support.mixed_releases import unpack
 
 OUTCOMES = (pytest.skip.Exception, pytest.fail.Exception)
 """Tests catch both, because a skip that escaped would hide their failure."""

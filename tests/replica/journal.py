@@ -100,3 +100,13 @@ class Journal(StateMachine):
         """Restore the state."""
         self.state = msgspec.msgpack.decode(data, type=JournalState)
         self.last_time = 0.0
+
+
+class Digested(Journal):
+    """A journal with a digest of its state, and a field that affects no result."""
+
+    hidden = 0
+
+    def digest(self) -> bytes:
+        """Return a digest of all fields."""
+        return b"%d %s" % (self.hidden, self.state.digest.encode())

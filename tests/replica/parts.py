@@ -2,11 +2,13 @@
 
 import random
 
+import msgspec
+
 from octopii.config import Config
 from octopii.errors import OctopiiError
 from octopii.raft import ConfState, RawNode
 from octopii.replica.apply.members import Member, Members
-from octopii.replica.apply.work import CapturedSnapshot, SnapshotManifest, SnapshotWritten
+from octopii.replica.apply.work import ApplyResult, CapturedSnapshot, SnapshotManifest, SnapshotWritten
 from octopii.replica.calls.proposals import ProposalQueue
 from octopii.replica.cluster.histories import HistoryCheck
 from octopii.replica.cluster.peers import Peers
@@ -79,3 +81,13 @@ def write_snapshot(parts: Parts, data: bytes) -> SnapshotManifest:
     assert isinstance(written, SnapshotWritten)
     parts.directory.snapshots.record(written.manifest)
     return written.manifest
+
+
+def applied(index: int, **fields: object) -> ApplyResult:
+    """Return the result of a job that applied all entries up to `index`."""
+    result = ApplyResult(
+        index=index, term=1, time=ReplicatedTime(), entry_bytes=10, results=[], opened=[], compacted=[], slow=[],
+        conf_state=ConfState(), members=None, sessions=0, wants_compaction=False, active_version=1, digests=[],
+        failure=None,
+    )  # fmt: skip
+    return msgspec.structs.replace(result, **fields)

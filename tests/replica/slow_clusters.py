@@ -1,8 +1,9 @@
 """Simulated clusters with the default timeouts, for tests of slow links and disks."""
 
+from octopii.sim import ClientCall
 from octopii.sim.world.client import patient_limits
 from octopii.sim.world.links import LinkConditions
-from tests.replica.clusters import Cluster
+from tests.replica.clusters import Cluster, Node
 
 MBIT = 1_000_000 / 8
 """Bytes per second of 1 Mbit/s."""
@@ -27,3 +28,9 @@ def slow_cluster(
     delay = round_trip / 2
     cluster.world.conditions.link = LinkConditions(delay=(delay, delay * 1.1), bandwidth=bandwidth)
     return cluster
+
+
+def write_large(cluster: Cluster, node: Node, count: int, size: int, *, timeout: float) -> list[ClientCall]:
+    """Begin `count` writes of `size` bytes through a node, all at once."""
+    client = cluster.client(at=node.id, limits=LIMITS)
+    return [client.propose(cluster.name().ljust(size, b"."), timeout=timeout) for _ in range(count)]

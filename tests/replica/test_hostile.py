@@ -1,9 +1,7 @@
 """Peers and clients that violate the protocol: their messages are refused or ignored, and all limits hold."""
 
-import contextlib
 from collections.abc import Callable
 from functools import partial
-from typing import Any
 
 import msgspec
 import pytest
@@ -27,23 +25,13 @@ from octopii.wire.entries import (
     MemberInfo,
     UpdateAddress,
 )
-from octopii.wire.frames import WireError
 from octopii.wire.handshake import ConnectionKind, Hello
 from octopii.wire.peer_messages import ForwardedProposals, SnapshotOffer
 from octopii.wire.peers import NodeMessage
 from octopii.wire.requests import Failure, FailureKind
 from tests.replica.clusters import KIB, Cluster, Node
-from tests.replica.disk.test_disk import fill
-
-
-def tell(target: Node, sender: int, message: NodeMessage) -> None:
-    """Let a node receive a message. A violation of the protocol costs the connection, and nothing else."""
-
-    def receive() -> None:
-        with contextlib.suppress(WireError):
-            target.replica.receive(sender, message)
-
-    target.enter(receive)
+from tests.replica.disk.faults import fill
+from tests.replica.hostile_messages import STRANGER, assert_all_well, attacked_cluster, facts, of_raft, tell
 
 
 def say(cluster: Cluster, sender: Node, target: Node, message: object) -> None:
@@ -54,14 +42,6 @@ def say(cluster: Cluster, sender: Node, target: Node, message: object) -> None:
 
 NEVER = 1 << 60
 """A term, or an index of a log, that no cluster reaches."""
-
-STRANGER = 9
-
-
-def of_raft(target: Node, sender: int, kind: MessageType, *, newer: int = 0, **fields: Any) -> Message:
-    """Return a Raft message to `target`, in a term that is `newer` than its own."""
-    fields = {"term": target.replica.raft.term + newer, **fields}
-    return Message(type=kind, sender=sender, to=target.id, **fields)
 
 
 def new_entries(target: Node, sender: int) -> Message:
@@ -108,32 +88,6 @@ ATTACKS: dict[str, Callable[[Node, int], NodeMessage]] = {
 """What a node could send to harm another one."""
 
 
-def attacked_cluster() -> Cluster:
-    """Return a running cluster whose nodes have a snapshot."""
-    cluster = Cluster(2)
-    cluster.write(cluster.client(), 5)
-    cluster.commit_receipts()
-    for node in cluster.nodes.values():
-        cluster.reply(node, requests.ForceSnapshot(1))
-    return cluster
-
-
-def facts(cluster: Cluster) -> list[object]:
-    """Return what must not change: for each node its leader, term, log, version, members and own quarantine."""
-    replicas = [node.replica for node in cluster.nodes.values()]
-    return [
-        (
-            each.leadership.leader,
-            each.raft.term,
-            each.store.last_index(),
-            each.calls.upgrades.active_version,
-            sorted((member, info.address) for member, info in each.membership.members.by_id.items()),
-            each.raft.has_lost_entries,
-        )
-        for each in replicas
-    ]
-
-
 @pytest.mark.parametrize("name", ATTACKS)
 def test_a_node_that_was_never_a_member_has_no_say(name: str) -> None:
     """It has a valid certificate and claims to be in the cluster. Nothing that it sends has an effect."""
@@ -169,14 +123,6 @@ def test_a_lying_member_stops_no_other(name: str) -> None:
         assert node.replica.calls.upgrades.active_version == 1
         assert node.replica.membership.members.by_id[1].address != "nowhere:1"
     assert_all_well(cluster)
-
-
-def assert_all_well(cluster: Cluster) -> None:
-    """Check that every node is running, and that calls succeed."""
-    assert all(node.up and node.broken is None for node in cluster.nodes.values())
-    cluster.write(cluster.client(), 3)
-    cluster.recover()
-    cluster.check()
 
 
 def test_a_snapshot_that_was_not_transferred_is_ignored() -> None:

@@ -10,7 +10,6 @@ from octopii.errors import NoCluster, RemovedNode
 from octopii.raft import ConfState, Entry, EntryKind, Message, MessageType
 from octopii.replica.apply.members import Member, Members
 from octopii.replica.apply.work import (
-    ApplyResult,
     ApplyWork,
     FailureCause,
     LocalFailure,
@@ -40,7 +39,7 @@ from octopii.sim.filesystem import MemoryFileSystem
 from octopii.wire import peer_messages, requests
 from octopii.wire.entries import CommandBatch, CompareDigests, EntryItem, EntryPayload, ReplicatedTime
 from octopii.wire.handshake import ConnectionKind, Hello
-from tests.replica.parts import Parts, idle_connections, write_snapshot
+from tests.replica.parts import Parts, applied, idle_connections, write_snapshot
 
 MEMBERS = Members(cluster_id=b"c" * 16, by_id={node: Member(f"127.0.0.1:500{node}", b"s" * 16) for node in (1, 2, 3)})
 
@@ -49,16 +48,6 @@ def hello(node_id: int, **fields: object) -> Hello:
     """Return the hello of another node."""
     info = Hello(kind=ConnectionKind.NODE, node_id=node_id, storage_id=b"s" * 16, incarnation=b"%08d" % node_id)
     return msgspec.structs.replace(info, **fields)
-
-
-def applied(index: int, **fields: object) -> ApplyResult:
-    """Return the result of a job that applied all entries up to `index`."""
-    result = ApplyResult(
-        index=index, term=1, time=ReplicatedTime(), entry_bytes=10, results=[], opened=[], compacted=[], slow=[],
-        conf_state=ConfState(), members=None, sessions=0, wants_compaction=False, active_version=1, digests=[],
-        failure=None,
-    )  # fmt: skip
-    return msgspec.structs.replace(result, **fields)
 
 
 def test_the_most_lasting_reason_is_the_refusal() -> None:

@@ -5,18 +5,11 @@ import statistics
 import msgspec
 import pytest
 
-from octopii.sim import ClientCall
 from octopii.sim.world.client import patient_limits
 from octopii.sim.world.links import LinkConditions
 from octopii.wire.requests import Consistency
-from tests.replica.clusters import Cluster, Node
-from tests.replica.slow_clusters import LIMITS, MBIT, slow_cluster
-
-
-def write_large(cluster: Cluster, node: Node, count: int, size: int, *, timeout: float) -> list[ClientCall]:
-    """Begin `count` writes of `size` bytes through a node, all at once."""
-    client = cluster.client(at=node.id, limits=LIMITS)
-    return [client.propose(cluster.name().ljust(size, b"."), timeout=timeout) for _ in range(count)]
+from tests.replica.clusters import Cluster
+from tests.replica.slow_clusters import LIMITS, MBIT, slow_cluster, write_large
 
 
 def resent_share(cluster: Cluster) -> float:

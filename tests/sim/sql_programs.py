@@ -32,7 +32,7 @@ from octopii.sql.messages import (
     encode,
 )
 from octopii.sql.uploads import encode_block
-from tests.sql.test_simulation import ADDED, CREATED, TIME, CounterTable
+from tests.sql.counter_table import ADDED, CREATED, TIME, CounterTable
 
 CREATE = Statement("CREATE TABLE IF NOT EXISTS sale (seed, part, luck DEFAULT (random()))")
 JOB = Enqueue("receipt", "default", NO_ARGUMENTS)

@@ -61,3 +61,8 @@ class Member:
     def restart(self) -> None:
         """Continue from a snapshot of this member."""
         self.state_machine.restore(memoryview(b"".join(self.state_machine.snapshot()())))
+
+
+def execute(sql: str) -> bytes:
+    """Encode the command of a single statement."""
+    return encode(Execute([Statement(sql)], foreign_keys=True))

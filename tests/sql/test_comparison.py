@@ -23,7 +23,7 @@ from octopii.sql.messages import (
     encode,
 )
 from octopii.testing.scratch import TemporaryDirectories
-from tests.replica.calls.test_activation import restored
+from tests.replica.calls.activation import restored
 from tests.replica.deploys import deploy, halted, result, running, take_snapshots, warnings
 from tests.sql.member import SEED, Member
 from tests.sql.statements import ACCEPTED, FUNCTIONS

@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from octopii import sql
-from tests.sql.test_locking import cluster, connect  # noqa: F401
+from tests.sql.locking_connections import cluster, connect  # noqa: F401
 
 # ruff: noqa: F811  (the fixtures)
 

@@ -29,7 +29,7 @@ from octopii.sql.messages import (
 )
 from octopii.testing import ManualClock, check_determinism
 from octopii.testing.clock import START_TIME
-from tests.sql.member import Member
+from tests.sql.member import Member, execute
 from tests.sql.statements import ACCEPTED, PEOPLE, REFUSED, SCHEMA, SCHEMA_CHANGES, TABLES
 
 ZONES = {"1": "JST-9", "2": "EST5"}  # these need no files with time zones
@@ -44,11 +44,6 @@ def in_another_place() -> SqliteStateMachine:
         with contextlib.suppress(locale.Error):  # where it is installed: a decimal comma, and another capital i
             locale.setlocale(locale.LC_ALL, "tr_TR.UTF-8")
     return SqliteStateMachine()
-
-
-def execute(sql: str) -> bytes:
-    """Encode the command of a single statement."""
-    return encode(Execute([Statement(sql)], foreign_keys=True))
 
 
 @pytest.mark.integration

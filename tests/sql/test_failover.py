@@ -16,7 +16,7 @@ from octopii.sql.client import channel, sender
 from octopii.sql.client.turn import Turn
 from tests.node.cluster import TIMEOUT
 from tests.node.internals import node_driver
-from tests.sql.test_locking import queue
+from tests.sql.locking_connections import queue
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.integration

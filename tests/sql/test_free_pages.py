@@ -15,8 +15,8 @@ from octopii.sql.messages import Execute, Result, Statement, Transaction, Try, d
 from octopii.state_machine import environment_of
 from octopii.testing.cluster import LocalCluster
 from tests.node.cluster import wait_for_cluster_version
+from tests.sql.long_queries import numbers
 from tests.sql.member import Member
-from tests.sql.test_state_machine import numbers
 
 MIB = 1 << 20
 TABLES = "CREATE TABLE t (a)", "CREATE TABLE u (a)"

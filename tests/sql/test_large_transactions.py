@@ -37,9 +37,9 @@ from octopii.store import messages as store_messages
 from octopii.store.built_in import BuiltInState
 from octopii.testing.cluster import LocalCluster
 from tests.node.cluster import wait_for_cluster_version
+from tests.sql.long_queries import numbers
 from tests.sql.member import Member
-from tests.sql.test_size import anonymous_memory_mib
-from tests.sql.test_state_machine import numbers
+from tests.sql.process_memory import anonymous_memory_mib
 
 MAX_COMMAND_BYTES = 4096
 INSERT = "INSERT INTO t (n) VALUES (?)"

@@ -21,45 +21,19 @@ import pytest
 from octopii import BlockingClient, CallTimeout, Config, OctopiiNode, sql
 from octopii.client import direct, driver
 from octopii.client.api import lock_list
-from octopii.client.api.calls import blocking, query_kind
+from octopii.client.api.calls import query_kind
 from octopii.client.api.locks import BlockingLock, default_holder
 from octopii.client.core.protocol import ClientProtocol
 from octopii.sql import messages
 from octopii.sql.client import turn
 from octopii.sql.engine import database, reads
-from octopii.store.messages import GetHolders, decode_holders, queue_name
 from octopii.testing.cluster import LocalCluster
 from tests.cli.processes import invoke
-from tests.sql.test_state_machine import numbers
+from tests.sql.locking_connections import cluster, connect, queue, rows
+from tests.sql.long_queries import numbers
 from tests.waiting import wait_until
 
-
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory):
-    """One node for all tests."""
-    with LocalCluster(sql.SqliteStateMachine, nodes=1, directory=tmp_path_factory.mktemp("sql")) as cluster:
-        yield cluster
-
-
-@pytest.fixture
-def connect(cluster):
-    """Creates locking connections to a database with the empty table `t`. Afterwards, nobody waits for the turn."""
-    with closing(sql.connect(cluster.client, autocommit=True)) as db:
-        db.executescript("DROP TABLE IF EXISTS u; DROP TABLE IF EXISTS t; CREATE TABLE t (id INTEGER PRIMARY KEY, n)")
-    yield partial(sql.connect, cluster.client, transactions="locking")
-    wait_until(lambda: not queue(cluster))
-
-
-def queue(cluster):
-    """Return who holds the turn, and who waits for it."""
-    query = GetHolders(queue_name(*messages.TURN), 100)
-    kv = cluster.client.kv
-    return [holder.name for holder in decode_holders(blocking(type(kv)._query)(kv, query, "linearizable", None))]
-
-
-def rows(connect):
-    return connect().execute("SELECT * FROM t").fetchall()
-
+__all__ = ["cluster", "connect"]  # fixtures
 
 # --- the turn ---------------------------------------------------------------------------------------------------------
 

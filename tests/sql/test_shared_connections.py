@@ -10,7 +10,7 @@ import pytest
 
 from octopii import sql
 from octopii.sql.client import sender
-from tests.sql.test_locking import cluster, connect, rows  # noqa: F401
+from tests.sql.locking_connections import cluster, connect, rows  # noqa: F401
 
 # ruff: noqa: F811  (the fixtures)
 

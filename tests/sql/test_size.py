@@ -9,6 +9,7 @@ import pytest
 
 from octopii import BlockingClient, sql
 from tests.node.cluster import free_addresses
+from tests.sql.process_memory import anonymous_memory_mib
 from tests.support.processes import Server
 
 SIZE_MIB = 2048
@@ -48,13 +49,6 @@ class Observer(threading.Thread):
         self._is_over.set()
         self.join()
         self._db.close()
-
-
-def anonymous_memory_mib(server: Server) -> int:
-    """Return the memory of a process without that of files, which the system can take back."""
-    assert server.process is not None
-    status = Path(f"/proc/{server.process.pid}/status").read_text()
-    return int(status.split("RssAnon:")[1].split()[0]) // 1024
 
 
 @pytest.mark.heavy

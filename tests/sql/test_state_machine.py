@@ -25,14 +25,10 @@ from octopii.sql.messages import (
     decode_reply,
     encode,
 )
+from tests.sql.long_queries import numbers
 from tests.sql.member import SEED, Member
 
 MAX_ROW_ID = 2**63 - 1
-
-
-def numbers(count: int) -> str:
-    """Return a subquery with the column `n`, from 1 to `count`."""
-    return f"(WITH RECURSIVE r(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM r WHERE n < {count}) SELECT n FROM r)"
 
 
 # --- the history of a member ------------------------------------------------------------------------------------------

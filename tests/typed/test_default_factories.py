@@ -3,7 +3,7 @@
 import pytest
 
 from octopii.state_machine import restore_snapshot
-from tests.typed import test_shapes as types
+from tests.typed import shapes as types
 from tests.typed.edits import edited, load, written, written_by_1_0
 
 HELPERS = """

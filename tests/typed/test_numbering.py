@@ -4,7 +4,7 @@ import pytest
 
 from octopii.typed.call_marks import checked_head, split_checked, split_description
 from octopii.typed.evolution.numbering import Numbering
-from tests.typed import test_shapes as types
+from tests.typed import shapes as types
 from tests.typed.accounts import OLD
 from tests.typed.edits import edited, load
 

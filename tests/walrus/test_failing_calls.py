@@ -11,7 +11,7 @@ from octopii.errors import CorruptLogError, LogClosed, LogFull, LogPoisoned
 from octopii.sim.filesystem import DiskOperation, MemoryFile, MemoryFileSystem
 from octopii.walrus import FsyncSchedule, NoFsync, SyncEach
 from tests.walrus.crashing import DIRECTORY
-from tests.walrus.test_interruptions import Program
+from tests.walrus.random_steps import Program
 
 CODES = (errno.ENOSPC, errno.EMFILE, errno.EIO, errno.EDQUOT)
 SCHEDULES: dict[str, FsyncSchedule] = {"each": SyncEach(), "none": NoFsync()}

@@ -11,18 +11,9 @@ from octopii.sim import SimulatedClient
 from octopii.sim.filesystem import survive_none
 from octopii.wire import requests
 from octopii.wire.entries import ApplyFailedResult, CommandErrorResult
-from tests.replica.clusters import Cluster, Node
+from tests.replica.apply.failing_commands import fail_on, stopped_at
+from tests.replica.clusters import Cluster
 from tests.replica.journal import Journal
-
-
-def fail_on(node: Node, name: bytes, trouble: BaseException) -> None:
-    """Let the state machine of one node raise an error for one command."""
-
-    def raise_it(command: bytes) -> None:
-        if command == name:
-            raise trouble
-
-    node.state_machine.trouble = raise_it
 
 
 def test_a_command_error_is_a_result_on_every_replica() -> None:
@@ -156,17 +147,6 @@ def stop_all(cluster: Cluster) -> int:
     cluster.wait(asked)
     assert isinstance(asked.error, OutcomeUnknown)
     return stopped_at(cluster)
-
-
-def stopped_at(cluster: Cluster) -> int:
-    """Wait until every node has stopped and knows it of the others. Returns the log index."""
-    nodes = cluster.nodes.values()
-    cluster.world.run_until(
-        lambda: all(node.replica.availability.cluster_halt for node in nodes), what="all stand still"
-    )
-    failures = [node.replica.availability.failure for node in nodes]
-    (index,) = {failure.index for failure in failures if failure is not None}
-    return index
 
 
 def test_a_later_halt_of_the_cluster_does_not_repeat_the_cause(caplog: pytest.LogCaptureFixture) -> None:

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from octopii.errors import ConfigError
 from octopii.sim.filesystem import survive_all
-from tests.replica.apply.test_failures import fail_on, stopped_at
+from tests.replica.apply.failing_commands import fail_on, stopped_at, write
 from tests.replica.clusters import Cluster
 from tests.replica.deploys import take_snapshots
 
@@ -26,17 +26,6 @@ def restart(cluster, *skipped, failing=(b"bad", b"worse"), **settings):
                 raise MemoryError
 
         node.state_machine.trouble = trouble
-
-
-def write(cluster, command):
-    """Return the entry of a command that the checkpoints of all nodes include."""
-    client = cluster.client()
-    cluster.write(client, 1)
-    cluster.wait(asked := client.propose(command))
-    assert asked.error is None
-    index = cluster.leader.applier.last_command_index
-    cluster.world.run(3.0)
-    return index
 
 
 def halt(cluster, command):

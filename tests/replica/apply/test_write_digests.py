@@ -12,7 +12,7 @@ from octopii.replica.integrity.suspects import MAX_READ_BYTES
 from octopii.typed import TypedStateMachine, command
 from octopii.wire.entries import MAX_BASELINES, MAX_COMPARED_FIELDS, MAX_SUSPECT_COMMANDS
 from tests.probe import Probe, call
-from tests.replica.calls.test_activation import WRAPPERS
+from tests.replica.calls.activation import WRAPPERS
 from tests.replica.deploys import deploy, halted, result, running, take_snapshots, warnings
 
 ODD = partial(Probe, local="odd")

@@ -3,7 +3,7 @@
 import pytest
 
 from octopii.wire import entries
-from tests.jobs.test_commands import Raw, Replica
+from tests.jobs.enqueuing import Raw, Replica
 from tests.replica.clusters import Cluster
 from tests.replica.journal import Journal
 

@@ -6,8 +6,8 @@ import pytest
 
 from octopii.errors import ConfigError
 from octopii.replica.archiving import uploader
+from tests.replica.archiving.archived_cluster import SHORT_LOG, Archived, add_generations
 from tests.replica.archiving.archives import attach, catch_up
-from tests.replica.archiving.test_uploads import SHORT_LOG, Archived
 
 SURVEY_SECONDS = 15.0
 
@@ -38,18 +38,6 @@ def original_and_copy(*, has_same_term=True, **settings):
     catch_up(copy.cluster)
     assert (copy.replica.raft.term == original.replica.raft.term) == has_same_term
     return original, copy
-
-
-def add_generations(archived, count):
-    """Write until the archive has further generations, and return the paths of all new files."""
-    before = set(archived.store.files)
-    wanted = len(archived.store.named("snapshot")) + count
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(uploader, "GENERATION_FILES", 2)
-        while len(archived.store.named("snapshot")) < wanted:
-            archived.write()
-    archived.write()
-    return archived.store.files.keys() - before
 
 
 def remove(store, paths):

@@ -4,9 +4,9 @@ import pytest
 
 from octopii import cleanup_commands
 from octopii.replica.archiving import archiver, uploader
-from tests.replica.archiving.test_uploads import Archived
+from tests.replica.archiving.archived_cluster import Archived
 from tests.replica.clusters import KIB
-from tests.replica.disk.test_disk import fill
+from tests.replica.disk.faults import fill
 from tests.replica.journal import Journal
 
 

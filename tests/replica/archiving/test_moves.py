@@ -5,9 +5,8 @@ import re
 import pytest
 
 from octopii.replica.archiving import uploader
-from tests.replica.archiving.test_copies import add_generations
-from tests.replica.archiving.test_uploads import Archived
-from tests.replica.cluster.test_copies import STAGING, restart_as
+from tests.replica.archiving.archived_cluster import Archived, add_generations
+from tests.replica.cluster.member_lists import STAGING, restart_as
 
 
 def move(archived, node_ids):

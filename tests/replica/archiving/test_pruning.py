@@ -5,8 +5,8 @@ import re
 import pytest
 
 from octopii.replica.archiving import archiver, uploader
+from tests.replica.archiving.archived_cluster import Archived
 from tests.replica.archiving.archives import list_spans
-from tests.replica.archiving.test_uploads import Archived
 
 DAY = 86_400.0
 PRUNE_SECONDS = 6.0

@@ -2,8 +2,8 @@
 
 import pytest
 
+from tests.replica.archiving.archived_cluster import Archived
 from tests.replica.archiving.archives import MemoryStore, catch_up
-from tests.replica.archiving.test_uploads import Archived
 
 
 def behind(members, operation="write"):

@@ -5,8 +5,8 @@ import pytest
 from octopii.backup.catalog import Catalog
 from octopii.errors import ConfigError
 from octopii.replica.disk.times import from_milliseconds
+from tests.replica.archiving.archived_cluster import Archived
 from tests.replica.archiving.archives import downloaded
-from tests.replica.archiving.test_uploads import Archived
 
 
 def write_and_note(archived, seconds=0.5):

@@ -5,8 +5,8 @@ import pytest
 from octopii.program import callers
 from octopii.typed.call_marks import REFUSED, checked_head
 from octopii.typed.evolution.numbering import Numbering
-from octopii.wire.entries import CommandBatch, CommandErrorResult
-from octopii.wire.requests import OpenSessionRequest, Propose
+from octopii.wire.entries import CommandErrorResult
+from tests.replica.calls.raw_requests import open_session, propose
 from tests.replica.deploys import deploy, halted, running
 from tests.typed.accounts import OLD, RENUMBERED, closed
 from tests.typed.edits import edited, load
@@ -21,15 +21,6 @@ def started(*programs, cluster_version=3):
     cluster.wait_for_leader()
     cluster.world.run(2.0)
     return cluster
-
-
-def open_session(cluster):
-    return cluster.reply(cluster.leader, OpenSessionRequest(request_id=1, nonce=bytes(16), ttl_ns=0)).session
-
-
-def propose(cluster, node, session, sequence, *commands):
-    batch = CommandBatch(session=session, base_sequence=sequence, acked=1, commands=list(commands))
-    return cluster.reply(node, Propose(1, batch)).results
 
 
 def states(cluster):

@@ -5,19 +5,18 @@ import random
 import msgspec
 import pytest
 
-from octopii import ApplyFailed, CommandError, IdempotencyKeyReused, OctopiiError, Overloaded, ResultNotKept
-from octopii.client.api.calls import result_bytes
+from octopii import ApplyFailed, CommandError, IdempotencyKeyReused, Overloaded, ResultNotKept
 from octopii.errors import NotApplied, VersionNotActive
 from octopii.program.calls import MAX_NORMALIZED_BYTES
 from octopii.sim.filesystem import survive_all
 from octopii.sim.nemesis.rebuilding import create_backup
 from octopii.store.messages import KeyChange, Write, decode_written, encode
 from octopii.typed import TypedStateMachine, command
-from octopii.wire.conditions import Conditions, IdempotencyKey
-from tests.replica.calls.test_activation import restored
-from tests.replica.calls.test_pause import set_pause
+from tests.replica.calls.activation import restored
+from tests.replica.calls.idempotent_calls import begin, once, outcome
 from tests.replica.clusters import Cluster
 from tests.replica.deploys import deploy, halted, result, running, take_snapshots, warnings
+from tests.replica.operator_requests import set_pause
 
 
 class Bank(TypedStateMachine, transactional=True):
@@ -39,30 +38,6 @@ class NewBank(Bank):
 
 PAY = Bank.pay.encode({})
 PUT = encode(Write([KeyChange("key", b"value", ttl=60.0)]))
-
-
-def begin(cluster, key, *commands, at=None, client=None, min_version=1, for_store=False):
-    """Start a call, by default from a new client."""
-    conditions = Conditions(IdempotencyKey(key))
-    return (client or cluster.client(at=at)).start(
-        lambda protocol, deadline: protocol.propose(
-            list(commands), deadline=deadline, min_version=min_version, for_store=for_store, conditions=conditions
-        ),
-        cluster.world.now + 30.0,
-    )
-
-
-def outcome(cluster, call):
-    """Return the result of a call, or its exception."""
-    cluster.wait(call)
-    try:
-        return call.error or result_bytes(call.result[0])
-    except OctopiiError as error:
-        return error
-
-
-def once(cluster, key, *commands, **options):
-    return outcome(cluster, begin(cluster, key, *commands, **options))
 
 
 def test_every_node_returns_the_first_outcome():

@@ -6,13 +6,8 @@ from octopii import ClusterPaused, NotApplied, VersionNotActive
 from octopii.store import messages
 from octopii.wire.requests import CompactRequest, Done, PauseRequest
 from tests.replica.deploys import deploy, result, running, warnings
-from tests.replica.integrity.test_replay import HARMFUL, OLD, WITHDRAW, balances, started
-
-
-def set_pause(cluster, is_paused, **options):
-    asked = cluster.client().request(PauseRequest(request_id=0, is_paused=is_paused, **options), timeout=10.0)
-    cluster.wait(asked)
-    return asked.error or asked.result
+from tests.replica.integrity.banks import HARMFUL, OLD, WITHDRAW, balances, started
+from tests.replica.operator_requests import set_pause
 
 
 def test_callers_wait_through_a_deploy_with_crashes_and_the_store_goes_on():

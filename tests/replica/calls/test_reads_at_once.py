@@ -4,8 +4,8 @@ import pytest
 
 from octopii.replica.integrity import receipts
 from octopii.wire.requests import Consistency, Query
-from tests.replica.calls.test_stale_reads import crashed, replay_one_entry_at_a_time
-from tests.replica.calls.test_witnesses import listed, query
+from tests.replica.calls.slow_replays import crashed, replay_one_entry_at_a_time
+from tests.replica.calls.witnessed_queries import listed, query
 from tests.replica.deploy import rollouts
 from tests.replica.integrity.prices import BUY, LISTED, buy, priced, start, started
 

@@ -3,23 +3,17 @@
 import msgspec
 import pytest
 
-from octopii import ClientLimits, ConnectionSettings, DiskFull, MemoryFull
+from octopii import DiskFull, MemoryFull
 from octopii.jobs.messages import AddWorker, Claim, DeclaredTask, Enqueue
 from octopii.machines import KvStateMachine
 from octopii.replica.calls import shortage
 from octopii.replica.core.usage import MemoryUsage
 from octopii.sim.world.node import BLOCK_BYTES, SEGMENT_BLOCKS
-from octopii.store.messages import FIRST_CLIENT_LEASE, KeyChange, Write, encode
-from tests.replica.clusters import KIB, Cluster
+from octopii.store.messages import FIRST_CLIENT_LEASE, KeyChange, Write
+from tests.replica.calls.shortages import MAX_MEMORY, error_of, new_cluster, warnings
+from tests.replica.clusters import KIB
 from tests.replica.deploys import add_learner, take_snapshots
-from tests.replica.disk.test_disk import fill
-
-MAX_MEMORY = 128 << 20
-
-
-def new_cluster(**settings):
-    """Return three nodes with the default state machine."""
-    return Cluster(1, state_machine=lambda _: KvStateMachine(), max_memory=MAX_MEMORY, **settings)
+from tests.replica.disk.faults import fill
 
 
 def use_memory(cluster, node, part):
@@ -29,24 +23,9 @@ def use_memory(cluster, node, part):
     cluster.world.run(0.4)
 
 
-def error_of(cluster, command, *, at=None):
-    """Send a command from a new client, which stays at the node `at`, and return its error; None if it was applied."""
-    for_store = not isinstance(command, bytes)
-    limits = ClientLimits(connection=ConnectionSettings(follow_leader=at is None))
-    call = cluster.client(at=at, limits=limits).propose(encode(command) if for_store else command, for_store=for_store)
-    cluster.wait(call)
-    assert call.error or isinstance(call.result[0], bytes), call.result
-    return call.error
-
-
 def put(key, value=b"x", **options):
     """Return the command that puts or deletes one key."""
     return Write([KeyChange(key, value, **options)])
-
-
-def warnings(node):
-    """Return the warnings of a node."""
-    return node.replica.status.warnings.find()
 
 
 def test_the_fullest_member_decides_for_all():

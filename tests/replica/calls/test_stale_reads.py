@@ -1,37 +1,13 @@
 """A restarted node answers stale reads from what it knew to be committed, even without a leader."""
 
 import pytest
-from msgspec.structs import replace
 
-from octopii.replica import replica
-from octopii.sim.filesystem import survive_none
-from octopii.wire.entries import CompareDigests
 from octopii.wire.requests import Consistency, Failure, ForceSnapshot, Query
-from tests.replica.apply.test_failures import fail_on
-from tests.replica.apply.test_skipped_entries import write
+from tests.replica.apply.failing_commands import fail_on, write
+from tests.replica.calls.slow_replays import crashed, replay_one_entry_at_a_time
 from tests.replica.clusters import Cluster
 from tests.replica.deploy import rollouts
 from tests.replica.integrity.prices import LISTED, Shop, buy, start, started
-
-
-def crashed(**settings):
-    """Return a cluster that has sold three times, and has then lost its power."""
-    cluster = started(100, 100, 100, **settings)
-    for _ in range(3):
-        buy(cluster)
-    for _ in range(5):  # entries without the user's commands, which no checkpoint follows
-        cluster.world.run(0.5)
-        cluster.leader.enter(lambda: cluster.leader.replica.calls.proposals.propose_system(CompareDigests()))
-    cluster.world.run(2.0)
-    for node in cluster.nodes.values():
-        node.crash(survive_none)
-    return cluster
-
-
-def replay_one_entry_at_a_time(monkeypatch):
-    monkeypatch.setattr("octopii.raft.log.MAX_ENTRIES_PER_READ", 1)
-    create = replica.raft_config
-    monkeypatch.setattr(replica, "raft_config", lambda *a, **k: replace(create(*a, **k), max_applying_bytes=1))
 
 
 def read_stale(cluster, node_id):

@@ -31,8 +31,7 @@ from octopii.wire.subscriptions import (
     Unsubscribe,
     Watch,
 )
-from tests.replica.parts import Parts
-from tests.replica.test_parts import applied
+from tests.replica.parts import Parts, applied
 
 CHANGED = applied(1, results=[BatchResult(1, 0, [b"OK"])])
 """A command was applied."""

@@ -1,6 +1,5 @@
 """Versions of the state machine in mixed clusters: new commands run only when all programs support them."""
 
-import json
 from typing import Any
 
 import pytest
@@ -19,6 +18,7 @@ from octopii.wire.entries import CommandBatch, CommandErrorResult
 from octopii.wire.requests import Consistency, MemberOperation
 from tests.replica.clusters import Cluster, Node
 from tests.replica.journal import Journal, Ledger
+from tests.replica.operator_requests import status_of
 
 
 class Second(Journal):
@@ -31,14 +31,6 @@ class Second(Journal):
         if command.startswith(b"new ") and self.active_version >= 2:
             command = command.removeprefix(b"new ")
         return super().apply(command)
-
-
-def status_of(cluster: Cluster, node: Node) -> dict[str, Any]:
-    """Return the status of a node."""
-    reply = cluster.reply(node, requests.StatusRequest(1))
-    assert isinstance(reply, requests.StatusReply)
-    status: dict[str, Any] = json.loads(reply.body)
-    return status
 
 
 def upgrade(cluster: Cluster, node: Node, state_machine: type[Journal] = Second) -> None:

@@ -2,19 +2,10 @@
 
 import pytest
 
-from octopii.wire.requests import AskTerm, Consistency, Failure, ListWitnesses, QueryReply, WitnessedQuery
+from octopii.wire.requests import AskTerm, Failure, QueryReply
+from tests.replica.calls.witnessed_queries import listed, query
 from tests.replica.deploys import add_learner
-from tests.replica.integrity.prices import LISTED, priced, start, started
-
-
-def listed(cluster, node_id=1):
-    return cluster.reply(cluster.nodes[node_id], ListWitnesses(1))
-
-
-def query(term, witnesses):
-    return WitnessedQuery(
-        request_id=1, consistency=Consistency.LINEARIZABLE, commands=[LISTED], term=term, witnesses=witnesses
-    )
+from tests.replica.integrity.prices import priced, start, started
 
 
 @pytest.mark.parametrize(

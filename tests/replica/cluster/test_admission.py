@@ -3,7 +3,7 @@
 from octopii.sim.world.client import SimulatedClient
 from octopii.sim.world.node import Observer
 from octopii.wire.requests import MemberChange, MemberOperation
-from tests.replica.cluster.test_joining import LONG, A, B, C, D, listed_cluster, settle, switch_off
+from tests.replica.cluster.member_lists import LONG, A, B, C, D, listed_cluster, settle, switch_off
 
 
 def test_a_learner_that_is_in_no_list_does_not_keep_new_nodes_out():

@@ -6,17 +6,8 @@ import pytest
 from octopii.sim.world.client import SimulatedClient
 from octopii.sim.world.node import Observer
 from octopii.wire.handshake import RefusalKind, check_hello, hash_names
-from tests.replica.cluster.test_joining import LONG, A, B, C, D, listed_cluster
+from tests.replica.cluster.member_lists import LONG, STAGING, A, B, C, D, listed_cluster, restart_as
 from tests.replica.clusters import Cluster
-
-STAGING = [f"127.0.0.1:{port}" for port in (8001, 8002, 8003)]
-
-
-def restart_as(node, address, **settings):
-    """Start a node again on its volume, at another address."""
-    node.kill()
-    node.address, node.config = address, node.config.replace(bind_addr=address, **settings)
-    node.start()
 
 
 def test_a_copy_with_a_member_list_does_not_replace_a_member_that_is_down():

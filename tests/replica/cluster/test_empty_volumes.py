@@ -5,7 +5,7 @@ import pytest
 from octopii.replica.cluster.joining import REMEMBER_ELECTIONS
 from octopii.sim.nemesis.cluster import node_config
 from octopii.sim.world.node import Observer
-from tests.replica.cluster.test_joining import LONG, A, B, C, listed_cluster, settle, waits_for
+from tests.replica.cluster.member_lists import LONG, A, B, C, listed_cluster, settle, waits_for
 from tests.replica.clusters import Cluster, Node
 
 FORGETS = 2 * REMEMBER_ELECTIONS * node_config(1, 1).election_timeout

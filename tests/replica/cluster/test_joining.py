@@ -7,47 +7,12 @@ import pytest
 
 from octopii.config import MAX_PEERS
 from octopii.errors import ConfigError
-from octopii.machines import KvStateMachine
 from octopii.replica.apply.members import Member
 from octopii.replica.disk.data_directory import DataDirectory
-from octopii.sim.checks.invariants import Checker
-from octopii.sim.nemesis.plan import create_plan
-from octopii.sim.nemesis.scaling import STRANGER, ListedCluster, member_names
+from octopii.sim.nemesis.scaling import STRANGER, ListedCluster
 from octopii.sim.world.client import SimulatedClient
-from octopii.sim.world.node import World
 from octopii.wire.handshake import hash_names
-
-A, B, C, D, E = member_names(5)
-LONG = 3.0
-"""Seconds in which a node would have created a cluster or joined one."""
-
-
-def listed_cluster(size: int = 3, *, start: bool = True) -> ListedCluster:
-    """Return a cluster with all invariants checked, whose stopped nodes start again by themselves."""
-    checker = Checker((KvStateMachine,))
-    cluster = ListedCluster(World(1, observer=checker), create_plan(1, "scaling", members=size), (KvStateMachine,))
-    checker.cluster = cluster
-    if start:
-        cluster.start()
-        settle(cluster)
-    return cluster
-
-
-def settle(cluster: ListedCluster) -> list[int]:
-    """Wait until the listed nodes are the voters, and return their ids."""
-    cluster.world.run_until(lambda: cluster.is_settled and not cluster.running_tasks, what="the list is in effect")
-    return [cluster.by_name[name].id for name in cluster.names]
-
-
-def waits_for(node) -> str:
-    """Return the warning of a node that is no member."""
-    return node.replica.status.warnings.find().get("waiting", "")
-
-
-def switch_off(cluster: ListedCluster, name: str) -> None:
-    """Keep a node down until it is launched."""
-    cluster.held_back = cluster.by_name[name]
-    cluster.by_name[name].kill()
+from tests.replica.cluster.member_lists import LONG, A, B, C, D, listed_cluster, settle, switch_off, waits_for
 
 
 def test_a_cluster_begins_when_the_last_listed_node_starts():

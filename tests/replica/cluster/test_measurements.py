@@ -7,8 +7,7 @@ from octopii.sim.world.links import LinkConditions
 from octopii.wire.peer_messages import MemberStatus
 from tests.replica.clusters import Cluster, Node
 from tests.replica.parts import Parts
-from tests.replica.slow_clusters import MBIT, slow_cluster
-from tests.replica.test_slow_networks import write_large
+from tests.replica.slow_clusters import MBIT, slow_cluster, write_large
 
 
 def member_fields(node: Node, member: int) -> dict[str, object]:

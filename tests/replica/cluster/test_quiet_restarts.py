@@ -9,9 +9,9 @@ from octopii.sim.filesystem import survive_none
 from octopii.sim.nemesis.rebuilding import create_backup
 from octopii.store.messages import KeyChange, Write, encode
 from tests.jobs.tables import Table
-from tests.replica.calls.test_activation import restored
-from tests.replica.calls.test_idempotency import once
-from tests.replica.cluster.test_wakeups import Holds
+from tests.replica.calls.activation import restored
+from tests.replica.calls.idempotent_calls import once
+from tests.replica.cluster.seat_holds import Holds
 from tests.replica.clusters import Cluster
 from tests.replica.deploys import result, running, take_snapshots
 

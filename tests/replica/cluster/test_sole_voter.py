@@ -6,9 +6,10 @@ from msgspec.structs import replace
 from octopii.sim.filesystem import survive_none
 from octopii.sim.nemesis.cluster import node_config
 from octopii.wire.requests import ChangeMembership, Done, MemberChange, MemberOperation
-from tests.replica.cluster.test_quarantine import disk_of, roll_back, status_of
 from tests.replica.clusters import Cluster, Node
 from tests.replica.deploys import take_snapshots
+from tests.replica.disk.faults import disk_of, roll_back
+from tests.replica.operator_requests import status_of
 
 ELECTION_SECONDS = 5.0
 

@@ -4,8 +4,6 @@ from pathlib import Path
 
 import pytest
 
-from octopii import TypedStateMachine, command
-from octopii.errors import CommandError
 from octopii.machines import RegistryStateMachine, TaskQueueStateMachine
 from octopii.replica.apply.work import WakeupResult, WakeupWork
 from octopii.replica.cluster.maintenance import LeaderMaintenance
@@ -13,38 +11,12 @@ from octopii.replica.snapshot.snapshot_transfer import SnapshotSender
 from octopii.replica.snapshot.snapshotter import Snapshotter
 from octopii.state_machine import StateMachine
 from octopii.wire.entries import CommandErrorResult, Compact, EntryItem
+from tests.replica.cluster.seat_holds import Holds
 from tests.replica.deploys import result, running
 from tests.replica.direct import Direct
-from tests.replica.parts import Parts, write_snapshot
-from tests.replica.test_parts import applied
+from tests.replica.parts import Parts, applied, write_snapshot
 
 TICK = 0.1
-
-
-class Holds(TypedStateMachine):
-    """Seats that are held for a while. It records what it found at each compaction."""
-
-    holds: dict[str, float]
-    compactions: list[float]
-    is_stuck: bool = False
-
-    @command
-    def hold(self, seat: str, seconds: float) -> None:
-        if seat in self.holds:
-            raise CommandError("taken")
-        self.holds[seat] = self.clock.monotonic() + seconds
-
-    @command
-    def get_stuck(self) -> None:
-        self.is_stuck = True
-
-    def next_wakeup(self) -> float | None:
-        return min(self.holds.values(), default=None)
-
-    def compact(self) -> None:
-        self.compactions.append(self.clock.monotonic())
-        if not self.is_stuck:
-            self.holds = {seat: until for seat, until in self.holds.items() if until > self.clock.monotonic()}
 
 
 def start(directory: Path, state_machine: StateMachine) -> Direct:

@@ -3,9 +3,11 @@
 import msgspec
 
 from octopii import CommandError, TypedStateMachine, command, query
+from octopii.replica.integrity.checkpointer import CHECKPOINT_SECONDS
 from octopii.sim.world.node import Release
 from octopii.version import CLUSTER_VERSION
 from octopii.wire.requests import ChangeMembership, Done, MemberChange, MemberOperation
+from tests.replica.clusters import Cluster
 from tests.replica.deploys import outcome, result, running
 
 
@@ -101,3 +103,39 @@ def remove(cluster, node_id):
     """Remove a member."""
     request = ChangeMembership(1, [MemberChange(operation=MemberOperation.REMOVE, node_id=node_id)])
     assert isinstance(cluster.reply(cluster.wait_for_leader(), request), Done)
+
+
+def start_all(cluster, code, **settings):
+    for node_id in cluster.nodes:
+        start(cluster, node_id, code, **settings)
+    cluster.world.run(4.0)
+
+
+def kill_all(cluster):
+    cluster.world.run(2 * CHECKPOINT_SECONDS)
+    for node in cluster.nodes.values():
+        node.kill()
+
+
+def stopped_with_an_unanswered_order(cluster):
+    """Stop all nodes cleanly, the leader last, with an order that only its log has. Return it and the call."""
+    leader = cluster.leader
+    for node in cluster.followers:
+        node.stop()
+    call = cluster.clients[0].propose(Shop.order.encode(5), timeout=60.0)
+    end = leader.replica.raft.last_index
+    cluster.world.run_until(lambda: leader.replica.raft.last_index > end)
+    leader.stop()
+    return leader, call
+
+
+def with_rules(*versions, cluster_version=CLUSTER_VERSION, seed=1, **settings):
+    """Return a new cluster with one order, whose nodes have the code "a" and these versions of its package."""
+    settings = {"rolling_deploys": True, "digest_interval": 0.5} | settings
+    cluster = Cluster(seed, members=len(versions), start=False, **settings)
+    for node, version in zip(cluster.nodes.values(), versions, strict=True):
+        node.cluster_version = cluster_version
+        start(cluster, node.id, "a", rules=version)
+    order(cluster, 50)
+    cluster.settle()
+    return cluster

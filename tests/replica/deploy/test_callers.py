@@ -3,7 +3,7 @@
 from octopii.client.api.routing import Router
 from octopii.typed.classes import describe_classes
 from octopii.version import CLUSTER_VERSION
-from tests.replica.calls.test_caller_types import open_session, propose
+from tests.replica.calls.raw_requests import open_session, propose
 from tests.replica.deploy.rollouts import restart, states
 from tests.replica.deploys import outcome, running
 from tests.typed.orders import NEW, OLD, order_class

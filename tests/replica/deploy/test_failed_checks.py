@@ -2,33 +2,10 @@
 
 from functools import partial
 
-from octopii import StateMachine
 from octopii.version import CLUSTER_VERSION
+from tests.replica.deploy.marks import Marks
 from tests.replica.deploy.rollouts import PROGRAMS, active, order, restart, start, started, states
 from tests.replica.deploys import add_learner, halted, outcome, result, running, take_snapshots
-
-
-class Marks(StateMachine):
-    """A state machine on bytes, so that no hashes of fields show a difference."""
-
-    def __init__(self, mark=b"a"):
-        self.mark, self.text = mark, b""
-
-    def apply(self, command):
-        if command == b"poison" and self.mark == b"a":
-            raise MemoryError
-        self.text += self.mark + command
-        return self.text
-
-    def query(self, command):
-        return self.text
-
-    def snapshot(self):
-        return self.text
-
-    def restore(self, data):
-        self.text = bytes(data)
-
 
 FIXED = partial(Marks, b"b")
 

@@ -2,7 +2,6 @@
 
 import pytest
 
-from octopii.replica.integrity.checkpointer import CHECKPOINT_SECONDS
 from octopii.wire.requests import (
     ChangeMembership,
     Consistency,
@@ -16,38 +15,17 @@ from tests.replica.deploy.rollouts import (
     PROGRAMS,
     Shop,
     active,
+    kill_all,
     listed,
     order,
     restart,
     start,
+    start_all,
     started,
     states,
+    stopped_with_an_unanswered_order,
 )
 from tests.replica.deploys import halted, warnings
-
-
-def start_all(cluster, code, **settings):
-    for node_id in cluster.nodes:
-        start(cluster, node_id, code, **settings)
-    cluster.world.run(4.0)
-
-
-def kill_all(cluster):
-    cluster.world.run(2 * CHECKPOINT_SECONDS)
-    for node in cluster.nodes.values():
-        node.kill()
-
-
-def stopped_with_an_unanswered_order(cluster):
-    """Stop all nodes cleanly, the leader last, with an order that only its log has. Return it and the call."""
-    leader = cluster.leader
-    for node in cluster.followers:
-        node.stop()
-    call = cluster.clients[0].propose(Shop.order.encode(5), timeout=60.0)
-    end = leader.replica.raft.last_index
-    cluster.world.run_until(lambda: leader.replica.raft.last_index > end)
-    leader.stop()
-    return leader, call
 
 
 def test_nodes_that_have_stopped_earlier_get_the_snapshot_of_the_last():

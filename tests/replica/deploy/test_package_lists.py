@@ -8,8 +8,7 @@ from msgspec.structs import replace
 from octopii.backup.catalog import Catalog
 from octopii.program import Program
 from tests.replica.archiving.archives import attach, catch_up, downloaded
-from tests.replica.deploy.rollouts import Shop, is_ready, listed, order, restart, roll, start, started
-from tests.replica.deploy.test_packages import with_rules
+from tests.replica.deploy.rollouts import Shop, is_ready, listed, order, restart, roll, start, started, with_rules
 from tests.replica.deploys import warnings
 
 

@@ -3,7 +3,6 @@
 import pytest
 
 from octopii.version import CLUSTER_VERSION, PACKAGES_VERSION
-from tests.replica.clusters import Cluster
 from tests.replica.deploy.rollouts import (
     PROGRAMS,
     Shop,
@@ -15,23 +14,12 @@ from tests.replica.deploy.rollouts import (
     start,
     started,
     states,
+    with_rules,
 )
 from tests.replica.deploys import halted, outcome, warnings
 
 STRICTER = PROGRAMS["b"]
 """What the same code does with version 2 of its rules."""
-
-
-def with_rules(*versions, cluster_version=CLUSTER_VERSION, seed=1, **settings):
-    """Return a new cluster with one order, whose nodes have the code "a" and these versions of its package."""
-    settings = {"rolling_deploys": True, "digest_interval": 0.5} | settings
-    cluster = Cluster(seed, members=len(versions), start=False, **settings)
-    for node, version in zip(cluster.nodes.values(), versions, strict=True):
-        node.cluster_version = cluster_version
-        start(cluster, node.id, "a", rules=version)
-    order(cluster, 50)
-    cluster.settle()
-    return cluster
 
 
 def upgrade(cluster, node_id, version):

@@ -6,8 +6,7 @@ import pytest
 
 from octopii import migrates
 from octopii.version import CLUSTER_VERSION, PACKAGES_VERSION
-from tests.replica.deploy.rollouts import Shop, listed, shop, start
-from tests.replica.deploy.test_packages import with_rules
+from tests.replica.deploy.rollouts import Shop, listed, shop, start, with_rules
 from tests.replica.deploys import halted
 
 

@@ -4,8 +4,18 @@ from octopii.machines import IncrementalStateMachine, KvStateMachine
 from octopii.replica.deploy.switch import HOLD_SECONDS
 from octopii.version import CLUSTER_VERSION
 from octopii.wire.requests import ChangeMembership, Done, MemberChange, MemberOperation
-from tests.replica.deploy.rollouts import Shop, active, listed, order, restart, start, started
-from tests.replica.deploy.test_no_active_voter import kill_all, start_all, stopped_with_an_unanswered_order
+from tests.replica.deploy.rollouts import (
+    Shop,
+    active,
+    kill_all,
+    listed,
+    order,
+    restart,
+    start,
+    start_all,
+    started,
+    stopped_with_an_unanswered_order,
+)
 from tests.replica.deploys import outcome, result, running, take_snapshots, warnings
 
 

@@ -6,15 +6,7 @@ from octopii.sim.filesystem import survive_none
 from octopii.wire.entries import CommandBatch
 from octopii.wire.requests import Done, ForceSnapshot, Propose
 from tests.replica.clusters import KIB, Cluster, Node
-
-
-def fill(node: Node, left: int = 0) -> None:
-    """Leave only this many bytes free on a node's volume."""
-    node.vfs.faults.capacity = None
-    used = sum(
-        len(node.vfs.contents(f"/node-{node.id}/{name}")) for name in node.vfs.list_directory(f"/node-{node.id}")
-    )
-    node.vfs.faults.capacity = used + left
+from tests.replica.disk.faults import fill
 
 
 def test_a_leader_whose_disk_is_nearly_full_hands_over() -> None:

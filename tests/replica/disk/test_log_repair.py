@@ -14,17 +14,7 @@ from octopii.walrus.inspect import ReadOnlyLog
 from octopii.wire.requests import ForceSnapshot
 from tests.corruption import KINDS, choose_place
 from tests.replica.clusters import Cluster, Node
-
-
-def corrupt(node: Node, index: int, *, copy: Node | None = None) -> None:
-    """Flip a bit of one entry on the disk of a node. If that is running, it may not read the entry: `copy` does."""
-    (entry,) = (copy or node).replica.store.entries(index, index + 1, 0)
-    for path in [f"/node-{node.id}/{name}" for name in node.vfs.list_directory(f"/node-{node.id}")]:
-        position = node.vfs.contents(path).rfind(entry.data)
-        if position >= 0:
-            node.vfs.flip(path, position + len(entry.data) // 2, 4)
-            return
-    raise AssertionError(f"entry {index} is not on the disk of node {node.id}")
+from tests.replica.disk.faults import corrupt
 
 
 @pytest.mark.parametrize("graceful", [True, False])

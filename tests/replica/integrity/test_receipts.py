@@ -15,7 +15,7 @@ from octopii.wire import requests
 from octopii.wire.entries import Compact, CompareDigests, Receipt
 from octopii.wire.requests import Consistency
 from tests.probe import Probe, call
-from tests.replica.deploy.test_failed_checks import Marks
+from tests.replica.deploy.marks import Marks
 from tests.replica.deploys import halted, result, running
 from tests.replica.integrity.prices import (
     BUY,

@@ -12,8 +12,8 @@ from octopii.wire.entries import AwaitVerdict, CompareDigests, LeaderVerdict, de
 from tests.probe import Probe, call
 from tests.replica.clusters import Cluster
 from tests.replica.deploys import deploy, halted, result, running, take_snapshots, warnings
-from tests.replica.integrity.test_divergence import Digested
-from tests.replica.integrity.test_replay import HARMFUL, HARMLESS, OLD, WITHDRAW, balances
+from tests.replica.integrity.banks import HARMFUL, HARMLESS, OLD, WITHDRAW, balances
+from tests.replica.journal import Digested
 
 STRICT = HARMFUL["check"]
 ODD = partial(Probe, local="odd")

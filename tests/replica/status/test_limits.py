@@ -15,8 +15,8 @@ from octopii.replica.status.limits import LIMITS, Limits
 from octopii.store import store
 from octopii.store.messages import FIRST_CLIENT_LEASE, EndLeases, KeyChange, NewLease, Write
 from octopii.wire.conditions import error_from_condition, keys_full
-from tests.replica.calls.test_idempotency import begin, outcome
-from tests.replica.calls.test_shortage import error_of, new_cluster, warnings
+from tests.replica.calls.idempotent_calls import begin, outcome
+from tests.replica.calls.shortages import error_of, new_cluster, warnings
 
 PAGE = (Path(__file__).parents[3] / "docs" / "capacity.md").read_text(encoding="utf-8")
 

@@ -19,7 +19,7 @@ from octopii.sim import (
 )
 from octopii.sim.checks.models import IMPOSSIBLE, REJECTED
 from octopii.state_machine import StateMachine
-from tests.sim.checks.test_linearizability import KINDS, counter_request, kv_request, queue_request
+from tests.sim.checks.random_requests import KINDS, counter_request, kv_request, queue_request
 from tests.sim.histories import live, operation, result_of
 
 ODD: dict[str, list[bytes]] = {
