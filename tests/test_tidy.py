@@ -52,6 +52,17 @@ PLANTED = [
     # exports
     ("exports", PACKAGE, "def connect() -> None:\n    pass\n"),
     ("exports", PACKAGE, "LIMIT = 1\n__all__ = []\n"),
+    # imports of test files
+    ("imports", "tests/node/test_a.py", "import tests.cli.test_b\n"),
+    ("imports", "tests/node/test_a.py", "import os, tests.test_b as b\n"),
+    ("imports", "tests/node/test_a.py", "from tests.cli import processes, test_b\n"),
+    ("imports", "tests/node/test_a.py", "from tests.cli.test_b import x\n"),
+    ("imports", "tests/node/test_a.py", "from . import test_b\n"),
+    ("imports", "tests/node/test_a.py", "from .test_b import x\n"),
+    ("imports", "tests/node/test_a.py", "from ..cli.test_b import x\n"),
+    ("imports", "tests/node/test_a.py", "def f():\n    from tests import test_b\n"),
+    ("imports", "tests/node/cluster.py", "from tests.node.test_a import x\n"),
+    ("imports", "bench/receipts.py", "from tests.node.test_a import x\n"),
 ]
 
 
@@ -71,6 +82,8 @@ ALLOWED = [
     ("src/octopii/raft/step.py", long_function(tidy.MAX_FUNCTION_LINES)),
     ("src/octopii/client/api/locks.py", "import asyncio\n"),
     (PACKAGE, "LIMIT = 1\n_private = 2\n__all__ = ['LIMIT']\n"),
+    ("tests/node/test_a.py", "from tests.mutants.replica import tests_of\nfrom . import cluster\n"),
+    ("tests/node/test_a.py", "from aiohttp import test_utils\n"),
 ]
 
 
