@@ -57,10 +57,11 @@ PYTHONS ?= $(FOUND_PYTHONS)
 # What may differ between versions of Python: annotations, syntax trees, frames, bytecode, the internals of asyncio,
 # and the order of everything.
 PORTABLE := tests/typed tests/test_state_machine.py tests/machine_api/test_snapshot_format.py tests/test_docs.py \
-	tests/walrus/test_interruptions.py tests/node/test_elections.py tests/jobs/test_workers.py tests/jobs/test_attempts.py \
-	tests/cli/sql/test_dumps.py tests/node/test_interrupter.py tests/node/test_lock_mistakes.py \
-	tests/node/test_left_threads.py tests/program tests/test_interpreter.py \
-	tests/client/test_first_use_at_exit.py tests/test_counts.py tests/node/test_stop_snapshot.py::test_the_interpreter_ends
+	tests/walrus/test_interruptions.py tests/client/api/test_elections.py tests/worker/test_workers.py \
+	tests/worker/test_attempts.py tests/cli/sql/test_dumps.py tests/node/test_interrupter.py \
+	tests/client/api/test_lock_mistakes.py tests/client/api/test_left_threads.py tests/program \
+	tests/test_interpreter.py tests/client/test_first_use_at_exit.py tests/test_counts.py \
+	tests/node/test_stop_snapshot.py::test_the_interpreter_ends
 # Large cases in these files. They do not depend on the version, and `make integration` runs them once.
 NOT_PORTABLE := tests/cli/sql/test_dumps.py::test_a_database_above_the_size_of_a_command \
 	tests/test_docs.py::test_the_story_in_the_page_on_simulation_is_such_as_its_program_tells

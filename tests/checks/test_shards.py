@@ -112,7 +112,13 @@ def test_files_with_whole_deployments_or_other_programs_have_a_shard():
 
 
 @pytest.mark.parametrize(
-    "file", ["node/test_locks.py", "node/test_watch.py", "sql/test_failover.py", "releases/test_data.py"]
+    "file",
+    [
+        "client/api/test_locks.py",
+        "client/api/test_watches_and_mirrors.py",
+        "sql/test_failover.py",
+        "releases/test_data.py",
+    ],
 )
 def test_gate_has_the_main_guarantees(file):
     """These are locks, watches, SQL during a failover, and the data of all releases."""

@@ -15,6 +15,20 @@ from pathlib import Path
 
 from tests.releases.commits import LAST_RELEASE, ROOT, MissingHistory, unpack_without_source
 
+PATHS_OF_1_4 = (
+    "tests/node/test_closing.py",
+    "tests/node/test_default_ttl.py",
+    "tests/node/test_elections.py",
+    "tests/node/test_fences.py",
+    "tests/node/test_kv.py",
+    "tests/node/test_leases.py",
+    "tests/node/test_left_threads.py",
+    "tests/node/test_lock*.py",
+    "tests/node/test_registration.py",
+    "tests/node/test_watch.py",
+)
+"""Later releases have these files in tests/client/api. Release 1.4 also has the tests of workers in tests/jobs."""
+
 SELECTION = (
     # SQL and Django
     "tests/sql/test_*.py",
@@ -36,26 +50,21 @@ SELECTION = (
     "tests/node/test_arguments.py",
     "tests/node/test_caller_*.py",
     "tests/node/test_calls.py",
-    "tests/node/test_closing.py",
-    "tests/node/test_default_ttl.py",
-    "tests/node/test_elections.py",
     "tests/node/test_environment.py",
-    "tests/node/test_fences.py",
     "tests/node/test_fork.py",
     "tests/node/test_idempotency.py",
-    "tests/node/test_kv.py",
-    "tests/node/test_leases.py",
-    "tests/node/test_left_threads.py",
-    "tests/node/test_lock*.py",
     "tests/node/test_observe.py",
     "tests/node/test_own_mistakes.py",
-    "tests/node/test_registration.py",
     "tests/node/test_typed_calls.py",
     "tests/node/test_unreachable.py",
-    "tests/node/test_watch.py",
+    # Files whose folder depends on the release
+    *(PATHS_OF_1_4 if LAST_RELEASE == "1.4" else ("tests/worker/test_*.py",)),
 )
 
-OPTIONS = ("-n", "3", "--dist=worksteal", "-m", "not heavy", "--randomly-seed=1", "--timeout=900")
+LEFT_OUT = ("--deselect=tests/client/api/test_many_waiters.py", "--deselect=tests/client/api/test_paused_holders.py")
+"""These tests count internal calls, or pause whole processes."""
+
+OPTIONS = ("-n", "3", "--dist=worksteal", "-m", "not heavy", "--randomly-seed=1", "--timeout=900", *LEFT_OUT)
 """The arguments of the command come later, and so override these options."""
 
 PLUGIN = Path(__file__).with_name("accepted_failures.py")

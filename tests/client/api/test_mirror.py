@@ -1,4 +1,4 @@
-"""A mirror's thread, its races, and its age. `tests/node/test_watch.py` has what users see of mirrors."""
+"""A mirror's thread, its races, and its age. `test_watches_and_mirrors.py` has what users see of mirrors."""
 
 import threading
 from collections.abc import Callable

@@ -13,7 +13,7 @@ import pytest
 
 from octopii.machines import CounterStateMachine
 from octopii.testing.cluster import LocalCluster
-from tests.node import lock_holder
+from tests.client.api import lock_holder
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.integration
@@ -36,7 +36,14 @@ def test_no_write_with_an_older_token_gets_in(
     cluster = octopii_cluster(CounterStateMachine, election_timeout=0.2, heartbeat_interval=0.04)
     path = str(tmp_path / "report.db")
     lock_holder.create(path)
-    command = [sys.executable, "-m", "tests.node.lock_holder", ",".join(cluster.addresses.values()), path, str(TTL)]
+    command = [
+        sys.executable,
+        "-m",
+        "tests.client.api.lock_holder",
+        ",".join(cluster.addresses.values()),
+        path,
+        str(TTL),
+    ]
     processes = [subprocess.Popen(command) for _ in range(holders)]
     database = sqlite3.connect(path, isolation_level=None, timeout=60.0)
     try:

@@ -1,4 +1,4 @@
-"""A program that writes to a database under a lock: `python -m tests.node.lock_holder ADDRESSES DATABASE TTL`.
+"""A program that writes to a database under a lock: `python -m tests.client.api.lock_holder ADDRESSES DATABASE TTL`.
 
 The database refuses tokens that are older than the newest one, and records every write and refusal. If the file
 DATABASE.stop exists, the holder deletes it and stops itself between two writes, as by SIGSTOP. It writes on before its
