@@ -6,7 +6,7 @@ import shutil
 import tempfile
 import weakref
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cache, cached_property
 
 import msgspec
 
@@ -28,6 +28,7 @@ class Tally:
     seen: str = ""
 
 
+@cache  # a node hashes the source of each class that it has not seen
 def typed(mark, version=1):
     """Return a class that writes its mark, enqueues jobs, rejects some orders, and has an untracked write."""
 
@@ -56,6 +57,7 @@ def typed(mark, version=1):
     return Orders
 
 
+@cache
 def on_bytes(mark):
     """Return a class that takes the same calls without being typed."""
 
@@ -80,6 +82,7 @@ def on_bytes(mark):
     return Orders
 
 
+@cache
 def program(orders, price=abs):
     """Return the factory of a composite whose statements can call `price`."""
 

@@ -1,5 +1,7 @@
 """Simulated clusters with `rolling_deploys`, and programs whose commands have different effects."""
 
+from functools import cache
+
 import msgspec
 
 from octopii import CommandError, TypedStateMachine, command, query
@@ -11,6 +13,7 @@ from tests.replica.clusters import Cluster
 from tests.replica.deploys import outcome, result, running
 
 
+@cache  # a node hashes the source of each class that it has not seen
 def shop(mark, limit=100):
     """Return a release that writes its mark into each order."""
 
@@ -91,7 +94,9 @@ def roll(cluster, code, machine=None, **options):
 
 def states(cluster):
     """Return the state of each running node in the deploy."""
-    return [node.replica.status.report()["deploy"]["state"] for node in cluster.nodes.values() if node.up]
+    # Waits call this after every event, so it builds only this part of the status.
+    groups = [node.replica.deploy for node in cluster.nodes.values() if node.up]
+    return [group.progress.report(group.reports)["state"] for group in groups]
 
 
 def active(cluster):
