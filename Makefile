@@ -2,7 +2,7 @@
 # CONTRIBUTING.md says which commands need more.
 #
 #   make demo          watch it work
-#   make test          the test suite, about 3 minutes on two fast cores, and twice as long on slow ones
+#   make test          the test suite without its slow tests, under 4 minutes on two slow cores
 #   make test-quick    the parts below the node, about a minute
 #   make test-all      the test suite on every Python from 3.11 to 3.15 that is there
 #   make test-newest   the test suite with the newest version of every dependency
@@ -159,9 +159,12 @@ $(VENV)/.ready-release: $(VENV)/.ready
 demo: $(VENV)/.ready
 	@$(BIN)/octopii demo $(ARGS)
 
-# More workers than processors, because tests with real nodes wait much.
-run_suite := -m pytest -n 4 --dist worksteal -m 'not heavy and not integration' $(seed_option) \
-	--deselect tests/test_tidy.py::test_the_tree_is_tidy
+# The tests of `make test`. With other Pythons and the newest packages, the slow ones run too.
+WITH_SLOW := not heavy and not integration
+MARKS     := $(WITH_SLOW) and not slow
+# More workers than processors, because tests with real nodes wait much. Each worker collects all files that it may need.
+run_suite := -m pytest -n 3 --dist worksteal -m '$(MARKS)' $(seed_option) \
+	--ignore=tests/integration --deselect tests/test_tidy.py::test_the_tree_is_tidy
 
 test: $(VENV)/.ready
 	$(BIN)/python $(run_suite) $(ARGS)
@@ -176,7 +179,8 @@ test-all:
 	@set -e; for python in $(PYTHONS); do \
 		version=$$("$$python" -c 'import sys; print("python%d.%d" % sys.version_info[:2])'); \
 		echo "== $$version: $$python"; \
-		$(MAKE) --no-print-directory test VENV=.venv/$$version PYTHON="$$python" PIP_OPTIONS=--no-compile; \
+		$(MAKE) --no-print-directory test VENV=.venv/$$version PYTHON="$$python" PIP_OPTIONS=--no-compile \
+			MARKS='$(WITH_SLOW)'; \
 	done
 
 # This and `make test-floors` include the tests marked `integration`: `make integration` has only one environment.
@@ -242,7 +246,7 @@ test-newest:
 	"$(PYTHON)" -m venv --clear $(NEWEST)
 	$(NEWEST)/bin/python -m pip install --quiet --disable-pip-version-check --only-binary :all: -e '.[dev,django,http,sql]'
 	$(NEWEST)/bin/python -m pip list --disable-pip-version-check --format freeze
-	$(NEWEST)/bin/python $(run_suite) $(ARGS)
+	$(NEWEST)/bin/python $(run_suite) -m '$(WITH_SLOW)' $(ARGS)
 	$(if $(ARGS),,$(NEWEST)/bin/python $(run_suite) -m 'integration and not heavy' $(SLOW_DEPENDENT))
 
 check: $(VENV)/.ready
@@ -256,10 +260,11 @@ check: $(VENV)/.ready
 programs: $(VENV)/.ready
 	$(BIN)/python -m tests.integration.software $(PROGRAMS)
 
-# Most of these tests wait. Those with the same `xdist_group` run one after another, on one worker.
+# Most integration tests wait, and the slow tests use the processors meanwhile.
+# Those with the same `xdist_group` run one after another, on one worker.
 integration: $(VENV)/.ready-integration programs
-	$(BIN)/python -m pytest -n 3 --dist loadgroup -m 'integration and not heavy' $(seed_option) \
-		--timeout=$(if $(filter gate,$(PART)),240,900) $(checks_options) $(ARGS)
+	$(BIN)/python -m pytest --dist loadgroup -m '(integration or slow) and not heavy' $(seed_option) \
+		$(if $(filter gate,$(PART)),-n 4 --timeout=240,-n 3 --timeout=900) $(checks_options) $(ARGS)
 
 format: $(VENV)/.ready
 	$(BIN)/ruff format .

@@ -124,6 +124,23 @@ def pytest_collection() -> Generator[None, object, object]:
 
 
 @pytest.hookimpl(wrapper=True)
+def pytest_pycollect_makeitem() -> Generator[None, Any, Any]:
+    """Apply `slow_variants` to the cases of a test function."""
+    cases = yield
+    if isinstance(cases, list):
+        mark_slow_variants(cases)
+    return cases
+
+
+def mark_slow_variants(cases: list[pytest.Item]) -> None:
+    """Mark as `slow` all but the first of the cases that `make test` would run."""
+    variants = [case for case in cases if case.get_closest_marker("slow_variants")]
+    unmarked = [case for case in variants if not any(map(case.get_closest_marker, ("slow", "integration", "heavy")))]
+    for case in unmarked[1:]:
+        case.add_marker("slow")
+
+
+@pytest.hookimpl(wrapper=True)
 def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, Any, Any]:
     """Let each worker import the test files in another order, so that a fresh clone compiles each file only once.
 

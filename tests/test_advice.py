@@ -87,6 +87,7 @@ def mistakes(path: str, text: str) -> Iterator[str]:
                 yield f"{option} without {name}"
 
 
+@pytest.mark.slow
 def test_what_messages_name_exists() -> None:
     """A message of a node that names an option of `serve` also names its form in Python, or else the command."""
     paths = [each.relative_to(SOURCE).as_posix() for each in sorted(SOURCE.rglob("*.py"))]
@@ -120,6 +121,7 @@ def test_a_planted_mistake_is_found(path: str, text: str, mistake: str) -> None:
     assert list(mistakes(path, message)) == [mistake]
 
 
+@pytest.mark.slow
 def test_an_embedded_node_follows_the_advice_of_its_halt(tmp_path):
     """The message spells out the argument, which is not a field of `Config`."""
 

@@ -175,6 +175,7 @@ def test_a_block_without_a_test_is_noticed(text: str) -> None:
     assert not is_covered(block)
 
 
+@pytest.mark.slow
 def test_the_tables_name_what_exists() -> None:
     """Each row of `TESTED_BY` has exactly one block and a test, and each row of `NOT_RUN` has a command."""
     tests = "".join(path.read_text(encoding="utf-8") for path in ROOT.glob("tests/**/test_*.py"))

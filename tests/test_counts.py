@@ -55,6 +55,7 @@ def measured() -> dict[str, Measured]:
         return measure_all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("row", LIMITS)
 def test_a_command_costs_no_more_than_its_limits(row: str, measured: dict[str, Measured]) -> None:
     """No row makes more Python calls, system calls or wake-ups, or writes or allocates more, than the table allows."""

@@ -122,6 +122,7 @@ def test_a_blocking_declaration_has_the_signature_of_its_implementation(call: st
     assert ast.unparse(declared.returns) == re.sub(r"Async(Generator.*)]", r"\1, None]", ast.unparse(twin.returns))
 
 
+@pytest.mark.slow
 def test_examples_of_bytes_and_keys_run(tmp_path) -> None:
     """They work on the default state machine."""
     with LocalCluster(directory=tmp_path, nodes=1) as cluster:
@@ -129,6 +130,7 @@ def test_examples_of_bytes_and_keys_run(tmp_path) -> None:
             run_with_client(call, cluster.addresses[1])
 
 
+@pytest.mark.slow
 def test_examples_of_typed_calls_locks_and_jobs_run(tmp_path, program) -> None:
     """They work with the class and the task from the examples of the decorators."""
     with LocalCluster(program["Inventory"], directory=tmp_path, nodes=1) as cluster:

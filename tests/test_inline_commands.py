@@ -47,6 +47,7 @@ def problems(text: str) -> Iterator[str]:
                 yield f"{typed}: goes to {cluster}, but the page's nodes are at {', '.join(sorted(started))}"
 
 
+@pytest.mark.slow
 def test_the_inline_commands_of_all_pages_can_be_typed() -> None:
     """Their subcommands and options exist, and their addresses are those of the page's nodes."""
     texts = {str(page.relative_to(ROOT)): page.read_text(encoding="utf-8") for page in DOCUMENTS}

@@ -61,6 +61,7 @@ def internal_attributes(text):
     return {word for word in words if isinstance(word, str) and INTERNAL_ATTRIBUTE.fullmatch(word)}
 
 
+@pytest.mark.slow
 def test_no_other_module_uses_internal_attributes():
     """Ruff keeps functions such as `sys._getframe` in the module, but it cannot see attributes such as `f_locals`."""
     assert internal_attributes("frame.f_locals, getattr(task, '_fut_waiter')  # f_back") == {"f_locals", "_fut_waiter"}

@@ -1,10 +1,13 @@
 """`LocalCluster`, on which users' tests run."""
 
+import pytest
+
 from octopii.machines import KvStateMachine
 from octopii.replica.cluster.bootstrap import ClusterBootstrap
 from octopii.testing.cluster import LocalCluster
 
 
+@pytest.mark.slow
 def test_a_started_cluster_has_all_its_voters(octopii_cluster, monkeypatch):
     """Until then, the loss of the first node would be that of the only voter."""
     add, ticks = ClusterBootstrap._add_initial_members, []

@@ -2,6 +2,8 @@
 
 import re
 
+import pytest
+
 from octopii import Config
 from tests.reference import PAGE, commands, page
 
@@ -31,6 +33,7 @@ def test_a_page_that_a_setting_cites_is_a_link() -> None:
     assert "docs/" not in PAGE.read_text(encoding="utf-8")
 
 
+@pytest.mark.slow
 def test_the_site_gets_the_help_of_commands_and_subcommands() -> None:
     """Each has a heading, and the shared options stand only once."""
     text = commands()

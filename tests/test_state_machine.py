@@ -153,6 +153,7 @@ def test_random_numbers_are_fixed_by_the_format() -> None:
 FIRST_NUMBER = 0.8870010412929751
 
 
+@pytest.mark.slow
 def test_random_numbers_do_not_depend_on_the_hash_seed() -> None:
     """Processes with different hash seeds draw the same numbers."""
     program = (

@@ -81,6 +81,7 @@ CAUSES: dict[type[StateMachine], Cause] = {
 ONE_OF_EACH = (WallClock, HashOrder, ProcessNumber, Dice, SharedList, Forgetful, LeakyView, WritingQuery)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("state_machine", sample(CAUSES, *ONE_OF_EACH[:2], integration=ONE_OF_EACH[2:]))
 def test_the_cause_of_each_fault_is_named(state_machine: type[StateMachine]) -> None:
     """Every faulty state machine fails, and the error names the likely cause and how to fix it."""
@@ -332,6 +333,7 @@ class Warehouse(TypedStateMachine):
         return self.seen.get(sku, 0)
 
 
+@pytest.mark.slow
 @given(commands=command_sequences(Warehouse))
 def test_random_commands_fit_their_parameters(commands: list[bytes]) -> None:
     """The state machine accepts every generated command, because types and constraints are respected."""
@@ -340,6 +342,7 @@ def test_random_commands_fit_their_parameters(commands: list[bytes]) -> None:
         state_machine.apply(each)
 
 
+@pytest.mark.slow
 @given(commands=command_sequences(Warehouse, values={"sku": st.just("bolt"), "arrange.order": st.just([1])}))
 def test_values_can_be_narrowed_down(commands: list[bytes]) -> None:
     """Values can be given for all commands with a parameter of that name, or for one command."""
@@ -370,6 +373,7 @@ def test_random_records_leave_out_the_fields_that_they_derive() -> None:
     assert find(command_sequences(Desk), bool, settings=settings(phases=[Phase.generate]))
 
 
+@pytest.mark.slow
 def test_random_commands_meet() -> None:
     """In a few hundred sequences, at least one uses the same key twice."""
     first = settings(max_examples=500, phases=[Phase.generate])  # not the shortest, which takes long to find

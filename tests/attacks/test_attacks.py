@@ -28,6 +28,7 @@ CALM_SECONDS = 5.0
 CROWD_SECONDS = 180.0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "attack", sample(ATTACKS, "silent_connections", integration=["unfinished_frames", "unread_results", "sessions"])
 )

@@ -156,6 +156,7 @@ class Reminders(TypedStateMachine, transactional=True):
         return "enqueued"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("option", ["delay", "expires"])
 def test_a_command_takes_words_only_from_cluster_version_4(option: str) -> None:
     """Before that, it gets the very error of release 1.2, whose members and log entries have to agree with it."""

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from octopii import CallTimeout
-from tests.checks.shards import TABLES, find_part, slice_names
+from tests.checks.shards import TABLES, find_part, is_only_slow, slice_names
 from tests.checks.steps import OUTCOMES_FILE, REPEAT_FILE, Outcomes
 from tests.waiting import SlowStart
 
@@ -37,7 +37,7 @@ def pytest_collection_modifyitems(config, items):
     """Keep the tests of the part, or only the test that is to be repeated."""
     part = config.option.part
     if part:
-        items[:] = [item for item in items if find_part(TABLE_OF_PART[part], _node_id(item)) == part]
+        items[:] = [item for item in items if find_part(TABLE_OF_PART[part], _node_id(item), _markers(item)) == part]
     if config.option.reports and (config.option.reports / REPEAT_FILE).exists():
         repeated = (config.option.reports / REPEAT_FILE).read_text()
         items[:] = [item for item in items if _node_id(item) == repeated]
@@ -47,7 +47,8 @@ def pytest_collection_modifyitems(config, items):
 def pytest_runtest_makereport(item, call):
     """Mark the report of a timeout. Only a worker has the exception, but the attribute travels with the report."""
     report = yield
-    if call.excinfo is not None and _is_only_timeout(call.excinfo.value):
+    # A test that is only slow has to pass at once, like those of `make test`.
+    if call.excinfo is not None and _is_only_timeout(call.excinfo.value) and not is_only_slow(_markers(item)):
         report.timed_out_test = _node_id(item)
     return report
 
@@ -97,6 +98,10 @@ def _is_only_timeout(error):
         if not isinstance(error, (*TIMEOUTS, TimeoutError, asyncio.CancelledError)):
             return False
     return True
+
+
+def _markers(item):
+    return {mark.name for mark in item.iter_markers()}
 
 
 def _node_id(item):

@@ -50,7 +50,7 @@ def marked(expression):
 
 @functools.cache
 def find_cached_part(target, test):
-    return find_part(TABLES[target], test)
+    return find_part(TABLES[target], test, markers_by_test()[test])
 
 
 @functools.cache
@@ -61,6 +61,8 @@ def selected_by(command):
     printed = subprocess.check_output(dry_run, cwd=ROOT, text=True).replace("\\\n", "")
     (options,) = re.findall(r" -m pytest (.*)", printed)
     tests = marked(re.search(r"-m '(.*?)'", options)[1]) - set(re.findall(r"--deselect (\S+)", options))
+    ignored = tuple(f"{folder}/" for folder in re.findall(r"--ignore=(\S+)", options))
+    tests = {test for test in tests if not test.startswith(ignored)}
     part = re.search(r"--part=(\S+)", options)
     return {test for test in tests if part is None or find_cached_part(target, test) == part[1]}
 
@@ -85,9 +87,46 @@ def test_each_test_belongs_to_the_gate_or_to_a_shard():
 def test_each_entry_of_a_table_names_tests_that_exist(target):
     """Otherwise a renamed test would silently move into the gate, or out of it."""
     tests = set().union(*map(selected_by, find_commands(target)))
+    if target == "integration":
+        tests &= marked("integration")  # the table does not decide about tests that are only slow
     entries = [entry for part in TABLES[target].values() for entry in part.entries]
     assert len(entries) == len(set(entries))
     assert [entry for entry in entries if not any(matches(entry, test) for test in tests)] == []
+
+
+@pytest.mark.integration
+@with_all_tests
+def test_gate_has_each_slow_test():
+    """That includes those in a folder whose integration tests have a shard."""
+    slow = marked("slow and not integration and not heavy")
+    assert any(find_part(INTEGRATION, test) != GATE for test in slow)
+    assert slow <= selected_by(f"make integration PART={GATE}")
+
+
+@pytest.mark.integration
+@with_all_tests
+def test_slow_variants_leave_one_case_to_make_test():
+    """The other cases of these functions run later."""
+    variants = marked("slow_variants and not slow")
+    functions = Counter(test.partition("[")[0] for test in variants & selected_by("make test"))
+    assert functions == {test.partition("[")[0]: 1 for test in marked("slow_variants")}
+
+
+@pytest.mark.integration
+@with_all_tests
+@pytest.mark.parametrize(
+    "prefix",
+    [
+        "node/test_processes.py::test_a_killed_leader_loses_and_doubles_nothing",
+        "test_docs.py::test_the_code_in_the_documents_runs[README.md",
+        "releases/test_data.py::test_cluster[",
+    ],
+)
+def test_make_test_has_the_essentials(prefix):
+    """These are a failover of real processes, the README, and the data of all releases."""
+    tests = {test for test in markers_by_test() if test.startswith(f"tests/{prefix}")}
+    assert tests & selected_by("make test")
+    assert not tests & marked("slow")
 
 
 @pytest.mark.integration

@@ -105,6 +105,13 @@ def test_other_failures_are_never_repeated(write_tests, statement, command):
     assert runs.read_text().split()[:2] == ["0", "1"]
 
 
+def test_timeout_of_a_slow_test_is_final(write_tests):
+    """It is held to the same standard as in `make test`."""
+    runs = write_tests(TIMEOUT, mark="slow")
+    assert not StepRunner().run("make integration").has_passed
+    assert runs.read_text().split() == ["0"]
+
+
 def test_timeout_is_final_where_it_can_hide_a_loss(write_tests):
     """After a power cut, nodes with corrupt data never become ready."""
     write_tests(TIMEOUT)

@@ -29,6 +29,7 @@ def server(archive, monkeypatch):
         yield running
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("fault", "ending"),
     [(503, ""), (522, ""), (429, ".log"), (500, "snapshot"), ("break", ".log"), ("break", "snapshot")],
@@ -43,6 +44,7 @@ def test_an_export_waits_for_the_end_of_an_outage_and_says_so(server, tmp_path, 
     assert list(state(tmp_path / "backup")) == NAMES
 
 
+@pytest.mark.slow
 def test_a_download_continues_where_it_broke(server):
     """A large snapshot would never arrive if it had to begin again."""
     server.objects["shop/large"], faults = os.urandom(8 << 20), ["break", 503, "break"]
@@ -62,6 +64,7 @@ def test_a_download_that_makes_progress_needs_no_help(server):
     assert b"".join(open_store(URL).read("large")) == server.objects["shop/large"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", ["drop", 503])
 def test_dropped_connections_are_waited_for_before_the_first_success(server, monkeypatch, first):
     """An error of the server proves the address. Without one, the wait is short, and ends with the remedy."""
@@ -81,6 +84,7 @@ def test_an_outage_without_an_end_is_an_error(server, monkeypatch):
     assert "Status503" in one_line(invoke("history", URL))
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(("status", "ending"), [(403, ""), (404, ""), (400, ""), (403, ".log"), (404, "snapshot")])
 def test_a_wrong_key_or_bucket_is_no_reason_to_wait(server, monkeypatch, status, ending):
     """The same holds for a file that the key may not read."""
@@ -117,6 +121,7 @@ def test_ctrl_c_ends_the_wait_for_log_files(server):
             process.kill()
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("size", [2 << 20, 11 << 20])
 def test_a_large_upload_gets_more_time_than_a_small_one(server, monkeypatch, size):
     """The timeout of obstore runs while it sends. The larger size is uploaded in parts."""
@@ -176,6 +181,7 @@ def test_a_redirect_is_reported_as_a_wrong_region(server):
     assert "never replied" not in error
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("name", ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_REGION"])
 @pytest.mark.parametrize("ending", ["\n", "\r"])
 def test_a_key_with_a_newline_is_refused_until_that_is_removed(server, monkeypatch, name, ending):

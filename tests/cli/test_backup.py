@@ -60,6 +60,7 @@ def lose_the_connection(_client):
     raise ConnectionLost("lost")
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("first_try", [reply_with_the_old_snapshot, reply_as_another_node, lose_the_connection])
 def test_a_backup_asks_again_until_it_is_complete(sql, first_try, tmp_path, monkeypatch):
     """The old snapshot is never saved."""

@@ -133,6 +133,7 @@ def test_a_cluster_that_is_kept_running_has_a_status_page(tmp_path: Path) -> Non
     assert processes_of(tmp_path) == []
 
 
+@pytest.mark.slow
 def test_what_is_kept_stays(tmp_path: Path) -> None:
     """The demo refuses an existing directory before it starts anything."""
     demo = start(tmp_path, "--keep", str(tmp_path))

@@ -90,6 +90,7 @@ def run(name: str, *arguments: object, data: str = "") -> Result:
     return CliRunner().invoke(app, [*name.split(), *map(str, arguments)], prog_name="octopii", input=data)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("name", COMMANDS)
 def test_an_unknown_option_is_a_usage_error(name: str) -> None:
     """Every command exits with 2 for an option that it does not have, and names the option."""
@@ -150,6 +151,7 @@ def test_a_watch_ends_with_ctrl_c() -> None:
     assert errors == ""
 
 
+@pytest.mark.slow
 def test_a_closed_pipe_is_no_error(tmp_path: Path) -> None:
     """If `head` has read enough, the command ends with 0 and without a message."""
     with Walrus(tmp_path) as log:

@@ -195,6 +195,7 @@ def test_a_process_that_cannot_start_again_serves_with_its_own_seed(tmp_path, st
     assert reason in log if reason else "hash seed" not in log
 
 
+@pytest.mark.slow
 def test_serve_loads_the_node_only_after_its_restart(server, monkeypatch):
     """That holds for a new data directory, and for one from which it has to read the seed."""
     monkeypatch.setenv("PYTHONPROFILEIMPORTTIME", "1")

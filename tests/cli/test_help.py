@@ -21,6 +21,7 @@ EXAMPLES = [
 ]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("words", EXAMPLES, ids=" ".join)
 def test_an_example_is_a_valid_command(words: list[str]) -> None:
     """The parser accepts the options and arguments of each example."""
@@ -33,6 +34,7 @@ def test_an_example_is_a_valid_command(words: list[str]) -> None:
     command.make_context(name, words).close()
 
 
+@pytest.mark.slow
 def test_the_first_steps_work(tmp_path: Path) -> None:
     """The first example of `octopii --help` works, here on a free port."""
     [address] = free_addresses(1)

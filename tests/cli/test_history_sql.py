@@ -52,6 +52,7 @@ def test_json_has_all_of_a_large_transaction_in_one_line(directory):
     assert [row for each in listed if each[0] == INSERT for row in each[1:]] == ROWS
 
 
+@pytest.mark.slow
 def test_json_has_the_pieces_too(directory):
     """Release 1.2 has listed them, and they are all that there is of a transaction without a commit."""
     pieces = [each["arguments"][0] for each in history(directory) if not each["name"]]

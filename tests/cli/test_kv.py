@@ -5,12 +5,15 @@ import signal
 import subprocess
 from collections.abc import Callable
 
+import pytest
+
 from octopii.machines import KvStateMachine
 from octopii.testing.cluster import LocalCluster
 from tests.cli.processes import octopii, one_line
 from tests.support.processes import OCTOPII
 
 
+@pytest.mark.slow
 def test_watch_prints_each_change_until_it_is_interrupted(octopii_cluster: Callable[..., LocalCluster]) -> None:
     """The present values come first. With --json, each line is an object, also for values that are not text."""
     cluster = octopii_cluster(KvStateMachine, nodes=1)

@@ -58,6 +58,7 @@ def test_a_node_of_1_0_drops_ttls_only_on_request(node, monkeypatch):
     assert ttls(kv(node, "export", "--without-ttls")) == {"a": None, "b": None}
 
 
+@pytest.mark.slow
 def test_an_export_of_1_0_is_imported_as_editors_and_shells_save_it(node):
     """Here, two such files are joined."""
     for encoding in ("utf-8", "utf-8-sig", "utf-16"):
@@ -68,6 +69,7 @@ def test_an_export_of_1_0_is_imported_as_editors_and_shells_save_it(node):
             node.kv.delete("a")
 
 
+@pytest.mark.slow
 def test_utf_8_is_imported_in_an_ascii_locale(node):
     """The real executable reads it from a pipe."""
     data = '{"key": "a", "value": "café"}'.encode()

@@ -42,6 +42,7 @@ def configure(tmp_path, monkeypatch):
         logger.setLevel(attributes["level"])  # clears what it has cached
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("is_late", [False, True])
 @pytest.mark.parametrize(
     ("settings", "log_format", "in_file", "on_stderr"),

@@ -3,6 +3,7 @@
 import io
 import re
 
+import pytest
 from rich.console import Console
 
 from octopii.cli.rollout import describe_rollout, waits_for_operator
@@ -16,6 +17,7 @@ def statuses(cluster):
     return [node.replica.status.report() for node in cluster.nodes.values() if node.up]
 
 
+@pytest.mark.slow
 def test_the_status_shows_how_far_a_rollout_is():
     """It names the nodes of each program, and says nothing once all run the same."""
     cluster = started()
@@ -40,6 +42,7 @@ def test_it_also_does_in_a_cluster_that_names_no_program():
     assert describe_rollout(statuses(cluster)) == ["package rules is 1 on nodes 1, 2 but 2 on node 3"]
 
 
+@pytest.mark.slow
 def test_before_a_deploy_the_status_says_to_remove_a_dead_member():
     """After that, the rollout needs no further step."""
     cluster = started()
@@ -52,6 +55,7 @@ def test_before_a_deploy_the_status_says_to_remove_a_dead_member():
     assert order(cluster, 1) == "b1"
 
 
+@pytest.mark.slow
 def test_a_standby_has_caught_up_exactly_when_it_is_ready():
     """systemd, and scripts written for 1.1, wait for these fields before they restart the next node."""
     cluster = started()
@@ -65,6 +69,7 @@ def test_a_standby_has_caught_up_exactly_when_it_is_ready():
     assert describe_rollout(statuses(cluster))[-1].startswith("node 2 is not ready: the next restart")
 
 
+@pytest.mark.slow
 def test_the_status_fails_while_no_node_has_the_state():
     """The cluster has a leader, but serves nobody."""
     cluster = started()
@@ -90,6 +95,7 @@ def shown(cluster):
     return console.file.getvalue()
 
 
+@pytest.mark.slow
 def test_the_page_shows_a_real_deploy():
     """The samples of docs/deploy.md are lines of the status during a rollout, apart from numbers."""
     cluster = started()
@@ -98,6 +104,7 @@ def test_the_page_shows_a_real_deploy():
         assert [line for line in words(sample) if line not in words(shown(cluster))] == []
 
 
+@pytest.mark.slow
 def test_status_says_why_a_rollout_has_stopped():
     """The nodes run three different programs."""
     cluster = started()

@@ -85,6 +85,7 @@ def test_what_is_wrong_with_the_command_line_is_one_line() -> None:
         assert len(ran.stderr.splitlines()) == 1
 
 
+@pytest.mark.slow
 def test_an_interrupted_sweep_ends_with_its_summary_and_can_be_continued() -> None:
     """Ctrl-C waits for the seeds that are running. The printed command continues with the next one."""
     names = (

@@ -39,6 +39,7 @@ class Hungry(TypedStateMachine):
         raise MemoryError("no room for dessert")
 
 
+@pytest.mark.slow
 def test_a_halted_node_is_called_halted(octopii_cluster: Any, caplog: pytest.LogCaptureFixture) -> None:
     """The table has the word of the manual and of `NodeHalted`. The cause is above it, and is printed once."""
     cluster = octopii_cluster(Hungry, nodes=3)

@@ -52,6 +52,7 @@ def test_keys_and_results_send_no_control_characters(octopii_cluster: Callable[.
         assert json.loads(line)["key"] == TEXT
 
 
+@pytest.mark.slow
 def test_calls_and_errors_send_no_control_characters(octopii_cluster: Callable[..., LocalCluster]) -> None:
     """That holds for text, for text within JSON, and for the reason of a rejection."""
     arguments = (f"text={TEXT}", "--cluster", octopii_cluster(Echo, nodes=1).addresses[1])

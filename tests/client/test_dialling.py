@@ -87,6 +87,7 @@ def test_a_dial_that_has_lost_is_dropped_at_once(frozen_port, silent_host) -> No
     asyncio.run(main())
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("loop_factory", [asyncio.new_event_loop, new_event_loop], ids=["asyncio", "uvloop"])
 @pytest.mark.parametrize("turns", range(4))
 def test_a_cancelled_dial_closes_its_socket_once(tmp_path, frozen_port, loop_factory, turns) -> None:

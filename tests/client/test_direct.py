@@ -268,6 +268,7 @@ def test_a_forked_process_has_its_own_connections(client: BlockingClient) -> Non
     assert has_spare(client)
 
 
+@pytest.mark.slow
 def test_a_spare_connection_has_tls(tmp_path: Path) -> None:
     """Both sides show their certificates."""
     certificates = Certificates(tmp_path / "certs")

@@ -56,6 +56,7 @@ print("sessions", before)
 PATIENCE = f"import octopii.client.open_sessions; octopii.client.open_sessions.EXIT_SECONDS = {TIMEOUT / 2}\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("program", [ASYNC, BLOCKING, FORK], ids=["async", "blocking", "fork"])
 def test_a_program_that_closes_no_client_leaves_no_session(tmp_path: Path, program: str) -> None:
     """Sessions are closed when the interpreter exits."""

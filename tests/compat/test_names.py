@@ -182,6 +182,7 @@ def test_old_options():
     assert "--wal-dir" not in CliRunner().invoke(app, ["serve", "--help"]).output
 
 
+@pytest.mark.slow
 def test_the_old_module_runs_the_command_line():
     """Python's default filters show the warnings, on standard error."""
     command = [sys.executable, "-m", "octopii.cli", "snapshot", "now", "--help"]
@@ -199,6 +200,7 @@ def test_no_warning_disturbs_json_log_output(option, monkeypatch, recwarn):
     assert (str(context.params["data_dir"]), recwarn.list) == ("old", [])
 
 
+@pytest.mark.slow
 def test_modules_that_moved_to_subpackages_keep_their_paths():
     """Editors write such imports. They work as the first statement of a program."""
     program = (

@@ -62,6 +62,7 @@ def take_room(clients: Clients) -> socket.socket:
     return client
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [100, pytest.param(1000, marks=pytest.mark.integration)])
 def test_many_callers_at_once_see_no_refusal(node: BlockingNode, serve: Serve, count: int) -> None:
     """Each keeps its connection. They are more than may be in progress, and so are their bytes."""
@@ -139,6 +140,7 @@ def test_a_quota_loses_nothing_to_those_who_leave() -> None:
     asyncio.run(play())
 
 
+@pytest.mark.slow
 def test_a_put_takes_few_python_calls(serve: Serve) -> None:
     """The cheapest of several counts, because a timer or the first use of a cache may add to one."""
     calls, counts = [], []

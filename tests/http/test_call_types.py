@@ -72,6 +72,7 @@ class Site(TypedStateMachine):
         return items
 
 
+@pytest.mark.slow
 def test_models_and_collections_pass_through_http(octopii_cluster):
     """Validators run once, and an error names the field without its value."""
     user, robot = {"userName": "ada", "password": "abc"}, {"kind": "robot", "home": "https://example.com/"}

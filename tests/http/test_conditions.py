@@ -67,6 +67,7 @@ def test_the_etag_of_a_key_works_in_conditions(node: BlockingNode, url: str) -> 
     assert send("PUT", "If-Match", f'"{revision}"').status == 412
 
 
+@pytest.mark.slow_variants
 def test_what_a_write_cannot_honour_is_refused(node: BlockingNode, url: str) -> None:
     """That applies to keys and to calls. The error names the header or the parameter."""
     revision = node.kv.put("a", "old")
@@ -108,6 +109,7 @@ def test_what_does_not_change_the_meaning_is_still_accepted(node: BlockingNode, 
     assert request(url, "v1/kv/a", method="DELETE", headers={"Content-Encoding": "gzip"}).json == {"deleted": True}
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("encoding", ["application/gzip", "application/x-gzip", "application/zstd"])
 def test_the_media_type_of_a_compression_is_refused_as_an_encoding(url: str, encoding: str) -> None:
     """The key would get the compressed bytes."""

@@ -63,6 +63,7 @@ def metrics(server):
     return found
 
 
+@pytest.mark.slow
 def test_metrics_show_queues_and_schedules_also_without_a_quorum(octopii_cluster):
     """Labels keep any name."""
     cluster = octopii_cluster(None)
@@ -93,6 +94,7 @@ def test_metrics_show_queues_and_schedules_also_without_a_quorum(octopii_cluster
     assert [queue["unknown_tasks"] for queue in queues] == [["shop.wait"], []]
 
 
+@pytest.mark.slow
 def test_a_hanging_apply_thread_leaves_the_last_numbers(octopii_cluster, monkeypatch):
     """Requests share one query, and all other metrics remain."""
     node = octopii_cluster(Gated, nodes=1).leader

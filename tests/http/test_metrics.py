@@ -22,6 +22,7 @@ def samples(url: str) -> dict[tuple[str, str], float]:
     }
 
 
+@pytest.mark.slow
 def test_metrics_say_what_the_cluster_does(
     octopii_cluster: Callable[..., LocalCluster], monkeypatch: pytest.MonkeyPatch
 ) -> None:

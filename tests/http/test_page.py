@@ -5,6 +5,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from octopii.http import admission, parser, server, watches
 from tests.documents import ROOT
 from tests.http import metrics_table
@@ -37,6 +39,7 @@ def test_the_page_has_the_limits_of_the_code() -> None:
     ]
 
 
+@pytest.mark.slow
 def test_the_application_mounts_into_fastapi(tmp_path: Path) -> None:
     """The program of the page serves its own paths and those of the node, with one server."""
     (code,) = re.findall(r"^```python\n(.*?)^```$", PAGE.read_text(encoding="utf-8"), re.DOTALL | re.MULTILINE)

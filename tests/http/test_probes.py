@@ -28,6 +28,7 @@ def new_node(tmp_path: Path) -> Iterator[BlockingNode]:
     node.shutdown()
 
 
+@pytest.mark.slow
 def test_a_node_of_a_healthy_cluster_is_live_and_ready(octopii_cluster: StartCluster) -> None:
     """Both probes succeed on every node, and `/v1/status` has the same content as the node's own status."""
     cluster = octopii_cluster(KvStateMachine)

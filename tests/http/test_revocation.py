@@ -19,6 +19,7 @@ from tests.http.requests import TIMEOUT_SECONDS
 from tests.node.certificates import Certificates
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("fault", ["revoked", "expired"])
 def test_requests_in_progress_end_with_their_certificate(octopii_cluster, tmp_path, monkeypatch, fault: str) -> None:
     """A watch and an upload are disconnected. The watch of another client continues."""

@@ -173,6 +173,7 @@ def test_keys_and_locks_are_listed_and_mistakes_are_named(node, url):
         assert (answer.status, text in problem(answer)["detail"]) == (status, True), answer
 
 
+@pytest.mark.slow
 def test_every_view_is_a_call(node, url, monkeypatch):
     """Each is described, refuses other sites, needs `calls=True` where it is mounted, and waits for a turn."""
     assert statuses(url) == ({200, 404}, {200})
@@ -203,6 +204,7 @@ def test_without_tls_other_hosts_get_the_views_only_if_that_was_chosen(node, mon
         assert (get(server.url, "jobs/status").status, get(server.url, "kv/a").status) == (200, 404)
 
 
+@pytest.mark.slow
 def test_with_tls_details_need_the_role_read_and_actions_write(node, tmp_path):
     """Without a certificate, a client gets only the status."""
     certificates = Certificates(tmp_path / "certificates")

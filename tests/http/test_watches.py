@@ -42,6 +42,7 @@ def test_a_quiet_watch_gets_newer_ids(node: BlockingNode, watch: Watch) -> None:
     assert events.next() == empty.next() == {"id": str(revision)}
 
 
+@pytest.mark.slow
 def test_no_id_passes_a_change_that_was_not_sent(node: BlockingNode, watch: Watch, monkeypatch) -> None:
     """Ids only grow, although the stream looks for progress all the time."""
     monkeypatch.setattr(watches, "PROGRESS_SECONDS", 0)

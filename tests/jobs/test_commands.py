@@ -115,6 +115,7 @@ def test_check_determinism_compares_jobs():
         check_determinism(Careless, ["a"], other_processes=False)
 
 
+@pytest.mark.slow
 def test_the_simulator_runs_commands_that_enqueue():
     """It compares the jobs of all replicas, after crashes and snapshots."""
 

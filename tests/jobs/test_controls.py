@@ -45,6 +45,7 @@ def test_max_running_holds_across_workers():
     assert len(take(one, second, running=jobs[1:2])) == 1
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("seed", range(3))
 def test_claims_take_the_first_jobs_that_the_limits_allow(seed):
     """A search through all jobs finds the same ones, while deploys change the limits."""
@@ -211,6 +212,7 @@ def test_a_job_that_its_worker_still_runs_delays_no_other_of_its_key():
     assert take(one, worker, 1, Outcome(stuck, 1, "delayed", 0.0), running=[stuck]) == [following]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("waiting", "keys"),
     [(3000, 500), pytest.param(1_000_000, 100_000, marks=[pytest.mark.heavy, pytest.mark.timeout(900)])],

@@ -171,6 +171,7 @@ def test_only_a_coroutine_that_has_begun_uses_an_attempt(octopii_cluster, monkey
     assert (job.info().state, job.info().attempts) == ("queued", int(begins))
 
 
+@pytest.mark.slow
 def test_no_job_begins_once_the_grace_time_is_over(octopii_cluster, monkeypatch):
     """Nothing would stop it, although it has returned to the queue. The reply arrives in each turn of the loop."""
     cluster, claim, running = octopii_cluster(None, nodes=1), WorkerCalls.claim, []

@@ -44,6 +44,7 @@ def test_summer_time(cron, start, expected):
     assert ", ".join(f"{datetime.datetime.fromtimestamp(each, BERLIN):%d %H:%M %Z}" for each in found) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("zone", "change"),
     [

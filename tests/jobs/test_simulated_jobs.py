@@ -71,6 +71,7 @@ def test_a_unique_job_that_returns_before_it_has_begun_takes_requests_again() ->
     Simulation(seed=466, profile="removals").run()
 
 
+@pytest.mark.slow
 def test_a_rate_for_one_second_is_reached_and_never_exceeded() -> None:
     """The leader opens a full window when its period ends, and does not wait for its next tick."""
     cluster, starts, sequences = Cluster(1), list[float](), itertools.count(1)

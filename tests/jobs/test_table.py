@@ -125,6 +125,7 @@ def results_of(one, asked):
     return {query: one.built_in.query(query) for query in asked}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("seed", "upgrade_at", "version"), [(0, 400, 3), (1, 150, 3), (2, 0, 3), (3, 50, 4)])
 def test_a_restored_table_behaves_as_the_original(seed, upgrade_at, version):
     """At any point, byte for byte. A rejected command changes nothing, and no observed query changes unnoticed."""
@@ -164,12 +165,14 @@ def version_2_history(seed, steps):
             yield one.seconds, encode(command), b"rejected"
 
 
+@pytest.mark.slow
 def test_cluster_version_2_applies_as_release_1_1():
     """Members compare results. The digest is that of the results which release 1.1.0 gives for these commands."""
     results = b"".join(result for _, _, result in version_2_history(0, 3000))
     assert xxhash.xxh3_64_hexdigest(results) == "58e25180db8be749"
 
 
+@pytest.mark.slow
 def test_malformed_commands_are_rejected_whole():
     """Any field may have any value. What is accepted can be saved, restored and listed."""
     rng, one = random.Random(1), Table(version=3, **SMALL)
@@ -345,6 +348,7 @@ def test_finished_jobs_expire():
 # --- cost -------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_job_costs_the_same_however_many_wait():
     """Also those that are delayed, or of another task."""
 

@@ -40,6 +40,7 @@ def outcome(state_machine: StateMachine, query: bytes) -> bytes:
         return str(error).encode()
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("other_processes", sample((False, True), False))
 def test_it_is_deterministic(specimen: Specimen, other_processes: bool) -> None:
     """Snapshots, other processes, other hash seeds and other wall clocks make no difference."""
@@ -81,6 +82,7 @@ def test_a_snapshot_is_frozen(specimen: Specimen) -> None:
     assert b"".join(view) == expected
 
 
+@pytest.mark.slow_variants
 def test_a_snapshot_that_is_cut_is_refused(specimen: Specimen) -> None:
     """A truncated snapshot raises `ValueError` and changes nothing."""
     whole = written(alive(specimen))
@@ -95,6 +97,7 @@ def test_a_snapshot_that_is_cut_is_refused(specimen: Specimen) -> None:
     assert written(state_machine) == before
 
 
+@pytest.mark.slow_variants
 def test_a_snapshot_of_another_machine_is_refused(specimen: Specimen) -> None:
     """No state machine accepts the snapshot of another one."""
     state_machine = specimen.factory()
@@ -106,6 +109,7 @@ def test_a_snapshot_of_another_machine_is_refused(specimen: Specimen) -> None:
                 state_machine.restore(memoryview(written(alive(other))))
 
 
+@pytest.mark.slow_variants
 @given(data=st.data())
 def test_a_corrupt_snapshot_raises_nothing_but_value_error(specimen: Specimen, data: st.DataObject) -> None:
     """`restore` of modified bytes either raises `ValueError` and changes nothing, or gives a valid state."""
@@ -125,6 +129,7 @@ def test_a_corrupt_snapshot_raises_nothing_but_value_error(specimen: Specimen, d
         state_machine.restore(memoryview(written(state_machine)))
 
 
+@pytest.mark.slow_variants
 @given(data=st.data())
 def test_a_bad_command_raises_nothing_but_command_error(specimen: Specimen, data: st.DataObject) -> None:
     """Random commands return bytes or raise `CommandError`, which changes nothing."""

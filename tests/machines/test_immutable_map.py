@@ -77,6 +77,7 @@ def test_deleted_keys_leave_no_branches_behind() -> None:
     assert len(branches(shrunk._root)) == len(branches(PersistentMap(dict.fromkeys(keys[:5], 1))._root))
 
 
+@pytest.mark.slow
 def test_a_change_shares_all_but_the_path() -> None:
     """One more key in a map of 10,000 copies only a few nodes."""
     large = PersistentMap({b"%d" % n: n for n in range(10_000)})

@@ -29,6 +29,7 @@ def outcome(call: Callable[[bytes], bytes], command: bytes) -> bytes | None:
         return None
 
 
+@pytest.mark.slow_variants
 @given(data=st.data())
 def test_it_does_what_its_model_does(case: Case, data: st.DataObject) -> None:
     """The results are equal for any commands, with time, compactions, snapshots and restores in between."""
@@ -64,6 +65,7 @@ def without_times(result: bytes | None) -> bytes | None:
     return None if result is None else re.sub(rb',"(\w+_at|last_heartbeat|lease_\w+|timestamp)":[\d.]+', b"", result)
 
 
+@pytest.mark.slow
 @given(data=st.data())
 @settings(max_examples=settings().max_examples // 10)  # each is a whole cluster
 def test_it_does_what_its_model_does_on_three_nodes(case: Case, data: st.DataObject) -> None:

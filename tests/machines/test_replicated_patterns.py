@@ -65,6 +65,7 @@ class NamesByLetter(Names):
         self.names = json.loads(bytes(data))
 
 
+@pytest.mark.slow
 def test_a_rolling_restart_takes_snapshots_from_one_version_to_the_next() -> None:
     """Nodes restart one by one with the new program. No data is lost, and calls succeed all the time."""
     cluster = ThreeReplicas(Names)
@@ -88,6 +89,7 @@ def test_a_rolling_restart_takes_snapshots_from_one_version_to_the_next() -> Non
     assert newest.snapshot_version == 2
 
 
+@pytest.mark.slow
 def test_a_program_that_is_too_old_for_a_snapshot_says_so() -> None:
     """Version 1 does not start on a data directory of version 2. The error names both versions."""
     cluster = ThreeReplicas(NamesByLetter)
@@ -126,6 +128,7 @@ class Waits(AsyncStateMachine):
         self.done = json.loads(bytes(data))
 
 
+@pytest.mark.slow
 def test_a_coroutine_that_times_out_stops_its_replica_alone() -> None:
     """The replica stops applying and reports it. The others continue, and it catches up after a restart."""
     cluster = ThreeReplicas(lambda: Waits(hangs=False))
@@ -159,6 +162,7 @@ def measured_parts() -> StateMachine:
     return InstrumentedStateMachine(parts, timer=itertools.count().__next__)
 
 
+@pytest.mark.slow
 def test_a_part_that_raises_harms_no_other() -> None:
     """The caller gets the exception. Other parts, later commands and all replicas continue."""
     cluster = ThreeReplicas(measured_parts)
@@ -225,6 +229,7 @@ def test_the_leader_s_worker_does_deferred_work(tmp_path: Path) -> None:
     asyncio.run(_deferred_work(tmp_path))
 
 
+@pytest.mark.slow
 def test_slow_commands_cause_no_election() -> None:
     """A command that takes seconds causes no election, and slow work can be deferred."""
     cluster = ThreeReplicas(DeferredWorkStateMachine)
@@ -236,6 +241,7 @@ def test_slow_commands_cause_no_election() -> None:
     assert {node.replica.raft.term for node in cluster.nodes} == terms
 
 
+@pytest.mark.slow
 def test_a_slow_command_is_logged_and_measured(caplog: pytest.LogCaptureFixture) -> None:
     """The log output names each `apply` over 10 ms with its size and index. Latencies are measured outside."""
     cluster = ThreeReplicas(KvStateMachine)
@@ -262,6 +268,7 @@ def test_a_slow_command_is_logged_and_measured(caplog: pytest.LogCaptureFixture)
     assert all(state_machine.apply_latency.longest_seconds == pytest.approx(0.02) for state_machine in measured)
 
 
+@pytest.mark.slow
 def test_all_replicas_compact_by_themselves() -> None:
     """`compact` drops expired data, by replicated time and at the same index on every replica."""
     cluster = ThreeReplicas(lambda: RegistryStateMachine(expiry_seconds=30), compact_interval=60.0)
@@ -291,6 +298,7 @@ class Fetches(AsyncStateMachine):
         self.seen = json.loads(bytes(data))
 
 
+@pytest.mark.slow
 def test_coroutines_run_in_order_on_every_replica() -> None:
     """Each `async def apply` runs to its end, in order, on every replica."""
     cluster = ThreeReplicas(Fetches)
@@ -299,6 +307,7 @@ def test_coroutines_run_in_order_on_every_replica() -> None:
     assert {written(node.state_machine) for node in cluster.nodes} == {b'["a", "b"]'}
 
 
+@pytest.mark.slow
 def test_one_thread_calls_a_state_machine(tmp_path: Path) -> None:
     """So it needs no locks, however many commands and queries are in flight. It is not the caller's thread."""
     threads = set()

@@ -41,6 +41,7 @@ def outcome(path):
     return {name: data for name, data in found.items() if not name.startswith(f"{path.name}/segment-")}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["log", "backup", pytest.param("node-2", marks=pytest.mark.heavy)])
 def test_killed_at_every_step(tmp_path, kind):
     """What a kill before any system call leaves is refused or complete, and a second run has the same outcome."""

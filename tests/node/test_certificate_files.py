@@ -60,6 +60,7 @@ def test_chains_in_any_arrangement_work(tmp_path: Path, files: dict[str, bytes])
     assert start(tmp_path, **files).warning(time.time()) == ""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "generate",
     [
@@ -93,6 +94,7 @@ SAVED: dict[str, Callable[[bytes], bytes]] = {
 }
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("form", SAVED)
 def test_files_work_as_people_save_them(tmp_path: Path, form: str) -> None:
     """No certificate of a file is skipped."""
@@ -174,6 +176,7 @@ def test_a_node_that_could_not_talk_to_itself_does_not_start(tmp_path: Path, tex
         start(tmp_path, **FAULTS[text])
 
 
+@pytest.mark.slow
 def test_the_limits_of_a_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Neither a huge file nor a long chain takes long."""
     with pytest.raises(ConfigError, match="belongs to another certificate"):
@@ -199,6 +202,7 @@ def test_a_single_node_of_1_0_only_warns(tmp_path: Path) -> None:
         start(tmp_path, holder, PEERS)
 
 
+@pytest.mark.slow
 def test_a_single_node_starts_with_the_certificate_of_a_web_server(tmp_path: Path) -> None:
     """In 1.0, it has served HTTP and its own process with it. A node that has a fitting one keeps that."""
     web = Issued(TEAM, "db.example.com")
@@ -224,6 +228,7 @@ def test_the_warning_comes_when_a_renewal_is_overdue(
     assert "has expired" in context.warning(end)
 
 
+@pytest.mark.slow
 def test_a_node_warns_of_all_that_its_certificate_needs(tmp_path: Path) -> None:
     """An authority that it does not need, or whose successor it trusts, causes no warning."""
     ending, now = authority("ending", ROOT, (-900, 1)), time.time()
@@ -338,6 +343,7 @@ def test_a_revocation_list_that_only_openssl_reads_is_used(tmp_path: Path) -> No
     assert "was revoked" in context.fault_of(NameMapping().identify(fields), 1)
 
 
+@pytest.mark.slow
 def test_a_node_does_not_switch_to_a_certificate_that_fails(tmp_path: Path) -> None:
     """It warns, and switches to the next good one."""
     context = start(tmp_path)

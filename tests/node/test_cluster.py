@@ -46,6 +46,7 @@ async def _restart(directory: Path) -> None:
     await cluster.stop()
 
 
+@pytest.mark.slow
 def test_a_full_stop_loses_nothing(tmp_path: Path) -> None:
     """All nodes restart with every acknowledged write."""
     asyncio.run(_restart(tmp_path))
@@ -67,6 +68,7 @@ async def _leader_leaves(directory: Path) -> None:
         assert await back.query(b"GET after", timeout=TIMEOUT) == b"yes"
 
 
+@pytest.mark.slow
 def test_another_node_leads_when_the_leader_stops(tmp_path: Path) -> None:
     """After the leader has shut down, another node accepts writes. The old one returns as a follower."""
     asyncio.run(_leader_leaves(tmp_path))
@@ -80,6 +82,7 @@ async def _concurrent_writes(directory: Path) -> None:
         assert results == [b"%d" % n for n in range(600)]
 
 
+@pytest.mark.slow
 def test_many_calls_at_once_from_every_node(tmp_path: Path) -> None:
     """600 concurrent writes through all nodes can be read on another one."""
     asyncio.run(_concurrent_writes(tmp_path))

@@ -76,6 +76,7 @@ def test_only_the_survivors_of_a_long_collection_are_frozen(thaws):
     assert garbage() is None
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("method", ["add_mutable", "add_frozen"])
 def test_a_growing_typed_state_causes_no_thaw(thaws, method):
     """Its items explain the new objects. As many other objects cause one."""

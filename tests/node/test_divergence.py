@@ -51,6 +51,7 @@ def test_a_node_that_differs_is_named_and_stops_serving(tmp_path: Path) -> None:
     asyncio.run(play())
 
 
+@pytest.mark.slow
 def test_a_node_that_differs_takes_its_state_from_the_leader(tmp_path: Path) -> None:
     """With `on_divergence="resync"`, it continues with the state of the majority."""
 

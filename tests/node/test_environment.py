@@ -33,6 +33,7 @@ def test_the_environment_names_the_cluster(
         assert connection.exec_driver_sql("SELECT * FROM job").scalar() == 7
 
 
+@pytest.mark.slow
 def test_the_environment_names_the_certificates(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A client reaches a node with TLS. An argument replaces its variable."""
     monkeypatch.chdir(tmp_path)

@@ -150,6 +150,7 @@ def test_sql_deletes_in_a_full_cluster(octopii_cluster, monkeypatch):
     connection.close()
 
 
+@pytest.mark.slow
 def test_a_halted_node_does_not_hold_its_own_calls(octopii_cluster):
     """It has run out of memory alone. Without a timeout, only the refusal can end these calls."""
 

@@ -41,6 +41,7 @@ def test_a_principal_with_all_connections_makes_room(tmp_path: Path) -> None:
     asyncio.run(play())
 
 
+@pytest.mark.slow
 def test_a_member_gets_in_when_clients_have_all_connections(tmp_path: Path) -> None:
     """Only one of three nodes runs, and it is full. A second one starts again, and they elect a leader."""
 
@@ -96,6 +97,7 @@ def test_a_node_has_to_finish_its_frame(tmp_path: Path, monkeypatch: pytest.Monk
     asyncio.run(play())
 
 
+@pytest.mark.slow
 def test_clients_that_read_get_more_results_than_a_node_may_buffer(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -31,6 +31,7 @@ class Settings(TypedStateMachine):
 CreateCluster = Callable[..., LocalCluster]
 
 
+@pytest.mark.slow
 def test_an_observer_survives_the_loss_of_the_leader(octopii_cluster: CreateCluster) -> None:
     """It gets the newest result afterwards, and its end leaves nothing behind on the nodes."""
     cluster = octopii_cluster(Settings, nodes=3)

@@ -158,6 +158,7 @@ class Kept(Renamed):
 Renamed.__name__ = Kept.__name__ = "Shop"
 
 
+@pytest.mark.slow
 def test_a_rolling_upgrade_loses_no_command(tmp_path: Path) -> None:
     """After a method was renamed, calls in the log would be rejected. So the first upgraded node does not start."""
 

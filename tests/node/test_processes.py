@@ -16,8 +16,6 @@ from tests.node.cluster import TIMEOUT
 from tests.support.processes import ProcessCluster, retried, running_processes
 from tests.waiting import eventually
 
-pytestmark = pytest.mark.integration
-
 WRITERS = 64
 BEFORE = 300
 AFTER = 700
@@ -119,6 +117,7 @@ async def _check_keys(cluster: ProcessCluster, name: str, count: int = 20) -> No
 
 
 @pytest.mark.heavy
+@pytest.mark.integration
 def test_one_a_majority_and_all_nodes_come_back_from_a_kill(tmp_path: Path) -> None:
     """After one, two and all three nodes were killed, every acknowledged write can be read on every node."""
 
@@ -139,6 +138,7 @@ def test_one_a_majority_and_all_nodes_come_back_from_a_kill(tmp_path: Path) -> N
     asyncio.run(play())
 
 
+@pytest.mark.integration
 def test_reads_at_all_three_levels_from_every_process(tmp_path: Path) -> None:
     """Linearizable and lease reads on every node see a write at once, and stale ones see it soon."""
 
@@ -158,6 +158,7 @@ def test_reads_at_all_three_levels_from_every_process(tmp_path: Path) -> None:
     asyncio.run(play())
 
 
+@pytest.mark.integration
 def test_without_a_majority_calls_are_refused_and_reads_are_stale_only(tmp_path: Path) -> None:
     """With one of three nodes, writes are not applied, linearizable reads fail, and stale ones succeed."""
 
@@ -185,6 +186,7 @@ def test_without_a_majority_calls_are_refused_and_reads_are_stale_only(tmp_path:
     asyncio.run(play())
 
 
+@pytest.mark.integration
 def test_a_frozen_leader_is_left_by_calls_with_short_timeouts(tmp_path: Path) -> None:
     """After SIGSTOP, the kernel still accepts data. Calls change to another node before their timeout."""
 
@@ -203,6 +205,7 @@ def test_a_frozen_leader_is_left_by_calls_with_short_timeouts(tmp_path: Path) ->
     asyncio.run(play())
 
 
+@pytest.mark.integration
 def test_an_orderly_end_hands_leadership_over(tmp_path: Path) -> None:
     """After SIGTERM, another node leads at once in the next term, and no call fails."""
 
@@ -230,6 +233,7 @@ def test_an_orderly_end_hands_leadership_over(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("state", ["in use", "cannot listen"])
+@pytest.mark.integration
 def test_what_another_process_has_is_not_taken(state: str) -> None:
     """If a port or a directory is in use, the second process exits with the reason, and the first one continues."""
 

@@ -112,6 +112,7 @@ def test_a_new_command_in_a_directory_without_a_checkpoint(config, monkeypatch):
         assert node.call(Shop.buy, 1) == 11
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_code_known", [True, False])
 def test_the_earlier_name_is_refused_once_the_new_one_has_served(config, monkeypatch, is_code_known):
     """The new name needs its option only once, however brief that start is."""

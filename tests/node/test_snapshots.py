@@ -86,6 +86,7 @@ async def _catch_up(directory: Path, size: int) -> None:
         assert await cluster.nodes[late].query(b"GET meanwhile", timeout=TIMEOUT) == b"%d" % (count - 1)
 
 
+@pytest.mark.slow
 def test_a_follower_behind_the_log_catches_up_while_writes_go_on(tmp_path: Path) -> None:
     """While it gets a snapshot of 2 MiB, writes and heartbeats continue, and there is no election."""
     asyncio.run(_catch_up(tmp_path, 2 * MIB))
@@ -97,6 +98,7 @@ def test_a_large_snapshot_is_sent_like_a_small_one(tmp_path: Path) -> None:
     asyncio.run(_catch_up(tmp_path, 200 * MIB))
 
 
+@pytest.mark.slow
 def test_a_transfer_that_breaks_goes_on_where_it_was(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Although the connection breaks again and again, the follower gets the whole snapshot."""
     send, cuts, chunks = PeerConnection.send, 0, 0
@@ -125,6 +127,7 @@ def test_a_transfer_that_breaks_goes_on_where_it_was(tmp_path: Path, monkeypatch
     asyncio.run(play())
 
 
+@pytest.mark.slow
 def test_a_snapshot_can_be_taken_and_sent_by_hand(tmp_path: Path) -> None:
     """`force_snapshot` is for the node that is called, and `force_snapshot_to_peer` works on every node."""
 

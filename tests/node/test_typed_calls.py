@@ -80,6 +80,7 @@ async def check(at: OctopiiNode | Client, name: str) -> None:
         await at.call(Inventory.available, "")
 
 
+@pytest.mark.slow
 def test_calls_of_nodes_and_clients_have_types_and_errors(tmp_path: Path) -> None:
     """The leader, a follower and a client get the result of the method, or its declared error."""
 

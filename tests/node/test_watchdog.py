@@ -57,6 +57,7 @@ class _Heard(logging.Handler):
             self.there.set()
 
 
+@pytest.mark.slow
 def test_what_holds_the_interpreter_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The warning names the thread and line of a command that holds the interpreter for half an election timeout.
 

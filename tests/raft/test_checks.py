@@ -170,6 +170,7 @@ BREACHES: list[tuple[Callable[[Cluster], None], str]] = [
 ]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(("breach", "rule"), BREACHES, ids=lambda value: getattr(value, "__name__", None))
 def test_a_breach_is_reported(breach: Callable[[Cluster], None], rule: str) -> None:
     """The violation has the name of the rule."""

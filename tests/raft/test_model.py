@@ -19,6 +19,7 @@ CHUNK = 25
 HEAVY_SEEDS = 10_000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", sample(range(0, FIXED_SEEDS, CHUNK), 50, 75))
 def test_schedules(first: int) -> None:
     """No step of any schedule violates an invariant, and at the end all members have the same state."""
@@ -47,6 +48,7 @@ def test_a_seed_is_one_schedule() -> None:
     assert replay(one.lines) is None
 
 
+@pytest.mark.slow
 def test_schedules_reach_deep_states() -> None:
     """There are elections, commits, membership changes, snapshots and reads."""
     elections = committed = memberships = snapshots = reads = lost = 0
@@ -68,6 +70,7 @@ def test_schedules_reach_deep_states() -> None:
     assert lost > 20
 
 
+@pytest.mark.slow
 def test_a_failing_schedule_is_shrunk_to_a_scenario(tmp_path, monkeypatch) -> None:
     """With a known bug, the report says how to repeat the failure, and has a smaller scenario that fails too."""
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))

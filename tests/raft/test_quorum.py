@@ -51,6 +51,7 @@ def brute_vote(voter_sets: list[set[int]], cast: dict[int, bool]) -> VoteResult:
     return VoteResult.WON if outcomes == {True} else VoteResult.LOST
 
 
+@pytest.mark.slow
 @given(voter_sets, matches)
 def test_committed_index_is_what_a_majority_has(voters: set[int], match: dict[int, int]) -> None:
     """The commit index is the highest one that more than half of the voters have on disk (paper, 5.3)."""

@@ -11,6 +11,7 @@ from tests.raft.harness_scenario import parse, render, replay, scenario_files
 REWRITE = os.environ.get("OCTOPII_REWRITE_SCENARIOS") == "1"
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("path", scenario_files(), ids=lambda path: path.stem)
 def test_scenario(path: Path) -> None:
     """The core gives the same output as in the file."""

@@ -65,6 +65,7 @@ def run(request, tmp_path, capfd):
     return run
 
 
+@pytest.mark.slow
 def test_accepted_failures_let_the_run_pass(run):
     """The output has the reason for each of the three tests, and for the file that cannot be imported."""
     status, output = run(FAILURES)
@@ -72,6 +73,7 @@ def test_accepted_failures_let_the_run_pass(run):
     assert output.count("accepted, because the test uses internals: A module has moved.") == 4
 
 
+@pytest.mark.slow
 def test_failures_that_are_not_listed_fail_the_run(run):
     """An entry covers neither a longer name, nor another variant, nor another file."""
     status, output = run([CHANGED, f"{CHANGED_TOO}[1]"])
@@ -79,6 +81,7 @@ def test_failures_that_are_not_listed_fail_the_run(run):
     assert "1 failed, 1 passed, 2 xfailed, 1 error" in output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("node_id", "message"),
     [
@@ -95,6 +98,7 @@ def test_a_stale_entry_fails_the_run(run, node_id, message):
     assert message in output
 
 
+@pytest.mark.slow
 def test_a_run_of_one_test_does_not_miss_the_accepted_failures(run):
     """An entry is not stale because the arguments leave it out."""
     status, output = run(FAILURES, "test_old.py::test_same")
@@ -102,6 +106,7 @@ def test_a_run_of_one_test_does_not_miss_the_accepted_failures(run):
     assert " 1 passed in " in output
 
 
+@pytest.mark.slow
 def test_a_selected_path_that_does_not_exist_fails_the_run(run):
     """A file that a release has renamed does not drop out unnoticed."""
     status, output = run(FAILURES, selection=["test_*.py", "test_gone.py"])

@@ -63,6 +63,7 @@ def test_no_request_of_a_writer_ends_a_node(seed: int) -> None:
     assert_all_well(cluster)
 
 
+@pytest.mark.slow
 @each_seed
 def test_no_message_of_a_stranger_has_an_effect(seed: int) -> None:
     """It has the certificate of a node, and knows the id of the cluster."""

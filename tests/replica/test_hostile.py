@@ -88,6 +88,7 @@ ATTACKS: dict[str, Callable[[Node, int], NodeMessage]] = {
 """What a node could send to harm another one."""
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("name", ATTACKS)
 def test_a_node_that_was_never_a_member_has_no_say(name: str) -> None:
     """It has a valid certificate and claims to be in the cluster. Nothing that it sends has an effect."""
@@ -108,6 +109,7 @@ def test_a_node_that_was_never_a_member_has_no_say(name: str) -> None:
     assert_all_well(cluster)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     "name", ["unknown commit index", "unreachable term", "lost term", "new version", "address of a member"]
 )
@@ -199,6 +201,7 @@ def test_an_offer_that_contradicts_its_manifest_is_refused() -> None:
     assert_all_well(cluster)
 
 
+@pytest.mark.slow
 def test_a_client_cannot_ask_for_more_than_is_kept_in_mind() -> None:
     """All kinds of waiting requests are limited. Earlier ones still get their replies."""
     cluster = Cluster(
@@ -224,6 +227,7 @@ def test_a_client_cannot_ask_for_more_than_is_kept_in_mind() -> None:
         assert all(isinstance(reply, Failure) and reply.kind is FailureKind.OVERLOADED for reply in refused), what
 
 
+@pytest.mark.slow
 def test_strangers_without_number_are_not_remembered() -> None:
     """The number of remembered unknown nodes is limited, and members are never forgotten for them."""
     cluster = Cluster(7, max_connections=64)
@@ -363,6 +367,7 @@ def test_a_snapshot_that_arrives_when_its_entries_are_there_replaces_nothing() -
     assert_all_well(cluster)
 
 
+@pytest.mark.slow
 def test_a_follower_with_smaller_limits_takes_what_its_leader_took() -> None:
     """Limits apply only where a command enters the log, so other limits cannot stop a follower."""
     cluster = Cluster(8, start=False)

@@ -105,6 +105,7 @@ def read_all(store: LogStore) -> int:
     return size
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("entry_bytes", [100, 4096, 65_536])
 def test_entries_are_read_back_from_disk(tmp_path: Path, entry_bytes: int) -> None:
     """Entries that are not cached are read in order."""

@@ -24,6 +24,7 @@ def run_programs(profile: str, seed: int) -> SimulationRun:
     return run
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("profile", "seed"), [("calm", 1), ("crashes", 2), pytest.param("rebuilds", 3, marks=pytest.mark.integration)]
 )
@@ -57,6 +58,7 @@ def test_programs_give_up_and_try_again() -> None:
     assert any(run_programs("calm", seed).programs.given_up for seed in (2, 3))
 
 
+@pytest.mark.slow
 def test_programs_watch_what_others_change() -> None:
     """They get every change although connections break, and the checks have something to compare."""
     assert run_programs("network", 4).watchers.changes_seen > 50

@@ -18,6 +18,7 @@ def resent_share(cluster: Cluster) -> float:
     return max(meter.sent_bytes / meter.needed_bytes for meter in meters)
 
 
+@pytest.mark.slow
 def test_large_writes_cause_no_election() -> None:
     """Heartbeats arrive while data waits for the link, and each byte is sent once."""
     cluster = slow_cluster(bandwidth=10 * MBIT)
@@ -31,6 +32,7 @@ def test_large_writes_cause_no_election() -> None:
     assert resent_share(cluster) < 1.3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("through", ["leader", "follower", "any"])
 def test_a_large_call_that_its_client_repeats_is_replicated_once(through: str) -> None:
     """It takes several request timeouts. Each copy in the log would delay the next calls, which are repeated too."""
@@ -51,6 +53,7 @@ def test_a_large_call_that_its_client_repeats_is_replicated_once(through: str) -
     assert size < leader.replica.store.size_from(1) < 1.3 * size
 
 
+@pytest.mark.slow
 def test_a_client_repeats_nothing_while_its_calls_are_answered_in_order() -> None:
     """The last one waits for three request timeouts, but only behind the others."""
     cluster = slow_cluster(bandwidth=MBIT)
@@ -77,6 +80,7 @@ def test_a_follower_answers_queries_at_any_round_trip_time(round_trip: float) ->
     assert cluster.world.now - began < 3 * round_trip + 0.3
 
 
+@pytest.mark.slow
 def test_a_member_catches_up_over_a_link_of_low_bandwidth() -> None:
     """While it receives the entries that it has missed, the leader does not send them again."""
     size, bandwidth = 500_000, 0.25 * MBIT
@@ -93,6 +97,7 @@ def test_a_member_catches_up_over_a_link_of_low_bandwidth() -> None:
     assert resent_share(cluster) < 1.3
 
 
+@pytest.mark.slow
 def test_a_snapshot_arrives_over_a_link_of_low_bandwidth() -> None:
     """Its bytes are sent once, even if each chunk takes longer than an election timeout."""
     size, bandwidth = 1_000_000, 0.25 * MBIT
@@ -131,6 +136,7 @@ def test_a_client_follows_the_leadership() -> None:
     assert call.error is None
 
 
+@pytest.mark.slow
 def test_a_paused_leader_does_not_blame_its_disk() -> None:
     """The sync takes eight seconds, but the process could not have noticed its end for most of the last four."""
     cluster = slow_cluster(election_timeout=4.0)
@@ -148,6 +154,7 @@ def test_a_paused_leader_does_not_blame_its_disk() -> None:
     assert (cluster.leader, leader.replica.raft.term) == (leader, term)
 
 
+@pytest.mark.slow
 def test_a_leader_is_found_although_votes_take_longer_than_the_timeout() -> None:
     """Two nodes that ask for votes at the same time do not block each other, and the first quorum check waits."""
     seconds = []
@@ -164,6 +171,7 @@ def test_a_leader_is_found_although_votes_take_longer_than_the_timeout() -> None
     assert statistics.median(seconds) < 5.0, "one election timeout to notice, and two round trips for the votes"
 
 
+@pytest.mark.slow
 def test_a_new_leader_sends_no_snapshot_before_it_knows_the_logs() -> None:
     """Until their first acknowledgement arrives, the members seem to lack the whole log."""
     cluster = Cluster(5, snapshot_lag_threshold=20, log_keep_entries=1000, snapshot_every_entries=30)

@@ -43,6 +43,7 @@ def test_nothing_is_lost(profile: str) -> None:
     assert outcome.expected_loss is None or PROFILES[profile].expected_loss
 
 
+@pytest.mark.slow
 def test_a_seed_decides_everything() -> None:
     """Two processes with different hash seeds have the same trace, byte for byte. Another seed has another trace."""
     program = (
@@ -106,6 +107,7 @@ def test_a_state_machine_without_a_workload_is_an_error() -> None:
         Simulation(Fickle)
 
 
+@pytest.mark.slow
 def test_a_state_machine_of_the_user_runs() -> None:
     """A state machine and a workload are enough. Without a model, the history is not checked."""
     outcome = Simulation(CounterStateMachine, workload=Transfers, seed=1, profile="crashes", seconds=SECONDS).run()
@@ -119,6 +121,7 @@ def test_the_state_machines_of_the_package_have_workloads(state_machine: type[St
     assert Simulation(state_machine, seed=1, profile="chaos", seconds=SECONDS).run().verdict == "linearizable"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("profile", sample(PROFILES, "calm", "chaos", "crashes", "upgrade"))
 def test_a_typed_state_machine_runs_under_every_profile(profile: str) -> None:
     """No error is found in a correct state machine with typed commands, queries, declared errors and snapshots."""
@@ -127,6 +130,7 @@ def test_a_typed_state_machine_runs_under_every_profile(profile: str) -> None:
     assert outcome.verdict in ("linearizable", "unknown") or PROFILES[profile].expected_loss
 
 
+@pytest.mark.slow
 def test_the_next_version_may_have_more_commands_and_more_state() -> None:
     """A rolling upgrade activates the new command on all replicas and on the reference."""
     Simulation(Stock, workload=Returning, upgrade=NextStock, seed=1, profile="upgrade").run()
@@ -134,6 +138,7 @@ def test_the_next_version_may_have_more_commands_and_more_state() -> None:
     assert min(Returning.returned) == max(Returning.returned) > 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("profile", sample(PROFILES, "chaos", "upgrade"))
 def test_the_simulator_does_not_modify_state_machines(profile: str) -> None:
     """The simulator sets no attribute on a state machine, so one that accepts only its own attributes runs."""
@@ -151,6 +156,7 @@ def failure_of(simulation: Simulation, seeds: int = 30) -> SimulationFailed:
     raise AssertionError("no seed failed")
 
 
+@pytest.mark.slow
 def test_a_snapshot_that_forgets_is_found() -> None:
     """A state machine whose `restore` loses data fails, and the report has the command that repeats the run."""
     failure = failure_of(Simulation(Forgetful, workload=Transfers, profile="crashes"))
@@ -162,6 +168,7 @@ def test_a_snapshot_that_forgets_is_found() -> None:
     )
 
 
+@pytest.mark.slow
 def test_a_state_machine_that_is_not_deterministic_is_found() -> None:
     """If results differ between replicas, the run fails at that command."""
     failure = failure_of(Simulation(Fickle, workload=Counting, profile="crashes"))
@@ -169,6 +176,7 @@ def test_a_state_machine_that_is_not_deterministic_is_found() -> None:
     assert "b'count' gave" in str(failure)
 
 
+@pytest.mark.slow
 def test_a_check_of_the_workload_runs_in_the_quiet_phase() -> None:
     """If `check_states` of the workload raises an error, the run fails."""
     with pytest.raises(SimulationFailed, match="the books do not balance") as caught:
@@ -204,6 +212,7 @@ def run_briefly(workload: type[Workload]) -> RunReport:
     return Simulation(CounterStateMachine, workload=workload, seed=1, profile="calm", seconds=1.0).run()
 
 
+@pytest.mark.slow
 def test_a_workload_may_return_text() -> None:
     """Text is encoded as UTF-8, as by nodes and clients."""
     assert run_briefly(Words).calls > 0

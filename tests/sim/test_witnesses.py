@@ -11,6 +11,7 @@ PROFILES = ("network", "crashes", "membership", "scaling", "rollouts", "chaos")
 RUNS = list(product(PROFILES, (3, 5), range(4)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "run", sample(RUNS, ("network", 3, 0), integration=product(PROFILES, [5], [1])), ids=lambda run: f"{run}"
 )

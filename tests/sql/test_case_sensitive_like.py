@@ -62,6 +62,7 @@ def db(cluster, request):
         yield db
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_statements_have_the_results_of_sqlite3(db, name):
     """The setting reaches every way in which a statement can run."""
@@ -123,6 +124,7 @@ def test_cluster_version_4_refuses_the_setting(run):
     assert run(member, CASE_SENSITIVE_LIKE + MATCH) == Failure(sqlite3.SQLITE_AUTH, text)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("run", [Member.read, Member.begin, Member.execute])
 @pytest.mark.parametrize("definition", DEFINITIONS)
 def test_a_definition_with_like_stops_statements_with_the_setting(run, definition):

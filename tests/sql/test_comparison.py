@@ -64,6 +64,7 @@ def hash_of(*statements, setup=(CREATE,)):
     return member.tally.changed_rows
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("cluster_version", "halts"), [(2, []), (3, [3])])
 def test_a_member_that_stores_another_value_halts(cluster_version, halts, provide):
     """No result shows it, and a snapshot and a restart come before the comparison. Release 1.1 has no such hash."""
@@ -77,6 +78,7 @@ def test_a_member_that_stores_another_value_halts(cluster_version, halts, provid
     assert list(halted(cluster)) == halts
 
 
+@pytest.mark.slow
 def test_members_agree_after_a_rolling_upgrade_and_a_restore(provide):
     """They start from snapshots of cluster version 2 at different entries, and one later gets the leader's."""
     program = provide(SqliteStateMachine)
@@ -149,6 +151,7 @@ def test_a_member_that_has_tried_a_transaction_has_the_same_hash(tried_in_versio
     assert member.tally.changed_rows == hash_of(INSERT)
 
 
+@pytest.mark.slow
 def test_the_hash_changes_no_result_and_does_not_depend_on_restores():
     """This includes full-text indexes, triggers, statistics and a text that is no UTF-8."""
     plain, steady, restarted = Member(), counting(), counting()

@@ -79,6 +79,7 @@ def member_with(setup, tried=(), *, version=CONNECTION_STATE_VERSION, foreign_ke
     return member
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("version", [CONNECTION_STATE_VERSION - 1, CONNECTION_STATE_VERSION])
 @pytest.mark.parametrize("case", CASES)
 def test_trial_leaves_no_trace(case, version):
@@ -96,6 +97,7 @@ def test_statement_that_compiles_only_without_foreign_keys_fails_alike():
     assert commit(member_with(setup, [ORPHAN], foreign_keys=False), [ORPHAN]) == commit(member_with(setup), [ORPHAN])
 
 
+@pytest.mark.slow
 def test_limit_on_steps_is_the_same_after_a_trial(monkeypatch):
     """The statements of a virtual table keep the steps of their earlier runs."""
     monkeypatch.setattr(database, "MAX_STEPS", 20_000)

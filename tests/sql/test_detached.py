@@ -55,6 +55,7 @@ def commit(request, cluster):
     return (lambda program: asyncio.run(run_async(program))) if is_async else run
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("is_detached_first", [True, False])
 def test_nested_transaction_commits_its_rows(cluster, commit, is_detached_first):
     """The connection may leave the pool before the nested transaction, or within it."""

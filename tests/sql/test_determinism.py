@@ -77,6 +77,7 @@ def test_what_differs_is_refused() -> None:
         assert "refused" in reply.message or "only by" in reply.message, (sql, reply)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.heavy) for seed in range(1, 40))])
 def test_trials_and_restores_leave_no_trace(seed: int) -> None:
     """A member that serves clients has the same results as one that only applies, and is often restored."""

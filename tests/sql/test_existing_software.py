@@ -121,6 +121,7 @@ def test_program_without_a_hook_keeps_working_if_warnings_are_errors(run, url, c
     assert "ON DELETE action" in caplog.text
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(("first", "second"), [("ON", "OFF"), ("OFF", "ON")])
 @pytest.mark.parametrize(
     "between", [["BEGIN"], ["BEGIN", "SELECT 1"], ["UPDATE user SET id = 1"], ["SAVEPOINT a"], ["SELECT 1"]], ids=str
@@ -280,6 +281,7 @@ def test_locked_database_tells_whether_the_caller_holds_the_turn(run, is_async, 
         run(program, LIKE_SQLITE + "&busy_timeout=0.05", is_async=is_async)
 
 
+@pytest.mark.slow_variants
 @both_kinds
 @pytest.mark.parametrize(
     ("before", "nested", "end", "warns"),

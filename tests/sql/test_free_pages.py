@@ -40,6 +40,7 @@ def file_mib(member):
     return round(max(map(os.path.getsize, Path(member.state_machine.scratch_dir).glob("*.db"))) / MIB)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("sql", ["DELETE FROM t", "DELETE FROM t WHERE rowid > 0", "DROP TABLE t"])
 def test_the_file_and_its_snapshot_shrink(sql):
     """The other rows are moved, and keep their ids."""
@@ -65,6 +66,7 @@ def test_a_roomy_disk_keeps_the_pages_until_more_than_half_are_free(monkeypatch)
     assert (pages(member)[0], file_mib(member)) == (0, 2)
 
 
+@pytest.mark.slow
 def test_a_snapshot_has_no_deleted_rows(monkeypatch):
     """That holds even if the file has not shrunk. A member that starts from the snapshot can still shrink its file."""
     rows = f"INSERT INTO t SELECT iif(n % 100, 'deleted', 'kept') || printf('%.200c', 'x') FROM {numbers(10_000)}"

@@ -47,6 +47,7 @@ def test_snapshot_at_a_stop_has_no_free_pages(stopping):
     assert b"".join(stopping.snapshot()())[36:40] == bytes(4)
 
 
+@pytest.mark.slow
 def test_snapshot_in_place_leaves_out_later_commits(stopping):
     """No checkpoint changes the file while it is read."""
     chunks = []
@@ -56,6 +57,7 @@ def test_snapshot_in_place_leaves_out_later_commits(stopping):
     assert has_marks(b"".join(chunks), 1400)
 
 
+@pytest.mark.slow
 def test_snapshot_has_the_commits_that_an_older_read_keeps_out_of_the_file(stopping):
     """It then falls back on a copy."""
     list(stopping.snapshot()())

@@ -73,6 +73,7 @@ def count(connect):
 # --- connections ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_large_transaction_is_all_or_nothing(connect):
     """Many rows, many statements, a long statement and a large value. The client keeps only the last of them."""
     db = connect()
@@ -93,6 +94,7 @@ def test_a_large_transaction_is_all_or_nothing(connect):
     assert (first.lastrowid, last.lastrowid) == (1, 1102)
 
 
+@pytest.mark.slow_variants
 def test_a_large_statement_in_autocommit_is_all_or_nothing(connect):
     """Also one that only reads, or that has more characters than release 1.0 allows."""
     db = connect(autocommit=True)
@@ -116,6 +118,7 @@ def test_a_script_sends_many_statements_in_one_call(connect, monkeypatch):
     assert 20 <= len(calls) < 30
 
 
+@pytest.mark.slow_variants
 def test_the_limits_have_names_and_commit_nothing(connect, monkeypatch):
     """After too many bytes, only a rollback can follow. A single statement that is too large is only refused."""
     monkeypatch.setattr(uploads, "MAX_TRANSACTION_BYTES", 30_000)
@@ -214,6 +217,7 @@ def tried(statements):
     return expected
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("seed", range(10))
 def test_what_a_member_has_tried_or_restored_never_changes_a_commit(seed):
     """One member only applies the log. The other one also tries these and other statements, and is restored."""

@@ -244,6 +244,7 @@ def connect_to_file(path: Path, **options: Any) -> sqlite3.Connection:
     return db
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", [range(8), pytest.param(range(8, 500), marks=pytest.mark.heavy)], ids=str)
 def test_programs_see_what_they_see_with_sqlite3(cluster: LocalCluster, tmp_path: Path, seeds: range) -> None:
     """Rows, counts, row ids, errors, the bounds of transactions and what is left after `close` are the same."""

@@ -38,6 +38,7 @@ __all__ = ["cluster", "connect"]  # fixtures
 # --- the turn ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_writers_of_all_kinds_never_fail_a_holder(connect):
     """Locking transactions, single writes and optimistic transactions change one row. Only the last may conflict."""
     connect(autocommit=True).execute("INSERT INTO t VALUES (1, 0)")
@@ -107,6 +108,7 @@ def test_writers_give_way_to_a_holder_that_names_no_process(cluster, connect):
             connect(autocommit=True, busy_timeout=0).execute("DELETE FROM t")
 
 
+@pytest.mark.slow
 def test_every_end_of_a_transaction_frees_the_turn(cluster, connect):
     """A rollback, a failure that ends it, a commit without changes, `close` and the garbage collector."""
 
@@ -190,6 +192,7 @@ def test_a_holder_that_has_lost_its_turn_is_validated(cluster, connect):
     assert rows(connect) == [(1, 5), (2, 0)]
 
 
+@pytest.mark.slow
 def test_a_cancelled_task_leaves_no_turn_behind(cluster, connect):
     """It is cancelled after each number of steps of the event loop: in the queue, in a statement or in its commit."""
 
@@ -215,6 +218,7 @@ def test_a_cancelled_task_leaves_no_turn_behind(cluster, connect):
     assert sum(n for _, n in rows(connect)) == 0
 
 
+@pytest.mark.slow
 def test_embedded_nodes_take_turns(tmp_path):
     """The same on an `OctopiiNode`, where a connection that is garbage frees the turn, too."""
 
@@ -239,6 +243,7 @@ def test_embedded_nodes_take_turns(tmp_path):
     asyncio.run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kills", [1, pytest.param(20, marks=pytest.mark.heavy)])
 def test_no_transaction_fails_when_leaders_are_killed(octopii_cluster, kills):
     """Each one reads and increments the same row, without a retry."""
@@ -438,6 +443,7 @@ def observe(connect, steps):
         return [*seen, db.execute("SELECT * FROM t").fetchall(), db.execute("PRAGMA table_info(u)").fetchall()]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("name", HABITS)
 def test_habits_of_sqlite3_hold(connect, tmp_path, name):
     """Each step has the result, the error and the transaction that it has with the module `sqlite3`."""
@@ -530,6 +536,7 @@ multiprocessing.get_context("fork").Process(target=work).start()
 """
 
 
+@pytest.mark.slow
 def test_a_forked_worker_that_fails_frees_the_turn(cluster, connect):
     """`multiprocessing` ends it without the functions of `atexit`."""
     ended = subprocess.run([sys.executable, "-c", WORKER, cluster.addresses[1]], capture_output=True, timeout=60)

@@ -60,6 +60,7 @@ def filled(octopii_cluster: Any, nodes: int = 1) -> Any:
     return cluster
 
 
+@pytest.mark.slow
 def test_every_way_to_fetch_returns_the_rows_of_one_state(octopii_cluster: Any) -> None:
     """Alone and in transactions, after later changes, and with a row that is larger than a page."""
     cluster = filled(octopii_cluster)
@@ -125,6 +126,7 @@ def test_a_node_that_goes_away_between_pages_is_an_error_every_time(octopii_clus
     assert cursor.execute(ALL.sql).fetchall() == ROWS
 
 
+@pytest.mark.slow
 def test_pages_come_from_their_node_after_the_client_has_moved(octopii_cluster: Any) -> None:
     """A new client may send its first statement to a follower, and then goes to the leader."""
     cluster = filled(octopii_cluster, nodes=3)

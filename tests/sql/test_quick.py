@@ -103,6 +103,7 @@ def test_read_runs_quickly_once_it_is_known(text):
     assert learn(member, query) == quickly(member, query)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("definition", "text"),
     [
@@ -167,6 +168,7 @@ def test_read_is_stopped_at_a_limit_and_comes_back_later(text, harmless, harmful
     assert learn(member, read(text, harmless), quick.RUNS_AFTER_READ) == quickly(member, read(text, harmless))
 
 
+@pytest.mark.slow_variants
 @pytest.mark.skipif(not hasattr(os, "RWF_NOWAIT"), reason="needs Linux")
 @pytest.mark.parametrize(("is_cached", "pages", "rows"), [(True, 256, [("b",)]), (True, 1, None), (False, 256, None)])
 def test_read_takes_only_a_few_pages_that_the_kernel_has(monkeypatch, is_cached, pages, rows):
@@ -189,6 +191,7 @@ def test_read_takes_only_a_few_pages_that_the_kernel_has(monkeypatch, is_cached,
     assert member.query(query).rows == [("b",)]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("last", [2, 0, 8000], ids=["quick", "large row", "cold page"])
 def test_transaction_commits_as_on_a_member_that_has_not_tried_it(monkeypatch, last):
     """If its last statement is stopped, the client is told to send the earlier ones again."""
@@ -280,6 +283,7 @@ def test_read_that_takes_long_returns_to_the_apply_thread(monkeypatch, limit, ha
     assert quickly(member, query) is None
 
 
+@pytest.mark.slow
 def test_file_keeps_its_lock_when_a_connection_is_replaced():
     """Without it, another process that looks at the file would delete SQLite's log."""
     member, query = Member(*SCHEMA).restored(), read(BY_KEY, 1)
@@ -340,6 +344,7 @@ def with_class():
     return CompositeStateMachine({"kv": KvStateMachine, "db": sql.SqliteStateMachine})
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(("factory", "part"), [(sql.SqliteStateMachine, None), (with_class, None), (with_class, "db")])
 def test_node_answers_most_statements_without_its_apply_thread(tmp_path, factory, part):
     """That holds for reads, and within a transaction."""

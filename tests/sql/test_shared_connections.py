@@ -133,6 +133,7 @@ def read_in_a_thread(db):
             yield pool.submit(lambda: db.execute("SELECT count(*) FROM t").fetchone()).result(10)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("values", [skip_known, end_midway, fail_midway, violate_then_read, read_in_a_thread])
 def test_the_iterator_of_executemany_sees_its_earlier_rows(connect, values):
     """Rows, their count and the error are those of the module `sqlite3`."""

@@ -138,6 +138,7 @@ def test_detours_are_refused_too(statements: list[str | Statement]) -> None:
     assert "refused" in reply.message
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("expression", "is_modifier"),
     [
@@ -194,6 +195,7 @@ def test_odd_input_has_a_result() -> None:
 # --- limits and errors of the host ------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_steps_are_limited_per_transaction(monkeypatch: pytest.MonkeyPatch) -> None:
     """Many short statements reach the limit as one long one does, and nothing is committed."""
     monkeypatch.setattr(database, "MAX_STEPS", 1_000_000)
@@ -206,6 +208,7 @@ def test_steps_are_limited_per_transaction(monkeypatch: pytest.MonkeyPatch) -> N
     assert member.read("SELECT count(*) FROM t").rows == [(4,)]
 
 
+@pytest.mark.slow
 def test_the_limit_of_steps_never_interrupts_a_commit(monkeypatch: pytest.MonkeyPatch) -> None:
     """FTS5 runs statements during COMMIT. They do not count, because an interrupt there would stop the member."""
     member = Member("CREATE VIRTUAL TABLE f USING fts5(a)")
@@ -224,6 +227,7 @@ def test_limits_of_size_have_names() -> None:
     assert "MAX_VALUE_BYTES" in member.execute("SELECT zeroblob(10000000)").message
 
 
+@pytest.mark.slow
 def test_a_large_sort_takes_little_memory() -> None:
     """Sorting 100 MB uses files."""
     member = Member()
@@ -254,6 +258,7 @@ for member in (used, new):
 """
 
 
+@pytest.mark.slow
 def test_a_failing_disk_is_no_result() -> None:
     """If SQLite cannot write, at a commit or when it opens its file, `apply` raises `OSError`: the member stops."""
     ran = subprocess.run([sys.executable, "-c", FAILING_DISK], capture_output=True, text=True, check=False)

@@ -30,6 +30,7 @@ def split_by_line(script: str) -> list[str]:
     return [statement for statement in (*found, splitter.finish()) if statement]
 
 
+@pytest.mark.slow
 def test_statements_end_where_sqlite_ends_them() -> None:
     """That holds for any mix of quotes, comments and triggers, as one text and line by line."""
     rng = random.Random(1)
@@ -49,6 +50,7 @@ class CountedPattern:
         return lambda text, *place: self._sizes.append(len(text)) or getattr(self._pattern, name)(text, *place)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("first", "line", "last"),
     [("VALUES\n", "('a;b'),\n", "(1);"), ("SELECT '\n", "a;\n", "';"), ("CREATE TRIGGER t\n", "SELECT 1;\n", "END;")],

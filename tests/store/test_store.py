@@ -333,6 +333,7 @@ def test_leases_survive_a_restore() -> None:
 # --- snapshots --------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_it_is_deterministic() -> None:
     """Replicas agree whatever snapshots and restores happen in between."""
     rng, commands = random.Random(3), list[bytes]()

@@ -62,6 +62,7 @@ NEW_VALUES = [
 ]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("transactional", [False, True])
 @pytest.mark.parametrize(("hint", "value"), NEW_TYPES + NEW_VALUES)
 def test_values_pass_through_calls_and_errors(hint, value, transactional):

@@ -323,6 +323,7 @@ def test_a_write_that_would_not_stay_fails_from_version_3(code):
     assert made.ticket.rides == 10
 
 
+@pytest.mark.slow
 def test_a_node_refuses_such_a_write_and_such_a_job(octopii_cluster):
     """Its commands run with another outbox than those of a unit test."""
     client = octopii_cluster(Depot, nodes=1).client

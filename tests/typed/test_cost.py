@@ -45,6 +45,7 @@ def cost(case, size, **options):
     return lines, min(peaks)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("name", COMMANDS)
 def test_a_small_change_costs_the_same_in_a_large_state(name):
     """Fifty times the items cost at most one and a half times the lines, and no copy of them is made."""
@@ -93,12 +94,14 @@ def test_replacing_a_record_needs_few_calls(record, limit):
     assert counts[-1] <= limit
 
 
+@pytest.mark.slow
 def test_a_restore_makes_no_call_for_each_record():
     """This holds for dataclasses with immutable fields in a dict."""
     cls, data = snapshot_of_jobs(5000)
     assert calls(cls().restore, data) < 250
 
 
+@pytest.mark.slow
 def test_a_compact_node_saves_three_tenths_of_a_small_record(monkeypatch):
     """The sizes depend on the version of Python: in 3.11 they are 365 and 520 bytes, with the entry of the dict."""
     compact = restored_bytes(*snapshot_of_jobs(2500))

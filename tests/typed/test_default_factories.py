@@ -46,6 +46,7 @@ def test_a_new_field_with_a_varying_factory_needs_a_migration(hint, factory):
     assert written(state_machine) == before
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("write", [written, written_by_1_0])
 @pytest.mark.parametrize("source", [types.DATACLASS, types.STRUCT, types.ARRAY])
 def test_the_field_is_found_in_any_record_at_any_depth(source, write):
@@ -56,6 +57,7 @@ def test_the_field_is_found_in_any_record_at_any_depth(source, write):
         with_field(source, "UUID", "uuid.uuid4")().restore(write(load(source)()))
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("hint", "factory"),
     [

@@ -88,6 +88,7 @@ def test_the_module_can_be_mocked():
     assert module.mock_calls == [mock.call.heappush([], 1), mock.call.heappop([])]
 
 
+@pytest.mark.slow
 def test_a_patch_around_the_first_instance_does_not_remove_the_wrappers():
     """The patch restores the original when it ends, and the next instance wraps that."""
     run("""

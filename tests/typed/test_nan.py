@@ -111,6 +111,7 @@ def assert_alike(item, encode):
         assert len(set(map(encode, equal_items(item, seed)))) == 1, f"seed {seed}"
 
 
+@pytest.mark.slow_variants
 @both_kinds
 @every_item
 @pytest.mark.parametrize("cls", [set, frozenset])
@@ -120,6 +121,7 @@ def test_equal_sets_have_one_encoding_in_calls(cls, item, transactional):
     assert_alike(item, lambda items: member.encodings(cls(items)))
 
 
+@pytest.mark.slow_variants
 @every_item
 def test_equal_sets_have_one_encoding_as_any(item):
     """Only a class without transactions can pass a set for `Any`."""
@@ -127,6 +129,7 @@ def test_equal_sets_have_one_encoding_as_any(item):
     assert_alike(item, lambda items: member.encodings({"items": set(items)}))
 
 
+@pytest.mark.slow_variants
 @every_item
 def test_equal_dicts_have_one_encoding_without_transactions(item):
     """Their keys are sorted."""
@@ -143,6 +146,7 @@ def test_equal_sets_have_one_encoding_in_jobs(item):
     assert_alike(item, lambda items: codec.encode({frozenset(items): 1}))
 
 
+@pytest.mark.slow_variants
 @both_kinds
 @every_item
 def test_equal_sets_are_stored_alike(item, transactional):

@@ -38,6 +38,7 @@ def numbering(source, signature="(self, x: X) -> None"):
     return load(f"{source}\n{method}\n{describe}").run.numbering
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("signature", ["(self, n: int, x: X) -> None", "(self) -> X"])
 @pytest.mark.parametrize(("source", "edit", "text"), CONFLICTS, ids=range(len(CONFLICTS)))
 def test_other_values_or_positions_conflict(source, edit, text, signature):
@@ -50,6 +51,7 @@ def test_other_values_or_positions_conflict(source, edit, text, signature):
 HARMLESS = [*types.HARMLESS, (types.ARRAY, ("b: int = 0", "c: int = struct_field(default=0, name='b')"))]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(("source", "edit"), HARMLESS, ids=range(len(HARMLESS)))
 def test_edits_that_need_no_migration_do_not_conflict(source, edit):
     """Nor does a renamed parameter, or a new one."""

@@ -164,6 +164,7 @@ def first_seed(request, monkeypatch):
     return 100_000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", sample([20, 60, 5000], 20, integration=[60]))
 def test_state_behaves_as_plain_python(first_seed, seeds):
     """Results, state and old snapshots equal those of the model, and the hash of writes depends only on the state."""
@@ -181,6 +182,7 @@ FAULTS = {
 }
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("fault", FAULTS)
 def test_the_comparison_finds_known_faults(fault, monkeypatch):
     """With each of these bugs, some program differs from its model."""

@@ -63,6 +63,7 @@ def compare(seed):
         assert found == wanted, f"seed {seed}, command {number}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", sample([6, 30, 1000], 6, integration=[30]))
 def test_both_ways_give_the_same_errors_warnings_hashes_and_snapshots(seeds):
     """Random commands fail, nest, share values and keep references, while snapshots are open and restores happen."""

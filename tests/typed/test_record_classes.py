@@ -127,6 +127,7 @@ def compare(seed):
             try_write(*random_write(rng))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", sample([30, 150, 5000], 30, integration=[150]))
 def test_a_record_stays_as_it_is_or_is_refused(seeds):
     """All fields count. Only a subclass, a member of another enum, or a `__post_init__` that writes may be refused."""

@@ -235,6 +235,7 @@ KEPT = {
 }
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("name", KEPT)
 def test_a_restored_replica_behaves_as_one_that_kept_running(name: str) -> None:
     """Results and states are the same, whether a replica is restored before each command or never."""
@@ -334,6 +335,7 @@ class Step(msgspec.Struct, frozen=True):
         )
 
 
+@pytest.mark.slow
 @given(data=st.data())
 def test_any_state_is_the_same_live_replayed_and_restored(data: st.DataObject) -> None:
     """One replica never stops, one replays the log, and one is restored before each command."""
@@ -392,6 +394,7 @@ FAULTS: dict[str, tuple[Any, str, Any]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
 def test_the_comparison_of_replicas_finds_known_faults(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """With a known bug, a snapshot cannot be restored, or the restored replica differs."""

@@ -302,6 +302,7 @@ def test_a_snapshot_of_the_user_may_copy_shallowly():
     assert b"".join(SnapshotChunks(view)) == b"100"
 
 
+@pytest.mark.slow
 def test_a_snapshot_is_written_on_another_thread_while_commands_run():
     """It is the state of its moment."""
     bank, found, interval = Bank(), [], sys.getswitchinterval()

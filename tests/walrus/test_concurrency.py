@@ -99,6 +99,7 @@ def _check_topic(entries: list[bytes]) -> None:
         latest[name] = int(number)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("schedule", "steps"), [(SyncEach(), 25), (Milliseconds(2), 60), (NoFsync(), 60)], ids=["each", "ms", "none"]
 )
@@ -131,6 +132,7 @@ def test_writers_and_readers(tmp_path: Path, schedule: FsyncSchedule, steps: int
             assert again.read_next(topic, False, cursor="reader-1") is None
 
 
+@pytest.mark.slow
 def test_no_reader_sees_what_a_crash_takes_back() -> None:
     """Under `SyncEach`, every entry that a reader has seen is on disk."""
     system = MemoryFileSystem()

@@ -111,6 +111,7 @@ def _report_blocks(subject: Subject, problems: list[str]) -> None:
     _report(problems if subject.closed else [problem for problem in problems if "loses" not in problem])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("share", sample(range(SHARES), 0))
 def test_flipped_bytes(subject: Subject, share: int) -> None:
     """Flip one bit of each live byte, of each header byte, and of one in forty other bytes."""

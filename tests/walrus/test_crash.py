@@ -178,6 +178,7 @@ LONG = {"blocks are recycled", "replace over blocks", "spanning", "cursors and c
 SLOW = {"segment rolls", "topics are created", "truncate over blocks", "replace", "delete", "block is filled"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sample(scripts, *(scripts.keys() - LONG), integration=SLOW))
 def test_crash_at_every_operation(name: str) -> None:
     """Crash at every operation of a script whose steps are synced one by one."""
@@ -188,6 +189,7 @@ def test_crash_at_every_operation(name: str) -> None:
 QUICK = ("cursors in one sync", "delete and create in one sync")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sample(grouped, *QUICK, integration=["cuts in one sync"]))
 def test_crash_within_a_group(name: str) -> None:
     """Crash during several writes to several topics that share one sync."""
@@ -203,6 +205,7 @@ def test_crash_with_many_segments() -> None:
     assert crash_everywhere(setup, script, segment_blocks=1, limit=16, share_again=0).judged > 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["cursors", "cursors and cuts"])
 def test_at_least_once_reads_few_again(name: str) -> None:
     """With `AtLeastOnce(3)`, at most two processed entries are read again."""
@@ -314,6 +317,7 @@ def assert_newest(model: Model, log: CoreLog) -> None:
     assert {name for name, seen in shown.items() if seen.end} <= set(model.topics)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("share", sample(range(4), 0, integration=[1]))
 def test_random_generations(share: int) -> None:
     """Logs with random steps crash six times, at random operations."""

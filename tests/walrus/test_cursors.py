@@ -51,6 +51,7 @@ def _expect(found: int, *, mode: Consistency, read: int, last: int) -> None:
         assert read - last - EVERY < found <= read - last, "nothing is lost, and few entries are seen again"
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("schedule", schedules, ids=["SyncEach", "Milliseconds", "NoFsync"])
 @pytest.mark.parametrize("mode", read_modes, ids=["StrictlyAtOnce", "AtLeastOnce"])
 @pytest.mark.parametrize("size", [1, 20])
@@ -80,6 +81,7 @@ def _kill_after(run: Callable[[], None]) -> None:
     assert os.waitpid(child, 0)[1] == signal.SIGKILL
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("schedule", schedules, ids=["SyncEach", "Milliseconds", "NoFsync"])
 @pytest.mark.parametrize("mode", read_modes, ids=["StrictlyAtOnce", "AtLeastOnce"])
 def test_a_reader_that_loses_power(mode: Consistency, schedule: FsyncSchedule) -> None:

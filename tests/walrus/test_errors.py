@@ -92,6 +92,7 @@ def test_full_disk_leaves_no_trace_and_room_is_enough() -> None:
         assert again.verify() == []
 
 
+@pytest.mark.slow
 def test_a_log_fills_a_small_disk() -> None:
     """The last segments are smaller, so that the log can use the whole disk."""
     system = _memory()
@@ -216,6 +217,7 @@ def test_second_instance_in_one_process(tmp_path: Path) -> None:
     Walrus(path).close()
 
 
+@pytest.mark.slow
 def test_second_process(tmp_path: Path) -> None:
     """Another process cannot open it either."""
     path = str(tmp_path / "log")

@@ -63,6 +63,7 @@ def _run(schedule: str, call: int, code: int) -> int:
     return calls
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("schedule", SCHEDULES)
 def test_a_failing_call(schedule: str) -> None:
     """A sample of all calls, each with an error of its own."""

@@ -208,6 +208,7 @@ def test_short_reads_are_completed(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     assert file.read_at(200, 10) == bytes(range(10, 100))
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("refusal", [None, "errno.ENOTSUP"])
 def test_macos(tmp_path: Path, refusal: str | None) -> None:
     """A sync flushes the mapping and then the cache of the disk; `fsync` takes the place of what a volume refuses."""
@@ -248,6 +249,7 @@ with Log("log") as log:
     assert (done.stderr, done.stdout) == ("", f"flush,{sync}\n{sync}\n")
 
 
+@pytest.mark.slow
 def test_lock_is_exclusive_between_processes(tmp_path: Path) -> None:
     """Another process cannot lock the directory, until the first one has released it or was killed."""
     path = str(tmp_path / "lock")

@@ -59,6 +59,7 @@ class BusyOwner:
             log.finish_sync(ticket)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("seed", sample(range(20), *range(5)))
 def test_a_busy_owner_is_never_taken_for_corruption(seed: int) -> None:
     """Blocks are freed and reused between any two reads, and the log is always found intact."""
@@ -71,6 +72,7 @@ def test_a_busy_owner_is_never_taken_for_corruption(seed: int) -> None:
     log.close()
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("seed", sample(range(20), *range(5)))
 def test_entries_read_beside_a_busy_owner_are_the_right_ones(seed: int) -> None:
     """Every entry is complete and has the right offset. Missing ones are reported as trimmed."""

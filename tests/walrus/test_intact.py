@@ -86,6 +86,7 @@ def _lost(disk: MemoryFileSystem) -> set[tuple[str, int]]:
     return lost
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("closed", [True, False], ids=["closed", "killed"])
 def test_one_corrupt_byte_costs_one_entry(closed: bool) -> None:
     """Wherever it is, all topics can still be read and written."""

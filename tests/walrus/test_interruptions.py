@@ -20,6 +20,7 @@ from tests.walrus.random_steps import Program
 SCHEDULES: dict[str, FsyncSchedule] = {"each": SyncEach(), "milliseconds": Milliseconds(2), "none": NoFsync()}
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 @pytest.mark.parametrize(
     ("schedule", "share"),
@@ -60,6 +61,7 @@ def _storm(directory: Path, schedule: str, *, threads: int, exceptions: int) -> 
     assert len(set(found)) == len(found)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("threads", [1, 4])
 def test_real_signals(tmp_path: Path, threads: int) -> None:
     """Signals that interrupt one thread lose no entry of any thread, and leave no incomplete batch."""

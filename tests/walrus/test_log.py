@@ -70,6 +70,7 @@ def test_offsets_are_dense_and_per_topic(system: MemoryFileSystem) -> None:
     assert log.topics() == ["a", "b"]
 
 
+@pytest.mark.slow_variants
 @reopenings
 @pytest.mark.parametrize(
     "size", [0, 1, 7, 8, 9, BLOCK_BYTES - 41, BLOCK_BYTES - 40, BLOCK_BYTES - 39, BLOCK_BYTES, 5 * BLOCK_BYTES, 70_001]
@@ -327,6 +328,7 @@ def test_freed_blocks_are_used_again(system: MemoryFileSystem) -> None:
     assert log.verify() == []
 
 
+@pytest.mark.slow
 def test_few_descriptors_for_many_segments(tmp_path: Path) -> None:
     """A log with hundreds of segments keeps only a few files open, and all topics still work."""
     before = len(os.listdir("/proc/self/fd"))

@@ -44,6 +44,7 @@ def _read_in_turn(log: Log, topics: int, rounds: int) -> tuple[float, float]:
     return cost.size / (topics * rounds), cost.calls / (topics * rounds)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("batches", [True, False], ids=["batches", "single entries"])
 def test_a_thousand_topics_in_turn(tmp_path: Path, batches: bool) -> None:
     """A read of one of 1,000 topics decodes at most 3 times the bytes, with at most 3 times the calls."""

@@ -86,6 +86,7 @@ def test_script_is_read_from_the_format_page_alone() -> None:
     assert _same(Oracle(_files(system)), shown)
 
 
+@pytest.mark.slow
 @given(seed=st.integers(0, 2**32))
 def test_random_logs_are_read_from_the_format_page_alone(seed: int) -> None:
     """So does the oracle after random operations and restarts."""
@@ -104,6 +105,7 @@ def test_random_logs_are_read_from_the_format_page_alone(seed: int) -> None:
         assert _same(Oracle(_files(system)), shown)
 
 
+@pytest.mark.slow
 def test_readers_refuse_flipped_bytes() -> None:
     """Because of the checks in the format page, a flipped byte never gives wrong entries."""
     system = MemoryFileSystem()

@@ -98,6 +98,7 @@ def test_trimmed_log_gives_its_disk_back(tmp_path: Path) -> None:
         assert disk_bytes(path) <= 4 * 64 * 4096
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("trimmed", ["before closing", "after reopening", "before a crash"])
 def test_small_topics_do_not_keep_the_space_of_a_peak(tmp_path: Path, trimmed: str) -> None:
     """After a peak, 4 times the live blocks and two segments are left, although each segment has a live topic."""

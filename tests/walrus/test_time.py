@@ -17,6 +17,7 @@ def _open(disk: MemoryFileSystem) -> Log:
     return Log("log", vfs=disk, fsync_schedule=NoFsync(), block_bytes=1024, segment_blocks=16)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("seed", range(8))
 def test_entries_carry_their_time(seed: int) -> None:
     """Every entry has the time at which it was appended, after truncations, across blocks, and after a crash."""

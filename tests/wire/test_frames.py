@@ -144,6 +144,7 @@ def test_random_bytes_raise_nothing_but_wire_errors(data: bytes, places: list[in
     assert decoder.buffered_bytes <= len(data)
 
 
+@pytest.mark.slow
 def test_mutated_streams_raise_nothing_but_wire_errors_and_only_whole_frames_come_out() -> None:
     """From a corrupt stream, only frames that were sent are returned before the error."""
     rng = random.Random(1)

@@ -115,6 +115,7 @@ def test_hostile_bytes_are_malformed(name: str, number: int) -> None:
         DECODERS[name][1](data)
 
 
+@pytest.mark.slow
 @each_decoder
 def test_broken_bytes_are_refused_or_mean_something_within_limits(name: str) -> None:
     """Corrupt bytes are refused, or they give a value that can be encoded and decoded again."""
@@ -134,6 +135,7 @@ def test_broken_bytes_are_refused_or_mean_something_within_limits(name: str) -> 
     assert refused > 1000
 
 
+@pytest.mark.slow_variants
 @each_decoder
 @given(data=st.binary(max_size=200))
 def test_random_bytes_are_refused_or_mean_something_within_limits(name: str, data: bytes) -> None:

@@ -2,6 +2,8 @@
 
 import random
 
+import pytest
+
 from octopii.client.core.endpoints import Disconnect
 from octopii.client.core.inflight import SendRequests
 from octopii.client.core.protocol import ClientProtocol, FinishedCalls
@@ -41,6 +43,7 @@ def test_short_results_are_one_reply() -> None:
     assert through_frames(replies) == replies
 
 
+@pytest.mark.slow
 def test_long_results_are_cut_and_lose_nothing() -> None:
     """Each part fits into a frame, the order is kept, and only the last part is marked as such."""
     rng = random.Random(1)

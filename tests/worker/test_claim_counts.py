@@ -70,6 +70,7 @@ def test_news_during_a_claim_lead_to_another():
     assert claims.is_due(1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", [2, 4])
 def test_the_work_for_a_job_does_not_depend_on_the_number_of_idle_tasks(version):
     """That covers its enqueue, the observed query of each worker, and its claims. All tasks have had jobs before."""

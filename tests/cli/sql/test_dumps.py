@@ -83,6 +83,7 @@ def dump_of_sqlite3(path: Path) -> bytes:
     return subprocess.check_output(["sqlite3", path, "VACUUM", ".dump"])
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("dump", [dump_of_iterdump, dump_of_release_1_0, dump_of_sqlite3])
 def test_dumps_of_other_programs(shell: Shell, tmp_path: Path, dump) -> None:
     """They write statistics and virtual tables in ways that a cluster refuses, and are loaded all the same."""

@@ -304,6 +304,7 @@ def test_what_is_wrong_with_one_keeps_nobody_waiting(monkeypatch: pytest.MonkeyP
     assert [sink.results[number] for number in (0, 1, 3)] == [b"command 0", b"command 1", b"command 3"]
 
 
+@pytest.mark.slow
 def test_a_closed_loop_is_let_go_with_what_was_to_come() -> None:
     """Results for a closed event loop keep neither the loop nor its futures in memory."""
     loop = uvloop.new_event_loop()

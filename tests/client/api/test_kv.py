@@ -13,6 +13,7 @@ from octopii.testing.cluster import LocalCluster
 StartCluster = Callable[..., LocalCluster]
 
 
+@pytest.mark.slow
 def test_every_client_and_node_has_the_keys(octopii_cluster: StartCluster) -> None:
     """What one writes, all read, also through followers, after a failure and after a restart from a snapshot."""
     cluster = octopii_cluster(CounterStateMachine)
@@ -82,6 +83,7 @@ def test_a_transaction_takes_effect_as_a_whole(octopii_cluster: StartCluster) ->
     assert list(kv.get_prefix("")) == ["a", "b", "p/1"]
 
 
+@pytest.mark.slow
 def test_a_prefix_is_read_whole_or_in_pages(octopii_cluster: StartCluster) -> None:
     """Each page continues where the one before ended, and has the revision of the first."""
     kv = octopii_cluster(CounterStateMachine, nodes=1).client.kv

@@ -31,6 +31,7 @@ async def in_task_group(work):
         group.create_task(asyncio.to_thread(work))
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("wait", [in_gather, in_wait_for, in_task, in_task_group])
 def test_the_leadership_is_kept_until_the_thread_has_returned(octopii_cluster, monkeypatch, caplog, wait):
     """Cancelling `run` cancels these tasks too, but not their thread."""

@@ -69,6 +69,7 @@ class Workers:
         return process.calls.total(), process.allocated_bytes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("limit", "many"), [(1, 100), pytest.param(5, 10_000, marks=pytest.mark.integration)])
 def test_more_waiters_make_no_lock_more_expensive(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limit: int, many: int

@@ -51,6 +51,7 @@ def test_the_first_calls_of_a_client_keep_their_order(octopii_cluster):
     assert cluster.client.call(Users.names) == names
 
 
+@pytest.mark.slow
 def test_the_command_line_and_http_reach_parts(octopii_cluster):
     """The OpenAPI document keeps methods of the same name apart."""
     cluster = octopii_cluster(lambda: shop(returns=Items), nodes=1)

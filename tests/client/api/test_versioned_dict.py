@@ -41,6 +41,7 @@ def test_views_stay_those_of_a_dict_that_was_copied(monkeypatch: pytest.MonkeyPa
         assert snapshot.keys() == copy.keys()
 
 
+@pytest.mark.slow
 def test_a_change_costs_a_large_mirror_no_more_memory_than_a_small_one() -> None:
     """The program reads after each change, and keeps a view and an iterator across the next one."""
 

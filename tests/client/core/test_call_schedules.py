@@ -45,6 +45,7 @@ def run_schedule(seed: int) -> tuple[ModelCluster, dict[int, list[bytes]]]:
     return model, calls
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("block", representatives(range(20), *range(5)))
 def test_every_outcome_is_true(block: int) -> None:
     """With refusals, losses, expired sessions and broken connections, each outcome matches what was applied.

@@ -64,6 +64,7 @@ def put(client: SimulatedClient, write: Write) -> ClientCall:
 ROLES = pytest.mark.parametrize("role", ["leader", "follower", "learner"])
 
 
+@pytest.mark.slow_variants
 @ROLES
 @pytest.mark.parametrize("is_query", [False, True])
 def test_a_call_reaches_another_node(role: str, is_query: bool) -> None:
@@ -78,6 +79,7 @@ def test_a_call_reaches_another_node(role: str, is_query: bool) -> None:
     cluster.check()
 
 
+@pytest.mark.slow
 @ROLES
 def test_rare_calls_that_end_before_their_refusal_move_the_client(role: str) -> None:
     """No reply ever finds a call that waits for it."""
@@ -89,6 +91,7 @@ def test_rare_calls_that_end_before_their_refusal_move_the_client(role: str) -> 
     assert call.result is not None
 
 
+@pytest.mark.slow
 @ROLES
 def test_a_watch_and_a_lease_go_on(role: str) -> None:
     """Locks and workers consist of these. The client makes no call meanwhile."""
@@ -113,6 +116,7 @@ def test_a_watch_and_a_lease_go_on(role: str) -> None:
     assert not held.done
 
 
+@pytest.mark.slow
 def test_a_lease_alone_moves_the_client() -> None:
     """The holder of a lock sends nothing but keep-alives."""
     cluster, client, node = connect_to("follower")
@@ -124,6 +128,7 @@ def test_a_lease_alone_moves_the_client() -> None:
     assert not held.done
 
 
+@pytest.mark.slow
 def test_an_address_of_one_node_keeps_its_connection() -> None:
     """The further connections are closed, and the first one stays."""
     cluster, client, node = connect_to("follower")
@@ -148,6 +153,7 @@ def test_a_dial_of_the_leader_does_not_hold_up_the_client() -> None:
     assert call.ended_at - call.started_at < SLOW_DIAL_SECONDS + 0.5
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(("misses", "searches"), [(REDIALS - 1, 1), (REDIALS, 2), (2 * REDIALS, 3)])
 def test_a_balancer_that_chooses_the_same_node_again_does_not_hold_up_the_client(misses: int, searches: int) -> None:
     """It has not noticed yet that the node is cut off. Dials of the members, which are dropped, come in between."""

@@ -62,6 +62,7 @@ class Stop(BaseException):
     """An exception that is not an `Exception`."""
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("trouble", [MemoryError(), OSError("disk"), TimeoutError(), SystemExit(1), Stop()])
 @pytest.mark.parametrize("on_leader", [True, False])
 def test_trouble_of_one_machine_stops_that_replica_alone(trouble: BaseException, on_leader: bool) -> None:
@@ -116,6 +117,7 @@ def test_an_entry_that_fails_everywhere_can_be_skipped() -> None:
     assert b"bad" not in cluster.nodes[1].state_machine.state.names
 
 
+@pytest.mark.slow
 def test_a_skipped_entry_has_no_acknowledged_command() -> None:
     """Another caller's command has run before the one that halts every node. Its caller is not told that it has."""
     cluster, client = failing_everywhere(5)
@@ -161,6 +163,7 @@ def test_a_later_halt_of_the_cluster_does_not_repeat_the_cause(caplog: pytest.Lo
     assert (caplog.text.count("no room"), caplog.text.count("the cluster has halted")) == (1, 1)
 
 
+@pytest.mark.slow
 def test_leadership_stays_where_it_is_when_all_have_stopped(caplog: pytest.LogCaptureFixture) -> None:
     """Each node transfers leadership at most once. Then the term stays the same, and each node logs the halt once."""
     cluster = Cluster(8)
@@ -209,6 +212,7 @@ def test_a_call_whose_outcome_is_open_ends_when_all_have_stopped() -> None:
     assert "the cluster has halted" in str(asked.error)
 
 
+@pytest.mark.slow
 def test_nodes_that_stop_again_after_a_restart_stand_still_again() -> None:
     """A restart causes few elections, and `status` names the remedy again."""
     cluster = Cluster(11, state_machine=Poisoned)
@@ -242,6 +246,7 @@ class Poisoned(Journal):
         return super().apply(command)
 
 
+@pytest.mark.slow
 def test_those_that_work_lead(caplog: pytest.LogCaptureFixture) -> None:
     """If three of five nodes stop, one of the others leads after at most two transfers."""
     cluster = Cluster(12, members=5)
@@ -288,6 +293,7 @@ def test_one_that_comes_back_and_applies_ends_the_cluster_halt() -> None:
         assert failure.kind is requests.FailureKind.SHUTTING_DOWN  # this node is out; another may take it
 
 
+@pytest.mark.slow
 def test_compaction_waits_while_nobody_applies() -> None:
     """A leader that has stopped applying writes no entries of its own."""
     cluster = Cluster(14, compact_interval=0.5)

@@ -43,6 +43,7 @@ def test_opening_with_the_same_nonce_finds_the_same_session() -> None:
     assert open_session(cluster, cluster.nodes[2], nonce=b"m" * 16) != first
 
 
+@pytest.mark.slow
 def test_a_retried_group_is_applied_once_over_leader_change_restart_and_snapshot() -> None:
     """The same sequence numbers have the same results through any node, and no second effect."""
     cluster = Cluster(2, snapshot_every_entries=5, log_keep_entries=0)
@@ -96,6 +97,7 @@ def test_groups_of_one_session_may_arrive_out_of_order() -> None:
     assert leader.state_machine.state.names == [b"second", b"first"]
 
 
+@pytest.mark.slow
 def test_an_expired_session_refuses_a_late_retry() -> None:
     """After the session has expired, the retry is not applied, and the error says why."""
     cluster = Cluster(5, compact_interval=1.0)
@@ -111,6 +113,7 @@ def test_an_expired_session_refuses_a_late_retry() -> None:
     assert [kept.id for kept in leader.applier.state.sessions.capture() if kept.id == session] == []
 
 
+@pytest.mark.slow
 def test_a_session_expires_by_the_monotonic_clock_alone() -> None:
     """All wall clocks are a year ahead for a while. The session expires when its client was silent for its ttl."""
     cluster = Cluster(6, compact_interval=0.5)
@@ -145,6 +148,7 @@ def test_every_node_takes_calls_and_replies_itself() -> None:
     cluster.check()
 
 
+@pytest.mark.slow
 def test_the_bookkeeping_of_calls_returns_to_nothing() -> None:
     """After retries, forwarded calls and lost connections, no call counts as waiting."""
     cluster = Cluster(9)
@@ -188,6 +192,7 @@ def big(size: int, number: int = 0) -> bytes:
     return b"big %d %d" % (size, number)
 
 
+@pytest.mark.slow
 def test_a_snapshot_has_room_for_all_results_that_are_kept() -> None:
     """A snapshot contains all sessions, even if they exceed a log record or a frame."""
     cluster = Cluster(10, state_machine=Echo)
@@ -213,6 +218,7 @@ def test_a_snapshot_has_room_for_all_results_that_are_kept() -> None:
     assert len(away.state_machine.state.names) == 12
 
 
+@pytest.mark.slow
 def test_a_session_keeps_only_so_many_bytes_of_results() -> None:
     """Beyond the limit, a call is not applied until others were acknowledged."""
     cluster = Cluster(11, state_machine=Echo)
@@ -237,6 +243,7 @@ def test_a_session_keeps_only_so_many_bytes_of_results() -> None:
     assert leader.applier.state.sessions.cached_bytes < 1000
 
 
+@pytest.mark.slow
 def test_the_call_that_a_client_waits_for_first_always_goes() -> None:
     """If it were refused because of later results, these could never be acknowledged."""
     cluster = Cluster(12, state_machine=Echo)
@@ -266,6 +273,7 @@ def test_a_client_whose_results_fill_its_session_waits_and_gets_them_all(monkeyp
     cluster.recover()
 
 
+@pytest.mark.slow
 def test_sessions_that_are_idle_for_longest_end_when_all_keep_too_much(monkeypatch: pytest.MonkeyPatch) -> None:
     """The limit for all sessions has the same effect on every replica. Idle clients get a new session."""
     monkeypatch.setattr(state, "MAX_CACHED_BYTES", 100 * KIB)

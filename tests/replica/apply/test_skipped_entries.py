@@ -42,6 +42,7 @@ def halt_text(cluster):
     return cluster.nodes[1].replica.availability.halt_text
 
 
+@pytest.mark.slow
 def test_a_wrong_index_does_not_drop_an_acknowledged_command():
     """The nodes refuse to start, and have the command after a start with the index that they name."""
     cluster = Cluster(1)
@@ -55,6 +56,7 @@ def test_a_wrong_index_does_not_drop_an_acknowledged_command():
     assert all(b"paid" in node.state_machine.state.names for node in cluster.nodes.values())
 
 
+@pytest.mark.slow
 def test_an_entry_before_the_halt_is_skipped_if_the_replay_is_accepted():
     """The next start needs only the indexes."""
     cluster = Cluster(1)
@@ -66,6 +68,7 @@ def test_an_entry_before_the_halt_is_skipped_if_the_replay_is_accepted():
         assert all(b"paid" not in node.state_machine.state.names for node in cluster.nodes.values())
 
 
+@pytest.mark.slow
 def test_a_leftover_index_before_the_snapshot_is_harmless():
     """No replay reaches it."""
     cluster = Cluster(1)
@@ -78,6 +81,7 @@ def test_a_leftover_index_before_the_snapshot_is_harmless():
     assert all(b"paid" in node.state_machine.state.names for node in cluster.nodes.values())
 
 
+@pytest.mark.slow
 def test_an_index_from_the_first_start_counts_as_skipped():
     """A new node has no checkpoint yet."""
     cluster = Cluster(1, start=False)
@@ -89,6 +93,7 @@ def test_an_index_from_the_first_start_counts_as_skipped():
     write(cluster, b"later")
 
 
+@pytest.mark.slow
 def test_a_corrected_index_does_not_count_as_skipped():
     """It was too high, and its entry is applied later."""
     cluster = Cluster(1)
@@ -113,6 +118,7 @@ def test_a_slow_replay_does_not_hide_a_later_halt():
         restart(cluster, paid, bad)
 
 
+@pytest.mark.slow
 def test_an_acknowledged_entry_is_skipped_if_the_replay_is_accepted():
     """A command may halt all nodes only when they apply it again."""
     cluster = Cluster(2)
@@ -127,6 +133,7 @@ def test_an_acknowledged_entry_is_skipped_if_the_replay_is_accepted():
     assert all(b"bad" not in node.state_machine.state.names for node in cluster.nodes.values())
 
 
+@pytest.mark.slow
 def test_a_second_halt_names_the_entry_that_is_skipped_already(caplog):
     """Either option alone leads to a halt that names the other one. Each skipped entry is logged."""
     cluster = Cluster(3)
@@ -146,6 +153,7 @@ def test_a_second_halt_names_the_entry_that_is_skipped_already(caplog):
     assert "put back one that you have removed" in halt_text(cluster)
 
 
+@pytest.mark.slow
 def test_an_option_that_was_removed_too_early_is_named():
     """The cause of the halt has gone, so the replay applies a command whose caller was told that it had failed."""
     cluster = Cluster(4)

@@ -30,6 +30,7 @@ def began(cluster):
     return found[0]
 
 
+@pytest.mark.slow
 def test_different_writes_without_a_majority_stay_reported():
     """The report outlasts equal values, the trimming of the log and a restart of all nodes. Nobody halts."""
     cluster = running(*ALL_DIFFERENT, log_keep_entries=0, on_divergence="resync")
@@ -52,6 +53,7 @@ def test_different_writes_without_a_majority_stay_reported():
     assert not halted(cluster)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("odd", [1, 3])
 def test_one_odd_node_halts_and_a_restart_from_its_snapshot_does_not_help(odd):
     """The snapshot was taken between the write and the comparison. Node 1 is the leader."""
@@ -66,6 +68,7 @@ def test_one_odd_node_halts_and_a_restart_from_its_snapshot_does_not_help(odd):
     assert list(halted(cluster)) == [odd]
 
 
+@pytest.mark.slow
 def test_a_resync_repairs_an_odd_node_and_the_next_difference_has_its_own_report():
     """The node continues with the leader's digests."""
     cluster = running(Probe, Probe, ODD, on_divergence="resync")
@@ -79,6 +82,7 @@ def test_a_resync_repairs_an_odd_node_and_the_next_difference_has_its_own_report
         assert not reports(cluster)
 
 
+@pytest.mark.slow
 def test_two_nodes_that_differ_report_it_while_the_third_is_down():
     """The third decides when it returns."""
     cluster = running(Probe, ODD, Probe)
@@ -98,6 +102,7 @@ def test_nodes_that_differ_in_different_fields_are_no_majority():
     assert not halted(cluster)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fields", [("names/1", "ids/1", "added/1"), ("names/1", "ids/2")])
 @pytest.mark.parametrize("with_snapshots", [False, True])
 def test_a_rolling_restart_with_other_fields_halts_nobody_and_they_are_compared_afterwards(fields, with_snapshots):
@@ -119,6 +124,7 @@ def test_a_rolling_restart_with_other_fields_halts_nobody_and_they_are_compared_
     assert list(halted(cluster)) == [3]
 
 
+@pytest.mark.slow
 def test_new_baselines_are_limited_and_hide_no_difference():
     """Nodes 1 and 2 differ, and node 3 loses and regains the field again and again."""
     cluster = running(*ALL_DIFFERENT)
@@ -139,6 +145,7 @@ class Compacting(Probe):
         self.apply(call("stamp"))
 
 
+@pytest.mark.slow
 def test_what_a_compaction_writes_is_compared_in_an_idle_cluster():
     """The report names it like a command."""
     cluster = running(Compacting, Compacting, partial(Compacting, local="odd"), compact_interval=3.0)
@@ -150,6 +157,7 @@ class Migrated(Probe):
     snapshot_version = 2
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(("third", "cluster_version"), [(ODD, 1), (partial(Migrated, local="cents"), 2)])
 def test_writes_are_not_compared_in_cluster_version_1_or_across_snapshot_versions(third, cluster_version):
     """A migration may change values and keep their type."""
@@ -159,6 +167,7 @@ def test_writes_are_not_compared_in_cluster_version_1_or_across_snapshot_version
     assert cluster.leader.replica.integrity.divergence.agreed_index
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("program", [Probe, partial(IncrementalStateMachine, Probe)])
 def test_what_a_restore_writes_does_not_count(program):
     """A node that lags gets a snapshot while it runs."""
@@ -185,6 +194,7 @@ def test_the_report_finds_a_command_late_in_a_long_range():
     assert began(cluster).endswith(f"(commands: set, stamp, {'x' * 40})")
 
 
+@pytest.mark.slow
 def test_commands_and_fields_of_a_report_are_limited(caplog):
     """So are the fields that are compared."""
     fields = [f"f{number:04}/1" for number in range(MAX_COMPARED_FIELDS + 1)]
@@ -195,6 +205,7 @@ def test_commands_and_fields_of_a_report_are_limited(caplog):
     assert f"compare only {MAX_COMPARED_FIELDS} fields" in caplog.text
 
 
+@pytest.mark.slow
 def test_a_baseline_that_only_some_members_have_does_not_prevent_a_majority():
     """Node 1 has lost the first baseline, in which nodes 2 and 3 differ too."""
     cluster = running(partial(Probe, ("names/1",)), Probe, ODD)
@@ -228,6 +239,7 @@ def shop(*more_fields):
     return Shop
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wrapper", WRAPPERS)
 def test_a_typed_class_changes_its_types_unreported_and_a_stored_uuid_is_found(wrapper):
     """The nodes restart from snapshots at different entries."""

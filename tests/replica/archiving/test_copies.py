@@ -57,6 +57,7 @@ def assert_has_own_history(archived):
         archived.restored()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [{}, SHORT_LOG])
 def test_a_leader_notices_a_file_that_its_own_files_have_overtaken(settings):
     """It needs no entries of its log for that."""
@@ -67,6 +68,7 @@ def test_a_leader_notices_a_file_that_its_own_files_have_overtaken(settings):
     assert_has_own_history(original)
 
 
+@pytest.mark.slow
 def test_a_leader_notices_a_file_in_a_generation_that_it_has_left():
     """A busy cluster can begin several generations between two surveys."""
     original, copy = original_and_copy()
@@ -86,6 +88,7 @@ def test_a_new_leader_notices_a_file_that_its_predecessor_has_missed():
     assert_has_own_history(original)
 
 
+@pytest.mark.slow
 @any_terms
 def test_a_leader_notices_a_snapshot_that_it_has_not_uploaded(has_same_term):
     """A copy with other code begins with a snapshot, which the next leader of the original would continue."""
@@ -96,6 +99,7 @@ def test_a_leader_notices_a_snapshot_that_it_has_not_uploaded(has_same_term):
     assert_has_own_history(original)
 
 
+@pytest.mark.slow
 def test_two_running_clusters_settle_in_separate_histories():
     """Neither begins further histories."""
     clusters = original_and_copy()
@@ -109,6 +113,7 @@ def test_two_running_clusters_settle_in_separate_histories():
         assert_has_own_history(each)
 
 
+@pytest.mark.slow
 def test_two_clusters_that_choose_the_same_new_history_end_with_one_each():
     """The common one may have two versions of an entry, so both leave it, and they do not meet again."""
     clusters = original_and_copy()
@@ -163,6 +168,7 @@ def test_a_leader_knows_its_generations_after_a_break_within_its_term():
     assert not archived.warnings
 
 
+@pytest.mark.slow
 def test_a_survey_does_not_download_the_same_overlapping_files_again():
     """Lost replies can leave many of them."""
     archived = Archived(members=1)
@@ -183,6 +189,7 @@ def test_a_survey_does_not_download_the_same_overlapping_files_again():
     assert overlapping.isdisjoint(paths)
 
 
+@pytest.mark.slow
 @any_terms
 @pytest.mark.parametrize("writes", [1, 40])
 def test_a_restore_refuses_the_generations_of_a_copy(has_same_term, writes):
@@ -195,6 +202,7 @@ def test_a_restore_refuses_the_generations_of_a_copy(has_same_term, writes):
             original.restored(until)
 
 
+@pytest.mark.slow
 def test_a_restore_refuses_a_copy_that_has_shared_no_generation():
     """The names of the files do not show that, because the terms are equal."""
     original, copy = original_and_copy()
@@ -205,6 +213,7 @@ def test_a_restore_refuses_a_copy_that_has_shared_no_generation():
         original.restored()
 
 
+@pytest.mark.slow
 def test_the_refusal_names_a_state_from_before_the_copy():
     """That state is restored without any change to the archive."""
     original, copy = original_and_copy()
@@ -217,6 +226,7 @@ def test_the_refusal_names_a_state_from_before_the_copy():
     assert original.restored(int(until)) == shared
 
 
+@pytest.mark.slow
 def test_the_refusal_ends_when_the_files_of_the_copy_are_moved_away():
     """The archive then has the newest state of the original."""
     original, copy = original_and_copy()
@@ -228,6 +238,7 @@ def test_the_refusal_ends_when_the_files_of_the_copy_are_moved_away():
     assert original.restored() == original.names
 
 
+@pytest.mark.slow
 def test_a_restore_does_not_need_the_files_of_earlier_generations():
     """The leader may be deleting them, or the bucket has put them into cold storage."""
     original, copy = original_and_copy()

@@ -35,6 +35,7 @@ def delete(archived, count):
     return states
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("members", "interval"), [(1, 1.0), (3, 1.0), (1, 3600.0)])
 def test_hurried_deletes_all_reach_a_working_archive(members, interval):
     """The node takes a snapshot each second, uploads none of them, and trims its log without awaiting the interval."""
@@ -58,6 +59,7 @@ def test_one_failed_upload_leaves_no_gap():
     assert (len(archived.store.named("snapshot")), archived.warnings) == (1, {})
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(("fault", "interval"), [("fails", 3600.0), ("hangs", 1.0), ("hangs", 3600.0)])
 def test_an_outage_does_not_keep_the_disk_full(fault, interval):
     """The log is trimmed once the archive is late."""
@@ -71,6 +73,7 @@ def test_an_outage_does_not_keep_the_disk_full(fault, interval):
     assert archived.replica.store.first_index() > last
 
 
+@pytest.mark.slow
 def test_the_wait_for_the_interval_does_not_count_as_an_outage():
     """The entries are older than ten seconds when the disk becomes low."""
     archived = Archived(members=1, state_machine=Deletes, disk_low_water_bytes=2048 * KIB, archive_interval=60.0)
@@ -87,6 +90,7 @@ def test_the_wait_for_the_interval_does_not_count_as_an_outage():
     assert (len(archived.store.named("snapshot")), archived.warnings) == (1, {})
 
 
+@pytest.mark.slow
 def test_a_slow_archive_that_keeps_up_gets_no_gap():
     """It is behind the node's newest snapshot all the time."""
     archived = low()

@@ -18,6 +18,7 @@ def move(archived, node_ids):
     archived.client = archived.cluster.client()
 
 
+@pytest.mark.slow
 def test_a_cluster_that_has_moved_continues_its_history(monkeypatch):
     """It has no warning, and a restore needs no option."""
     monkeypatch.setattr(uploader, "SURVEY_SECONDS", 2.0)
@@ -30,6 +31,7 @@ def test_a_cluster_that_has_moved_continues_its_history(monkeypatch):
     assert archived.restored() == archived.names
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("members", [1, 3])
 def test_a_restore_names_the_last_state_at_the_old_addresses(members, capsys):
     """If the original has written nothing more, the archive cannot tell a copy from a cluster that has moved."""

@@ -25,6 +25,7 @@ def archived(monkeypatch):
     return made
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("moment", ["boot", 0, 2, 4])
 def test_a_clock_that_is_a_month_ahead_for_some_seconds_deletes_nothing(archived, moment):
     """It may be wrong from the boot on, or at the moment when the leader prunes. Replicated time stays ahead."""
@@ -68,6 +69,7 @@ def run_briefly(archived, days):
         archived.world.run(1.0)
 
 
+@pytest.mark.slow
 def test_a_process_that_runs_briefly_each_day_prunes():
     """The generations show that the days have passed. The states of the last week stay."""
     archived = Archived(members=1)
@@ -75,6 +77,7 @@ def test_a_process_that_runs_briefly_each_day_prunes():
     assert 8 <= len(archived.store.named("snapshot")) <= 10
 
 
+@pytest.mark.slow
 def test_several_starts_with_a_wrong_clock_delete_nothing():
     """The oldest state is six days old, and the clock jumps by a month."""
     archived = Archived(members=1)
@@ -84,6 +87,7 @@ def test_several_starts_with_a_wrong_clock_delete_nothing():
     assert files <= archived.store.files.keys()
 
 
+@pytest.mark.slow
 def test_frequent_elections_do_not_put_off_the_pruning(monkeypatch):
     """No term is as long as `PRUNE_SECONDS`."""
     monkeypatch.setattr(archiver, "PRUNE_SECONDS", PRUNE_SECONDS)

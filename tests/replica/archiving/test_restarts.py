@@ -83,6 +83,7 @@ def test_a_node_that_replays_the_whole_generation_uploads_no_snapshot():
     assert not cluster.is_snapshot_due
 
 
+@pytest.mark.slow
 def test_a_rolling_restart_needs_one_snapshot(monkeypatch):
     """That snapshot also serves all later leaders."""
     monkeypatch.setattr(uploader, "SETTLE_SECONDS", 5.0)
@@ -122,6 +123,7 @@ def test_a_crash_loop_does_not_upload_for_each_start(seconds, uploads):
     assert cluster.snapshots == 2 + uploads
 
 
+@pytest.mark.slow
 def test_a_crash_loop_without_writes_stops_uploading():
     """All its snapshots have the date of the last write, which is days ago."""
     cluster = ArchivedCluster(compact_interval=600.0)
@@ -196,6 +198,7 @@ def test_a_snapshot_stays_due_if_its_leader_dies_before_a_restore_uses_it():
     assert Catalog(cluster.store).find(None).generation > old
 
 
+@pytest.mark.slow
 def test_a_bulk_load_does_not_prolong_the_settling_time():
     """The generations of one leader are no crash loop."""
     cluster = ArchivedCluster(snapshot_every_bytes=2048)

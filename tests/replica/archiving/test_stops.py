@@ -20,6 +20,7 @@ def warned(caplog):
     return [each.getMessage() for each in caplog.records if "stops although the archive" in each.getMessage()]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("members", [1, 3])
 def test_a_stop_outlasts_a_short_outage(members, caplog):
     """It does not wait for the long pause that the earlier failures have caused, and does not flood the store."""
@@ -34,6 +35,7 @@ def test_a_stop_outlasts_a_short_outage(members, caplog):
     assert not warned(caplog)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("order", ["alone", "leader first", "leader last"])
 def test_a_stop_in_a_long_outage_names_the_entries_and_a_restart_uploads_them(order, caplog):
     """The last leader warns, also if it has lost its majority long before."""
@@ -53,6 +55,7 @@ def test_a_stop_in_a_long_outage_names_the_entries_and_a_restart_uploads_them(or
     assert archived.restored() == names
 
 
+@pytest.mark.slow
 def test_a_former_leader_without_a_successor_keeps_trying():
     """It does so even if it has never reached the archive, and its status warns meanwhile."""
     archived, names = behind(3)
@@ -70,6 +73,7 @@ def test_a_former_leader_without_a_successor_keeps_trying():
     assert "archive" not in leader.replica.status.warnings.find()
 
 
+@pytest.mark.slow
 def test_a_former_leader_leaves_a_failing_archive_to_its_successor(caplog):
     """It has no warning then, and none when it stops later."""
     archived, _ = behind(3)
@@ -81,6 +85,7 @@ def test_a_former_leader_leaves_a_failing_archive_to_its_successor(caplog):
     assert not warned(caplog)
 
 
+@pytest.mark.slow
 def test_a_rolling_restart_with_a_healthy_archive_has_no_warning(caplog):
     """Each leader stops with entries that still wait for the interval."""
     archived = Archived(archive_interval=100.0)
@@ -115,6 +120,7 @@ def test_a_node_that_halts_uploads_what_it_has_acknowledged():
     assert archived.restored() == names
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("members", [1, 3])
 def test_only_a_leader_with_a_majority_uploads_a_snapshot_at_its_stop(members, caplog):
     """Any other node gives that as the cause, and not the outage that has ended."""

@@ -33,6 +33,7 @@ def index_at(archived, until, **more):
         return history.index_at(until, **more)[0]
 
 
+@pytest.mark.slow
 def test_only_the_times_at_which_the_cluster_was_ahead_are_refused():
     """The log shows that, also after the clocks have caught up. The index in the error works."""
     archived = Archived()
@@ -51,6 +52,7 @@ def test_only_the_times_at_which_the_cluster_was_ahead_are_refused():
         assert len(archived.restored(int(str(raised.value).split("; --until ")[1].split()[0]))) >= 2
 
 
+@pytest.mark.slow
 def test_a_date_in_the_future_or_a_later_generation_shows_it_too():
     """A jump of days ends the generation, before its dates can run slow."""
     archived = Archived()

@@ -29,6 +29,7 @@ def states(cluster):
     return [dict(node.applier.state_machine.accounts) for node in cluster.nodes.values()]
 
 
+@pytest.mark.slow
 def test_the_leader_refuses_one_call_of_a_forwarded_batch():
     """The others run, and a node that applies the log again refuses the same one."""
     cluster = started(RENUMBERED, RENUMBERED, RENUMBERED)
@@ -83,6 +84,7 @@ def test_an_earlier_cluster_version_logs_no_refusal():
     assert states(cluster) == [{"ann": "FROZEN"}]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("through_follower", [False, True])
 def test_a_node_of_an_earlier_release_gets_plain_calls(through_follower):
     """Clients and followers leave the numbering out."""

@@ -34,6 +34,7 @@ class Load:
         return sorted(call.ended_at - call.started_at for call in self._client.calls)
 
 
+@pytest.mark.slow
 def test_a_crashed_leader_costs_at_most_one_and_a_half_election_timeouts() -> None:
     """This is the median of 20 crashes until a write succeeds again."""
     seconds = []
@@ -47,6 +48,7 @@ def test_a_crashed_leader_costs_at_most_one_and_a_half_election_timeouts() -> No
     assert statistics.median(seconds) <= 1.5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", sample(range(3), 0))
 def test_a_planned_change_of_leader_fails_no_call_and_delays_none_for_long(seed: int) -> None:
     """The leader is transferred, and then every node is restarted. No call takes ten times the 99th percentile."""

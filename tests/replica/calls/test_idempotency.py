@@ -59,6 +59,7 @@ def test_every_node_returns_the_first_outcome():
     assert not ran
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_crashes_and_snapshots_apply_nothing_twice(seed):
     """Each key is sent by several clients, while leaders and followers crash."""
@@ -81,6 +82,7 @@ def test_crashes_and_snapshots_apply_nothing_twice(seed):
     )
 
 
+@pytest.mark.slow
 def test_keys_outlive_a_snapshot_and_a_backup():
     """The restored cluster takes a key as its very first call, and lets it expire."""
     cluster = running(Bank, Bank, Bank, idempotency_ttl=15.0)
@@ -112,6 +114,7 @@ def test_a_restarted_node_does_not_mistake_its_cluster_for_an_old_one():
     assert outcome(cluster, call) == b"1"
 
 
+@pytest.mark.slow
 def test_a_full_table_refuses_new_keys_until_one_expires():
     """Repetitions and plain calls go on. An expired key is new, and leaves the memory without further keys."""
     cluster = Cluster(1, max_idempotency_keys=2, idempotency_ttl=3.0)
@@ -166,6 +169,7 @@ def test_equal_arguments_are_the_same_call():
         assert isinstance(once(cluster, odd.hex()[:50] + "-", odd), CommandError | ApplyFailed)
 
 
+@pytest.mark.slow
 def test_the_leader_guards_commands_with_keys():
     """An unknown command halts nobody, and is the same call under a leader that would not rewrite it."""
     cluster = running(Bank, NewBank, NewBank)
@@ -177,6 +181,7 @@ def test_the_leader_guards_commands_with_keys():
     assert (once(cluster, "a", refund), once(cluster, "b", refund, min_version=2)) == (rejection, b"\xff")
 
 
+@pytest.mark.slow
 def test_a_cluster_at_version_1_refuses_keys():
     """The error names the member to upgrade, also while that is down."""
     cluster = running(Bank, Bank, Bank, cluster_version=1)
@@ -222,6 +227,7 @@ def test_a_pause_holds_calls_with_keys_without_using_them_up():
     assert [outcome(cluster, call)[0] for call in calls] == [2, 1, 2, 3]
 
 
+@pytest.mark.slow
 def test_a_write_of_the_store_is_applied_once_also_after_a_restore():
     """A pause does not hold it, the leader's guard leaves it alone, and a repetition creates no second lease."""
     cluster = running(Bank, Bank, Bank)

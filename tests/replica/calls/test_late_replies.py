@@ -152,6 +152,7 @@ def test_a_copy_of_a_running_node_is_not_let_in() -> None:
     cluster.write(cluster.client(), 3)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("seed", range(10))
 def test_a_removed_member_that_is_there_learns_it(seed: int) -> None:
     """Its connections are closed, and it is refused, whether or not it has applied its removal."""

@@ -10,6 +10,7 @@ from tests.replica.integrity.banks import HARMFUL, OLD, WITHDRAW, balances, star
 from tests.replica.operator_requests import set_pause
 
 
+@pytest.mark.slow
 def test_callers_wait_through_a_deploy_with_crashes_and_the_store_goes_on():
     """The new code applies exactly the commands after the pause, each once."""
     cluster = started(3)
@@ -69,6 +70,7 @@ def test_a_caller_that_cannot_wait_is_told_why_and_nothing_is_applied():
     assert balances(cluster) == [90]
 
 
+@pytest.mark.slow
 def test_compaction_is_paused_too():
     """It is the user's code too, also if an operator asks for it."""
 
@@ -88,6 +90,7 @@ def test_compaction_is_paused_too():
     assert balances(cluster) > before
 
 
+@pytest.mark.slow
 def test_force_resumes_with_different_code():
     """Without it, the error names the code of each member."""
     cluster = started(3)
@@ -114,6 +117,7 @@ def test_a_new_cluster_can_be_paused_before_its_first_command(members):
     assert isinstance(set_pause(cluster, True), Done)
 
 
+@pytest.mark.slow
 def test_a_command_of_the_store_waits_for_a_node_that_replays_its_log():
     """Jobs need a cluster version too, and the node's own wait for it is short."""
     cluster = running(OLD)

@@ -6,6 +6,7 @@ from octopii.wire.requests import Consistency, Done, ReadIndex
 from tests.replica.clusters import Cluster, Node
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("consistency", [Consistency.LINEARIZABLE, Consistency.LEASE])
 def test_a_query_on_any_node_sees_what_was_acknowledged_before(consistency: Consistency) -> None:
     """This includes followers that do not know the commit index yet, or apply slowly."""
@@ -47,6 +48,7 @@ def wait_for_another(cluster: Cluster, old: Node) -> Node:
     return leaders()[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("consistency", [Consistency.LINEARIZABLE, Consistency.LEASE])
 def test_an_isolated_leader_returns_no_old_state(consistency: Consistency) -> None:
     """It does not know that the others have elected a new leader, and have committed entries."""

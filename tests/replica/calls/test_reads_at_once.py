@@ -14,6 +14,7 @@ def admits(node, consistency=Consistency.STALE, command=LISTED):
     return node.replica.calls.queries.admits_at_once(Query(request_id=1, consistency=consistency, commands=[command]))
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("voters", "node_id", "admitted"),
     [(3, 1, {"STALE", "LEASE"}), (3, 2, {"STALE"}), (1, 1, {"STALE", "LEASE", "LINEARIZABLE"})],
@@ -46,6 +47,7 @@ def test_differing_follower_admits_nothing_before_or_after_the_receipt(monkeypat
     assert not admits(node)
 
 
+@pytest.mark.slow
 def test_restarted_node_admits_nothing_during_its_replay(monkeypatch):
     """Its apply thread can be idle between two parts of the log."""
     cluster = crashed()
@@ -56,6 +58,7 @@ def test_restarted_node_admits_nothing_during_its_replay(monkeypatch):
     assert node.applier.state_machine.sold == [100] * 3
 
 
+@pytest.mark.slow
 def test_standby_admits_nothing():
     """Its state is not that of the active program."""
     cluster = started(100, 100, 100)

@@ -56,6 +56,7 @@ def test_a_member_that_cannot_see_the_full_one_learns_of_it_from_the_leader():
     assert type(error_of(cluster, b"SET a 1", at=other.id)) is MemoryFull
 
 
+@pytest.mark.slow
 def test_the_refusal_outlasts_a_leader_but_not_the_full_member():
     """A member that is down could apply no delete, so it must not hold up the others."""
     cluster = new_cluster()
@@ -70,6 +71,7 @@ def test_the_refusal_outlasts_a_leader_but_not_the_full_member():
     assert error_of(cluster, b"SET a 1", at=other.id) is None
 
 
+@pytest.mark.slow
 def test_a_full_learner_only_warns():
     """The cluster does not need it, so adding a small one must not stop the writes."""
     cluster = new_cluster()
@@ -145,6 +147,7 @@ def test_the_cache_of_entries_gives_way(monkeypatch):
     assert cached_after_writes() > 5 * KIB
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("uses_keys", [True, False], ids=["keys", "own state"])
 def test_deleting_data_leads_out_of_disks_that_it_has_filled(uses_keys):
     """A warning comes first, the refusal begins while a snapshot fits, and writes resume without an operator."""
@@ -183,6 +186,7 @@ def test_deleting_data_leads_out_of_disks_that_it_has_filled(uses_keys):
     assert [warnings(node) for node in cluster.nodes.values()] == [{}] * 3
 
 
+@pytest.mark.slow
 def test_entries_that_a_snapshot_has_replaced_cause_no_refusal():
     """The disk has room for the next snapshot without them, so the node neither warns nor lets another one lead."""
     cluster = new_cluster(log_keep_entries=10_000, snapshot_every_entries=100_000, disk_low_water_bytes=512 * KIB)
@@ -244,6 +248,7 @@ def test_a_leader_with_room_does_not_fill_the_disks_of_its_majority():
     assert error_of(cluster, b"DELETE a") is None
 
 
+@pytest.mark.slow
 def test_without_a_majority_that_can_write_even_deletes_are_refused():
     """They would wait for their timeout otherwise, with an unknown outcome."""
     cluster = new_cluster()
@@ -261,6 +266,7 @@ def test_without_a_majority_that_can_write_even_deletes_are_refused():
     assert error_of(cluster, b"SET a 2") is None
 
 
+@pytest.mark.slow
 def test_nodes_that_start_on_low_disks_become_ready_and_take_deletes():
     """A load balancer has to let the deletes through."""
     cluster = new_cluster()

@@ -15,6 +15,7 @@ def read_stale(cluster, node_id):
     return cluster.reply(cluster.nodes[node_id], query)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("node_id", [1, 2], ids=["leader", "follower"])
 @pytest.mark.parametrize("settings", [{}, {"rolling_deploys": False}, {"cluster_version": 1}], ids=str)
 def test_survivor_has_the_writes_after_its_snapshot(node_id, settings):
@@ -24,6 +25,7 @@ def test_survivor_has_the_writes_after_its_snapshot(node_id, settings):
     assert Shop.listed.decode(read_stale(cluster, node_id).results[0]) == [100] * 3
 
 
+@pytest.mark.slow
 def test_stale_read_waits_for_a_long_replay(monkeypatch):
     """The apply thread gets only a part of the log at a time."""
     cluster = crashed()
@@ -43,6 +45,7 @@ def test_stale_read_fails_if_the_replay_differs_from_a_receipt():
     assert isinstance(read_stale(cluster, 2), Failure)
 
 
+@pytest.mark.slow
 def test_stale_read_does_not_show_a_state_that_was_outvoted():
     """Nothing could check its replay, so the node waits for a leader."""
     cluster = started(100, 90, 100, result_checks="majority", digest_interval=0.5)
@@ -54,6 +57,7 @@ def test_stale_read_does_not_show_a_state_that_was_outvoted():
     assert Shop.listed.decode(read_stale(cluster, 2).results[0]) == []
 
 
+@pytest.mark.slow
 def test_stale_read_fails_if_a_long_replay_halts(monkeypatch):
     """The entries that it waits for never reach the apply thread."""
     cluster = Cluster(1)
@@ -67,6 +71,7 @@ def test_stale_read_fails_if_a_long_replay_halts(monkeypatch):
     assert isinstance(read_stale(cluster, 2), Failure)
 
 
+@pytest.mark.slow
 def test_stale_snapshot_waits_for_a_long_replay(monkeypatch):
     """It may be the backup of the last survivor."""
     cluster = crashed()
@@ -76,6 +81,7 @@ def test_stale_snapshot_waits_for_a_long_replay(monkeypatch):
     assert reply.index == cluster.nodes[2].replica.raft.committed
 
 
+@pytest.mark.slow
 def test_node_that_halts_in_its_replay_can_still_be_elected():
     """It has the longest log, and never applies the change of members that it knows to be committed."""
     cluster = Cluster(1, members=4)
@@ -93,6 +99,7 @@ def test_node_that_halts_in_its_replay_can_still_be_elected():
     cluster.world.run_until(lambda: rollouts.is_ready(cluster, lagging.id))
 
 
+@pytest.mark.slow
 def test_idle_node_saves_its_commit_index_only_once():
     """Afterwards it leaves its disk alone."""
     cluster = started(100, 100, 100)

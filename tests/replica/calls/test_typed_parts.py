@@ -67,6 +67,7 @@ def test_what_the_leader_lacks_is_rejected_alike_everywhere(tmp_path, items):
         assert cluster.nodes[2].applier.state_machine["items"].names() == []
 
 
+@pytest.mark.slow
 def test_a_program_that_cannot_replay_a_part_does_not_start(tmp_path):
     """A command of the same name in another part, which was never called, may go."""
     with started(tmp_path, [shop()]) as cluster:

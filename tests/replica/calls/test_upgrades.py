@@ -47,6 +47,7 @@ def raised(cluster: Cluster, version: int = 2) -> bool:
     return all(node.applier.state.active_version == version for node in cluster.nodes.values() if node.up)
 
 
+@pytest.mark.slow
 def test_a_rolling_upgrade_raises_the_version_when_the_last_member_has_it() -> None:
     """Until then, new commands are refused on all nodes, and do not enter the log."""
     cluster = Cluster(1)
@@ -79,6 +80,7 @@ def test_a_rolling_upgrade_raises_the_version_when_the_last_member_has_it() -> N
     assert states[0] == states[1] == states[2]
 
 
+@pytest.mark.slow
 def test_the_version_is_part_of_the_state_and_of_snapshots() -> None:
     """After a restart or a snapshot, a node has the active version."""
     cluster = Cluster(2, state_machine=Second, snapshot_every_entries=20, log_keep_entries=5, snapshot_lag_threshold=30)
@@ -137,6 +139,7 @@ def join(cluster: Cluster, node_id: int, state_machine: type[Journal]) -> Node:
     return node
 
 
+@pytest.mark.slow
 def test_a_learner_counts() -> None:
     """The version is not raised while a learner is down or has the old program."""
     cluster = Cluster(5)
@@ -155,6 +158,7 @@ def test_a_learner_counts() -> None:
     cluster.world.run_until(lambda: raised(cluster), what="the version is raised")
 
 
+@pytest.mark.slow
 def test_what_a_member_reported_is_forgotten_when_it_goes() -> None:
     """It may return with another program, so the version is not raised while it is down."""
     cluster = Cluster(10)
@@ -222,6 +226,7 @@ def test_an_older_program_stops_at_the_entry_and_goes_on_after_an_upgrade() -> N
     cluster.check()
 
 
+@pytest.mark.slow
 def test_an_older_program_takes_no_snapshot_of_a_newer_version() -> None:
     """The snapshot is stored but not restored. The newer program starts from it."""
     cluster = Cluster(7, state_machine=Second, snapshot_every_entries=20, log_keep_entries=5, snapshot_lag_threshold=30)
@@ -289,6 +294,7 @@ def result_of(method: Method[..., Any], asked: ClientCall) -> Any:
     return method.decode(result)
 
 
+@pytest.mark.slow
 def test_a_typed_command_has_the_same_result_on_old_and_new_programs_until_it_is_active() -> None:
     """If the command enters the log too early, all replicas reject it, so they do not diverge."""
     cluster = Cluster(9, start=False)

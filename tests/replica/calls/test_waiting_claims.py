@@ -157,6 +157,7 @@ def _change_leader(cluster, worker):
         cluster.pass_time()
 
 
+@pytest.mark.slow_variants
 @WHERE
 @pytest.mark.parametrize("event", [_freeze, _disconnect, _withdraw, _claim, _change_leader])
 def test_a_claim_that_has_ended_gets_no_job(event, at_leader):

@@ -188,6 +188,7 @@ def test_changes_that_are_no_longer_kept_are_an_error() -> None:
     assert history.revisions("ann") == [7]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("seed", range(30))
 def test_every_watch_is_a_run_without_gaps(seed: int) -> None:
     """Random puts, watches, acknowledgements and ends, with work items that take their time."""

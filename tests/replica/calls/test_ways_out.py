@@ -38,6 +38,7 @@ def asked(way, price=RIGHT, **options):
     return shop
 
 
+@pytest.mark.slow_variants
 @each(*COMMANDS, *READS)
 def test_result_is_held_until_its_receipt(way):
     """Then it is released."""
@@ -47,6 +48,7 @@ def test_result_is_held_until_its_receipt(way):
     assert shop.shown == {RIGHT}
 
 
+@pytest.mark.slow_variants
 @each(*OPTIONAL)
 def test_optional_way_declines_without_a_receipt(way):
     """With the receipt, it gives the result."""
@@ -54,6 +56,7 @@ def test_optional_way_declines_without_a_receipt(way):
     assert asked(way).shown == {RIGHT}
 
 
+@pytest.mark.slow_variants
 @each(*UNCHECKED)
 def test_unchecked_way_waits_for_no_receipt(way):
     """These can show a differing state."""
@@ -101,6 +104,7 @@ def test_command_is_discarded_if_the_verdict_differs():
     assert shop.has_failed
 
 
+@pytest.mark.slow_variants
 @each(*READS, ways.late_background_query)
 def test_read_is_repeated_if_the_state_is_replaced(way):
     """The receipt confirms the new state, and says nothing about the old one."""

@@ -8,6 +8,7 @@ from tests.replica.deploys import add_learner
 from tests.replica.integrity.prices import priced, start, started
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("voters", "count", "reply"), [(3, 0, Failure), (3, 1, QueryReply), (5, 1, Failure), (5, 2, QueryReply)]
 )
@@ -22,6 +23,7 @@ def test_leader_needs_a_quorum_of_witnesses_and_no_message(voters, count, reply)
     assert type(cluster.reply(cluster.leader, query(found.term, witnesses))) is reply
 
 
+@pytest.mark.slow
 def test_leader_refuses_a_different_term():
     """The witnesses would confirm a different leader."""
     cluster = started(100, 100, 100)
@@ -29,6 +31,7 @@ def test_leader_refuses_a_different_term():
     assert type(cluster.reply(cluster.leader, query(found.term + 1, found.incarnations))) is Failure
 
 
+@pytest.mark.slow
 def test_leader_refuses_a_process_that_another_has_replaced():
     """The new one may have voted since."""
     cluster = started(100, 100, 100)
@@ -38,6 +41,7 @@ def test_leader_refuses_a_process_that_another_has_replaced():
     assert type(cluster.reply(cluster.leader, query(found.term, {2: found.incarnations[2]}))) is Failure
 
 
+@pytest.mark.slow
 def test_leader_refuses_a_learner():
     """It has no vote."""
     cluster = started(100, 100, 100)

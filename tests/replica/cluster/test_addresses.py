@@ -14,6 +14,7 @@ from octopii.wire.requests import (
 from tests.replica.clusters import Cluster, Node
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("moving", [(1, 2), (2, 3), (1, 3), (1, 2, 3)])
 @pytest.mark.parametrize("seed", range(3))
 def test_several_members_move_at_once(seed: int, moving: tuple[int, ...]) -> None:

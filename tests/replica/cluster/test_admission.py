@@ -1,5 +1,7 @@
 """Member lists beside a permanent learner, and with a first node that restarts while it creates the cluster."""
 
+import pytest
+
 from octopii.sim.world.client import SimulatedClient
 from octopii.sim.world.node import Observer
 from octopii.wire.requests import MemberChange, MemberOperation
@@ -25,6 +27,7 @@ def create_and_stop(cluster, *names):
         cluster.by_name[name].kill()
 
 
+@pytest.mark.slow
 def test_a_disk_with_an_unfinished_cluster_does_not_complete_it_beside_another():
     """Both clusters were created with the empty disks of B and C. B has joined the second, C joins the first."""
     cluster = listed_cluster(start=False)
@@ -77,6 +80,7 @@ def remove_and_keep_running(cluster):
     return old
 
 
+@pytest.mark.slow
 def test_a_removed_node_that_still_runs_does_not_keep_the_place_of_its_successor():
     """It has taken the learner that `octopii member set` has added, but the leader never reaches it."""
     cluster = listed_cluster()

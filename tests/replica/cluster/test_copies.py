@@ -10,6 +10,7 @@ from tests.replica.cluster.member_lists import LONG, STAGING, A, B, C, D, listed
 from tests.replica.clusters import Cluster
 
 
+@pytest.mark.slow
 def test_a_copy_with_a_member_list_does_not_replace_a_member_that_is_down():
     """Its write does not arrive, and the member gets its place back."""
     cluster = listed_cluster()
@@ -54,6 +55,7 @@ def test_all_members_with_ids_may_move_at_once():
     assert [each.address for each in cluster.leader.replica.membership.members.by_id.values()] == STAGING
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("name", "names", "own_names", "is_refused"),
     [

@@ -34,6 +34,7 @@ def with_timeout(request: Request, seconds: float) -> Request:
     return msgspec.structs.replace(request, timeout_ns=int(seconds * 1e9))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("request_", CHANGES, ids=lambda request: type(request).__name__)
 def test_a_change_may_take_longer_than_a_call(request_: Request) -> None:
     """The reply comes when the change is complete if the caller waits for it."""
@@ -67,6 +68,7 @@ def test_a_transfer_continues_until_the_caller_stops_waiting() -> None:
     assert cluster.wait_for_leader() is target
 
 
+@pytest.mark.slow
 def test_a_read_index_waits_for_a_leader_as_long_as_its_caller() -> None:
     """It does not fail after `call_timeout` if the caller waits for longer."""
     cluster = Cluster(8)

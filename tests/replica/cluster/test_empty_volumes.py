@@ -29,6 +29,7 @@ def wiped_beside_a_stopped_member():
     return cluster, *wiped
 
 
+@pytest.mark.slow
 def test_empty_nodes_never_forget_a_node_with_data():
     """Not with time, and not at a restart. All of them have to be emptied again."""
     cluster, first, second = wiped_beside_a_stopped_member()
@@ -83,6 +84,7 @@ def test_one_listed_node_without_allow_bootstrap_prevents_an_empty_cluster(name)
     cluster.world.run_until(lambda: first.replica.cluster.joining.restored_members, limit=LONG)
 
 
+@pytest.mark.slow
 def test_a_node_without_allow_bootstrap_joins_a_running_cluster():
     """So the setting can stay."""
     cluster = listed_cluster()

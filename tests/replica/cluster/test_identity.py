@@ -76,6 +76,7 @@ def test_an_initial_leader_alone_founds_nothing() -> None:
     cluster.write(cluster.client(at=1))
 
 
+@pytest.mark.slow
 def test_wiped_members_begin_no_cluster_while_the_one_with_the_data_is_late() -> None:
     """Two of three nodes have lost their disks. They create no cluster, and the data of the third one is kept."""
     cluster = Cluster(12)
@@ -109,6 +110,7 @@ def test_is_initial_leader_is_ignored_on_a_directory_that_has_a_cluster() -> Non
     assert cluster.nodes[1].replica.identity.identity.cluster_id == cluster_id
 
 
+@pytest.mark.slow
 def test_of_several_initial_leaders_the_first_begins_the_cluster() -> None:
     """If all nodes have the setting, the one with the lowest id creates the only cluster."""
     for seed in range(10):
@@ -122,6 +124,7 @@ def test_of_several_initial_leaders_the_first_begins_the_cluster() -> None:
         cluster.write(cluster.client(), 2)
 
 
+@pytest.mark.slow
 def test_an_initial_leader_that_first_meets_a_peer_after_that_has_joined_waits() -> None:
     """All have the option. Nobody reaches node 3 at first, and node 3 reaches node 2 only when that is a member."""
     cluster = Cluster(20, start=False, is_initial_leader=True)
@@ -166,6 +169,7 @@ def test_an_empty_node_that_is_taken_for_a_wiped_one_is_asked_for_its_addresses_
     assert text.index("Check that this is the address of node") < text.index("Remove the node, and add it again")
 
 
+@pytest.mark.slow
 def test_swapped_addresses_are_named_once(caplog: pytest.LogCaptureFixture) -> None:
     """The log output says which node has which address, and does not repeat it."""
     cluster = Cluster(23, start=False)
@@ -214,6 +218,7 @@ def test_a_call_on_a_node_without_a_cluster_says_so() -> None:
     assert "does not belong to a cluster yet" in reply.text
 
 
+@pytest.mark.slow
 def test_founding_members_that_were_early_raise_no_false_alarm(caplog: pytest.LogCaptureFixture) -> None:
     """They may wait long for the initial leader, and need no remedy."""
     for seed in range(5):
@@ -329,6 +334,7 @@ def test_a_learner_joins_catches_up_and_is_promoted() -> None:
     cluster.check()
 
 
+@pytest.mark.slow
 def test_a_member_that_was_never_met_is_bound_to_its_first_storage() -> None:
     """If a member was added before it started, its first storage id counts from then on."""
     cluster = Cluster(9)
@@ -412,6 +418,7 @@ def test_a_directory_that_a_node_may_not_use_is_given_back() -> None:
     assert node.up
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("seed", range(40))
 def test_a_founder_that_is_lost_after_the_first_call_is_not_needed(seed: int) -> None:
     """Calls are accepted only when the cluster no longer depends on the initial leader."""
@@ -437,6 +444,7 @@ def test_calls_wait_for_the_initial_members_without_an_activation_too(seed):
         test_a_founder_that_is_lost_after_the_first_call_is_not_needed(seed)
 
 
+@pytest.mark.slow
 def test_a_new_cluster_that_takes_calls_survives_the_loss_of_its_leader() -> None:
     """By then, every initial member has entries on its disk, and can vote."""
     for seed in range(5):

@@ -37,6 +37,7 @@ def test_nodes_with_different_lists_create_no_cluster(other):
     assert f"{B} has another member list" in waits_for(cluster.by_name[A])
 
 
+@pytest.mark.slow
 def test_wiped_nodes_create_no_cluster_beside_a_member_with_data():
     """Not while it is down, and not when it runs. They name the recipe."""
     cluster = listed_cluster()
@@ -54,6 +55,7 @@ def test_wiped_nodes_create_no_cluster_beside_a_member_with_data():
         assert "Loss of a majority" in waits_for(cluster.by_name[name])
 
 
+@pytest.mark.slow
 def test_wiped_nodes_with_an_old_short_list_hear_from_the_members_that_it_lacks():
     """The first node alone has the list of one node, with which the cluster began."""
     cluster = listed_cluster(1)
@@ -71,6 +73,7 @@ def test_wiped_nodes_with_an_old_short_list_hear_from_the_members_that_it_lacks(
     assert settle(cluster) == [4, 2, 3]
 
 
+@pytest.mark.slow
 def test_disks_that_were_empty_one_after_the_other_are_not_enough():
     """B answers once. It may get data before C loses its own, so B has to answer again after C."""
     cluster = listed_cluster(start=False)
@@ -89,6 +92,7 @@ def test_disks_that_were_empty_one_after_the_other_are_not_enough():
     settle(cluster)
 
 
+@pytest.mark.slow
 def test_a_node_with_an_empty_disk_replaces_its_predecessor_under_a_new_id():
     """It is not ready while it is a learner, so that a rolling restart does not count on its vote."""
     cluster = listed_cluster()
@@ -130,6 +134,7 @@ def test_a_second_process_with_the_first_name_creates_no_cluster():
     assert settle(cluster) == [1]
 
 
+@pytest.mark.slow
 def test_a_node_that_claims_the_name_of_a_running_member_changes_nothing():
     """It is told why."""
     cluster = listed_cluster()
@@ -155,6 +160,7 @@ def test_a_node_that_claims_the_name_of_a_stopped_member_does_not_evict_it():
     assert settle(cluster) == [1, 2, 3]
 
 
+@pytest.mark.slow
 def test_a_node_of_another_list_is_not_admitted():
     """One of its addresses is wrong, and leads to this cluster."""
     cluster = listed_cluster()
@@ -166,6 +172,7 @@ def test_a_node_of_another_list_is_not_admitted():
     assert stranger.replica.identity.is_empty
 
 
+@pytest.mark.slow
 def test_a_removed_node_stays_out_until_it_has_a_seat_and_then_keeps_its_log():
     """It was down at its removal, and its list has its name all the time."""
     cluster = listed_cluster()
@@ -218,6 +225,7 @@ def test_no_empty_cluster_is_created_while_another_node_has_a_backup_to_restore(
     assert all(f"start {A} with octopii serve --restore" in waits_for(node) for node in cluster.running)
 
 
+@pytest.mark.slow
 def test_waiting_for_another_reason_is_not_logged_as_resolved(caplog):
     """The missing node starts, but with another list."""
     caplog.set_level("INFO", "octopii")
@@ -277,6 +285,7 @@ def test_nodes_with_different_state_machines_create_no_cluster():
     assert f"{B} runs another state machine than Other" in waits_for(cluster.by_name[A])
 
 
+@pytest.mark.slow
 def test_a_node_with_another_state_machine_is_admitted_only_after_its_correction():
     """Its directory stays empty, so the right class can start in it."""
     cluster = cluster_of_classes("Shop", "Shop", "Shop")
@@ -307,6 +316,7 @@ def test_a_wiped_node_under_another_name_does_not_join_beside_its_predecessor():
     assert f"octopii member remove {C}" in waits_for(node)
 
 
+@pytest.mark.slow
 def test_a_member_that_starts_under_another_name_warns(caplog):
     """As with localhost for 127.0.0.1. It is renamed, because its host may have moved. The remedy undoes that."""
     cluster = listed_cluster()

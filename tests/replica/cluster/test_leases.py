@@ -74,6 +74,7 @@ def run(cluster: Cluster, seconds: float, holder: Holder) -> None:
                 assert not holder.was_deleted(node), f"node {node.id} has ended a lease that its client relies on"
 
 
+@pytest.mark.slow
 def test_a_lease_lives_as_long_as_its_client() -> None:
     """It is kept alive without log entries, and ends `ttl` after the program has died; never before."""
     cluster = Cluster(1)
@@ -101,6 +102,7 @@ def test_many_keys_of_dead_programs_are_deleted_by_many_commands(monkeypatch: py
     assert not any(holder.exists() for holder in holders)
 
 
+@pytest.mark.slow
 def test_operators_learn_that_the_store_is_nearly_full(monkeypatch: pytest.MonkeyPatch) -> None:
     """The warning names the limit and the remedy, and ends with its reason."""
     monkeypatch.setattr(limits, "NEARLY_FULL_PART", 0.0)
@@ -115,6 +117,7 @@ def test_operators_learn_that_the_store_is_nearly_full(monkeypatch: pytest.Monke
     assert "store" not in node.replica.status.warnings.find()
 
 
+@pytest.mark.slow
 def test_a_follower_passes_keep_alives_on() -> None:
     """A client that knows only one follower keeps its lease, also when the leader changes."""
     cluster = Cluster(2)
@@ -125,6 +128,7 @@ def test_a_follower_passes_keep_alives_on() -> None:
     assert not holder.held.done
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("leader_crashes", [False, True])
 def test_a_slow_state_machine_costs_nobody_a_lease(leader_crashes: bool) -> None:
     """Each job takes longer than the ttl, and the leader may even crash meanwhile."""
@@ -140,6 +144,7 @@ def test_a_slow_state_machine_costs_nobody_a_lease(leader_crashes: bool) -> None
     assert not holder.held.done
 
 
+@pytest.mark.slow
 def test_a_new_leader_counts_from_zero() -> None:
     """Leaders change all the time, and the lease of a client that is alive never ends."""
     cluster = Cluster(4)
@@ -153,6 +158,7 @@ def test_a_new_leader_counts_from_zero() -> None:
     assert not holder.held.done
 
 
+@pytest.mark.slow
 def test_a_client_that_is_cut_off_gives_up_before_the_lease_ends() -> None:
     """It learns of the loss by its own clock, a tenth of the ttl before anyone else can see it."""
     cluster = Cluster(5)
@@ -168,6 +174,7 @@ def test_a_client_that_is_cut_off_gives_up_before_the_lease_ends() -> None:
     assert not holder.exists()
 
 
+@pytest.mark.slow
 def test_a_leader_that_was_replaced_answers_no_keep_alive() -> None:
     """It was paused while another was elected. A keep-alive that it notes afterwards must count for nothing."""
     cluster = Cluster(6)
@@ -218,6 +225,7 @@ def test_a_paused_leader_ends_no_lease_when_it_continues() -> None:
     assert not holder.exists()
 
 
+@pytest.mark.slow
 def test_a_lease_survives_snapshots_and_restarts() -> None:
     """All nodes restart from snapshots, and the client keeps its lease; then it ends it by itself."""
     cluster = Cluster(9, snapshot_every_entries=5)

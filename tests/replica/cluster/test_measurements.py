@@ -42,6 +42,7 @@ def test_a_round_trip_is_measured_without_the_time_at_the_peer() -> None:
     assert here.find(2).round_trip_seconds is None
 
 
+@pytest.mark.slow
 def test_a_node_knows_the_round_trip_time_of_each_peer() -> None:
     """Leader and followers measure it, and warn if elections may fail because of it."""
     cluster = slow_cluster(round_trip=0.3)
@@ -55,6 +56,7 @@ def test_a_node_knows_the_round_trip_time_of_each_peer() -> None:
     assert warning_kinds(leader) == {f"latency-{node.id}" for node in cluster.followers}
 
 
+@pytest.mark.slow
 def test_a_slow_disk_is_reported_until_it_is_fast_again() -> None:
     """All members know how long its syncs take."""
     cluster = slow_cluster()
@@ -70,6 +72,7 @@ def test_a_slow_disk_is_reported_until_it_is_fast_again() -> None:
     assert not warning_kinds(follower)
 
 
+@pytest.mark.slow
 def test_a_member_that_can_be_reached_but_sends_nothing_is_reported() -> None:
     """Its messages are lost. Often, it has a wrong address of this node."""
     cluster = Cluster(1)
@@ -94,6 +97,7 @@ def test_data_that_waits_for_long_is_reported() -> None:
     assert not warning_kinds(leader)
 
 
+@pytest.mark.slow
 def test_the_progress_of_a_snapshot_is_reported() -> None:
     """It says how many bytes the member has confirmed, and warns if there are no more."""
     cluster = slow_cluster(snapshot_window_bytes=64 << 10, log_keep_entries=0, snapshot_every_entries=5)

@@ -71,6 +71,7 @@ def set_a_timer(cluster):
     return lambda: not cluster.wait_for_leader().applier.state_machine.holds
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("has_snapshot", [False, True], ids=["crash", "stop"])
 @pytest.mark.parametrize("begin", [delay_a_job, date_a_job, put_with_ttl, use_an_idempotency_key, set_a_timer])
 def test_a_restart_does_not_rewind_the_time(begin, has_snapshot):
@@ -99,6 +100,7 @@ class Deadline(TypedStateMachine):
         self.ends_at = self.clock.monotonic() + WAIT
 
 
+@pytest.mark.slow
 def test_a_snapshot_remembers_that_the_state_machine_reads_its_clock():
     """So its time goes on being saved, although no command has run since the restart."""
     cluster = running(Deadline, compact_interval=2.0)
@@ -111,6 +113,7 @@ def test_a_snapshot_remembers_that_the_state_machine_reads_its_clock():
     assert state_machine.clock.monotonic() > state_machine.ends_at
 
 
+@pytest.mark.slow
 def test_new_leaders_do_not_keep_a_key_with_a_ttl():
     """Each counts a lease from its election on, because its client may have renewed it. Nobody renews a ttl."""
     cluster = Cluster(1)
@@ -126,6 +129,7 @@ def test_new_leaders_do_not_keep_a_key_with_a_ttl():
     assert is_deleted()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_written", [False, True], ids=["quiet", "written and restarted"])
 def test_a_key_has_its_whole_ttl_again_after_a_restore(is_written):
     """Its owner needs time to find the new cluster."""

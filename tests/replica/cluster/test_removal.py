@@ -41,6 +41,7 @@ def test_the_others_tell_the_removed_member_when_the_leader_dies() -> None:
     cluster.world.run_until(lambda: is_told(gone), limit=5.0, what="the removed member knows it")
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("seed", range(5))
 def test_a_removed_member_helps_those_who_do_not_know_of_it(seed: int) -> None:
     """One of four members is removed. The leader crashes when only these two know that it is committed.
@@ -65,6 +66,7 @@ def test_a_removed_member_helps_those_who_do_not_know_of_it(seed: int) -> None:
     world.run_until(lambda: knows(informed, gone.id) and knows(behind, gone.id), limit=10.0, what="both know it")
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("seed", range(8))
 def test_the_leader_is_removed_without_a_second_try(seed: int) -> None:
     """It transfers leadership first. The new leader does not know the progress of the others yet, and still accepts the

@@ -50,6 +50,7 @@ class Leader(Parts):
             self.replicated_clock.tick()
 
 
+@pytest.mark.slow
 def test_one_wrong_clock_of_three_changes_nothing() -> None:
     """Whichever clock it is, and whether it is ahead or behind, the date is right."""
     for wrong in (3600.0, -3600.0, 1e9, -1e9):
@@ -186,6 +187,7 @@ def date_error(cluster: Cluster, node: Node) -> float:
     return (node.applier.state.time.utc - START_WALL) / SECOND - cluster.world.now
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("offset", [-3600.0, 3600.0, 1e9, -1e9])
 def test_a_wrong_clock_of_the_leader_changes_nothing(offset: float) -> None:
     """It keeps leading, replies as before, and writes the right time."""
@@ -210,6 +212,7 @@ def test_a_wrong_clock_of_the_leader_changes_nothing(offset: float) -> None:
     cluster.check()
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("members", [1, 3])
 def test_the_status_warns_while_replicated_time_is_ahead_of_the_clocks(members: int) -> None:
     """All clocks were ahead for a moment, and agree with each other. The warning ends after twice the jump."""
@@ -224,6 +227,7 @@ def test_the_status_warns_while_replicated_time_is_ahead_of_the_clocks(members: 
     assert not any(node.replica.status.warnings.find() for node in cluster.nodes.values())
 
 
+@pytest.mark.slow
 def test_time_does_not_go_back_when_leadership_moves() -> None:
     """The clocks differ, and the state machines would notice if time went back."""
     cluster = Cluster(3)
@@ -240,6 +244,7 @@ def test_time_does_not_go_back_when_leadership_moves() -> None:
     cluster.check()
 
 
+@pytest.mark.slow
 def test_time_goes_on_in_an_idle_cluster_and_outlives_its_leader() -> None:
     """Nothing is written for a minute. The next leader still continues from there, without the time of the election."""
     cluster = Cluster(5, compact_interval=600.0)
@@ -257,6 +262,7 @@ def test_time_goes_on_in_an_idle_cluster_and_outlives_its_leader() -> None:
     cluster.check()
 
 
+@pytest.mark.slow
 def test_time_moves_in_an_idle_cluster_whose_machine_asks_for_it() -> None:
     """Compaction entries advance the time."""
     cluster = Cluster(4, compact_interval=1.0)

@@ -230,6 +230,7 @@ def test_a_node_that_lost_entries_does_not_campaign_for_a_spare_member(busy: Vot
     assert busy.nodes[2].term == 1
 
 
+@pytest.mark.slow
 def test_a_spare_member_needs_no_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     """It gets its entries before the leader trims them."""
     monkeypatch.setattr("octopii.sim.world.node.VIEW_TIME", (0.0, 0.0001))

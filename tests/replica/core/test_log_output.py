@@ -73,6 +73,7 @@ def test_strangers_cannot_fill_the_log(clock: Clock, logger: NodeLogger, caplog:
     assert caplog.messages[-1] == "node 7: became leader"
 
 
+@pytest.mark.slow
 def test_a_steady_cluster_logs_little(caplog: pytest.LogCaptureFixture) -> None:
     """In a minute of calls that are all slow to apply, three nodes write fewer than 10 lines each."""
 
@@ -119,6 +120,7 @@ def test_a_restart_is_told_and_is_no_warning(caplog: pytest.LogCaptureFixture) -
         assert len(re.findall(f"^{expected}$", lines, re.MULTILINE)) == 1, expected
 
 
+@pytest.mark.slow
 def test_a_member_that_stays_away_is_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     """The status and the log output name a member that is unreachable for longer than a restart takes."""
     cluster = Cluster(5)

@@ -45,6 +45,7 @@ def test_a_rollout_with_a_dead_host_goes_on_once_it_is_removed():
     assert (order(cluster, 1), listed(cluster, 2)) == ("b1", ["a50", "a20", "a30", "b1"])
 
 
+@pytest.mark.slow
 def test_it_also_goes_on_if_the_host_returns():
     """That is the first half of the advice."""
     cluster = with_dead_host()
@@ -53,6 +54,7 @@ def test_it_also_goes_on_if_the_host_returns():
     cluster.world.run_until(lambda: is_ready(cluster, 3))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("returning", [2, 3])
 def test_if_it_is_too_late_for_that_the_old_program_has_to_return_first(returning):
     """Either node will do."""
@@ -87,6 +89,7 @@ def rolled_back_after_a_halt(count):
     return cluster
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("count", "on_all"), [(1, False), (2, False), (3, False), (2, True)])
 def test_a_rollback_after_a_command_has_halted_all_nodes_needs_one_skip(count, on_all):
     """The bad program has to run once more, because it has acknowledged the commands before that one.
@@ -110,6 +113,7 @@ def test_a_rollback_after_a_command_has_halted_all_nodes_needs_one_skip(count, o
     assert [listed(cluster, each) for each in cluster.nodes] == [["a50", "b1", "a50"]] * 3
 
 
+@pytest.mark.slow
 def test_without_the_bad_program_a_replay_leads_out():
     """The last resort gives its commands the effect of the earlier program."""
     cluster = rolled_back_after_a_halt(3)

@@ -15,6 +15,7 @@ def orders_at(cluster, node_id):
     return list(cluster.nodes[node_id].applier.state_machine.orders)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kills", [False, True])
 def test_standbys_are_empty_when_the_hold_begins(monkeypatch, kills):
     """Both have loaded a state, and missed a command since. The switch gives them all orders."""
@@ -34,6 +35,7 @@ def test_standbys_are_empty_when_the_hold_begins(monkeypatch, kills):
     assert listed(cluster, 2) == ["a50", "a20"]
 
 
+@pytest.mark.slow
 def test_a_standby_keeps_a_state_that_has_all_commands():
     """An idle cluster then switches without another restore."""
     cluster = started()
@@ -42,6 +44,7 @@ def test_a_standby_keeps_a_state_that_has_all_commands():
     assert orders_at(cluster, 3) == ["a50"]
 
 
+@pytest.mark.slow
 def test_a_node_that_has_served_keeps_its_state():
     """It only waits for its restart, and freeing a large state would delay the calls that it passes on."""
     cluster = started()
@@ -52,6 +55,7 @@ def test_a_node_that_has_served_keeps_its_state():
     assert orders_at(cluster, 1) == ["a50"]
 
 
+@pytest.mark.slow
 def test_a_standby_without_an_active_leader_keeps_its_state():
     """The command that it has missed may still be cancelled. Node 1 is absent, so the cluster waits."""
     cluster = started()

@@ -2,6 +2,8 @@
 
 from functools import partial
 
+import pytest
+
 from octopii.version import CLUSTER_VERSION
 from tests.replica.deploy.marks import Marks
 from tests.replica.deploy.rollouts import PROGRAMS, active, order, restart, start, started, states
@@ -16,6 +18,7 @@ def marking(*machines, **settings):
     return cluster
 
 
+@pytest.mark.slow
 def test_the_snapshot_of_a_member_that_has_diverged_is_not_inherited():
     """It was taken before the comparison, and no command follows it."""
     cluster = marking(Marks, Marks, partial(Marks, b"X"), digest_interval=3.0, result_checks="majority")
@@ -28,6 +31,7 @@ def test_the_snapshot_of_a_member_that_has_diverged_is_not_inherited():
     assert [outcome(cluster, b"", at=each).result for each in cluster.nodes] == [[b"a1"]] * 3
 
 
+@pytest.mark.slow
 def test_a_leader_that_has_halted_hands_over_to_a_standby():
     """A command has halted all members, and the operator starts the correction on the followers."""
     cluster = marking(Marks, Marks, Marks)

@@ -24,6 +24,7 @@ def is_named_first(cluster):
     return kinds.index(NameProgram) < kinds.index(CommandBatch)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("seed", range(5))
 @pytest.mark.parametrize("codes", ["a", "aaa"])
 def test_the_name_precedes_commands_that_wait_for_the_cluster(codes, seed):
@@ -35,6 +36,7 @@ def test_the_name_precedes_commands_that_wait_for_the_cluster(codes, seed):
     assert is_named_first(cluster)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("seed", range(5))
 def test_no_node_is_ready_before_the_name(seed):
     """A rollout may begin as soon as one is."""
@@ -43,6 +45,7 @@ def test_no_node_is_ready_before_the_name(seed):
     assert "active" in states(cluster)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("others_restart", [False, True])
 @pytest.mark.parametrize("lost", [1, 3])
 def test_a_member_that_stops_before_the_name_does_not_prevent_it(lost, others_restart):
@@ -66,6 +69,7 @@ def test_a_member_that_stops_before_the_name_does_not_prevent_it(lost, others_re
     assert (order(cluster, 20), halted(cluster), listed(cluster, 2)) == ("a20", {}, ["a50", "a20"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_lost", [False, True])
 def test_a_cluster_with_a_member_that_asks_for_no_name_serves_without_one(is_lost):
     """The others warn, also once that member is gone."""
@@ -80,6 +84,7 @@ def test_a_cluster_with_a_member_that_asks_for_no_name_serves_without_one(is_los
     assert ("node 3 is absent" if is_lost else "node 3 has no rolling_deploys") in warnings(cluster, "program")[0]
 
 
+@pytest.mark.slow
 def test_a_cluster_without_a_majority_for_any_program_serves_without_a_name():
     """It does not wait for one."""
     cluster = founded("abc")
@@ -89,6 +94,7 @@ def test_a_cluster_without_a_majority_for_any_program_serves_without_a_name():
     assert active(cluster) is None
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("settings", [{}, {"program": "shop"}], ids=["derived", "chosen"])
 def test_removing_a_lost_member_as_the_warning_says_brings_the_name(settings):
     """A cluster that has run commands needs all its members for that."""

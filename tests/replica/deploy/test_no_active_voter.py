@@ -28,6 +28,7 @@ from tests.replica.deploy.rollouts import (
 from tests.replica.deploys import halted, warnings
 
 
+@pytest.mark.slow
 def test_nodes_that_have_stopped_earlier_get_the_snapshot_of_the_last():
     """After clean stops, all nodes can start with the next program at once."""
     cluster = started()
@@ -50,6 +51,7 @@ def test_a_command_that_nobody_has_answered_is_repeated_under_the_next_program()
     assert [listed(cluster, each) for each in cluster.nodes] == [["a50", "b5"]] * 2
 
 
+@pytest.mark.slow
 def test_an_absent_member_may_have_answered_everything():
     """The last order cannot be cancelled before all members have reported."""
     cluster = started()
@@ -62,6 +64,7 @@ def test_an_absent_member_may_have_answered_everything():
     assert order(cluster, 1) == "b1"
 
 
+@pytest.mark.slow
 def test_a_removed_member_may_have_answered_everything_before_its_removal():
     """The others have answered less, so their reports alone would cancel its last order."""
     cluster = started()
@@ -78,6 +81,7 @@ def test_a_removed_member_may_have_answered_everything_before_its_removal():
     assert listed(cluster, 3) == ["a50", "a20"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("returning", [1, 2, 3])
 def test_after_a_kill_of_all_the_cluster_waits_for_one_node_with_the_old_program(returning):
     """Any one node can bring the state back, and the deploy then completes by itself."""
@@ -94,6 +98,7 @@ def test_after_a_kill_of_all_the_cluster_waits_for_one_node_with_the_old_program
     assert warnings(cluster, "") == warnings(cluster, "standby")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("accepting", [1, 2, 3])
 def test_one_node_can_vouch_for_its_replay(accepting):
     """The others get its state, which also outlasts the next kill."""
@@ -107,6 +112,7 @@ def test_one_node_can_vouch_for_its_replay(accepting):
     assert [listed(cluster, each) for each in cluster.nodes] == [["c50", "c1"]] * 3
 
 
+@pytest.mark.slow
 def test_a_replay_does_not_count_while_a_voter_has_the_state():
     """A forgotten `accept_replay` rewrites nothing in a rollout."""
     cluster = started()
@@ -137,6 +143,7 @@ def test_the_only_member_does_not_vouch_for_commands_after_its_checkpoint():
     assert "cannot check" in halted(cluster)[1]
 
 
+@pytest.mark.slow
 def test_a_former_standby_answers_nothing_before_it_has_an_active_leader():
     """The leader may have used its promise to cancel the last commands."""
     cluster = started()

@@ -60,6 +60,7 @@ def snapshot_files(node):
     return sorted(name for name in node.vfs.list_directory(node.config.data_dir) if "snapshot" in name)
 
 
+@pytest.mark.slow
 def test_a_rollout_goes_on_once_the_record_that_broke_the_migration_is_gone():
     """Until then, the node halts with the snapshot that it had."""
     cluster = with_unlucky_order()
@@ -99,6 +100,7 @@ def has_first_format(node):
     return node.replica.directory.snapshots.newest.snapshot_version == 1
 
 
+@pytest.mark.slow
 def test_killed_nodes_can_start_with_a_release_that_has_dropped_the_migration():
     """A switch leaves them with a snapshot in the earlier format."""
     cluster = shop()
@@ -109,6 +111,7 @@ def test_killed_nodes_can_start_with_a_release_that_has_dropped_the_migration():
     assert [listed(cluster, each) for each in cluster.nodes] == [["a50", "a1"]] * 3
 
 
+@pytest.mark.slow
 def test_so_can_a_node_that_was_down_during_both_deploys():
     """It runs the active program, and serves with the state of the leader."""
     cluster = shop(5)
@@ -120,6 +123,7 @@ def test_so_can_a_node_that_was_down_during_both_deploys():
     assert (states(cluster), listed(cluster, 1)) == (["active"] * 5, ["a50", "a1", "a1"])
 
 
+@pytest.mark.slow
 def test_and_so_can_a_new_member():
     """The first snapshot that it gets has the earlier format."""
     cluster = shop(log_keep_entries=0)
@@ -133,6 +137,7 @@ def test_and_so_can_a_new_member():
     assert (halted(cluster), listed(cluster, 4)) == ({}, ["a50", "a1"])
 
 
+@pytest.mark.slow
 def test_a_snapshot_from_before_the_first_name_can_be_replaced_too():
     """The node stands by at once, although the log has not named a program at that entry."""
     cluster = running(First, First, First, cluster_version=CLUSTER_VERSION, code="a")
@@ -150,6 +155,7 @@ def test_a_snapshot_from_before_the_first_name_can_be_replaced_too():
     assert listed(cluster, 1) == []
 
 
+@pytest.mark.slow
 def test_a_node_without_a_state_answers_nothing_and_gives_up_if_nobody_serves():
     """It can try again when the others are back, as its message says."""
     cluster = with_unlucky_order()
@@ -167,6 +173,7 @@ def test_a_node_without_a_state_answers_nothing_and_gives_up_if_nobody_serves():
     assert (halted(cluster), listed(cluster, 3)) == ({}, ["a50"])
 
 
+@pytest.mark.slow
 def test_it_gives_up_if_the_leader_sends_no_snapshot(monkeypatch):
     """Otherwise its start would never end."""
     monkeypatch.setattr(fallback, "SNAPSHOT_SECONDS", 3.0)

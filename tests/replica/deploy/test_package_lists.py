@@ -30,6 +30,7 @@ def test_standby_warning_names_the_packages():
     assert "rules==1.0 (here: rules==1.1)" in warning
 
 
+@pytest.mark.slow
 def test_standby_warning_ends_with_the_package_that_it_names():
     """The test follows the advice."""
     cluster = with_rules("1.0", "1.0", "1.1")
@@ -38,6 +39,7 @@ def test_standby_warning_ends_with_the_package_that_it_names():
     assert warnings(cluster, "") == []
 
 
+@pytest.mark.slow
 def test_standby_warning_without_an_active_node_agrees_with_the_leader():
     """All nodes have the new program already, so there is no deploy to finish."""
     cluster = with_rules("1.0", "1.0", "1.0")
@@ -45,6 +47,7 @@ def test_standby_warning_without_an_active_node_agrees_with_the_leader():
     assert ["start one voter" in each for each in warnings(cluster, "standby")] == [True] * 3
 
 
+@pytest.mark.slow
 def test_standby_warning_leaves_the_node_ready():
     """A rollout goes by readiness."""
     cluster = started()
@@ -53,6 +56,7 @@ def test_standby_warning_leaves_the_node_ready():
     assert is_ready(cluster, 3)
 
 
+@pytest.mark.slow
 def test_standby_warning_lasts_through_snapshots_and_elections():
     """An interruption would restart the five minutes of the alert."""
     cluster = with_rules("1.0", "1.0", "1.1", snapshot_every_entries=10, log_keep_entries=2)
@@ -64,6 +68,7 @@ def test_standby_warning_lasts_through_snapshots_and_elections():
         assert "standby" in cluster.nodes[3].replica.status.warnings.find()
 
 
+@pytest.mark.slow
 def test_standby_keeps_the_list_of_a_program_that_it_has_never_run():
     """The last node of a rollout has no snapshot of the new program, and the others may be lost."""
     cluster = with_rules("1.0", "1.0", "1.0")
@@ -79,6 +84,7 @@ def test_standby_keeps_the_list_of_a_program_that_it_has_never_run():
     assert "rules==1.1 (here: rules==1.0)" in warnings(cluster, "standby")[0]
 
 
+@pytest.mark.slow
 def test_lost_state_returns_with_the_package_that_the_leader_names():
     """No node has a snapshot, and all hosts have got another version."""
     cluster = with_rules("1.0", "1.0", "1.0")
@@ -87,6 +93,7 @@ def test_lost_state_returns_with_the_package_that_the_leader_names():
     assert listed(cluster, 2) == ["a50"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lists", [(), ({"rules": "0.9"},)], ids=["missing", "wrong"])
 def test_lost_state_without_its_list_points_to_the_log_output(lists, caplog):
     """Release 1.3 has stored no list, and a list counts only if it has the digest in the name."""
@@ -103,6 +110,7 @@ def test_lost_state_without_its_list_points_to_the_log_output(lists, caplog):
     assert listed(cluster, 2) == ["a50"]
 
 
+@pytest.mark.slow
 def test_archive_has_the_list_of_each_program():
     """A replay names the version that has applied the commands, before and after a deploy."""
     code = "a" * 12

@@ -37,6 +37,7 @@ def upgraded(*versions):
     return cluster
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kills", [False, True])
 @pytest.mark.parametrize("create", [with_rules, upgraded])
 def test_a_new_version_of_a_package_gets_a_switch(create, kills):
@@ -54,6 +55,7 @@ def test_a_new_version_of_a_package_gets_a_switch(create, kills):
     assert (active(cluster), warnings(cluster, "")) == (first, [])
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("members", [1, 3])
 def test_all_nodes_can_get_the_new_version_at_once(members):
     """As with new code, clean stops are enough."""
@@ -65,6 +67,7 @@ def test_all_nodes_can_get_the_new_version_at_once(members):
     assert (order(cluster, 1), listed(cluster, 1)) == ("b1", ["a50", "b1"])
 
 
+@pytest.mark.slow
 def test_the_first_package_of_a_program_counts_from_its_switch_on():
     """No rollout has to be complete for that."""
     cluster = started()
@@ -80,6 +83,7 @@ def test_packages_do_not_count_under_a_chosen_name():
     assert not cluster.leader.replica.calls.proposals.needs_verdicts
 
 
+@pytest.mark.slow
 def test_an_upgrade_keeps_the_name_and_warns_until_all_packages_are_equal():
     """No host is stranded, not even by a deploy in that time, and the advice leads to the new name."""
     cluster = upgraded("1", "1", "0.9")
@@ -97,6 +101,7 @@ def test_an_upgrade_keeps_the_name_and_warns_until_all_packages_are_equal():
     assert [listed(cluster, each) for each in cluster.nodes] == [["a50", "c1"]] * 3
 
 
+@pytest.mark.slow
 def test_until_then_no_member_serves_another_effect_than_was_acknowledged():
     """The leader's state counts, as it does between members with different code."""
     cluster = upgraded("1", "1", "0.9")
@@ -111,6 +116,7 @@ def test_until_then_no_member_serves_another_effect_than_was_acknowledged():
     assert listed(cluster, leader.id) == ["a50", "a20"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_snapshot", [True, False])
 def test_a_node_that_is_killed_after_the_rename_does_not_replay_with_other_packages(has_snapshot):
     """A snapshot soon covers the commands under the earlier name. Until then, the node remembers its packages."""
@@ -127,6 +133,7 @@ def test_a_node_that_is_killed_after_the_rename_does_not_replay_with_other_packa
     assert (states(cluster)[0], halted(cluster)) == ("standby", {})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("versions", "expected"), [("112", ["active", "active", "standby"]), ("123", ["active"] * 3)], ids=["two", "none"]
 )

@@ -1,6 +1,7 @@
 """A member answers nothing that a switch may cancel, and nothing after it."""
 
 import msgspec
+import pytest
 
 from octopii.errors import LogFull
 from octopii.replica.disk import checkpoint
@@ -29,6 +30,7 @@ def refuse(*_):
     raise LogFull("the disk is full", path="log", needed=1)
 
 
+@pytest.mark.slow
 def test_a_query_that_waits_behind_the_switch_gets_no_result():
     """The member was active when it accepted the query, but lacks the commands of the next program."""
     cluster, learner = with_learner(3)
@@ -43,6 +45,7 @@ def test_a_query_that_waits_behind_the_switch_gets_no_result():
     assert not answers(cluster, learner, Consistency.LINEARIZABLE)
 
 
+@pytest.mark.slow
 def test_a_killed_member_may_have_answered_the_commands_after_its_snapshot():
     """Only a clean stop records the last answer."""
     cluster = started(2)
@@ -56,6 +59,7 @@ def test_a_killed_member_may_have_answered_the_commands_after_its_snapshot():
     assert active(cluster) == "a"
 
 
+@pytest.mark.slow
 def test_a_promise_is_reported_only_when_it_is_on_disk():
     """A member that loses power before that would serve at once with the old program."""
     cluster = started()
@@ -70,6 +74,7 @@ def test_a_promise_is_reported_only_when_it_is_on_disk():
     assert node.replica.deploy.report.answered
 
 
+@pytest.mark.slow
 def test_a_promise_that_a_full_disk_has_delayed_needs_its_own_sync(monkeypatch):
     """The sync that is running when it is written at last does not cover it."""
     cluster = started()

@@ -79,6 +79,7 @@ def asks_for_help(cluster):
     return any(node.replica.deploy.switch.problem for node in cluster.nodes.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, *(pytest.param(each, marks=pytest.mark.heavy) for each in range(1, 100))])
 def test_every_order_keeps_its_acknowledged_effect(seed):
     """The third release begins as soon as one node serves with the second."""

@@ -54,6 +54,7 @@ def subscriptions(cluster):
     return [node.replica.status.report()["subscriptions"] for node in cluster.nodes.values() if node.up]
 
 
+@pytest.mark.slow
 def test_a_command_runs_with_the_active_program(cluster):
     """The program of the standby would have refused it."""
     call = cluster.client(at=3).propose(Shop.order.encode(60))
@@ -61,6 +62,7 @@ def test_a_command_runs_with_the_active_program(cluster):
     assert Shop.order.decode(call.result[0]) == "a60"
 
 
+@pytest.mark.slow
 def test_the_client_keeps_its_role_and_its_name(cluster):
     """The standby checks the role, and the session counts for the client, not for the standby."""
     (denied,) = send(cluster, OpenSessionRequest(request_id=1, nonce=b"1", ttl_ns=0), "ann", ClientRole.READ)
@@ -71,6 +73,7 @@ def test_the_client_keeps_its_role_and_its_name(cluster):
     assert [each.principal for each in sessions if each.id == opened.session] == ["bob"]
 
 
+@pytest.mark.slow
 def test_a_request_about_the_standby_itself_stays_there(cluster):
     """A backup needs any snapshot, but `--every-node` must not be told that the standby has taken one."""
     send(cluster, StatusRequest(1))
@@ -81,6 +84,7 @@ def test_a_request_about_the_standby_itself_stays_there(cluster):
     assert (type(taken), type(refused)) == (Done, Failure)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("leaves", [False, True])
 def test_a_subscription_lasts_until_its_client_ends_it_or_leaves(cluster, leaves):
     """The active member frees it in both cases."""
@@ -104,6 +108,7 @@ def test_the_active_member_frees_the_subscriptions_of_a_standby_that_is_gone(clu
     assert subscriptions(cluster) == [0, 0]
 
 
+@pytest.mark.slow
 def test_calls_end_at_once_when_their_member_is_lost(cluster):
     """Their clients repeat them, and the standby then uses the other active member."""
     send(cluster, Observe(1, LISTED))
@@ -141,6 +146,7 @@ def test_a_tunnel_with_too_many_open_requests_is_replaced(cluster, monkeypatch):
     assert [(each.request_id, each.kind) for each in replies[3:]] == [(n, FailureKind.CONNECTION_LOST) for n in (3, 4)]
 
 
+@pytest.mark.slow
 def test_large_results_wait_while_the_connection_to_the_standby_is_full(cluster, monkeypatch):
     """The queue between the members is shared with the log."""
     monkeypatch.setattr(relay, "MAX_UNSENT_BYTES", -1)

@@ -39,6 +39,7 @@ def migrating(convert):
     return Shop
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kills", [False, True])
 @pytest.mark.parametrize("members", [3, 4, 5])
 def test_the_old_program_answers_until_a_majority_has_the_new_one(members, kills):
@@ -53,6 +54,7 @@ def test_the_old_program_answers_until_a_majority_has_the_new_one(members, kills
     assert not warnings(cluster, "")
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("members", [1, 2, 3])
 def test_going_back_is_a_deploy(members):
     """Each order keeps the effect of the program that has answered it."""
@@ -79,6 +81,7 @@ def visited(is_used):
     return cluster, Shop.visit.encode()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_used", [False, True])
 def test_going_back_past_a_new_field_loses_nothing(is_used):
     """The field is dropped if it has only its default. Otherwise the rollout stops at the first node."""
@@ -90,6 +93,7 @@ def test_going_back_past_a_new_field_loses_nothing(is_used):
     assert ("visits" in halted(cluster).get(3, "")) == is_used
 
 
+@pytest.mark.slow
 def test_going_back_stops_at_the_second_node_if_the_first_has_missed_the_use_of_a_new_field():
     """A standby tries the snapshot of its own stop. The cluster does not switch, and goes on serving."""
     cluster, visit = visited(True)
@@ -101,6 +105,7 @@ def test_going_back_stops_at_the_second_node_if_the_first_has_missed_the_use_of_
     assert order(cluster, 1) == "b1"
 
 
+@pytest.mark.slow
 def test_a_rollout_that_is_aborted_before_the_switch_changes_nothing():
     """A standby stores nothing that its migration has made."""
     cluster = started()
@@ -111,6 +116,7 @@ def test_a_rollout_that_is_aborted_before_the_switch_changes_nothing():
     assert listed(cluster, 3) == ["a50", "a20"]
 
 
+@pytest.mark.slow
 def test_a_migration_sees_all_commands_of_the_old_program():
     """It also converts what was ordered after the first restart."""
     cluster, program = started(), migrating(lambda orders: [each.upper() for each in orders])
@@ -121,6 +127,7 @@ def test_a_migration_sees_all_commands_of_the_old_program():
     assert [listed(cluster, each) for each in cluster.nodes] == [["A50", "A20", "b1"]] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kills", [False, True])
 def test_a_program_that_cannot_load_the_state_stops_the_rollout_at_the_first_node(kills):
     """After a kill the node has no snapshot of its own, so it has to try that of the leader."""
@@ -132,6 +139,7 @@ def test_a_program_that_cannot_load_the_state_stops_the_rollout_at_the_first_nod
     assert listed(cluster, 3) == ["a50", "a20"]
 
 
+@pytest.mark.slow
 def test_the_hold_ends_if_only_the_last_state_cannot_be_loaded():
     """The old program goes on, and the second standby stays unready."""
     cluster, program = started(), migrating(lambda orders: orders if len(orders) < 2 else 1 / 0)
@@ -143,6 +151,7 @@ def test_the_hold_ends_if_only_the_last_state_cannot_be_loaded():
     assert order(cluster, 30) == "a30"
 
 
+@pytest.mark.slow
 def test_a_random_migration_is_not_switched_to():
     """The standbys get different states, so the old program goes on until a corrected one comes."""
     numbers = itertools.count()
@@ -157,6 +166,7 @@ def test_a_random_migration_is_not_switched_to():
     assert warnings(cluster, "") == warnings(cluster, "standby")
 
 
+@pytest.mark.slow
 def test_standbys_that_do_not_load_in_time_end_the_hold_until_one_restarts():
     """Queries go on during the hold, and commands after it."""
     cluster = started()
@@ -174,6 +184,7 @@ def test_standbys_that_do_not_load_in_time_end_the_hold_until_one_restarts():
     assert order(cluster, 1) == "b1"
 
 
+@pytest.mark.slow
 def test_a_third_program_does_not_stop_the_last_active_voter():
     """With three programs, the second standby is not ready before one of them has a majority."""
     cluster = started()
@@ -185,6 +196,7 @@ def test_a_third_program_does_not_stop_the_last_active_voter():
     assert order(cluster, 1) == "c1"
 
 
+@pytest.mark.slow
 def test_a_standby_that_wins_an_election_hands_over():
     """It cannot serve as leader."""
     cluster = started()
@@ -196,6 +208,7 @@ def test_a_standby_that_wins_an_election_hands_over():
     assert cluster.leader.id != 3
 
 
+@pytest.mark.slow
 def test_the_log_of_a_standby_stays_bounded_although_it_cannot_load_the_snapshots():
     """The last member with the old program keeps the new snapshots without reading them."""
     cluster = started(snapshot_every_entries=20, log_keep_entries=5)
@@ -209,6 +222,7 @@ def test_the_log_of_a_standby_stays_bounded_although_it_cannot_load_the_snapshot
     assert (status["deploy"]["state"], status["not_ready"]) == ("standby", [])
 
 
+@pytest.mark.slow
 def test_a_new_command_works_from_the_switch_on_and_the_old_program_can_return():
     """Neither direction needs `since=` or `removed_commands`."""
 
@@ -229,6 +243,7 @@ def test_a_new_command_works_from_the_switch_on_and_the_old_program_can_return()
     assert listed(cluster, 1) == []
 
 
+@pytest.mark.slow
 def test_an_edit_that_only_changes_the_order_of_a_dict_is_not_applied_to_earlier_commands():
     """No digest would show this difference."""
 
@@ -255,6 +270,7 @@ def test_an_edit_that_only_changes_the_order_of_a_dict_is_not_applied_to_earlier
     assert set(map(old.joined.decode, answers)) == {"yx"}
 
 
+@pytest.mark.slow
 def test_commands_inside_an_incremental_snapshot_are_not_run_by_the_next_program():
     """Such a snapshot has commands in place of their effect, so the standby asks for a whole one."""
 
@@ -274,6 +290,7 @@ def test_commands_inside_an_incremental_snapshot_are_not_run_by_the_next_program
     assert [outcome(cluster, b"GET a", at=each).result for each in cluster.nodes] == [[b"x"]] * 3
 
 
+@pytest.mark.slow
 def test_a_learner_with_the_next_program_can_be_promoted_and_follows_the_switch():
     """A cluster can grow with the new image before its other members restart."""
     cluster = started()
@@ -287,6 +304,7 @@ def test_a_learner_with_the_next_program_can_be_promoted_and_follows_the_switch(
     assert (order(cluster, 1), states(cluster)) == ("b1", ["active"] * 4)
 
 
+@pytest.mark.slow
 def test_a_pause_outlasts_the_switch():
     """The end of the hold does not resume commands that an operator has paused."""
     cluster = started()
@@ -299,6 +317,7 @@ def test_a_pause_outlasts_the_switch():
     assert order(cluster, 1) == "b1"
 
 
+@pytest.mark.slow
 def test_members_with_the_same_name_count_as_one_program():
     """Other code under the same name answers at once, and another name gets a switch."""
     cluster = started(program="shop")
@@ -311,6 +330,7 @@ def test_members_with_the_same_name_count_as_one_program():
     assert (order(cluster, 1), listed(cluster, 1), active(cluster)) == ("b1", ["a50", "a20", "b1"], "shop-2")
 
 
+@pytest.mark.slow
 def test_a_cluster_can_take_up_rolling_deploys_and_give_them_up():
     """Both are ordinary rollouts. Meanwhile a warning says that the log names no program."""
     cluster = running(Shop, Shop, Shop, cluster_version=CLUSTER_VERSION, code="a")
@@ -335,6 +355,7 @@ def test_a_new_cluster_with_mixed_code_begins_with_the_program_of_the_majority()
     assert states(cluster) == ["standby", "active", "active"]
 
 
+@pytest.mark.slow
 def test_the_first_commands_of_such_a_cluster_wait_for_the_name():
     """A slow leader would otherwise run them with its own program, and halt the majority."""
     cluster = Cluster(1, start=False, rolling_deploys=True)
@@ -349,6 +370,7 @@ def test_the_first_commands_of_such_a_cluster_wait_for_the_name():
     assert [Shop.order.decode(each.result[0]) for each in calls] == ["b1"] * 3
 
 
+@pytest.mark.slow
 def test_a_cluster_with_commands_names_no_program_while_its_code_differs():
     """A member of the minority may have acknowledged what the majority computes differently."""
     cluster = running(Shop, Shop, Shop, cluster_version=CLUSTER_VERSION, code="a")
@@ -359,6 +381,7 @@ def test_a_cluster_with_commands_names_no_program_while_its_code_differs():
     assert states(cluster) == ["unnamed"] * 3
 
 
+@pytest.mark.slow
 def test_no_program_is_named_before_all_members_have_cluster_version_3():
     """A member of 1.1 could not read the entry."""
     cluster = running(Shop, Shop, Shop, cluster_version=2, code="a", rolling_deploys=True)
@@ -371,6 +394,7 @@ def test_no_program_is_named_before_all_members_have_cluster_version_3():
     assert active(cluster) == "a"
 
 
+@pytest.mark.slow
 def test_standby_stays_ready_although_nobody_has_asked_before():
     """Readiness does not depend on when a probe comes."""
     cluster = started()
@@ -381,6 +405,7 @@ def test_standby_stays_ready_although_nobody_has_asked_before():
     assert cluster.nodes[3].replica.status.readiness.missing() == []
 
 
+@pytest.mark.slow
 def test_standby_does_not_stay_ready_once_it_learns_that_it_completes_a_majority():
     """It has caught up before it has heard from one of the other standbys."""
     cluster = started(5)

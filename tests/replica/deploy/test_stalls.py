@@ -1,5 +1,7 @@
 """A deploy goes on where it can, and says so where it cannot."""
 
+import pytest
+
 from octopii.machines import IncrementalStateMachine, KvStateMachine
 from octopii.replica.deploy.switch import HOLD_SECONDS
 from octopii.version import CLUSTER_VERSION
@@ -23,6 +25,7 @@ def incremental():
     return IncrementalStateMachine(KvStateMachine)
 
 
+@pytest.mark.slow
 def test_a_standby_does_not_load_the_same_snapshot_again():
     """Its own has commands in place of their effect, so only that of the other standby helps."""
     cluster = running(incremental, incremental, cluster_version=CLUSTER_VERSION, code="a", rolling_deploys=True)
@@ -68,6 +71,7 @@ def test_a_leader_ignores_a_comparison_from_before_the_program_was_named():
     assert order(cluster, 1) == "a1"
 
 
+@pytest.mark.slow
 def test_a_replay_does_not_meet_the_commands_that_a_switch_has_cancelled():
     """The last member would run them, halt at its checkpoint, and never start again."""
     cluster = started(2)

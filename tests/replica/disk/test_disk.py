@@ -1,5 +1,7 @@
 """Full and stalled disks."""
 
+import pytest
+
 from octopii.errors import DiskFull
 from octopii.raft import Message
 from octopii.sim.filesystem import survive_none
@@ -26,6 +28,7 @@ def test_a_leader_whose_disk_is_nearly_full_hands_over() -> None:
     cluster.check()
 
 
+@pytest.mark.slow
 def test_a_full_follower_holds_nobody_up_and_catches_up_when_there_is_room() -> None:
     """It accepts no entries, but still votes. When there is space again, it continues."""
     cluster = Cluster(2)
@@ -42,6 +45,7 @@ def test_a_full_follower_holds_nobody_up_and_catches_up_when_there_is_room() -> 
     assert follower.state_machine.state == cluster.wait_for_leader().state_machine.state
 
 
+@pytest.mark.slow
 def test_with_every_disk_full_writes_are_refused_and_reads_go_on() -> None:
     """Writes raise `DiskFull` until there is space again."""
     cluster = Cluster(3)
@@ -66,6 +70,7 @@ def test_with_every_disk_full_writes_are_refused_and_reads_go_on() -> None:
     cluster.check()
 
 
+@pytest.mark.slow
 def test_a_disk_that_fills_up_to_the_last_byte_breaks_no_node() -> None:
     """If all space is suddenly used, no node stops, and no acknowledged data is lost."""
     for seed in range(5):
@@ -197,6 +202,7 @@ def test_a_failed_sync_ends_the_node_and_not_its_data() -> None:
     cluster.check()
 
 
+@pytest.mark.slow
 def test_a_disk_that_becomes_low_leads_to_a_snapshot() -> None:
     """Every node takes a snapshot early if its disk is nearly full, so that it can trim the log."""
     cluster = Cluster(9, snapshot_every_entries=100_000, log_keep_entries=0)

@@ -17,6 +17,7 @@ from tests.replica.clusters import Cluster, Node
 from tests.replica.disk.faults import corrupt
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("graceful", [True, False])
 @pytest.mark.parametrize("back", [0, 1, 5])
 @pytest.mark.parametrize("leads", [False, True])
@@ -50,6 +51,7 @@ def test_a_corrupt_log_is_repaired_from_the_others(graceful: bool, back: int, le
     cluster.check()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_first", [False, True])
 def test_nobody_is_elected_without_the_entries_that_a_corrupt_log_has_lost(is_first: bool) -> None:
     """Of the two nodes with some calls, one is down and the log of the other is corrupt. The third has none of them.
@@ -143,6 +145,7 @@ def test_the_only_voter_keeps_its_corrupt_log() -> None:
             node.start()
 
 
+@pytest.mark.slow
 def test_corruption_that_is_found_while_running_is_repaired_by_a_restart() -> None:
     """The leader reads an old entry for a member that was away, and stops."""
     cluster = Cluster(7, entry_cache_bytes=4096)
@@ -193,6 +196,7 @@ def corrupt_anything(cluster: Cluster, kind: str, rng: random.Random) -> str:
     return "repaired" if node.replica.directory.repairs else "hit nothing in use"
 
 
+@pytest.mark.slow
 def test_random_corruption_costs_nothing() -> None:
     """Of 20 bits that flip on the disks of a running cluster, none costs an acknowledged call.
 
@@ -245,6 +249,7 @@ def assert_is_repaired(cluster: Cluster, node: Node) -> None:
     cluster.check()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("log_keep_entries", [0, 50])
 @pytest.mark.parametrize("leads", [False, True])
 @pytest.mark.parametrize("is_missing", [False, True])
@@ -296,6 +301,7 @@ def test_the_repair_of_a_snapshot_survives_a_crash_at_any_moment() -> None:
     assert operation > 10
 
 
+@pytest.mark.slow
 def test_nothing_is_deleted_while_no_leader_can_replace_a_corrupt_snapshot() -> None:
     """All three are corrupt, so nobody leads. When the files are put back, all writes are there."""
     cluster = cluster_with_snapshots(log_keep_entries=0)

@@ -141,6 +141,7 @@ def test_an_older_program_does_not_take_a_renumbered_member_for_its_own():
     assert "Status.OPEN was 2, and is now 1; " in refusal(cluster, first)
 
 
+@pytest.mark.slow
 def test_a_program_that_cannot_restore_the_snapshot_is_not_recorded():
     """Its node may have received calls meanwhile, which are for the earlier program."""
     first = program()
@@ -163,6 +164,7 @@ def test_a_logged_call_must_not_lack_a_field_with_a_varying_factory():
     assert "command 'add', which has no value for Account.id, whose default factory" in refusal(cluster, later)
 
 
+@pytest.mark.slow
 def test_a_real_node_starts_once_the_state_is_migrated(tmp_path):
     """Its refusal has the change and the remedy. Afterwards, the earlier program is the one that is refused."""
 

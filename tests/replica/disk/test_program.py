@@ -80,6 +80,7 @@ def add_more(self: Any, number: str, count: int, unit: str = "kg") -> int:
     return 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("snapshot", [False, True])
 def test_a_command_that_the_log_holds_cannot_go_nor_change(tmp_path: Path, snapshot: bool) -> None:
     """It can after a snapshot, or if it was never called."""

@@ -59,6 +59,7 @@ def test_restart_of_a_majority(away: tuple[int, int]) -> None:
     cluster.check()
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("seed", range(10))
 def test_restart_of_all(seed: int) -> None:
     """If all nodes lose power at once, no acknowledged data is lost."""
@@ -88,6 +89,7 @@ def test_a_restart_applies_nothing_twice_to_the_state() -> None:
     assert cluster.nodes[2].state_machine.state == before
 
 
+@pytest.mark.slow
 def test_a_restarted_founder_goes_on_with_founding() -> None:
     """If the initial leader loses power during the bootstrap, it completes it later."""
     for moment in range(40):

@@ -24,6 +24,7 @@ def wait_for_successor(cluster, leader, seconds):
     cluster.world.run_until(lambda: cluster.leader not in (None, leader), limit=seconds, what="another one leads")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seconds", [1.2, 2.4])
 def test_slow_disks_everywhere_cause_no_election(seconds: float) -> None:
     """Nobody else would be a better leader, so it stays."""
@@ -38,6 +39,7 @@ def test_slow_disks_everywhere_cause_no_election(seconds: float) -> None:
     assert (cluster.leader, leader.replica.raft.term) == (leader, term)
 
 
+@pytest.mark.slow
 def test_followers_with_a_head_start_do_not_count_as_faster() -> None:
     """They sync the second write while the leader's disk is still busy with the first."""
     cluster = slow_cluster()
@@ -66,6 +68,7 @@ def test_a_leader_with_the_only_slow_disk_gives_way() -> None:
     wait_for_successor(cluster, slow, 5.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("offset", [0.01, 0.05, 0.09])
 def test_a_stalled_leader_gives_way_to_moderately_fast_disks(offset: float) -> None:
     """It does not matter where between two ticks the write arrives."""
@@ -91,6 +94,7 @@ def write_with_fast_followers(cluster, count):
     return fast
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("members", [4, 5])
 def test_fast_disks_without_a_majority_cause_no_election(members):
     """A leader with a fast disk would still need a slow one to commit."""
@@ -101,6 +105,7 @@ def test_fast_disks_without_a_majority_cause_no_election(members):
     assert (cluster.leader, leader.replica.raft.term) == (leader, term)
 
 
+@pytest.mark.slow
 def test_a_slow_leader_of_five_gives_way_to_a_fast_majority():
     """One election is enough, because the follower with the slow disk is not chosen."""
     cluster = slow_cluster(members=5)
@@ -110,6 +115,7 @@ def test_a_slow_leader_of_five_gives_way_to_a_fast_majority():
     assert cluster.leader.replica.raft.term == term + 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("round_trip", [0.3, 0.9])
 def test_a_stalled_leader_gives_way_to_a_distant_majority(round_trip):
     """Their acknowledgements take long, but the leader's sync takes much longer."""
@@ -120,6 +126,7 @@ def test_a_stalled_leader_gives_way_to_a_distant_majority(round_trip):
     wait_for_successor(cluster, leader, 2.0 + 12 * round_trip)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("sync_seconds", "limit"), [(1.0, 12.0), (20.0, 70.0)])
 def test_a_stalled_leader_gives_way_to_slow_disks(sync_seconds, limit):
     """It waits eight times as long as they have needed, but only up to a limit."""
@@ -141,6 +148,7 @@ def begin_sync_without_entries(cluster, leader):
     assert leader.replica.raft.log_on_disk[1] == leader.replica.raft.last_index
 
 
+@pytest.mark.slow
 def test_a_leader_that_stalls_in_a_sync_without_entries_gives_way():
     """The next command does not wait for that sync for ever, so the followers can show that they are faster."""
     cluster = slow_cluster()
@@ -151,6 +159,7 @@ def test_a_leader_that_stalls_in_a_sync_without_entries_gives_way():
     wait_for_successor(cluster, leader, 5.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("schedule", [SyncEach(), Milliseconds(5000), NoFsync()], ids=repr)
 def test_a_slow_sync_without_entries_causes_no_election_among_slow_disks(schedule):
     """Followers that acknowledge an entry before they sync it do not count as fast."""
@@ -164,6 +173,7 @@ def test_a_slow_sync_without_entries_causes_no_election_among_slow_disks(schedul
     assert (cluster.leader, leader.replica.raft.term) == (leader, term)
 
 
+@pytest.mark.slow
 def test_disks_that_were_faster_earlier_cause_no_election():
     """What the followers needed for an entry counts only until the leader has that entry on disk."""
     cluster = slow_cluster()
@@ -178,6 +188,7 @@ def test_disks_that_were_faster_earlier_cause_no_election():
     assert (cluster.leader, leader.replica.raft.term) == (leader, term)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", sample(range(100), 0, 1, 2, 3))
 def test_writes_continue_whenever_the_disk_of_the_leader_hangs(seed):
     """The seed chooses the settings, the speed of links and disks, and the moment."""

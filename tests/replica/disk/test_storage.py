@@ -48,6 +48,7 @@ def check(store: LogStore, model: Model, first: int, base_term: int) -> None:
             store.entries(first - 1, last + 1, 10)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("seed", range(30))
 def test_the_store_is_a_list_that_is_replaced_trimmed_reset_and_reopened(seed: int) -> None:
     """Random appends, truncations, trims, resets, syncs and restarts have the same effect as on a list."""

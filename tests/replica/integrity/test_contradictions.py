@@ -53,6 +53,7 @@ def choose_the_majority(cluster):
     return 90, [90, 90], {}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("snapshots", [{}, {"snapshots": 2, "log_keep_entries": 0}], ids=["log", "snapshots"])
 @pytest.mark.parametrize("remedy", [go_back, finish_the_change, choose_the_majority])
 def test_remedy_leaves_a_cluster_that_needs_no_flag(remedy, snapshots):
@@ -104,6 +105,7 @@ def test_halt_escapes_a_line_break_in_a_name():
     assert failure.describe(2).splitlines()[0] == r"(commands: buy\n(1) Delete it)."
 
 
+@pytest.mark.slow
 def test_halted_leader_hands_over_after_a_request_to_send_its_snapshot():
     """It refuses the request, or the only correct member could not catch up."""
     cluster = started(100, 90, 90, log_keep_entries=0, snapshot_every_entries=5)
@@ -118,12 +120,14 @@ def test_halted_leader_hands_over_after_a_request_to_send_its_snapshot():
     assert served(cluster) == {1: [100]}
 
 
+@pytest.mark.slow
 def test_leader_names_the_halted_members_before_the_next_interval():
     """A halt makes it compare at once."""
     cluster, _ = split()
     assert sorted(cluster.leader.replica.node.diverged) == [2, 3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flags", [{}, {"accept_replay": True}])
 def test_restart_alone_ends_no_halt_while_the_leader_serves(flags):
     """Not even `accept_replay` overrides a member that serves."""
@@ -133,6 +137,7 @@ def test_restart_alone_ends_no_halt_while_the_leader_serves(flags):
     assert served(cluster) == {1: [100, 100]}
 
 
+@pytest.mark.slow
 def test_one_voter_with_accept_replay_chooses_for_all_that_share_its_state():
     """The other one replays the old receipts without the flag."""
     cluster, _ = split()
@@ -143,6 +148,7 @@ def test_one_voter_with_accept_replay_chooses_for_all_that_share_its_state():
     assert served(cluster) == {2: [90, 90], 3: [90, 90]}
 
 
+@pytest.mark.slow
 def test_former_leader_halts_in_an_idle_cluster_that_has_chosen_the_majority():
     """No command is needed to show the difference."""
     cluster, _ = split()
@@ -167,6 +173,7 @@ def test_accepted_replay_also_voids_the_verdicts_before_it():
     assert served(cluster) == {2: [90], 3: [90]}
 
 
+@pytest.mark.slow
 def test_leader_that_serves_alone_keeps_its_state_in_a_snapshot():
     """After a crash, its own replay may give a different one too."""
     cluster, _ = split()
@@ -175,6 +182,7 @@ def test_leader_that_serves_alone_keeps_its_state_in_a_snapshot():
     assert served(cluster) == {1: [100, 100]}
 
 
+@pytest.mark.slow
 def test_leader_that_serves_alone_retries_a_failed_snapshot(monkeypatch):
     """No counter would ask for another."""
     cluster = started(100, 90, 90)
@@ -186,6 +194,7 @@ def test_leader_that_serves_alone_retries_a_failed_snapshot(monkeypatch):
     assert not warnings(cluster, "snapshot")
 
 
+@pytest.mark.slow
 def test_going_back_works_from_the_snapshot_of_the_previous_program():
     """It is older than the difference, so the halt casts no doubt on it. No member serves that could send another."""
     cluster, _ = split()
@@ -203,6 +212,7 @@ def test_going_back_works_from_the_snapshot_of_the_previous_program():
     assert list(served(cluster).values()) == [[100, 100, 90]] * 2
 
 
+@pytest.mark.slow
 def test_caller_at_a_sound_node_waits_until_a_halted_leader_has_handed_over():
     """Halted voters can win an election, but their error is not that of the caller's node."""
     cluster, _ = split()
@@ -215,6 +225,7 @@ def test_caller_at_a_sound_node_waits_until_a_halted_leader_has_handed_over():
     assert asked.error is None
 
 
+@pytest.mark.slow
 def test_leftover_accept_replay_gives_up_no_later_receipt():
     """The flag counts only for what a node finds before it serves."""
     cluster = started(100, 100, 100, result_checks="verdicts")
@@ -229,6 +240,7 @@ def test_leftover_accept_replay_gives_up_no_later_receipt():
 # --- resync -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_resync_keeps_a_state_that_a_majority_may_share():
     """A warning says why it waits."""
     cluster, _ = split(**RESYNC)
@@ -236,6 +248,7 @@ def test_resync_keeps_a_state_that_a_majority_may_share():
     assert len(warnings(cluster, "resync")) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("prices", [(100, 100, 90), (100, 80, 90)])
 def test_resync_replaces_the_state_of_a_minority(prices):
     """Two followers that differ from each other are no majority."""
@@ -244,6 +257,7 @@ def test_resync_replaces_the_state_of_a_minority(prices):
     assert served(cluster) == everywhere(100)
 
 
+@pytest.mark.slow
 def test_resync_with_accept_replay_replaces_the_state_of_a_majority():
     """The operator has chosen the leader's state."""
     cluster, _ = split()
@@ -252,6 +266,7 @@ def test_resync_with_accept_replay_replaces_the_state_of_a_majority():
     assert served(cluster) == everywhere(100, 100)
 
 
+@pytest.mark.slow
 def test_resync_with_accept_replay_waits_for_a_leader_that_is_down():
     """The other halted voter was not restarted, so the operator has not chosen their state."""
     cluster, _ = split()
@@ -263,6 +278,7 @@ def test_resync_with_accept_replay_waits_for_a_leader_that_is_down():
     assert served(cluster) == {1: [100, 100], 2: [100, 100]}
 
 
+@pytest.mark.slow
 def test_halted_member_that_lags_is_sent_the_log():
     """A snapshot would be smaller, but would replace its state."""
     cluster, _ = split(snapshot_lag_threshold=5, log_keep_entries=10_000)
@@ -291,6 +307,7 @@ def leave_behind(cluster, *, restarts=True):
         start(cluster, 3, 90)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize("remedy", [go_back, finish_the_change, choose_the_majority])
 def test_halted_member_keeps_its_state_behind_a_trimmed_log(remedy, restarts):
@@ -304,6 +321,7 @@ def test_halted_member_keeps_its_state_behind_a_trimmed_log(remedy, restarts):
     assert served(cluster) == everywhere(*sold)
 
 
+@pytest.mark.slow
 def test_halted_member_refuses_a_snapshot_during_its_replay():
     """The leader's offer can arrive before the node has found the difference again."""
     cluster, _ = split(log_keep_entries=0)
@@ -313,6 +331,7 @@ def test_halted_member_refuses_a_snapshot_during_its_replay():
     assert cluster.nodes[3].applier.state_machine.sold == [90, 90]
 
 
+@pytest.mark.slow
 def test_halted_member_keeps_its_state_with_any_fsync_schedule():
     """A new leader does not tell it what is committed before it offers the snapshot."""
     cluster, _ = split(log_keep_entries=0, fsync_schedule=Milliseconds(50))
@@ -333,6 +352,7 @@ def test_resync_alone_keeps_the_state_of_a_member_with_new_code():
     assert served(cluster) == {1: [100, 100]}
 
 
+@pytest.mark.slow
 def test_halted_member_warns_while_it_refuses_the_snapshot():
     """The cluster has one voter less for its commits."""
     cluster, _ = split(log_keep_entries=0)
@@ -342,6 +362,7 @@ def test_halted_member_warns_while_it_refuses_the_snapshot():
     assert len(warnings(cluster, "behind")) == 1
 
 
+@pytest.mark.slow
 def test_halted_member_behind_a_trimmed_log_resyncs_with_both_flags():
     """The operator has chosen the leader's state."""
     cluster, _ = split(log_keep_entries=0)
@@ -350,6 +371,7 @@ def test_halted_member_behind_a_trimmed_log_resyncs_with_both_flags():
     assert served(cluster) == {1: [100, 100], 3: [100, 100]}
 
 
+@pytest.mark.slow
 def test_new_member_takes_a_snapshot_if_all_hosts_have_changed_since():
     """Its replay of the old entries differs, but it has no state to lose."""
     cluster = started(100, 100, 100, log_keep_entries=10_000)
@@ -378,6 +400,7 @@ def with_wrong_snapshots(monkeypatch):
     return cluster
 
 
+@pytest.mark.slow
 def test_snapshot_before_the_receipt_hides_no_difference(monkeypatch):
     """It has the open receipt, so the node halts even with the old price."""
     cluster = with_wrong_snapshots(monkeypatch)
@@ -385,6 +408,7 @@ def test_snapshot_before_the_receipt_hides_no_difference(monkeypatch):
     assert served(cluster) == {1: [100]}
 
 
+@pytest.mark.slow
 def test_snapshot_before_the_receipt_is_not_inherited(monkeypatch):
     """The standbys load the leader's instead."""
     cluster = with_wrong_snapshots(monkeypatch)
@@ -414,6 +438,7 @@ def test_single_node_halts_after_a_crash(crashed_alone):
     assert "(commands: buy)" in failure.reason
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(("price", "flags"), [(100, {}), (90, {"accept_replay": True})])
 def test_single_node_goes_back_or_accepts_the_replay(crashed_alone, price, flags):
     """Either way, the next start needs no flag."""
@@ -442,6 +467,7 @@ def test_skipped_entry_that_was_acknowledged_halts_the_node():
 # --- archives ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("ends_at_command", [False, True])
 def test_restore_with_another_price_is_refused(ends_at_command):
     """The receipt also counts if it comes after the last restored entry."""

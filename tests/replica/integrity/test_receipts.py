@@ -53,6 +53,7 @@ def checks_of(cluster):
 # --- whose results count ----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @STRICT
 def test_changed_followers_do_not_outvote_the_leader(checks):
     """They halt, although they are a majority in every comparison."""
@@ -61,6 +62,7 @@ def test_changed_followers_do_not_outvote_the_leader(checks):
     assert served(cluster) == {1: [100]}
 
 
+@pytest.mark.slow
 def test_changed_followers_outvote_the_leader_with_majority():
     """The caller's result is replaced."""
     cluster = started(100, 90, 90, result_checks="majority", digest_interval=0.5)
@@ -76,6 +78,7 @@ def test_receipts_cover_a_class_on_bytes():
     assert list(halted(cluster)) == [2, 3]
 
 
+@pytest.mark.slow
 def test_receipts_cover_the_parts_of_a_composite():
     """The halt names the field of the part that differs."""
     machines = [partial(CompositeStateMachine, {"marks": Marks, "shop": priced(price)}) for price in (100, 90, 90)]
@@ -97,6 +100,7 @@ def test_receipts_cover_the_common_fields_of_different_classes():
     assert list(halted(cluster)) == [2, 3]
 
 
+@pytest.mark.slow
 def test_comparison_does_not_count_before_the_receipt():
     """The followers reach the comparison while the leader is still applying the command."""
     cluster = started(100, 90, 90)
@@ -118,6 +122,7 @@ def test_leader_that_dies_before_its_receipt_loses_the_result():
     assert served(cluster) == {2: [90], 3: [90]}
 
 
+@pytest.mark.slow
 def test_leader_with_verdicts_may_die_at_once():
     """The receipt was committed before the answer, so no other state is served."""
     cluster = started(100, 90, 90, result_checks="verdicts")
@@ -126,6 +131,7 @@ def test_leader_with_verdicts_may_die_at_once():
     assert served(cluster) == {}
 
 
+@pytest.mark.slow
 def test_leader_logs_its_receipt_before_a_transfer(late_receipts):
     """The successor halts instead of logging its own."""
     cluster = started(100, 90, 90)
@@ -198,6 +204,7 @@ def read(consistency):
     return requests.Query(request_id=1, consistency=consistency, commands=[LISTED], timeout_ns=10**9)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("asked", [read(Consistency.LINEARIZABLE), read(Consistency.LEASE), requests.ForceSnapshot(1)])
 @pytest.mark.parametrize("price", [100, 90])
 def test_follower_reads_ahead_of_the_log_only_if_it_agrees(price, asked, late_receipts):
@@ -208,6 +215,7 @@ def test_follower_reads_ahead_of_the_log_only_if_it_agrees(price, asked, late_re
     assert isinstance(cluster.reply(cluster.nodes[2], asked), requests.Failure) == (price == 90)
 
 
+@pytest.mark.slow
 def test_snapshot_for_a_client_waits_for_the_receipts_after_its_read_index(late_receipts):
     """It has a later command, which differs."""
     cluster = started(100, 90, 100)
@@ -303,6 +311,7 @@ class Compacting(Probe):
             self.apply(call("stamp"))
 
 
+@pytest.mark.slow
 def test_idle_cluster_writes_no_entry_for_the_receipt_of_a_compaction():
     """The next compaction carries it."""
     cluster = running(*[Compacting] * 3, cluster_version=CLUSTER_VERSION, compact_interval=1.0)
@@ -350,6 +359,7 @@ class Dice(StateMachine):
         pass
 
 
+@pytest.mark.slow
 def test_command_gets_the_same_random_numbers_after_a_restore():
     """It is the last command that has used the generator, and runs again."""
     cluster = running(Dice, Dice, Dice, cluster_version=CLUSTER_VERSION)
@@ -366,6 +376,7 @@ def test_command_gets_the_same_random_numbers_after_a_restore():
 # --- the setting ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_result_checks_follow_the_strictest_voter():
     """One follower raises the value, and lowers it again."""
     cluster = started(100, 100, 100, result_checks="majority")
@@ -385,6 +396,7 @@ def test_result_checks_of_a_voter_hold_while_it_is_down():
     assert checks_of(cluster) == "verdicts"
 
 
+@pytest.mark.slow
 def test_resync_defaults_to_majority_and_names_the_risk(caplog):
     """Such a node has asked for repairs without an operator."""
     cluster = started(100, 100, 100, on_divergence="resync")
@@ -392,6 +404,7 @@ def test_resync_defaults_to_majority_and_names_the_risk(caplog):
     assert "replace acknowledged results" in caplog.text
 
 
+@pytest.mark.slow
 def test_logged_receipt_stays_binding_with_majority():
     """All voters restart with the weaker value."""
     cluster = started(100, 90, 90)
@@ -402,6 +415,7 @@ def test_logged_receipt_stays_binding_with_majority():
     assert served(cluster) == {1: [100]}
 
 
+@pytest.mark.slow
 def test_cluster_of_version_4_gets_receipts_with_its_last_member():
     """The upgrade halts nobody."""
     cluster = started(100, 100, 100, cluster_version=4)

@@ -34,6 +34,7 @@ def test_after_a_clean_stop_nothing_is_replayed(edit):
     assert balances(cluster) == [90]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("edit", HARMLESS)
 def test_a_replay_that_matches_the_checkpoint_needs_no_flag(edit):
     """Harmless edits leave the digests as they are."""
@@ -43,6 +44,7 @@ def test_a_replay_that_matches_the_checkpoint_needs_no_flag(edit):
     assert balances(cluster) == [90]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("code", ["a", "b"])
 @pytest.mark.parametrize(("edit", "what"), [("fee", "the field 'account'"), ("check", "outcomes of commands")])
 def test_another_replay_is_refused_and_the_earlier_code_still_has_the_state(edit, what, code):
@@ -58,6 +60,7 @@ def test_another_replay_is_refused_and_the_earlier_code_still_has_the_state(edit
     assert balances(cluster) == [90]
 
 
+@pytest.mark.slow
 def test_no_snapshot_replaces_the_log_before_the_replay_has_reached_its_checkpoint():
     """The state may still turn out to be wrong."""
     cluster = started(1, max_append_bytes=4096)
@@ -71,6 +74,7 @@ def test_no_snapshot_replaces_the_log_before_the_replay_has_reached_its_checkpoi
     assert not node.replica.snapshots.snapshotter.can_begin
 
 
+@pytest.mark.slow
 def test_a_machine_on_bytes_is_checked_by_its_results():
     """It has no digests of writes."""
 
@@ -85,6 +89,7 @@ def test_a_machine_on_bytes_is_checked_by_its_results():
     assert "differs in the outcomes of commands" in halted(cluster)[1]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("program", [HARMFUL["fee"], bank(account=["points"])])
 def test_what_cannot_be_checked_needs_the_flag(program):
     """The command follows the checkpoint, or the type of its field has changed."""
@@ -102,6 +107,7 @@ def test_what_cannot_be_checked_needs_the_flag(program):
     assert not halted(cluster)
 
 
+@pytest.mark.slow
 def test_a_stop_before_the_replay_does_not_vouch_for_the_tail():
     """The old code is started after a crash, and stopped before it has a leader."""
     cluster = started(3)
@@ -126,6 +132,7 @@ def test_data_without_a_checkpoint_is_accepted_once():
     assert balances(cluster) == [None]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("crashes", representatives([False, True], True))
 @pytest.mark.parametrize("program", [*HARMLESS.values(), bank(account=["points"])])
 def test_harmless_edits_halt_nobody_in_a_rolling_restart(program, crashes):
@@ -141,6 +148,7 @@ def test_harmless_edits_halt_nobody_in_a_rolling_restart(program, crashes):
     assert cluster.leader.replica.integrity.divergence.unchecked_fields == []
 
 
+@pytest.mark.slow
 def test_what_is_applied_does_not_depend_on_the_size_of_errors():
     """With their arguments, the errors would fill the session on one node only."""
     cluster = running(OLD, OLD, HARMLESS["declared error"])
@@ -156,6 +164,7 @@ def test_what_is_applied_does_not_depend_on_the_size_of_errors():
     assert not warnings(cluster, "divergence")
 
 
+@pytest.mark.slow
 def test_results_of_the_same_type_are_compared_and_others_are_unchecked():
     """The status and the report name the command."""
     cluster = running(OLD, OLD, HARMLESS["field of a result"])
@@ -176,6 +185,7 @@ def test_results_of_the_same_type_are_compared_and_others_are_unchecked():
     assert "returned different results from 'draw()'" in warnings(cluster, "divergence-3")[0]
 
 
+@pytest.mark.slow
 def test_a_difference_that_arose_while_a_field_was_unchecked_is_found_without_a_further_write():
     """The new baseline has the hash of the whole field."""
     cluster = started(3, digest_interval=0.5)
@@ -187,6 +197,7 @@ def test_a_difference_that_arose_while_a_field_was_unchecked_is_found_without_a_
     assert list(halted(cluster)) == [1]
 
 
+@pytest.mark.slow
 def test_a_replay_into_a_field_of_another_type_is_replaced_or_compared_as_a_whole():
     """The first node has no peer with that type, and takes a snapshot. The second can compare itself with the first."""
     cluster, program = running(OLD, OLD, OLD, code="a"), bank(fee=2, account=["points"])
@@ -214,6 +225,7 @@ def test_a_new_member_that_has_to_replay_with_other_code_takes_a_snapshot():
     assert balances(cluster) == [90] * 2
 
 
+@pytest.mark.slow
 def test_nodes_that_stopped_a_few_commands_earlier_take_the_state_of_the_last_one():
     """All are stopped under load, and started with a changed command."""
     cluster = started(3)
@@ -229,6 +241,7 @@ def test_nodes_that_stopped_a_few_commands_earlier_take_the_state_of_the_last_on
     assert balances(cluster) == [80] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("have_halted", [False, True])
 def test_a_majority_that_returns_with_the_earlier_code_does_not_outvote_what_the_new_one_has_acknowledged(have_halted):
     """If they have halted before, they know that even without hearing from the third."""
@@ -262,6 +275,7 @@ def test_a_majority_that_returns_with_the_earlier_code_does_not_outvote_what_the
     assert sorted(balances(cluster), key=str) == [expected, None, None]
 
 
+@pytest.mark.slow
 def test_members_with_different_code_start_again_after_all_have_crashed():
     """Each sees that the others have other code, and none waits for them."""
     cluster = started(3)
@@ -274,6 +288,7 @@ def test_members_with_different_code_start_again_after_all_have_crashed():
     assert balances(cluster) == [80] * 3
 
 
+@pytest.mark.slow
 def test_a_new_member_does_not_skip_a_migration():
     """A replay from entry 1 would."""
 
@@ -292,6 +307,7 @@ def test_a_new_member_does_not_skip_a_migration():
     assert balances(cluster) == [9000] * 2
 
 
+@pytest.mark.slow
 def test_a_deploy_is_not_blamed_for_a_divergence_after_the_members_have_agreed():
     """The node remembers that across a restart, and resyncs."""
     cluster = started(3, on_divergence="resync", digest_interval=0.5)
@@ -307,6 +323,7 @@ def test_a_deploy_is_not_blamed_for_a_divergence_after_the_members_have_agreed()
     assert balances(cluster) == [50] * 3
 
 
+@pytest.mark.slow
 def test_the_last_snapshot_of_the_earlier_code_outlives_restarts():
     """Going back starts from it."""
     cluster = started(1)
@@ -319,6 +336,7 @@ def test_the_last_snapshot_of_the_earlier_code_outlives_restarts():
     assert max(each.index for each in cluster.leader.replica.directory.snapshots.earlier if each.code == "b") >= last
 
 
+@pytest.mark.slow
 def test_a_node_that_catches_up_with_another_effect_never_serves():
     """It keeps its data although it may resync, and is right again with the earlier code."""
     cluster = started(3, on_divergence="resync")
@@ -332,6 +350,7 @@ def test_a_node_that_catches_up_with_another_effect_never_serves():
     assert balances(cluster) == [80] * 3
 
 
+@pytest.mark.slow
 def test_a_majority_that_replays_with_new_code_does_not_outvote_the_last_right_node():
     """Unconfirmed members have no say."""
     cluster = started(3, on_divergence="resync")
@@ -344,6 +363,7 @@ def test_a_majority_that_replays_with_new_code_does_not_outvote_the_last_right_n
     assert balances(cluster) == [80, None, None]
 
 
+@pytest.mark.slow
 def test_if_all_crash_one_member_with_the_earlier_code_confirms_the_others():
     """Until then they wait, and say why."""
     cluster = started(3)
@@ -365,6 +385,7 @@ def test_if_all_crash_one_member_with_the_flag_confirms_the_others():
     assert balances(cluster) == [88] * 3
 
 
+@pytest.mark.slow
 def test_commands_in_flight_at_a_clean_stop_of_all_nodes_need_no_flag():
     """They are in the logs, and nobody has applied them."""
     cluster = started(3)
@@ -382,6 +403,7 @@ def test_commands_in_flight_at_a_clean_stop_of_all_nodes_need_no_flag():
     assert balances(cluster) == [78] * 3
 
 
+@pytest.mark.slow
 def test_members_with_different_code_that_disagree_say_so_and_discard_nothing():
     """The operator can then give up the state of the minority."""
     cluster = started(3, on_divergence="resync")
@@ -408,6 +430,7 @@ class WithoutStatement(OLD):
     statement = None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("program", [HARMFUL["fee"], WithoutStatement])
 def test_a_new_member_does_not_replay_commands_of_earlier_code(program):
     """The log begins at entry 1, but it gets a snapshot."""

@@ -48,6 +48,7 @@ def stamps(cluster):
 # --- different programs -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("on_divergence", ["halt", "resync"])
 def test_a_write_of_the_old_leader_outlives_the_rollout(on_divergence):
     """It stops the moment it has acknowledged. The majority rejects the write, halts, and follows the remedy."""
@@ -85,6 +86,7 @@ def test_another_version_of_python_or_sqlite_is_another_program():
     assert "node 1 ran sqlite1, node 2 ran sqlite2" in halted(cluster)[2]
 
 
+@pytest.mark.slow
 def test_nobody_serves_without_the_write_of_a_leader_that_crashes():
     """Only its code can restore the write."""
     cluster = with_old_leader()
@@ -111,6 +113,7 @@ def test_the_operator_can_give_up_the_write_of_a_leader_that_is_lost():
     assert balances(cluster) == [100] * 2
 
 
+@pytest.mark.slow
 def test_a_follower_returns_no_result_that_the_leader_contradicts():
     """Its caller would otherwise see a rejection of a command that has taken effect."""
     cluster = with_old_leader()
@@ -121,6 +124,7 @@ def test_a_follower_returns_no_result_that_the_leader_contradicts():
     assert balances(cluster) == [90, None, None]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("accept_replay", [False, True])
 def test_a_snapshot_between_a_command_and_its_verdict_hides_nothing(accept_replay):
     """The snapshot has the digests that the verdict is about."""
@@ -138,6 +142,7 @@ def test_a_snapshot_between_a_command_and_its_verdict_hides_nothing(accept_repla
     assert balances(cluster) == [90, None, None]
 
 
+@pytest.mark.slow
 def test_a_follower_that_agrees_with_the_leader_is_not_outvoted():
     """Three of five have the new code, and compare their states before the verdict arrives."""
     cluster = with_old_leader(members=5, upgraded=(3, 4, 5))
@@ -151,6 +156,7 @@ def test_a_follower_that_agrees_with_the_leader_is_not_outvoted():
     assert balances(cluster) == [90, 90, None, None, None]
 
 
+@pytest.mark.slow
 def test_a_harmless_rollout_halts_nobody_and_verdicts_end_with_it(monkeypatch):
     """More entries await a verdict than the members keep digests for."""
     monkeypatch.setattr(write_digests, "MAX_AWAITED", 2)
@@ -169,6 +175,7 @@ def test_a_harmless_rollout_halts_nobody_and_verdicts_end_with_it(monkeypatch):
     assert balances(cluster) == [50] * 3
 
 
+@pytest.mark.slow
 def test_the_next_leader_gives_a_verdict_that_the_last_one_owes():
     """The last one has not acknowledged the command, so its state does not count."""
     cluster = with_old_leader()
@@ -183,6 +190,7 @@ def test_the_next_leader_gives_a_verdict_that_the_last_one_owes():
     assert balances(cluster) == [None, 100, 100]
 
 
+@pytest.mark.slow
 def test_cluster_version_2_has_no_verdicts():
     """Release 1.1 could not decode them."""
     cluster = with_old_leader(HARMLESS["error text"], cluster_version=2)
@@ -219,6 +227,7 @@ def test_without_a_majority_only_the_state_of_the_leader_is_served():
     assert stamps(cluster) == {1: "odd"}
 
 
+@pytest.mark.slow
 def test_no_later_majority_overrides_a_verdict():
     """The third member agrees with the second. Later comparisons and restarts change nothing."""
     cluster = without_the_third(ODD, Probe, Probe)
@@ -236,6 +245,7 @@ def test_no_later_majority_overrides_a_verdict():
     assert list(stamps(cluster)) == [1]
 
 
+@pytest.mark.slow
 def test_with_resync_all_take_the_state_of_the_leader():
     """Each has stored another value."""
     cluster = started(*[partial(Probe, local=local) for local in "abc"], on_divergence="resync")
@@ -246,6 +256,7 @@ def test_with_resync_all_take_the_state_of_the_leader():
     assert not cluster.nodes[2].replica.status.report()["digest"]["overruled"]
 
 
+@pytest.mark.slow
 def test_a_difference_in_the_digest_of_the_state_does_not_wait_for_a_member_that_is_down():
     """No result and no typed field shows it."""
     cluster = Cluster(5, state_machine=Digested, digest_interval=0.5)

@@ -26,6 +26,7 @@ def isolate(cluster, node):
     return others
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("on_leader", [True, False])
 def test_an_older_snapshot_in_progress_does_not_count(on_leader, monkeypatch):
     """Each request gets the first snapshot that is new enough for it, and later requests share one."""
@@ -41,6 +42,7 @@ def test_an_older_snapshot_in_progress_does_not_count(on_leader, monkeypatch):
     assert node.replica.statistics.snapshots.taken == 2
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("members", [1, 3])
 def test_a_restarted_node_replays_its_log_first(members):
     """The snapshot from before the restart is too old."""
@@ -70,6 +72,7 @@ def test_a_follower_asks_again_and_catches_up_first():
     assert replies[0].index >= acknowledged
 
 
+@pytest.mark.slow
 def test_a_deposed_leader_refuses():
     """It still believes that it leads, while another leader has acknowledged commands."""
     cluster = Cluster(4)

@@ -38,6 +38,7 @@ def request(cluster, node):
     cluster.world.run_until(lambda: not node.replica.snapshots.snapshotter.is_running)
 
 
+@pytest.mark.slow
 def test_restarts_neither_wipe_the_history_nor_pile_up_files(monkeypatch):
     """Also with a requested snapshot after each, and a short log. The previous snapshot is always there."""
     monkeypatch.setattr(retention, "MIN_KEEP_ENTRIES", 1)
@@ -114,6 +115,7 @@ def test_a_deleted_earlier_snapshot_is_no_part_of_the_history():
     assert history_entries(node) == 0
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("has_other_code", "entries", "gets_snapshot"), [(False, 15, True), (True, 15, False), (True, 70, True)]
 )
@@ -139,6 +141,7 @@ def test_a_member_with_other_code_gets_a_snapshot_only_if_it_has_to(has_other_co
     assert not gets_snapshot or history_entries(follower) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_space", [True, False])
 def test_tail_of_the_log_grows_with_the_snapshot_if_the_disk_has_room(monkeypatch, has_space):
     """It has far more than `log_keep_entries`, but is not the whole log."""

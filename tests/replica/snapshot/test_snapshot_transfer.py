@@ -80,6 +80,7 @@ def test_a_snapshot_travels_from_the_leader_to_a_follower() -> None:
     assert transfer.receiver.take_installed(9) == transfer.manifest
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     "kind", ["SnapshotOffer", "SnapshotResume", "SnapshotChunk", "SnapshotProgress", "SnapshotDone"]
 )

@@ -26,6 +26,7 @@ def big_machine(ledger: Ledger) -> Journal:
     return Journal(ledger, filler=40 * KIB, frozen=False)
 
 
+@pytest.mark.slow
 def test_snapshots_are_taken_every_so_many_entries_on_every_replica() -> None:
     """Each node takes its own, and trims its log."""
     cluster = Cluster(1, snapshot_every_entries=10, log_keep_entries=2)
@@ -109,6 +110,7 @@ def test_a_member_that_has_all_of_a_snapshot_is_sent_none() -> None:
     assert not leader.replica.snapshots.sender.peers
 
 
+@pytest.mark.slow
 def test_a_peer_that_lags_far_behind_is_sent_a_snapshot_where_that_is_less() -> None:
     """Beyond the threshold, it gets the snapshot if that is smaller than the entries."""
     cluster = Cluster(5, snapshot_lag_threshold=20, log_keep_entries=1000, snapshot_every_entries=50)
@@ -154,6 +156,7 @@ def test_a_transfer_goes_on_where_it_broke_off() -> None:
     cluster.check()
 
 
+@pytest.mark.slow
 def test_compaction_is_at_one_index_on_three_replicas() -> None:
     """On request or by time, every replica compacts at the same index, also after a restart."""
     cluster = Cluster(7, compact_interval=1.0, session_ttl=600.0)
@@ -173,6 +176,7 @@ def test_compaction_is_at_one_index_on_three_replicas() -> None:
     assert len(cluster.ledger.compacted) >= 6
 
 
+@pytest.mark.slow
 def test_a_snapshot_that_raises_keeps_the_log_and_is_tried_again() -> None:
     """If the user's `snapshot` fails, no data is lost, and a later attempt succeeds."""
     cluster = Cluster(8, snapshot_every_entries=10, log_keep_entries=0)
@@ -199,6 +203,7 @@ def test_a_snapshot_that_raises_keeps_the_log_and_is_tried_again() -> None:
     assert "snapshot" not in node.replica.status.warnings.find()
 
 
+@pytest.mark.slow
 def test_a_snapshot_that_could_not_be_restored_does_not_count() -> None:
     """The log is kept, the snapshot is not sent, and `status` has the reason. With a corrected state, the next one is
     valid.
@@ -257,6 +262,7 @@ def crash_at(node: Node, number: int) -> None:
     node.vfs.faults.before = before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("survives", [survive_none, survive_all])
 def test_a_crash_at_each_step_of_taking_a_snapshot_loses_nothing(survives: Survives) -> None:
     """The node returns with a valid snapshot, or with the whole log."""
@@ -285,6 +291,7 @@ def test_a_crash_at_each_step_of_taking_a_snapshot_loses_nothing(survives: Survi
     cluster.check()
 
 
+@pytest.mark.slow
 def test_a_failed_sync_at_each_step_of_taking_a_snapshot_loses_nothing() -> None:
     """A snapshot or manifest whose sync failed is never used, not even after a restart or a power loss."""
     cluster = Cluster(9, state_machine=big_machine, snapshot_every_entries=100_000, log_keep_entries=0)
@@ -322,6 +329,7 @@ def test_a_failed_sync_at_each_step_of_taking_a_snapshot_loses_nothing() -> None
     cluster.check()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lag", representatives([1, 3], 1))
 def test_a_crash_at_each_step_of_installing_a_snapshot_loses_nothing(lag: int) -> None:
     """A follower returns with its old state, or with the snapshot."""

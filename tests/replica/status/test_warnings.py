@@ -68,6 +68,7 @@ def test_a_refusal_ends_with_the_process_that_has_refused() -> None:
     assert warnings_within(cluster, 0.1) == {f"unreachable-{old.id}"}
 
 
+@pytest.mark.slow
 def test_a_new_member_is_not_unreachable_from_its_first_moment() -> None:
     """The others have run for long, but have not dialled it yet."""
     cluster = Cluster(1, **SLOW)
@@ -78,6 +79,7 @@ def test_a_new_member_is_not_unreachable_from_its_first_moment() -> None:
     assert warnings_within(cluster, 0.1) == {"unreachable-4"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("leads", [False, True])
 @pytest.mark.parametrize("is_cut", [False, True])
 def test_nobody_blames_network_disk_or_clock_for_a_stopped_process(leads: bool, is_cut: bool) -> None:

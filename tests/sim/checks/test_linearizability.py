@@ -50,6 +50,7 @@ def spoiled(history: list[Operation], rng: random.Random) -> list[Operation]:
     return history
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_verdicts_are_those_of_trying_every_order(kind: str) -> None:
     """Both checkers agree on 1,000 small random histories of each state machine, some of which are not linearizable."""
@@ -67,6 +68,7 @@ def test_verdicts_are_those_of_trying_every_order(kind: str) -> None:
     assert min(verdicts[True], verdicts[False]) >= 100, verdicts
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_core_of_a_violation_is_one_and_no_operation_of_it_can_be_spared(kind: str) -> None:
     """The operations of the core have no order, but they have one without any of them."""
@@ -323,6 +325,7 @@ def test_a_key_that_only_a_lost_query_names_is_linearizable() -> None:
 # --- size, and the limit ----------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "request_", "operations"),
     [
@@ -397,6 +400,7 @@ def with_a_lost_increment(history: list[Operation]) -> list[Operation]:
     ]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("clients", [10, pytest.param(40, marks=pytest.mark.heavy)])
 @pytest.mark.parametrize("kind", ["kv", "register", "counter"])
 def test_many_clients_of_one_key_are_checked(kind: str, clients: int) -> None:
@@ -419,6 +423,7 @@ def test_many_clients_of_one_key_are_checked(kind: str, clients: int) -> None:
         assert check_history(each, model).outcome is Outcome.VIOLATION
 
 
+@pytest.mark.slow
 def test_a_lenient_model_accepts_what_the_strict_one_accepts() -> None:
     """So a violation of the lenient model is one of the strict model too. The checker relies on this for long
     histories.

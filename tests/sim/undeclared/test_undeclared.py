@@ -7,12 +7,14 @@ from tests.sampling import sample
 from tests.sim.undeclared.run import REMEDIES, ArchivedChanges, UndeclaredChanges
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", sample(range(60), 5, integration=range(4)))
 def test_receipts_replace_results_only_in_their_window(seed):
     """After the operator's remedy, all nodes serve again."""
     UndeclaredChanges(seed, "receipts").run()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", sample(range(100, 130), 101, integration=(102, 103)))
 def test_verdicts_replace_no_result(seed):
     """After the operator's remedy, all nodes serve again."""

@@ -1,5 +1,7 @@
 """The simulated network: which process receives a message if processes end and start."""
 
+import pytest
+
 from octopii.machines import KvStateMachine
 from octopii.sim import SimulatedNode, World
 from octopii.sim.nemesis.cluster import node_config
@@ -45,6 +47,7 @@ def test_a_message_arrives_after_its_sender_has_ended() -> None:
     assert other.heard == [(1, 7)]
 
 
+@pytest.mark.slow
 def test_no_message_arrives_after_the_next_process_is_admitted() -> None:
     """A connection that is silent for an election timeout is closed, and its messages are lost."""
     world, one, other = _connected()

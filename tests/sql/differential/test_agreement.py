@@ -30,6 +30,7 @@ def compare(directory, seed, topics, rounds):
     return comparison
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("topic", TOPICS)
 def test_databases_agree(tmp_path, topic):
     """A short run for each topic."""
@@ -45,6 +46,7 @@ def test_databases_agree_in_a_long_run(tmp_path, topic, seed):
     assert compare(tmp_path, seed, [topic, *others], rounds=8).counts["Commit"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", representatives(SHORT_FUNCTIONS, "substr", "max"))
 def test_short_function_has_the_same_result_on_either_thread(tmp_path, name):
     """It is read and stored, with values and arguments around the lower limit of the node's thread."""
