@@ -13,7 +13,9 @@ from tests.releases.write_deploys import WRITERS
 
 RELEASES = sorted(CLUSTER_VERSIONS)
 CLUSTERS = [
-    pytest.param(release, name, marks=[pytest.mark.integration] if CLUSTER_VERSIONS[release] > 1 else [])
+    pytest.param(
+        release, name, marks=[] if name == "typed" or CLUSTER_VERSIONS[release] <= 1 else [pytest.mark.integration]
+    )
     for release in RELEASES
     for name in PROGRAMS
     if (DATA / release / f"{name}-stopped.json").exists()
