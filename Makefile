@@ -10,7 +10,7 @@
 #   make check         format, lint, types, tidiness
 #   make release-check all that .ci/run leaves out, in shards; SHARDS="docs upgrades" chooses some
 #   make shards        the shards, and which of them have passed
-#   make integration   slow tests, Prometheus, a browser; as root, it installs packages and mounts volumes
+#   make integration   the slow tests, whole deployments, Prometheus, a browser; as root, it changes the host
 #   make heavy         the long and large versions of all other tests, several hours
 #   make applications  Wagtail and five other applications, on a cluster and on an SQLite file
 #   make sim           1,000 seeds of the simulator, about 15 minutes
@@ -159,9 +159,9 @@ $(VENV)/.ready-release: $(VENV)/.ready
 demo: $(VENV)/.ready
 	@$(BIN)/octopii demo $(ARGS)
 
-# The tests of `make test`. With other Pythons and the newest packages, the slow ones run too.
+# The tests of `make test`. The slow ones run too for a path in ARGS, and with other Pythons or the newest packages.
 WITH_SLOW := not heavy and not integration
-MARKS     := $(WITH_SLOW) and not slow
+MARKS     := $(WITH_SLOW)$(if $(findstring tests/,$(ARGS)),, and not slow)
 # More workers than processors, because tests with real nodes wait much. Each worker collects all files that it may need.
 run_suite := -m pytest -n 3 --dist worksteal -m '$(MARKS)' $(seed_option) \
 	--ignore=tests/integration --deselect tests/test_tidy.py::test_the_tree_is_tidy

@@ -71,6 +71,7 @@ def test_a_command_costs_no_more_than_its_limits(row: str, measured: dict[str, M
     assert not exceeded, f'{row} costs too much ({exceeded}). Run `python -m tests.counts "{row}"` to see where.'
 
 
+@pytest.mark.slow
 def test_every_measured_row_has_limits(measured: dict[str, Measured]) -> None:
     """A new row needs limits, too."""
     assert measured.keys() == LIMITS.keys()

@@ -106,7 +106,7 @@ def test_other_failures_are_never_repeated(write_tests, statement, command):
 
 
 def test_timeout_of_a_slow_test_is_final(write_tests):
-    """It is held to the same standard as in `make test`."""
+    """As in `make test`, there is no repeat."""
     runs = write_tests(TIMEOUT, mark="slow")
     assert not StepRunner().run("make integration").has_passed
     assert runs.read_text().split() == ["0"]
