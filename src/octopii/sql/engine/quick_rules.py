@@ -39,6 +39,8 @@ class QuickRules:
         # On a read-only connection, SQLite would leave the triggers out.
         self._connection: Any = apsw.Connection(path, flags=apsw.SQLITE_OPEN_READWRITE, statementcachesize=0)
         self._connection.config(apsw.SQLITE_DBCONFIG_ENABLE_FKEY, 1)
+        # The garbage collector may close this connection last, on a thread that must not wait for the disk.
+        self._connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
         virtual = self._connection.execute("SELECT 1 FROM sqlite_schema WHERE type = 'table' AND rootpage = 0")
         self.has_virtual_tables: Final = bool(virtual.fetchall())
         """Then no statement of a transaction is quick. Any of them can make such a table write what it has buffered,
