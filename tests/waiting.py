@@ -7,8 +7,9 @@ import asyncio
 import contextlib
 import functools
 import inspect
+import selectors
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, TypeVar
 
 from octopii import NotApplied, OutcomeUnknown
@@ -49,6 +50,14 @@ def wait_until(
 
 wait_long = functools.partial(wait_until, seconds=90.0, pause=0.05)
 """`wait_until` for slow work, such as the start of a process or an upload."""
+
+
+def wait_for_input(files: Iterable[Any], seconds: float) -> list[Any]:
+    """Return the files or sockets that can be read, or none after `seconds`."""
+    with selectors.DefaultSelector() as selector:
+        for file in files:
+            selector.register(file, selectors.EVENT_READ)
+        return [key.fileobj for key, _ in selector.select(seconds)]
 
 
 async def until(

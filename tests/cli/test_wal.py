@@ -1,11 +1,11 @@
 """`octopii wal`: its output, that it never changes the log, and how it reports corruption."""
 
 import base64
+import contextlib
 import hashlib
 import json
 import os
 import pty
-import select
 import signal
 import subprocess
 import sys
@@ -17,6 +17,7 @@ import pytest
 from octopii.walrus import NoFsync, SyncEach, Walrus
 from tests.cli.processes import invoke
 from tests.support.processes import OCTOPII
+from tests.waiting import wait_for_input
 
 pytestmark = pytest.mark.integration
 
@@ -324,20 +325,19 @@ def test_tail_follows_a_running_owner(directory: Path, following: "subprocess.Po
 def test_progress_is_shown_on_a_terminal(directory: Path) -> None:
     """If standard error is a terminal, `verify` shows a progress bar there, and never on standard output."""
     controller, terminal = pty.openpty()
-    ran = subprocess.Popen(
-        [OCTOPII, "wal", "verify", directory],
-        stdout=subprocess.PIPE,
-        stderr=terminal,
-        env={**os.environ, "TERM": "xterm"},
-    )
-    os.close(terminal)
-    drawn = b""
-    while select.select([controller], [], [], 30)[0]:
+    command = [OCTOPII, "wal", "verify", directory]
+    with (
+        subprocess.Popen(command, stdout=subprocess.PIPE, stderr=terminal, env={**os.environ, "TERM": "xterm"}) as ran,
+        open(controller, "rb", buffering=0) as screen,
+    ):
+        os.close(terminal)
+        drawn = b""
         try:
-            drawn += os.read(controller, 1 << 16)
-        except OSError:  # the terminal's other side is closed
-            break
-    result, _ = ran.communicate(timeout=30)
-    os.close(controller)
+            with contextlib.suppress(OSError):  # the terminal's other side is closed
+                while wait_for_input([screen], 30):
+                    drawn += screen.read(1 << 16)
+            result, _ = ran.communicate(timeout=30)
+        finally:
+            ran.kill()
     assert result.startswith(b"intact: ")
     assert b"verifying" in drawn

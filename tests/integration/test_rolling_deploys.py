@@ -3,7 +3,6 @@
 import contextlib
 import json
 import os
-import select
 import subprocess
 import sys
 
@@ -24,6 +23,7 @@ from tests.integration.rollouts import (
 )
 from tests.node.cluster import free_addresses
 from tests.support.processes import TIMEOUT_SECONDS
+from tests.waiting import wait_for_input
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
 
@@ -74,7 +74,7 @@ class Application:
 
     def __call__(self, expression):
         print(expression, file=self._process.stdin, flush=True)
-        assert select.select([self._process.stdout], [], [], TIMEOUT_SECONDS)[0], expression
+        assert wait_for_input([self._process.stdout], TIMEOUT_SECONDS), expression
         return json.loads(self._process.stdout.readline())
 
     def stop(self):

@@ -8,7 +8,6 @@ import ctypes
 import itertools
 import os
 import random
-import select
 import socket
 import socketserver
 import struct
@@ -19,6 +18,7 @@ from typing import Any
 
 from tests.integration.kubernetes.control_plane import NAMESPACE, POLL_SECONDS
 from tests.integration.software import require
+from tests.waiting import wait_for_input
 
 GATEWAY = "10.244.0.1"
 DOMAIN = f"{NAMESPACE}.svc.cluster.local"
@@ -88,7 +88,7 @@ class _ServiceHandler(socketserver.BaseRequestHandler):
         with contextlib.suppress(OSError), socket.create_connection(random.choice(backends), timeout=5) as backend:
             other = {self.request: backend, backend: self.request}
             while not self.server.network.is_closed:
-                for ready in select.select(list(other), [], [], POLL_SECONDS)[0]:
+                for ready in wait_for_input(other, POLL_SECONDS):
                     if not (data := ready.recv(65536)):
                         return
                     other[ready].sendall(data)
