@@ -70,10 +70,11 @@ def test_dropped_cluster_closes_its_files(tmp_path):
     assert open_files(tmp_path) == []
 
 
-def test_dropped_state_machine_makes_no_checkpoint(tmp_path):
+@pytest.mark.parametrize("use", [read_often, begin_writing])
+def test_dropped_state_machine_makes_no_checkpoint(tmp_path, use):
     """The garbage collector may run on the thread of another node, which must not wait for the disk."""
     member = create_member(tmp_path)
-    read_often(member)
+    use(member)
     before = {path: path.stat().st_size for path in tmp_path.iterdir()}
     del member
     gc.collect()
