@@ -8,6 +8,8 @@ import pytest
 
 from tests.counts import Cost, Measured, measure_all
 
+pytestmark = pytest.mark.xdist_group("counts")  # or each worker would measure all rows
+
 LIMITS = {
     #                                       calls, system calls, wake-ups, log bytes, sent bytes, allocated
     "propose":                         Cost(275,   5.2,          4,        128,       122,        24_500),
