@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from octopii import CallTimeout
-from tests.checks.shards import TABLES, find_part, is_only_slow, slice_names
+from tests.checks.shards import GATE, TABLES, find_part, is_only_slow, slice_names
 from tests.checks.steps import OUTCOMES_FILE, REPEAT_FILE, Outcomes
 from tests.waiting import SlowStart
 
@@ -41,6 +41,13 @@ def pytest_collection_modifyitems(config, items):
     if config.option.reports and (config.option.reports / REPEAT_FILE).exists():
         repeated = (config.option.reports / REPEAT_FILE).read_text()
         items[:] = [item for item in items if _node_id(item) == repeated]
+
+
+def pytest_itemcollected(item):
+    """Give a slow test the time limit that it would have in `make test`, instead of that of the integration tests."""
+    markers = _markers(item)
+    if item.config.option.part == GATE and is_only_slow(markers) and "timeout" not in markers:
+        item.add_marker(pytest.mark.timeout(item.config.getini("timeout")))
 
 
 @pytest.hookimpl(wrapper=True)

@@ -112,6 +112,14 @@ def test_timeout_of_a_slow_test_is_final(write_tests):
     assert runs.read_text().split() == ["0"]
 
 
+@pytest.mark.parametrize(("mark", "passes"), [("slow", False), ("integration", True)])
+def test_longer_time_limit_of_the_gate_is_only_for_integration_tests(write_tests, mark, passes):
+    """A slow test keeps the limit of `make test`."""
+    write_tests("asyncio.run(asyncio.sleep(0.5))", mark=mark)
+    result = StepRunner().run("make integration ARGS='--part=gate -p timeout -o timeout=0.1 --timeout=240'")
+    assert result.has_passed == passes
+
+
 def test_timeout_is_final_where_it_can_hide_a_loss(write_tests):
     """After a power cut, nodes with corrupt data never become ready."""
     write_tests(TIMEOUT)
