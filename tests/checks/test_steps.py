@@ -113,11 +113,14 @@ def test_timeout_of_a_slow_test_is_final(write_tests):
 
 
 @pytest.mark.parametrize(("mark", "passes"), [("slow", False), ("integration", True)])
-def test_longer_time_limit_of_the_gate_is_only_for_integration_tests(write_tests, mark, passes):
+def test_longer_time_limit_of_the_gate_is_only_for_integration_tests(write_tests, tmp_path, mark, passes):
     """A slow test keeps the limit of `make test`."""
-    write_tests("asyncio.run(asyncio.sleep(0.5))", mark=mark)
-    result = StepRunner().run("make integration ARGS='--part=gate -p timeout -o timeout=0.1 --timeout=240'")
+    runs = write_tests("asyncio.run(asyncio.sleep(2))", mark=mark)
+    (tmp_path / "tests").mkdir()  # the gate has no other folder
+    (tmp_path / "test_it.py").rename(tmp_path / "tests/test_it.py")
+    result = StepRunner().run("make integration ARGS='--part=gate -p timeout -o timeout=1 --timeout=240'")
     assert result.has_passed == passes
+    assert runs.read_text().split() == ["0"]
 
 
 def test_timeout_is_final_where_it_can_hide_a_loss(write_tests):
