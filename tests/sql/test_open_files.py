@@ -1,5 +1,6 @@
 """A state machine that nothing uses any more closes its files, and disturbs nobody by that."""
 
+import copy
 import gc
 import os
 import subprocess
@@ -13,12 +14,23 @@ from octopii import sql
 from octopii.sql.engine import quick, reads, vfs
 from octopii.testing.cluster import LocalCluster
 from tests.sql.member import Member
+from tests.waiting import wait_until
 
 
 def open_files(directory):
     """Return the files below a directory that this process has open, including deleted ones."""
     paths = [Path(os.path.realpath(entry)) for entry in os.scandir("/proc/self/fd")]
     return [path for path in paths if path.is_relative_to(directory)]
+
+
+def wait_until_closed(directory):
+    """Collect garbage repeatedly: a finalizer frees further objects, and a node's thread may still be ending."""
+
+    def is_closed():
+        gc.collect()
+        return not open_files(directory)
+
+    wait_until(is_closed, "all files are closed", detail=lambda: open_files(directory))
 
 
 def create_member(directory):
@@ -39,6 +51,10 @@ def begin_writing(member):
     member.begin("INSERT INTO t VALUES (zeroblob(100000))")
 
 
+def begin_snapshot(member):
+    return member.state_machine.snapshot()
+
+
 @pytest.fixture(autouse=True)
 def patient(monkeypatch):
     """A busy host makes no statement slow."""
@@ -47,14 +63,12 @@ def patient(monkeypatch):
 
 @pytest.mark.parametrize("use", [read_often, begin_writing, Member.restart])
 def test_dropped_state_machine_closes_its_files(tmp_path, use):
-    """A test suite creates thousands of them in one process."""
+    """No descriptor remains, whichever connections it has opened."""
     member = create_member(tmp_path)
     use(member)
     assert open_files(tmp_path)
     del member
-    gc.collect()
-    gc.collect()
-    assert open_files(tmp_path) == []
+    wait_until_closed(tmp_path)
 
 
 def test_dropped_cluster_closes_its_files(tmp_path):
@@ -65,19 +79,19 @@ def test_dropped_cluster_closes_its_files(tmp_path):
             connection.execute("SELECT a FROM t")
         assert any(path.suffix == ".db" for path in open_files(tmp_path))
     del cluster
-    gc.collect()
-    gc.collect()
-    assert open_files(tmp_path) == []
+    wait_until_closed(tmp_path)
 
 
-@pytest.mark.parametrize("use", [read_often, begin_writing])
+@pytest.mark.parametrize("use", [read_often, begin_writing, begin_snapshot])
 def test_dropped_state_machine_makes_no_checkpoint(tmp_path, use):
-    """The garbage collector may run on the thread of another node, which must not wait for the disk."""
+    """The files stay as they are, because the thread that collects garbage must not wait for the disk."""
     member = create_member(tmp_path)
-    use(member)
+    result = use(member)
     before = {path: path.stat().st_size for path in tmp_path.iterdir()}
     del member
     gc.collect()
+    del result
+    wait_until_closed(tmp_path)
     assert {path: path.stat().st_size for path in tmp_path.iterdir()} == before
 
 
@@ -87,8 +101,16 @@ def test_dropped_state_machine_leaves_a_quick_statement_alone(tmp_path, monkeypa
     begin_writing(member)
     monkeypatch.setattr(vfs.HOST, "pages_left", 0)
     del member
-    gc.collect()
+    wait_until_closed(tmp_path)
     assert vfs.HOST.pages_left == 0
+
+
+def test_shallow_copy_keeps_the_files_open(tmp_path):
+    """It shares the connections of the original."""
+    member = create_member(tmp_path)
+    member.state_machine = copy.copy(member.state_machine)
+    gc.collect()
+    assert member.execute("SELECT count(*) FROM t").rows == [(0,)]
 
 
 FORKING = """
@@ -109,7 +131,7 @@ print("closed", os.waitstatus_to_exitcode(os.wait()[1]))
 
 @pytest.mark.slow
 def test_forked_process_leaves_the_connection_open(tmp_path):
-    """A rollback there would change the index of SQLite's log, which is memory that the parent shares."""
+    """A rollback there would change SQLite's WAL index, which is memory that the parent shares."""
     output = subprocess.check_output(
         [sys.executable, "-c", FORKING, tmp_path], cwd=Path(__file__).parents[2], timeout=60
     )

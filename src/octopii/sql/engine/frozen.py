@@ -21,6 +21,7 @@ CHUNK_BYTES = 1 << 20
 def freeze(path: str, spare_path: str, *, prefers_in_place: bool) -> Iterator[bytes]:
     """Return the committed state, without free pages. Call this on the thread that commits."""
     source = apsw.Connection(path)
+    source.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)  # it may outlast the writer, and be freed on any thread
     source.execute("BEGIN")
     source.execute("SELECT 1 FROM sqlite_schema").fetchall()  # from here on, this connection sees this state
     if prefers_in_place and not count_returnable(source) and _complete_file(path):
