@@ -2,7 +2,6 @@
 
 import asyncio
 import math
-import os
 import socket
 import sys
 from unittest.mock import Mock
@@ -15,6 +14,7 @@ from octopii.client.core import endpoints
 from octopii.net.connection import dial
 from tests.node.certificates import Certificates
 from tests.node.cluster import TIMEOUT
+from tests.support.descriptors import descriptor_targets
 from tests.waiting import until
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs the listen queue and /proc of Linux")
@@ -96,8 +96,7 @@ def test_a_cancelled_dial_closes_its_socket_once(tmp_path, frozen_port, loop_fac
     tls = Client(address, **Certificates(tmp_path / "certs").client())._settings.tls
 
     def sockets() -> set[str]:
-        files = {os.path.realpath(entry) for entry in os.scandir("/proc/self/fd")}
-        return {file for file in files if "socket:" in file}
+        return {file for file in descriptor_targets() if "socket:" in file}
 
     async def main() -> None:
         def cancel(left: int = turns) -> None:

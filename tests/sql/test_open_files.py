@@ -2,7 +2,6 @@
 
 import copy
 import gc
-import os
 import subprocess
 import sys
 from contextlib import closing
@@ -14,12 +13,14 @@ from octopii import sql
 from octopii.sql.engine import quick, reads, vfs
 from octopii.testing.cluster import LocalCluster
 from tests.sql.member import Member
+from tests.support.descriptors import descriptor_targets
+from tests.tidy import ROOT
 from tests.waiting import wait_until
 
 
 def open_files(directory):
     """Return the files below a directory that this process has open, including deleted ones."""
-    paths = [Path(os.path.realpath(entry)) for entry in os.scandir("/proc/self/fd")]
+    paths = map(Path, descriptor_targets())
     return [path for path in paths if path.is_relative_to(directory)]
 
 
@@ -132,7 +133,5 @@ print("closed", os.waitstatus_to_exitcode(os.wait()[1]))
 @pytest.mark.slow
 def test_forked_process_leaves_the_connection_open(tmp_path):
     """A rollback there would change SQLite's WAL index, which is memory that the parent shares."""
-    output = subprocess.check_output(
-        [sys.executable, "-c", FORKING, tmp_path], cwd=Path(__file__).parents[2], timeout=60
-    )
+    output = subprocess.check_output([sys.executable, "-c", FORKING, tmp_path], cwd=ROOT, timeout=60)
     assert output == b"closed 0\n"
