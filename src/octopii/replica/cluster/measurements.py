@@ -49,6 +49,8 @@ class PeerMeasurementTable:
         self._node = node
         self._started_at: Final = node.clock.now
         self._peers: dict[int, PeerMeasurements] = {}
+        self.longest_round_trip: float = 0.0
+        """Since the health monitor has last taken it."""
 
     def find(self, peer: int) -> PeerMeasurements:
         """Return what is known about a peer. A new one counts as disconnected since the start of this node."""
@@ -76,6 +78,7 @@ class PeerMeasurementTable:
         elif status.echo and seconds >= 0:  # the clock may be another one after a restart of the host
             last = measured.round_trip_seconds
             measured.round_trip_seconds = seconds if last is None else last + SMOOTHING * (seconds - last)
+            self.longest_round_trip = max(self.longest_round_trip, seconds)
 
     def address_status(self, peer: int, status: MemberStatus) -> MemberStatus:
         """Return a status with the times that the peer needs to measure its round trip."""

@@ -18,7 +18,22 @@ from octopii.errors import (
 from octopii.replica.apply.work import FailureCause, LocalFailure
 from octopii.wire.failures import failure_from_error
 from octopii.wire.handshake import SharedSettings
+from octopii.wire.peer_messages import HEALTHY, Diagnosis, Fitness, Resource
 from octopii.wire.requests import Failure
+
+_AWAITED = {
+    Resource.PROCESSOR: "a processor",
+    Resource.DISK: "its disk",
+    Resource.STATE_MACHINE: "its state machine",
+    Resource.NETWORK: "the network",
+}
+
+
+def describe_slowness(diagnosis: Diagnosis) -> str:
+    """Say what a node waits for, unless it is healthy."""
+    if diagnosis.resource is None:
+        return ""
+    return f"it waits for {_AWAITED[diagnosis.resource]} far longer than the other members"
 
 
 class Leadership(msgspec.Struct):
@@ -59,10 +74,8 @@ class Leadership(msgspec.Struct):
 
 
 class ApplyStall(msgspec.Struct, frozen=True):
-    """A call of the state machine that does not return: for how long, after which entry, where, and what to do."""
+    """A call of the state machine that does not return: where it is, and what to do."""
 
-    seconds: float
-    applied_index: int
     place: str
     activity: str
     remedy: str
@@ -125,6 +138,9 @@ class Availability:
         """Whether so many other voters have no disk space at all that no entry could be committed."""
         self.stall: ApplyStall | None = None
         """Set by the driver while a call of the state machine takes long."""
+        self.diagnosis: Diagnosis = HEALTHY
+        """How this node compares with the others; see `octopii.replica.health`."""
+        self.is_sick: bool = False
         self.is_under_dev: bool = False
         """Whether `octopii dev` runs the node. It restarts the node by itself, and lacks the options of `serve`."""
         self.command_remedy: str = ""
@@ -236,6 +252,11 @@ class Availability:
         if error is not None:
             self.waits_for_confirmation = ""
         self._update()
+
+    def set_diagnosis(self, diagnosis: Diagnosis) -> None:
+        """Record how this node compares with the others."""
+        self.diagnosis = diagnosis
+        self.is_sick = diagnosis.fitness is Fitness.SICK
 
     def set_no_cluster(self, error: NoCluster | None) -> None:
         """Refuse calls with `error` until the node belongs to a cluster; None once it does."""

@@ -1,9 +1,11 @@
 """What the other members have reported about their health."""
 
+import math
+
 import msgspec
 
 from octopii.replica.core.local_node import LocalNode
-from octopii.wire.peer_messages import MemberStatus
+from octopii.wire.peer_messages import HEALTHY, Diagnosis, Fitness, MemberStatus, Resource
 
 
 class PeerHealth(msgspec.Struct, frozen=True):
@@ -19,6 +21,12 @@ class PeerHealth(msgspec.Struct, frozen=True):
     is_unconfirmed: bool = False
     is_standby: bool = False
     given_up_index: int = 0
+    waits_ms: dict[Resource, int] | None = None
+    diagnosis: Diagnosis = HEALTHY
+    sync_ns: int = 0
+    behind_since: float = math.inf
+    """Since when it has applied nothing, although further entries are committed."""
+    heard_at: float = -math.inf
 
     @property
     def is_working(self) -> bool:
@@ -41,9 +49,12 @@ class PeerHealthTable:
     def update(self, peer: int, status: MemberStatus) -> None:
         """Record a member's status."""
         has_lost = status.log_index > 0 and (status.log_term, status.log_index) < (status.lost_term, status.lost_index)
+        before, now = self._peers.get(peer, _UNKNOWN), self._node.clock.now
+        is_behind = before.applied_index == status.applied_index < status.committed.index
         self._peers[peer] = PeerHealth(
             status.disk_low, status.halted_at, status.applied_index, has_lost, status.program.is_unconfirmed,
-            status.deploy.is_standby, status.given_up_index,
+            status.deploy.is_standby, status.given_up_index, status.waits_ms, status.diagnosis, status.sync_ns,
+            min(before.behind_since, now) if is_behind else math.inf, now,
         )  # fmt: skip
         self._node.programs[peer] = status.program
         self._node.hash_seeds[peer] = status.hash_seed
@@ -98,6 +109,29 @@ class PeerHealthTable:
     def is_standby(self, peer: int) -> bool:
         """Whether a peer stood by at its last status."""
         return self._peers.get(peer, _UNKNOWN).is_standby
+
+    def diagnosis(self, member: int) -> Diagnosis:
+        """How this node, or a connected peer, compares with the others. Any other member counts as healthy."""
+        if member == self._node.config.node_id:
+            return self._node.availability.diagnosis
+        return self._peers.get(member, _UNKNOWN).diagnosis if member in self._node.connected else HEALTHY
+
+    def is_sick(self, member: int) -> bool:
+        """Whether a member is so much slower than the others that nobody should count on it."""
+        return self.diagnosis(member).fitness is Fitness.SICK
+
+    def waits_ms(self, peer: int) -> dict[Resource, int] | None:
+        """The waits in a peer's last status; None if it does not report any."""
+        return self._peers.get(peer, _UNKNOWN).waits_ms
+
+    def lags(self, peer: int) -> bool:
+        """Whether a peer has been silent for an election timeout, or has applied none of its entries for as long."""
+        known = self._peers.get(peer, _UNKNOWN)
+        return self._node.clock.now - min(known.behind_since, known.heard_at) > self._node.config.election_timeout
+
+    def had_slow_sync(self, peer: int) -> bool:
+        """Whether a recent sync of a peer was slow enough for a warning. Members of 1.4 report this too."""
+        return self._peers.get(peer, _UNKNOWN).sync_ns / 1e9 > self._node.config.election_timeout / 2
 
     def has_disk_space(self, peer: int) -> bool:
         """Whether a peer's disk had space at its last status."""

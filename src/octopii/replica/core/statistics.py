@@ -122,6 +122,13 @@ class Statistics:
         self.elections: int = 0
         """Elections that this node has started."""
         self.leader_changes: int = 0
+        self.applied_at: float = 0.0
+        self.queried_at: float = 0.0
+        """When the apply thread last finished entries, and when queries."""
+        self.longest_sync: float = 0.0
+        self.longest_apply_stage: float = 0.0
+        self.longest_apply: float = 0.0
+        """The longest durations since `WaitMeter` has taken them. The last leaves out the time behind queries."""
         self._last_state = SoftState(leader=0, role=Role.FOLLOWER, term=0)
         self._proposed: deque[tuple[int, float]] = deque(maxlen=MAX_ENTRIES_IN_PROGRESS)
         self._committed: deque[tuple[int, float]] = deque(maxlen=MAX_ENTRIES_IN_PROGRESS)
@@ -158,8 +165,13 @@ class Statistics:
     def on_applied(self, index: int, commands: int, now: float) -> None:
         """The state machine has run the commands of all entries up to `index`."""
         self.applied_commands += commands
+        self.applied_at = now
         while self._committed and self._committed[0][0] <= index:
-            self.apply.observe(now - self._committed.popleft()[1])
+            committed_at = self._committed.popleft()[1]
+            self.apply.observe(now - committed_at)
+            if now - committed_at > self.longest_apply_stage:
+                self.longest_apply_stage = now - committed_at
+                self.longest_apply = now - max(committed_at, self.queried_at)
 
     def on_leadership_lost(self) -> None:
         """The entries in progress may never be committed."""

@@ -8,6 +8,7 @@ from octopii.replica.cluster.group import ClusterGroup
 from octopii.replica.core.group import Core
 from octopii.replica.core.local_node import LocalNode
 from octopii.replica.deploy.group import DeployGroup
+from octopii.replica.health.monitor import HealthMonitor
 from octopii.replica.integrity.group import IntegrityGroup
 from octopii.wire.peer_messages import MemberStatus
 
@@ -24,6 +25,7 @@ class StatusExchange(msgspec.Struct):
     cluster: ClusterGroup
     integrity: IntegrityGroup
     deploy: DeployGroup
+    health: HealthMonitor
     next_message: float = 0.0
     log_ends: dict[int, int] = {}
     """The last log entry of each other member, as it has last reported it."""
@@ -83,4 +85,6 @@ class StatusExchange(msgspec.Struct):
             result_checks=self.calls.result_checks.own,
             awaited_index=self.node.agreement.awaited_index if self.node.availability.refusal is None else 0,
             given_up_index=self.integrity.contradictions.given_up_index if failure is None else 0,
+            waits_ms=self.health.reported,
+            diagnosis=self.node.availability.diagnosis,
         )

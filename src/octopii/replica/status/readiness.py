@@ -8,6 +8,7 @@ So is a node whose cluster refuses writes for lack of room: no other node would 
 from octopii.replica.calls.shortage import Shortage
 from octopii.replica.cluster.catch_up import CatchUp
 from octopii.replica.core.apply_pipeline import ApplyPipeline
+from octopii.replica.core.availability import describe_slowness
 from octopii.replica.core.local_node import LocalNode
 from octopii.replica.core.peer_health import PeerHealthTable
 from octopii.replica.core.writer import ReadyWriter
@@ -68,6 +69,8 @@ class Readiness:
         else:
             missing.append(self._missing_leader() or self._missing_progress())
         missing.append(stall_warning(self._node))
+        if availability.is_sick and availability.stall is None:
+            missing.append(describe_slowness(availability.diagnosis))
         takes_deletes = self._shortage.disk_error is not None and not disk.is_critical
         if (disk.is_low and not takes_deletes) or self._writer.is_disk_full:
             missing.append(f"its disk is nearly full: {disk.free_bytes:,} bytes free")

@@ -1,0 +1,102 @@
+"""The rule that finds a slow or sick node. It is a pure function of what the members have measured."""
+
+from typing import Final
+
+import msgspec
+
+from octopii.wire.peer_messages import HEALTHY, Diagnosis, Fitness, Resource
+
+FACTOR = 8
+"""How many times shorter the waits of the others have to be. Hosts vary a lot, so a small difference proves nothing."""
+
+SLOW_SECONDS = 0.05
+"""A shorter wait is not worth an election."""
+
+SICK_SECONDS = 0.25
+"""A node with shorter waits keeps up well enough to serve its callers."""
+
+HOPELESS_ELECTIONS = 60
+"""Election timeouts after which work is stuck if others have finished it, however long they have needed."""
+
+
+class StuckLimit(msgspec.Struct, frozen=True):
+    """Work is stuck after this many election timeouts, and this many times what others have needed for it."""
+
+    elections: int
+    factor: int
+
+
+STUCK_LIMITS: Final = {
+    Resource.DISK: StuckLimit(elections=2, factor=FACTOR),
+    Resource.STATE_MACHINE: StuckLimit(elections=4, factor=2),  # the same commands vary far less than syncs
+}
+
+
+class Overtaken(msgspec.Struct, frozen=True):
+    """Work that this node has not finished in `seconds`, and that others have finished in `their_seconds`."""
+
+    resource: Resource
+    seconds: float
+    their_seconds: float
+    may_be_load: bool = False
+    """Whether it has waited behind other work, such as the queries that only a leader gets."""
+
+
+class Symptoms(msgspec.Struct, frozen=True, kw_only=True):
+    """All that `diagnose` looks at. Waits are in seconds."""
+
+    election_timeout: float
+    waits: dict[Resource, float]
+    """The lasting waits of this node."""
+    their_waits: list[dict[Resource, float]]
+    """Those of each other voter that works, and has reported them just now."""
+    quorum: int
+    overtaken: list[Overtaken] = []
+    suspects_load: bool = False
+    """Whether this node leads, and slowness may have come to it with the leadership."""
+
+
+def time_scale(election_timeout: float) -> float:
+    """Return the factor for this package's limits in seconds. A short timeout does not make a host any steadier."""
+    return max(1.0, election_timeout)
+
+
+def diagnose(symptoms: Symptoms) -> Diagnosis:
+    """Return the gravest finding. Among equal ones, the first resource counts, because it delays the later ones."""
+    findings = [Diagnosis(Fitness.SICK, work.resource) for work in symptoms.overtaken if _is_stuck(work, symptoms)]
+    if len(symptoms.their_waits) >= symptoms.quorum and not symptoms.suspects_load:
+        findings += [Diagnosis(_grade(resource, symptoms), resource) for resource in sorted(symptoms.waits)]
+    return max([HEALTHY, *findings], key=lambda finding: finding.fitness)
+
+
+def _is_stuck(work: Overtaken, symptoms: Symptoms) -> bool:
+    if work.seconds > HOPELESS_ELECTIONS * symptoms.election_timeout + work.their_seconds / FACTOR:
+        return True
+    if work.may_be_load and symptoms.suspects_load:
+        return False
+    # A node that gets its entries late has not seen how long the others have needed for them.
+    reported = min((waits.get(work.resource, 0.0) for waits in symptoms.their_waits), default=0.0)
+    limit = STUCK_LIMITS[work.resource]
+    return work.seconds > max(
+        limit.elections * symptoms.election_timeout, limit.factor * max(work.their_seconds, reported)
+    )
+
+
+def _grade(resource: Resource, symptoms: Symptoms) -> Fitness:
+    """Compare one wait with the longest waits in the fastest majority. So a majority can never be far slower."""
+    is_network = resource is Resource.NETWORK
+    # The distance between the members does not excuse a slow host.
+    longest = sorted(
+        max((wait for each, wait in waits.items() if is_network or each is not Resource.NETWORK), default=0.0)
+        for waits in symptoms.their_waits
+    )
+    wait = symptoms.waits[resource]
+    if wait <= FACTOR * longest[symptoms.quorum - 1]:
+        return Fitness.HEALTHY
+
+    wait /= time_scale(symptoms.election_timeout)
+    if is_network:  # a distant member serves the callers near it as well as any other member could
+        return Fitness.SLOW if wait > SICK_SECONDS else Fitness.HEALTHY
+    if wait > SICK_SECONDS:
+        return Fitness.SICK
+    return Fitness.SLOW if wait > SLOW_SECONDS else Fitness.HEALTHY

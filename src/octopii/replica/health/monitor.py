@@ -1,0 +1,124 @@
+"""`HealthMonitor` gathers the symptoms of this node, and sets `Availability.diagnosis`."""
+
+import math
+from typing import Final
+
+from msgspec.structs import replace
+
+from octopii.replica.cluster.group import ClusterGroup
+from octopii.replica.core.group import Core
+from octopii.replica.health.backoff import LoadBackoff
+from octopii.replica.health.diagnosis import Symptoms, diagnose, time_scale
+from octopii.replica.health.waits import LASTING, NEGLIGIBLE_SECONDS, REPORTED, WaitMeter
+from octopii.wire.peer_messages import HEALTHY, Diagnosis, Resource
+
+CONFIRM_SECONDS = 0.75
+"""A lasting wait counts after this time, in which the others can report that they have it too."""
+
+RECOVERY_ELECTIONS = 4
+"""Election timeouts for which a verdict outlasts its reason. It has to bridge the time until work is stuck again."""
+
+BUSY_LINK_BYTES = 16 << 10
+"""With more bytes on their way to a member, round trips show the load instead of the network."""
+
+
+class HealthMonitor:
+    """See the package's docstring. Call `meter.tick` at each tick, and `examine` a few times per election timeout."""
+
+    def __init__(self, core: Core, cluster: ClusterGroup) -> None:
+        self._node = core.node
+        self._peers = core.health
+        self._cluster = cluster
+        self._scale = time_scale(core.node.config.election_timeout)
+        self._backoff = LoadBackoff(self._scale)
+        self._suspected_since = math.inf
+        self._holds_until = -math.inf
+        self.meter: Final = WaitMeter(core)
+        self.next_examination: float = core.node.clock.now
+        self.reported: dict[Resource, int] = {}
+        """The waits that this node tells the others, in milliseconds."""
+
+    def on_leader_gone(self, leader: int) -> None:
+        """A member, which may be this node, no longer leads."""
+        if self._peers.diagnosis(leader) != HEALTHY:
+            self._backoff.begin(leader, self._node.clock.now)
+
+    def examine(self) -> bool:
+        """Compare this node with the others. Return whether its diagnosis has changed."""
+        node, now = self._node, self._node.clock.now
+        interval = node.config.election_timeout / 4
+        self.next_examination = now + interval
+        if former := self._backoff.former_leader:
+            self._backoff.review(now, is_former_leader_slow=self._peers.diagnosis(former) != HEALTHY)
+        if self._cluster.measurements.longest_round_trip > NEGLIGIBLE_SECONDS:
+            self._cluster.measurements.longest_round_trip = 0.0
+            self._measure_network(interval)
+        before = node.availability.diagnosis
+        if self.meter.is_idle and before == HEALTHY:
+            self.reported = {}
+            self._suspected_since = math.inf
+            return False
+
+        if not self._cluster.catch_up.is_done or node.availability.unconfirmed is not None:
+            self.meter.forget()  # a replay, or the load of a state, is work that the others do not have
+        self._update_report()
+        found = self._diagnose()
+        if found.fitness >= before.fitness:
+            self._holds_until = now + RECOVERY_ELECTIONS * node.config.election_timeout
+        elif now < self._holds_until and not self._is_majority_sick:
+            return False
+        node.availability.set_diagnosis(found)
+        return found != before
+
+    def _update_report(self) -> None:
+        ended, unfinished = self.meter.waits(REPORTED), self.meter.unfinished()
+        waits = {each: max(ended.get(each, 0.0), unfinished.get(each, 0.0)) for each in Resource}
+        self.reported = {each: round(1000 * wait) for each, wait in waits.items() if wait > NEGLIGIBLE_SECONDS}
+
+    def _diagnose(self) -> Diagnosis:
+        node, now = self._node, self._node.clock.now
+        waits = self.meter.waits(LASTING)
+        # A node that was slow before it came to lead cannot blame the load.
+        is_healthy_leader = node.leadership.is_leader and node.availability.diagnosis == HEALTHY
+        symptoms = Symptoms(
+            election_timeout=node.config.election_timeout,
+            waits=waits,
+            their_waits=self._their_waits(),
+            quorum=self._quorum,
+            overtaken=self.meter.overtaken(),
+            suspects_load=is_healthy_leader and now < self._backoff.until,
+        )
+        found = diagnose(symptoms)
+        self._suspected_since = math.inf if found == HEALTHY else min(self._suspected_since, now)
+        if now - self._suspected_since < CONFIRM_SECONDS * self._scale and node.availability.diagnosis == HEALTHY:
+            return diagnose(replace(symptoms, waits={}))
+        return found
+
+    @property
+    def _quorum(self) -> int:
+        return len(self._node.raft.conf_state.voters) // 2 + 1
+
+    @property
+    def _is_majority_sick(self) -> bool:
+        voters = self._node.raft.conf_state.voters
+        return sum(map(self._peers.is_sick, voters)) >= self._quorum
+
+    def _their_waits(self) -> list[dict[Resource, float]]:
+        fresh_since = self._node.clock.now - self._node.config.election_timeout
+        return [
+            {resource: milliseconds / 1000 for resource, milliseconds in waits.items()}
+            for peer in self._peers.reachable_voters
+            if self._peers.is_working(peer)
+            and self._cluster.measurements.find(peer).heard_at > fresh_since
+            and (waits := self._peers.waits_ms(peer)) is not None
+        ]
+
+    def _measure_network(self, interval: float) -> None:
+        """Record the round trip to the nearest majority, which each commit of this node as leader would take."""
+        progress = self._node.raft.status().peers.values()
+        if any(each.inflight_bytes > BUSY_LINK_BYTES for each in progress):
+            return
+        measured = (self._cluster.measurements.find(peer).round_trip_seconds for peer in self._peers.reachable_voters)
+        round_trips = [0.0, *sorted(each for each in measured if each is not None)]
+        if len(round_trips) >= self._quorum:
+            self.meter.add(Resource.NETWORK, round_trips[self._quorum - 1], held_up=2 * interval)

@@ -1,0 +1,190 @@
+"""Measures how long the work of this node waits. It runs at each tick, and never for a command."""
+
+import math
+from collections import deque
+from itertools import islice
+from typing import Final
+
+import msgspec
+
+from octopii.base.durability import SyncEach
+from octopii.replica.apply.work import ApplyWork
+from octopii.replica.core.group import Core
+from octopii.replica.health.diagnosis import FACTOR, SLOW_SECONDS, STUCK_LIMITS, Overtaken, time_scale
+from octopii.wire.peer_messages import Resource
+
+WINDOW_SECONDS = 8.0
+"""How long a wait is remembered."""
+
+NEGLIGIBLE_SECONDS = SLOW_SECONDS / FACTOR
+"""A shorter wait cannot change a verdict, and is not remembered."""
+
+MAX_SAMPLES = 1000
+"""Maximum waits, and batches of unfinished entries, that are remembered. Each tick adds at most one of a kind."""
+
+
+class Evidence(msgspec.Struct, frozen=True):
+    """A wait counts if at least `count` waits were that long, and together held work up for `share` of the window."""
+
+    count: int
+    share: float
+
+
+LASTING: Final = Evidence(count=3, share=1 / 4)
+"""What counts against this node."""
+
+REPORTED: Final = Evidence(count=2, share=1 / 16)
+"""What it tells the others. That takes less, so when all become slow at once, each hears of it before it judges."""
+
+
+class RecentWaits:
+    """The longest wait for one resource in each recent tick."""
+
+    def __init__(self, window: float) -> None:
+        self._window = window
+        self._samples: deque[tuple[float, float, float]] = deque(maxlen=MAX_SAMPLES)  # wait, time lost, end
+
+    def add(self, wait: float, now: float, *, held_up: float) -> None:
+        """Record a wait that has just ended. Time in which several waits have `held_up` work counts once."""
+        since_last = now - self._samples[-1][2] if self._samples else math.inf
+        self._samples.append((wait, min(held_up, since_last), now))
+
+    def longest(self, evidence: Evidence, now: float) -> float:
+        """Return the longest wait with this evidence; 0 if there is none."""
+        while self._samples and self._samples[0][2] < now - self._window:
+            self._samples.popleft()
+        needed = evidence.share * self._window
+        total = 0.0
+        for wait, lost, _ in sorted(self._samples, reverse=True):
+            total += min(lost * evidence.count, needed)
+            if total >= needed * evidence.count:
+                return wait
+        return 0.0
+
+    def __bool__(self) -> bool:
+        return bool(self._samples)
+
+
+class Batch(msgspec.Struct):
+    """The entries up to `index` that were new at one tick, and when others had finished them."""
+
+    index: int
+    began: float
+    overtaken_at: float = math.inf
+
+
+class Backlog:
+    """The entries that this node has yet to sync, or to apply. Its indexes also compare it with members of 1.4."""
+
+    def __init__(self) -> None:
+        self.batches: deque[Batch] = deque()
+
+    def update(self, now: float, *, end: int, own: int, theirs: int) -> None:
+        """The entries up to `end` are due. This node has finished those up to `own`, and others up to `theirs`."""
+        batches = self.batches
+        while batches and batches[0].index <= own:
+            batches.popleft()
+        while batches and batches[-1].index > end:  # another leader's entries have replaced them
+            batches.pop()
+        if end > (batches[-1].index if batches else own) and len(batches) < MAX_SAMPLES:
+            batches.append(Batch(end, now))
+        for batch in reversed(batches):
+            if batch.overtaken_at < now:
+                break
+            if batch.index <= theirs:
+                batch.overtaken_at = now
+
+    @property
+    def their_seconds(self) -> float | None:
+        """How long others have needed for the oldest entries; None if they have not finished them either."""
+        oldest = islice(self.batches, 2)  # a tick may fall in the middle of what this node does in one piece
+        return max((each.overtaken_at - each.began for each in oldest if each.overtaken_at < math.inf), default=None)
+
+
+class WaitMeter:
+    """The waits of this node for a processor, its disk and its state machine."""
+
+    def __init__(self, core: Core) -> None:
+        self._core = core
+        self._node = core.node
+        self._window = WINDOW_SECONDS * time_scale(core.node.config.election_timeout)
+        self._recent: dict[Resource, RecentWaits] = {}
+        self._ticked_at = math.inf
+        self._unsynced = Backlog()
+        self._unapplied = Backlog()
+
+    def tick(self) -> None:
+        """Take the waits since the last tick."""
+        node, pipeline = self._node, self._core.pipeline
+        statistics, now = node.statistics, node.clock.now
+        lateness = now - self._ticked_at - node.config.tick_interval
+        if lateness > NEGLIGIBLE_SECONDS:
+            self.add(Resource.PROCESSOR, lateness, held_up=lateness)
+        self._ticked_at = now
+        if statistics.longest_sync:
+            self.add(Resource.DISK, statistics.longest_sync, held_up=statistics.longest_sync)
+        if statistics.longest_apply:
+            self.add(Resource.STATE_MACHINE, statistics.longest_apply, held_up=statistics.longest_apply_stage)
+        statistics.longest_sync = statistics.longest_apply = statistics.longest_apply_stage = 0.0
+
+        if self._core.writer.running_sync is not None or self._unsynced.batches:
+            # A majority has what is committed. A follower that acknowledges nothing hears of that only in statuses.
+            committed = max(node.raft.committed, self._core.health.newest_applied)
+            self._unsynced.update(now, end=node.raft.last_index, own=node.raft.log_on_disk[1], theirs=committed)
+        if pipeline.dispatched_index > pipeline.applied_index or self._unapplied.batches:
+            health = self._core.health
+            # A standby passes over commands, so it is no measure.
+            theirs = max(map(health.applied_index, filter(health.is_serving, node.connected)), default=0)
+            end = pipeline.dispatched_index if self._is_applying else 0
+            self._unapplied.update(now, end=end, own=pipeline.applied_index, theirs=theirs)
+
+    @property
+    def _is_applying(self) -> bool:
+        return self._node.availability.has_confirmed_state and not self._core.pipeline.is_restoring
+
+    def add(self, resource: Resource, wait: float, *, held_up: float) -> None:
+        """Record a wait that has just ended."""
+        if wait > NEGLIGIBLE_SECONDS:
+            if resource not in self._recent:
+                self._recent[resource] = RecentWaits(self._window)
+            self._recent[resource].add(wait, self._node.clock.now, held_up=held_up)
+
+    def forget(self) -> None:
+        """Drop the waits that have ended."""
+        self._recent.clear()
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether nothing waits, or has waited lately."""
+        return not (self._recent or self._unsynced.batches or self._unapplied.batches)
+
+    def waits(self, evidence: Evidence) -> dict[Resource, float]:
+        """Return the longest wait for each resource that has this evidence."""
+        self._recent = {resource: recent for resource, recent in self._recent.items() if recent}
+        return {resource: recent.longest(evidence, self._node.clock.now) for resource, recent in self._recent.items()}
+
+    def unfinished(self) -> dict[Resource, float]:
+        """Return for how long the disk and the state machine have been busy with their present work."""
+        seconds = {Resource.DISK: self._core.writer.sync_seconds}
+        if self._unapplied.batches:
+            statistics = self._node.statistics
+            began = max(self._unapplied.batches[0].began, statistics.applied_at, statistics.queried_at)
+            seconds[Resource.STATE_MACHINE] = self._node.clock.running_since(began)
+        return seconds
+
+    def overtaken(self) -> list[Overtaken]:
+        """Return the unfinished work that others have finished."""
+        node, unfinished = self._node, self.unfinished()
+        found = []
+        if (theirs := self._unsynced.their_seconds) is not None:
+            if not isinstance(node.config.fsync_schedule, SyncEach):
+                # They acknowledge before they sync, so assume that their disks are slow too.
+                theirs = max(theirs, STUCK_LIMITS[Resource.DISK].elections * node.config.election_timeout)
+            found.append(Overtaken(Resource.DISK, unfinished[Resource.DISK], theirs))
+        if (theirs := self._unapplied.their_seconds) is not None:
+            is_other_work = not isinstance(self._core.pipeline.running, ApplyWork)
+            found.append(Overtaken(Resource.STATE_MACHINE, unfinished[Resource.STATE_MACHINE], theirs, is_other_work))
+            if node.leadership.is_leader:  # all callers wait for its queue, even if that moves
+                age = node.clock.running_since(self._unapplied.batches[0].began)
+                found.append(Overtaken(Resource.STATE_MACHINE, age, theirs, may_be_load=True))
+        return found
