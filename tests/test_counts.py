@@ -20,7 +20,7 @@ LIMITS = {
     "query, linearizable":             Cost(204,   4,            4,        0,         60,         22_700),
     "query, lease":                    Cost(117,   0,            4,        0,         0,          14_600),
     "query, stale":                    Cost(98,    0,            4,        0,         0,          14_100),
-    "idle tick":                       Cost(282,   9.5,          0,        0,         197,        16_000),
+    "idle tick":                       Cost(282,   9.5,          0,        0,         200,        16_000),
     "client's propose, in the leader": Cost(245,   7,            2,        128,       138,        21_800),
     "client's put, in the leader":     Cost(255,   7,            0,        128,       147,        18_400),
     "client's propose, in the client": Cost(71,    2,            0,        128,       45,         9_410),

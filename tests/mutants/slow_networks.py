@@ -1,5 +1,6 @@
 """Bugs that only show on slow links and disks, put back one at a time: fixed timeouts, and data that is sent again."""
 
+import math
 import tempfile
 from collections.abc import Callable
 from functools import partial
@@ -9,7 +10,9 @@ from typing import Any
 from octopii.raft import Entry
 from octopii.raft.progress import Progress
 from octopii.raft.state import RaftState
+from octopii.replica.health.diagnosis import Overtaken
 from octopii.wire.handshake import ConnectionKind
+from octopii.wire.peer_messages import Resource
 from tests.mutants.loading import load_tests
 from tests.mutants.planting import Check, Mutant
 from tests.mutants.replica import tests_of
@@ -95,9 +98,9 @@ def wait_two_minutes(right: Function) -> Function:
 def blame_any_disk(right: Function) -> Function:
     """A leader with a slow sync takes every other disk for a faster one."""
 
-    def wrong(faster: Any, other_voters: list[int]) -> None:
-        faster.voters = set(other_voters)
-        faster.sync_limit = 2 * faster._node.config.election_timeout
+    def wrong(meter: Any) -> list[Overtaken]:
+        is_slow = meter.unfinished()[Resource.DISK] > 2 * meter._node.config.election_timeout
+        return [Overtaken(Resource.DISK, math.inf, 0.0)] if is_slow else []
 
     return wrong
 
@@ -183,7 +186,7 @@ MUTANTS = [
     Mutant(
         "transfer to a slow disk",
         23,
-        "octopii.replica.cluster.leadership:_FasterDisks.tick",
+        "octopii.replica.health.waits:WaitMeter.overtaken",
         blame_any_disk,
         profile="slow disk",
     ),

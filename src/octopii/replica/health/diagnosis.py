@@ -16,7 +16,7 @@ SICK_SECONDS = 0.25
 """A node with shorter waits keeps up well enough to serve its callers."""
 
 HOPELESS_ELECTIONS = 60
-"""Election timeouts after which work is stuck if others have finished it, however long they have needed."""
+"""Election timeouts after which work is stuck if others have finished it in half the time, whatever the cause."""
 
 
 class StuckLimit(msgspec.Struct, frozen=True):
@@ -70,7 +70,7 @@ def diagnose(symptoms: Symptoms) -> Diagnosis:
 
 
 def _is_stuck(work: Overtaken, symptoms: Symptoms) -> bool:
-    if work.seconds > HOPELESS_ELECTIONS * symptoms.election_timeout + work.their_seconds / FACTOR:
+    if work.seconds > max(HOPELESS_ELECTIONS * symptoms.election_timeout, 2 * work.their_seconds):
         return True
     if work.may_be_load and symptoms.suspects_load:
         return False

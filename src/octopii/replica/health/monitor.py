@@ -28,6 +28,7 @@ class HealthMonitor:
     def __init__(self, core: Core, cluster: ClusterGroup) -> None:
         self._node = core.node
         self._peers = core.health
+        self._writer = core.writer
         self._cluster = cluster
         self._scale = time_scale(core.node.config.election_timeout)
         self._backoff = LoadBackoff(self._scale)
@@ -71,7 +72,10 @@ class HealthMonitor:
         return found != before
 
     def _update_report(self) -> None:
-        ended, unfinished = self.meter.waits(REPORTED), self.meter.unfinished()
+        ended = self.meter.waits(REPORTED)
+        if Resource.DISK in ended:  # one slow sync is all that a quiet cluster may know about this disk
+            ended[Resource.DISK] = max(ended[Resource.DISK], self._writer.last_sync_seconds)
+        unfinished = self.meter.unfinished()
         waits = {each: max(ended.get(each, 0.0), unfinished.get(each, 0.0)) for each in Resource}
         self.reported = {each: round(1000 * wait) for each, wait in waits.items() if wait > NEGLIGIBLE_SECONDS}
 

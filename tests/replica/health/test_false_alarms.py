@@ -1,0 +1,140 @@
+"""What slows all nodes, or whichever node leads, is no sickness."""
+
+from itertools import pairwise
+
+import pytest
+
+from octopii.replica.apply.work import QueryWork, SnapshotWork
+from octopii.sim.checks.backups import request_backup
+from tests.replica.clusters import Node
+from tests.replica.health.busy_clusters import LIMITS, BusyCluster, is_ready, move_away, starve
+from tests.sampling import sample
+
+pytestmark = pytest.mark.slow
+
+
+def slow_disks(busy):
+    longest = busy.rng.choice([0.1, 0.5, 1.5])
+    busy.world.conditions.sync_time = (longest * busy.rng.choice([0.1, 0.9]), longest)
+
+
+def slow_commands(busy):
+    seconds = busy.rng.choice([0.1, 0.5, 5.0])
+    for node in busy.nodes:
+        node.slow_apply = seconds * busy.rng.uniform(0.9, 1.1)
+
+
+def disks_that_come_and_go(busy, seconds=0.5):
+    for node in busy.nodes:
+        node.slow_sync = seconds
+    busy.world.at(busy.rng.uniform(0.5, 6.0), lambda: disks_that_come_and_go(busy, 0.5 - seconds))
+
+
+def one_busy_core(busy):
+    share = busy.rng.choice([0.02, 0.1])
+    for place, node in enumerate(busy.nodes):
+        busy.world.at(place * share, lambda node=node: starve(node, (len(busy.nodes) - 1) * share, share))
+
+
+def pauses_of_the_host(busy):
+    running = busy.rng.uniform(0.1, 2.0)
+    for node in busy.nodes:
+        starve(node, 0.5, running)
+
+
+def long_distances(busy):
+    for node in busy.nodes:
+        move_away(node, 0.4)
+
+
+@pytest.mark.parametrize("seed", sample(range(12), 0))
+@pytest.mark.parametrize(
+    "begin", [slow_disks, slow_commands, disks_that_come_and_go, one_busy_core, pauses_of_the_host, long_distances]
+)
+def test_common_slowness_makes_no_node_sick(begin, seed):
+    """Nor does it cause an election. The seed chooses its degree, the number of voters and the rate of calls."""
+    busy = BusyCluster(seed=seed, members=5 if seed % 4 == 3 else 3, pause=(0.3, 0.1, 1.5)[seed % 3])
+    begin(busy)
+    busy.run(25)
+    assert (busy.elections, busy.most_sick) == ([], 0)
+
+
+@pytest.mark.parametrize("delay", sample(["slow_apply", "slow_sync"], "slow_apply"))
+def test_load_of_the_leader_moves_it_once_in_each_doubling_period(delay):
+    """Whichever node leads is slow."""
+    busy = BusyCluster(pause=0.6)
+
+    def load_the_leader():
+        for node in busy.nodes:
+            setattr(node, delay, 0.5 if node.replica.leadership.is_leader else 0.0)
+
+    busy.run(110, load_the_leader)
+    first, second = (later - earlier for earlier, later in pairwise(busy.elections))
+    assert first >= 30
+    assert second >= 60
+    assert busy.most_sick == 1
+
+
+def slow_down_work(monkeypatch, kind, seconds):
+    """Let each work item of this type take long, on every node."""
+    delay = property(lambda node: seconds if isinstance(node.replica.core.pipeline.running, kind) else 0.0)
+    monkeypatch.setattr(Node, "slow_apply", delay, raising=False)
+
+
+def test_heavy_queries_do_not_make_the_leader_sick(monkeypatch):
+    """Commands wait behind them most of the time."""
+    busy = BusyCluster()
+    slow_down_work(monkeypatch, QueryWork, 0.8)
+    reader = busy.cluster.client(at=busy.first_leader.id, limits=LIMITS)
+    for _ in range(12):
+        reader.query()
+        busy.run(1)
+    assert max(call.ended_at - call.started_at for call in busy.client.calls if call.done) > 0.5
+    assert (busy.elections, busy.most_sick) == ([], 0)
+
+
+def test_long_snapshots_move_the_leadership_once_in_a_period(monkeypatch):
+    """Each leader takes one, which holds its commands up for longer than a stuck command may."""
+    busy = BusyCluster(pause=0.5)
+    slow_down_work(monkeypatch, SnapshotWork, 6.0)
+    for _ in range(3):
+        request_backup(busy.cluster.leader, "the test")
+        busy.run(11)
+    assert (len(busy.elections), busy.most_sick) == (1, 1)
+
+
+def test_distant_member_stays_ready():
+    """So it blocks no rollout."""
+    busy = BusyCluster(pause=0.5)
+    distant = busy.cluster.followers[0]
+    move_away(distant, 0.6)
+    busy.run(15)
+    assert is_ready(distant)
+    assert (busy.elections, busy.most_sick) == ([], 0)
+
+
+def test_member_that_catches_up_is_not_sick():
+    """Its replay takes seconds."""
+    busy = BusyCluster(pause=0.05, max_append_bytes=1024)
+    late = busy.cluster.followers[0]
+    late.kill()
+    busy.run(10)
+    late.slow_apply = 0.9
+    late.start()
+    busy.run(5)
+    assert not late.replica.cluster.catch_up.is_done
+    late.slow_apply = 0.0
+    busy.run(2)
+    assert is_ready(late)
+    assert (busy.elections, busy.most_sick) == ([], 0)
+
+
+@pytest.mark.parametrize("delay", ["slow_apply", "slow_sync"])
+def test_one_long_wait_of_the_leader_causes_no_election(delay):
+    """That includes the calls that have queued behind it."""
+    busy = BusyCluster(pause=0.05)
+    setattr(busy.first_leader, delay, 1.5)
+    busy.run(0.5)
+    setattr(busy.first_leader, delay, 0.0)
+    busy.run(5)
+    assert (busy.elections, busy.most_sick) == ([], 0)

@@ -1,0 +1,113 @@
+"""A node that is far slower than the others finds that out, and gives way."""
+
+import pytest
+from msgspec.structs import replace
+
+from octopii.replica.status.exchange import StatusExchange
+from octopii.wire.peer_messages import HEALTHY
+from tests.replica.health.busy_clusters import BusyCluster, is_ready, move_away, seen_by, starve
+
+FAULTS = {
+    "slow disk": (lambda node: setattr(node, "slow_sync", 0.5), "sick", "disk"),
+    "slower disk": (lambda node: setattr(node, "slow_sync", 0.1), "slow", "disk"),
+    "hung disk": (lambda node: node.stall_disk(True), "sick", "disk"),
+    "slow apply": (lambda node: setattr(node, "slow_apply", 0.4), "sick", "state_machine"),
+    "stuck apply": (lambda node: setattr(node, "slow_apply", 1000.0), "sick", "state_machine"),
+    "starved": (starve, "sick", "processor"),
+    "slow links": (lambda node: move_away(node, 0.4), "slow", "network"),
+}
+
+
+@pytest.mark.slow_variants
+@pytest.mark.parametrize("fault", FAULTS)
+def test_leader_with_a_fault_gives_way_within_ten_seconds(fault):
+    """Its successor names what it waits for, and it stays ready only if it keeps up."""
+    inject, fitness, resource = FAULTS[fault]
+    busy = BusyCluster()
+    inject(busy.first_leader)
+    busy.run(10)
+    assert len(busy.elections) == 1
+    assert seen_by(busy.cluster.leader, busy.first_leader) == (fitness, resource)
+    assert is_ready(busy.first_leader) == (fitness == "slow")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seconds", [0.5, 3.0, 7.0])
+def test_verdict_lasts_as_long_as_the_fault(seconds):
+    """The end of one long sync is no recovery."""
+    busy = BusyCluster(pause=0.5)
+    sick = busy.cluster.followers[0]
+    sick.slow_sync = seconds
+    busy.run(8)
+    readiness = set()
+    busy.run(15, lambda: readiness.add(is_ready(sick)))
+    assert readiness == {False}
+    sick.slow_sync = 0.0
+    busy.run(13)
+    assert is_ready(sick)
+
+
+@pytest.mark.slow
+def test_next_sick_leader_gives_way_if_the_last_one_has_stayed_sick():
+    """The slowness has not followed the leadership, so there is no back-off."""
+    busy = BusyCluster(members=5, pause=0.4)
+    busy.first_leader.slow_sync = 0.5
+    busy.run(21)
+    busy.cluster.leader.slow_sync = 0.5
+    busy.run(7)
+    assert not busy.cluster.leader.slow_sync
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["hung disk", "stuck apply"])
+def test_stuck_leader_gives_way_during_a_back_off(fault):
+    """No load explains that."""
+    busy = BusyCluster()
+    busy.first_leader.slow_sync = 0.5
+    busy.run(6)
+    busy.first_leader.slow_sync = 0.0
+    FAULTS[fault][0](busy.cluster.leader)
+    busy.run(6)
+    assert len(busy.elections) == 2
+
+
+@pytest.mark.slow
+def test_stuck_leader_gives_way_to_the_only_other_voter():
+    """Its log still helps to commit."""
+    busy = BusyCluster()
+    dead, other = busy.cluster.followers
+    dead.kill()
+    busy.first_leader.slow_apply = 1000.0
+    busy.run(6)
+    assert busy.cluster.leader is other
+
+
+@pytest.fixture
+def statuses_of_1_4(monkeypatch):
+    """Let no member report its waits or its diagnosis."""
+    create = StatusExchange.member_status
+    monkeypatch.setattr(
+        StatusExchange, "member_status", lambda self: replace(create(self), waits_ms=None, diagnosis=HEALTHY)
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("statuses_of_1_4")
+@pytest.mark.parametrize(("fault", "seconds"), [("hung disk", 3), ("stuck apply", 5)])
+def test_stuck_leader_gives_way_to_members_of_1_4(fault, seconds):
+    """Their indexes show that they have finished its work."""
+    busy = BusyCluster()
+    FAULTS[fault][0](busy.first_leader)
+    busy.run(seconds)
+    assert len(busy.elections) == 1
+
+
+@pytest.mark.usefixtures("statuses_of_1_4")
+def test_stuck_follower_is_the_last_choice_without_a_diagnosis():
+    """Its log is as long as that of the other follower, and its id is lower."""
+    busy = BusyCluster()
+    stuck, other = busy.cluster.followers
+    stuck.slow_apply = 1000.0
+    busy.run(2)
+    busy.first_leader.stop()
+    assert busy.cluster.wait_for_leader() is other
