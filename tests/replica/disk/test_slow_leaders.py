@@ -181,6 +181,7 @@ def test_disks_that_were_faster_earlier_cause_no_election():
     term = leader.replica.raft.term
     leader.sync_time = (1.0, 1.0)
     cluster.write(client)
+    leader.sync_time = None  # several such syncs would be a reason to give way
     cluster.world.run(5.0)
     leader.sync_time = cluster.world.conditions.sync_time = (3.0, 3.0)
     client.propose(cluster.name(), timeout=20.0)
