@@ -39,9 +39,9 @@ def test_verdict_lasts_as_long_as_the_fault(seconds):
     sick = busy.cluster.followers[0]
     sick.slow_sync = seconds
     busy.run(8)
-    readiness = set()
-    busy.run(15, lambda: readiness.add(is_ready(sick)))
-    assert readiness == {False}
+    verdicts = set()
+    busy.run(15, lambda: verdicts.add(sick.replica.availability.is_sick))
+    assert verdicts == {True}
     sick.slow_sync = 0.0
     busy.run(13)
     assert is_ready(sick)

@@ -3,17 +3,12 @@
 import math
 from typing import Final
 
-from msgspec.structs import replace
-
 from octopii.replica.cluster.group import ClusterGroup
 from octopii.replica.core.group import Core
 from octopii.replica.health.backoff import LoadBackoff
 from octopii.replica.health.diagnosis import Symptoms, diagnose, time_scale
 from octopii.replica.health.waits import LASTING, NEGLIGIBLE_SECONDS, REPORTED, WaitMeter
 from octopii.wire.peer_messages import HEALTHY, Diagnosis, Resource
-
-CONFIRM_SECONDS = 0.75
-"""A lasting wait counts after this time, in which the others can report that they have it too."""
 
 RECOVERY_ELECTIONS = 4
 """Election timeouts for which a verdict outlasts its reason. It has to bridge the time until work is stuck again."""
@@ -28,11 +23,8 @@ class HealthMonitor:
     def __init__(self, core: Core, cluster: ClusterGroup) -> None:
         self._node = core.node
         self._peers = core.health
-        self._writer = core.writer
         self._cluster = cluster
-        self._scale = time_scale(core.node.config.election_timeout)
-        self._backoff = LoadBackoff(self._scale)
-        self._suspected_since = math.inf
+        self._backoff = LoadBackoff(time_scale(core.node.config.election_timeout))
         self._holds_until = -math.inf
         self.meter: Final = WaitMeter(core)
         self.next_examination: float = core.node.clock.now
@@ -57,7 +49,6 @@ class HealthMonitor:
         before = node.availability.diagnosis
         if self.meter.is_idle and before == HEALTHY:
             self.reported = {}
-            self._suspected_since = math.inf
             return False
 
         if not self._cluster.catch_up.is_done or node.availability.unconfirmed is not None:
@@ -73,30 +64,23 @@ class HealthMonitor:
 
     def _update_report(self) -> None:
         ended = self.meter.waits(REPORTED)
-        if Resource.DISK in ended:  # one slow sync is all that a quiet cluster may know about this disk
-            ended[Resource.DISK] = max(ended[Resource.DISK], self._writer.last_sync_seconds)
         unfinished = self.meter.unfinished()
         waits = {each: max(ended.get(each, 0.0), unfinished.get(each, 0.0)) for each in Resource}
         self.reported = {each: round(1000 * wait) for each, wait in waits.items() if wait > NEGLIGIBLE_SECONDS}
 
     def _diagnose(self) -> Diagnosis:
         node, now = self._node, self._node.clock.now
-        waits = self.meter.waits(LASTING)
         # A node that was slow before it came to lead cannot blame the load.
         is_healthy_leader = node.leadership.is_leader and node.availability.diagnosis == HEALTHY
         symptoms = Symptoms(
             election_timeout=node.config.election_timeout,
-            waits=waits,
+            waits=self.meter.waits(LASTING),
             their_waits=self._their_waits(),
             quorum=self._quorum,
             overtaken=self.meter.overtaken(),
             suspects_load=is_healthy_leader and now < self._backoff.until,
         )
-        found = diagnose(symptoms)
-        self._suspected_since = math.inf if found == HEALTHY else min(self._suspected_since, now)
-        if now - self._suspected_since < CONFIRM_SECONDS * self._scale and node.availability.diagnosis == HEALTHY:
-            return diagnose(replace(symptoms, waits={}))
-        return found
+        return diagnose(symptoms)
 
     @property
     def _quorum(self) -> int:
