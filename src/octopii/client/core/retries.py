@@ -128,12 +128,15 @@ class RetryPolicy:
         kind, endpoints = failure.kind, self._inflight.endpoints
         is_pinned = not self._limits.connection.follow_leader
         is_halted = kind is FailureKind.SHUTTING_DOWN and failure.detail == HALTED
+        # A node that sends calls to the leader after the client has left must not drive it from its new node.
+        has_left = bool(failure.leader) and endpoints.current not in (None, pending.address)
         if kind in _LOST_KINDS and not pending.is_idempotent:
             self._fail_callers(pending, failure)
         elif kind in _LOST_KINDS:
             pending.mark_lost()
-            # A node that lost its leader or its leadership, and knows no other leader, may be partitioned.
-            endpoints.on_refusal(now, try_other_node=not failure.leader and not is_pinned)
+            if not has_left:
+                # A node that lost its leader or its leadership, and knows no other leader, may be partitioned.
+                endpoints.on_refusal(now, try_other_node=not failure.leader and not is_pinned)
             self.retry([pending])
         elif (is_pinned and (kind in _REFUSED_KINDS or is_halted)) or (
             kind in _FINAL_KINDS and not isinstance(pending, PendingRequest | PendingSubscription)
@@ -141,7 +144,8 @@ class RetryPolicy:
             self._fail_refused(pending, failure)
         elif kind in _TRANSIENT_KINDS or isinstance(pending, PendingSessionOpen) or pending.may_retry(kind):
             self.last_refusal = failure
-            endpoints.on_refusal(now, try_other_node=kind is not FailureKind.NO_LEADER and not failure.leader)
+            if not has_left:
+                endpoints.on_refusal(now, try_other_node=kind is not FailureKind.NO_LEADER and not failure.leader)
             if failure.leader_address:
                 endpoints.on_leader_hint(failure.leader, failure.leader_address, now, is_refusal=True)
             self._retry_refused(pending, failure)

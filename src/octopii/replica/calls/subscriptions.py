@@ -13,7 +13,7 @@ The subscriptions of a query that is running stay, because it would hold up the 
 
 import math
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -104,6 +104,10 @@ class Subscriptions:
         self._query_bytes = 0
         self._store_revision = 0
         self._announced: list[str] = []  # the addresses that all clients have
+        self.may_move: bool = False
+        """Whether this node is sick, and the leader could serve its watches; see `deploy/referral.py`."""
+        self.have_moved: bool = False
+        """Whether the leader serves them. This node then has no watch."""
         self.next_wake: float | None = None
         """When `run_due` has to be called at the latest, or None."""
 
@@ -144,7 +148,8 @@ class Subscriptions:
             return
         if request.request_id in known:
             self._remove(known[request.request_id])
-        if not self.by_client:
+        is_back = self.may_move and self._node.clock.now <= self._next_read  # after `turn_away`
+        if not self.by_client and not is_back:
             # Nothing was requested while nobody subscribed.
             self._sent_at = self._fresh_at = self._confirmed_at = self._next_read = self._node.clock.now
         if origin not in self.by_client:
@@ -304,6 +309,7 @@ class Subscriptions:
             self._end_all(self._failure("has not heard from a leader for a while"))
         elif self._fresh_at < oldest and self._is_behind_others(oldest):
             self._end_all(self._failure("applies entries later than other members"), but=self._queries.slow_query)
+            self.have_moved = self.may_move
         if self.by_client and now >= self._next_read:
             self._next_read = now + min(timeout / 2, ALIVE_SECONDS)
             for context in [context for context, read in self.pending_reads.items() if read.requested_at < oldest]:
@@ -331,7 +337,9 @@ class Subscriptions:
             if has_changed:
                 self._node.outbox.reply(origin, MemberAddresses(addresses))
             revision = 0 if self._starting or origin in behind else self._watches.sent_revision
-            self._node.outbox.reply(origin, SubscriptionsAlive(revision, age, behind.get(origin, [])))
+            alive = SubscriptionsAlive(revision, age, behind.get(origin, []))
+            # A client would apply the revision to the watches that the leader serves, and could skip changes.
+            self._node.outbox.reply(origin, SubscriptionsAlive(0) if self.have_moved else alive)
 
     def _member_addresses(self) -> list[str]:
         members = self._node.directory.membership.members.by_id
@@ -342,6 +350,13 @@ class Subscriptions:
         refusal = self._node.availability.refusal
         if refusal is not None:
             self._end_all(self._node.leadership.failure(refusal, 0))
+
+    def turn_away(self, leaves: Callable[[Origin], bool], failure: Failure) -> None:
+        """End the subscriptions that have not begun, if their client leaves. It takes the others along by itself."""
+        leaving = set(filter(leaves, self.by_client))
+        for subscription in [each for each in self._starting if each.origin in leaving]:
+            self._remove(subscription)
+            self._end(subscription.origin, subscription.request_id, failure)
 
     def _end_all(self, failure: Failure, *, but: bytes | None = None) -> None:
         for origin, subscriptions in list(self.by_client.items()):

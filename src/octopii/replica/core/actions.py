@@ -27,6 +27,13 @@ class RelayedOrigin(PeerOrigin, frozen=True):
     tunnel: int
 
 
+LOCAL = "this node"
+"""The origin of the calls of this process, and the address that their client uses."""
+
+NOBODY = RelayedOrigin(peer=0, tunnel=0)
+"""Stands for a caller that was sent away. No node has this id, so it counts as a client that has left."""
+
+
 class Actions(msgspec.Struct):
     """What the driver has to do after one step; see the module's docstring."""
 
@@ -61,7 +68,8 @@ class ActionQueue:
         if not isinstance(origin, PeerOrigin):
             self._actions.replies.append((origin, reply))
         elif isinstance(origin, RelayedOrigin):
-            self.send(origin.peer, RelayedReply(origin.tunnel, reply))
+            if origin is not NOBODY:
+                self.send(origin.peer, RelayedReply(origin.tunnel, reply))
         else:
             self.send(origin.peer, ForwardedReply(reply))
 

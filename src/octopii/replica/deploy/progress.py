@@ -3,7 +3,7 @@
 Readiness holds a rollout back. A standby becomes ready when its program has loaded the state, no switch to it is due,
 and the next restart leaves an active voter. So the member that completes the majority is first ready after the switch,
 and the last member with the old program is not stopped before it. A node that has been ready stays so for as long as it
-can pass its callers on.
+can pass its callers on. A sick member counts for none of this.
 """
 
 import enum
@@ -13,7 +13,7 @@ import msgspec
 
 from octopii.base.advice import removal_advice
 from octopii.program import ProgramName
-from octopii.replica.core.local_node import LocalNode
+from octopii.replica.core.group import Core
 from octopii.replica.deploy.decision import majority_program
 from octopii.replica.deploy.standby import Standby
 from octopii.replica.deploy.switch import SwitchCoordinator
@@ -29,6 +29,7 @@ class Obstacle(enum.Enum):
     STATE_NOT_LOADED = enum.auto()
     SWITCH_DUE = enum.auto()
     LAST_ACTIVE_VOTER = enum.auto()
+    SICK_MEMBER = enum.auto()
 
 
 class NotReady(msgspec.Struct, frozen=True):
@@ -38,6 +39,7 @@ class NotReady(msgspec.Struct, frozen=True):
     own: ProgramName
     active: ProgramName
     absent_voters: frozenset[int]
+    sick_member: int = 0
 
     def __str__(self) -> str:
         match self.obstacle:
@@ -49,6 +51,11 @@ class NotReady(msgspec.Struct, frozen=True):
                 return f"its program {self.own} has not loaded the state yet"
             case Obstacle.SWITCH_DUE:
                 return f"the cluster has not switched to its program {self.own} yet"
+            case Obstacle.SICK_MEMBER:
+                return (
+                    f"the deploy needs node {self.sick_member}, which does not keep up with the others; if that lasts, "
+                    "see its status, and repair or restart it"
+                )
             case Obstacle.LAST_ACTIVE_VOTER:
                 remedy = f"restart the other standbys with program {self.own} first"
                 if absent := min(self.absent_voters, default=0):
@@ -59,12 +66,16 @@ class NotReady(msgspec.Struct, frozen=True):
 class DeployProgress:
     """Reads the state of a deploy. `reports` are those of this node and the connected members."""
 
-    def __init__(self, node: LocalNode, standby: Standby, switch: SwitchCoordinator, sender: SnapshotSender) -> None:
-        self._node = node
+    def __init__(self, core: Core, standby: Standby, switch: SwitchCoordinator, sender: SnapshotSender) -> None:
+        self._node = core.node
+        self._health = core.health
         self._standby = standby
         self._switch = switch
         self._sender = sender
         self._was_ready = False
+        self._loaded_at = 0  # the last applied entry when this standby had loaded the state
+        self.sick: set[int] = set()
+        """The other members that are sick or stuck."""
 
     def step(self, reports: Mapping[int, DeployStatus]) -> None:
         """Note that this standby is ready, so that the restart of the next node does not end that."""
@@ -74,6 +85,8 @@ class DeployProgress:
         # So may one that has not heard from all voters.
         voters = node.raft.conf_state.voters
         own = reports[node.config.node_id]
+        if own.has_loaded and not self._loaded_at:
+            self._loaded_at = self._standby.index
         may_be_majority = 2 * sum(reports.get(voter, own).program == own.program for voter in voters) > len(voters)
         if node.leadership.leader and not (is_joining or may_be_majority) and self.missing(reports) is None:
             self._was_ready = True
@@ -85,24 +98,37 @@ class DeployProgress:
         active = self._standby.standing.active.name
         voters = frozenset(node.raft.conf_state.voters)
         serving = {member for member, each in reports.items() if each.program == active and not each.is_standby}
+        needed = 2 if len(voters) > 2 else 1  # a cluster of two has no voter to spare
+        # A standby that has just started has not watched the others for long enough to know which is stuck.
+        behind = {each for each in serving if each in self.sick or self._health.applied_index(each) < self._loaded_at}
+        awaited: set[int] = set()
 
         if active in ("", own.program):
             obstacle = Obstacle.CATCHING_UP
         elif not serving:
             obstacle = Obstacle.NO_ACTIVE_MEMBER
+        elif serving <= self.sick:
+            obstacle = Obstacle.SICK_MEMBER
+            awaited = serving
         elif self._was_ready or self._standby.has_served:
             return None
         elif not own.has_loaded:
             obstacle = Obstacle.STATE_NOT_LOADED
         elif majority_program(reports, voters) == own.program:
-            obstacle = Obstacle.SWITCH_DUE
-        elif len(serving & voters) < (2 if len(voters) > 2 else 1):  # a cluster of two has no voter to spare
+            healthy = {member: each for member, each in reports.items() if member not in self.sick}
+            obstacle = Obstacle.SWITCH_DUE if majority_program(healthy, voters) else Obstacle.SICK_MEMBER
+            awaited = self.sick - serving
+        elif len(serving & voters) < needed:
             obstacle = Obstacle.LAST_ACTIVE_VOTER
+        elif len((serving - behind) & voters) < needed:
+            obstacle = Obstacle.SICK_MEMBER
+            awaited = behind & voters
         else:
             return None
 
         absent = voters - node.connected - {node.config.node_id}
-        return NotReady(obstacle, ProgramName.parse(own.program), self._standby.active_name, absent)
+        program = ProgramName.parse(own.program)
+        return NotReady(obstacle, program, self._standby.active_name, absent, min(awaited, default=0))
 
     def report(self, reports: Mapping[int, DeployStatus]) -> dict[str, object]:
         """The part "deploy" of the status."""

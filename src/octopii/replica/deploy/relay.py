@@ -5,7 +5,8 @@ request ids, principal and subscriptions. The standby has checked the role. When
 active, the calls in the tunnel fail as after a lost connection, and their clients repeat them.
 """
 
-from collections.abc import Callable, Collection, Iterator
+import math
+from collections.abc import Callable, Iterator, Set
 
 import msgspec
 
@@ -49,6 +50,8 @@ class Tunnel(msgspec.Struct):
     member: int
     open: dict[int, bool] = {}
     is_full: bool = False
+    query_ran_at: float = -math.inf
+    """When the member has last said that a query of this client is running."""
 
 
 class CallRelay:
@@ -59,14 +62,24 @@ class CallRelay:
         self._numbers = numbers
         self._by_origin: dict[Origin, Tunnel] = {}
         self._by_number: dict[int, Tunnel] = {}
-        self._members: Collection[int] = ()
+        self._members: Set[int] = frozenset()
+        self._preferred: Set[int] = frozenset()
 
-    def use(self, members: Collection[int]) -> None:
-        """These members answer now. Close the tunnels to others."""
+    def use(self, members: Set[int], *, sick: Set[int] = frozenset()) -> None:
+        """These members answer now. Close the tunnels to others. The `sick` ones are used only if no other answers."""
+        self._preferred = members - sick or members
         if members != self._members:
             self._members = members
             for tunnel in [each for each in self._by_origin.values() if each.member not in members]:
                 self._close(tunnel)
+
+    def has_tunnel(self, number: int) -> bool:
+        """Whether this tunnel is open."""
+        return number in self._by_number
+
+    def is_open(self, origin: Origin, request_id: int) -> bool:
+        """Whether another member serves this request."""
+        return origin in self._by_origin and request_id in self._by_origin[origin].open
 
     def pass_on(self, origin: Origin, request: Request, principal: str) -> bool:
         """Send a request to an active member; False if there is none."""
@@ -78,7 +91,7 @@ class CallRelay:
             if not self._members:
                 return False
             leader = self._node.leadership.leader
-            tunnel = Tunnel(next(self._numbers), origin, leader if leader in self._members else min(self._members))
+            tunnel = Tunnel(next(self._numbers), origin, leader if leader in self._preferred else min(self._preferred))
             self._by_origin[origin] = self._by_number[tunnel.number] = tunnel
         if isinstance(request, Unsubscribe):
             tunnel.open.pop(request.request_id, None)
@@ -95,13 +108,18 @@ class CallRelay:
             return
         if not isinstance(reply, requests.Unrequested) and _is_last(reply):
             tunnel.open.pop(reply.request_id, None)
+        elif isinstance(reply, requests.QueryReply):
+            tunnel.query_ran_at = self._node.clock.now
         self._node.outbox.reply(tunnel.origin, reply)
         self._report_room(tunnel)
 
     def tick(self) -> None:
-        """Tell the members which clients have read their results, and which have left."""
+        """Tell the members which clients have read their results, and which have left. Leave sick members."""
+        recently = self._node.clock.now - self._node.config.election_timeout
         for tunnel in list(self._by_origin.values()):
-            if self._node.connections.has_left(tunnel.origin):
+            # A long query would begin again, and make the next member look sick.
+            moves = tunnel.member not in self._preferred and tunnel.query_ran_at < recently
+            if moves or self._node.connections.has_left(tunnel.origin):
                 self._close(tunnel)
             elif tunnel.is_full:
                 self._report_room(tunnel)

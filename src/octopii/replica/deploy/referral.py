@@ -1,0 +1,101 @@
+"""Sends the callers of a sick node to a leader that is not sick. Without such a leader, nothing changes.
+
+**Clients are asked to move.** Their waiting calls get a failure that every client repeats, and the leader's address.
+A client that cannot move repeats them here, is served as usual, and is asked ever more seldom. So the node that answers
+a command has still applied it, and nothing has to move back after a recovery. These calls stay:
+
+    those of this process    They have no other node.
+    a query that runs        It may be the load that has made the node look sick, and would have to begin again.
+    a stale query            It may read pages that only this node has. It leaves if a command blocks the apply thread.
+    an operator's request    It is about this node, or goes to the leader anyway.
+
+**Watches and observed queries go through tunnels**, once the node has had to end them because it is behind.
+Waits for locks and jobs do not: whoever gets a lock here may expect this node to have the last holder's writes.
+"""
+
+from functools import cache
+from typing import Final
+
+from octopii.errors import ConnectionLost
+from octopii.replica.calls.group import CallGroup
+from octopii.replica.core.actions import LOCAL, Origin, PeerOrigin
+from octopii.replica.core.availability import describe_slowness
+from octopii.replica.core.group import Core
+from octopii.replica.deploy.relay import CallRelay
+from octopii.version import DEPLOYS_VERSION
+from octopii.wire.requests import Consistency, LeaderHint, OpenSessionRequest, Query, Request
+from octopii.wire.subscriptions import AcknowledgeEvents, Observe, Unsubscribe, Watch
+
+
+class Referral:
+    """See the module's docstring. Call `tick` while the node is sick, or there is a `leader`."""
+
+    def __init__(self, core: Core, calls: CallGroup) -> None:
+        self._node = core.node
+        self._health = core.health
+        self._calls = calls
+        self._asked: dict[Origin, tuple[float, float]] = {}  # by open connection: when, and the time until the next try
+        self._reason = ""
+        self.relay: Final = CallRelay(core.node, core.request_numbers)
+        self.leader: int = 0
+        """Where callers are sent; 0 if they stay."""
+
+    def tick(self, *, is_blocked: bool) -> None:
+        """Send waiting callers on. `is_blocked` says that the apply thread hangs in a command."""
+        node, leader = self._node, self._node.leadership.leader
+        is_better = node.availability.is_sick and self._health.is_serving(leader) and not self._health.is_sick(leader)
+        if not is_better or leader != self.leader:
+            self.end()
+        if not is_better:
+            return
+
+        self.leader = leader
+        self._reason = f"node {node.config.node_id} is sick: {describe_slowness(node.availability.diagnosis)}"
+        self._calls.subscriptions.may_move = self._calls.cluster_upgrades.active_version >= DEPLOYS_VERSION
+        self.relay.use({leader})
+        self.relay.tick()
+
+        leaves = cache(self._ask)  # one decision for all calls of a client
+        refusal = node.leadership.failure(node.leadership.no_leader(self._reason), 0)
+        self._calls.proposals.turn_away(leaves, node.leadership.failure(ConnectionLost(self._reason), 0))
+        self._calls.queries.turn_away(leaves, refusal, includes_stale=is_blocked)
+        self._calls.subscriptions.turn_away(leaves, refusal)
+        for origin, (asked_at, _) in list(self._asked.items()):
+            if node.connections.has_left(origin):
+                del self._asked[origin]
+            elif node.clock.now < asked_at + node.config.election_timeout:  # a client ignores hints while it dials
+                node.outbox.reply(origin, LeaderHint(leader, node.leadership.leader_address))
+
+    def end(self) -> None:
+        """Serve all callers here again."""
+        self.leader = 0
+        self._asked.clear()
+        self.relay.use(set())
+        self._calls.subscriptions.may_move = self._calls.subscriptions.have_moved = False
+
+    def take(self, origin: Origin, request: Request, principal: str) -> bool:
+        """Refuse a new request, or pass it on; False if this node has to serve it."""
+        if isinstance(origin, PeerOrigin) or self._node.availability.refusal is not None:
+            return False
+        if isinstance(request, Unsubscribe | AcknowledgeEvents):
+            return self.relay.is_open(origin, request.request_id) and self.relay.pass_on(origin, request, principal)
+        if isinstance(request, Watch) or (isinstance(request, Observe) and not request.for_store):
+            return self._calls.subscriptions.have_moved and self.relay.pass_on(origin, request, principal)
+
+        # A new client need not wait for a tick. No command is refused, because the next one could overtake it.
+        is_read = isinstance(request, Query) and request.consistency is not Consistency.STALE
+        if (is_read or isinstance(request, OpenSessionRequest)) and self._ask(origin):
+            self._node.refuse(origin, request.request_id, self._node.leadership.no_leader(self._reason))
+            return True
+        return False
+
+    def _ask(self, origin: Origin) -> bool:
+        """Return whether to ask a client to move now. If so, the time until its next turn doubles."""
+        if origin == LOCAL or isinstance(origin, PeerOrigin):  # a standby moves its tunnels by itself
+            return False
+        now = self._node.clock.now
+        asked_at, pause = self._asked.get(origin, (now, 0.0))
+        if now < asked_at + pause:
+            return False
+        self._asked[origin] = now, 2 * pause or self._node.config.tick_interval
+        return True
