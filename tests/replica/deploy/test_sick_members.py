@@ -1,0 +1,127 @@
+"""No deploy counts on a sick member, or waits for one that it does not need."""
+
+import math
+
+import pytest
+
+from octopii.sim.world.client import STICKY_LIMITS
+from octopii.wire.peer_messages import Diagnosis, Fitness, Resource
+from octopii.wire.requests import TransferLeader
+from tests.replica.deploy.rollouts import Shop, is_ready, order, restart, roll, started
+
+
+def fix_diagnosis(node, fitness):
+    node.replica.health.next_examination = math.inf
+    if fitness is not Fitness.HEALTHY:
+        node.replica.availability.set_diagnosis(Diagnosis(fitness, Resource.DISK))
+
+
+def block(cluster, node_id, fault, says_so):
+    """Let a node hang. One that does not say so is like a member of 1.4."""
+    node = cluster.nodes[node_id]
+    if not says_so:
+        fix_diagnosis(node, Fitness.HEALTHY)
+    node.stall_disk(fault == "disk")
+    node.slow_apply = 1e6 if fault == "apply" else 0.0
+    for _ in range(7):
+        cluster.clients[0].propose(Shop.order.encode(1))
+        cluster.world.run(node.config.election_timeout)
+    assert node.replica.availability.is_sick == says_so
+    assert node.applier.state.index < cluster.leader.replica.raft.committed
+
+
+def reasons(cluster, node_id):
+    return "; ".join(cluster.nodes[node_id].replica.status.readiness.missing())
+
+
+@pytest.mark.slow_variants
+@pytest.mark.parametrize(("fault", "says_so"), [("apply", True), ("apply", False), ("disk", False)])
+def test_a_rollout_waits_beside_a_stuck_follower_and_names_it(fault, says_so):
+    """The next restart could leave only that node with the active program."""
+    cluster = started()
+    block(cluster, 2, fault, says_so)
+    assert not restart(cluster, 3, "b")
+    assert "the deploy needs node 2" in reasons(cluster, 3)
+    assert order(cluster, 1) == "a1"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("fault", "seed"), [("disk", 1), ("apply", 1), ("apply", 2)])
+def test_two_standbys_switch_without_the_stuck_member(fault, seed):
+    """The first one was ready before the fault, so the rollout has stopped the last healthy active member."""
+    cluster = started(seed=seed)
+    assert restart(cluster, 3, "b")
+    block(cluster, 2, fault, True)
+    cluster.nodes[1].stop()
+    call = cluster.client(at=3, limits=STICKY_LIMITS).propose(Shop.order.encode(2), timeout=30.0)
+    cluster.world.run(1.0)
+    assert ("no leader" if fault == "disk" else "the deploy needs node 2") in reasons(cluster, 3)
+    assert restart(cluster, 1, "b")
+    cluster.wait(call)
+    assert Shop.order.decode(call.result[0]) == "b2"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("says_so", [True, False])
+def test_a_standby_moves_its_tunnel_away_from_a_stuck_member(says_so):
+    """That member was the leader when the tunnel was opened."""
+    cluster = started()
+    assert restart(cluster, 3, "b")
+    client = cluster.client(at=3, limits=STICKY_LIMITS)
+    cluster.wait(client.propose(Shop.order.encode(2)))
+    cluster.reply(cluster.nodes[1], TransferLeader(1, 2))
+    block(cluster, 1, "apply", says_so)
+    call = client.propose(Shop.order.encode(3), timeout=0.5)
+    cluster.wait(call)
+    assert call.error is None
+    assert is_ready(cluster, 3)
+
+
+@pytest.mark.slow
+def test_no_commands_are_held_for_a_sick_standby():
+    """The switch waits until it has recovered."""
+    cluster = started()
+    assert restart(cluster, 3, "b")
+    block(cluster, 3, "disk", True)
+    assert not restart(cluster, 2, "b")
+    assert "the deploy needs node 3" in reasons(cluster, 2)
+    assert not cluster.leader.replica.calls.proposals.held_for
+    cluster.nodes[3].stall_disk(False)
+    cluster.world.run_until(lambda: is_ready(cluster, 2))
+    assert order(cluster, 1) == "b1"
+
+
+@pytest.mark.slow
+def test_a_sick_standby_that_leads_gives_way():
+    """It applies no entry of its term, so the deploy would never decide to hand over."""
+    cluster = started()
+    assert restart(cluster, 3, "b")
+    standby = cluster.nodes[3]
+    standby.slow_apply = 1e6
+    fix_diagnosis(standby, Fitness.SICK)
+    cluster.leader.enter(lambda: cluster.leader.replica.raft.transfer_leader(3))
+    cluster.wait_for_leader(among=(3,))
+    assert order(cluster, 1) == "a1"
+
+
+@pytest.mark.slow
+def test_a_sick_member_that_still_applies_serves_if_no_other_can():
+    """The standby hands over to it."""
+    cluster = started()
+    assert restart(cluster, 3, "b")
+    fix_diagnosis(cluster.nodes[2], Fitness.SICK)
+    cluster.nodes[2].slow_apply = 0.1
+    cluster.world.run(0.5)
+    cluster.nodes[1].kill()
+    assert cluster.wait_for_leader().id == 3
+    assert order(cluster, 1) == "a1"
+
+
+@pytest.mark.slow
+def test_a_slow_member_blocks_no_rollout():
+    """It keeps up."""
+    cluster = started()
+    cluster.nodes[1].slow_sync = 0.06
+    fix_diagnosis(cluster.nodes[1], Fitness.SLOW)
+    assert roll(cluster, "b") == 0
+    assert order(cluster, 1) == "b1"
