@@ -24,6 +24,8 @@ class Direction:
 
     def __init__(self) -> None:
         self.carried_bytes = 0
+        self.max_packet_bytes = CHUNK_BYTES
+        """A larger piece is lost. TCP would repeat it for ever, so nothing after it arrives either."""
         self.free_at = 0.0
 
 
@@ -55,9 +57,11 @@ class SlowLink:
         in_flight = asyncio.Queue[tuple[float, bytes] | None]()
 
         async def receive() -> None:
+            is_blocked = False
             with contextlib.suppress(OSError):
                 while data := await loop.sock_recv(source, CHUNK_BYTES):
-                    if self._flows.is_set():
+                    is_blocked |= len(data) > direction.max_packet_bytes
+                    if self._flows.is_set() and not is_blocked:
                         seconds = len(data) / self.bytes_per_second if self.bytes_per_second else 0.0
                         direction.free_at = max(direction.free_at, loop.time()) + seconds
                         direction.carried_bytes += len(data)

@@ -13,7 +13,7 @@ from octopii.client.core.limits import ClientLimits
 from octopii.net.connection import Connection, Frames, dial
 from octopii.wire.handshake import Hello, client_handshake
 from tests.node.cluster import ELECTION_TIMEOUT, TIMEOUT, Cluster, running
-from tests.node.slow_link import SlowLink
+from tests.node.slow_link import SlowLink, behind_links
 from tests.waiting import eventually, until, wait_until
 
 pytestmark = pytest.mark.integration
@@ -58,6 +58,20 @@ def test_a_connection_that_stays_open_and_carries_nothing_is_dialled_again(tmp_p
                 await (await cluster.leader()).propose(b"SET a 2")
             finally:
                 await cluster.stop()
+
+    asyncio.run(main())
+
+
+def test_a_leader_that_no_longer_gets_full_packets_steps_down(tmp_path: Path) -> None:
+    """Its connections exist already, and small writes are enough to find the fault."""
+
+    async def main() -> None:
+        async with behind_links(tmp_path) as cluster:
+            leader = await cluster.leader()
+            for node_id, link in cluster.links.items():
+                (link.there if node_id == leader.id else link.back).max_packet_bytes = 1400
+            await leader.propose(b"SET a 1", timeout=TIMEOUT)
+            await until(lambda: leader.status["role"] != "leader", "the leader steps down")
 
     asyncio.run(main())
 

@@ -403,3 +403,14 @@ def test_octopii_0_1_is_refused_with_both_versions(dialer, kind):
     assert isinstance(own.error, RefusedError)
     assert f"node 1 runs Octopii {__version__} and cannot talk to Octopii 0.1" in str(own.error)
     assert sent.endswith(encode_frame(FrameType.REFUSAL, encode_refusal(Refusal(RefusalKind.OTHER, str(own.error), 1))))
+
+
+@pytest.mark.parametrize("address", ["", "h" * 200 + ":5001"])
+@pytest.mark.parametrize("kind", [ConnectionKind.NODE, ConnectionKind.DATA])
+def test_only_the_handshake_for_data_fills_packets_in_both_directions(kind, address):
+    """Its frames stay within the limit of the released versions."""
+    dialer, acceptor = pair(node(1, kind=kind, address=address), node(2, address=address))
+    run(dialer, acceptor)
+    for side in (dialer, acceptor):
+        size = len(encode_hello(side.peer))
+        assert size == 4096 if kind is ConnectionKind.DATA else size < 500

@@ -27,6 +27,9 @@ only the first two rules apply, and the certificate has to name the host of the 
 
 An empty node, which has no cluster yet, always passes the cluster rule. The initial leader thus learns that its peers
 are empty, and a member can reach a node that is about to join.
+
+On a connection for data, HELLO and WELCOME are as large as any release allows. A path that drops full packets in either
+direction thus connects no nodes. Otherwise it would carry heartbeats, and keep a leader that cannot replicate.
 """
 
 import enum
@@ -186,6 +189,7 @@ class Hello(msgspec.Struct, array_like=True, frozen=True, kw_only=True, gc=False
     - `class_names` has, in a `JOIN`, a hash of the name of the node's state machine, and of its previous name if any.
     - `committed` reveals a member with another history.
     - `is_spare` is set on a client's second connection, which a node closes when it needs the room.
+    - `padding` only makes the frame larger.
     """
 
     kind: ConnectionKind
@@ -207,6 +211,7 @@ class Hello(msgspec.Struct, array_like=True, frozen=True, kw_only=True, gc=False
     class_names: Annotated[bytes, Meta(max_length=2 * NAME_HASH_BYTES)] = b""
     committed: CommitPoint = CommitPoint()
     is_spare: bool = False
+    padding: bytes = b""
 
     @property
     def is_node(self) -> bool:
@@ -244,6 +249,14 @@ def encode_hello(hello: Hello) -> bytes:
         # Without the defaults, a node of 0.1 can read it too. Its reply then shows the client what it has reached.
         return _encoder.encode((hello.kind, hello.node_id, hello.cluster_id))
     return _encoder.encode(hello)
+
+
+def _encode_for(kind: ConnectionKind, hello: Hello) -> bytes:
+    """Encode the hello of either side of a connection of this kind."""
+    if kind is ConnectionKind.DATA:
+        room = MAX_HANDSHAKE_FRAME_BYTES - len(encode_hello(hello)) - 1  # the length of the padding takes another byte
+        hello = msgspec.structs.replace(hello, padding=b"\0" * room)
+    return encode_hello(hello)
 
 
 def _is_hello_of_0_1(payload: Buffer) -> bool:
@@ -570,7 +583,8 @@ class Handshake:
         """Return what to send at once: preface and hello for a dialer, nothing for an acceptor."""
         if not self._dialer:
             return b""
-        return self._own_greeting(PrefaceStatus.CONTINUE) + encode_frame(FrameType.HELLO, encode_hello(self._hello))
+        payload = _encode_for(self._hello.kind, self._hello)
+        return self._own_greeting(PrefaceStatus.CONTINUE) + encode_frame(FrameType.HELLO, payload)
 
     def refuse(self, kind: RefusalKind, text: str) -> bytes:
         """Refuse the other side before it has sent anything, for example on an overloaded node. Return what to send."""
@@ -642,7 +656,7 @@ class Handshake:
         if hello.kind is ConnectionKind.JOIN and self._answer is not None and not self._dialer:
             return encode_frame(FrameType.WELCOME, encode_hello(self._answer(hello)))
         self.decoder.max_frame_bytes = frame_limit(hello, self._max_frame_bytes, dialer=self._dialer)
-        return b"" if self._dialer else encode_frame(FrameType.WELCOME, encode_hello(self._hello))
+        return b"" if self._dialer else encode_frame(FrameType.WELCOME, _encode_for(hello.kind, self._hello))
 
 
 def client_handshake(
