@@ -15,6 +15,7 @@ from octopii.replica.deploy.packages import ActivePackages
 from octopii.replica.deploy.phases import MIN_AHEAD_BYTES, Phase, PrecopyFacts, find_phase
 from octopii.replica.deploy.standby import Standby
 from octopii.replica.snapshot.group import SnapshotGroup
+from octopii.replica.snapshot.progress import ProgressTimer
 from octopii.wire.entries import EntryItem, NameProgram, SetHold, SetPrecopy, SwitchProgram
 from octopii.wire.peer_messages import DeployStatus
 
@@ -48,6 +49,7 @@ class SwitchCoordinator:
         propose: Callable[[EntryItem], None],
     ) -> None:
         self._node, self._snapshots, self._cluster, self._standby = core.node, snapshots, cluster, standby
+        self._health = core.health
         self._naming = naming
         self._packages = packages
         self._propose = propose
@@ -55,6 +57,7 @@ class SwitchCoordinator:
         self._waits_since = self._repeat_at = 0.0
         self._failed: set[tuple[int, bytes]] = set()  # the processes that have taken part in a failed switch
         self._has_vouched = False  # for a state that only this process has
+        self._hangs_in_term = 0  # in which this node has led when its snapshot began to hang; 0 if none hangs
         self._cut_at = 0.0
         self._cuts = deque([0], RECENT_CUTS)  # the applied index at each
         self.min_ahead_bytes: int = MIN_AHEAD_BYTES
@@ -84,12 +87,22 @@ class SwitchCoordinator:
             self._failed = set()
         if standby.standing.has_effects(node.raft.term) and now >= self._cut_at:
             self._cut()
+        self._maybe_give_way(reports)
         if now >= self._repeat_at:
             facts = self._facts(reports, is_new=is_new)
             before, self.phase = self.phase, self._find_phase(facts)
             if before is Phase.LOADING and self.phase in (Phase.CATCHING_UP, Phase.CAUGHT_UP):
                 node.logger.info("is pre-copying the latest commands, now that the standbys have loaded a snapshot")
             self._carry_out(decide(replace(facts, phase=self.phase)), reports)
+
+    def _maybe_give_way(self, reports: Mapping[int, DeployStatus]) -> None:
+        """Let another active voter lead if the own snapshot hangs. Do it once, because theirs may hang too."""
+        if not self._snapshots.snapshotter.hang_warning:
+            self._hangs_in_term = 0
+        elif self._standby_processes(reports) and self._hangs_in_term in (0, self._node.raft.term):
+            self._hangs_in_term = self._node.raft.term
+            fit = [peer for peer in reports if not (self._health.is_sick(peer) or self._health.lags(peer))]
+            self._cluster.transfer.transfer("its snapshot hangs", among=fit)
 
     def _cut(self) -> None:
         node = self._node
@@ -128,7 +141,17 @@ class SwitchCoordinator:
             return False  # commands go on, so routine snapshots could postpone the deadline for ever
         sender, recently = self._snapshots.sender, self._node.clock.now - self._node.config.election_timeout
         transfers = map(sender.find, sender.peers)
-        return self._snapshots.snapshotter.is_running or any(each and each.heard > recently for each in transfers)
+        if any(each and each.heard > recently and not each.timer.is_hanging for each in transfers):
+            return True
+        return self._snapshots.snapshotter.is_running and not self._snapshots.snapshotter.timer.is_hanging
+
+    def _is_stuck(self, timer: ProgressTimer) -> bool:
+        """Whether the deploy has to begin anew after this snapshot. A pre-copy holds no commands, so it can wait."""
+        return timer.is_hanging or (timer.is_overdue and not self._standby.standing.has_effects(self._node.raft.term))
+
+    def _stuck_standbys(self, reports: Mapping[int, DeployStatus]) -> dict[int, ProgressTimer]:
+        transfers = {peer: self._snapshots.sender.find(peer) for peer, each in reports.items() if each.is_standby}
+        return {peer: each.timer for peer, each in transfers.items() if each and self._is_stuck(each.timer)}
 
     def _standby_processes(self, reports: Mapping[int, DeployStatus]) -> set[tuple[int, bytes]]:
         processes = {peer: hello.incarnation for peer, hello in self._cluster.peers.hellos.items()}
@@ -141,25 +164,27 @@ class SwitchCoordinator:
         newest, membership = directory.snapshots.newest, directory.membership.newest
         is_only_here = self._has_vouched and standby.standing.follows_missed
         is_saved = not is_only_here or (newest is not None and newest.index >= standby.standing.active.since)
+        snapshotter = self._snapshots.snapshotter
+        stuck = {peer: replace(reports[peer], has_loaded=False) for peer in self._stuck_standbys(reports)}
         return Facts(
             leader=node.config.node_id,
             term=node.raft.term,
             active=standby.standing.active,
             voters=frozenset(node.raft.conf_state.voters),
             members=frozenset(directory.membership.members.by_id),
-            reports=reports,
+            reports={**reports, **stuck},
             applied=standby.index,
             is_new=is_new,
             excused=self._naming.excused,
             may_rename=self._naming.may_rename,
             is_at_end=standby.index == node.raft.last_index,
             members_changed_at=membership.index if membership is not None else 0,
-            may_hold=not self._failed,
-            may_release=is_saved or bool(self._snapshots.snapshotter.failure_reason),
+            may_hold=not self._failed and not (snapshotter.is_running and self._is_stuck(snapshotter.timer)),
+            may_release=is_saved or bool(snapshotter.failure_reason or snapshotter.hang_warning),
             is_late=waited > patience,
             awaits_absent=waited <= PATIENCE_ELECTIONS * node.config.election_timeout,
             precopy=standby.standing.precopy,
-            is_taking_snapshot=self._snapshots.snapshotter.is_running,
+            is_taking_snapshot=snapshotter.is_running,
         )
 
     def _carry_out(self, decision: Decision, reports: Mapping[int, DeployStatus]) -> None:
@@ -171,7 +196,7 @@ class SwitchCoordinator:
         elif isinstance(decision, NoState):
             self.problem = self._describe_lost_state()
         elif not self._failed or self._standby.is_on or not any(each.is_standby for each in reports.values()):
-            self.problem = ""
+            self.problem = self._describe_hang(reports)
         if isinstance(decision, HandOver):
             self._cluster.transfer.hand_over(decision.voters, "it does not have the state of the active program")
         elif isinstance(decision, NameProgram | SetPrecopy | SetHold | SwitchProgram):
@@ -184,6 +209,17 @@ class SwitchCoordinator:
             elif isinstance(decision, SetHold):
                 self._snapshots.snapshotter.is_suspended = self._standby.standing.has_effects(self._node.raft.term)
             self._propose(decision)
+
+    def _describe_hang(self, reports: Mapping[int, DeployStatus]) -> str:
+        hanging = [peer for peer, timer in self._stuck_standbys(reports).items() if timer.is_hanging]
+        if self._snapshots.snapshotter.hang_warning and self._standby_processes(reports):
+            hanging.append(self._node.config.node_id)
+        if not hanging:
+            return ""
+        return (
+            f"the deploy waits for a snapshot that hangs on node {hanging[0]}: it continues when that snapshot ends; "
+            "check the host, or restart that node with the program that it runs now"
+        )
 
     def _describe_lost_state(self) -> str:
         node, active = self._node, self._standby.standing.active.name

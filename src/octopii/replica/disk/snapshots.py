@@ -22,7 +22,8 @@ payload and the log after it exist.
 import contextlib
 import errno
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final, TypeVar
 
 import msgspec
 import xxhash
@@ -52,6 +53,8 @@ _NAME_PREFIX = "snapshot-[0-9]{20}-[0-9]{10,}"
 _PAYLOAD_NAME = re.compile(rf"({_NAME_PREFIX})-[0-9a-f]{{16}}")
 _OWN_NAME = re.compile(rf"({_INCOMING_PREFIX})?{_PAYLOAD_NAME.pattern}|{_NAME_PREFIX}\.writing")
 """The names of all files that this module writes. Any other file is a user's, such as "snapshot-monday.backup"."""
+
+_Step = TypeVar("_Step")
 
 _encode_manifest = msgspec.msgpack.Encoder().encode
 _manifest_decoder = msgspec.msgpack.Decoder(SnapshotManifest)
@@ -111,21 +114,45 @@ def _no_pause() -> None:
     """The default `pause`: do nothing."""
 
 
+class StepCounter(msgspec.Struct):
+    """What the thread that writes and verifies snapshots has done. The replica's thread reads it."""
+
+    count: int = 0
+    is_in_state_machine: bool = False
+
+    def follow(self, steps: Iterable[_Step]) -> Iterator[_Step]:
+        """Count the steps of a state machine. An empty chunk is no progress."""
+        self.is_in_state_machine = True
+        try:
+            for step in steps:
+                self.count += step != b""
+                self.is_in_state_machine = False
+                yield step
+                self.is_in_state_machine = True
+        finally:
+            self.is_in_state_machine = False
+
+
 def write_payload(
-    file: File, view: CapturedSnapshot, *, sync_bytes: int = DEFAULT_SYNC_BYTES, pause: Callable[[], None] = _no_pause
+    file: File,
+    view: CapturedSnapshot,
+    *,
+    sync_bytes: int = DEFAULT_SYNC_BYTES,
+    pause: Callable[[], None] = _no_pause,
+    follow: Callable[[Iterable[Buffer]], Iterable[Buffer]] = iter,
 ) -> SnapshotManifest:
     """Write the payload of a captured state to a file, and sync it; return the complete manifest."""
     payload = PayloadWriter(file, sync_bytes=sync_bytes)
-    for chunk in view.source:
+    for chunk in follow(view.source):
         pause()
         payload.write(chunk)
     state_size = payload.size
-    for chunk in view.store:
+    for chunk in follow(view.store):
         pause()
         payload.write(chunk)
     store_size = payload.size - state_size
-    for session in view.sessions:
-        payload.write(encode_session(session))
+    for chunk in follow(map(encode_session, view.sessions)):
+        payload.write(chunk)
     file.datasync()
     return msgspec.structs.replace(
         view.manifest,
@@ -180,6 +207,7 @@ class SnapshotStore:
         self._directory = directory
         self._writing = ""  # the path of an unfinished payload
         self._is_abandoned = False
+        self.steps: Final = StepCounter()
         self.run_task: RunTask = run_at_once
         """Runs the syncs and deletions for which the replica's thread must not wait."""
         self.keep_free_bytes: int = 0
@@ -276,12 +304,17 @@ class SnapshotStore:
         if isinstance(written, SnapshotFailed):
             return written
         manifest = written.manifest
+
+        def on_read() -> None:
+            self.steps.count += 1
+            pause()
+
         try:
-            self.verify(manifest, pause)
+            self.verify(manifest, on_read)
             if view.verify is not None:
                 payload = self.open(manifest)
                 try:
-                    for _ in view.verify(manifest, payload.view()):
+                    for _ in self.steps.follow(view.verify(manifest, payload.view())):
                         pause()
                 finally:
                     payload.close()
@@ -307,7 +340,9 @@ class SnapshotStore:
             self._check_wanted()
             self._writing = temporary
             with contextlib.closing(self._vfs.open(temporary, create=True)) as file:
-                manifest = write_payload(file, view, sync_bytes=self._sync_bytes, pause=self._check_going_on)
+                manifest = write_payload(
+                    file, view, sync_bytes=self._sync_bytes, pause=self._check_going_on, follow=self.steps.follow
+                )
             self._check_wanted()
             self._vfs.rename(temporary, self._path(manifest.file_name))
             self._writing = ""

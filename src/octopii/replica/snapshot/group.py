@@ -34,6 +34,8 @@ class SnapshotGroup:
     def tick(self) -> None:
         """Retry and expire transfers and requests."""
         self.sender.tick()
+        if self.snapshotter.is_running:
+            self.snapshotter.check_progress()
         if self.requests.waiting:
             self.requests.tick()
         self.downloads.tick()
