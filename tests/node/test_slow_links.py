@@ -148,7 +148,7 @@ def test_a_name_with_a_dead_address_is_reached_at_the_other_one(tmp_path: Path) 
                 async def resolve(*_arguments: object, **_options: object) -> list[object]:
                     return list(found)
 
-                loop.getaddrinfo = resolve  # type: ignore[assignment, method-assign]
+                stack.enter_context(mock.patch("octopii.net.connection._resolve", resolve))
                 hello = asyncio.Event()
                 connection = Connection(
                     Notifier(hello), lambda _name: client_handshake(b"", uses_tls=False, certificate=None)
