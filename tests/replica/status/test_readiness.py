@@ -1,10 +1,12 @@
 """A node says that it is ready only while it accepts calls."""
 
 import pytest
+from msgspec.structs import force_setattr
 
 from octopii.errors import RemovedNode
 from octopii.replica.apply.work import FailureCause, LocalFailure
 from octopii.sim.nemesis.cluster import node_config
+from octopii.wire.peer_messages import Diagnosis, Fitness, Resource
 from octopii.wire.requests import ChangeMembership, Done, MemberChange, MemberOperation
 from tests.replica.clusters import Cluster, Node
 
@@ -94,3 +96,26 @@ def test_a_full_disk_a_halt_and_an_exclusion_each_have_a_text() -> None:
     assert refused == "the cluster refuses it: removed"
     assert halted == "it has stopped applying commands at entry 7: it diverged"
     assert disk.startswith("its disk is nearly full")
+
+
+def test_a_node_with_a_member_list_has_not_started_while_it_is_a_learner() -> None:
+    """Without a list, a learner may be meant to stay one."""
+    cluster = Cluster(1)
+    learner = Node(cluster, node_config(4, 4))
+    learner.start()
+    change = MemberChange(operation=MemberOperation.ADD_LEARNER, node_id=4, address=learner.address)
+    assert isinstance(cluster.reply(cluster.wait_for_leader(), ChangeMembership(0, [change])), Done)
+    wait_until_ready(cluster)
+    assert learner.replica.status.report()["started"]
+    force_setattr(learner.replica.config, "members", (learner.address,))
+    status = learner.replica.status.report()
+    assert (status["caught_up"], status["started"]) == (True, False)
+
+
+def test_a_sick_node_with_a_full_disk_has_started() -> None:
+    """`systemctl start` would otherwise never return."""
+    replica = wait_until_ready(Cluster(1)).followers[0].replica
+    replica.availability.set_diagnosis(Diagnosis(Fitness.SICK, Resource.DISK))
+    replica.core.writer.is_disk_full = True
+    status = replica.status.report()
+    assert (len(status["not_ready"]), status["started"]) == (2, True)

@@ -67,7 +67,7 @@ class Readiness:
         if failure is not None:
             missing.append(f"it has stopped applying commands at entry {failure.index}: {failure.reason}")
         else:
-            missing.append(self._missing_leader() or self._missing_progress())
+            missing.append(self._missing_leader() or self._missing_progress(lags=self._lags))
         missing.append(stall_warning(self._node))
         if availability.is_sick and availability.stall is None:
             missing.append(describe_slowness(availability.diagnosis))
@@ -75,6 +75,14 @@ class Readiness:
         if (disk.is_low and not takes_deletes) or self._writer.is_disk_full:
             missing.append(f"its disk is nearly full: {disk.free_bytes:,} bytes free")
         return [reason for reason in missing if reason]
+
+    @property
+    def has_started(self) -> bool:
+        """Whether a service manager may go on. Slowness or a low disk may last, and must not block it for ever."""
+        availability = self._node.availability
+        if availability.failure is not None or availability.exclusion is not None:
+            return False
+        return not (self._missing_leader() or self._missing_progress(lags=False))
 
     def _missing_leader(self) -> str:
         node, leader = self._node, self._node.leadership.leader
@@ -95,7 +103,7 @@ class Readiness:
             return f"it gets no messages from its leader, node {leader}"
         return ""
 
-    def _missing_progress(self) -> str:
+    def _missing_progress(self, *, lags: bool) -> str:
         if self._node.availability.standby is not None:
             return str(self._deploy.progress.missing(self._deploy.reports) or "")
         if self._node.agreement.contradiction is not None:
@@ -104,6 +112,6 @@ class Readiness:
             return "its code has changed, and its state is not confirmed yet"
         if self._deploy.naming.is_awaited and self._catch_up.is_done:
             return "its cluster has not named its program yet"
-        if not self._catch_up.is_done or (self._lags and not self._node.leadership.is_leader):
+        if not self._catch_up.is_done or (lags and not self._node.leadership.is_leader):
             return f"it has not caught up with the leader; it has applied entry {self._pipeline.applied_index}"
         return ""
