@@ -37,9 +37,17 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} does not respond. Of three nodes, no second one may fail."
           action: Start the node. If its host is lost, see "Replace a node" in docs/operations.md.
+      - alert: OctopiiNodeSick
+        # Every node reports it. The range bridges the moments in which a sick node has no work.
+        expr: max by (job, member, waits_for) (max_over_time(octopii_member_sick[1m])) == 1
+        for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "Node {{ $labels.member }} is sick: it waits for its {{ $labels.waits_for }} far longer than the others."
+          action: Check its host, or restart it. See "A node is sick" in docs/troubleshooting.md.
       - alert: OctopiiWarning
-        # The next two rules cover the warnings that this one leaves out.
-        expr: octopii_warning{warning!~"disks|memory|store|jobs|limit-.*"} == 1
+        # Other rules cover the warnings that this one leaves out.
+        expr: octopii_warning{warning!~"sick|disks|memory|store|jobs|limit-.*"} == 1
         for: 5m
         labels: {severity: warning}
         annotations:

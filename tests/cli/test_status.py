@@ -3,11 +3,14 @@
 from typing import Any
 
 import pytest
+from rich.console import Console
 
 from octopii import OctopiiError, TypedStateMachine, command
 from octopii.cli.cluster_reader import ClusterReader
-from octopii.cli.status import _warnings, no_leader_text, quorum_warning
+from octopii.cli.status import _page, _warnings, no_leader_text, quorum_warning
+from octopii.http.metrics import MetricsWriter
 from tests.cli.processes import invoke
+from tests.replica.clusters import Cluster
 from tests.waiting import wait_long
 
 VOTERS = {"voters": [1, 2, 3]}
@@ -46,6 +49,7 @@ def test_a_halted_node_is_called_halted(octopii_cluster: Any, caplog: pytest.Log
     with pytest.raises(OctopiiError, match="no room for dessert"):
         cluster.client.call(Hungry.eat)
     wait_long(lambda: all(each.status["cluster_halted"] for each in cluster.nodes.values()))
+    assert all(member["halted_at"] for member in cluster.nodes[1].status["members"].values())
     first, _, *rows = invoke("status", "--cluster", cluster.addresses[1]).stdout.decode().splitlines()
     assert "MemoryError: no room for dessert" in first
     assert [", halted " in row for row in rows] == [True] * 3
@@ -119,3 +123,24 @@ def test_an_empty_node_is_not_the_voter_whose_id_it_shows() -> None:
     """With a member list, it shows its position. No election will come, so the text has to name the recovery."""
     empty = node(2, leader=0, commit_index=0, cluster_id="")
     assert "1 of 3 voters are working, and 2 are needed" in no_leader_text([empty, node(3, leader=0)])
+
+
+@pytest.mark.slow
+def test_a_sick_node_is_named_once_even_if_it_does_not_reply(capsys):
+    """The metrics of the others name it too."""
+    cluster = Cluster(1)
+    leader = cluster.wait_for_leader()
+    cluster.write(cluster.client(at=leader.id), 1)
+    cluster.settle()
+    sick = cluster.followers[0]
+    sick.stall_disk(True)
+    cluster.write(cluster.client(at=leader.id), 3)
+    cluster.world.run_until(lambda: leader.replica.core.health.is_sick(sick.id))
+    healthy, own = (each.replica.status.report() | {"address": "a", "lag": 0} for each in (leader, sick))
+    for reply in (own, {"id": sick.id, "address": "a", "error": "timed out"}):
+        Console(width=400).print(_page([healthy, reply]))
+        page = capsys.readouterr().out
+        assert page.count(f"node {sick.id} is sick: it waits for its disk") == 1
+        assert ("follower, sick" in page) == (reply is own)
+    healthy["connections"] = {"refused": 0}  # a simulated node counts none
+    assert b'octopii_member_sick{member="%d",waits_for="disk"} 1' % sick.id in MetricsWriter().write(healthy, None)

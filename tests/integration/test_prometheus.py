@@ -263,3 +263,20 @@ def test_an_alert_fires_for_a_day_after_the_cluster_id_has_changed(tmp_path: Pat
         ],
     }
     check_rules(tmp_path, [case])
+
+
+def test_one_alert_names_a_node_that_stays_sick(tmp_path: Path) -> None:
+    """The reports of the other nodes are enough. A sick minute raises none."""
+
+    def case(values: str, firing: int) -> dict[str, object]:
+        series = 'octopii_member_sick{job="octopii",instance="%s",member="3",waits_for="disk"}'
+        alerts = 'count(max_over_time(ALERTS{member="3",waits_for="disk",alertstate="firing"}[9m])) or vector(0)'
+        return {
+            "interval": "15s",
+            "input_series": [{"series": series % name, "values": values} for name in "ab"],
+            "promql_expr_test": [
+                {"expr": alerts, "eval_time": "9m", "exp_samples": [{"labels": "{}", "value": firing}]}
+            ],
+        }
+
+    check_rules(tmp_path, [case("1x40", 1), case("1x4 stale", 0)])

@@ -171,3 +171,20 @@ def test_the_page_shows_queues_and_schedules(browser: Any, tmp_path: Path) -> No
         page.screenshot(path=tmp_path / "jobs-phone.png", full_page=True)
         page.route("**/v1/jobs/status", lambda route: route.fulfill(status=503, json={"detail": "it hangs"}))
         expect(page.locator("#queues")).to_contain_text("Node 1 does not report its jobs", timeout=20_000)
+
+
+def test_the_page_of_another_node_names_a_sick_or_halted_member(browser: Any, tmp_path: Path) -> None:
+    """Its log is complete, but it is not in sync."""
+    with running_cluster(tmp_path, has_http=True) as cluster:
+        page = browser.new_page()
+        status = page.request.get(f"{cluster.urls[1]}/v1/status").json()
+        page.route("**/v1/status", lambda route: route.fulfill(json=status))
+        page.goto(cluster.urls[1])
+        for change, headline in (
+            ({"fitness": "sick", "waits_for": "state_machine"}, "Node 2 is sick"),
+            ({"halted_at": 7}, "Node 2 has halted"),
+        ):
+            status["members"]["2"] |= change
+            sync_api.expect(page.locator("h1")).to_have_text(headline, timeout=20_000)
+            sync_api.expect(page.locator("[data-node='2'] .lag")).to_have_text(headline.split()[-1])
+            sync_api.expect(page.locator("[data-node='2']")).to_contain_text("waits for its state machine")

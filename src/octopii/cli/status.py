@@ -169,6 +169,26 @@ def describe_due_snapshot(nodes: list[Node]) -> list[str]:
     return ["a snapshot is due for the archive; if the hosts have changed, a restore can fail until it has arrived"]
 
 
+def _find_sick(nodes: list[Node]) -> dict[int, str]:
+    """Return what each sick member waits for, according to any node. Nodes of 1.4 do not tell."""
+    return {
+        int(node_id): member["waits_for"].replace("_", " ")
+        for node in nodes
+        for node_id, member in node.get("members", {}).items()
+        if member.get("fitness") == "sick"
+    }
+
+
+def _sick_warnings(replying: list[Node]) -> list[str]:
+    """Return a warning for each sick member that has not replied with its own."""
+    replied = {node["id"] for node in replying}
+    return [
+        f"warning: node {node_id} is sick: it waits for its {resource}; check its host, or restart it"
+        for node_id, resource in _find_sick(replying).items()
+        if node_id not in replied
+    ]
+
+
 def _is_in_dispute(node: Node) -> bool:
     """Whether a node differs from the leader's verdict, or knows that no majority agrees."""
     return "divergence" in node["warnings"] or bool(node.get("digest", {}).get("overruled"))
@@ -237,6 +257,7 @@ def _table(nodes: list[Node], rates: dict[int, float] | None) -> Table:
     ]
     headings += ["code"] * any(map(code_of, nodes))
     round_trips = _round_trips(nodes)
+    sick = _find_sick(nodes)
     for heading in headings if rates is None else [*headings, "round trip", "commands/s"]:
         table.add_column(heading, justify="left" if heading in ("address", "role") else "right", no_wrap=True)
     for node in nodes:
@@ -245,6 +266,7 @@ def _table(nodes: list[Node], rates: dict[int, float] | None) -> Table:
             continue
         role = node["role"].replace("_", "-") + (", halted" if node["failure"] is not None else "")
         role += ", standby" if is_standby(node) and node["failure"] is None else ""
+        role += ", sick" if node["id"] in sick else ""
         cells: list[RenderableType] = [
             str(node["id"]),
             escape_controls(node["address"]),
@@ -302,7 +324,7 @@ def _notes(nodes: list[Node], halted: Node | None) -> list[Text]:
         for node in replying
         if node["fsync_schedule"] != "sync-each"
     ]
-    warnings = _warnings(replying, halted) + archive_warning(replying)
+    warnings = _warnings(replying, halted) + _sick_warnings(replying) + archive_warning(replying)
     reserve = [] if halted else [Text(text, "yellow") for text in quorum_warning(nodes)]
     return [
         *(Text(escape_controls(text)) for text in describe_rollout(replying)),

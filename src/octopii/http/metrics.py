@@ -130,6 +130,7 @@ def metric_families(status: Status, jobs: JobReport | None) -> Iterator[Metric]:
     for name, (text, stage) in _HISTOGRAMS.items():
         yield _histogram(PREFIX + name, text, statistics["seconds"][stage], statistics["seconds_bounds"])
     yield from _peer_metrics(status)
+    yield _sick_members(status)
     if archive := status.get("archive"):
         text = "Time for which the oldest entry has waited for the archive; 0 except on the leader"
         yield GaugeMetricFamily(f"{PREFIX}archive_age_seconds", text, value=archive["age_seconds"])
@@ -175,6 +176,16 @@ def _peer_metrics(status: Status) -> Iterator[Metric]:
         yield _by_label(
             family, {peer: member[field] for peer, member in others.items() if member.get(field) is not None}
         )
+
+
+def _sick_members(status: Status) -> Metric:
+    """Every node names them, because a sick one may not answer a scrape."""
+    text = "1 for each sick member, which may be the node itself"
+    family = GaugeMetricFamily(f"{PREFIX}member_sick", text, labels=["member", "waits_for"])
+    for node_id, member in status["members"].items():
+        if member.get("fitness") == "sick":
+            family.add_metric([node_id, member["waits_for"]], 1)
+    return family
 
 
 _QUEUE_METRICS: dict[str, tuple[str, Callable[[QueueInfo], float]]] = {

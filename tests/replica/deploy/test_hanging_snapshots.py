@@ -8,8 +8,6 @@ from tests.replica.deploy.precopies import Rollout
 from tests.replica.deploy.rollouts import Shop, active, order, restart, start, started
 from tests.replica.deploys import warnings
 
-pytestmark = pytest.mark.slow
-
 HANGING_SECONDS = 6.0
 FOR_EVER = 1e6
 
@@ -55,6 +53,7 @@ def is_served(cluster):
 
 
 @pytest.mark.parametrize(("node_id", "code"), [(1, "a"), (3, "b")], ids=["leader", "standby"])
+@pytest.mark.slow
 def test_a_snapshot_that_hangs_ends_the_hold_and_its_node_is_named(monkeypatch, node_id, code):
     """The restart that the warning recommends lets the deploy end."""
     cluster = held(monkeypatch, node_id, FOR_EVER)
@@ -71,6 +70,7 @@ def test_a_snapshot_that_hangs_ends_the_hold_and_its_node_is_named(monkeypatch, 
 
 
 @pytest.mark.parametrize("node_id", [1, 3], ids=["leader", "standby"])
+@pytest.mark.heavy
 def test_a_deploy_ends_although_each_snapshot_has_a_long_step(monkeypatch, node_id):
     """The second attempt knows how long to wait."""
     cluster = held(monkeypatch, node_id, 14.0)
@@ -80,6 +80,7 @@ def test_a_deploy_ends_although_each_snapshot_has_a_long_step(monkeypatch, node_
     assert not warnings(cluster, "deploy") + warnings(cluster, "snapshot")
 
 
+@pytest.mark.slow
 def test_a_long_capture_is_not_repeated(monkeypatch):
     """No command could run beside it anyway."""
     cluster = held(monkeypatch, 1, 0.0)
@@ -92,6 +93,7 @@ def test_a_long_capture_is_not_repeated(monkeypatch):
     assert not snapshotter.timer.is_overdue
 
 
+@pytest.mark.heavy
 def test_another_active_voter_finishes_the_deploy(monkeypatch):
     """Five voters have one to spare."""
     cluster = held(monkeypatch, 1, FOR_EVER, members=5)
@@ -100,6 +102,7 @@ def test_another_active_voter_finishes_the_deploy(monkeypatch):
     assert order(cluster, 1) == "b1"
 
 
+@pytest.mark.heavy
 def test_a_pre_copy_with_a_hanging_snapshot_ends_without_a_hold(monkeypatch):
     """The leader no longer logs effects that nobody can use."""
     rollout = Rollout()

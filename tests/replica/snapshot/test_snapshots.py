@@ -10,7 +10,7 @@ import xxhash
 from octopii.raft import ConfState
 from octopii.replica.apply.members import Members
 from octopii.replica.apply.work import SnapshotFailed, SnapshotManifest
-from octopii.replica.disk.snapshots import IncomingSnapshot
+from octopii.replica.disk.snapshots import IncomingSnapshot, StepCounter
 from octopii.replica.disk.tasks import run_at_once
 from octopii.sim.filesystem import DiskOperation, MemoryFileSystem, PowerLoss, Survives, survive_all, survive_none
 from octopii.wire import requests
@@ -483,3 +483,17 @@ def test_a_node_outlasts_a_day_of_failed_snapshots() -> None:
     for _ in range(1500):
         node.replica.snapshots.snapshotter.on_failed(SnapshotFailed("the disk is full"))
     assert node.replica.statistics.snapshots.failed == 1500
+
+
+def test_only_chunks_with_bytes_are_steps_of_a_snapshot():
+    """The counter also tells whether the state machine or the disk is at work."""
+    steps = StepCounter()
+
+    def chunks():
+        for chunk in (b"a", memoryview(b""), b"b"):
+            assert steps.is_in_state_machine
+            yield chunk
+
+    seen = [(steps.count, steps.is_in_state_machine) for _ in steps.follow(chunks())]
+    assert seen == [(1, False), (1, False), (2, False)]
+    assert not steps.is_in_state_machine

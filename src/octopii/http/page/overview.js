@@ -10,9 +10,12 @@ function members(status) {
   return Object.entries(status.members).map(([id, member]) => {
     const lag = member.lag ?? 0, away = !member.connected;
     const late = !away && lag > 0 && status.last_index - lag < end;
-    return {id: Number(id), ...member, lag, away, late, leads: Number(id) === status.leader && !away, standsBy: standsBy(status, member)};
+    const halted = !away && Boolean(member.halted_at), sick = member.fitness === "sick";
+    return {id: Number(id), ...member, lag, away, late, halted, sick, leads: Number(id) === status.leader && !away, standsBy: standsBy(status, member)};
   });
 }
+
+const waitsFor = member => `waits for its ${member.waits_for.replace("_", " ")}`;
 
 const standsBy = (status, member) => Boolean(status.deploy.active_program && member.program && member.program !== status.deploy.active_program);
 
@@ -44,6 +47,11 @@ function describe(status, all) {
   if (rollout && !status.failure) return rollout;
   if (away.length)
     return [`Node ${names(away)} ${away.length > 1 ? "do" : "does"} not respond`, `${leads} The cluster continues with ${reached} of ${voters.length} voters.`];
+  const halted = all.filter(member => member.halted), sick = all.filter(member => member.sick);
+  if (halted.length > 1) return [`Node ${names(halted)} have halted`, "They do not apply commands. octopii status says why."];
+  if (halted.length) return [`Node ${names(halted)} has halted`, "It does not apply commands. The other nodes continue."];
+  if (sick.length)
+    return [`Node ${names(sick)} ${sick.length > 1 ? "are" : "is"} sick`, [leads, ...sick.map(member => `Node ${member.id} ${waitsFor(member)}.`)].join(" ")];
   if (late.length) return [`Node ${names(late)} ${late.length > 1 ? "are" : "is"} behind`, `${leads} The cluster works; catching up takes a moment.`];
   if (status.failure) return [`Node ${status.id} has halted`, "It does not apply commands. The other nodes continue."];
   if (Object.keys(status.warnings).length) return [`Node ${status.id} needs attention`, leads];
@@ -61,14 +69,16 @@ function row(member) {
   const place = [member.address];
   if (!member.away && member.round_trip_seconds) place.push(`${duration(member.round_trip_seconds).join(" ")} away`);
   if (member.standsBy) place.push(member.program);
+  if (member.waits_for) place.push(waitsFor(member));
+  const trouble = member.halted ? "halted" : member.sick ? "sick" : "";
   const sent = member.snapshot_transfer;
   if (sent) place.push(`receives a snapshot, ${Math.floor(100 * Math.max(0, sent.confirmed_bytes) / Math.max(1, sent.total_bytes))} %`);
   const isBehind = member.late || (member.away && member.lag), lag = isBehind ? `${plural(member.lag, "entry", "entries")} behind` : "in sync";
   const role = element("span", "role", member.away ? "No response" : member.leads ? "" : member.standsBy ? "Standby" : member.role === "voter" ? "Follower" : "Learner");
   if (member.leads) role.append(element("i", "", "Leader"));
-  const made = element("li", `member${member.away ? " away" : member.late ? " late" : ""}`, "",
+  const made = element("li", `member${member.away ? " away" : member.late || trouble ? " late" : ""}`, "",
     element("span", "dot"), element("span", "who", `Node ${member.id}`), element("span", "address", place.join(" · ")),
-    role, element("span", "lag", member.away && !isBehind ? "" : lag));
+    role, element("span", "lag", member.away && !isBehind ? "" : trouble || lag));
   made.dataset.node = member.id;
   return made;
 }
@@ -153,7 +163,7 @@ function showOverview() {
   }
   const all = members(status), [headline, summary] = describe(status, all);
   const warnings = Object.entries(status.warnings).filter(([key]) => !(status.cluster_halted && ["apply", "deploy"].includes(key)));
-  const isWell = !warnings.length && !jobWarnings().length && all.every(member => !member.away) && status.leader;
+  const isWell = !warnings.length && !jobWarnings().length && all.every(member => !(member.away || member.halted || member.sick)) && status.leader;
   if (!$("overview").hidden) document.title = `${isWell ? "" : "⚠ "}${headline} · Octopii`;
   patch($("headline"), [new Text(headline)]);
   patch($("summary"), [new Text(summary)]);
