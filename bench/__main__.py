@@ -47,6 +47,7 @@ ROWS = (
     "cluster_jobs",
     "job_processes",
     "cluster_failover",
+    "cluster_sick",
     "cluster_idle",
     "receipts",
     "node_start",

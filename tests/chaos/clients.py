@@ -14,7 +14,7 @@ from octopii.client.core.limits import ClientLimits, ConnectionSettings
 from octopii.sim import Operation, Query
 from tests.chaos.blocking import ThreadClient
 from tests.chaos.machine import QUEUES
-from tests.chaos.store_clients import StoreClients
+from tests.chaos.store_clients import TTL, StoreClients
 
 CALL_SECONDS = 3.0
 """Timeout of a call in seconds. After it, the outcome is unknown."""
@@ -116,7 +116,9 @@ class Recorder:
 class Workload:
     """Clients that make `rate` calls per second in total until they are stopped."""
 
-    def __init__(self, recorder: Recorder, rng: random.Random, addresses: Callable[[], Sequence[str]]) -> None:
+    def __init__(
+        self, recorder: Recorder, rng: random.Random, addresses: Callable[[], Sequence[str]], ttl: float = TTL
+    ) -> None:
         self.recorder = recorder
         self._rng = rng
         self._addresses = addresses
@@ -128,7 +130,8 @@ class Workload:
         self._claimed: list[tuple[int, int, str]] = []
         self._tasks: list[asyncio.Task[None]] = []
         self._stopping = False
-        self.store = StoreClients(rng, addresses)
+        self._ttl = ttl
+        self.store = StoreClients(rng, addresses, ttl)
 
     def start(self, *, clients: int, rate: float) -> None:
         """Start the clients."""
@@ -219,7 +222,7 @@ class Workload:
         """Start programs that use the built-in store of this cluster, and end those of the one before."""
         await self.store.close()
         problems = self.store.problems
-        self.store = StoreClients(random.Random(self._rng.random()), self._addresses)
+        self.store = StoreClients(random.Random(self._rng.random()), self._addresses, self._ttl)
         self.store.problems += problems
         await self.store.start()
 

@@ -19,15 +19,16 @@ ROOT = Path(__file__).resolve().parents[2]
 ELECTION_SECONDS = 0.5
 """Election timeout of the nodes, in seconds."""
 
+FREQUENT_SNAPSHOTS = {"snapshot_every_entries": 2_000, "log_keep_entries": 500}
+"""With these, a run of minutes has many snapshots, and followers that need one from the leader."""
+
 SETTINGS: dict[str, Any] = {
     "election_timeout": ELECTION_SECONDS,
     "heartbeat_interval": 0.05,
     "reconnect_delay_max": 0.5,
     "disk_low_water_bytes": 8 << 20,
     "disk_reserve_bytes": 256 << 10,
-    # These are small, so that a run of minutes has many snapshots, and followers that need one from the leader.
-    "snapshot_every_entries": 2_000,
-    "log_keep_entries": 500,
+    **FREQUENT_SNAPSHOTS,
     "compact_interval": 5.0,
 }
 
@@ -47,6 +48,7 @@ class ChaosCluster(ProcessCluster):
     """Nodes as processes, by id. The id of a removed node is not used again."""
 
     start_seconds = 120.0  # several interpreters start at once, maybe on a busy host
+    election_seconds = ELECTION_SECONDS
 
     def __init__(self, directory: Path, network: Network, size: int) -> None:
         super().__init__(directory, 0, state_machine="tests.chaos.machine:ChaosStateMachine", **SETTINGS)

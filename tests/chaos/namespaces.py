@@ -16,6 +16,7 @@ PORT = 5001
 MOST_NODES = 253
 """Number of addresses in a /24 without the bridge's own. With one replaced member per minute, they last four hours."""
 
+BRIDGE_HOST = 254
 NOBODY = "02:00:00:00:de:ad"
 _DIRECTORY = Path("/run/netns")
 _PREFIX = "octopii-chaos-"
@@ -25,10 +26,12 @@ def _run(*command: str) -> "subprocess.CompletedProcess[str]":
     return subprocess.run(command, capture_output=True, text=True, check=False, timeout=30)
 
 
-def _must(*command: str) -> None:
+def must(*command: str) -> str:
+    """Run a command, and return its output. Raises `OSError` if it fails."""
     done = _run(*command)
     if done.returncode:
         raise OSError(f"{' '.join(command)}: {done.stderr.strip()}")
+    return done.stdout
 
 
 def available() -> bool:
@@ -71,14 +74,14 @@ class NamespaceNetwork:
         self._namespaces: dict[int, str] = {}
         self._cuts: set[tuple[int, int]] = set()
         self._slowed: set[int] = set()
-        _must("ip", "link", "add", self._bridge, "type", "bridge")
+        must("ip", "link", "add", self._bridge, "type", "bridge")
         try:
-            _must("ip", "addr", "add", f"{self._subnet}.254/24", "dev", self._bridge)
-            _must("ip", "link", "set", self._bridge, "up")
+            must("ip", "addr", "add", f"{self._ip(BRIDGE_HOST)}/24", "dev", self._bridge)
+            must("ip", "link", "set", self._bridge, "up")
             netem = _run("tc", "qdisc", "add", "dev", self._bridge, "root", "netem", "delay", "1ms")
             self.can_slow = netem.returncode == 0
             if self.can_slow:
-                _must("tc", "qdisc", "del", "dev", self._bridge, "root")
+                must("tc", "qdisc", "del", "dev", self._bridge, "root")
         except BaseException:
             _run("ip", "link", "del", self._bridge)
             raise
@@ -86,17 +89,20 @@ class NamespaceNetwork:
     def _ip(self, node_id: int) -> str:
         return f"{self._subnet}.{node_id}"
 
+    def _port(self, node_id: int) -> str:
+        return f"{self._bridge}n{node_id}"
+
     async def attach(self, node_id: int) -> None:
         if node_id > MOST_NODES:
             raise OSError(f"no address left for node {node_id}; run with fewer minutes")
-        namespace, outside = f"{_PREFIX}{os.getpid()}-{node_id}", f"{self._bridge}n{node_id}"
-        _must("ip", "netns", "add", namespace)
+        namespace, outside = f"{_PREFIX}{os.getpid()}-{node_id}", self._port(node_id)
+        must("ip", "netns", "add", namespace)
         self._namespaces[node_id] = namespace
-        _must("ip", "link", "add", outside, "type", "veth", "peer", "name", "eth0", "netns", namespace)
-        _must("ip", "link", "set", outside, "master", self._bridge, "up")
-        _must("ip", "-n", namespace, "addr", "add", f"{self._ip(node_id)}/24", "dev", "eth0")
-        _must("ip", "-n", namespace, "link", "set", "eth0", "up")
-        _must("ip", "-n", namespace, "link", "set", "lo", "up")
+        must("ip", "link", "add", outside, "type", "veth", "peer", "name", "eth0", "netns", namespace)
+        must("ip", "link", "set", outside, "master", self._bridge, "up")
+        must("ip", "-n", namespace, "addr", "add", f"{self._ip(node_id)}/24", "dev", "eth0")
+        must("ip", "-n", namespace, "link", "set", "eth0", "up")
+        must("ip", "-n", namespace, "link", "set", "lo", "up")
 
     def bind_address(self, node_id: int) -> str:
         return self.address(node_id)
@@ -110,13 +116,13 @@ class NamespaceNetwork:
     async def cut(self, source: int, target: int) -> None:
         self._cuts.add((source, target))
         entry = ["ip", "-n", self._namespaces[source], "neigh", "replace", self._ip(target), "lladdr", NOBODY]
-        await asyncio.to_thread(_must, *entry, "dev", "eth0", "nud", "permanent")
+        await asyncio.to_thread(must, *entry, "dev", "eth0", "nud", "permanent")
 
     async def slow(self, node_id: int, *, delay: float, loss: float) -> None:
         self._slowed.add(node_id)
         rules = ["netem", "delay", f"{delay * 1e3:.0f}ms", f"{delay * 5e2:.0f}ms", "loss", f"{loss * 100:.1f}%"]
         await asyncio.to_thread(
-            _must, "tc", "-n", self._namespaces[node_id], "qdisc", "replace", "dev", "eth0", "root", *rules
+            must, "tc", "-n", self._namespaces[node_id], "qdisc", "replace", "dev", "eth0", "root", *rules
         )
 
     async def slow_link(self, node_id: int, delay: float) -> None:
@@ -131,9 +137,9 @@ class NamespaceNetwork:
     async def heal(self) -> None:
         for source, target in self._cuts:
             entry = ["ip", "-n", self._namespaces[source], "neigh", "del", self._ip(target), "dev", "eth0"]
-            await asyncio.to_thread(_must, *entry)
+            await asyncio.to_thread(must, *entry)
         for node_id in self._slowed:
-            await asyncio.to_thread(_must, "tc", "-n", self._namespaces[node_id], "qdisc", "del", "dev", "eth0", "root")
+            await asyncio.to_thread(must, "tc", "-n", self._namespaces[node_id], "qdisc", "del", "dev", "eth0", "root")
         self._cuts.clear()
         self._slowed.clear()
 

@@ -25,11 +25,13 @@ class Report:
     cpu_share: float = 0.0
     verdict: Verdict | None = None
     problems: list[str] = field(default_factory=list)
+    outages: list[str] = field(default_factory=list)
+    """Calls that should not have failed. They fail the run, but say nothing about its data."""
 
     @property
     def passed(self) -> bool:
         """Whether no problem was found."""
-        return not self.problems and self.verdict is not None and self.verdict.is_linearizable
+        return not self.problems and not self.outages and self.verdict is not None and self.verdict.is_linearizable
 
     def text(self) -> str:
         """Return the report as Markdown."""
@@ -44,14 +46,18 @@ class Report:
             f"Verdict: {self.verdict if self.verdict is not None else 'none'}.",
             f"Applied exactly once, and nothing lost: {'yes' if not self.problems else 'NO'}.",
         ]
-        lines += [f"- {problem}" for problem in self.problems]
-        lines += ["", "| fault | times | without a write: median | maximum |", "|---|---|---|---|"]
+        lines += [f"- {problem}" for problem in self.problems + self.outages]
+        return "\n".join([*lines, "", *self.table()])
+
+    def table(self) -> list[str]:
+        """Return the lines of a table of what each kind of fault has cost."""
+        lines = ["| fault | times | without a write: median | maximum |", "|---|---|---|---|"]
         gaps: dict[str, list[float]] = {}
         for fault in self.faults:
             gaps.setdefault(fault.kind, []).append(longest_gap(self.write_times, fault))
         for kind, found in sorted(gaps.items()):
             lines.append(f"| {kind} | {len(found)} | {median(found):.2f} s | {max(found):.2f} s |")
-        return "\n".join(lines)
+        return lines
 
 
 def longest_gap(times: Sequence[float], fault: Fault) -> float:

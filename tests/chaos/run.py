@@ -7,6 +7,7 @@ import shutil
 import tempfile
 import time
 from collections.abc import Callable, Collection
+from functools import partial
 from pathlib import Path
 
 from octopii import Client, NotApplied, OutcomeUnknown
@@ -20,6 +21,7 @@ from tests.chaos.nemesis import Nemesis
 from tests.chaos.network import Network
 from tests.chaos.proxy import ProxyNetwork
 from tests.chaos.report import Report
+from tests.chaos.store_clients import TTL_ELECTIONS
 
 CLIENTS = 8
 
@@ -46,17 +48,33 @@ async def chaos(
     remove_leftovers()
     network: Network = NamespaceNetwork() if namespaces else ProxyNetwork(random.Random(rng.random()))
     report = Report(nodes=nodes, network=network.name, seed=seed, minutes=minutes)
+    cluster = partial(ChaosCluster, network=network, size=nodes)
+    return await run_cluster(cluster, partial(Nemesis, only=only), report, rng, rate=rate, say=say, keep=keep)
+
+
+async def run_cluster(
+    create_cluster: Callable[[Path], ChaosCluster],
+    create_nemesis: Callable[..., Nemesis],
+    report: Report,
+    rng: random.Random,
+    *,
+    rate: float,
+    say: Callable[[str], None],
+    keep: Path | None,
+) -> Report:
+    """Do what `chaos` does with any cluster and nemesis, and return the completed report."""
     with tempfile.TemporaryDirectory(prefix="octopii-chaos-", ignore_cleanup_errors=True) as directory:
-        cluster = ChaosCluster(Path(directory), network, nodes)
+        cluster = create_cluster(Path(directory))
         try:
             with dialling_early():
-                await _run(cluster, report, rng, rate, say, only)
+                await _run(cluster, report, rng, rate, say, create_nemesis)
         finally:
-            if report.problems:
+            has_failed = report.problems or report.outages
+            if has_failed:
                 show_logs(cluster.directory, say)
             cluster.kill()
-            if report.problems and keep is not None:
-                shutil.copytree(directory, keep / f"seed-{seed}-{nodes}", dirs_exist_ok=True)
+            if has_failed and keep is not None:
+                shutil.copytree(directory, keep / f"seed-{report.seed}-{report.nodes}", dirs_exist_ok=True)
             await cluster.close()
     return report
 
@@ -67,12 +85,13 @@ async def _run(
     rng: random.Random,
     rate: float,
     say: Callable[[str], None],
-    only: Collection[str],
+    create_nemesis: Callable[..., Nemesis],
 ) -> None:
     await cluster.found()
     recorder = Recorder()
-    workload = Workload(recorder, random.Random(rng.random()), lambda: list(cluster.addresses.values()))
-    nemesis = Nemesis(cluster, recorder, workload, random.Random(rng.random()), say, only)
+    ttl = TTL_ELECTIONS * cluster.election_seconds
+    workload = Workload(recorder, random.Random(rng.random()), lambda: cluster.all_addresses, ttl)
+    nemesis = create_nemesis(cluster, recorder, workload, random.Random(rng.random()), say)
     await workload.begin_store()
     report.outcomes, report.faults, report.write_times = recorder.outcomes, nemesis.faults, recorder.write_times
     began, cpu_before = time.monotonic(), cluster.cpu_seconds()

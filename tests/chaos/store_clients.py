@@ -16,7 +16,8 @@ from tests.waiting import until
 
 LOCKERS, WATCHERS = 3, 3
 
-TTL = 10 * ELECTION_SECONDS
+TTL_ELECTIONS = 10
+TTL = TTL_ELECTIONS * ELECTION_SECONDS
 """Time to live of the locks, in seconds: the shortest that the cluster allows."""
 
 KEYS = 20
@@ -36,10 +37,11 @@ FINISH_SECONDS = 60.0
 class StoreClients:
     """These programs, for the lifetime of one cluster."""
 
-    def __init__(self, rng: random.Random, addresses: Callable[[], Sequence[str]]) -> None:
+    def __init__(self, rng: random.Random, addresses: Callable[[], Sequence[str]], ttl: float = TTL) -> None:
         self.problems: list[str] = []
         self.granted = 0
         self._rng = rng
+        self._ttl = ttl
         self._addresses = addresses
         self._held: Lock | None = None
         self._token = 0
@@ -136,7 +138,7 @@ class StoreClients:
     async def _use_lock(self) -> None:
         async def hold(client: Client) -> None:
             for _ in range(self._rng.randint(1, 20)):
-                async with client.lock("chaos", ttl=TTL) as lock:
+                async with client.lock("chaos", ttl=self._ttl) as lock:
                     self._check_grant(lock)
                     self._held, self._token = lock, lock.token
                     try:

@@ -11,7 +11,7 @@ import selectors
 import signal
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any
@@ -163,6 +163,7 @@ class Servers:
         has_member_list: bool = False,
         has_own_seeds: bool = False,
         tls: dict[str, Any] | None = None,
+        prefix: Sequence[str] = (),
     ) -> None:
         self.directory = directory
         self.addresses = dict(enumerate(free_addresses(size), 1))
@@ -174,8 +175,9 @@ class Servers:
             arguments += ["--members", self.cluster] if has_member_list else _id_and_peers(node_id, self.addresses)
             arguments += ["--http", self.http[node_id]] if has_http else []
             arguments += [str(one).replace("{id}", str(node_id)) for one in extra]
-            prefix = ["env", "OCTOPII_RESTARTED=at-start", f"PYTHONHASHSEED={node_id}"] if has_own_seeds else []
-            self.servers[node_id] = Server(arguments, directory / f"node-{node_id}.log", cwd=cwd, prefix=prefix)
+            seed = ["env", "OCTOPII_RESTARTED=at-start", f"PYTHONHASHSEED={node_id}"] if has_own_seeds else []
+            log = directory / f"node-{node_id}.log"
+            self.servers[node_id] = Server(arguments, log, cwd=cwd, prefix=[*prefix, *seed])
 
     @property
     def urls(self) -> dict[int, str]:

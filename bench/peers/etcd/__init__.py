@@ -5,7 +5,7 @@ Server and client are one program, which is built from a release of etcd. etcd s
 
 import contextlib
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
 from bench import measure
@@ -25,21 +25,34 @@ def program() -> Path | None:
 @contextlib.contextmanager
 def running() -> Iterator[str]:
     """Run a cluster of three that has a leader; yields the leader's address."""
+    with members() as started:
+        yield leader(started)
+
+
+def leader(addresses: Iterable[str]) -> str:
+    """Wait until one of these members leads; returns its address."""
+    command = [str(program()), "leader", ",".join(addresses)]
+    return subprocess.run(command, check=True, capture_output=True, text=True, timeout=_START_SECONDS).stdout.strip()
+
+
+@contextlib.contextmanager
+def members(prefix: Sequence[str] = ()) -> Iterator[dict[str, subprocess.Popen[bytes]]]:
+    """Run three members whose command lines begin with `prefix`; yields their processes by address."""
     ports = free_ports(6)
     clients, peers = [f"127.0.0.1:{port}" for port in ports[:3]], [f"127.0.0.1:{port}" for port in ports[3:]]
     with measure.scratch_directory() as directory:
-        members = [_start(number, directory, clients, peers) for number in range(3)]
+        started = {clients[number]: _start(number, directory, clients, peers, prefix) for number in range(3)}
         try:
-            command = [str(program()), "leader", ",".join(clients)]
-            found = subprocess.run(command, check=True, capture_output=True, text=True, timeout=_START_SECONDS)
-            yield found.stdout.strip()
+            yield started
         finally:
-            for member in members:
+            for member in started.values():
                 member.kill()
                 member.wait()
 
 
-def _start(number: int, directory: str, clients: list[str], peers: list[str]) -> subprocess.Popen[bytes]:
+def _start(
+    number: int, directory: str, clients: list[str], peers: list[str], prefix: Sequence[str]
+) -> subprocess.Popen[bytes]:
     settings = {
         "name": f"m{number}",
         "data-dir": f"{directory}/etcd-{number}",
@@ -50,6 +63,6 @@ def _start(number: int, directory: str, clients: list[str], peers: list[str]) ->
         "initial-cluster": ",".join(f"m{index}=http://{peer}" for index, peer in enumerate(peers)),
         "initial-cluster-state": "new",
     }
-    command = [str(program()), "serve", *(f"--{name}={value}" for name, value in settings.items())]
+    command = [*prefix, str(program()), "serve", *(f"--{name}={value}" for name, value in settings.items())]
     with (Path(directory) / f"etcd-{number}.log").open("wb") as log:
         return subprocess.Popen(command, stdout=log, stderr=subprocess.STDOUT)
