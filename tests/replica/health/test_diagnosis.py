@@ -31,7 +31,9 @@ TABLE = {
     "short election timeout": (symptoms({DISK: 0.04}, timeout=0.1), HEALTHY),
     "long election timeout": (symptoms({DISK: 0.5}, timeout=4.0), SLOW_DISK),
     "majority is not much faster": (symptoms({DISK: 0.5}, [{}, {DISK: 0.1}]), HEALTHY),
-    "majority waits for something else": (symptoms({DISK: 0.5}, [{}, {PROCESSOR: 0.1}]), HEALTHY),
+    "majority lacks processors": (symptoms({DISK: 0.5}, [{}, {PROCESSOR: 0.1}]), HEALTHY),
+    "commands take time everywhere": (symptoms({DISK: 0.5}, [{MACHINE: 0.1}] * 2), SICK_DISK),
+    "majority waits as long for something else": (symptoms({DISK: 0.5}, [{}, {MACHINE: 0.5}]), SLOW_DISK),
     "no majority without it": (symptoms({DISK: 0.5}, [{}]), HEALTHY),
     "two of five": (symptoms({DISK: 0.5}, [{}, {DISK: 0.5}, {}, {}], quorum=3), SICK_DISK),
     "distant majority": (symptoms({DISK: 0.5}, [{NETWORK: 0.2}] * 2), SICK_DISK),
@@ -42,6 +44,11 @@ TABLE = {
     "slow in a back-off": (symptoms({DISK: 0.5}, backs_off=True), HEALTHY),
     "long sync": (symptoms(stuck=(DISK, 1.9, 0.0)), HEALTHY),
     "stuck sync": (symptoms(stuck=(DISK, 2.1, 0.0)), SICK_DISK),
+    "pause with a short election timeout": (symptoms(stuck=(DISK, 0.5, 0.0), timeout=0.1), HEALTHY),
+    "only one is fast": (
+        symptoms({}, [{}, {MACHINE: 5.0}], stuck=(MACHINE, 5.0, 1.0)),
+        Diagnosis(Fitness.SLOW, MACHINE),
+    ),
     "stuck beside 1.4": (symptoms({}, [], stuck=(DISK, 2.1, 0.0)), SICK_DISK),
     "others took long": (symptoms(stuck=(DISK, 7.0, 1.0)), HEALTHY),
     "others report long syncs": (symptoms({}, [{DISK: 1.0}] * 2, stuck=(DISK, 7.0, 0.0)), HEALTHY),
@@ -49,9 +56,9 @@ TABLE = {
     "command is slow everywhere": (symptoms(stuck=(MACHINE, 6.0, 5.0)), HEALTHY),
     "command is very slow everywhere": (symptoms(stuck=(MACHINE, 101.0, 100.0)), HEALTHY),
     "stuck command in a back-off": (symptoms(stuck=(MACHINE, 4.1, 0.2), backs_off=True), SICK_MACHINE),
-    "long query": (symptoms(stuck=(MACHINE, 4.1, 0.2, True)), SICK_MACHINE),
-    "long query in a back-off": (symptoms(stuck=(MACHINE, 30.0, 0.2, True), backs_off=True), HEALTHY),
-    "endless query in a back-off": (symptoms(stuck=(MACHINE, 65.0, 0.2, True), backs_off=True), SICK_MACHINE),
+    "long query": (symptoms(stuck=(MACHINE, 4.1, 0.2, 7)), SICK_MACHINE),
+    "long query in a back-off": (symptoms(stuck=(MACHINE, 6.0, 0.2, 7), backs_off=True), HEALTHY),
+    "endless query in a back-off": (symptoms(stuck=(MACHINE, 7.1, 0.2, 7), backs_off=True), SICK_MACHINE),
 }
 
 

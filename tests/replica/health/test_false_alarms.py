@@ -103,6 +103,26 @@ def test_long_snapshots_move_the_leadership_once_in_a_period(monkeypatch):
     assert (len(busy.elections), busy.most_sick) == (1, 1)
 
 
+def test_work_that_would_fail_calls_moves_the_leadership_in_a_back_off(monkeypatch):
+    """Commands behind it get their results within the default timeout."""
+    busy = BusyCluster(pause=0.5)
+    for seconds in (6.0, 40.0):
+        slow_down_work(monkeypatch, SnapshotWork, seconds)
+        request_backup(busy.cluster.leader, "the test")
+        busy.run(12)
+    assert len(busy.elections) == 2
+    assert max((call.ended_at if call.done else busy.world.now) - call.started_at for call in busy.client.calls) < 9
+
+
+def test_node_that_holds_its_own_interpreter_is_not_starved():
+    """Its ticks are just as late, but it uses CPU time meanwhile."""
+    busy = BusyCluster(pause=0.5)
+    node = busy.cluster.followers[0]
+    starve(node, 0.4, 0.3)
+    busy.run(10, lambda: setattr(node.replica.health.meter, "cpu_time", busy.world.now))
+    assert busy.most_sick == 0
+
+
 def test_distant_member_stays_ready():
     """So it blocks no rollout."""
     busy = BusyCluster(pause=0.5)

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 from octopii.replica.status.exchange import StatusExchange
 from octopii.wire.peer_messages import HEALTHY
 from tests.replica.health.busy_clusters import BusyCluster, is_ready, move_away, seen_by, starve
+from tests.sampling import sample
 
 FAULTS = {
     "slow disk": (lambda node: setattr(node, "slow_sync", 0.5), "sick", "disk"),
@@ -80,6 +81,21 @@ def test_stuck_leader_gives_way_to_the_only_other_voter():
     busy.first_leader.slow_apply = 1000.0
     busy.run(6)
     assert busy.cluster.leader is other
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", sample(range(1, 7), 1))
+def test_successor_that_cannot_win_is_chosen_only_once(seed):
+    """It reaches no member but the leader."""
+    busy = BusyCluster(members=5, seed=seed)
+    apart, *others = busy.cluster.followers
+    for node in others:
+        busy.world.network.cut_one_way(apart.id, node.id)
+        busy.world.network.cut_one_way(node.id, apart.id)
+    busy.first_leader.slow_sync = 0.1
+    busy.run(16)
+    assert busy.cluster.leader in others
+    assert len(busy.elections) <= 3
 
 
 @pytest.fixture

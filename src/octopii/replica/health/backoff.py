@@ -41,4 +41,4 @@ class LoadBackoff:
         if now > self._began + PROOF_SECONDS * self._scale:
             self.former_leader = 0
             if is_former_leader_slow:
-                self.until = -math.inf
+                self.until = now

@@ -1,5 +1,6 @@
 """The rule that finds a slow or sick node. It is a pure function of what the members have measured."""
 
+from collections.abc import Iterable
 from typing import Final
 
 import msgspec
@@ -17,6 +18,12 @@ SICK_SECONDS = 0.25
 
 HOPELESS_ELECTIONS = 60
 """Election timeouts after which work is stuck if others have finished it in half the time, whatever the cause."""
+
+LONG_WORK_ELECTIONS = 7
+"""Election timeouts for which one query or snapshot can count as load. Soon after, the calls behind it would fail."""
+
+MIN_STUCK_SECONDS = 1.0
+"""Any host pauses for less than this now and then, however short the election timeout is."""
 
 
 class StuckLimit(msgspec.Struct, frozen=True):
@@ -38,8 +45,13 @@ class Overtaken(msgspec.Struct, frozen=True):
     resource: Resource
     seconds: float
     their_seconds: float
-    may_be_load: bool = False
-    """Whether it has waited behind other work, such as the queries that only a leader gets."""
+    load_elections: int = 0
+    """For how many election timeouts the load of a leader can explain that."""
+
+    @property
+    def may_be_load(self) -> bool:
+        """Whether it has waited behind other work, such as the queries that only a leader gets."""
+        return self.load_elections > 0
 
 
 class Symptoms(msgspec.Struct, frozen=True, kw_only=True):
@@ -63,7 +75,7 @@ def time_scale(election_timeout: float) -> float:
 
 def diagnose(symptoms: Symptoms) -> Diagnosis:
     """Return the gravest finding. Among equal ones, the first resource counts, because it delays the later ones."""
-    findings = [Diagnosis(Fitness.SICK, work.resource) for work in symptoms.overtaken if _is_stuck(work, symptoms)]
+    findings = [_judge_stuck(work, symptoms) for work in symptoms.overtaken if _is_stuck(work, symptoms)]
     if len(symptoms.their_waits) >= symptoms.quorum and not symptoms.suspects_load:
         findings += [Diagnosis(_grade(resource, symptoms), resource) for resource in sorted(symptoms.waits)]
     return max([HEALTHY, *findings], key=lambda finding: finding.fitness)
@@ -72,31 +84,38 @@ def diagnose(symptoms: Symptoms) -> Diagnosis:
 def _is_stuck(work: Overtaken, symptoms: Symptoms) -> bool:
     if work.seconds > max(HOPELESS_ELECTIONS * symptoms.election_timeout, 2 * work.their_seconds):
         return True
-    if work.may_be_load and symptoms.suspects_load:
+    if symptoms.suspects_load and work.seconds < work.load_elections * symptoms.election_timeout:
         return False
     # A node that gets its entries late has not seen how long the others have needed for them.
     reported = min((waits.get(work.resource, 0.0) for waits in symptoms.their_waits), default=0.0)
     limit = STUCK_LIMITS[work.resource]
     return work.seconds > max(
-        limit.elections * symptoms.election_timeout, limit.factor * max(work.their_seconds, reported)
+        MIN_STUCK_SECONDS, limit.elections * symptoms.election_timeout, limit.factor * max(work.their_seconds, reported)
     )
+
+
+def _judge_stuck(work: Overtaken, symptoms: Symptoms) -> Diagnosis:
+    """One fast member should lead, but it does not make a majority sick."""
+    fellows = sum(waits.get(work.resource, 0.0) > work.seconds / 2 for waits in symptoms.their_waits)
+    return Diagnosis(Fitness.SLOW if 1 + fellows >= symptoms.quorum else Fitness.SICK, work.resource)
 
 
 def _grade(resource: Resource, symptoms: Symptoms) -> Fitness:
-    """Compare one wait with the longest waits in the fastest majority. So a majority can never be far slower."""
-    is_network = resource is Resource.NETWORK
-    # The distance between the members does not excuse a slow host.
-    longest = sorted(
-        max((wait for each, wait in waits.items() if is_network or each is not Resource.NETWORK), default=0.0)
-        for waits in symptoms.their_waits
-    )
     wait = symptoms.waits[resource]
-    if wait <= FACTOR * longest[symptoms.quorum - 1]:
+    # A lack of processors lengthens every other wait.
+    if wait <= FACTOR * _wait_of_majority({resource, Resource.PROCESSOR}, symptoms):
         return Fitness.HEALTHY
 
-    wait /= time_scale(symptoms.election_timeout)
-    if is_network:  # a distant member serves the callers near it as well as any other member could
-        return Fitness.SLOW if wait > SICK_SECONDS else Fitness.HEALTHY
-    if wait > SICK_SECONDS:
+    scale = time_scale(symptoms.election_timeout)
+    if resource is Resource.NETWORK:  # a distant member serves the callers near it as well as any other member could
+        return Fitness.SLOW if wait > SICK_SECONDS * scale else Fitness.HEALTHY
+    # Only a minority can wait longer than a majority waits for anything.
+    if wait > max(SICK_SECONDS * scale, 2 * _wait_of_majority(Resource, symptoms)):
         return Fitness.SICK
-    return Fitness.SLOW if wait > SLOW_SECONDS else Fitness.HEALTHY
+    return Fitness.SLOW if wait > SLOW_SECONDS * scale else Fitness.HEALTHY
+
+
+def _wait_of_majority(resources: Iterable[Resource], symptoms: Symptoms) -> float:
+    """Return the longest wait for any of these resources in the fastest majority without this node."""
+    longest = sorted(max(waits.get(each, 0.0) for each in resources) for waits in symptoms.their_waits)
+    return longest[symptoms.quorum - 1]

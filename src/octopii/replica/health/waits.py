@@ -10,7 +10,15 @@ import msgspec
 from octopii.base.durability import SyncEach
 from octopii.replica.apply.work import ApplyWork
 from octopii.replica.core.group import Core
-from octopii.replica.health.diagnosis import FACTOR, SLOW_SECONDS, STUCK_LIMITS, Overtaken, time_scale
+from octopii.replica.health.diagnosis import (
+    FACTOR,
+    HOPELESS_ELECTIONS,
+    LONG_WORK_ELECTIONS,
+    SLOW_SECONDS,
+    STUCK_LIMITS,
+    Overtaken,
+    time_scale,
+)
 from octopii.wire.peer_messages import Resource
 
 WINDOW_SECONDS = 8.0
@@ -18,6 +26,9 @@ WINDOW_SECONDS = 8.0
 
 NEGLIGIBLE_SECONDS = SLOW_SECONDS / FACTOR
 """A shorter wait cannot change a verdict, and is not remembered."""
+
+BUSY_SHARE = 0.25
+"""A process that gets more than this share of a core is busy, not starved."""
 
 MAX_SAMPLES = 1000
 """Maximum waits, and batches of unfinished entries, that are remembered. Each tick adds at most one of a kind."""
@@ -112,15 +123,23 @@ class WaitMeter:
         self._ticked_at = math.inf
         self._unsynced = Backlog()
         self._unapplied = Backlog()
+        self._cpu_time_at_tick = 0.0
+        self.cpu_time: float = 0.0
+        """The seconds of CPU time that this process has used. The driver sets this before each tick, if it can."""
 
     def tick(self) -> None:
         """Take the waits since the last tick."""
         node, pipeline = self._node, self._core.pipeline
         statistics, now = node.statistics, node.clock.now
-        lateness = now - self._ticked_at - node.config.tick_interval
-        if lateness > NEGLIGIBLE_SECONDS:
+        gap = now - self._ticked_at
+        lateness = gap - node.config.tick_interval
+        if lateness > SLOW_SECONDS and self.cpu_time - self._cpu_time_at_tick > BUSY_SHARE * gap:
+            # The process has run, but a query, a snapshot or the garbage collector has held the interpreter.
+            statistics.longest_sync -= lateness
+        elif lateness > NEGLIGIBLE_SECONDS:
             self.add(Resource.PROCESSOR, lateness, held_up=lateness)
         self._ticked_at = now
+        self._cpu_time_at_tick = self.cpu_time
         if statistics.longest_sync:
             self.add(Resource.DISK, statistics.longest_sync, held_up=statistics.longest_sync)
         if statistics.longest_apply:
@@ -134,7 +153,7 @@ class WaitMeter:
         if pipeline.dispatched_index > pipeline.applied_index or self._unapplied.batches:
             health = self._core.health
             # A standby passes over commands, so it is no measure.
-            theirs = max(map(health.applied_index, filter(health.is_serving, node.connected)), default=0)
+            theirs = max(map(health.applied_index, filter(health.is_serving, health.other_voters)), default=0)
             end = pipeline.dispatched_index if self._is_applying else 0
             self._unapplied.update(now, end=end, own=pipeline.applied_index, theirs=theirs)
 
@@ -182,9 +201,9 @@ class WaitMeter:
                 theirs = max(theirs, STUCK_LIMITS[Resource.DISK].elections * node.config.election_timeout)
             found.append(Overtaken(Resource.DISK, unfinished[Resource.DISK], theirs))
         if (theirs := self._unapplied.their_seconds) is not None:
-            is_other_work = not isinstance(self._core.pipeline.running, ApplyWork)
-            found.append(Overtaken(Resource.STATE_MACHINE, unfinished[Resource.STATE_MACHINE], theirs, is_other_work))
+            as_load = 0 if isinstance(self._core.pipeline.running, ApplyWork) else LONG_WORK_ELECTIONS
+            found.append(Overtaken(Resource.STATE_MACHINE, unfinished[Resource.STATE_MACHINE], theirs, as_load))
             if node.leadership.is_leader:  # all callers wait for its queue, even if that moves
                 age = node.clock.running_since(self._unapplied.batches[0].began)
-                found.append(Overtaken(Resource.STATE_MACHINE, age, theirs, may_be_load=True))
+                found.append(Overtaken(Resource.STATE_MACHINE, age, theirs, HOPELESS_ELECTIONS))
         return found
